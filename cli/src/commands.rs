@@ -1,5 +1,7 @@
-//! The table of all commands. The parser, the dispatch, the first screen of help and `docs/cli.md` come
-//! from it: a new command is one row here and one file below `commands/`.
+//! The table of all commands.
+//!
+//! The parser, the dispatch, the top-level help and `docs/cli.md` are generated from this table. To
+//! add a command, add a row here and a file under `commands/`.
 
 pub(crate) mod about;
 pub(crate) mod engine;
@@ -14,20 +16,20 @@ use clap::{ArgMatches, Args, FromArgMatches};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Options of every command.
+/// Options accepted by every command.
 #[derive(Debug, Default, Args)]
 pub(crate) struct Global {
-    /// Keep everything below one folder: data/, run/, config.toml, run/node.sock
+    /// Store all state and configuration in this directory (data/, run/, config.toml)
     #[arg(long, global = true, env = "SHOAL_ROOT", hide_env_values = true, value_name = "DIR", display_order = 990)]
     pub(crate) root: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) log: Log,
 }
 
-/// Exit code of failures of shoal itself in a command whose other codes are those of a container.
+/// Exit code for shoal's own failures in commands that otherwise return the container's exit code.
 const NOT_OF_THE_CONTAINER: u8 = 125;
 
-/// Makes a row: the name, aliases behind `|`, and the function with the type of its arguments.
+/// Builds a [`Command`] from a name, `|`-separated aliases, and a handler with its argument type.
 macro_rules! command {
     ($name:literal $(| $alias:literal)*, $($function:ident)::+ (& $args:ty)) => {
         Command::new($name, &[$($alias),*], <$args as Args>::augment_args, |global, mut matches| {
@@ -41,7 +43,7 @@ macro_rules! command {
     };
 }
 
-/// Makes a table that begins with the rows that the first level and `container` share.
+/// Builds a command table that starts with the commands shared by `shoal` and `shoal container`.
 macro_rules! containers {
     ($($row:expr),* $(,)?) => {
         &[
@@ -62,7 +64,7 @@ macro_rules! containers {
     };
 }
 
-/// Every command of the first level, in the order of the first screen of help.
+/// All top-level commands, in the order in which `shoal --help` lists them.
 pub(crate) const GROUPS: &[Group] = &[
     Group {
         title: "Containers",
@@ -73,7 +75,7 @@ pub(crate) const GROUPS: &[Group] = &[
             command!("logs", engine::logs::run(&engine::logs::Args)),
             command!("ps", engine::ps::run(&engine::ps::Args)),
             command!("inspect", engine::inspect::run(&engine::inspect::Args))
-                .about("Look into containers, images, networks and volumes"),
+                .about("Show details of containers, images, networks and volumes"),
             command!("top", engine::top::run(&engine::top::Args)),
             command!("stats", engine::stats::run(&engine::stats::Args)),
             command!("port", engine::top::port(&engine::top::PortArgs)),
@@ -83,8 +85,8 @@ pub(crate) const GROUPS: &[Group] = &[
             command!("commit", engine::copy::commit(&engine::copy::CommitArgs)),
             command!("events", engine::events::run(&engine::events::Args)),
             Command::group("container", "Manage containers", CONTAINER),
-            Command::group("healthcheck", "Health checks", HEALTHCHECK),
-            Command::group("generate", "Write files for other programs", GENERATE),
+            Command::group("healthcheck", "Run container health checks", HEALTHCHECK),
+            Command::group("generate", "Generate systemd units, compose files and AppArmor profiles", GENERATE),
             command!("boot", engine::system::boot(&engine::system::BootArgs)),
         ],
     },
@@ -103,7 +105,7 @@ pub(crate) const GROUPS: &[Group] = &[
             command!("import", image::import::run(&image::import::Args)),
             command!("login", image::login::run(&image::login::Args)),
             command!("logout", image::logout::run(&image::logout::Args)),
-            Command::group("image", "Images: list, look into, move, serve", IMAGE),
+            Command::group("image", "Manage images", IMAGE),
         ],
     },
     Group {
@@ -112,7 +114,7 @@ pub(crate) const GROUPS: &[Group] = &[
         commands: &[
             Command::group("network", "Manage the networks of this host", NETWORK),
             Command::group("volume", "Manage the volumes of this host", VOLUME),
-            Command::group("system", "Disk usage, pruning, information", SYSTEM),
+            Command::group("system", "Show system information and disk usage, or remove unused data", SYSTEM),
             command!("info", engine::info::info(&engine::info::InfoArgs)),
             command!("version", engine::info::version(&engine::info::VersionArgs)),
         ],
@@ -121,11 +123,11 @@ pub(crate) const GROUPS: &[Group] = &[
         title: "Many hosts",
         scope: Scope::Mesh,
         commands: &[
-            Command::group("mesh", "Join hosts to a mesh of equals, and look at it", MESH),
-            Command::group("node", "Nodes: where services run", NODE),
-            Command::group("service", "Services: what shall run on the mesh, and how often", SERVICE),
-            Command::group("stack", "Stacks: services from a compose file", STACK),
-            Command::group("kv", "Keys and values that every node of the mesh has", KV),
+            Command::group("mesh", "Manage the mesh, a peer-to-peer cluster of hosts", MESH),
+            Command::group("node", "Manage the nodes of the mesh", NODE),
+            Command::group("service", "Manage services that run on the mesh", SERVICE),
+            Command::group("stack", "Manage stacks of services defined in compose files", STACK),
+            Command::group("kv", "Manage the key-value store that is replicated to every node", KV),
         ],
     },
     Group {
@@ -226,19 +228,20 @@ const SYSTEM: &[Command] = &[
 const MESH: &[Command] = &[
     command!("up", mesh::up::run(mesh::up::Up)).with_log_of_its_own(),
     command!("join", mesh::up::join(mesh::up::Join)).with_log_of_its_own(),
-    command!("leave", mesh::leave(&mesh::Confirm)).about("Leave the mesh for good and end the node"),
+    command!("leave", mesh::leave(&mesh::Confirm)).about("Leave the mesh permanently and stop the node"),
     command!("down", mesh::down(&mesh::Down)),
     command!("status", mesh::look::status(&mesh::look::Status)),
-    command!("members", mesh::look::members(&mesh::look::List)).about("Members with their liveness"),
-    command!("rtt", mesh::look::rtt(&mesh::look::List)).about("Round trips to the members, nearest first"),
-    command!("sites", mesh::look::sites(&mesh::look::List)).about("Sites with their distance and what they have free"),
-    Command::group("token", "Admission tokens", TOKEN),
+    command!("members", mesh::look::members(&mesh::look::List)).about("List mesh members and their status"),
+    command!("rtt", mesh::look::rtt(&mesh::look::List)).about("Show round-trip times to mesh members, nearest first"),
+    command!("sites", mesh::look::sites(&mesh::look::List)).about("List sites with their latency and free capacity"),
+    Command::group("token", "Manage tokens for joining the mesh", TOKEN),
     command!("evict", mesh::evict(&mesh::Evict)),
-    Command::group("conflicts", "Concurrent writings that lost", CONFLICTS),
+    Command::group("conflicts", "Inspect and resolve conflicts between concurrent writes", CONFLICTS),
     command!("audit", mesh::audit::run(&mesh::audit::Audit)),
     command!("backup", mesh::backup(&mesh::BackupFile))
-        .about("Write services, keys and members to a file. Volumes are not in it: see `shoal volume export`"),
-    command!("restore", mesh::restore(&mesh::BackupFile)).about("Write the rows of a backup into the mesh, as edits"),
+        .about("Back up services, keys and members to a file (for volumes, use `shoal volume export`)"),
+    command!("restore", mesh::restore(&mesh::BackupFile))
+        .about("Restore a backup by applying its entries to the mesh as new writes"),
     command!("doctor", mesh::doctor::run(&mesh::doctor::Doctor)),
     command!("events", mesh::look::events(&mesh::look::Events))
         .about("Stream events of this node: placements, updates, members, volumes"),
@@ -251,7 +254,7 @@ const TOKEN: &[Command] = &[
 ];
 
 const CONFLICTS: &[Command] = &[
-    command!("ls" | "list", mesh::look::conflicts(&mesh::look::List)).about("List them"),
+    command!("ls" | "list", mesh::look::conflicts(&mesh::look::List)).about("List conflicts between concurrent writes"),
     command!("show", mesh::look::conflict(&mesh::look::OneConflict)),
     command!("resolve", mesh::look::resolve(&mesh::look::Resolve)),
 ];
@@ -262,9 +265,10 @@ const NODE: &[Command] = &[
     command!("ps", service::node::ps(&service::node::Ps)),
     command!("update", service::node::update(service::node::Update)),
     command!("drain", service::node::drain(&service::node::Drain)),
-    command!("activate", service::node::activate(&service::node::Names)).about("Let services run on nodes again"),
+    command!("activate", service::node::activate(&service::node::Names))
+        .about("Resume scheduling on paused or drained nodes"),
     command!("pause", service::node::pause(&service::node::Names))
-        .about("Keep what runs on nodes, and let nothing new come"),
+        .about("Stop scheduling new instances on nodes, but keep existing ones running"),
     command!("rm" | "remove", service::node::rm(&service::node::Rm)),
 ];
 
@@ -303,7 +307,7 @@ const KV: &[Command] = &[
     command!("watch", mesh::kv::watch(&mesh::kv::Watch)),
 ];
 
-/// Commands below one title of the first screen of help.
+/// Commands listed under one heading of the top-level help.
 #[derive(Debug)]
 pub(crate) struct Group {
     pub(crate) title: &'static str,
@@ -314,35 +318,36 @@ pub(crate) struct Group {
 /// The state that commands read and write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// Containers, images and networks of this host: without root's rights inside a user namespace.
+    /// Containers, images and networks of this host. For non-root users, these commands run in a
+    /// user namespace.
     Host,
-    /// The mesh, through the socket of a node.
+    /// Mesh state, accessed through a node's API socket.
     Mesh,
-    /// Nothing but this table; `config.toml` does not matter.
+    /// No state: the command uses only the command table and ignores `config.toml`.
     Tool,
 }
 
 type Run = fn(&Global, ArgMatches) -> Result<ExitCode, Error>;
 
-/// One row of the table.
+/// An entry in the command table.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Command {
     pub(crate) name: &'static str,
     aliases: &'static [&'static str],
-    /// Replaces the doc comment of the arguments' type, where several commands share the type.
+    /// Help text that overrides the argument type's doc comment, for commands that share a type.
     about: Option<&'static str>,
     pub(crate) hidden: bool,
-    /// Exit code of failures of shoal itself, where it is not the usual one.
+    /// Overrides the exit code used for shoal's own failures.
     exit_code: Option<u8>,
-    /// `true` if the command begins its log itself.
+    /// `true` if the command initializes logging itself.
     own_log: bool,
-    /// `None` if one of `commands` must be given.
+    /// The handler, or `None` if a subcommand is required.
     action: Option<Action>,
-    /// Commands below this one.
+    /// Subcommands.
     commands: &'static [Self],
 }
 
-/// The arguments of a command, and the function that gets them.
+/// A command's argument definitions and handler.
 #[derive(Debug, Clone, Copy)]
 struct Action {
     arguments: fn(clap::Command) -> clap::Command,
@@ -381,7 +386,7 @@ impl Command {
         }
     }
 
-    /// Adds commands below one that also runs without them.
+    /// Adds optional subcommands to a command that can also run on its own.
     const fn with_commands(self, commands: &'static [Self]) -> Self {
         Self { commands, ..self }
     }
@@ -402,7 +407,7 @@ impl Command {
         Self { own_log: true, ..self }
     }
 
-    /// Returns the definition that parses this command and those below it.
+    /// Returns the clap definition of this command and its subcommands.
     pub(crate) fn definition(&self) -> clap::Command {
         let command = clap::Command::new(self.name);
         let command = match self.action {
@@ -433,17 +438,18 @@ impl Command {
     }
 }
 
-/// Adds commands, one of which must be given.
+/// Adds subcommands to `command` and makes choosing one mandatory.
 pub(crate) fn with_commands(command: clap::Command, commands: impl Iterator<Item = &'static Command>) -> clap::Command {
     command.subcommands(commands.map(Command::definition)).subcommand_required(true).arg_required_else_help(true)
 }
 
-/// Returns every command of the first level.
+/// Returns all top-level commands.
 pub(crate) fn all() -> impl Iterator<Item = &'static Command> {
     GROUPS.iter().flat_map(|group| group.commands)
 }
 
-/// Returns the exit code for failures of shoal itself that the command named by `words` has of its own.
+/// Returns the exit code that the named command uses for shoal's own failures, if it overrides the
+/// default.
 pub(crate) fn exit_code<'a>(mut words: impl Iterator<Item = &'a str>) -> Option<u8> {
     let first = words.next()?;
     let mut command = all().find(|command| command.name == first)?;
@@ -454,7 +460,7 @@ pub(crate) fn exit_code<'a>(mut words: impl Iterator<Item = &'a str>) -> Option<
     command.exit_code
 }
 
-/// Returns the scope of a command of the first level.
+/// Returns the scope of a top-level command.
 pub(crate) fn scope(name: &str) -> Option<Scope> {
     GROUPS.iter().find(|group| group.commands.iter().any(|command| command.name == name)).map(|group| group.scope)
 }
@@ -469,7 +475,7 @@ pub(crate) fn run(mut matches: ArgMatches) -> Result<ExitCode, Error> {
     all().find(|command| command.name == name).ok_or_else(no_command)?.run(&global, matches)
 }
 
-/// The parser lets no line without a command through.
+/// Returns the error for a missing subcommand. The parser normally rejects that case first.
 fn no_command() -> Error {
     Error::new("a command is needed").hint("shoal --help").code(2)
 }

@@ -1,8 +1,8 @@
-//! `config.toml`: the user's own defaults for flags.
+//! User-defined defaults for flags, read from `config.toml`.
 //!
-//! In: the files, the definition of every command, the words of one command line. Out: the words with those flags put in that
-//! were given neither on the line nor by a variable. A table is a verb (`[run]`, `[service.create]`), a key one of its long
-//! flags. Every key of the whole file is held against the definitions: one that means nothing is an error with its place.
+//! Each table names a command (`[run]`, `[service.create]`) and each key one of its long flags. A
+//! default is inserted into the arguments unless the flag is set on the command line or by an
+//! environment variable. Unknown keys anywhere in the file are reported with their line and column.
 
 use crate::error::Error;
 use clap::parser::ValueSource;
@@ -13,24 +13,26 @@ use std::path::{Path, PathBuf};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// The format that this program reads.
+/// The supported format version of `config.toml`.
 const VERSION: &str = "1";
-/// The largest file that is read, in bytes.
+/// Maximum number of bytes read from a config file.
 const BYTES_MAX: u64 = 1 << 20;
-/// Flags that say where the file itself is, or that are no setting.
+/// Flags that cannot be set in the file. `--root` is excluded because it determines the file's
+/// location.
 const NOT_HERE: [&str; 3] = ["root", "help", "version"];
 
-/// One flag's values as words of a command line; none for a switch that is off.
+/// The occurrences of one flag: `Some` for a value and `None` for an enabled switch. Empty for a
+/// disabled switch.
 type Values = Vec<Option<String>>;
 
-/// Every flag of every file, by verb and long name. A later file goes over an earlier one.
+/// Flag defaults from all config files, keyed by command path and long flag name.
 #[derive(Debug, Default)]
 pub(crate) struct Config {
     flags: BTreeMap<(Vec<String>, String), Values>,
 }
 
 impl Config {
-    /// Reads the files in order, each over the one before; a missing one says nothing.
+    /// Reads the config files. Later files override earlier ones, and missing files are skipped.
     pub(crate) fn read(paths: &[PathBuf], definition: &Command) -> Result<Self, Error> {
         let mut config = Self::default();
         for path in paths {
@@ -41,7 +43,7 @@ impl Config {
             };
             config.add(&text, definition).map_err(|(at, message)| {
                 let (line, column) = place(&text, at);
-                Error::new(message).hint("`shoal help VERB` shows its flags").at(path, line, column)
+                Error::new(message).hint("`shoal help COMMAND` lists a command's flags").at(path, line, column)
             })?;
         }
         Ok(config)
@@ -62,7 +64,7 @@ impl Config {
         Ok(())
     }
 
-    /// A key below the verb at `path`: a verb of its own with a table, or a flag.
+    /// Adds one entry under the command at `path`: either a subcommand's table or a flag.
     fn verb(
         &mut self,
         command: &Command,
@@ -87,8 +89,8 @@ impl Config {
             let near =
                 near.filter(|word| engine::container::name::distance(word, name) <= 2 && !NOT_HERE.contains(word));
             let what = match (path, value.get_ref()) {
-                (_, DeValue::Table(_)) => format!("shoal {}has no verb {name:?}", words(path)),
-                ([], _) => format!("{name:?} stands outside of a verb's table, as `[run]`"),
+                (_, DeValue::Table(_)) => format!("shoal {}has no command {name:?}", words(path)),
+                ([], _) => format!("{name:?} must be inside a command's table, such as `[run]`"),
                 _ => format!("shoal {}has no flag --{name}", words(path)),
             };
             return Err((at, near.map_or_else(|| what.clone(), |near| format!("{what}: did you mean {near:?}?"))));
@@ -99,7 +101,11 @@ impl Config {
         Ok(())
     }
 
-    /// Puts in what was not given. `words` are those after the program's name; `matches` is what they were read as.
+    /// Returns the arguments with defaults inserted for unset flags, or `None` if there are none to
+    /// insert.
+    ///
+    /// `words` are the arguments without the program name, and `matches` is the result of parsing
+    /// them.
     pub(crate) fn apply(
         &self,
         words: &[OsString],
@@ -113,14 +119,14 @@ impl Config {
             matches = below;
         }
         let at = end_of_verb(words, path.len())?;
-        // `shoal container run` is `shoal run`.
+        // `shoal container run` uses the same defaults as `shoal run`.
         if path.len() > 1 && path[0] == "container" && definition.find_subcommand(&path[1]).is_some() {
             path.remove(0);
         }
         let mut put_in = Vec::new();
         for ((verb, long), values) in self.flags.iter().filter(|((verb, _), _)| *verb == path) {
             let flag = command.get_arguments().find(|arg| arg.get_long() == Some(long))?;
-            debug_assert!(!verb.is_empty(), "a flag belongs to a verb");
+            debug_assert!(!verb.is_empty(), "a flag belongs to a command");
             let given = matches.value_source(flag.get_id().as_str());
             if matches!(given, Some(ValueSource::CommandLine | ValueSource::EnvVariable)) {
                 continue;
@@ -137,14 +143,14 @@ impl Config {
     }
 }
 
-/// Where the words of a verb end: behind its last word, whatever alias it was.
+/// Returns the index just after the first `depth` subcommand names in `words`.
 fn end_of_verb(words: &[OsString], depth: usize) -> Option<usize> {
     let (mut at, mut left) = (0, depth);
     while left > 0 {
         let word = words.get(at)?.to_str()?;
         at += 1;
         match word {
-            // Its value is the next word.
+            // Skip the flag's value.
             "--root" => at += 1,
             flag if flag.starts_with('-') => {}
             _ => left -= 1,
@@ -162,19 +168,19 @@ fn values(flag: &Arg, value: &Spanned<DeValue<'_>>) -> Result<Values, &'static s
     let many = matches!(flag.get_action(), ArgAction::Append | ArgAction::Count);
     let one = |value: &DeValue<'_>| match value {
         DeValue::Boolean(on) if switch => Ok(on.then_some(None)),
-        _ if switch => Err("true or false is needed"),
+        _ if switch => Err("expected true or false"),
         DeValue::Boolean(on) => Ok(Some(Some(on.to_string()))),
         DeValue::String(text) => Ok(Some(Some(text.to_string()))),
         DeValue::Integer(number) => Ok(Some(Some(number.to_string()))),
         DeValue::Float(number) => Ok(Some(Some(number.to_string()))),
-        _ => Err("a text, a number or true or false is needed"),
+        _ => Err("expected a string, number or boolean"),
     };
     match value.get_ref() {
         DeValue::Array(list) if many => {
             let all: Result<Vec<_>, _> = list.iter().map(|value| one(value.get_ref())).collect();
             Ok(all?.into_iter().flatten().collect())
         }
-        DeValue::Array(_) => Err("it is given once, not as a list"),
+        DeValue::Array(_) => Err("expected a single value, not a list"),
         value => Ok(one(value)?.into_iter().collect()),
     }
 }
@@ -183,7 +189,7 @@ fn words(path: &[String]) -> String {
     path.iter().map(|word| format!("{word} ")).collect()
 }
 
-/// Line and column, from 1, of a byte.
+/// Converts a byte offset to a 1-based line and column.
 fn place(text: &str, at: usize) -> (usize, usize) {
     let before = text.get(..at).unwrap_or(text);
     let line = before.bytes().filter(|byte| *byte == b'\n').count() + 1;
@@ -205,7 +211,7 @@ mod tests {
     fn applied(text: &str, line: &str) -> Result<String, (usize, String)> {
         let mut config = Config::default();
         config.add(text, &definition())?;
-        let words = crate::words::fenced(&definition(), line.split(' ').skip(1).map(OsString::from).collect());
+        let words = crate::words::normalize(&definition(), line.split(' ').skip(1).map(OsString::from).collect());
         let whole = std::iter::once(OsString::from("shoal")).chain(words.iter().cloned());
         let matches = definition().try_get_matches_from(whole).expect("a good line");
         let all = config.apply(&words, &definition(), &matches).unwrap_or(words);
@@ -213,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_that_was_given_wins_over_the_file() {
+    fn command_line_flags_override_the_file() {
         let text = "version = 1\n[run]\ninit = true\nshm-size = \"1g\"\nlog-opt = [\"max-size=1m\", \"max-file=2\"]\nrm = false\n";
         let given = |line: &str| applied(text, line).expect("a good file");
         let all = "--init --log-opt=max-size=1m --log-opt=max-file=2 --shm-size=1g";
@@ -228,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn what_means_nothing_is_refused_with_its_place() {
+    fn invalid_entries_are_rejected_with_their_position() {
         let refused = |text: &str| applied(text, "shoal ps").expect_err("a bad file");
         let cases = [
             ("[run]\ninit = true\n", 0, "version = 1"),
@@ -236,9 +242,9 @@ mod tests {
             ("version = 1\n[run]\nint = true\n", 18, "did you mean \"init\"?"),
             ("version = 1\n[rnu]\n", 13, "did you mean \"run\"?"),
             ("version = 1\n[run]\ninit = \"yes\"\n", 25, "true or false"),
-            ("version = 1\n[run]\nmemory = [\"1g\"]\n", 27, "not as a list"),
+            ("version = 1\n[run]\nmemory = [\"1g\"]\n", 27, "not a list"),
             ("version = 1\n[run]\nroot = \"/\"\n", 18, "no flag --root"),
-            ("version = 1\ninit = true\n", 12, "outside of a verb"),
+            ("version = 1\ninit = true\n", 12, "inside a command's table"),
         ];
         for (text, at, message) in cases {
             let (found, said) = refused(text);

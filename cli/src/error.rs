@@ -1,17 +1,16 @@
-//! How a command fails: what, why, what to do next, and with which exit code.
+//! The CLI's error type, with causes, hints and an exit code.
 
 use std::process::ExitCode;
 
 /// A failed command: one message, its causes, hints, and the exit code.
 #[derive(Debug)]
 pub(crate) struct Error {
-    /// What failed, on what.
     message: String,
-    /// Why, outermost first.
+    /// Underlying causes, outermost first.
     causes: Vec<String>,
-    /// The next commands to try.
+    /// Suggested next steps for the user.
     hints: Vec<String>,
-    /// Where in a file, when one was read.
+    /// The location as `FILE:LINE:COLUMN`, for errors in a file.
     place: Option<String>,
     /// The process's exit code; see `docs/cli.md` "Exit codes".
     code: u8,
@@ -23,7 +22,7 @@ impl Error {
         Self { message: message.into(), causes: Vec::new(), hints: Vec::new(), place: None, code: 1 }
     }
 
-    /// Puts what was being done before the message, which becomes the first cause.
+    /// Sets `step` as the message and makes the previous message the first cause.
     #[must_use]
     pub(crate) fn context(mut self, step: impl Into<String>) -> Self {
         let cause = std::mem::replace(&mut self.message, step.into());
@@ -31,14 +30,14 @@ impl Error {
         self
     }
 
-    /// Adds the next command to try.
+    /// Adds a hint about what to do next.
     #[must_use]
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hints.push(hint.into());
         self
     }
 
-    /// The same where there may be one.
+    /// Adds `hint` if it is `Some`.
     #[must_use]
     pub(crate) fn maybe_hint(self, hint: Option<String>) -> Self {
         match hint {
@@ -47,7 +46,7 @@ impl Error {
         }
     }
 
-    /// Adds the place in a file: line and column from 1.
+    /// Sets the error's location in a file. `line` and `column` are 1-based.
     #[must_use]
     pub(crate) fn at(mut self, path: &std::path::Path, line: usize, column: usize) -> Self {
         self.place = Some(format!("{}:{line}:{column}", path.display()));
@@ -61,7 +60,7 @@ impl Error {
         self
     }
 
-    /// Whether somebody else changed what was to be changed (exit code 5).
+    /// Returns `true` for a conflict (exit code 5), such as a concurrent modification.
     pub(crate) fn is_conflict(&self) -> bool {
         self.code == 5
     }
@@ -82,7 +81,7 @@ impl Error {
     }
 }
 
-/// A text without the numbers that Rust writes behind an error of the system, whose words say it all.
+/// Removes the redundant ` (os error N)` suffixes from an error message.
 pub(crate) fn plain(text: &str) -> String {
     let mut parts = text.split(" (os error ");
     let mut out = parts.next().unwrap_or_default().to_owned();
@@ -99,7 +98,7 @@ impl<E: std::error::Error> From<E> for Error {
         let mut next = error.source();
         while let Some(cause) = next {
             let text = cause.to_string();
-            // Some messages end with their cause already.
+            // Skip causes that the message already includes.
             if !message.contains(&text) {
                 causes.push(text);
             }
@@ -114,7 +113,7 @@ mod tests {
     use super::plain;
 
     #[test]
-    fn errors_of_the_system_have_words_and_no_numbers() {
+    fn os_error_numbers_are_removed() {
         assert_eq!(plain("open a: denied (os error 13): b (os error 2)"), "open a: denied: b");
         assert_eq!(plain("all (of it) is fine"), "all (of it) is fine");
     }

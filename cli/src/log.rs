@@ -1,9 +1,11 @@
-//! The log of this process: what the crates tell through `tracing` becomes lines. In: `--log-level` or `SHOAL_LOG`, `--log-format`.
-//! Out: text or JSON, one line an event, on standard error; a node in the background writes a file with a limit. A command that is
-//! asked for no log has none, and pays nothing.
+//! Logging: formats `tracing` events as text or JSON, one line per event.
 //!
-//! No value is printed that was not named at the event: events name fields by [`std::fmt::Display`], never by `Debug`, which
-//! would show the parts of a whole structure (held by `tests/suites/tidy.rs`).
+//! `--log-level` (or `SHOAL_LOG`) and `--log-format` configure the log. It goes to stderr, except
+//! that a detached node writes to a size-limited file. Ordinary commands install no subscriber
+//! unless a level is set.
+//!
+//! Events must record fields with [`std::fmt::Display`], never with `Debug`, which could expose
+//! every field of a struct. `tests/suites/tidy.rs` enforces this.
 
 use crate::error::Error;
 use clap::{Args, ValueEnum};
@@ -21,37 +23,38 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::registry::LookupSpan;
 
-/// Maximum length of one value: an error of another program may be a whole page.
+/// Maximum length of a field value. Errors from other programs can be very long.
 const VALUE_BYTES_MAX: usize = 4 << 10;
-/// Bytes of the file of a node in the background, and of the full one before it: weeks of a quiet node, hours of one that is
-/// asked for everything.
+/// Size at which a detached node's log file is rotated; one old file is kept. This holds weeks of
+/// logs from a quiet node, or hours at the most verbose level.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// Options of the log. The overview shows them; the help of each command would say them again.
+/// Logging flags. They are listed in the top-level help and hidden from each command's help.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Log {
-    /// Log to standard error: error, warn, info, debug or trace, or levels by part such as node=debug,p2p=info
+    /// Log level (error, warn, info, debug or trace), or per-module levels such as
+    /// node=debug,p2p=info
     #[arg(long, global = true, env = "SHOAL_LOG", value_name = "LEVEL", hide = true)]
     log_level: Option<Filter>,
-    /// Format of the log
+    /// Log output format
     #[arg(long, global = true, value_name = "FORMAT", default_value = "text", hide = true)]
     log_format: Format,
 }
 
-/// Format of a log's lines.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 enum Format {
-    /// Time, level, part, message, fields
+    /// Human-readable text
     #[default]
     Text,
-    /// One object a line
+    /// One JSON object per line
     Json,
 }
 
-/// Levels by the beginning of an event's target, which is the path of a Rust module: `node`, `p2p::swarm`, `libp2p`.
+/// Log levels by module path prefix, such as `node` or `p2p::swarm`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Filter {
-    /// Level of the targets that are not named.
+    /// The level for targets not listed in `named`.
     rest: Option<LevelFilter>,
     named: Vec<(String, LevelFilter)>,
 }
@@ -82,16 +85,16 @@ impl Filter {
     }
 }
 
-/// The running log of a node or a server.
+/// A guard that flushes the log of a node or server when dropped.
 #[derive(Debug)]
 pub(crate) struct Running {
     lines: Spool,
-    /// Events of a node.
+    /// The node's event journal; `None` for other servers.
     journal: Option<Arc<Journal>>,
 }
 
 impl Drop for Running {
-    /// Writes what waits: the end of a node is the part that people look for.
+    /// Flushes queued lines, so that the last messages before exit are not lost.
     fn drop(&mut self) {
         self.lines.flush();
         if let Some(journal) = &self.journal {
@@ -101,7 +104,7 @@ impl Drop for Running {
 }
 
 impl Log {
-    /// Begins the log of a command, if one is asked for.
+    /// Initializes logging to stderr if a log level is set.
     pub(crate) fn begin(&self) -> Result<(), Error> {
         if self.log_level.is_none() {
             return Ok(());
@@ -109,8 +112,7 @@ impl Log {
         self.begin_with(LevelFilter::OFF, |line: String| eprintln!("{line}"))
     }
 
-    /// Begins the log of a server in the foreground, at level `warn` unless asked for another. The server never waits for the
-    /// reader of its log.
+    /// Initializes non-blocking logging for a foreground server. The default level is `warn`.
     pub(crate) fn begin_server(&self) -> Result<Running, Error> {
         let lines = self.spool(None)?;
         let queue = lines.clone();
@@ -118,18 +120,19 @@ impl Log {
         Ok(Running { lines, journal: None })
     }
 
-    /// Starts the thread that writes lines to `file`, else to standard error, and says how many were lost.
+    /// Starts the thread that writes log lines to `file` or stderr and reports any dropped lines.
     fn spool(&self, mut file: Option<BoundedFile>) -> Result<Spool, Error> {
         let format = self.log_format;
         Ok(Spool::start("log", move |line, lost| {
             if lost > 0 {
-                put(&mut file, &format.line(&Told::lost(lost)));
+                put(&mut file, &format.line(&LogEntry::lost(lost)));
             }
             put(&mut file, line);
         })?)
     }
 
-    /// Gives each event to `write` as a line. Targets that the filter does not name have the level `rest`.
+    /// Installs a global subscriber that passes each formatted line to `write`. `rest` is the
+    /// default level.
     fn begin_with(&self, rest: LevelFilter, write: impl Fn(String) + Send + Sync + 'static) -> Result<(), Error> {
         let lines = Lines { format: self.log_format, write };
         let filter = self.log_level.clone().unwrap_or_default().targets(rest);
@@ -137,8 +140,9 @@ impl Log {
             .map_err(Error::from)
     }
 
-    /// Begins the log of a node, at level `info` unless asked for another, with the node's journal as a part of it. With a
-    /// `file` the log and everything else on standard error go there.
+    /// Initializes logging and the event journal for a node. The default level is `info`.
+    ///
+    /// If `file` is set, both the log and stderr are written to it.
     pub(crate) fn begin_node(&self, journal: &Arc<Journal>, file: Option<&Path>) -> Result<Running, Error> {
         let format = self.log_format;
         let lines = self.spool(file.map(|path| BoundedFile::new(path, FILE_BYTES_MAX)))?;
@@ -151,17 +155,18 @@ impl Log {
     }
 }
 
-/// Writes a line of a node. A disk that is full costs the line and nothing else.
+/// Writes a log line to `file` or stderr. If the write fails, such as on a full disk, the line is
+/// dropped.
 fn put(file: &mut Option<BoundedFile>, line: &str) {
     match file.as_mut().map(|file| file.write(line)) {
         None => eprintln!("{line}"),
-        // Panics and the last error of the process go to the new file too.
+        // A new log file was opened: redirect stderr, so that panics and fatal errors go there too.
         Some(Ok(Some(file))) => drop(nix::unistd::dup2_stderr(file)),
         Some(_) => {}
     }
 }
 
-/// The fields of a span or an event, in their order.
+/// The fields of a span or event, in recording order.
 #[derive(Debug, Default, Clone)]
 struct Fields(Vec<(&'static str, Value)>);
 
@@ -198,16 +203,16 @@ impl Visit for Fields {
     }
 }
 
-/// One event with everything that a line shows.
-struct Told {
+/// A log event ready for formatting.
+struct LogEntry {
     level: Level,
     target: &'static str,
     message: String,
     fields: Vec<(&'static str, Value)>,
 }
 
-impl Told {
-    /// Says that lines are missing.
+impl LogEntry {
+    /// Creates the warning that `count` log lines were dropped.
     fn lost(count: u64) -> Self {
         let message = "lines of this log were lost: the disk or the reader was too slow".to_owned();
         Self { level: Level::WARN, target: "shoal::log", message, fields: vec![("count", count.into())] }
@@ -215,16 +220,16 @@ impl Told {
 }
 
 impl Format {
-    fn line(self, told: &Told) -> String {
+    fn line(self, entry: &LogEntry) -> String {
         let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let time = engine::time::rfc3339(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
-        // Milliseconds: the rest is noise.
+        // Truncate to millisecond precision.
         let time = format!("{}Z", &time[..23]);
         match self {
             Self::Text => {
-                let mut line = format!("{time} {:<5} {}: ", told.level, told.target);
-                escape(&mut line, &told.message);
-                for (name, value) in &told.fields {
+                let mut line = format!("{time} {:<5} {}: ", entry.level, entry.target);
+                escape(&mut line, &entry.message);
+                for (name, value) in &entry.fields {
                     let _ = write!(line, " {name}=");
                     match value {
                         Value::String(text) if text.is_empty() || text.contains([' ', '"', '=']) => {
@@ -238,10 +243,10 @@ impl Format {
             }
             Self::Json => {
                 let mut object: Map<String, Value> =
-                    told.fields.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
-                let level = told.level.as_str().to_lowercase();
+                    entry.fields.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
+                let level = entry.level.as_str().to_lowercase();
                 for (name, value) in
-                    [("time", time.as_str()), ("level", &level), ("target", told.target), ("message", &told.message)]
+                    [("time", time.as_str()), ("level", &level), ("target", entry.target), ("message", &entry.message)]
                 {
                     object.insert(name.to_owned(), value.into());
                 }
@@ -251,7 +256,8 @@ impl Format {
     }
 }
 
-/// Appends a text without what would end the line or steer a terminal: names and messages of others are in it.
+/// Appends `text` with control characters escaped, so that untrusted input cannot inject lines or
+/// terminal escape sequences.
 fn escape(line: &mut String, text: &str) {
     for letter in text.chars() {
         match letter.is_control() {
@@ -261,7 +267,8 @@ fn escape(line: &mut String, text: &str) {
     }
 }
 
-/// The layer that makes lines. Fields of the spans around an event are fields of its line.
+/// A `tracing` layer that formats each event as a line, including the fields of its enclosing
+/// spans.
 struct Lines<W> {
     format: Format,
     write: W,
@@ -291,7 +298,7 @@ where
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let mut own = Fields::default();
         event.record(&mut own);
-        let mut told = Told {
+        let mut entry = LogEntry {
             level: *event.metadata().level(),
             target: event.metadata().target(),
             message: String::new(),
@@ -300,19 +307,19 @@ where
         for span in context.event_scope(event).into_iter().flat_map(|scope| scope.from_root()) {
             let extensions = span.extensions();
             let Some(Fields(fields)) = extensions.get::<Fields>() else { continue };
-            told.fields.extend(fields.iter().cloned());
+            entry.fields.extend(fields.iter().cloned());
         }
         for (name, value) in own.0 {
             match (name, value) {
-                ("message", Value::String(text)) => told.message = text,
-                // What the event itself says stands over its spans.
+                ("message", Value::String(text)) => entry.message = text,
+                // Event fields override span fields of the same name.
                 (name, value) => {
-                    told.fields.retain(|(known, _)| *known != name);
-                    told.fields.push((name, value));
+                    entry.fields.retain(|(known, _)| *known != name);
+                    entry.fields.push((name, value));
                 }
             }
         }
-        (self.write)(self.format.line(&told));
+        (self.write)(self.format.line(&entry));
     }
 }
 
@@ -364,11 +371,11 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_names_levels_by_target_and_refuses_what_is_none() {
+    fn filter_sets_levels_per_target_and_rejects_unknown_levels() {
         let filter: Filter = "node=debug, p2p=warn".parse().unwrap();
         let targets = filter.targets(LevelFilter::INFO);
         assert!(targets.would_enable("node::api", &Level::DEBUG) && !targets.would_enable("p2p::swarm", &Level::INFO));
-        assert!(targets.would_enable("image::pull", &Level::INFO), "what is not named keeps its level");
+        assert!(targets.would_enable("image::pull", &Level::INFO), "other targets keep the default level");
         for text in ["loud", "node=loud", "", "node"] {
             assert!(text.parse::<Filter>().is_err(), "{text}");
         }

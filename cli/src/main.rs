@@ -1,8 +1,8 @@
-//! The command `shoal`: parses arguments, composes the crates, prints results.
+//! The `shoal` binary: parses arguments, calls the library crates and prints results.
 
 #![recursion_limit = "256"]
 
-// First: its `println!` is that of all others.
+// Declared first, so that its print macros shadow std's in all other modules.
 #[macro_use]
 mod output;
 mod commands;
@@ -20,45 +20,47 @@ use std::process::ExitCode;
 /// The first line of help.
 const ABOUT: &str = "Containers on one host and on many: no daemon, no leader";
 
-/// Returns the definition of every command, with the overview as the first page of help.
+/// Returns the full clap definition, with the custom top-level help.
 fn definition() -> clap::Command {
     program(commands::all()).override_help(commands::about::overview())
 }
 
-/// Returns the definition of a program with these commands.
+/// Returns a clap definition of `shoal` that contains only `commands`.
 fn program(commands: impl Iterator<Item = &'static Command>) -> clap::Command {
     let command = <Global as clap::Args>::augment_args(clap::Command::new("shoal").disable_help_subcommand(true));
     let command = command.version(env!("CARGO_PKG_VERSION")).about(ABOUT);
     let command = commands::with_commands(command, commands);
-    if has_empty_variables() { blind(command) } else { command }
+    if has_empty_variables() { without_empty_env(command) } else { command }
 }
 
 fn has_empty_variables() -> bool {
     std::env::vars_os().any(|(_, value)| value.is_empty())
 }
 
-/// Without the variables that are empty.
-fn blind(command: clap::Command) -> clap::Command {
-    blind_to(command, &|name| std::env::var_os(name).is_some_and(|value| value.is_empty()))
+/// Makes clap treat empty environment variables as unset.
+fn without_empty_env(command: clap::Command) -> clap::Command {
+    ignore_env(command, &|name| std::env::var_os(name).is_some_and(|value| value.is_empty()))
 }
 
-/// The command and all below it, without the variables that count as none: an empty one is as one that is not there.
-fn blind_to(command: clap::Command, is_none: &dyn Fn(&std::ffi::OsStr) -> bool) -> clap::Command {
+/// Recursively removes the environment variable from each argument for which `is_none` matches the
+/// variable's name.
+fn ignore_env(command: clap::Command, is_none: &dyn Fn(&std::ffi::OsStr) -> bool) -> clap::Command {
     let command = command.mut_args(|arg| match arg.get_env().is_some_and(is_none) {
         true => arg.env(clap::builder::Resettable::Reset),
         false => arg,
     });
-    command.mut_subcommands(|below| blind_to(below, is_none))
+    command.mut_subcommands(|below| ignore_env(below, is_none))
 }
 
-/// Reads a command line: its words, fenced, and what they mean.
+/// Parses a command line. Returns the normalized arguments and clap's result.
 fn read(given: &[OsString]) -> (Vec<OsString>, Result<clap::ArgMatches, clap::Error>) {
     let by = |definition: clap::Command| {
-        let words = words::fenced(&definition, given.to_vec());
+        let words = words::normalize(&definition, given.to_vec());
         let matches = definition.try_get_matches_from(line(&words));
         (words, matches)
     };
-    // Defining one command is a tenth of the work of defining all, which only help and errors need.
+    // Try with only the requested command defined, which is ten times faster. Only help and errors
+    // need the full definition.
     let name = words::names(given).next();
     match commands::all().find(|command| Some(command.name) == name).map(|command| by(program([command].into_iter()))) {
         Some((words, Ok(matches))) => (words, Ok(matches)),
@@ -69,7 +71,7 @@ fn read(given: &[OsString]) -> (Vec<OsString>, Result<clap::ArgMatches, clap::Er
 fn main() -> ExitCode {
     let mut given: Vec<OsString> = std::env::args_os().skip(1).collect();
     if given == ["-v"] {
-        // As docker has it.
+        // Like docker, accept `-v` for `--version`.
         given = vec!["--version".into()];
     }
     let refused = |error: clap::Error| {
@@ -89,13 +91,13 @@ fn main() -> ExitCode {
     commands::run(matches).unwrap_or_else(|error| error.report())
 }
 
-/// The whole line again: this program's name and the words.
+/// Prepends the program name to the arguments.
 fn line(words: &[OsString]) -> impl Iterator<Item = OsString> {
     let program = std::env::args_os().next().unwrap_or_else(|| "shoal".into());
     std::iter::once(program).chain(words.iter().cloned())
 }
 
-/// The command line with the flags of `config.toml` that it did not give itself.
+/// Applies the defaults from `config.toml`, parsing the command line again if any were added.
 fn with_defaults(
     words: &[OsString],
     matches: clap::ArgMatches,
@@ -107,7 +109,7 @@ fn with_defaults(
     let roots = engine::Roots::from_option(root.map(std::path::PathBuf::as_path))?;
     let files = roots.configs();
     if !files.iter().any(|file| file.exists()) {
-        // The usual case, without the cost of the definitions.
+        // Fast path: without a config file, there is no need to build the full definition.
         return Ok(Ok(matches));
     }
     let definition = definition();
@@ -116,7 +118,7 @@ fn with_defaults(
     Ok(definition.try_get_matches_from(line(&words)))
 }
 
-/// Returns the exit code of a command line that cannot be read.
+/// Returns the exit code for a command-line parsing error.
 fn usage_code(error: &clap::Error, words: &[OsString]) -> u8 {
     if error.exit_code() == 0 { 0 } else { commands::exit_code(words::names(words)).unwrap_or(2) }
 }
@@ -126,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_flag_of_a_verb_with_codes_of_its_own_ends_with_125() {
+    fn usage_errors_of_run_and_exec_exit_with_125() {
         let code = |line: &str| {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             let error = definition().try_get_matches_from(&words).expect_err("it cannot be read");
@@ -141,17 +143,21 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_variable_is_as_none() {
-        let blind = blind_to(definition(), &|name| name == "SHOAL_ROOT" || name == "DOCKER_DEFAULT_PLATFORM");
-        let run = blind.find_subcommand("run").expect("run");
+    fn empty_environment_variable_is_treated_as_unset() {
+        let without_empty_env =
+            ignore_env(definition(), &|name| name == "SHOAL_ROOT" || name == "DOCKER_DEFAULT_PLATFORM");
+        let run = without_empty_env.find_subcommand("run").expect("run");
         assert!(run.get_arguments().find(|arg| arg.get_id() == "platform").expect("a flag").get_env().is_none());
-        assert!(blind.get_arguments().find(|arg| arg.get_id() == "root").expect("a flag").get_env().is_none());
-        let serve = blind.find_subcommand("image").and_then(|image| image.find_subcommand("serve")).expect("serve");
+        assert!(
+            without_empty_env.get_arguments().find(|arg| arg.get_id() == "root").expect("a flag").get_env().is_none()
+        );
+        let serve =
+            without_empty_env.find_subcommand("image").and_then(|image| image.find_subcommand("serve")).expect("serve");
         assert!(serve.get_arguments().any(|arg| arg.get_env().is_some_and(|name| name == "SHOAL_REGISTRY_LISTEN")));
     }
 
     #[test]
-    fn every_verb_and_every_argument_has_a_help_text() {
+    fn every_command_and_argument_has_a_help_text() {
         fn look(command: &clap::Command, path: &str, bare: &mut Vec<String>) {
             for below in command.get_subcommands().filter(|below| !below.is_hide_set() && below.get_name() != "help") {
                 let path = format!("{path} {}", below.get_name());

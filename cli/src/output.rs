@@ -1,25 +1,26 @@
-//! Printing: tables, JSON, Go templates. stdout is data, stderr is everything else.
+//! Output as tables, JSON or Go templates. Results go to stdout and diagnostics to stderr.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// As std's, but without a panic when nobody reads any more (`| head`, `| grep -q`): what the command does, it does to its end.
+/// Like `std::println!`, but does not panic on a closed pipe (`| head`), so the command can finish
+/// its work.
 macro_rules! println {
     () => { $crate::output::print(format_args!("\n")) };
     ($($text:tt)*) => { $crate::output::print(format_args!("{}\n", format_args!($($text)*))) };
 }
 
-/// As std's, but without a panic when nobody reads any more.
+/// Like `std::print!`, but does not panic on a closed pipe.
 macro_rules! print {
     ($($text:tt)*) => { $crate::output::print(format_args!($($text)*)) };
 }
 
-/// As std's, but without a panic when nobody reads any more.
+/// Like `std::eprintln!`, but does not panic on a closed pipe.
 macro_rules! eprintln {
-    () => { $crate::output::complain(format_args!("\n")) };
-    ($($text:tt)*) => { $crate::output::complain(format_args!("{}\n", format_args!($($text)*))) };
+    () => { $crate::output::print_stderr(format_args!("\n")) };
+    ($($text:tt)*) => { $crate::output::print_stderr(format_args!("{}\n", format_args!($($text)*))) };
 }
 
 pub(crate) mod file;
@@ -30,15 +31,15 @@ pub(crate) mod template;
 pub(crate) use format::{Column, Format};
 pub(crate) use template::Template;
 
-/// Whether stdout takes no more.
+/// Set once a write to stdout has failed.
 static CLOSED: AtomicBool = AtomicBool::new(false);
 
-/// Whether nobody reads what is printed; whoever would print for ever then ends.
+/// Returns `true` if a write to stdout has failed. Streaming commands use this to exit.
 pub(crate) fn closed() -> bool {
     CLOSED.load(Ordering::Relaxed)
 }
 
-/// Prints on stdout, as long as somebody reads.
+/// Writes to stdout, unless an earlier write has failed.
 pub(crate) fn print(text: fmt::Arguments<'_>) {
     if closed() {
         return;
@@ -46,17 +47,17 @@ pub(crate) fn print(text: fmt::Arguments<'_>) {
     if let Err(error) = io::stdout().lock().write_fmt(text) {
         CLOSED.store(true, Ordering::Relaxed);
         if error.kind() != io::ErrorKind::BrokenPipe {
-            complain(format_args!("shoal: write to stdout: {error}\n"));
+            print_stderr(format_args!("shoal: write to stdout: {error}\n"));
         }
     }
 }
 
-/// Prints on stderr; where that is closed, nobody can be told.
-pub(crate) fn complain(text: fmt::Arguments<'_>) {
+/// Writes to stderr, ignoring errors.
+pub(crate) fn print_stderr(text: fmt::Arguments<'_>) {
     let _ = io::stderr().lock().write_fmt(text);
 }
 
-/// docker's LABELS: `KEY=VALUE,…`.
+/// Formats labels for docker's LABELS column: `KEY=VALUE,…`.
 pub(crate) fn labels(labels: &BTreeMap<String, String>) -> String {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }

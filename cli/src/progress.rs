@@ -1,6 +1,6 @@
-//! Progress of long work on stderr: bars on a terminal, plain lines elsewhere, JSON lines for programs.
+//! Progress output on stderr, as bars, plain lines or JSON lines.
 //!
-//! In: events of the image crate. Out: text on stderr only. Never a control character unless stderr is a terminal.
+//! Terminal control sequences are used only if stderr is a terminal.
 
 use clap::ValueEnum;
 use image::progress::{Content, Event, Progress};
@@ -11,24 +11,24 @@ use std::io::{IsTerminal as _, Write as _};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// JSON lines about moved bytes come at most this often for each blob.
+/// Minimum interval between JSON progress updates for one blob.
 const JSON_EVERY: Duration = Duration::from_millis(200);
 
-/// How progress is shown.
+/// The style of progress output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub(crate) enum Mode {
-    /// Bars on a terminal, plain lines elsewhere
+    /// Progress bars on a terminal, plain text otherwise
     #[default]
     Auto,
-    /// One line when something begins or ends
+    /// Plain text, one line per event
     Plain,
-    /// One JSON object a line
+    /// One JSON object per line
     Json,
-    /// Nothing
+    /// No progress output
     None,
 }
 
-/// Shows events.
+/// Prints the progress events of image operations in the selected style.
 pub(crate) enum Reporter {
     Bars(Mutex<Bars>),
     Plain(Mutex<HashMap<Digest, u64>>),
@@ -36,7 +36,7 @@ pub(crate) enum Reporter {
     Quiet,
 }
 
-/// What the bars are about.
+/// The terminal progress bars, one per blob.
 pub(crate) struct Bars {
     all: MultiProgress,
     by_digest: HashMap<Digest, ProgressBar>,
@@ -44,7 +44,8 @@ pub(crate) struct Bars {
 }
 
 impl Reporter {
-    /// Chooses by flag and by what stderr is. `verb` is what a finished blob is called ("Pull complete", "Pushed").
+    /// Creates a reporter for `mode`. `verb` is the label shown for a finished blob, such as
+    /// "Pushed".
     pub(crate) fn new(mode: Mode, quiet: bool, verb: &'static str) -> Self {
         let terminal = std::io::stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb");
         match mode {
@@ -113,7 +114,7 @@ impl Bars {
 
 fn plain(sizes: &mut HashMap<Digest, u64>, event: &Event<'_>) {
     let mut err = std::io::stderr().lock();
-    // A stderr that is gone is no reason to stop the work.
+    // Ignore write errors: a closed stderr must not abort the transfer.
     let _ = match event {
         Event::Queued { digest, size, .. } => {
             sizes.insert(**digest, *size);
@@ -159,7 +160,7 @@ fn json(last: &mut HashMap<Digest, Instant>, event: &Event<'_>) {
     let _ = writeln!(std::io::stderr().lock(), "{line}");
 }
 
-/// How far the copy of one thing is: a bar on a terminal, nothing elsewhere.
+/// A progress bar for a single transfer, shown only on a terminal.
 #[derive(Debug)]
 pub(crate) struct Transfer {
     bar: ProgressBar,
@@ -167,7 +168,7 @@ pub(crate) struct Transfer {
 }
 
 impl Transfer {
-    /// Begins with the name of what is copied.
+    /// Creates a progress bar labeled `name`.
     pub(crate) fn new(name: &str) -> Self {
         let style = "{prefix} {bar:28} {bytes:>10}/{total_bytes:<10} {bytes_per_sec:>12} {eta:>4} {msg}";
         let style = ProgressStyle::with_template(style).unwrap_or_else(|_| ProgressStyle::default_bar());
@@ -175,24 +176,24 @@ impl Transfer {
         Self { bar: bar.with_style(style).with_prefix(name.to_owned()), begun: std::cell::Cell::new(false) }
     }
 
-    /// Shows how many bytes have passed, and how many there are about.
+    /// Updates the bytes transferred and the estimated total.
     pub(crate) fn show(&self, done: u64, total: u64) {
         self.begun.set(true);
         self.bar.set_length(total);
         self.bar.set_position(done);
     }
 
-    /// Says what the copy waits for.
+    /// Sets the status message next to the bar.
     pub(crate) fn say(&self, text: &str) {
         self.bar.set_message(text.to_owned());
     }
 
-    /// Whether anything was shown.
+    /// Returns `true` once any progress has been reported.
     pub(crate) fn is_begun(&self) -> bool {
         self.begun.get()
     }
 
-    /// Leaves a full bar behind.
+    /// Completes the bar and leaves it on screen.
     pub(crate) fn end(&self) {
         self.bar.set_position(self.bar.length().unwrap_or(0));
         self.bar.abandon();

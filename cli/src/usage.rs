@@ -1,79 +1,81 @@
-//! A command line that cannot be read, told in the one shape of every failure: `shoal:` what, `hint:` what to do next.
+//! Formats clap's usage errors like all other errors: a `shoal:` line followed by `hint:` lines.
 //!
-//! In: clap's error. Out: text on stderr; help and the version, which are no failures, on stdout. The exit code is the caller's.
+//! Errors go to stderr; requested help and version output go to stdout. The caller sets the exit
+//! code.
 
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorFormatter, ErrorKind};
 use std::error::Error as _;
 use std::ffi::OsString;
 
-/// docker's and podman's verbs that are not here, and what to do instead.
-const VERBS_ELSEWHERE: [(&str, &str); 21] = [
+/// Unsupported docker and podman commands, with suggested alternatives.
+const UNSUPPORTED_COMMANDS: [(&str, &str); 21] = [
     (
         "build",
-        "not here yet: build with `buildah bud -t NAME .`, then `buildah push NAME oci-archive:FILE` and `shoal load -i FILE`",
+        "not supported yet: build with `buildah bud -t NAME .`, then `buildah push NAME oci-archive:FILE` and `shoal load -i FILE`",
     ),
-    ("buildx", "not here yet: build with `buildah bud`, then `shoal load`"),
-    ("builder", "not here yet: build with `buildah bud`, then `shoal load`"),
+    ("buildx", "not supported yet: build with `buildah bud`, then `shoal load`"),
+    ("builder", "not supported yet: build with `buildah bud`, then `shoal load`"),
+    ("compose", "`shoal stack deploy -c compose.yaml NAME` runs compose files on a mesh, which can be a single node"),
     (
-        "compose",
-        "`shoal stack deploy -c compose.yaml NAME` runs compose files on the nodes of a mesh, also of one node",
+        "swarm",
+        "`shoal mesh up` creates a mesh, `shoal mesh up --join TOKEN` joins one; there are no dedicated managers",
     ),
-    ("swarm", "`shoal mesh up` makes a mesh, `shoal mesh up --join TOKEN` joins one; no node is a manager"),
     ("promote", "not needed: every node is a manager"),
-    ("demote", "not here: every node is a manager; `shoal node drain` keeps services away from one"),
-    ("secret", "not here yet: mount a file (`--secret` of run), or keep the value in `shoal kv`"),
-    ("config", "not here yet: mount a file, or keep the value in `shoal kv`"),
-    ("context", "there is no daemon to point at: --root names another state, SHOAL_HOST another node's socket"),
+    ("demote", "not supported: every node is a manager; `shoal node drain` keeps services away from one"),
+    ("secret", "not supported yet: mount a file (`--secret` of run), or keep the value in `shoal kv`"),
+    ("config", "not supported yet: mount a file, or keep the value in `shoal kv`"),
+    ("context", "there is no daemon to connect to: --root selects a state directory, SHOAL_HOST a node's socket"),
     ("plugin", "there are no plugins"),
-    ("search", "registries are not searched: name the image whole, as in `shoal pull REGISTRY/NAME:TAG`"),
-    ("trust", "signatures are judged by containers-policy.json: see `shoal pull --help`"),
-    ("scout", "not here: scan a `shoal save` archive with the tool of your choice"),
-    ("pod", "not here: `--network container:NAME` and `--pid container:NAME` share a container's namespaces"),
-    ("play", "not here: `shoal stack deploy` reads compose files"),
-    ("kube", "not here: `shoal stack deploy` reads compose files"),
-    ("machine", "not here: shoal runs on Linux itself"),
-    ("unshare", "not here: rootless commands enter the user namespace by themselves"),
-    ("mount", "not here: `shoal cp` reads and writes a container's files"),
-    ("init", "not here"),
+    ("search", "not supported: use the full image name, as in `shoal pull REGISTRY/NAME:TAG`"),
+    ("trust", "signatures are verified according to containers-policy.json: see `shoal pull --help`"),
+    ("scout", "not supported: scan a `shoal save` archive with the tool of your choice"),
+    ("pod", "not supported: `--network container:NAME` and `--pid container:NAME` share a container's namespaces"),
+    ("play", "not supported: `shoal stack deploy` reads compose files"),
+    ("kube", "not supported: `shoal stack deploy` reads compose files"),
+    ("machine", "not supported: shoal runs on Linux itself"),
+    ("unshare", "not supported: rootless commands enter the user namespace by themselves"),
+    ("mount", "not supported: `shoal cp` reads and writes a container's files"),
+    ("init", "not supported"),
 ];
 
-/// docker's and podman's flags that are not here, and why.
-const FLAGS_ELSEWHERE: [(&str, &str); 18] = [
-    ("-H", "there is no daemon to point at: SHOAL_HOST names another node's socket"),
-    ("-c", "there is no daemon to point at: --root names another state, SHOAL_HOST another node's socket"),
-    ("--context", "there is no daemon to point at: --root names another state, SHOAL_HOST another node's socket"),
-    ("--gpus", "not here yet: pass the devices with --device"),
-    ("--link", "not here: containers of one `shoal network create`d network know each other by name"),
+/// Unsupported docker and podman flags, with an explanation or alternative.
+const UNSUPPORTED_FLAGS: [(&str, &str); 18] = [
+    ("-H", "there is no daemon to connect to: SHOAL_HOST names another node's socket"),
+    ("-c", "there is no daemon to connect to: --root selects a state directory, SHOAL_HOST a node's socket"),
+    ("--context", "there is no daemon to connect to: --root selects a state directory, SHOAL_HOST a node's socket"),
+    ("--gpus", "not supported yet: pass the devices with --device"),
+    ("--link", "not supported: containers on a network from `shoal network create` reach each other by name"),
     ("--isolation", "only for Windows"),
     ("--platform-os", "only for Windows"),
-    ("--config", "not here yet: mount a file"),
-    ("--pod", "not here: `--network container:NAME` shares a container's network"),
-    ("--volume-driver", "not here: NFS and others are options of `shoal volume create`"),
-    ("--storage-opt", "not here yet"),
-    ("--runtime", "$SHOAL_RUNTIME names another program with runc's command line"),
+    ("--config", "not supported yet: mount a file"),
+    ("--pod", "not supported: `--network container:NAME` shares a container's network"),
+    ("--volume-driver", "not supported: NFS and others are options of `shoal volume create`"),
+    ("--storage-opt", "not supported yet"),
+    ("--runtime", "$SHOAL_RUNTIME selects another runc-compatible runtime"),
     ("--kernel-memory", "kernels no longer have it: --memory counts the kernel's memory too"),
-    ("--cpu-rt-period", "not here: --cap-add SYS_NICE with --ulimit rtprio lets programs ask for real time"),
-    ("--cpu-rt-runtime", "not here: --cap-add SYS_NICE with --ulimit rtprio lets programs ask for real time"),
-    ("--disable-content-trust", "not needed: signatures are judged by containers-policy.json"),
-    ("--link-local-ip", "not here: --ip and --ip6 give addresses of the network's subnets"),
-    ("--use-api-socket", "there is no daemon whose socket could be given"),
+    ("--cpu-rt-period", "not supported: --cap-add SYS_NICE with --ulimit rtprio allows real-time scheduling"),
+    ("--cpu-rt-runtime", "not supported: --cap-add SYS_NICE with --ulimit rtprio allows real-time scheduling"),
+    ("--disable-content-trust", "not needed: signatures are verified according to containers-policy.json"),
+    ("--link-local-ip", "not supported: --ip and --ip6 give addresses of the network's subnets"),
+    ("--use-api-socket", "there is no daemon socket to mount"),
 ];
 
-/// Words that take something away. They are never suggested for a word that is not known: who is in a hurry types what the
-/// hint says.
+/// Words that mark a command or flag as destructive. These are never suggested for a typo, because
+/// a user might follow the hint without thinking.
 const DESTRUCTIVE: [&str; 17] = [
     "clean", "clear", "delete", "down", "drain", "evict", "force", "kill", "leave", "prune", "purge", "remove",
     "reset", "restore", "revoke", "rm", "rmi",
 ];
 
-/// Whether a verb or a flag takes something away: `rm`, `--env-rm`, `--force-new-volume`.
+/// Returns `true` if a command or flag is destructive, such as `rm`, `--env-rm` or
+/// `--force-new-volume`.
 fn is_destructive(word: &str) -> bool {
     word.trim_start_matches('-').split('-').any(|part| DESTRUCTIVE.contains(&part))
 }
 
-/// Prints the help or the version that was asked for, or the error with hints. `words` are those after the
-/// program's name.
+/// Prints the requested help or version, or a usage error with hints. `words` are the arguments
+/// without the program name.
 pub(crate) fn report(error: clap::Error, words: &[OsString]) {
     let printed = match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
@@ -81,11 +83,11 @@ pub(crate) fn report(error: clap::Error, words: &[OsString]) {
         }
         _ => explained(error, words).print(),
     };
-    // What cannot be printed now has no other place to go.
+    // A failure to print cannot be reported anywhere.
     printed.ok();
 }
 
-/// Adds the usage and the name of the command that `words` name, and hints of our own.
+/// Adds the invoked command's usage line and shoal's own hints to a clap error.
 fn explained(mut error: clap::Error, words: &[OsString]) -> clap::error::Error<Format> {
     let mut definition = crate::definition();
     definition.build();
@@ -96,7 +98,7 @@ fn explained(mut error: clap::Error, words: &[OsString]) -> clap::error::Error<F
         }
         command = command.find_subcommand_mut(word).expect("it was found");
     }
-    let hint = elsewhere(&error).map(str::to_owned).or_else(|| adding(&error, command));
+    let hint = unsupported_hint(&error).map(str::to_owned).or_else(|| adding(&error, command));
     if let Some(hint) = hint {
         for kind in SUGGESTIONS {
             error.remove(kind);
@@ -109,11 +111,11 @@ fn explained(mut error: clap::Error, words: &[OsString]) -> clap::error::Error<F
     error.apply()
 }
 
-/// Returns what to do in place of a word that other tools have and this one has not.
-fn elsewhere(error: &clap::Error) -> Option<&'static str> {
+/// Returns a hint if the unknown command or flag is one from docker or podman.
+fn unsupported_hint(error: &clap::Error) -> Option<&'static str> {
     let (table, word): (&[(&str, &'static str)], _) = match error.kind() {
-        ErrorKind::InvalidSubcommand => (&VERBS_ELSEWHERE, error.get(ContextKind::InvalidSubcommand)),
-        ErrorKind::UnknownArgument => (&FLAGS_ELSEWHERE, error.get(ContextKind::InvalidArg)),
+        ErrorKind::InvalidSubcommand => (&UNSUPPORTED_COMMANDS, error.get(ContextKind::InvalidSubcommand)),
+        ErrorKind::UnknownArgument => (&UNSUPPORTED_FLAGS, error.get(ContextKind::InvalidArg)),
         _ => return None,
     };
     let Some(ContextValue::String(word)) = word else { return None };
@@ -121,19 +123,19 @@ fn elsewhere(error: &clap::Error) -> Option<&'static str> {
     table.iter().find(|(name, _)| *name == word).map(|(_, instead)| *instead)
 }
 
-/// Returns a hint to the flag `--NAME-add` that a command has in place of an unknown `--NAME`.
+/// Suggests `--NAME-add` for an unknown flag `--NAME`, if the command has such a flag.
 fn adding(error: &clap::Error, command: &clap::Command) -> Option<String> {
     let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg) else { return None };
     let name = format!("{}-add", flag.strip_prefix("--")?.split('=').next()?);
     let is_there = command.get_arguments().any(|arg| arg.get_long() == Some(&name));
-    is_there.then(|| format!("'--{name}' adds to what there is"))
+    is_there.then(|| format!("use '--{name}' to add a value"))
 }
 
-/// Names that are like the wrong one.
+/// The context entries in which clap stores its "did you mean" suggestions.
 const SUGGESTIONS: [ContextKind; 3] =
     [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg, ContextKind::SuggestedValue];
 
-/// The one shape of every failure: `shoal:` what, `hint:` what to do next.
+/// A clap error formatter that prints a `shoal:` line followed by hints and usage.
 struct Format;
 
 impl ErrorFormatter for Format {
@@ -171,7 +173,7 @@ fn texts(value: Option<&ContextValue>) -> &[String] {
     }
 }
 
-/// Says what is wrong, in clap's words.
+/// Returns the main error message, using clap's standard wording.
 fn message(error: &clap::error::Error<Format>) -> String {
     let get = |kind| texts(error.get(kind));
     let text = |kind| get(kind).first().map_or("", String::as_str);
@@ -222,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_verb_and_a_wrong_flag_name_what_was_meant() {
+    fn misspelled_commands_and_flags_get_suggestions() {
         let verb = said(&["shoal", "imagse"]);
         assert!(verb.starts_with("shoal: unrecognized subcommand 'imagse'\n"), "{verb}");
         assert!(verb.contains("hint:") && verb.contains("'images'"), "{verb}");
@@ -232,17 +234,17 @@ mod tests {
     }
 
     #[test]
-    fn no_suggestion_takes_something_away() {
+    fn destructive_commands_and_flags_are_never_suggested() {
         let verb = said(&["shoal", "node", "promote", "n1"]);
         assert!(verb.contains("every node is a manager") && !verb.contains("'rm'"), "{verb}");
         let flag = said(&["shoal", "service", "update", "--env", "A=1", "web"]);
         assert!(flag.contains("'--env-add'") && !flag.contains("--env-rm'"), "{flag}");
-        // Every verb and flag there is, with a letter too many.
+        // Misspell each subcommand and flag by appending a letter.
         fn look(command: &clap::Command, path: &[String]) {
             for below in command.get_subcommands() {
                 let path = [path, &[below.get_name().to_owned()]].concat();
                 let mut wrong = path.clone();
-                wrong.last_mut().expect("a verb").push('x');
+                wrong.last_mut().expect("a command").push('x');
                 let longs = below.get_arguments().filter_map(|arg| arg.get_long());
                 let flags = longs.map(|long| [path.as_slice(), &[format!("--{long}x")]].concat());
                 for words in flags.chain([wrong]) {
@@ -263,12 +265,12 @@ mod tests {
     }
 
     #[test]
-    fn a_word_of_other_tools_is_answered_with_what_there_is_instead() {
+    fn unsupported_docker_commands_and_flags_get_alternatives() {
         let verb = said(&["shoal", "swarm", "init"]);
         assert!(verb.contains("shoal mesh up") && !verb.contains("'start'"), "{verb}");
         let flag = said(&["shoal", "run", "--gpus", "all", "image"]);
         assert!(flag.contains("--device") && !flag.contains("as a value"), "{flag}");
-        for (verb, _) in super::VERBS_ELSEWHERE {
+        for (verb, _) in super::UNSUPPORTED_COMMANDS {
             assert!(definition().try_get_matches_from(["shoal", verb]).is_err(), "{verb} is here");
         }
     }

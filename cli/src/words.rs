@@ -1,17 +1,17 @@
-//! Where the flags of a verb end, as docker reads a line: at its first argument that is no flag.
+//! Normalizes command-line arguments so that clap parses them as docker does.
 //!
-//! In: the words of one command line and the definition of every command. Out: the same words, with `--` behind the image (or
-//! the container) of a verb that takes a command, so that `run IMAGE --init` gives `--init` to the container although `run`
-//! has a flag of that name. A line that is not understood is left as it is: the parser says what is wrong with it.
+//! For commands such as `run` and `exec`, `--` is inserted after the image or container.
+//! `run IMAGE --init` thus passes `--init` to the container, although `run` has a flag of that
+//! name. Unrecognized arguments are left unchanged for clap to report.
 
 use clap::{Arg, ArgAction, Command};
 use std::ffi::OsString;
 
-/// Flags of every command; each takes a value.
+/// Global flags, all of which take a value.
 const GLOBAL: [&str; 3] = ["--root", "--log-level", "--log-format"];
 
-/// Returns the words that are no flags: the names of commands come first. Only [`GLOBAL`] flags may stand
-/// before them with a value of their own.
+/// Returns the arguments that are not flags, starting with the command names. Only the values of
+/// [`GLOBAL`] flags are skipped.
 pub(crate) fn names(words: &[OsString]) -> impl Iterator<Item = &str> {
     let mut words = words.iter();
     std::iter::from_fn(move || {
@@ -25,17 +25,18 @@ pub(crate) fn names(words: &[OsString]) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Puts `--` behind the first argument of a verb whose last one takes all that follows. `words` are those after the program's
-/// name.
-pub(crate) fn fenced(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
+/// Normalizes boolean flags and inserts `--` before a trailing container command. `words` are the
+/// arguments without the program name.
+pub(crate) fn normalize(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
     let mut words = switched(definition, words);
-    if let Some(at) = fence(definition, &words) {
+    if let Some(at) = command_start(definition, &words) {
         words.insert(at, "--".into());
     }
     words
 }
 
-/// Reads `--rm=true` and `--rm=false` as docker does: a switch that is given, and one that is not, whatever was said before.
+/// Rewrites boolean flags with a value: `--rm=true` becomes `--rm`, and `--rm=false` is dropped. As
+/// in docker, either overrides earlier occurrences.
 fn switched(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
     let (mut command, mut out) = (definition, Vec::with_capacity(words.len()));
     let mut words = words.into_iter();
@@ -66,7 +67,7 @@ fn switched(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
             let ends = text == "--"
                 || match below {
                     Some(below) => below.map(|below| command = below).is_none(),
-                    // What follows the image is the container's.
+                    // Arguments after the image belong to the container's command.
                     None => command.get_positionals().last().is_some_and(Arg::is_trailing_var_arg_set),
                 };
             out.push(word);
@@ -79,7 +80,8 @@ fn switched(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
     out
 }
 
-/// A switch with a value: its name, whether it is on, and all its names.
+/// Parses a boolean flag with a value. Returns the name as typed, the value, and all names of the
+/// flag.
 fn switch(definition: &Command, command: &Command, word: &str) -> Option<(String, bool, Vec<String>)> {
     let (name, value) = word.split_once('=')?;
     let on = match value {
@@ -99,14 +101,14 @@ fn switch(definition: &Command, command: &Command, word: &str) -> Option<(String
     Some((name.to_owned(), on, all))
 }
 
-/// The place behind the first argument, when something follows it there.
-fn fence(definition: &Command, words: &[OsString]) -> Option<usize> {
+/// Returns the index at which the trailing container command starts, if `--` is needed there.
+fn command_start(definition: &Command, words: &[OsString]) -> Option<usize> {
     let (mut command, mut at) = (definition, 0);
     loop {
         let word = words.get(at)?.to_str()?;
         at += 1;
         if word == "--" {
-            // All that follows are arguments as it is.
+            // The user has already ended the flags with `--`.
             return None;
         }
         if word.len() > 1 && word.starts_with('-') {
@@ -115,13 +117,14 @@ fn fence(definition: &Command, words: &[OsString]) -> Option<usize> {
             command = command.find_subcommand(word)?;
         } else {
             let last = command.get_positionals().last()?;
-            let fences = last.is_trailing_var_arg_set() && command.get_positionals().count() == 2;
-            return (fences && at < words.len()).then_some(at);
+            let takes_command = last.is_trailing_var_arg_set() && command.get_positionals().count() == 2;
+            return (takes_command && at < words.len()).then_some(at);
         }
     }
 }
 
-/// Whether the value of a flag, or of the last of a cluster of short ones, is the next word. `None`: there is no such flag.
+/// Returns whether a flag or group of short flags takes the next argument as its value, or `None`
+/// if the flag is unknown.
 pub(crate) fn takes_the_next(definition: &Command, command: &Command, word: &str) -> Option<bool> {
     let find = |wanted: &dyn Fn(&Arg) -> bool| {
         let everywhere = definition.get_arguments().filter(|arg| arg.is_global_set());
@@ -138,14 +141,14 @@ pub(crate) fn takes_the_next(definition: &Command, command: &Command, word: &str
     while let Some(letter) = letters.next() {
         let arg = find(&|arg: &Arg| arg.get_short_and_visible_aliases().is_some_and(|all| all.contains(&letter)))?;
         if takes_a_value(arg) {
-            // What is left of the cluster is the value.
+            // Any remaining letters are the value, as in `-eA=b`.
             return Some(letters.as_str().is_empty());
         }
     }
     Some(false)
 }
 
-/// Whether a flag cannot be without a value. One that may be takes it behind `=` alone.
+/// Returns `true` if a flag requires a value. Optional values are recognized only after `=`.
 fn takes_a_value(arg: &Arg) -> bool {
     arg.get_action().takes_values() && arg.get_num_args().is_none_or(|count| count.min_values() > 0)
 }
@@ -157,11 +160,11 @@ mod tests {
 
     fn read(line: &str) -> String {
         let words = line.split(' ').map(OsString::from).collect();
-        fenced(&definition(), words).join(std::ffi::OsStr::new(" ")).to_string_lossy().into_owned()
+        normalize(&definition(), words).join(std::ffi::OsStr::new(" ")).to_string_lossy().into_owned()
     }
 
     #[test]
-    fn what_follows_the_image_is_the_containers() {
+    fn arguments_after_the_image_belong_to_the_container() {
         for (line, expected) in [
             ("run image --init", "run image -- --init"),
             ("run --init image --help", "run --init image -- --help"),
@@ -181,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_and_the_root_are_no_names() {
+    fn names_skips_flags_and_the_root_value() {
         let found = |line: &str| {
             let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             names(&words).next().map(str::to_owned)
@@ -204,7 +207,7 @@ mod tests {
             ("run -e --rm=true image", "run -e --rm=true image"),
             ("ps --all=t --no-trunc=0", "ps --all"),
             ("logs --follow=maybe box", "logs --follow=maybe box"),
-            // Waiting is the default, so `--detach=false` takes an earlier `-d` back and needs no flag of its own.
+            // Waiting is the default, so `--detach=false` only needs to cancel an earlier `-d`.
             ("service scale -d --detach=false web=2", "service scale web=2"),
             ("service scale --wait=false web=2", "service scale --wait=false web=2"),
             ("rm box --force=true", "rm box --force"),
@@ -215,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn every_switch_of_every_verb_may_have_a_value() {
+    fn every_boolean_flag_accepts_a_value() {
         fn look(definition: &Command, command: &Command, path: &[String]) {
             for arg in command.get_arguments().filter(|arg| matches!(arg.get_action(), ArgAction::SetTrue)) {
                 let Some(long) = arg.get_long() else { continue };
@@ -237,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_without_such_words_is_left_alone() {
+    fn lines_without_a_trailing_command_are_unchanged() {
         for line in [
             "run image",
             "run -- image --init",
@@ -254,8 +257,8 @@ mod tests {
     }
 
     #[test]
-    fn the_parser_gives_the_container_every_word_behind_the_image() {
-        let line = fenced(&definition(), ["run", "-i", "image", "--", "--init", "-d"].map(OsString::from).to_vec());
+    fn parser_passes_all_arguments_after_the_image_to_the_container() {
+        let line = normalize(&definition(), ["run", "-i", "image", "--", "--init", "-d"].map(OsString::from).to_vec());
         let matches =
             definition().try_get_matches_from([OsString::from("shoal")].into_iter().chain(line)).expect("a good line");
         let run = matches.subcommand_matches("run").expect("run");

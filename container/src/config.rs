@@ -1,5 +1,7 @@
-//! The description of one container: command line, compose files, services and the API write it, the
-//! engine stores and applies it, `inspect` prints it.
+//! The configuration of a container.
+//!
+//! It comes from the command line, a compose file, a service or the API. The engine stores and
+//! applies it, and `inspect` prints it.
 
 use crate::{Device, DeviceRate, HealthCheck, LogConfig, Mount, ParseError, RestartPolicy};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -9,10 +11,10 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 /// Number of milliseconds that stands for "no limit", as -1 does on the command line.
 pub const FOREVER: u64 = u64::MAX;
 
-/// Everything a user can ask of one container. An empty field means the default of `docker run`.
+/// All user settings of a container. An empty field means the default of `docker run`.
 ///
-/// The JSON form is that of a service's template in the mesh and in the API, and of the engine's
-/// records. Fields that a service cannot use are not in the API's schema.
+/// The same JSON form is used for service templates, both in the mesh and in the API, and for the
+/// engine's records. The API schema omits the fields that services do not support.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ContainerConfig {
@@ -29,23 +31,24 @@ pub struct ContainerConfig {
     /// Arguments after the image.
     #[serde(default, skip_serializing_if = "is_default")]
     pub args: Vec<String>,
-    /// `--entrypoint`; `Some([])` clears the image's.
+    /// Overrides the image's entrypoint (`--entrypoint`). An empty list clears it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub entrypoint: Option<Vec<String>>,
-    /// `-e`, `--env-file`: `NAME=VALUE`, the last one wins.
+    /// Environment variables as `NAME=VALUE` (`-e`, `--env-file`). Later entries override earlier
+    /// ones.
     #[serde(default, skip_serializing_if = "is_default")]
     pub env: Vec<String>,
-    /// `-l`, `--label-file`.
+    /// Container labels (`-l`, `--label-file`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub labels: BTreeMap<String, String>,
-    /// `--annotation`.
+    /// OCI annotations (`--annotation`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub annotations: BTreeMap<String, String>,
-    /// `-w`.
+    /// Working directory (`-w`).
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub workdir: String,
-    /// `-u`: name or id, with `:group`.
+    /// User name or id, optionally followed by `:group` (`-u`).
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub user: String,
@@ -53,39 +56,39 @@ pub struct ContainerConfig {
     #[serde(default, with = "octal", skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub umask: Option<u32>,
-    /// `--group-add`.
+    /// Supplementary groups (`--group-add`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub group_add: Vec<String>,
-    /// `-t`.
+    /// Allocates a pseudo-terminal (`-t`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub tty: bool,
-    /// `-i`.
+    /// Keeps stdin open (`-i`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub interactive: bool,
-    /// `-d`: nobody is attached at the start.
+    /// Starts the container in the background (`-d`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub detach: bool,
-    /// `--rm`.
+    /// Removes the container when it exits (`--rm`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub remove: bool,
-    /// `--init`.
+    /// Runs an init process as PID 1 (`--init`).
     #[serde(default)]
     pub init: bool,
-    /// `--restart`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub restart_policy: RestartPolicy,
-    /// `--health-*`; `None` takes the image's, `["NONE"]` switches it off.
+    /// Health check (`--health-*`). Defaults to the image's check; the test `["NONE"]` disables it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub healthcheck: Option<HealthCheck>,
-    /// `--log-driver`, `--log-opt`.
+    /// Log driver and its options (`--log-driver`, `--log-opt`).
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<LogConfig>"))]
     pub logging: LogConfig,
-    /// `--stop-signal`; empty for the image's or SIGTERM.
+    /// Signal that stops the container (`--stop-signal`). Defaults to the image's stop signal, then
+    /// to SIGTERM.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub stop_signal: String,
@@ -93,7 +96,7 @@ pub struct ContainerConfig {
     /// engine waits 10 s if it is `None`; a service always has a value.
     #[serde(default = "ten_seconds")]
     pub stop_grace_ms: Option<u64>,
-    /// `--timeout` in s: the container is killed after it; 0 means never.
+    /// Seconds after which the container is killed (`--timeout`); 0 means never.
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub timeout: u64,
@@ -101,72 +104,70 @@ pub struct ContainerConfig {
     /// `--network`: `bridge`, `host`, `none`, `container:NAME` or a network's name.
     #[serde(default, skip_serializing_if = "is_default")]
     pub networks: Vec<String>,
-    /// Settings of single networks, from `network connect` or the long form of `--network`. The
-    /// fields below apply to the networks that have no entry here.
+    /// Per-network settings, from `network connect` or the long form of `--network`. Networks
+    /// without an entry use the fields below.
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub endpoints: BTreeMap<String, Endpoint>,
-    /// `--network-alias`.
+    /// Additional DNS names (`--network-alias`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub network_aliases: Vec<String>,
-    /// `-p`, each as written.
+    /// Unparsed port mappings (`-p`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub publish: Vec<String>,
-    /// `-P`.
+    /// Publishes all exposed ports (`-P`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub publish_all: bool,
-    /// `--expose`.
+    /// Additional exposed ports (`--expose`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub expose: Vec<String>,
-    /// `--ip`.
+    /// Static IPv4 address (`--ip`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub ip: Option<String>,
-    /// `--ip6`.
+    /// Static IPv6 address (`--ip6`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub ip6: Option<String>,
-    /// `--mac-address`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub mac: Option<String>,
-    /// `-h`.
+    /// Host name of the container (`-h`).
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub hostname: String,
-    /// `--domainname`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub domainname: String,
-    /// `--add-host`, as `NAME:ADDRESS`.
+    /// Additional `/etc/hosts` entries as `NAME:ADDRESS` (`--add-host`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub hosts: Vec<String>,
-    /// `--dns`.
+    /// DNS servers (`--dns`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub dns: Vec<String>,
-    /// `--dns-search`.
+    /// DNS search domains (`--dns-search`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub dns_search: Vec<String>,
-    /// `--dns-option`.
+    /// Resolver options (`--dns-option`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub dns_options: Vec<String>,
-    /// `--link`, as `NAME:ALIAS`.
+    /// Links to other containers as `NAME:ALIAS` (`--link`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub links: Vec<String>,
 
-    /// `-v`, `--mount`, `--tmpfs`.
+    /// Volumes, bind mounts and tmpfs mounts (`-v`, `--mount`, `--tmpfs`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub mounts: Vec<Mount>,
-    /// `--volumes-from`.
+    /// Containers whose mounts this one inherits (`--volumes-from`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub volumes_from: Vec<String>,
-    /// `--read-only`.
+    /// Mounts the root file system read-only (`--read-only`).
     #[serde(default)]
     pub read_only: bool,
     /// `--shm-size` in bytes; 64 MiB when 0.
@@ -177,17 +178,17 @@ pub struct ContainerConfig {
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub secrets: Vec<String>,
 
-    /// `--privileged`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub privileged: bool,
-    /// `--cap-add`.
+    /// Capabilities to add (`--cap-add`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub cap_add: Vec<String>,
-    /// `--cap-drop`.
+    /// Capabilities to drop (`--cap-drop`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub cap_drop: Vec<String>,
-    /// `--security-opt`, each as written; a seccomp profile is read into `seccomp_profile`.
+    /// Unparsed `--security-opt` values. The contents of a seccomp profile are in
+    /// `seccomp_profile`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub security_opt: Vec<String>,
@@ -195,18 +196,16 @@ pub struct ContainerConfig {
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub seccomp_profile: Option<String>,
-    /// `--device`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub devices: Vec<Device>,
-    /// `--device-cgroup-rule`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub device_cgroup_rules: Vec<String>,
-    /// `--ulimit`, each as written; [`crate::Ulimit`] reads them.
+    /// Unparsed resource limits (`--ulimit`); see [`crate::Ulimit`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub ulimits: Vec<String>,
-    /// `--sysctl`.
+    /// Namespaced kernel parameters (`--sysctl`).
     #[serde(default, skip_serializing_if = "is_default")]
     pub sysctls: BTreeMap<String, String>,
     /// `--pid`: empty, `host` or `container:NAME`.
@@ -230,33 +229,31 @@ pub struct ContainerConfig {
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub cgroupns: String,
 
-    /// `--cgroup-parent`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub cgroup_parent: String,
-    /// Limits of its cgroup, and what a service reserves for it.
+    /// Cgroup limits and, for a service, resource reservations.
     #[serde(default)]
     pub resources: Resources,
-    /// `--oom-score-adj`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub oom_score_adj: Option<i32>,
-    /// The platform asked for, empty for the host's.
+    /// Requested platform; empty for the host's platform.
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub platform: String,
 }
 
 impl ContainerConfig {
-    /// Returns the fields that a user set and that a container of a service cannot have: the mesh decides
-    /// them, or they would give the container rights over its host.
+    /// Returns the names of the fields that are set but unsupported in services, either because the
+    /// mesh controls them or because they grant access to the host.
     ///
-    /// A new property of containers has to be named here. It may be left out of the check if every node
-    /// can apply it to any instance. Nodes of older versions keep unknown fields of a template, but not
-    /// those of its mounts and limits.
+    /// Every new field must be listed here. It needs no check if every node can apply it to any
+    /// instance. Older nodes preserve unknown fields of a template, except inside mounts and
+    /// limits.
     pub fn unsupported_in_services(&self) -> Vec<&'static str> {
         let Self {
-            // Possible in services.
+            // Supported in services.
             image: _,
             args: _,
             entrypoint: _,
@@ -287,7 +284,7 @@ impl ContainerConfig {
             ulimits: _,
             sysctls: _,
             resources,
-            // Decided by the mesh.
+            // Controlled by the mesh.
             name,
             interactive,
             detach,
@@ -305,7 +302,7 @@ impl ContainerConfig {
             domainname,
             links,
             platform,
-            // Of one host, or rights over it.
+            // These are specific to one host or grant access to it.
             rootfs,
             volumes_from,
             secrets,
@@ -361,10 +358,10 @@ impl ContainerConfig {
         fields.into_iter().filter(|(_, is_set)| *is_set).map(|(field, _)| field).collect()
     }
 
-    /// Reads a file mode creation mask, as `umask(1)` does: 1 to 4 octal digits.
+    /// Parses an octal file mode creation mask, as used by `umask(1)`.
     ///
     /// # Errors
-    /// If `text` is something else, or a mask above 0777.
+    /// Fails if `text` is not octal or is greater than 0777.
     pub fn parse_umask(text: &str) -> Result<u32, ParseError> {
         let mask = u32::from_str_radix(text, 8).ok().filter(|mask| *mask <= 0o777 && !text.starts_with('+'));
         mask.ok_or_else(|| ParseError::new(text, "umask must be octal, from 0 to 0777"))
@@ -397,7 +394,7 @@ fn unsupported_of_mount(mount: &Mount) -> [(&'static str, bool); 7] {
     ]
 }
 
-/// Returns true if a limit is set besides processors, memory and processes.
+/// Returns true if any limit other than CPU, memory and process count is set.
 fn has_unsupported_limits(resources: &Resources) -> bool {
     let Resources { reservations: Amount { .. }, limits } = resources;
     let Limits { cpu_nanos, memory_bytes, pids, .. } = *limits;
@@ -408,55 +405,50 @@ fn has_unsupported_limits(resources: &Resources) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Endpoint {
-    /// `--ip`.
     pub ip: Option<Ipv4Addr>,
-    /// `--ip6`.
     pub ip6: Option<Ipv6Addr>,
-    /// `--alias`.
     pub aliases: Vec<String>,
-    /// `--mac-address`.
     pub mac: Option<String>,
 }
 
-/// Limits of a container, and the share of a node that is set aside for it.
+/// Resource limits and reservations of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Resources {
-    /// Set aside on the node before an instance of a service starts there. A container without a
-    /// service has none.
+    /// Resources reserved on a node before a service instance starts there. Standalone containers
+    /// have no reservations.
     #[serde(default)]
     pub reservations: Amount,
-    /// The most that it may use.
+    /// Upper limits on the container's resource usage.
     #[serde(default)]
     pub limits: Limits,
 }
 
-/// An amount of a node's means.
+/// A quantity of node resources.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Amount {
-    /// Billionths of a processor.
+    /// CPU in billionths of a core.
     #[serde(default)]
     pub cpu_nanos: u64,
     /// Bytes of memory.
     #[serde(default)]
     pub memory_bytes: u64,
-    /// Processes; only a limit.
+    /// Number of processes. Only meaningful as a limit.
     #[serde(default)]
     pub pids: u64,
 }
 
-/// The most that a container may use. A value that is absent or 0 means no limit, or the kernel's
-/// default.
+/// Resource limits of a container. An absent or zero value means no limit, or the kernel's default.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct Limits {
-    /// `--cpus`: billionths of a processor.
+    /// CPU limit in billionths of a core (`--cpus`).
     pub cpu_nanos: u64,
-    /// `-m`: bytes of memory.
+    /// Memory limit in bytes (`-m`).
     pub memory_bytes: u64,
-    /// `--pids-limit`: processes; -1 lifts a limit that was set before.
+    /// Maximum number of processes (`--pids-limit`); -1 removes an existing limit.
     pub pids: i64,
     /// `--memory-swap` in bytes, memory included; -1 for no limit.
     #[serde(skip_serializing_if = "is_default")]
@@ -466,15 +458,12 @@ pub struct Limits {
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub memory_reservation: Option<i64>,
-    /// `--memory-swappiness`.
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub memory_swappiness: Option<u64>,
-    /// `--oom-kill-disable`.
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub oom_kill_disable: bool,
-    /// `--cpu-shares`.
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub cpu_shares: Option<u64>,
@@ -486,35 +475,28 @@ pub struct Limits {
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub cpu_quota: Option<i64>,
-    /// `--cpuset-cpus`.
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub cpuset_cpus: String,
-    /// `--cpuset-mems`.
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub cpuset_mems: String,
-    /// `--blkio-weight`.
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub blkio_weight: Option<u16>,
-    /// `--blkio-weight-device`; the rate is the weight.
+    /// Per-device I/O weights (`--blkio-weight-device`), stored in the `rate` field.
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub weights: Vec<DeviceRate>,
-    /// `--device-read-bps`.
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub read_bps: Vec<DeviceRate>,
-    /// `--device-write-bps`.
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub write_bps: Vec<DeviceRate>,
-    /// `--device-read-iops`.
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub read_iops: Vec<DeviceRate>,
-    /// `--device-write-iops`.
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub write_iops: Vec<DeviceRate>,
@@ -530,13 +512,13 @@ fn null_is_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(inp
     Ok(Option::deserialize(input)?.unwrap_or_default())
 }
 
-/// Stop grace of a service that names none; the type is that of the field.
+/// Returns the default stop grace period of a service, in milliseconds.
 #[expect(clippy::unnecessary_wraps, reason = "serde needs the field's type")]
 fn ten_seconds() -> Option<u64> {
     Some(10_000)
 }
 
-/// The mask of `--umask` as octal digits, the form in which people know it.
+/// Serializes the umask as a string of octal digits.
 mod octal {
     use super::ContainerConfig;
     use serde::{Deserialize, Deserializer, Serializer, de::Error};

@@ -1,5 +1,5 @@
-//! A description and what was looked up for it on the host become a [`Spec`], by docker's rules and
-//! with docker's defaults.
+//! Builds an OCI runtime [`Spec`] from a container's configuration and the values resolved on the
+//! host, using docker's rules and defaults.
 
 pub mod capability;
 pub mod seccomp;
@@ -11,13 +11,13 @@ use oci::spec::{
 };
 use std::collections::BTreeMap;
 
-/// The environment's `PATH` when neither the image nor the user sets one; docker's.
+/// The `PATH` used when neither the image nor the user sets one. Matches docker.
 pub const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// The size of `/dev/shm` in bytes when none is asked for; docker's 64 MiB.
+/// Default size of `/dev/shm` in bytes. Matches docker.
 pub const DEFAULT_SHM_BYTES: u64 = 64 << 20;
 
-/// What is hidden from a container; docker's list.
+/// Paths that are masked in a container. Matches docker.
 pub const MASKED_PATHS: [&str; 12] = [
     "/proc/asound",
     "/proc/acpi",
@@ -33,35 +33,35 @@ pub const MASKED_PATHS: [&str; 12] = [
     "/sys/devices/virtual/powercap",
 ];
 
-/// What a container sees but cannot write; docker's list.
+/// Paths that are read-only in a container. Matches docker.
 pub const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// Where a namespace comes from.
+/// The choice between a new namespace and an existing one.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Namespace {
-    /// A new one.
+    /// Create a new namespace.
     #[default]
     Private,
-    /// The host's.
+    /// Share the host's namespace.
     Host,
-    /// The one behind this path.
+    /// Join the namespace at this path.
     Path(String),
 }
 
-/// Which system call filter.
+/// The seccomp filter to apply.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub enum Seccomp {
-    /// [`seccomp::default_profile`].
+    /// Use [`seccomp::default_profile`].
     #[default]
     Default,
-    /// None.
+    /// No filter.
     Unconfined,
-    /// The user's own.
+    /// A profile supplied by the user.
     Profile(LinuxSeccomp),
 }
 
-/// Everything about one container that a description names in other words, or leaves to the engine,
-/// as it was found on the host: ids instead of user names, paths instead of networks and volumes.
+/// Container settings that the engine has resolved on the host, such as numeric ids for user names
+/// and paths for networks and volumes.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Resolved {
     /// Path of the root file system.
@@ -72,75 +72,71 @@ pub struct Resolved {
     pub env: Vec<String>,
     /// Working directory; empty for `/`.
     pub cwd: String,
-    /// Numeric ids.
+    /// Numeric user and group ids.
     pub user: User,
-    /// Host name, the generated one included.
+    /// Host name, either configured or generated.
     pub hostname: String,
     /// System call filter.
     pub seccomp: Seccomp,
-    /// Set-uid programs give no privileges.
+    /// Prevents setuid programs from gaining privileges.
     pub no_new_privileges: bool,
     /// AppArmor profile, where the host has AppArmor.
     pub apparmor: Option<String>,
     /// SELinux label of the process, where the host has SELinux.
     pub selinux_label: Option<String>,
-    /// SELinux label of its mounts.
+    /// SELinux label of the container's mounts.
     pub mount_label: Option<String>,
-    /// Paths of [`MASKED_PATHS`] and [`READONLY_PATHS`] that stay open; `ALL` for all.
+    /// Entries of [`MASKED_PATHS`] and [`READONLY_PATHS`] to leave unrestricted, or `ALL`.
     pub unmask: Vec<String>,
     /// Further masked paths.
     pub mask: Vec<String>,
     /// Network namespace.
     pub network: Namespace,
-    /// Namespace of process numbers.
     pub pid: Namespace,
     /// Namespace of System V IPC and POSIX message queues.
     pub ipc: Namespace,
-    /// Namespace of the host name.
     pub uts: Namespace,
     /// Cgroup namespace.
     pub cgroup: Namespace,
-    /// User ids; empty for the host's.
+    /// User id mappings; empty to use the host's user namespace.
     pub uid_mappings: Vec<LinuxIdMapping>,
-    /// Group ids; empty for the host's.
+    /// Group id mappings; empty to use the host's user namespace.
     pub gid_mappings: Vec<LinuxIdMapping>,
-    /// Mounts after the default ones. A mount replaces the default one with its destination.
+    /// Additional mounts. Each replaces a default mount with the same destination.
     pub mounts: Vec<Mount>,
     /// Devices besides those that every container has.
     pub devices: Vec<LinuxDevice>,
-    /// Rules of the device cgroup for these devices.
+    /// Device cgroup rules for `devices`.
     pub device_rules: Vec<LinuxDeviceCgroup>,
-    /// Limits of the cgroup, with the numbers of block devices; see [`cpu`].
+    /// Cgroup limits, with block devices resolved to device numbers. See also [`cpu`].
     pub resources: LinuxResources,
-    /// Score of the out-of-memory killer.
     pub oom_score_adj: Option<i32>,
     /// Path of the cgroup; empty if the runtime chooses.
     pub cgroups_path: String,
-    /// Version of the host's kernel, for filter rules that need a least version.
+    /// Host kernel version, for seccomp rules that require a minimum version.
     pub kernel: (u32, u32),
 }
 
-/// Reason for which a description cannot become a specification.
+/// An error converting a container configuration to a runtime spec.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConversionError {
     /// Neither the image nor the user names a program.
-    #[error("no command specified: the image has none, give one after the image's name")]
+    #[error("no command specified: the image has no default command; add one after the image name")]
     NoCommand,
     /// A capability that Linux does not have.
     #[error("unknown capability {name:?}")]
-    Capability {
-        /// As given.
-        name: String,
-    },
+    Capability { name: String },
     /// A flag that contradicts another.
     #[error("{0}")]
     Conflict(String),
-    /// A value that says nothing known.
+    /// A value could not be parsed.
     #[error(transparent)]
     Value(#[from] ParseError),
 }
 
-/// Program and arguments: the user's entrypoint clears the image's command, the user's command replaces it.
+/// Returns the program and arguments to run.
+///
+/// A user-supplied entrypoint discards the image's command. A user-supplied command replaces it.
 pub fn argv(
     image_entrypoint: &[String],
     image_cmd: &[String],
@@ -156,8 +152,10 @@ pub fn argv(
     if argv.is_empty() { Err(ConversionError::NoCommand) } else { Ok(argv) }
 }
 
-/// The environment: a PATH, the host name, a terminal's type, the image's, the user's; later ones replace earlier ones
-/// in place. A name of the user's without `=` takes the variable away.
+/// Builds the environment from `PATH`, `HOSTNAME`, `TERM`, the image's variables and the user's
+/// variables, in that order.
+///
+/// Later entries override earlier ones. A user entry without `=` unsets the variable.
 pub fn environment(image: &[String], user: &[String], hostname: &str, tty: bool) -> Vec<String> {
     let mut env: Vec<String> = vec![DEFAULT_PATH.to_owned(), format!("HOSTNAME={hostname}")];
     if tty {
@@ -178,9 +176,9 @@ pub fn environment(image: &[String], user: &[String], hostname: &str, tty: bool)
     env
 }
 
-/// Builds the runtime's document.
+/// Builds the OCI runtime spec.
 ///
-/// Each field of the description is named here: the compiler asks what becomes of a new one.
+/// The configuration is destructured in full, so that an unhandled new field fails to compile.
 ///
 /// # Errors
 /// If there is no program to run, if a capability, a limit or a kernel parameter is unknown, or if
@@ -198,7 +196,7 @@ pub fn spec(config: &ContainerConfig, resolved: &Resolved) -> Result<Spec, Conve
         sysctls,
         annotations,
         umask,
-        // These are in `resolved`, in the words of the host.
+        // These fields are applied through their counterparts in `resolved`.
         image: _,
         rootfs: _,
         args: _,
@@ -231,7 +229,7 @@ pub fn spec(config: &ContainerConfig, resolved: &Resolved) -> Result<Spec, Conve
         cgroup_parent: _,
         resources: _,
         oom_score_adj: _,
-        // The engine and the monitor act on these; the runtime knows nothing of them.
+        // The engine and the monitor handle these fields; the runtime does not need them.
         name: _,
         labels: _,
         interactive: _,
@@ -321,7 +319,7 @@ pub fn spec(config: &ContainerConfig, resolved: &Resolved) -> Result<Spec, Conve
     })
 }
 
-/// Reads one of `--ulimit`.
+/// Parses a `--ulimit` value.
 fn rlimit(text: &str) -> Result<PosixRlimit, ParseError> {
     let limit: Ulimit = text.parse()?;
     Ok(PosixRlimit {
@@ -354,7 +352,7 @@ fn namespaces(resolved: &Resolved) -> Vec<LinuxNamespace> {
     namespaces
 }
 
-/// Kernel parameters: only namespaced ones, and only of a namespace of its own.
+/// Returns the sysctls to set. Rejects those that would affect the host.
 fn sysctl(
     asked: &BTreeMap<String, String>,
     privileged: bool,
@@ -362,7 +360,7 @@ fn sysctl(
 ) -> Result<BTreeMap<String, String>, ConversionError> {
     let mut all = BTreeMap::new();
     if !privileged && resolved.network == Namespace::Private || matches!(resolved.network, Namespace::Path(_)) {
-        // docker's two: a user may open low ports and ping without a capability.
+        // Like docker, allow binding low ports and pinging without a capability.
         all.insert("net.ipv4.ip_unprivileged_port_start".to_owned(), "0".to_owned());
         if resolved.uid_mappings.is_empty() {
             all.insert("net.ipv4.ping_group_range".to_owned(), "0 2147483647".to_owned());
@@ -380,17 +378,17 @@ fn sysctl(
                 return Err(refuse("not allowed with --network host"));
             }
             () if is_ipc || name.starts_with("net.") => {}
-            () => return Err(refuse("this kernel parameter is not per container")),
+            () => return Err(refuse("this kernel parameter is not namespaced")),
         }
         all.insert(name.clone(), value.clone());
     }
     Ok(all)
 }
 
-/// Returns the processor's part of the cgroup. `--cpus` becomes a quota for each 100 ms.
+/// Returns the cgroup's CPU settings. `--cpus` is converted to a quota per 100 ms period.
 ///
 /// # Errors
-/// If `--cpus` stands beside `--cpu-period` or `--cpu-quota`.
+/// Fails if `--cpus` is combined with `--cpu-period` or `--cpu-quota`.
 pub fn cpu(limits: &Limits) -> Result<LinuxCpu, ConversionError> {
     const PERIOD_US: i64 = 100_000;
     let text = |text: &String| (!text.is_empty()).then(|| text.clone());
@@ -404,7 +402,9 @@ pub fn cpu(limits: &Limits) -> Result<LinuxCpu, ConversionError> {
     };
     if limits.cpu_nanos > 0 {
         if cpu.quota.is_some() || cpu.period.is_some() {
-            return Err(ConversionError::Conflict("--cpus and --cpu-period/--cpu-quota exclude each other".to_owned()));
+            return Err(ConversionError::Conflict(
+                "--cpus and --cpu-period/--cpu-quota cannot be used together".to_owned(),
+            ));
         }
         let nanos = i64::try_from(limits.cpu_nanos).unwrap_or(i64::MAX);
         cpu.period = Some(PERIOD_US.unsigned_abs());
@@ -413,7 +413,7 @@ pub fn cpu(limits: &Limits) -> Result<LinuxCpu, ConversionError> {
     Ok(cpu)
 }
 
-/// Returns the rules of the device cgroup: docker's, then those of the container's own devices.
+/// Returns docker's default device cgroup rules, followed by the rules in `own`.
 fn device_rules(privileged: bool, own: &[LinuxDeviceCgroup]) -> Vec<LinuxDeviceCgroup> {
     let access = Some("rwm".to_owned());
     if privileged {
@@ -428,7 +428,7 @@ fn device_rules(privileged: bool, own: &[LinuxDeviceCgroup]) -> Vec<LinuxDeviceC
     };
     let mut rules = vec![
         LinuxDeviceCgroup { allow: false, access, ..LinuxDeviceCgroup::default() },
-        // Any node may be made; only those below may be used.
+        // Allow `mknod` for any device, but reads and writes only for the devices listed below.
         allow("c", None, None, "m"),
         allow("b", None, None, "m"),
     ];
@@ -440,7 +440,8 @@ fn device_rules(privileged: bool, own: &[LinuxDeviceCgroup]) -> Vec<LinuxDeviceC
     rules
 }
 
-/// docker's default mounts, then the user's, shorter paths first so that none hides another.
+/// Returns docker's default mounts followed by the user's, which are sorted by depth so that a
+/// parent does not hide a child.
 fn mounts(privileged: bool, shm_size: u64, resolved: &Resolved) -> Vec<Mount> {
     let mount = |destination: &str, kind: &str, source: &str, options: &[&str]| Mount {
         destination: destination.to_owned(),
@@ -474,7 +475,7 @@ fn mounts(privileged: bool, shm_size: u64, resolved: &Resolved) -> Vec<Mount> {
         )),
     }
     if resolved.network == Namespace::Host && !resolved.uid_mappings.is_empty() {
-        // sysfs belongs to the network namespace: with the host's one and other ids it can only be bound.
+        // A user namespace cannot mount sysfs for the host's network namespace, so bind-mount it.
         all.retain(|mount| mount.destination != "/sys");
         all.insert(1, mount("/sys", "bind", "/sys", &["rbind", "nosuid", "noexec", "nodev", "ro"]));
     }

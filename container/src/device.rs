@@ -1,18 +1,18 @@
-//! `--device HOST[:CONTAINER[:rwm]]` and `--device-read-bps DEVICE:RATE`.
+//! Parsers for `--device HOST[:CONTAINER[:rwm]]` and `--device-read-bps DEVICE:RATE`.
 
 use crate::ParseError;
 use oci::quantity::parse_bytes;
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 
-/// One device of the host offered to the container.
+/// A host device exposed to the container.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Device {
-    /// Its path on the host; a directory offers everything in it.
+    /// Path on the host. A directory exposes all devices in it.
     pub host: String,
-    /// Its path inside.
+    /// Path inside the container.
     pub container: String,
-    /// Some of `r`, `w`, `m`.
+    /// Permissions: any combination of `r`, `w` and `m`.
     pub access: String,
 }
 
@@ -27,10 +27,10 @@ impl FromStr for Device {
             [host, access] if is_access(access) => (host, host, access),
             [host, container] => (host, container, "rwm"),
             [host, container, access] if is_access(access) => (host, container, access),
-            _ => return Err(ParseError::new(text, "a device is HOST[:CONTAINER[:rwm]]")),
+            _ => return Err(ParseError::new(text, "expected HOST[:CONTAINER[:rwm]]")),
         };
         if !host.starts_with('/') || !container.starts_with('/') {
-            return Err(ParseError::new(text, "device paths are absolute"));
+            return Err(ParseError::new(text, "device paths must be absolute"));
         }
         Ok(Self { host: host.into(), container: container.into(), access: access.into() })
     }
@@ -39,9 +39,9 @@ impl FromStr for Device {
 /// A rate for one block device.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DeviceRate {
-    /// Its path on the host.
+    /// Device path on the host.
     pub path: String,
-    /// Bytes or operations a second.
+    /// Bytes or operations per second.
     pub rate: u64,
 }
 
@@ -52,7 +52,7 @@ impl FromStr for DeviceRate {
         let (path, rate) = text
             .rsplit_once(':')
             .filter(|(path, _)| path.starts_with("/dev/"))
-            .ok_or_else(|| ParseError::new(text, "a rate is /dev/DEVICE:RATE, as in /dev/sda:1mb"))?;
+            .ok_or_else(|| ParseError::new(text, "expected /dev/DEVICE:RATE, as in /dev/sda:1mb"))?;
         let rate = parse_bytes(rate).map_err(|error| ParseError::new(rate, error.to_string()))?;
         Ok(Self { path: path.to_owned(), rate })
     }
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_and_access_are_told_apart() {
+    fn parses_paths_and_permissions() {
         let device: Device = "/dev/fuse".parse().unwrap();
         assert_eq!((device.container.as_str(), device.access.as_str()), ("/dev/fuse", "rwm"));
         let device: Device = "/dev/a:/dev/b:r".parse().unwrap();

@@ -1,15 +1,16 @@
-//! The health check of a container as it is asked for, and what it says.
+//! Health check configuration and health status of a container.
 
 use serde::{Deserialize, Serialize};
 
-/// Command that tells whether a container works, and how often it runs.
+/// A container's health check command and its schedule.
 ///
-/// Times are in nanoseconds, as in image configurations; the JSON form has milliseconds. A time of 0
-/// is the image's, else docker's default.
+/// Durations are in nanoseconds, as in image configurations, but in milliseconds in JSON. A
+/// duration of 0 falls back to the image's value, then to docker's default.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct HealthCheck {
-    /// `["CMD", …]`, `["CMD-SHELL", "…"]` or `["NONE"]`, as docker's. Empty for the image's.
+    /// The command in docker's format: `["CMD", …]`, `["CMD-SHELL", "…"]` or `["NONE"]`. If empty,
+    /// the image's command is used.
     pub test: Vec<String>,
     /// Time between two checks; 30 s when 0.
     #[serde(rename = "interval_ms", default = "thirty_seconds", with = "milliseconds")]
@@ -33,8 +34,9 @@ pub struct HealthCheck {
 }
 
 impl HealthCheck {
-    /// Returns the command to run inside the container; `None` when there is nothing to probe. `shell` is the image's
-    /// `SHELL`, which runs a command line; without one it is `/bin/sh -c`.
+    /// Returns the command to run in the container, or `None` if there is no check.
+    ///
+    /// `shell` is the image's `SHELL`, used for `CMD-SHELL`. It defaults to `/bin/sh -c`.
     pub fn argv(&self, shell: &[String]) -> Option<Vec<String>> {
         match self.test.split_first() {
             Some((kind, rest)) if kind == "CMD" && !rest.is_empty() => Some(rest.to_vec()),
@@ -47,7 +49,7 @@ impl HealthCheck {
         }
     }
 
-    /// Returns the command of `below` with the times of `self`, where `self` has them.
+    /// Returns `below` with its durations and retries overridden by the non-zero values of `self`.
     pub fn over(&self, below: &Self) -> Self {
         let either = |own, other| if own > 0 { own } else { other };
         Self {
@@ -73,12 +75,12 @@ pub enum HealthStatus {
     Starting,
     /// The check passes.
     Healthy,
-    /// The check failed as often as it may.
+    /// The check has failed `retries` times in a row.
     Unhealthy,
 }
 
 impl HealthStatus {
-    /// Returns docker's word.
+    /// Returns the status name as docker prints it.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -98,7 +100,7 @@ fn three() -> u32 {
     3
 }
 
-/// JSON form of a time in nanoseconds: whole milliseconds, at least 1 for a time that is not 0.
+/// Serializes nanoseconds as milliseconds, rounded up.
 mod milliseconds {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -116,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_line_is_the_shells_and_none_and_nothing_mean_no_probe() {
+    fn argv_handles_cmd_cmd_shell_and_none() {
         let argv = |test: &[&str], shell: &[&str]| {
             let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
             HealthCheck { test: words(test), ..HealthCheck::default() }.argv(&words(shell)).map(|argv| argv.join(" "))

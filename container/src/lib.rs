@@ -1,8 +1,8 @@
-//! The one description of a container, and the texts that people write parts of it in.
+//! Container configuration types and their parsers.
 //!
-//! In: values of flags and of compose files. Out: a [`ContainerConfig`], which the engine stores and
-//! applies. [`conversion`] makes the runtime's document of it. This crate never reads a file, a clock
-//! or the environment.
+//! Values from flags and compose files are parsed into a [`ContainerConfig`], which the engine
+//! stores and applies. [`conversion`] turns it into an OCI runtime spec. This crate never reads
+//! files, clocks or the environment.
 
 mod config;
 pub mod conversion;
@@ -25,11 +25,11 @@ pub use protocol::Protocol;
 pub use restart::{RestartError, RestartPolicy};
 pub use ulimit::Ulimit;
 
-/// A text that does not describe what it should.
+/// An error parsing a configuration value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?}: {reason}")]
 pub struct ParseError {
-    /// The text as given.
+    /// The invalid input.
     pub text: String,
     /// The expected form.
     pub reason: String,

@@ -1,4 +1,4 @@
-//! Log drivers of containers, their options, and the checks of both.
+//! Log driver configuration and its validation.
 
 use oci::quantity::parse_bytes;
 use serde::{Deserialize, Serialize};
@@ -17,23 +17,19 @@ pub struct LogConfig {
     pub options: BTreeMap<String, String>,
 }
 
-/// Refusal of a log configuration.
+/// An invalid log configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// No such driver.
     #[error("unknown log driver {driver:?}: use json-file, local, k8s-file, syslog, journald or none")]
-    Driver {
-        /// Name as given.
-        driver: String,
-    },
-    /// The driver has no such option, or not this value.
+    Driver { driver: String },
+    /// An unknown option or an invalid option value.
     #[error("log driver {driver}: option {option}={value}: {reason}")]
     Option {
         /// Name of the driver.
         driver: &'static str,
         /// Name of the option.
         option: String,
-        /// With which value.
         value: String,
         /// Expected value.
         reason: &'static str,
@@ -41,7 +37,7 @@ pub enum LogError {
 }
 
 impl LogConfig {
-    /// The driver's name.
+    /// Returns the driver name, which defaults to `json-file`.
     pub fn driver(&self) -> &str {
         if self.driver.is_empty() { "json-file" } else { &self.driver }
     }
@@ -55,7 +51,7 @@ impl LogConfig {
         }
     }
 
-    /// Refuses unknown drivers, unknown options and bad values.
+    /// Rejects unknown drivers, unknown options and invalid values.
     pub fn check(&self) -> Result<(), LogError> {
         let (driver, known): (&'static str, &[&str]) = match self.driver() {
             "json-file" => ("json-file", &["max-size", "max-file", "tag", "labels", "env", "mode"]),
@@ -73,23 +69,23 @@ impl LogConfig {
             }
             match option.as_str() {
                 "max-size" if value != "-1" && parse_bytes(value).is_err() => {
-                    return Err(refuse("a size such as 10m, or -1"));
+                    return Err(refuse("expected a size such as 10m, or -1"));
                 }
                 "max-file" if value.parse::<u32>().map_or(true, |count| count == 0) => {
-                    return Err(refuse("a number of files, at least 1"));
+                    return Err(refuse("expected a number of files, at least 1"));
                 }
                 "tag" if expand(value, &LogNames::default()).is_none() => {
                     return Err(refuse(
-                        "{{.ID}}, {{.FullID}}, {{.Name}}, {{.ImageID}}, {{.ImageFullID}} or {{.ImageName}}",
+                        "expected {{.ID}}, {{.FullID}}, {{.Name}}, {{.ImageID}}, {{.ImageFullID}} or {{.ImageName}}",
                     ));
                 }
-                "compress" if value != "false" => return Err(refuse("files are not compressed: only false")),
-                "mode" if value != "blocking" => return Err(refuse("only blocking is offered")),
+                "compress" if value != "false" => return Err(refuse("compression is not supported")),
+                "mode" if value != "blocking" => return Err(refuse("only blocking is supported")),
                 "syslog-address" if !value.starts_with("unix") && !value.starts_with("udp://") => {
-                    return Err(refuse("unixgram:///PATH or udp://HOST:PORT"));
+                    return Err(refuse("expected unixgram:///PATH or udp://HOST:PORT"));
                 }
                 "syslog-facility" if facility(value).is_none() => {
-                    return Err(refuse("a facility of syslog(3)"));
+                    return Err(refuse("expected a syslog(3) facility"));
                 }
                 _ => {}
             }
@@ -97,8 +93,8 @@ impl LogConfig {
         Ok(())
     }
 
-    /// Returns the attributes written beside each line: the labels and variables that the options
-    /// name, and the tag.
+    /// Returns the attributes attached to each log line: the tag, and the labels and environment
+    /// variables selected by the options.
     pub fn attributes(
         &self,
         named: &LogNames<'_>,
@@ -136,27 +132,26 @@ impl LogConfig {
     }
 }
 
-/// Size and number of the files of the driver `local`; docker's documented 5 of 20 MB.
+/// Default file size and count for the `local` driver. Matches docker's 5 files of 20 MB.
 const LOCAL_BYTES: u64 = 20 << 20;
 const LOCAL_FILES: u32 = 5;
 
-/// The limits of new containers whose options name no size: 5 files of 50 MB.
+/// Default log limits for new containers without `max-size`: 5 files of 50 MB.
 const DEFAULT_SIZE: &str = "50m";
 const DEFAULT_FILES: &str = "5";
 
 /// The attribute that holds the tag.
 pub const LOG_TAG: &str = "tag";
 
-/// Values that the template of a tag can name.
+/// Values available in a log tag template.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LogNames<'a> {
     /// The container's id.
     pub id: &'a str,
-    /// Its name.
     pub name: &'a str,
-    /// Its image as it was asked for.
+    /// The image reference as the user wrote it.
     pub image: &'a str,
-    /// The digest of its image's configuration.
+    /// Digest of the image configuration.
     pub image_id: &'a str,
 }
 
@@ -221,9 +216,9 @@ mod tests {
         };
         assert_eq!(limits("", &[]), (50 << 20, 5));
         assert_eq!(limits("k8s-file", &[("max-file", "2")]), (50 << 20, 2));
-        assert_eq!(limits("json-file", &[("max-size", "1m")]), (1 << 20, 1), "docker's count for a size alone");
+        assert_eq!(limits("json-file", &[("max-size", "1m")]), (1 << 20, 1), "max-file defaults to 1, as in docker");
         assert_eq!(limits("json-file", &[("max-size", "-1")]), (0, 1));
         assert_eq!(limits("local", &[]), (20 << 20, 5));
-        assert_eq!(config("", &[]).max_size(), 0, "a container that was made before");
+        assert_eq!(config("", &[]).max_size(), 0, "existing containers stay unlimited");
     }
 }

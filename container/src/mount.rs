@@ -1,4 +1,4 @@
-//! `-v`, `--mount` and `--tmpfs`: three spellings of one thing.
+//! Parses `-v`, `--mount` and `--tmpfs` into a common [`Mount`] type.
 
 use crate::ParseError;
 use oci::quantity::parse_bytes;
@@ -17,7 +17,7 @@ pub enum MountKind {
     Volume,
     /// A path of the host.
     Bind,
-    /// Memory.
+    /// An in-memory file system.
     Tmpfs,
 }
 
@@ -53,9 +53,9 @@ pub struct Mount {
     /// Host path or volume name; empty for tmpfs and anonymous volumes.
     #[serde(default)]
     pub source: String,
-    /// Absolute path inside.
+    /// Absolute path inside the container.
     pub target: String,
-    /// No writing through this mount.
+    /// Makes the mount read-only.
     #[serde(default)]
     pub read_only: bool,
     /// Size of a tmpfs in bytes.
@@ -69,7 +69,7 @@ pub struct Mount {
     #[serde(default, skip_serializing_if = "Not::not")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub no_copy: bool,
-    /// A missing path of the host is made, as `-v` does and `--mount` does not.
+    /// Creates the host path if it is missing. This is the default for `-v`, but not for `--mount`.
     #[serde(default, skip_serializing_if = "Not::not")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub create_source: bool,
@@ -77,11 +77,11 @@ pub struct Mount {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub subpath: String,
-    /// The engine named the volume; it is removed with its container.
+    /// True if the engine generated the volume's name. Such a volume is removed with its container.
     #[serde(default, skip_serializing_if = "Not::not")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub anonymous: bool,
-    /// `volume-driver`.
+    /// Volume driver (`volume-driver`).
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub driver: String,
@@ -92,7 +92,7 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Returns the mount options as `--tmpfs` and `-v` take them, the size of a tmpfs first.
+    /// Returns the mount options in the syntax of `--tmpfs` and `-v`, starting with the tmpfs size.
     #[must_use]
     pub fn all_options(&self) -> Vec<String> {
         let size = self.tmpfs_bytes.map(|bytes| format!("size={bytes}"));
@@ -124,26 +124,26 @@ const BIND_OPTIONS: [&str; 20] = [
     "idmap",
 ];
 
-/// Of `bind-recursive=writable`: what is mounted below a read-only bind stays as it is.
+/// Mount option that leaves the submounts of a read-only bind mount writable.
 pub const SUBMOUNTS_WRITABLE: &str = "bind-recursive=writable";
 
-/// Returns true if a path of the host names a socket. No folder is made in its place.
+/// Returns true if the host path ends in `.sock`. Such a path is never created as a directory.
 pub fn is_socket(path: &str) -> bool {
     Path::new(path).extension().is_some_and(|extension| extension == "sock")
 }
 
-/// Why files are given to nobody.
-const CHOWN: &str = "U (files are given to the container's user) is not offered: give them by hand, or use idmap";
+/// Error message for the unsupported `U` option.
+const CHOWN: &str = "option U (chown to the container user) is not supported: run chown or use idmap";
 
-/// Reads `-v [SOURCE:]TARGET[:OPTIONS]`. A source with a slash or a leading dot is a path of the host,
-/// relative to `folder`.
+/// Parses `-v [SOURCE:]TARGET[:OPTIONS]`. A source that starts with `/` or `.` is a host path,
+/// resolved against `folder`.
 pub fn parse_volume(text: &str, folder: &Path) -> Result<Mount, ParseError> {
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, options) = match parts[..] {
         [target] => ("", target, ""),
         [source, target] => (source, target, ""),
         [source, target, options] => (source, target, options),
-        _ => return Err(ParseError::new(text, "a volume is [SOURCE:]TARGET[:OPTIONS]")),
+        _ => return Err(ParseError::new(text, "expected [SOURCE:]TARGET[:OPTIONS]")),
     };
     if parts.len() > 1 && source.is_empty() {
         return Err(ParseError::new(text, "the source is empty"));
@@ -152,7 +152,7 @@ pub fn parse_volume(text: &str, folder: &Path) -> Result<Mount, ParseError> {
     if source.contains('/') && !source.starts_with(['/', '.']) {
         return Err(ParseError::new(
             text,
-            format!("{source} is no name of a volume; a path of the host begins with / or ./"),
+            format!("{source} is not a valid volume name; host paths start with / or ./"),
         ));
     }
     if source.contains('/') || source.starts_with('.') {
@@ -173,10 +173,7 @@ pub fn parse_volume(text: &str, folder: &Path) -> Result<Mount, ParseError> {
             }
             "U" => return Err(ParseError::new(text, CHOWN)),
             "O" => {
-                return Err(ParseError::new(
-                    text,
-                    "O (changes go to an overlay) is not offered: copy the directory, or use ro",
-                ));
+                return Err(ParseError::new(text, "option O (overlay) is not supported: copy the directory or use ro"));
             }
             _ => return Err(ParseError::new(text, format!("unknown volume option {option:?}"))),
         }
@@ -184,8 +181,8 @@ pub fn parse_volume(text: &str, folder: &Path) -> Result<Mount, ParseError> {
     Ok(mount)
 }
 
-/// Cuts at commas, except between quotes: a field that begins with one goes to the next that is not doubled (RFC 4180).
-/// `None` when a quote is not closed.
+/// Splits `text` at commas, honouring CSV quoting (RFC 4180). Returns `None` if a quote is not
+/// closed.
 pub(crate) fn fields(text: &str) -> Option<Vec<String>> {
     let (mut all, mut rest) = (Vec::new(), text);
     loop {
@@ -216,8 +213,8 @@ pub(crate) fn fields(text: &str) -> Option<Vec<String>> {
     }
 }
 
-/// Reads `--mount type=bind,source=/a,target=/b,readonly`. A source that begins with `./` or `../` is
-/// relative to `folder`.
+/// Reads `--mount type=bind,source=/a,target=/b,readonly`. A source that begins with `./` or `../`
+/// is relative to `folder`.
 pub fn parse_mount(text: &str, folder: &Path) -> Result<Mount, ParseError> {
     let mut mount = Mount::default();
     let refuse = |reason: String| ParseError::new(text, reason);
@@ -228,13 +225,13 @@ pub fn parse_mount(text: &str, folder: &Path) -> Result<Mount, ParseError> {
         let flag = || match value {
             None | Some("true" | "1") => Ok(true),
             Some("false" | "0") => Ok(false),
-            Some(other) => Err(refuse(format!("{key} is true or false, not {other:?}"))),
+            Some(other) => Err(refuse(format!("{key} must be true or false, not {other:?}"))),
         };
         match key {
             "type" => mount.kind = needs()?.parse().map_err(|error: ParseError| refuse(error.reason))?,
             "source" | "src" => {
                 let source = needs()?;
-                // As docker: from here on, when it says so.
+                // Like docker, accept a relative path only if it starts with `.` or `..`.
                 mount.source = match source.split('/').next() {
                     Some("." | "..") => absolute(folder, source),
                     _ => source.to_owned(),
@@ -249,7 +246,7 @@ pub fn parse_mount(text: &str, folder: &Path) -> Result<Mount, ParseError> {
                 "writable" => mount.options.push(SUBMOUNTS_WRITABLE.into()),
                 "disabled" => mount.options.push("bind".into()),
                 "readonly" => mount.options.push("rro".into()),
-                other => return Err(refuse(format!("bind-recursive {other:?}"))),
+                other => return Err(refuse(format!("invalid bind-recursive {other:?}"))),
             },
             "bind-nonrecursive" => {
                 if flag()? {
@@ -276,8 +273,10 @@ pub fn parse_mount(text: &str, folder: &Path) -> Result<Mount, ParseError> {
     }
     mount.target = checked_target(text, &mount.target)?;
     match mount.kind {
-        MountKind::Bind if !mount.source.starts_with('/') => Err(refuse("a bind's source is an absolute path".into())),
-        MountKind::Tmpfs if !mount.source.is_empty() => Err(refuse("a tmpfs has no source".into())),
+        MountKind::Bind if !mount.source.starts_with('/') => {
+            Err(refuse("a bind source must be an absolute path".into()))
+        }
+        MountKind::Tmpfs if !mount.source.is_empty() => Err(refuse("a tmpfs cannot have a source".into())),
         MountKind::Volume => {
             mount.source = checked_name(text, &mount.source)?;
             Ok(mount)
@@ -299,7 +298,7 @@ pub fn parse_tmpfs(text: &str) -> Result<Mount, ParseError> {
     Ok(mount)
 }
 
-/// Returns a path below `folder`, which is absolute, without the parts `.`.
+/// Resolves `source` against the absolute path `folder` and removes `.` components.
 fn absolute(folder: &Path, source: &str) -> String {
     let joined = folder.join(source);
     std::path::absolute(&joined).unwrap_or(joined).to_string_lossy().into_owned()
@@ -315,17 +314,14 @@ fn checked_target(text: &str, target: &str) -> Result<String, ParseError> {
     Ok(target.to_owned())
 }
 
-/// Volume names are directory names.
+/// Validates a volume name, which must be safe to use as a directory name.
 fn checked_name(text: &str, name: &str) -> Result<String, ParseError> {
     let good = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     let starts = name.bytes().next().is_none_or(|first| first.is_ascii_alphanumeric());
     if starts && name.len() <= 255 && name.bytes().all(good) {
         return Ok(name.to_owned());
     }
-    Err(ParseError::new(
-        text,
-        "a volume's name is letters, digits, '_', '.', '-' (a path of the host starts with / or .)",
-    ))
+    Err(ParseError::new(text, "volume names allow only letters, digits, '_', '.', '-' (host paths start with / or .)"))
 }
 
 fn size(text: &str) -> Result<u64, ParseError> {
@@ -339,7 +335,7 @@ mod tests {
     const HERE: &str = "/home/ann";
 
     #[test]
-    fn quotes_hold_a_comma_as_in_csv() {
+    fn quoted_fields_may_contain_commas() {
         let mount = parse_mount("type=bind,\"src=/a,b\",dst=/c", HERE.as_ref()).unwrap();
         assert_eq!((mount.source.as_str(), mount.target.as_str()), ("/a,b", "/c"));
         assert_eq!(fields("\"a\"\"b\",,c").unwrap(), ["a\"b", "", "c"]);
@@ -347,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn the_short_form_tells_volumes_from_paths() {
+    fn short_form_distinguishes_volumes_from_paths() {
         let mount = parse_volume("data:/d:ro", HERE.as_ref()).unwrap();
         assert_eq!((mount.kind, mount.source.as_str(), mount.read_only), (MountKind::Volume, "data", true));
         let mount = parse_volume("/h:/d:rshared,z", HERE.as_ref()).unwrap();
@@ -360,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn the_long_form_refuses_what_it_does_not_know() {
+    fn long_form_rejects_unknown_keys_and_values() {
         let mount = parse_mount("type=tmpfs,dst=/t,tmpfs-size=1m,tmpfs-mode=1777", HERE.as_ref()).unwrap();
         assert_eq!(mount.all_options(), ["size=1048576", "mode=1777"]);
         let mount = parse_mount("type=bind,src=/a,target=/b,readonly", HERE.as_ref()).unwrap();

@@ -1,19 +1,18 @@
-//! `--network NAME`, and docker's long form `--network name=NAME,alias=…,ip=…`.
+//! Parser for `--network NAME` and docker's long form, `--network name=NAME,alias=…,ip=…`.
 
 use crate::mount::fields;
 use crate::{Endpoint, ParseError};
 use std::str::FromStr;
 
-/// Programs that connect containers of users without root's rights, given in place of a network's
-/// name: `pasta:OPTION,…`.
+/// Rootless networking helpers that can be given instead of a network name, as in `pasta:OPTION,…`.
 pub const USER_NETWORKS: [&str; 2] = ["pasta", "slirp4netns"];
 
 /// One network that a container joins.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NetworkAttachment {
-    /// Its name, or a mode such as `host`.
+    /// Network name, or a mode such as `host`.
     pub name: String,
-    /// Settings of the container on it, from the long form.
+    /// Endpoint settings, if the long form was used.
     pub endpoint: Option<Endpoint>,
 }
 
@@ -33,14 +32,14 @@ impl FromStr for NetworkAttachment {
             if value.is_empty() {
                 return Err(refuse(format!("{key} needs a value")));
             }
-            let no_address = |_| refuse(format!("{key}={value} is no address"));
+            let no_address = |_| refuse(format!("{key}={value} is not a valid address"));
             match key {
                 "name" => value.clone_into(&mut name),
                 "alias" => endpoint.aliases.push(value.to_owned()),
                 "ip" => endpoint.ip = Some(value.parse().map_err(no_address)?),
                 "ip6" => endpoint.ip6 = Some(value.parse().map_err(no_address)?),
                 "mac-address" => endpoint.mac = Some(value.to_owned()),
-                _ => return Err(refuse(format!("{key}: name, alias, ip, ip6 and mac-address are known"))),
+                _ => return Err(refuse(format!("unknown key {key}: use name, alias, ip, ip6 or mac-address"))),
             }
         }
         if name.is_empty() {
@@ -55,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_long_form_says_what_the_container_is_on_this_network() {
+    fn long_form_parses_endpoint_settings() {
         for plain in ["own", "slirp4netns:mtu=1500", "pasta:--map-gw,-T=5000"] {
             assert_eq!(plain.parse(), Ok(NetworkAttachment { name: plain.into(), endpoint: None }));
         }

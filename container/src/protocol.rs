@@ -19,7 +19,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// Returns the number in an IP header.
+    /// Returns the IP protocol number.
     #[must_use]
     pub fn number(self) -> u8 {
         match self {
@@ -29,7 +29,7 @@ impl Protocol {
         }
     }
 
-    /// Returns docker's spelling.
+    /// Returns the lowercase name, as docker prints it.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

@@ -1,14 +1,14 @@
-//! Restart policies: after which ends a container is started again.
+//! Container restart policies.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// Exits after which the engine starts a container again.
+/// The policy that decides when the engine restarts an exited container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartPolicy {
-    /// Never.
+    /// Never restart.
     #[default]
     No,
     /// After a non-zero exit code, at most `max` times in a row (0: without limit).
@@ -16,15 +16,15 @@ pub enum RestartPolicy {
         /// Maximum number of restarts in a row; 0 means no limit.
         max: u32,
     },
-    /// Always, also after a reboot, even when it was stopped by hand before it.
+    /// Always restart. A manually stopped container is started again after a reboot.
     Always,
-    /// Always, unless it was stopped by hand.
+    /// Restart unless the container was stopped manually.
     UnlessStopped,
 }
 
-/// Refusal of a text that is no restart policy.
+/// An error parsing a restart policy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a restart policy is no, always, unless-stopped or on-failure[:N]")]
+#[error("restart policy must be no, always, unless-stopped or on-failure[:N]")]
 pub struct RestartError;
 
 impl FromStr for RestartPolicy {
@@ -43,7 +43,7 @@ impl FromStr for RestartPolicy {
 }
 
 impl RestartPolicy {
-    /// docker's name of the policy, without its count.
+    /// Returns docker's name for the policy, without the retry count.
     pub fn name(self) -> &'static str {
         match self {
             Self::No => "no",
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_policies_are_refused_with_the_known_ones() {
+    fn unknown_policy_error_lists_valid_policies() {
         let message = "sometimes".parse::<RestartPolicy>().unwrap_err().to_string();
         assert!(message.contains("unless-stopped"), "{message}");
         assert!("on-failure:x".parse::<RestartPolicy>().is_err());

@@ -1,4 +1,4 @@
-//! `--ulimit NAME=SOFT[:HARD]`.
+//! Parser for `--ulimit NAME=SOFT[:HARD]`.
 
 use crate::ParseError;
 use std::fmt;
@@ -27,11 +27,11 @@ const NAMES: [&str; 16] = [
 /// One resource limit; -1 stands for unlimited.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Ulimit {
-    /// `nofile`, `nproc`, …
+    /// Resource name, such as `nofile` or `nproc`.
     pub name: String,
     /// The limit in force.
     pub soft: i64,
-    /// How far the container may raise it.
+    /// The maximum to which the container may raise the soft limit.
     pub hard: i64,
 }
 
@@ -45,8 +45,7 @@ impl FromStr for Ulimit {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (name, values) =
-            text.split_once('=').ok_or_else(|| ParseError::new(text, "an ulimit is NAME=SOFT[:HARD]"))?;
+        let (name, values) = text.split_once('=').ok_or_else(|| ParseError::new(text, "expected NAME=SOFT[:HARD]"))?;
         if !NAMES.contains(&name) {
             return Err(ParseError::new(text, format!("known limits are {}", NAMES.join(", "))));
         }
@@ -56,7 +55,7 @@ impl FromStr for Ulimit {
                 .parse::<i64>()
                 .ok()
                 .filter(|number| *number >= 0)
-                .ok_or_else(|| ParseError::new(text, "a limit is a number, -1 or unlimited")),
+                .ok_or_else(|| ParseError::new(text, "expected a number, -1 or unlimited")),
         };
         let (soft, hard) = values.split_once(':').unwrap_or((values, values));
         let (soft, hard) = (number(soft)?, number(hard)?);

@@ -1,4 +1,4 @@
-//! Containers as data: records, states, and the decisions about them. `host/container` acts.
+//! Container records, states and the pure logic that works on them. I/O is in `host/container`.
 
 pub mod account;
 #[cfg(feature = "client")]
@@ -47,46 +47,45 @@ use record::{Record, State, Status};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// One container as it is written down.
+/// A container as loaded from disk.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Container {
-    /// Description and names. Boxed, because lists of containers are sorted and filtered.
+    /// Configuration and names. Boxed to make sorting and filtering lists of containers cheap.
     pub record: Box<Record>,
-    /// Current state.
     pub state: State,
-    /// `data/containers/ID`.
+    /// The persistent directory, `data/containers/ID`.
     pub data: PathBuf,
-    /// `run/containers/ID`.
+    /// The runtime directory, `run/containers/ID`.
     pub run: PathBuf,
-    /// Its monitor lives: it runs, is being started, or has just ended.
+    /// True if the monitor is alive: the container is starting, running or has just exited.
     pub monitored: bool,
-    /// Its monitor was killed, and nobody has seen to it since: `container cleanup` does.
+    /// True if the monitor was killed and `container cleanup` has not run since.
     pub abandoned: bool,
 }
 
 impl Container {
-    /// Its id.
+    /// Returns the full container id.
     pub fn id(&self) -> &str {
         &self.record.id
     }
 
-    /// The first twelve digits of its id.
+    /// Returns the first twelve digits of the id.
     pub fn short_id(&self) -> &str {
         self.record.id.get(..12).unwrap_or(&self.record.id)
     }
 
-    /// Its name.
+    /// Returns the container's name.
     pub fn name(&self) -> &str {
         &self.record.name
     }
 
-    /// Returns the error that the container is in the wrong state for a verb; `reason` goes on
-    /// after its name.
+    /// Returns an error reporting that the container is in the wrong state for a command. In the
+    /// message, `reason` follows the container's name.
     pub fn state_error(&self, reason: impl Into<String>) -> EngineError {
         EngineError::State { name: self.record.name.clone(), reason: reason.into() }
     }
 
-    /// docker's STATUS column: `Up 5 seconds (healthy)`, `Exited (1) 2 minutes ago`, …
+    /// Formats docker's STATUS column, such as `Up 5 seconds (healthy)`.
     pub fn status_text(&self, now: Nanos) -> String {
         let state = &self.state;
         let ago = |then: Nanos| show_age(Duration::from_nanos(now.saturating_sub(then)));

@@ -1,129 +1,115 @@
-//! What can go wrong with a verb, sorted by who must act.
+//! Error types of the engine.
 
 use crate::log::QueryError;
 use container::{LogError, ParseError};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// A failed verb.
+/// An error from an engine command.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EngineError {
     /// No container has this name or id.
     #[error("no such container: {name}")]
     NoSuchContainer {
-        /// Name as given.
         name: String,
-        /// A name that looks like it.
+        /// A similar existing name to suggest.
         similar: Option<String>,
     },
-    /// A prefix that several ids share.
+    /// An id prefix matches several containers.
     #[error("the id {prefix} is ambiguous: {count} containers begin with it")]
-    Ambiguous {
-        /// Name as given.
-        prefix: String,
-        /// How many.
-        count: usize,
-    },
+    Ambiguous { prefix: String, count: usize },
     /// Another container has this name.
     #[error("the container name {name:?} is already in use by container {holder}")]
     NameTaken {
-        /// The name.
         name: String,
-        /// The id of its holder.
+        /// The id of the container that has the name.
         holder: String,
     },
-    /// The container is in the wrong state for the verb.
+    /// The container is in the wrong state for the command.
     #[error("container {name} {reason}")]
     State {
-        /// Which container.
         name: String,
-        /// What is in the way, as `is not running`.
+        /// The rest of the message after the name, such as `is not running`.
         reason: String,
     },
-    /// The user asked for something that cannot be.
+    /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// A bind's path is not there, and was not to be made.
+    /// The source of a bind mount does not exist and may not be created.
     #[error("bind source path does not exist: {path}")]
-    NoSource {
-        /// The path of the host.
-        path: String,
-    },
-    /// The container could not be started; the code is `run`'s exit code.
+    NoSource { path: String },
+    /// The container failed to start.
     #[error("{message}")]
     Start {
-        /// 125, 126 or 127.
+        /// The exit code for `run`: 125, 126 or 127.
         code: u8,
-        /// Why.
         message: String,
     },
     /// A helper program is missing.
-    #[error("cannot find {program}: it is looked for in ${variable}, beside shoal itself and along PATH")]
+    #[error("cannot find {program}: install it next to shoal or in PATH, or set ${variable}")]
     Helper {
-        /// Its name.
         program: &'static str,
-        /// The variable that names it.
+        /// The environment variable that overrides the program's path.
         variable: &'static str,
     },
     /// A helper program failed.
     #[error("{step}: {message}")]
     Runtime {
-        /// Step that failed.
+        /// The operation that failed.
         step: String,
-        /// What the runtime said.
+        /// The program's error message.
         message: String,
     },
     /// The image cannot be used.
     #[cfg(feature = "client")]
     #[error("{message}")]
     Image {
-        /// What was tried and why it failed.
         message: String,
-        /// Whether there simply is no such image here.
+        /// True if the image is not in the local store.
         missing: bool,
     },
-    /// A flag's text.
+    /// An option value could not be parsed.
     #[error(transparent)]
     Parse(#[from] ParseError),
-    /// A user or group of the image.
+    /// A user or group could not be resolved in the image.
     #[error(transparent)]
     Account(#[from] AccountError),
     /// The image and the flags contradict each other.
     #[cfg(feature = "client")]
     #[error(transparent)]
     Conversion(#[from] container::conversion::ConversionError),
-    /// The log's configuration.
+    /// The logging configuration is invalid.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// Reading the log.
+    /// A log query failed.
     #[error(transparent)]
     Query(#[from] QueryError),
-    /// The network.
+    /// A network operation failed.
     #[error(transparent)]
     Network(#[from] crate::network::Error),
-    /// The network of a user without root's rights.
+    /// Rootless networking failed.
     #[error(transparent)]
     Usernet(#[from] crate::network::UsernetError),
-    /// A volume.
+    /// A volume operation failed.
     #[cfg(feature = "client")]
     #[error(transparent)]
     Volume(#[from] crate::volume::Error),
     /// A record cannot be read or written.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The kernel or the file system refused.
+    /// A system call failed.
     #[error("{step}: {source}")]
     Io {
-        /// What was being done, on what.
+        /// The operation that failed, such as `read /etc/hosts`.
         step: String,
-        /// Cause.
         source: io::Error,
     },
 }
 
 impl EngineError {
-    /// What the runtime said on its way out, without the frame of its log.
+    /// Builds an error from the runtime's stderr, extracting `msg=` from the last log line if
+    /// present.
     #[cfg(feature = "client")]
     pub(crate) fn runtime(step: String, stderr: &[u8]) -> Self {
         let text = String::from_utf8_lossy(stderr);
@@ -132,38 +118,32 @@ impl EngineError {
         Self::Runtime { step, message: said.unwrap_or_else(|| text.trim().to_owned()) }
     }
 
-    /// Builds the mapping from an I/O error for one step.
+    /// Returns a closure for `map_err` that wraps an I/O error with the failed `step`.
     pub fn io(step: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let step = step.into();
         move |source| Self::Io { step, source }
     }
 }
 
-/// Failure to read or write a document.
+/// An error reading or writing one of the engine's files.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// The file system refused.
+    /// A file operation failed.
     #[error("{step} {}", path.display())]
     Io {
-        /// Step that failed.
+        /// The operation that failed, such as `read`.
         step: &'static str,
-        /// On which file.
         path: PathBuf,
-        /// Cause.
         source: io::Error,
     },
-    /// The text is not what its name promises.
+    /// The file is not JSON of the expected format.
     #[error("read {}: it is damaged or of a newer version", path.display())]
-    Malformed {
-        /// Path of the file.
-        path: PathBuf,
-        /// Place in the document, and reason.
-        source: serde_json::Error,
-    },
+    Malformed { path: PathBuf, source: serde_json::Error },
 }
 
 impl FileError {
-    /// Builds the mapping from an I/O error for one step on one path.
+    /// Returns a closure for `map_err` that wraps an I/O error with the failed `step` and its
+    /// `path`.
     pub fn io(step: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::Io { step, path, source }
@@ -186,20 +166,11 @@ impl FileError {
 pub enum AccountError {
     /// No such user in the image.
     #[error("unable to find user {name}: no matching entries in passwd file")]
-    User {
-        /// Name as given.
-        name: String,
-    },
+    User { name: String },
     /// No such group in the image.
     #[error("unable to find group {name}: no matching entries in group file")]
-    Group {
-        /// Name as given.
-        name: String,
-    },
-    /// A number outside 0 … 2^31-1.
+    Group { name: String },
+    /// The id is not a number from 0 to 2^31-1.
     #[error("invalid id {text:?}: ids are numbers from 0 to 2147483647")]
-    Range {
-        /// Name as given.
-        text: String,
-    },
+    Range { text: String },
 }

@@ -1,34 +1,34 @@
-//! Events of containers, images, networks and volumes, in docker's words.
+//! Container, image, network and volume events, named as in docker.
 
 use crate::time::Nanos;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Above this size an event is written without its long attributes: one container's labels must not push out the history.
+/// Events above this size lose their long attributes, so that one container's labels cannot
+/// displace the rest of the event log.
 pub(crate) const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// The version of a line.
+/// The format version of an event log line.
 pub const VERSION: u32 = 1;
 
-/// One event.
+/// An entry in the event log.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Event {
-    /// [`VERSION`].
+    /// The format version; see [`VERSION`].
     pub version: u32,
-    /// Time of the event.
     pub time: Nanos,
-    /// `container`, `network`, `volume`, `image`.
+    /// The object type: `container`, `network`, `volume` or `image`.
     pub kind: String,
-    /// `create`, `start`, `die`, …
+    /// The action, such as `create`, `start` or `die`.
     pub action: String,
     /// The id of the object.
     pub id: String,
-    /// `name`, `image`, `exitCode`, labels, …
+    /// Details such as `name`, `image`, `exitCode` and labels.
     pub attributes: BTreeMap<String, String>,
 }
 
-/// An event without the texts that make it too long for the history: labels.
+/// Returns a copy of the event without oversized or excess attributes.
 pub(crate) fn short(event: &Event) -> Event {
     let mut event = event.clone();
     let fits = |text: &str| text.len() <= LINE_BYTES_MAX / 64;
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn megabytes_of_labels_do_not_push_out_the_history() {
+    fn oversized_labels_are_dropped() {
         let mut large = Event::default();
         large.attributes.insert("name".into(), "box".into());
         large.attributes.insert("label".into(), "x".repeat(3 << 20));

@@ -1,5 +1,4 @@
-//! The only folder of this crate that touches the operating system: files, processes, sockets, the
-//! clock.
+//! All operating system access of this crate: files, processes, sockets and the clock.
 
 #[cfg(feature = "client")]
 pub mod apparmor;

@@ -1,7 +1,8 @@
-//! Containers on one host: run, ps, logs, exec, names, volumes, networks, restart, health. No daemon.
+//! A daemonless container engine for one host: run, ps, logs, exec, volumes, networks, restart
+//! policies and health checks.
 //!
-//! In: wishes of users (the command line) and of nodes (a scheduler). Out: processes born by `shoal-runtime`, each held
-//! by its own `shoal-monitor`, and a folder of plain files that says truthfully what there is.
+//! The command line and the scheduler both use this crate. `shoal-runtime` starts each container, a
+//! dedicated `shoal-monitor` supervises it, and all state is stored in plain files.
 
 pub mod container;
 pub mod error;

@@ -1,5 +1,4 @@
-//! Logs as data: the file of each driver, lines, entries, queries. `host/log` reads and writes
-//! them.
+//! Log types and pure logic: file names, line splitting, entries and queries. I/O is in `host/log`.
 
 mod entry;
 
@@ -10,7 +9,7 @@ use container::{LOG_TAG, LogConfig};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// The longest line kept in one piece, in bytes: docker's copier cuts at the same length.
+/// Longer log lines are split into several records. docker uses the same limit.
 pub const LINE_BYTES_MAX: usize = 16 * 1024;
 /// Maximum length of a UTF-8 character in bytes. A long line is cut between two characters, so a
 /// piece may be a few bytes shorter than [`LINE_BYTES_MAX`].
@@ -26,17 +25,16 @@ pub fn file(config: &LogConfig, data: &Path) -> Option<PathBuf> {
     }
 }
 
-/// Which of the container's two outputs a line came from.
+/// The output stream that a log line came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Stream {
-    /// Descriptor 1, and everything of a terminal.
+    /// Standard output, or all output if the container has a terminal.
     Stdout,
-    /// Descriptor 2.
     Stderr,
 }
 
 impl Stream {
-    /// `stdout` or `stderr`.
+    /// Returns `stdout` or `stderr`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Stdout => "stdout",
@@ -45,34 +43,32 @@ impl Stream {
     }
 }
 
-/// What names the container in logs that are shared with others.
+/// Metadata that identifies a container in shared logs such as the journal.
 #[derive(Debug, Clone, Default)]
 pub struct Origin {
-    /// The container's id.
     pub id: String,
-    /// Its name.
     pub name: String,
-    /// Its image.
     pub image: String,
-    /// What [`LogConfig::attributes`] has chosen.
+    /// The attributes selected by [`LogConfig::attributes`].
     pub attributes: BTreeMap<String, String>,
 }
 
 impl Origin {
-    /// What the lines are marked with: the tag, else the short id.
+    /// Returns the configured log tag, or the short id by default.
     pub(crate) fn tag(&self) -> String {
         self.attributes.get(LOG_TAG).cloned().unwrap_or_else(|| self.id.chars().take(12).collect())
     }
 }
 
-/// Cuts a byte stream into lines of at most [`LINE_BYTES_MAX`]; what has no newline yet waits for more.
+/// A line buffer. It holds an incomplete line until a newline arrives or it reaches
+/// [`LINE_BYTES_MAX`].
 #[derive(Debug, Default)]
 pub struct Lines {
     held: Vec<u8>,
 }
 
 impl Lines {
-    /// Takes in bytes; hands `out` every text that is complete, newline included.
+    /// Appends `bytes` and passes the completed lines, with their newlines, to `out`.
     pub fn push(&mut self, bytes: &[u8], out: &mut dyn FnMut(&[u8])) {
         let complete = bytes.iter().rposition(|&byte| byte == b'\n').map_or(0, |at| at + 1);
         let (now, later) = bytes.split_at(complete);
@@ -92,7 +88,7 @@ impl Lines {
         }
     }
 
-    /// Hands out what is left when the stream ends.
+    /// Passes any unterminated last line to `out`. Call this at end of stream.
     pub fn finish(&mut self, out: &mut dyn FnMut(&[u8])) {
         if !self.held.is_empty() {
             out(&std::mem::take(&mut self.held));
@@ -100,7 +96,8 @@ impl Lines {
     }
 }
 
-/// Splits a text into pieces of at most [`LINE_BYTES_MAX`], each ending with a newline or cut between two characters.
+/// Splits a text into pieces of at most [`LINE_BYTES_MAX`], each ending with a newline or cut
+/// between two characters.
 pub(crate) fn pieces(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     text.split_inclusive(|&byte| byte == b'\n').flat_map(|mut line| {
         std::iter::from_fn(move || {

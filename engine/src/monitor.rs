@@ -1,5 +1,5 @@
-//! The monitor of a container as data: its decisions, its messages, its plan. `host/monitor` is the
-//! process.
+//! The monitor's state machine, protocol and configuration (`Plan`). The process itself is in
+//! `host/monitor`.
 
 pub mod core;
 mod plan;

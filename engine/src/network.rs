@@ -1,5 +1,5 @@
-//! Networks as data: records, attachments, published ports, and the decisions about them.
-//! `host/network` acts.
+//! Data types and pure logic for networks, attachments and published ports. All I/O is in
+//! `host/network`.
 
 pub mod dns;
 pub(crate) mod names;
@@ -24,143 +24,96 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
-/// The network that containers join when they name none.
+/// Name of the default network.
 pub const DEFAULT: &str = "bridge";
 
-/// Why an operation on networks failed.
+/// An error from a network operation.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// No network has this name or id.
     #[error("network {name} not found")]
-    NotFound {
-        /// What was asked for.
-        name: String,
-    },
-    /// The prefix fits several ids.
+    NotFound { name: String },
+    /// The prefix matches several network ids.
     #[error("network id {name} is ambiguous: {count} networks begin with it")]
-    Ambiguous {
-        /// What was asked for.
-        name: String,
-        /// How many fit.
-        count: usize,
-    },
+    Ambiguous { name: String, count: usize },
     /// The name is taken.
     #[error("network with name {name} already exists")]
-    Exists {
-        /// The name.
-        name: String,
-    },
-    /// The request contradicts itself or what exists.
+    Exists { name: String },
+    /// The request is invalid or conflicts with existing state.
     #[error("{reason}")]
-    Invalid {
-        /// What is wrong, and what would be right.
-        reason: String,
-    },
+    Invalid { reason: String },
     /// Containers are still attached.
     #[error("network {name} has active endpoints: {containers}; stop or disconnect them first")]
     InUse {
-        /// The network.
         name: String,
         /// Names of the containers.
         containers: String,
     },
     /// The predefined network cannot be removed.
     #[error("{name} is a pre-defined network and cannot be removed")]
-    Predefined {
-        /// The network.
-        name: String,
-    },
+    Predefined { name: String },
     /// No subnet is free.
     #[error("no free subnet for network {name}: every candidate overlaps a route of this host; give one with --subnet")]
-    NoSubnet {
-        /// The network.
-        name: String,
-    },
+    NoSubnet { name: String },
     /// The wanted address is held by another container.
     #[error("address {address} is already in use on network {network} by container {holder}")]
-    AddressTaken {
-        /// The address.
-        address: IpAddr,
-        /// The network.
-        network: String,
-        /// The container that holds it.
-        holder: String,
-    },
+    AddressTaken { address: IpAddr, network: String, holder: String },
     /// The subnet is full.
     #[error("no free address left in {subnet} of network {network}")]
-    Exhausted {
-        /// The network.
-        network: String,
-        /// The subnet.
-        subnet: IpNet,
-    },
+    Exhausted { network: String, subnet: IpNet },
     /// A host port is taken by another container.
     #[error("host port {port} is already allocated by container {holder}")]
     PortTaken {
-        /// `ADDRESS:PORT/PROTOCOL`.
+        /// The port as `ADDRESS:PORT/PROTOCOL`.
         port: String,
-        /// The container that holds it, or "another program's rule".
+        /// The name of the container that uses the port, or "another program's rule".
         holder: String,
     },
-    /// A host port leads to a service of the mesh.
+    /// A host port is used by a mesh service.
     #[error(
         "host port {port} is used by the service {service} of the mesh: publish another port, or remove the port from the service"
     )]
     PortOfService {
-        /// `PORT/PROTOCOL`.
+        /// The port as `PORT/PROTOCOL`.
         port: String,
-        /// The service.
         service: String,
     },
     /// A host port is taken by a program of the host.
     #[error("host port {port} is in use by a program of this host")]
     PortBusy {
-        /// `ADDRESS:PORT/PROTOCOL`.
+        /// The port as `ADDRESS:PORT/PROTOCOL`.
         port: String,
     },
-    /// A host port below those that everybody may have.
+    /// The user may not bind a privileged host port.
     #[error(
-        "host port {port} is for root: take a higher one, or let users have it: sysctl net.ipv4.ip_unprivileged_port_start"
+        "host port {port} requires root: use a higher port, or lower the sysctl net.ipv4.ip_unprivileged_port_start"
     )]
     PortPrivileged {
-        /// `ADDRESS:PORT/PROTOCOL`.
+        /// The port as `ADDRESS:PORT/PROTOCOL`.
         port: String,
     },
     /// No free port in the range.
     #[error("no free host port in {low}-{high} for {protocol}")]
-    NoFreePort {
-        /// The lowest candidate.
-        low: u16,
-        /// The highest candidate.
-        high: u16,
-        /// The protocol.
-        protocol: Protocol,
-    },
-    /// What connects the networks of a user without root's rights.
+    NoFreePort { low: u16, high: u16, protocol: Protocol },
+    /// The rootless networking helper failed.
     #[error(transparent)]
     Usernet(#[from] UsernetError),
-    /// The kernel or the file system refused.
+    /// A kernel or file system operation failed.
     #[error("failed to {step}: {source}")]
     Io {
-        /// What was tried, on what.
+        /// Description of the failed operation.
         step: String,
-        /// The cause.
         source: io::Error,
     },
-    /// A record is no record.
+    /// A stored record is malformed or has an unsupported version.
     #[error("{path}: {reason}", path = path.display())]
-    Record {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        reason: String,
-    },
+    Record { path: PathBuf, reason: String },
 }
 
-/// Names the step that failed.
+/// An extension trait that adds context to I/O errors.
 pub(crate) trait Step<T> {
-    /// Wraps an I/O error with what was tried.
+    /// Wraps an I/O error with a description of the failed operation.
     fn step(self, step: impl FnOnce() -> String) -> Result<T, Error>;
 }
 
@@ -170,7 +123,7 @@ impl<T> Step<T> for io::Result<T> {
     }
 }
 
-/// What `--network` asked for.
+/// The network mode selected with `--network`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
@@ -220,36 +173,34 @@ impl Mode {
     }
 }
 
-/// What one container wants of one network.
+/// A request to attach a container to a network.
 #[derive(Debug, Clone, Default)]
 pub struct Attach {
     /// The container's full id.
     pub container: String,
     /// The container's name: resolvable on the network.
     pub name: String,
-    /// The container's host name: resolvable, too.
+    /// The container's host name, which is resolvable on the network.
     pub hostname: String,
     /// The namespace: `/proc/PID/ns/net` or a bind mount of one.
     pub netns: PathBuf,
-    /// `--ip`.
     pub ip: Option<Ipv4Addr>,
-    /// `--ip6`.
     pub ip6: Option<Ipv6Addr>,
-    /// `--mac-address`.
     pub mac: Option<[u8; 6]>,
-    /// `--network-alias`.
+    /// Additional DNS names (`--network-alias`).
     pub aliases: Vec<String>,
-    /// `--domainname`.
+    /// Domain name (`--domainname`).
     pub domain: String,
-    /// `--dns`.
+    /// Upstream DNS servers (`--dns`).
     pub dns: Vec<IpAddr>,
-    /// Whether the default route goes through this network: true for the first one.
+    /// Routes default traffic through this network. Set for the container's first network.
     pub default_route: bool,
-    /// What `-p` and `-P` asked for: on the first network only.
+    /// Ports to publish (`-p`, `-P`). Set for only one of the container's networks.
     pub ports: Vec<PortMapping>,
 }
 
-/// One container on one network, as it is: kept in the container's record, and enough to undo it.
+/// A container's connection to a network. It is stored in the container's record and holds
+/// everything needed to detach it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
     /// Format version.
@@ -262,7 +213,7 @@ pub struct Attachment {
     pub network_id: String,
     /// The network's driver.
     pub driver: Driver,
-    /// The interface's name inside.
+    /// Interface name inside the container.
     pub interface: String,
     /// The host's end of the link; empty for macvlan.
     pub host_interface: String,
@@ -272,28 +223,28 @@ pub struct Attachment {
     pub addresses: Vec<IpNet>,
     /// The gateways that the container's default routes use.
     pub gateways: Vec<IpAddr>,
-    /// `--dns`: the servers that the network's resolver asks for this container instead of the host's.
+    /// Upstream servers for this container's queries, replacing the host's (`--dns`).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns: Vec<IpAddr>,
-    /// What the container's `resolv.conf` must name: the resolver of the network. Empty on the default network, whose
-    /// containers get the host's servers.
+    /// Addresses of the network's resolver, for the container's `resolv.conf`. Empty if the
+    /// container uses the host's servers directly, as is usual on the default network.
     pub nameservers: Vec<IpAddr>,
-    /// Further names on the network.
+    /// Additional DNS names on the network.
     #[serde(default)]
     pub aliases: Vec<String>,
-    /// The container's host name, a further name on the network.
+    /// The container's host name, which is resolvable on the network.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hostname: String,
-    /// The container's domain: names below it are what the container means first.
+    /// The container's domain, which is searched first for its DNS queries.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub domain: String,
     /// The published ports.
     #[serde(default)]
     pub ports: Vec<PublishedPort>,
-    /// What the user should know, as full sentences. Not kept.
+    /// Warnings to show to the user. Not stored.
     #[serde(skip)]
     pub warnings: Vec<String>,
-    /// What a newer shoal wrote.
+    /// Unknown fields written by a newer version, preserved on rewrite.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
 }
@@ -319,30 +270,31 @@ impl Attachment {
     }
 }
 
-/// The file of a network's names from elsewhere, in its run-time folder.
+/// File in a network's runtime directory that holds the DNS names of mesh services.
 pub(crate) const FURTHER: &str = "names.json";
-/// The version of that file.
+/// Format version of `names.json`.
 pub(crate) const FURTHER_VERSION: u32 = 1;
 
-/// Names from elsewhere as the file holds them.
+/// The contents of `names.json`: DNS names of mesh services.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Further {
     pub(crate) version: u32,
     pub(crate) names: HashMap<String, Vec<IpAddr>>,
-    /// Name → domain of the containers that get the name before the DNS servers are asked. Other
-    /// containers get it only if the servers do not know it. An empty domain stands for containers
-    /// without one. A name without an entry belongs to all containers; older nodes write no
-    /// entries.
+    /// Maps a name to its stack's domain, or to an empty string if it is in no stack.
+    ///
+    /// Containers in that domain resolve the name directly. For others, the upstream DNS servers
+    /// are tried first. A name without an entry resolves directly for all containers; older nodes
+    /// write no entries.
     #[serde(default)]
     pub(crate) stacks: HashMap<String, String>,
 }
 
-/// A container on a network as the resolver and `network inspect` see it: the file `members/CONTAINER.json`.
+/// An attached container, stored in `members/CONTAINER.json` for the resolver and
+/// `network inspect`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// The container's name.
     pub name: String,
-    /// What it holds.
     #[serde(flatten)]
     pub attachment: Attachment,
 }
@@ -352,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_are_read_and_contradictions_refused() {
+    fn parses_modes_and_rejects_conflicts() {
         let mode = |values: &[&str]| Mode::parse(&values.iter().map(|v| (*v).to_owned()).collect::<Vec<_>>());
         assert_eq!(mode(&[]).expect("the default"), Mode::Networks(vec!["bridge".to_owned()]));
         assert_eq!(mode(&["host"]).expect("host"), Mode::Host);

@@ -1,27 +1,27 @@
-//! The identity of a process of this host: a number alone is reused, a number with its start time
-//! is not.
+//! Identifies a process by its PID and start time, because a PID alone can be reused.
 
 use serde::{Deserialize, Serialize};
 
-/// A process of this host, told apart from a later one with the same number.
+/// A process identity that is safe against PID reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ProcessId {
-    /// Its number in the host's process namespace; 0 means none.
+    /// The PID in the host's PID namespace; 0 means none.
     pub pid: i32,
-    /// Its start in clock ticks after boot, field 22 of `/proc/PID/stat`.
+    /// The start time in clock ticks since boot (field 22 of `/proc/PID/stat`).
     pub start: u64,
 }
 
-/// Field 3 of `/proc/PID/stat`.
+/// Returns the process state, field 3 of `/proc/PID/stat`.
 pub(crate) fn state(text: &[u8]) -> Option<&[u8]> {
     let after = text.iter().rposition(|&byte| byte == b')')? + 2;
     text.get(after..)?.split(|&byte| byte == b' ').next()
 }
 
-/// The name in parentheses may itself contain spaces and parentheses: fields are counted after the last `)`.
+/// Parses the start time from `/proc/PID/stat`. Returns `None` if the process has exited.
 ///
-/// A process is listed as a zombie as soon as its main thread has ended. While field 20 counts other threads, they still run
-/// and hold its files.
+/// Fields are counted from the last `)`, because the name may contain spaces and parentheses. A
+/// process shows as a zombie once its main thread exits, but counts as alive while it has other
+/// threads (field 20).
 pub(crate) fn parse_start(text: &[u8]) -> Option<u64> {
     let after = text.iter().rposition(|&byte| byte == b')')? + 2;
     let mut fields = text.get(after..)?.split(|&byte| byte == b' ');

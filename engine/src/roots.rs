@@ -1,52 +1,53 @@
-//! Where everything lives: data that survives a reboot, run-time files that need not, the configuration file.
+//! The engine's paths: persistent data, runtime files and the configuration file.
 
 use std::path::{Path, PathBuf};
 
-/// The folders of one engine. Two engines with different roots know nothing of each other.
+/// The directories of one engine. Engines with different roots are independent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Roots {
-    /// Records, images, volumes: `/var/lib/shoal`.
+    /// Persistent records, images and volumes; by default `/var/lib/shoal`.
     pub data: PathBuf,
-    /// Sockets, mounts, bundles: `/run/shoal`.
+    /// Sockets, mounts and bundles; by default `/run/shoal`.
     pub run: PathBuf,
-    /// `/etc/shoal/config.toml`.
+    /// The configuration file; by default `/etc/shoal/config.toml`.
     pub config: PathBuf,
 }
 
 impl Roots {
-    /// Everything below one folder: `data/`, `run/`, `config.toml`.
+    /// Returns the paths `data/`, `run/` and `config.toml` under `root`.
     pub fn below(root: &Path) -> Self {
         Self { data: root.join("data"), run: root.join("run"), config: root.join("config.toml") }
     }
 
-    /// The one folder that holds everything, when it was asked for.
+    /// Returns the common directory if the paths have the layout of [`Self::below`].
     pub fn root(&self) -> Option<PathBuf> {
         let root = self.data.parent().filter(|_| self.data.ends_with("data"))?;
         (Self::below(root) == *self).then(|| root.to_owned())
     }
 
-    /// The folder that holds a container's record.
+    /// Returns the directory that holds a container's record.
     pub fn container_data(&self, id: &str) -> PathBuf {
         self.data.join("containers").join(id)
     }
 
-    /// The folder that holds a container's socket, bundle and mounts.
+    /// Returns the directory that holds a container's socket, bundle and mounts.
     pub fn container_run(&self, id: &str) -> PathBuf {
         self.run.join("containers").join(id)
     }
 
-    /// The state directory handed to the runtime (`--root`).
+    /// Returns the runtime's state directory (its `--root`).
     pub fn runtime(&self) -> PathBuf {
         self.run.join("runtime")
     }
 
-    /// The cgroup below which all containers of these roots live; nothing outside it is ever touched.
+    /// Returns the default parent cgroup of this engine's containers.
     pub fn cgroup(&self) -> String {
         format!("/shoal/{:016x}", fnv(self.run.as_os_str().as_encoded_bytes()))
     }
 }
 
-/// FNV-1a: short, stable between builds; it only keeps different roots apart.
+/// Computes the FNV-1a hash, which is stable across builds. It only has to distinguish different
+/// roots.
 fn fnv(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }

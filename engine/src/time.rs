@@ -1,6 +1,5 @@
-//! Times as users and documents write them: RFC 3339 in UTC with nanoseconds.
-//!
-//! In: nanoseconds since 1970 and text. Out: text and nanoseconds.
+//! Formats and parses timestamps, converting between text such as RFC 3339 and nanoseconds since
+//! the Unix epoch.
 
 use oci::quantity::parse_duration_nanos;
 
@@ -9,7 +8,8 @@ pub type Nanos = u64;
 
 const SECOND: u64 = 1_000_000_000;
 
-/// Writes `2006-01-02T15:04:05.999999999Z`; 0 becomes docker's `0001-01-01T00:00:00Z`.
+/// Formats a time as `2006-01-02T15:04:05.999999999Z`. As in docker, 0 becomes
+/// `0001-01-01T00:00:00Z`.
 pub fn rfc3339(time: Nanos) -> String {
     if time == 0 {
         return "0001-01-01T00:00:00Z".to_owned();
@@ -20,7 +20,7 @@ pub fn rfc3339(time: Nanos) -> String {
     format!("{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{nanos:09}Z", rest / 3600, rest / 60 % 60, rest % 60)
 }
 
-/// Days since 1970 to year, month, day (Howard Hinnant's algorithm for the proleptic Gregorian calendar).
+/// Converts days since 1970 to a Gregorian (year, month, day), using Howard Hinnant's algorithm.
 fn civil(days: u64) -> (u64, u64, u64) {
     let z = days + 719_468;
     let era = z / 146_097;
@@ -32,13 +32,13 @@ fn civil(days: u64) -> (u64, u64, u64) {
     (yoe + era * 400 + u64::from(month <= 2), month, doy - (153 * mp + 2) / 5 + 1)
 }
 
-/// Reads a point in time as docker's `--since` does: RFC 3339 (with or without time, zone), unix seconds with fraction,
-/// or a Go duration before `now`.
+/// Parses a time like docker's `--since`: RFC 3339 with optional time and zone, fractional Unix
+/// seconds, or a Go duration before `now`.
 pub fn parse(text: &str, now: Nanos) -> Option<Nanos> {
     parse_in(text, now, &|seconds| seconds)
 }
 
-/// `local` turns seconds of a zone's clock into those since the epoch.
+/// Like [`parse`], but uses `local` to convert a time without a zone from local seconds to UTC.
 pub(crate) fn parse_in(text: &str, now: Nanos, local: &dyn Fn(i64) -> i64) -> Option<Nanos> {
     if let Ok(ago) = parse_duration_nanos(text) {
         return Some(now.saturating_sub(ago));
@@ -66,7 +66,7 @@ pub(crate) fn parse_in(text: &str, now: Nanos, local: &dyn Fn(i64) -> i64) -> Op
     u64::try_from(seconds).ok()?.checked_mul(SECOND)?.checked_add(fraction_nanos(fraction)?)
 }
 
-/// Splits a trailing zone off a clock: `Z`, `+02:00`, or nothing.
+/// Splits an optional zone suffix (`Z`, `+02:00`) from a time of day. The offset is in seconds.
 fn zone(clock: &str) -> Option<(&str, Option<i64>)> {
     if let Some(clock) = clock.strip_suffix('Z') {
         return Some((clock, Some(0)));
@@ -86,7 +86,7 @@ fn days(year: u64, month: u64, day: u64) -> u64 {
     era * 146_097 + yoe * 365 + yoe / 4 - yoe / 100 + doy - 719_468
 }
 
-/// Reads the digits after the point of a number of seconds, in nanoseconds; those after the ninth are dropped.
+/// Parses fractional-second digits as nanoseconds, ignoring digits after the ninth.
 fn fraction_nanos(text: &str) -> Option<u64> {
     if !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_go_out_and_come_back() {
+    fn timestamps_round_trip() {
         for time in [1_000_000_000_123_456_789, 951_827_696_000_000_000, 4_102_444_799_999_999_999] {
             assert_eq!(parse(&rfc3339(time), 0), Some(time));
         }

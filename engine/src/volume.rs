@@ -1,4 +1,4 @@
-//! Volumes as data: records, driver options, errors. `host/volume` acts.
+//! Volume records, driver options and errors. I/O is in `host/volume`.
 
 pub(crate) mod local;
 pub(crate) mod options;
@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 /// The version of `volume.json`.
 pub(crate) const VERSION: u32 = 1;
-/// docker's mark of a volume that got no name; `prune` removes only these unless told otherwise.
+/// docker's label for anonymous volumes. By default, `prune` removes only these.
 pub const ANONYMOUS: &str = "com.docker.volume.anonymous";
 /// Label of a volume that a mesh service uses, with the service's name as value. `prune` keeps such
 /// volumes.
@@ -19,38 +19,37 @@ pub const SERVICE: &str = "shoal.service";
 /// Label of the copy that stays behind when a volume moves to another node, with that node's name
 /// as value.
 pub const MOVED: &str = "shoal.moved-to";
-/// Label of the old copy of a volume that moved: when that was, in milliseconds since 1970.
+/// Label of the copy that stays behind after a move, with the time of the move in Unix milliseconds
+/// as value.
 pub const MOVED_AT: &str = "shoal.moved-at";
 /// Part of the name of the copy that stays behind after a move. The date follows.
 pub const RETIRED: &str = ".moved-";
 
-/// A volume as recorded.
+/// A volume's record, stored in `volume.json`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Volume {
     /// Format version.
     pub version: u32,
-    /// The name.
     pub name: String,
     /// Always `local`.
     pub driver: String,
-    /// When it was made, nanoseconds since 1970.
     pub created: Nanos,
-    /// Labels.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     /// Driver options as given: `type`, `device`, `o`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub options: BTreeMap<String, String>,
-    /// The container for whose sake it was made; empty for one that was asked for by itself.
+    /// The id of the container that implicitly created the volume; empty if it was created
+    /// explicitly.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub maker: String,
-    /// What a newer shoal wrote.
+    /// Unknown fields from newer versions, preserved on rewrite.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
 }
 
 impl Volume {
-    /// Returns whether it got no name.
+    /// Returns true if the volume was created without a name.
     pub fn is_anonymous(&self) -> bool {
         self.labels.contains_key(ANONYMOUS)
     }
@@ -62,77 +61,55 @@ impl Volume {
     }
 }
 
-/// Why an operation on volumes failed.
+/// An error from a volume operation.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// No volume has this name.
     #[error("no such volume: {name}")]
-    NotFound {
-        /// What was asked for.
-        name: String,
-    },
-    /// Containers use it.
+    NotFound { name: String },
+    /// The volume is in use by containers.
     #[error("volume {name} is in use by {containers}; remove those containers first")]
     InUse {
-        /// The volume.
         name: String,
-        /// The containers.
+        /// Comma-separated short container ids.
         containers: String,
     },
     /// A running container uses the volume and would see its files change.
     #[error(
         "container {container} runs with volume {name}, and its files would change under it: stop it first, or use --force"
     )]
-    Running {
-        /// The volume.
-        name: String,
-        /// The container's name.
-        container: String,
-    },
+    Running { name: String, container: String },
     /// The volume's content is being copied or moved to another node.
     #[error(
-        "the content of volume {name} is on its way to {to}: no container starts with it here until that has ended"
+        "the content of volume {name} is being transferred to {to}: containers cannot use it here until the transfer finishes"
     )]
     Leaving {
-        /// The volume.
         name: String,
-        /// The node, or the copy.
+        /// The destination of the move or copy.
         to: String,
     },
-    /// The request makes no sense.
+    /// The request is invalid.
     #[error("{reason}")]
-    Invalid {
-        /// What is wrong, and what would be right.
-        reason: String,
-    },
-    /// A volume of this name has other options.
+    Invalid { reason: String },
+    /// A volume with this name exists with different options.
     #[error("volume {name} exists with other driver options; remove it first or choose another name")]
-    Differs {
-        /// The volume.
-        name: String,
-    },
-    /// The kernel or the file system refused.
+    Differs { name: String },
+    /// A system call failed.
     #[error("failed to {step}: {source}")]
     Io {
-        /// What was tried, on what.
+        /// The operation that failed, such as `remove volume data`.
         step: String,
-        /// The cause.
         source: io::Error,
     },
-    /// A record is no record.
+    /// `volume.json` is invalid or cannot be written.
     #[error("{path}: {reason}", path = path.display())]
-    Record {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        reason: String,
-    },
+    Record { path: PathBuf, reason: String },
 }
 
-/// Names the step that failed.
+/// An extension trait that adds context to I/O errors.
 pub(crate) trait Step<T> {
-    /// Wraps an I/O error with what was tried.
+    /// Wraps an I/O error with a description of the failed operation.
     fn step(self, step: impl FnOnce() -> String) -> Result<T, Error>;
 }
 
@@ -153,7 +130,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), Error> {
     }
     if is_name(name) {
         return Err(Error::Invalid {
-            reason: format!("{name:?} is too short for the name of a volume: two characters at least"),
+            reason: format!("{name:?} is too short for the name of a volume: use at least two characters"),
         });
     }
     Err(Error::Invalid {

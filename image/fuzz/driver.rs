@@ -1,4 +1,4 @@
-//! The driver of the images's fuzz targets on the stable toolchain: `cargo xtask fuzz TARGET --seconds N [--seed S]`.
+//! Runs this crate's fuzz targets on stable Rust: `cargo xtask fuzz TARGET --seconds N [--seed S]`.
 
 #[path = "../../tests/fuzz/random.rs"]
 mod random;

@@ -1,7 +1,8 @@
-//! What is fuzzed: bytes of a hostile layer, registry or client, as far as they are read without a network.
+//! Fuzz targets for the parsers of untrusted input from layers, registries and clients.
 //!
-//! In: any bytes. Out: a class of outcome (the words of the refusal without its numbers and names), by which a driver
-//! without coverage knows something new when it sees it. A target panics when an invariant is broken, and never else.
+//! Each target takes arbitrary bytes and returns an outcome class, such as the error message
+//! without numbers and names. The driver has no coverage data and uses the class to detect new
+//! behaviour. A target panics only when an invariant is violated.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -18,7 +19,7 @@ use oci::{Platform, Reference};
 /// A fuzz target.
 pub(crate) type Target = fn(&[u8]) -> String;
 
-/// Every target by its name, which is also the name of its corpus.
+/// All targets by name. The corpus directory of a target has the same name.
 pub(crate) const TARGETS: [(&str, Target); 6] = [
     ("layer", layer),
     ("unpack", unpack),
@@ -28,16 +29,17 @@ pub(crate) const TARGETS: [(&str, Target); 6] = [
     ("manifest", manifest),
 ];
 
-/// Bytes that a layer of a test may unpack to.
+/// Maximum decompressed size of a fuzzed layer, in bytes.
 const PLAIN_MAX: u64 = 4 << 20;
 
-/// A layer, compressed or not: refused in words, or entries that stay inside, each within its bounds.
+/// Parses a possibly compressed layer and checks that each accepted entry has a safe path and
+/// consistent sizes.
 pub(crate) fn layer(bytes: &[u8]) -> String {
     let plain = match plain(bytes) {
         Ok(plain) => plain,
         Err(why) => return class("compression", &why),
     };
-    // As it is, and with the check sums that damage would be found by before anything else is read.
+    // Also parse with repaired checksums. Otherwise most mutations stop at the checksum test.
     let (raw, summed) = (entries(&plain), entries(&with_sums(plain.clone())));
     format!("{} | {}", raw.1, summed.1)
 }
@@ -49,7 +51,7 @@ fn plain(bytes: &[u8]) -> Result<Vec<u8>, String> {
     Ok(plain)
 }
 
-/// Every entry up to the end or the refusal, and how it ended.
+/// Reads entries until the end of the tar or the first error. Returns them with the outcome class.
 fn entries(plain: &[u8]) -> (Vec<Entry>, String) {
     let mut reader = Reader::new(plain);
     let mut found: Vec<Entry> = Vec::new();
@@ -84,7 +86,7 @@ fn check_entry(entry: &Entry, length: u64) {
         inside(&entry.link);
     }
     assert!(entry.data_offset <= length && entry.mode <= 0o7777 && entry.mtime.1 < 1_000_000_000);
-    assert!(entry.stored == 0 || entry.kind == Kind::File, "data of something that has none");
+    assert!(entry.stored == 0 || entry.kind == Kind::File, "only regular files may have data");
     if let Some(extents) = &entry.sparse {
         let mut end = 0;
         for extent in extents {
@@ -96,7 +98,7 @@ fn check_entry(entry: &Entry, length: u64) {
     }
 }
 
-/// Gives every block that looks like a header the check sum that it should have.
+/// Repairs the checksum of every block that looks like a tar header.
 fn with_sums(mut raw: Vec<u8>) -> Vec<u8> {
     for block in raw.chunks_exact_mut(512).filter(|block| block[257..262] == *b"ustar") {
         block[148..156].fill(b' ');
@@ -106,14 +108,14 @@ fn with_sums(mut raw: Vec<u8>) -> Vec<u8> {
     raw
 }
 
-/// A layer unpacked beside a canary: whatever comes of it, nothing outside the root changes.
+/// Unpacks a layer and checks that nothing outside the destination directory changes.
 pub(crate) fn unpack(bytes: &[u8]) -> String {
     let folder = tempfile::tempdir().expect("the temporary folder is writable");
     let (root, outside) = (folder.path().join("root"), folder.path().join("outside"));
     std::fs::create_dir(&root).expect("a new folder");
     std::fs::create_dir(&outside).expect("a new folder");
     std::fs::write(outside.join("canary"), "alive").expect("a new file");
-    // What hostile names would reach, if they reached out.
+    // Symlinks that a malicious entry could use to escape from the root.
     for (link, target) in [("up", ".."), ("out", "../outside"), ("far", outside.to_str().expect("UTF-8"))] {
         std::os::unix::fs::symlink(target, root.join(link)).expect("a new link");
     }
@@ -126,10 +128,10 @@ pub(crate) fn unpack(bytes: &[u8]) -> String {
     let outcome = extractor.layer(&mut Reader::new(plain.as_slice())).map_err(LayerError::from);
     drop(extractor);
     assert!(census(&outside) == before, "something outside the root changed");
-    let names = std::fs::read_dir(folder.path()).expect("it is ours").count();
-    assert_eq!(names, 2, "something was made beside the root");
+    let names = std::fs::read_dir(folder.path()).expect("the temporary directory is readable").count();
+    assert_eq!(names, 2, "a file was created outside the root");
     let made = std::fs::read_dir(&root).map_or(0, Iterator::count).min(8);
-    // What was made read-only goes, too.
+    // `remove_tree` also removes read-only directories.
     image::store::remove_tree(&root).expect("a tree of ours can be removed");
     match outcome {
         Ok(()) => format!("unpacked {made}"),
@@ -137,7 +139,7 @@ pub(crate) fn unpack(bytes: &[u8]) -> String {
     }
 }
 
-/// Names, modes and contents of a folder of plain files.
+/// Returns the names, modes and contents of the files in `folder`.
 fn census(folder: &Path) -> Vec<(String, u32, Vec<u8>)> {
     use std::os::unix::fs::PermissionsExt as _;
     let mode = |path: &Path| std::fs::symlink_metadata(path).map_or(0, |metadata| metadata.permissions().mode());
@@ -153,7 +155,7 @@ fn census(folder: &Path) -> Vec<(String, u32, Vec<u8>)> {
     found
 }
 
-/// A reference, a platform, a digest: refused, or a canonical form that reads as the same.
+/// Checks that any reference, platform or digest that parses also round-trips through `Display`.
 pub(crate) fn reference(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let _ = text.parse::<Platform>().map(|platform| {
@@ -168,7 +170,7 @@ pub(crate) fn reference(bytes: &[u8]) -> String {
             let canonical = reference.to_string();
             assert!(
                 canonical.parse::<Reference>().is_ok_and(|again| again == reference),
-                "{canonical} reads differently"
+                "{canonical} does not round-trip"
             );
             let familiar = reference.familiar();
             assert!(familiar.parse::<Reference>().is_ok_and(|again| again == reference), "{familiar} is another name");
@@ -178,14 +180,14 @@ pub(crate) fn reference(bytes: &[u8]) -> String {
             );
             assert!(
                 !reference.repository().split('/').any(|part| matches!(part, "" | "." | "..")),
-                "{canonical} climbs"
+                "{canonical} allows path traversal"
             );
             format!("read tag {} digest {}", reference.tag().is_some(), reference.digest().is_some())
         }
     }
 }
 
-/// `WWW-Authenticate`, one line of the input each: a bounded list, and no text that was not in it.
+/// Parses each input line as a `WWW-Authenticate` header and checks the size limits of the result.
 pub(crate) fn challenges(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let found = challenge::parse(text.lines());
@@ -208,7 +210,8 @@ pub(crate) fn challenges(bytes: &[u8]) -> String {
     format!("{kinds:?}")
 }
 
-/// A request to the registry: method, path and query on the first line, then `Range` and `Content-Range`.
+/// Parses a registry request. The first line holds method, path and query; the next two hold
+/// `Range` and `Content-Range`.
 pub(crate) fn request(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let mut lines = text.lines();
@@ -230,18 +233,18 @@ pub(crate) fn request(bytes: &[u8]) -> String {
     match route::parse(&method, path) {
         Err(refusal) => class(&format!("refused {} {tail}", refusal.status), &String::from_utf8_lossy(&refusal.body())),
         Ok(route) => {
-            assert!(route.methods().contains(&method), "{method} is not of {route:?}");
+            assert!(route.methods().contains(&method), "{method} is not allowed for {route:?}");
             if let Some(canonical) = canonical(&route) {
                 assert!(
                     route::parse(&method, &canonical).is_ok_and(|again| again == route),
-                    "{canonical} reads differently"
+                    "{canonical} does not round-trip"
                 );
             }
             let repository = repository(&route);
             let good = |part: &str| !part.is_empty() && !part.starts_with(['.', '_', '-']);
             assert!(
                 repository.is_none_or(|name| name.len() <= 255 && name.split('/').all(good)),
-                "{repository:?} climbs"
+                "{repository:?} allows path traversal"
             );
             let kind = format!("{route:?}");
             format!("{} {tail}", kind.split([' ', '{']).next().unwrap_or_default())
@@ -261,7 +264,7 @@ fn repository(route: &Route) -> Option<&str> {
     }
 }
 
-/// The path of a route; an upload's id may hold anything and is judged where uploads are looked up.
+/// Returns the URL path of a route, or `None` for an upload, whose id is only validated on lookup.
 fn canonical(route: &Route) -> Option<String> {
     Some(match route {
         Route::Base => "/v2/".to_owned(),
@@ -276,7 +279,7 @@ fn canonical(route: &Route) -> Option<String> {
     })
 }
 
-/// A manifest or an index: refused, or a document that keeps its bytes and its one type.
+/// Checks that a parsed manifest keeps its exact bytes and is either an image or an index.
 pub(crate) fn manifest(bytes: &[u8]) -> String {
     match Manifest::parse(bytes.to_vec(), None) {
         Err(error) => class("refused", &error.to_string()),
@@ -284,14 +287,14 @@ pub(crate) fn manifest(bytes: &[u8]) -> String {
             assert!(manifest.raw() == bytes && manifest.digest().matches(bytes), "bytes are kept");
             assert!(manifest.image().is_some() != manifest.index().is_some(), "an image or an index, never both");
             let again = Manifest::parse(bytes.to_vec(), Some(manifest.media_type()));
-            assert!(again.is_ok_and(|again| again.digest() == manifest.digest()), "its own type fits it");
+            assert!(again.is_ok_and(|again| again.digest() == manifest.digest()), "it parses with its own media type");
             let children = manifest.children().count().min(3);
             format!("{} {children} {}", manifest.image().is_some(), manifest.subject().is_some())
         }
     }
 }
 
-/// The words of an outcome without what is quoted or counted in it.
+/// Builds an outcome class by removing quoted text and digits from a message.
 fn class(stage: &str, words: &str) -> String {
     let quote = |letter: char| matches!(letter, '"' | '`' | '\'');
     let words = match (words.find(quote), words.rfind(quote)) {

@@ -1,22 +1,23 @@
-//! Archives: images as one file or directory that other tools write and read.
+//! Loading and saving of image archives.
 //!
-//! In: `docker save` archives, oci-archives and OCI layout directories, plain or compressed, from a file or a stream. Out:
-//! the same. Manifests, configs and layers go through byte for byte, so digests stay.
+//! Supports `docker save` archives, OCI archives and OCI layout directories. Input may be
+//! compressed. Manifests, configs and layers are copied byte for byte, so their digests are
+//! preserved.
 
 mod import;
 mod load;
 mod save;
 
 pub use import::{ImportOptions, import};
-pub use load::{Loaded, load, load_judged, load_layout};
+pub use load::{Loaded, load, load_layout, load_with_policy};
 pub use save::{Format, save, save_labelled, save_layout};
 
 use crate::store::StoreError;
 
-/// The largest JSON document of an archive that is read, in bytes.
+/// Maximum size of a JSON document in an archive, in bytes.
 pub(crate) const DOCUMENT_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// docker's list of images in an archive. Field names are docker's.
+/// Name of the file that lists the images in a docker archive.
 pub(crate) const DOCKER_MANIFEST: &str = "manifest.json";
 
 /// One image of a docker archive's `manifest.json`.
@@ -60,7 +61,7 @@ mod tests {
         writer.finish().unwrap()
     }
 
-    /// The media type of the only layer, and what it unpacks to.
+    /// Returns the media type of the image's only layer and the unpacked contents of `file`.
     fn layer(store: &crate::Store, target: &oci::Descriptor) -> (String, Vec<u8>) {
         let record = store.record(target, &Platform::host()).unwrap();
         let root = tempfile::tempdir().unwrap();
@@ -69,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn archives_and_layers_of_bzip2_become_layers_that_every_registry_knows() {
+    fn bzip2_layers_are_recompressed_with_gzip() {
         let (_dir, store) = scratch();
         let plain = tar(&[("file", b"content")]);
         let imported = import(&store, &*bzip2(&plain), ImportOptions::default()).unwrap();

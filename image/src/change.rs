@@ -1,22 +1,20 @@
-//! `--change` of import and commit: one Dockerfile instruction alters an image's config.
+//! Applies Dockerfile instructions such as `ENV A=b` or `CMD ["sh"]` to an image config.
 //!
-//! In: `ENV A=b`, `CMD ["sh"]`. Out: the altered config, or which instruction is wrong and why. Pure.
+//! Implements the `--change` option of `import` and `commit`.
 
 use oci::config::{ExecutionConfig, Healthcheck};
 use oci::quantity::parse_duration_nanos;
 use serde_json::Value;
 
-/// Why an instruction cannot be applied.
+/// An invalid or unsupported instruction.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("instruction \"{text}\": {reason}")]
 pub struct ChangeError {
-    /// The instruction.
     text: String,
-    /// What is wrong with it.
     reason: String,
 }
 
-/// Applies one instruction.
+/// Applies the Dockerfile instruction `text` to `config`.
 pub fn apply(config: &mut ExecutionConfig, text: &str) -> Result<(), ChangeError> {
     let refused = |reason: &str| ChangeError { text: text.to_owned(), reason: reason.to_owned() };
     let (name, rest) = text.trim().split_once(char::is_whitespace).unwrap_or_else(|| (text.trim(), ""));
@@ -28,13 +26,13 @@ pub fn apply(config: &mut ExecutionConfig, text: &str) -> Result<(), ChangeError
     match name.to_ascii_uppercase().as_str() {
         "CMD" => {
             config.cmd =
-                Some(command(rest, config.shell.as_deref()).ok_or_else(|| refused("it is no list of strings"))?)
+                Some(command(rest, config.shell.as_deref()).ok_or_else(|| refused("expected a list of strings"))?)
         }
         "ENTRYPOINT" => {
-            let words = command(rest, config.shell.as_deref()).ok_or_else(|| refused("it is no list of strings"))?;
+            let words = command(rest, config.shell.as_deref()).ok_or_else(|| refused("expected a list of strings"))?;
             config.entrypoint = Some(words);
         }
-        "SHELL" => config.shell = Some(list(rest).ok_or_else(|| refused("it is no JSON list of strings"))?),
+        "SHELL" => config.shell = Some(list(rest).ok_or_else(|| refused("expected a JSON list of strings"))?),
         "ENV" => {
             for (key, value) in pairs(rest).map_err(refused)? {
                 let prefix = format!("{key}=");
@@ -45,7 +43,7 @@ pub fn apply(config: &mut ExecutionConfig, text: &str) -> Result<(), ChangeError
         "LABEL" => config.labels.extend(pairs(rest).map_err(refused)?),
         "EXPOSE" => {
             for port in rest.split_whitespace() {
-                config.exposed_ports.insert(self::port(port).ok_or_else(|| refused("it is no port"))?, empty());
+                config.exposed_ports.insert(self::port(port).ok_or_else(|| refused("invalid port"))?, empty());
             }
         }
         "VOLUME" => {
@@ -74,7 +72,7 @@ pub fn apply(config: &mut ExecutionConfig, text: &str) -> Result<(), ChangeError
     Ok(())
 }
 
-/// `NONE`, or `--interval=5s … CMD command`.
+/// Parses the arguments of `HEALTHCHECK`: `NONE` or `--interval=5s … CMD command`.
 fn check(text: &str) -> Result<Healthcheck, &'static str> {
     if text.eq_ignore_ascii_case("none") {
         return Ok(Healthcheck { test: vec!["NONE".to_owned()], ..Healthcheck::default() });
@@ -83,18 +81,18 @@ fn check(text: &str) -> Result<Healthcheck, &'static str> {
     while let Some(option) = rest.strip_prefix("--") {
         let (option, after) = option.split_once(char::is_whitespace).ok_or("it has no CMD")?;
         rest = after.trim_start();
-        let (name, value) = option.split_once('=').ok_or("its options are --NAME=VALUE")?;
+        let (name, value) = option.split_once('=').ok_or("options must have the form --NAME=VALUE")?;
         let nanos = || {
             let nanos = parse_duration_nanos(value).ok().and_then(|nanos| i64::try_from(nanos).ok());
-            nanos.ok_or("a duration is written as 30s or 1m30s")
+            nanos.ok_or("expected a duration such as 30s or 1m30s")
         };
         match name {
             "interval" => check.interval = nanos()?,
             "timeout" => check.timeout = nanos()?,
             "start-period" => check.start_period = nanos()?,
             "start-interval" => check.start_interval = nanos()?,
-            "retries" => check.retries = value.parse().map_err(|_| "--retries is a number")?,
-            _ => return Err("its options are --interval, --timeout, --start-period, --start-interval and --retries"),
+            "retries" => check.retries = value.parse().map_err(|_| "--retries must be a number")?,
+            _ => return Err("valid options are --interval, --timeout, --start-period, --start-interval and --retries"),
         }
     }
     let command = match rest.split_once(char::is_whitespace) {
@@ -108,7 +106,7 @@ fn check(text: &str) -> Result<Healthcheck, &'static str> {
     Ok(check)
 }
 
-/// A JSON list, or a command line for the shell. What begins like a list and is none is a command line, as in docker.
+/// Parses a JSON list or a shell command line. As in docker, invalid JSON counts as a command line.
 fn command(text: &str, shell: Option<&[String]>) -> Option<Vec<String>> {
     if let Some(list) = list(text) {
         return Some(list);
@@ -121,7 +119,7 @@ fn list(text: &str) -> Option<Vec<String>> {
     text.starts_with('[').then(|| serde_json::from_str(text).ok()).flatten()
 }
 
-/// `80`, `80/tcp`, `8000-8010/udp`.
+/// Normalizes a port such as `80`, `80/tcp` or `8000-8010/udp`. Returns `None` if it is invalid.
 fn port(text: &str) -> Option<String> {
     let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = protocol.to_ascii_lowercase();
@@ -130,10 +128,10 @@ fn port(text: &str) -> Option<String> {
     (valid && matches!(protocol.as_str(), "tcp" | "udp" | "sctp")).then(|| format!("{range}/{protocol}"))
 }
 
-/// `KEY=value KEY2="two words"`, or the old `KEY value with blanks`.
+/// Parses `KEY=value KEY2="two words"` or the legacy form `KEY value with spaces`.
 fn pairs(text: &str) -> Result<Vec<(String, String)>, &'static str> {
     let words = words(text)?;
-    let Some(first) = words.first() else { return Err("it names nothing") };
+    let Some(first) = words.first() else { return Err("expected KEY=VALUE") };
     if !first.contains('=') {
         let (key, value) = text.split_once(char::is_whitespace).ok_or("it has no value: write KEY=VALUE")?;
         return Ok(vec![(key.to_owned(), value.trim().to_owned())]);
@@ -142,12 +140,12 @@ fn pairs(text: &str) -> Result<Vec<(String, String)>, &'static str> {
         .into_iter()
         .map(|word| match word.split_once('=') {
             Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-            _ => Err("each word must be KEY=VALUE"),
+            _ => Err("each argument must be KEY=VALUE"),
         })
         .collect()
 }
 
-/// Words as the shell splits them: blanks separate, quotes and backslashes keep.
+/// Splits `text` on whitespace like a shell, honouring quotes and backslash escapes.
 fn words(text: &str) -> Result<Vec<String>, &'static str> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
@@ -213,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_instruction_says_so() {
+    fn invalid_instructions_are_rejected() {
         let mut config = ExecutionConfig::default();
         for text in [
             "",

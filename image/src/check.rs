@@ -1,7 +1,7 @@
-//! Checks a store: every blob is what its digest says, every name leads to a whole image, every layer is the one promised,
-//! and every manifest of the registry has what it names.
+//! Read-only integrity check of a store.
 //!
-//! In: a store. Out: a list of problems. Changes nothing.
+//! Verifies that blobs and layers match their digests, and that no tagged image or registry
+//! manifest refers to a missing blob.
 
 use crate::store::layers::Form;
 use crate::store::{Store, StoreError};
@@ -11,19 +11,19 @@ use oci::{Descriptor, Digest};
 use std::collections::HashSet;
 use std::io::Read;
 
-/// What a check found.
+/// The result of [`Store::check`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Checked {
-    /// How many blobs were read.
+    /// Number of blobs checked.
     pub blobs: usize,
-    /// How many layers were read.
+    /// Number of layers checked.
     pub layers: usize,
-    /// What is wrong, one line each.
+    /// A one-line description of each problem found.
     pub problems: Vec<String>,
 }
 
 impl Store {
-    /// Reads everything in the store and says what is wrong with it.
+    /// Verifies the whole store and returns the problems found.
     pub fn check(&self) -> Result<Checked, StoreError> {
         let mut checked = Checked::default();
         for algorithm in Algorithm::ALL {
@@ -37,12 +37,12 @@ impl Store {
                         match self.verify_blob(&digest) {
                             Ok(true) => {}
                             Ok(false) => checked.problems.push(format!("blob {digest} is damaged")),
-                            // Collected while it was looked at.
+                            // The blob was garbage-collected during the check.
                             Err(StoreError::Missing { .. }) => checked.blobs -= 1,
                             Err(error) => checked.problems.push(format!("blob {digest}: {error}")),
                         }
                     }
-                    Err(_) => checked.problems.push(format!("{} is no blob", entry.path().display())),
+                    Err(_) => checked.problems.push(format!("{} is not a blob", entry.path().display())),
                 }
             }
         }
@@ -62,9 +62,9 @@ impl Store {
             Err(StoreError::Missing { .. }) => Ok(None),
             other => other.map(Some),
         };
-        // What cannot be asked is there: its own problem is said above.
+        // Treat unreadable blobs as present: the loop above already reported them.
         let has = |digest: &Digest| self.has(digest).unwrap_or(true);
-        let lost = crate::registry::shelf::lost(&registry, &read, &has);
+        let lost = crate::registry::storage::lost(&registry, &read, &has);
         checked.problems.extend(lost.map_err(StoreError::io("read the registry's folder", &registry))?);
         Ok(checked)
     }
@@ -108,7 +108,7 @@ impl Store {
         }
     }
 
-    /// The tars of layers in index form are read again; unpacked trees cannot be told from their digest.
+    /// Re-hashes the tar of each indexed layer. Unpacked layers cannot be checked against a digest.
     fn check_layers(&self, checked: &mut Checked) -> Result<(), StoreError> {
         let dir = self.path().join("layers");
         for entry in std::fs::read_dir(&dir).map_err(StoreError::io("read the directory", &dir))? {
@@ -119,7 +119,7 @@ impl Store {
             };
             let digest: Digest = digest;
             if self.is_of_another_boot(&digest, Form::Index) {
-                // It is made again before anybody uses it.
+                // A layer left unsynced by an earlier boot is rebuilt before use.
                 continue;
             }
             let Some(layer) = self.layer(&digest, Form::Index)? else {
@@ -127,7 +127,7 @@ impl Store {
                 continue;
             };
             if layer.meta.below.needs.is_some() {
-                // It has no tree of its own.
+                // This layer depends on lower layers and has only metadata here.
                 continue;
             }
             checked.layers += 1;
@@ -136,7 +136,7 @@ impl Store {
             let file = std::fs::File::open(&path).map_err(StoreError::io("open", &path))?;
             std::io::copy(&mut file.take(layer.meta.plain), &mut hasher).map_err(StoreError::io("read", &path))?;
             if hasher.finish() != digest {
-                checked.problems.push(format!("layer {name} is damaged: remove its folder, it is made again"));
+                checked.problems.push(format!("layer {name} is damaged: remove its directory to have it rebuilt"));
             }
         }
         Ok(())

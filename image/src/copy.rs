@@ -1,7 +1,7 @@
-//! `copy`: an image goes from one place to another, whatever the two places are.
+//! Copies an image between any two [`Place`]s, such as registries, archives and the local store.
 //!
-//! In: two [`Place`]s. Out: the digest, which is the same on both sides: no byte of a manifest is ever rewritten. Blobs come
-//! before what names them, the tag last. What the destination has is neither read nor sent.
+//! Manifests are never rewritten, so the digest is preserved. Blobs are written first, then
+//! manifests, then the tag. Blobs that the destination already has are skipped.
 
 mod sink;
 mod source;
@@ -23,16 +23,16 @@ use std::collections::{HashSet, VecDeque};
 use std::path::PathBuf;
 use std::str::FromStr;
 
-/// How deep indexes may be nested.
+/// Maximum nesting depth of indexes.
 const DEPTH_MAX: usize = 4;
-/// Manifests in one copy.
+/// Maximum number of manifests in one copy.
 const MANIFESTS_MAX: usize = 10_000;
-/// Bytes of the manifests of one copy, which are held until it ends.
+/// Maximum total size of the manifests of one copy. They stay in memory until it finishes.
 const MANIFESTS_BYTES_MAX: usize = 256 << 20;
-/// Referrers of referrers of …: a signature of an SBOM of an image.
+/// Maximum length of a referrer chain, such as a signature of an SBOM of an image.
 const REFERRERS_DEPTH_MAX: usize = 3;
 
-/// Where an image is, or should be. Written as skopeo does: `TRANSPORT:DETAILS`.
+/// The source or destination of a copy, in skopeo's `TRANSPORT:DETAILS` syntax.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Place {
     /// `docker://NAME[:TAG][@DIGEST]`: a registry.
@@ -43,20 +43,20 @@ pub enum Place {
     OciArchive(PathBuf, Option<String>),
     /// `docker-archive:FILE[:NAME]`.
     DockerArchive(PathBuf, Option<Reference>),
-    /// `dir:DIRECTORY`: files as they are.
+    /// `dir:DIRECTORY`: a directory with one file per manifest and blob.
     Dir(PathBuf),
     /// `store:NAME` or just a name: this host's store.
     Store(String),
 }
 
-/// Why a text names no place.
+/// An error from parsing a [`Place`].
 #[derive(Debug, thiserror::Error)]
 pub enum PlaceError {
     /// The transport is not known.
     #[error("transport `{0}:` is not known: use docker://, oci:, oci-archive:, docker-archive:, dir: or store:")]
     Transport(String),
-    /// The details are missing.
-    #[error("`{0}` names no place after its transport")]
+    /// Nothing follows the transport prefix.
+    #[error("`{0}` needs a path or image name after the transport")]
     Empty(String),
     /// A reference is not valid.
     #[error(transparent)]
@@ -72,7 +72,7 @@ impl FromStr for Place {
         {
             return Err(PlaceError::Empty(text.to_owned()));
         }
-        // The path ends at the first colon; what follows is a name and may hold more.
+        // The path ends at the first colon. The rest is a name, which may contain more colons.
         let (path, name) = match rest.split_once(':') {
             Some((path, name)) => (PathBuf::from(path), Some(name.to_owned())),
             None => (PathBuf::from(rest), None),
@@ -87,7 +87,7 @@ impl FromStr for Place {
             "docker-archive" => Self::DockerArchive(path, name.map(|name| name.parse()).transpose()?),
             "dir" => Self::Dir(PathBuf::from(rest)),
             "store" => Self::Store(rest.to_owned()),
-            // `http://`, `containers-storage:` and the like; a name with a tag or port has no such look.
+            // Reject unsupported transports. Other text with a colon is a name with a tag or port.
             other
                 if rest.starts_with("//")
                     || matches!(other, "containers-storage" | "docker-daemon" | "ostree" | "sif") =>
@@ -100,7 +100,7 @@ impl FromStr for Place {
 }
 
 impl Place {
-    /// The image's name at this place, where names are references.
+    /// Returns the image reference, if this kind of place uses one.
     fn reference(&self) -> Option<Reference> {
         match self {
             Self::Registry(name) | Self::DockerArchive(_, Some(name)) => Some(name.clone()),
@@ -109,12 +109,12 @@ impl Place {
         }
     }
 
-    /// Refuses, as a destination, an image of another digest than the one in its name.
+    /// Fails if this destination's reference pins a digest other than `digest`.
     fn takes(&self, digest: &Digest) -> Result<(), CopyError> {
         let Some(name) = self.reference() else { return Ok(()) };
         match name.digest() {
             Some(promised) if promised != digest => {
-                let reason = format!("the image is {digest}: a name with another digest cannot hold it");
+                let reason = format!("cannot copy {digest}: the reference pins another digest");
                 Err(CopyError::Place { place: name.to_string(), reason })
             }
             _ => Ok(()),
@@ -122,77 +122,67 @@ impl Place {
     }
 }
 
-/// What may be said about a copy.
+/// Options for copying an image.
 #[derive(Debug, Clone, Default)]
 pub struct CopyOptions {
-    /// How the source is read; its `platform` chooses from an index.
+    /// Options for reading the source. `platform` selects the image from an index.
     pub from: PullOptions,
-    /// How the destination is written.
+    /// Options for writing the destination.
     pub to: PushOptions,
-    /// Everything of an index, instead of this platform's image.
+    /// Copy the whole index instead of one platform's image.
     pub all: bool,
-    /// Signatures, SBOMs and whatever else refers to the image travel too (registry to registry).
+    /// Also copy referrers such as signatures and SBOMs. Works only between registries.
     pub referrers: bool,
 }
 
-/// What a copy did, or would do.
+/// Statistics of a completed or estimated copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Copied {
     /// Manifests written.
     pub manifests: u64,
-    /// Blobs moved.
+    /// Number of blobs transferred.
     pub blobs: u64,
-    /// Bytes of these blobs.
+    /// Total size of the transferred blobs.
     pub bytes: u64,
 }
 
-/// Why a copy failed.
+/// An error from copying an image.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
-    /// The source or destination registry.
+    /// A request to the source or destination registry failed.
     #[error("failed to {step} {place}")]
     Remote {
         /// `read` or `write`.
         step: &'static str,
-        /// Which side.
+        /// The source or destination that failed.
         place: String,
-        /// Why.
         source: Box<remote::Error>,
     },
-    /// A store, layout or archive.
+    /// Reading or writing a store, layout or archive failed.
     #[error("failed to {step} {place}")]
     Store {
         /// `read` or `write`.
         step: &'static str,
-        /// Which side.
+        /// The source or destination that failed.
         place: String,
-        /// Why.
         source: Box<StoreError>,
     },
-    /// A file.
+    /// A file operation failed.
     #[error("failed to {step} {}", path.display())]
     File {
-        /// What was being done.
+        /// The operation that failed.
         step: &'static str,
-        /// The file.
         path: PathBuf,
-        /// The kernel's answer.
         source: std::io::Error,
     },
-    /// The policy or the platform.
+    /// Pulling failed, for example because of the trust policy or a missing platform.
     #[error(transparent)]
     Pull(Box<PullError>),
-    /// Pushing.
     #[error(transparent)]
     Push(Box<PushError>),
-    /// The two places cannot do this.
+    /// The source or destination cannot be used for this copy.
     #[error("{place}: {reason}")]
-    Place {
-        /// Which side.
-        place: String,
-        /// What is wrong.
-        reason: String,
-    },
+    Place { place: String, reason: String },
 }
 
 impl From<PullError> for CopyError {
@@ -208,7 +198,7 @@ impl From<PushError> for CopyError {
 }
 
 impl CopyError {
-    /// What a user may do about it.
+    /// Returns advice on how to fix the error, if there is any.
     #[must_use]
     pub fn hint(&self) -> Option<String> {
         match self {
@@ -220,7 +210,10 @@ impl CopyError {
     }
 }
 
-/// Copies one image. Dropping the future stops it; what is complete at the destination stays and is skipped the next time.
+/// Copies one image and returns its digest with transfer statistics.
+///
+/// Dropping the future cancels the copy. Completed blobs stay at the destination, so a retry skips
+/// them.
 pub async fn copy(
     store: &Store,
     from: &Place,
@@ -254,7 +247,7 @@ pub async fn copy(
     Ok((digest, copied))
 }
 
-/// Says what a copy would move, without moving anything.
+/// Computes how much a copy would transfer, without copying any blobs.
 pub async fn estimate(
     store: &Store,
     from: &Place,
@@ -277,7 +270,7 @@ pub async fn estimate(
     Ok((digest, copied))
 }
 
-/// The manifests of a copy, top first. Without `all` the chosen image stands for its index.
+/// Returns the manifests to copy, starting with `top`. Children are included only with `all`.
 async fn gather(source: &Source, top: Manifest, options: &CopyOptions) -> Result<Vec<Manifest>, CopyError> {
     if !options.all {
         return Ok(vec![top]);
@@ -335,7 +328,7 @@ async fn move_blobs(
             return Ok(0);
         }
         let Some(file) = source.blob(blob, progress).await? else {
-            // A layer that lives elsewhere is named by its URLs and stays there.
+            // Foreign layers are referenced by URL and are not copied.
             progress.event(Event::Exists { digest: &blob.digest });
             return Ok(0);
         };
@@ -352,7 +345,7 @@ async fn move_blobs(
     Ok(())
 }
 
-/// Moves what refers to `subject`, and what refers to that, depth by depth; the deepest is written first.
+/// Copies the referrers of `subject` and their own referrers, breadth first.
 async fn move_referrers(
     source: &Source,
     sink: &mut Sink,
@@ -385,7 +378,7 @@ async fn move_referrers(
     Ok(())
 }
 
-/// The platform that is chosen without `all`.
+/// Returns the platform to select when `all` is not set.
 fn platform(options: &CopyOptions) -> Platform {
     options.from.platform.clone().unwrap_or_else(Platform::host)
 }
@@ -395,7 +388,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_on_its_way_keeps_its_staging_store() {
+    fn gc_keeps_the_staging_store_of_a_running_copy() {
         use crate::gc;
         use crate::store::testing::{image, scratch};
         let (_dir, store) = scratch();
@@ -409,7 +402,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_destination_with_a_digest_takes_no_other_image() {
+    async fn a_destination_pinned_by_digest_rejects_other_images() {
         use crate::store::testing::{image, scratch};
         let (dir, store) = scratch();
         let target = image(&store, b"base");
@@ -430,7 +423,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_policy_judges_every_source() {
+    async fn the_policy_applies_to_every_source() {
         use crate::policy::Policy;
         use crate::store::testing::{image, scratch};
         let (dir, store) = scratch();
@@ -460,7 +453,7 @@ mod tests {
         let reject = r#"{"default":[{"type":"reject"}]}"#;
         for from in &sources {
             assert!(matches!(judged(reject, from).await, Err(CopyError::Pull(_))), "{from}");
-            // What only a registry could prove is not proven here.
+            // Signatures come only from registries, so local sources fail a signature rule.
             let signed = r#"{"default":[{"type":"sigstoreSigned","keyPath":"/nowhere"}]}"#;
             assert!(matches!(judged(signed, from).await, Err(CopyError::Pull(_))), "{from}");
             judged(r#"{"default":[{"type":"insecureAcceptAnything"}]}"#, from).await.unwrap();
@@ -480,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_read_as_skopeo_writes_them() {
+    fn places_use_skopeo_syntax() {
         let place = |text: &str| text.parse::<Place>().unwrap();
         assert_eq!(place("docker://busybox"), Place::Registry("docker.io/library/busybox:latest".parse().unwrap()));
         assert_eq!(place("oci:/a/b:v1"), Place::Layout("/a/b".into(), Some("v1".into())));

@@ -1,6 +1,6 @@
-//! How bytes are asked for: which blobs, pauses between attempts, and which ranges next. Pure.
+//! Download planning: the blobs to fetch, retry backoff and byte ranges.
 //!
-//! In: counts, sizes, a random number, what a server said. Out: a pause, or ranges. Never a clock, never the network.
+//! These functions do no I/O. Callers pass in the time and random numbers.
 
 use crate::progress::Content;
 use oci::descriptor::Descriptor;
@@ -9,29 +9,31 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::time::Duration;
 
-/// The first pause after a failure; doubled each time.
+/// Backoff after the first failure. It doubles with each further failure.
 const PAUSE_FIRST: Duration = Duration::from_millis(200);
-/// No pause grows beyond this by doubling.
+/// Upper limit of the exponential backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
-/// The longest `Retry-After` that is obeyed; a server that wants more is treated as failed with its own words.
+/// The longest `Retry-After` to wait for. Beyond it, the request fails with the server's error.
 pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
-/// Failures in a row, without one new byte, before a transfer is given up.
+/// Number of consecutive attempts without progress after which a transfer fails.
 pub const ATTEMPTS_MAX: u32 = 6;
-/// Bytes of one range request when a blob is fetched over several connections: large enough that a request's cost
-/// vanishes, small enough that four connections finish together.
+/// Size of one range request in a parallel download. Large enough to amortize the request overhead,
+/// and small enough that all connections finish at about the same time.
 pub const RANGE_BYTES: u64 = 16 << 20;
-/// Connections one blob may use at once.
+/// Maximum number of parallel range requests per blob.
 pub const RANGES_IN_FLIGHT_MAX: usize = 4;
-/// Blobs of one image in flight at once.
+/// Maximum number of blobs of one image transferred in parallel.
 pub const BLOBS_IN_FLIGHT_MAX: usize = 6;
 
-/// Returns how long to wait before attempt `attempt` (1 = after the first failure): doubling with full jitter from `random`,
-/// or what the server asked for when that is longer (`None` when it asked for more than [`RETRY_AFTER_MAX`]).
+/// Returns the delay before retry number `attempt`, counted from 1.
+///
+/// The delay is an exponential backoff with jitter from `random`, or `retry_after` if that is
+/// longer. Returns `None` if `retry_after` exceeds [`RETRY_AFTER_MAX`].
 #[must_use]
 pub fn pause(attempt: u32, random: u64, retry_after: Option<Duration>) -> Option<Duration> {
     let ceiling = PAUSE_FIRST.saturating_mul(1 << attempt.saturating_sub(1).min(16)).min(PAUSE_MAX);
     let millis = u64::try_from(ceiling.as_millis()).unwrap_or(u64::MAX);
-    // At least half of it: a jitter that may be zero hammers a server that is down.
+    // Wait at least half of the ceiling, because a delay near zero would hammer a failing server.
     let own = Duration::from_millis(millis / 2 + random % (millis / 2 + 1));
     match retry_after {
         Some(asked) if asked > RETRY_AFTER_MAX => None,
@@ -63,7 +65,7 @@ fn http_date(text: &str) -> Option<u64> {
     if !(1970..=9999).contains(&year) || !(1..=31).contains(&day) || hour > 23 || minute > 59 || second > 60 {
         return None;
     }
-    // Days from civil (Howard Hinnant), March based.
+    // Howard Hinnant's `days_from_civil` algorithm, in which years start in March.
     let y = if month <= 2 { year - 1 } else { year };
     let (era, of_era) = (y / 400, y % 400);
     let of_year = (153 * ((month + 9) % 12) + 2) / 5 + day - 1;
@@ -71,7 +73,7 @@ fn http_date(text: &str) -> Option<u64> {
     Some(days * 86_400 + hour * 3600 + minute * 60 + second)
 }
 
-/// Returns what is missing of `0..size` when `have` (in any order, overlaps allowed) is there.
+/// Returns the parts of `0..size` not covered by `have`, whose ranges may be unsorted and overlap.
 #[must_use]
 pub fn missing(size: u64, have: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut have: Vec<_> = have.iter().filter(|r| r.start < r.end).cloned().collect();
@@ -93,8 +95,9 @@ pub fn missing(size: u64, have: &[Range<u64>]) -> Vec<Range<u64>> {
     gaps
 }
 
-/// Cuts gaps into pieces of at most `bytes`, in order.
-/// Made one by one: how long a blob is, a registry says.
+/// Splits `gaps` into ranges of at most `bytes` bytes, in order.
+///
+/// The iterator is lazy because the blob size comes from an untrusted registry.
 pub fn cut(gaps: &[Range<u64>], bytes: u64) -> impl Iterator<Item = Range<u64>> {
     let bytes = bytes.max(1);
     gaps.iter().flat_map(move |gap| {
@@ -107,13 +110,13 @@ pub fn cut(gaps: &[Range<u64>], bytes: u64) -> impl Iterator<Item = Range<u64>> 
     })
 }
 
-/// The blobs that manifests need besides one another, each once.
+/// Returns the deduplicated blobs that `manifests` reference, excluding child manifests.
 #[must_use]
 pub(crate) fn blobs<'a>(manifests: impl IntoIterator<Item = &'a Manifest>) -> Vec<(&'a Descriptor, Content)> {
     let mut seen = HashSet::new();
     let mut blobs = Vec::new();
     for manifest in manifests {
-        // What an image names is a blob whatever it calls itself.
+        // Every child of an image manifest is a blob, regardless of its media type.
         let is_blob = |child: &&Descriptor| manifest.index().is_none() || !media::is_document(&child.media_type);
         blobs.extend(manifest.children().filter(is_blob).filter(|child| seen.insert(child.digest)));
     }
@@ -130,7 +133,7 @@ fn content(media_type: &str) -> Content {
     }
 }
 
-/// The first byte, last byte and total of a `Content-Range: bytes a-b/total` (total `None` for `*`).
+/// Parses `Content-Range: bytes a-b/total` into `(a, b, total)`. The total is `None` for `*`.
 #[must_use]
 pub fn content_range(value: &str) -> Option<(u64, u64, Option<u64>)> {
     let (range, total) = value.trim().strip_prefix("bytes ")?.split_once('/')?;
@@ -173,7 +176,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_there_and_what_is_missing_cover_everything_once(
+        fn present_and_missing_ranges_cover_each_byte_once(
             size in 0u64..300,
             have in proptest::collection::vec((0u64..300, 0u64..80), 0..8),
             piece in 1u64..40,
@@ -189,7 +192,7 @@ mod tests {
         }
 
         #[test]
-        fn a_blob_of_any_size_costs_no_memory_before_it_comes(size in any::<u64>()) {
+        fn ranges_of_huge_blobs_are_generated_lazily(size in any::<u64>()) {
             prop_assert_eq!(cut(std::slice::from_ref(&(0..size)), RANGE_BYTES).next(), (size > 0).then(|| 0..size.min(RANGE_BYTES)));
         }
 

@@ -1,9 +1,8 @@
-//! Garbage collection: what nothing needs goes, while anything else goes on.
+//! Mark-and-sweep garbage collection that runs while the store is in use.
 //!
-//! In: a store in use. Out: the same store without garbage, and how much that was. Needed is what `index.json` names, what
-//! a container uses and what a live process holds. The marking runs beside everything else; only the last look and the
-//! renames of what goes happen under the exclusive lock, and the deleting afterwards. A collection that is killed leaves
-//! at most a folder in `tmp/` that the next one takes.
+//! The roots are `index.json`, the registry's repositories, images used by containers, and leases
+//! of running processes. Only the final marking pass and the moving of garbage to a trash directory
+//! hold the exclusive lock. If a collection is killed, the next one removes its trash from `tmp/`.
 
 use crate::registry::leftovers::{self, Leftover};
 use crate::store::{Store, StoreError, layout, lease, rootfs};
@@ -17,53 +16,54 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-/// How long a broken download waits for someone to go on with it.
+/// Time for which an interrupted transfer is kept so that it can be resumed.
 const PARTIAL_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// What a collection did.
+/// The result of a garbage collection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Report {
-    /// The blobs that went.
+    /// Digests of the removed blobs.
     pub blobs: Vec<Digest>,
-    /// The layers that went, as their directories were called.
+    /// Directory names of the removed layers.
     pub layers: Vec<String>,
-    /// Temporary files and broken downloads that went.
+    /// Number of temporary files and partial downloads removed.
     pub leftovers: usize,
     /// Bytes on disk that were freed.
     pub bytes: u64,
 }
 
-/// What else to take.
+/// Options for garbage collection.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Options {
-    /// Broken downloads too, however young.
+    /// Also remove interrupted transfers, regardless of their age.
     pub partial: bool,
-    /// Only say what would go.
+    /// Report the garbage without removing it.
     pub dry_run: bool,
 }
 
-/// How often the marking is repeated before the lock is taken, until it finds little that is new.
+/// Maximum number of marking passes before the exclusive lock is taken.
 const PASSES_MAX: usize = 4;
-/// A marking that took no longer may be repeated while everything else waits.
+/// A marking pass that finishes within this time is fast enough to repeat under the lock.
 const SHORT: Duration = Duration::from_millis(200);
 
-/// Documents that were read once: they never change. What a document needs also depends on the type it goes by.
+/// Cache of parsed manifests and configs, which are immutable. Manifests are also keyed by media
+/// type, because the type affects parsing.
 #[derive(Default)]
 struct Known {
     children: HashMap<(Digest, String), Vec<Descriptor>>,
     diff_ids: HashMap<Digest, Vec<Digest>>,
-    /// What manifests of the registry need: digests alone, as there may be many.
+    /// Children of the registry's manifests. Only digests are kept, to save memory.
     pushed: HashMap<(Digest, Option<String>), Vec<Digest>>,
 }
 
-/// Collects garbage. One collection at a time; a second one waits.
+/// Removes unreferenced blobs, layers and temporary files. Waits if another collection is running.
 pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
     let turn_path = store.path().join("gc.turn");
     let turn = layout::open_lock(&turn_path)?;
     turn.lock().map_err(StoreError::io("lock", &turn_path))?;
     let mut known = Known::default();
-    // The long part, beside everything: it fills `known`, so that the look under the lock is short. What was pushed while
-    // it ran is read before the lock, too.
+    // Mark without the lock first. This fills `known`, so the pass under the lock is fast. Repeat
+    // to pick up images pushed during a slow pass.
     let mut needed = HashSet::new();
     for _ in 0..PASSES_MAX {
         let began = Instant::now();
@@ -81,7 +81,8 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
         let lock_path = store.path().join("gc.lock");
         let lock = layout::open_lock(&lock_path)?;
         lock.lock().map_err(StoreError::io("lock", &lock_path))?;
-        // The leases first: whoever drops one from here on has given what it held a name, which the marking finds.
+        // Read leases before marking. A writer tags its image before it drops the lease, so one of
+        // the two steps sees its blobs.
         let mut needed = lease::held(store.path())?;
         needed.extend(mark(store, &mut known)?);
         let idle = idle(store, options, &trash)?;
@@ -94,14 +95,14 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
                 let to = trash.path().join(taken.len().to_string());
                 match std::fs::rename(&path, &to) {
                     Ok(()) if matches!(item, Item::Link) && leftovers::is_young(&to) => {
-                        // A push renewed it meanwhile.
-                        std::fs::rename(&to, &path).map_err(StoreError::io("put back", &path))?;
+                        // A concurrent push refreshed the link.
+                        std::fs::rename(&to, &path).map_err(StoreError::io("restore", &path))?;
                         continue;
                     }
                     Ok(()) => taken.push(to),
-                    // A server, which takes no lock of ours for it, was done with it.
+                    // A registry server removed it first. Servers do that without the GC lock.
                     Err(error) if error.kind() == std::io::ErrorKind::NotFound && item.is_leftover() => continue,
-                    Err(error) => return Err(StoreError::io("throw away", &path)(error)),
+                    Err(error) => return Err(StoreError::io("remove", &path)(error)),
                 }
             }
             match item {
@@ -111,18 +112,18 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
             }
         }
     }
-    // The rest happens without the lock: the counting, and the deleting when the folder is dropped.
+    // Measure and delete the trash without holding the lock.
     report.bytes = taken.iter().map(|path| disk_bytes(path)).sum();
     drop(trash);
     Ok(report)
 }
 
-/// Something in the store that may be garbage.
+/// A candidate for removal.
 enum Item {
     Blob(Digest),
     Layer(Digest, String),
     Leftover,
-    /// A link of the registry to nothing.
+    /// A registry link to a blob that is no longer needed.
     Link,
 }
 
@@ -139,10 +140,10 @@ impl Item {
     }
 }
 
-/// Every digest that names and containers need: blobs, and the plain digests of layers.
+/// Returns the digests of all blobs and layers reachable from tags, containers and the registry.
 fn mark(store: &Store, known: &mut Known) -> Result<HashSet<Digest>, StoreError> {
     let mut needed = HashSet::new();
-    // With what names it within an index: a child that only calls itself a manifest is a blob.
+    // The flag is true for children. A child that fails to parse as a manifest counts as a blob.
     let mut todo: Vec<(Descriptor, bool)> =
         store.layout().index()?.manifests.into_iter().map(|entry| (entry, false)).collect();
     for (_, used) in rootfs::uses(store, true)? {
@@ -151,7 +152,8 @@ fn mark(store: &Store, known: &mut Known) -> Result<HashSet<Digest>, StoreError>
         todo.push((Descriptor::new("", used.manifest, 0), false));
         todo.push((Descriptor::new(media::OCI_CONFIG, used.config, 0), false));
     }
-    // What was walked is kept apart from what is needed: one image may name as a plain blob what is another's manifest.
+    // Track visited documents separately from `needed`, because one image may list another's
+    // manifest as a plain blob.
     let (mut documents, mut configs) = (HashSet::new(), HashSet::new());
     while let Some((target, within)) = todo.pop() {
         needed.insert(target.digest);
@@ -165,15 +167,17 @@ fn mark(store: &Store, known: &mut Known) -> Result<HashSet<Digest>, StoreError>
         }
     }
     let registry = store.path().join("registry");
-    needed.extend(crate::registry::shelf::roots(&registry, &mut |digest, declared| {
+    needed.extend(crate::registry::storage::roots(&registry, &mut |digest, declared| {
         known.pushed(store, digest, declared)
     })?);
     Ok(needed)
 }
 
 impl Known {
-    /// What a manifest or index needs. A document that cannot be read stops the collection: what it needs is not known.
-    /// One that an index calls a manifest (`within`) and whose bytes are none needs nothing but these.
+    /// Returns the children of a manifest or index.
+    ///
+    /// An unreadable manifest aborts the collection, because its children are unknown. However, an
+    /// intact child of an index (`within`) that is not a manifest simply has no children.
     fn children(&mut self, store: &Store, target: &Descriptor, within: bool) -> Result<&[Descriptor], StoreError> {
         match self.children.entry((target.digest, target.media_type.clone())) {
             Entry::Occupied(place) => Ok(place.into_mut()),
@@ -181,7 +185,7 @@ impl Known {
                 let declared = Some(target.media_type.as_str()).filter(|text| !text.is_empty());
                 match store.manifest(&target.digest, declared) {
                     Ok(manifest) => Ok(place.insert(manifest.children().cloned().collect())),
-                    // Other platforms of an index are not here.
+                    // Manifests for other platforms may not have been pulled.
                     Err(StoreError::Missing { .. }) => Ok(&[]),
                     Err(error) if within && error.is_no_manifest() => Ok(&[]),
                     Err(error) => Err(StoreError::Unknown { digest: target.digest, source: Box::new(error) }),
@@ -190,7 +194,7 @@ impl Known {
         }
     }
 
-    /// What a manifest of the registry needs; nothing when its bytes are not here.
+    /// Returns the children of a manifest in the registry, or an empty list if its blob is missing.
     fn pushed(&mut self, store: &Store, digest: &Digest, declared: Option<&str>) -> Result<Vec<Digest>, StoreError> {
         let key = (*digest, declared.map(str::to_owned));
         if let Some(known) = self.pushed.get(&key) {
@@ -210,7 +214,7 @@ impl Known {
             return Ok(known.clone());
         }
         let diff_ids = match store.read_blob(config, oci::config::CONFIG_BYTES_MAX) {
-            // A config that is no image's (an artifact under the wrong type) needs no layers.
+            // An unparsable config, such as that of a mislabelled artifact, references no layers.
             Ok(raw) => ImageConfig::parse(&raw).map(|config| config.rootfs.diff_ids).unwrap_or_default(),
             Err(StoreError::Missing { .. }) => return Ok(Vec::new()),
             Err(error) => return Err(error),
@@ -220,7 +224,7 @@ impl Known {
     }
 }
 
-/// Every blob and layer of the store.
+/// Lists all blobs and layers in the store.
 fn everything(store: &Store) -> Result<Vec<(PathBuf, Item)>, StoreError> {
     let mut items = Vec::new();
     for algorithm in Algorithm::ALL {
@@ -239,8 +243,10 @@ fn everything(store: &Store) -> Result<Vec<(PathBuf, Item)>, StoreError> {
     Ok(items)
 }
 
-/// What nobody writes any more: temporary files without a lock, old downloads. The caller holds the exclusive lock, so
-/// that nothing is between its creation and its lock.
+/// Lists abandoned files: unlocked temporary files and old partial transfers.
+///
+/// The caller must hold the exclusive GC lock, so that no writer has created a file but not yet
+/// locked it.
 fn idle(
     store: &Store,
     options: Options,
@@ -252,13 +258,14 @@ fn idle(
             items.push((path, Item::Leftover));
         }
     }
-    // Layers that were being made, or waited for, by a process that died. Who waits for one looks again by its name.
+    // Layer lock files left by dead processes. Removal is safe because waiters reopen the path.
     for (path, name) in names(&store.path().join("layers"))? {
         if name.ends_with(".lock") && !name.starts_with('.') && is_idle(&path) {
             items.push((path, Item::Leftover));
         }
     }
-    // Halves of writes that are renamed in the end: those of `uses/` are made under this lock, those of the index under its own.
+    // Temporary files of interrupted atomic writes. Writers hold the GC lock for `uses/` and
+    // `index.lock` for the index, so holding those locks rules out a write in progress.
     let mut halves = names(&store.path().join("uses"))?;
     let index_lock = layout::open_lock(&store.path().join("index.lock"))?;
     if index_lock.try_lock().is_ok() {
@@ -285,7 +292,7 @@ fn idle(
     Ok(items)
 }
 
-/// What dead servers and their clients left in the registry's folder.
+/// Lists abandoned uploads, temporary files and stale links in the registry directory.
 fn registry_leftovers(store: &Store, options: Options, needed: &HashSet<Digest>) -> Vec<(PathBuf, Item)> {
     let found = leftovers::find(&store.path().join("registry"), needed, options.partial);
     let item = |leftover| match leftover {
@@ -295,16 +302,16 @@ fn registry_leftovers(store: &Store, options: Options, needed: &HashSet<Digest>)
     found.into_iter().map(item).collect()
 }
 
-/// Whether nobody has gone on with this for so long that nobody will.
+/// Returns `true` if `path` was last modified more than [`PARTIAL_AGE_MAX`] ago.
 fn is_old(path: &Path) -> bool {
     let modified = std::fs::metadata(path).and_then(|metadata| metadata.modified());
     modified.is_ok_and(|time| SystemTime::now().duration_since(time).is_ok_and(|age| age > PARTIAL_AGE_MAX))
 }
 
-/// Whether nobody holds the lock on this file or directory.
+/// Returns `true` if no process holds a lock on `path`.
 fn is_idle(path: &Path) -> bool {
     use rustix::fs::{Mode, OFlags};
-    // Not through a link, and not waiting for the writer of a pipe.
+    // Do not follow symlinks or block on a FIFO.
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     match rustix::fs::open(path, flags, Mode::empty()) {
         Ok(file) => File::from(file).try_lock().is_ok(),
@@ -327,15 +334,15 @@ fn names(dir: &Path) -> Result<Vec<(PathBuf, String)>, StoreError> {
     Ok(names)
 }
 
-/// Bytes on disk below a path; what cannot be looked at counts nothing.
+/// Returns the disk usage of `path` and its contents in bytes, ignoring unreadable entries.
 pub(crate) fn disk_bytes(path: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
     let Ok(metadata) = std::fs::symlink_metadata(path) else { return 0 };
     let mut sum = 0;
-    // Not by recursion: a layer may be two thousand levels deep, and this may run on a small stack.
+    // Avoid recursion: a layer can be 2000 levels deep and the stack may be small.
     let mut todo = vec![(path.to_owned(), metadata)];
     while let Some((path, metadata)) = todo.pop() {
-        // A tar that is also a blob goes when its last name goes.
+        // Skip hard-linked files, such as a tar that is also a blob: unlinking frees no space.
         if metadata.is_dir() || metadata.nlink() <= 1 {
             sum += metadata.blocks() * 512;
         }
@@ -359,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lost_its_name_goes_and_what_has_one_stays() {
+    fn forgotten_images_are_removed_and_tagged_ones_kept() {
         let (dir, store) = scratch();
         let (a, b): (Reference, Reference) = ("a:1".parse().unwrap(), "b:1".parse().unwrap());
         let first = image(&store, b"first");
@@ -382,7 +389,7 @@ mod tests {
         use oci::manifest::ImageManifest;
         let (dir, store) = scratch();
         let victim = image(&store, b"victim");
-        // Two images name the victim's manifest as a layer: one is walked before it and one after.
+        // Two images list the victim's manifest as a layer. One is visited before it, one after.
         let names: [Reference; 3] = ["a:1", "b:1", "c:1"].map(|name| name.parse().unwrap());
         let mut attackers = Vec::new();
         for content in ["one", "two"] {
@@ -404,11 +411,11 @@ mod tests {
     }
 
     #[test]
-    fn a_child_of_an_index_that_only_calls_itself_a_manifest_is_kept_as_a_blob() {
+    fn an_index_child_mislabelled_as_a_manifest_is_kept_as_a_blob() {
         use oci::manifest::ImageIndex;
         let (dir, store) = scratch();
         let good = image(&store, b"good");
-        // Not here yet when the index is named: somebody's layer.
+        // Another image's layer, which is stored only after the index is tagged.
         let layer = b"somebody's layer";
         let false_child = Descriptor::new(media::OCI_MANIFEST, Digest::sha256(layer), layer.len() as u64);
         let raw = serde_json::to_vec(&ImageIndex::new(vec![good.clone(), false_child.clone()])).unwrap();
@@ -418,40 +425,36 @@ mod tests {
         store.put(media::OCI_LAYER, layer).unwrap();
         drop(store);
         let store = Store::open(dir.path()).unwrap();
-        assert_eq!(
-            run(&store, Options::default()).unwrap(),
-            Report::default(),
-            "its bytes are needed, and nothing else"
-        );
+        assert_eq!(run(&store, Options::default()).unwrap(), Report::default(), "the mislabelled child must be kept");
         store.tag(&"again:1".parse().unwrap(), &index).unwrap();
         let record = store.find("hostile:1").unwrap();
         let archive = crate::archive::save(&store, &[(record, Vec::new())], crate::archive::Format::Oci, Vec::new());
         let (_other, other) = scratch();
         crate::archive::load(&other, &*archive.unwrap(), None).unwrap();
         assert!(other.has(&false_child.digest).unwrap());
-        // A manifest whose bytes are damaged is another matter: what it needs is not known.
+        // A corrupt manifest does abort the collection, because its children are unknown.
         std::fs::write(store.layout().blob_path(&good.digest), b"x").unwrap();
         assert!(run(&store, Options::default()).unwrap_err().to_string().contains(&good.digest.to_string()));
     }
 
     #[test]
-    fn a_manifest_of_the_registry_is_read_once_a_collection() {
+    fn a_registry_manifest_is_read_once_per_collection() {
         let (dir, store) = scratch();
         let manifest = image(&store, b"pushed");
         let blobs: std::sync::Arc<dyn crate::source::Blobs> = std::sync::Arc::new(Store::open(dir.path()).unwrap());
-        let shelf = crate::registry::Shelf::open(&dir.path().join("registry"), blobs).unwrap();
+        let storage = crate::registry::Storage::open(&dir.path().join("registry"), blobs).unwrap();
         let raw = store.read_blob(&manifest.digest, 1 << 20).unwrap();
-        shelf.put_manifest("a/b", &manifest, &raw, None).unwrap();
+        storage.put_manifest("a/b", &manifest, &raw, None).unwrap();
         let id = store.record(&manifest, &oci::Platform::host()).unwrap().id;
-        shelf.link_blob("a/b", &id).unwrap();
-        // Pushed long ago: only the manifest keeps it.
+        storage.link_blob("a/b", &id).unwrap();
+        // Backdate the link so that only the manifest keeps the blob alive.
         let link = dir.path().join("registry/repositories/a/b/_blobs/sha256").join(id.hex());
         let link = std::fs::File::options().write(true).open(link).unwrap();
         link.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(1)).unwrap();
         let mut known = Known::default();
         let needed = mark(&store, &mut known).unwrap();
         assert!(needed.contains(&id));
-        // What was read is not read again: the second look needs no byte of it.
+        // The second pass uses the cache, so it does not notice the corrupted manifest.
         std::fs::write(store.layout().blob_path(&manifest.digest), b"x").unwrap();
         assert_eq!(mark(&store, &mut known).unwrap(), needed);
     }
@@ -459,7 +462,7 @@ mod tests {
     #[test]
     fn a_manifest_of_the_registry_that_cannot_be_read_stops_the_collection() {
         let (dir, store) = scratch();
-        let shelf = crate::registry::Shelf::open(
+        let storage = crate::registry::Storage::open(
             &dir.path().join("registry"),
             std::sync::Arc::new(Store::open(dir.path()).unwrap()),
         )
@@ -467,17 +470,17 @@ mod tests {
         let manifest = image(&store, b"pushed");
         let record = store.manifest(&manifest.digest, None).unwrap();
         for child in record.children() {
-            assert!(shelf.link_blob("a/b", &child.digest).unwrap());
+            assert!(storage.link_blob("a/b", &child.digest).unwrap());
         }
         let raw = store.read_blob(&manifest.digest, 1 << 20).unwrap();
-        shelf.put_manifest("a/b", &manifest, &raw, None).unwrap();
-        // Pushed long ago: only the manifest keeps them.
+        storage.put_manifest("a/b", &manifest, &raw, None).unwrap();
+        // Backdate the links so that only the manifest keeps the blobs alive.
         let links = dir.path().join("registry/repositories/a/b/_blobs/sha256");
         for link in std::fs::read_dir(&links).unwrap() {
             let link = std::fs::File::options().write(true).open(link.unwrap().path()).unwrap();
             link.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(1)).unwrap();
         }
-        drop((shelf, store));
+        drop((storage, store));
         let store = Store::open(dir.path()).unwrap();
         assert_eq!(run(&store, Options::default()).unwrap(), Report::default());
         let path = store.layout().blob_path(&manifest.digest);
@@ -491,10 +494,10 @@ mod tests {
     }
 
     #[test]
-    fn a_use_that_cannot_be_read_stops_the_collection() {
+    fn an_unreadable_use_record_stops_the_collection() {
         let (dir, store) = scratch();
         image(&store.leased(), b"x");
-        // A folder cannot be read as a file, by root neither.
+        // Reading a directory as a file fails even for root.
         std::fs::create_dir(dir.path().join("uses/container")).unwrap();
         assert!(run(&store, Options::default()).is_err());
         assert_eq!(blobs(dir.path()), 3, "nothing was deleted");
@@ -503,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layer_that_cannot_be_let_go_stays_and_stops_nothing() {
+    fn a_layer_that_cannot_be_released_is_kept_without_failing_gc() {
         let (dir, store) = scratch();
         let (mounted, idle) = (image(&store, b"mounted"), image(&store, b"idle"));
         let record = store.record(&mounted, &oci::Platform::host()).unwrap();
@@ -517,7 +520,7 @@ mod tests {
         };
         rootfs::claim(&store, &record, &request).unwrap();
         std::fs::remove_dir_all(&request.dir).unwrap();
-        // Its hold cannot be taken away: it is a folder with something in it.
+        // Make releasing the layer fail by putting a non-empty directory at its hold file.
         let diff_id = store.diff_ids(&record).unwrap()[0];
         let hold = place("run").join(format!(".held/sha256-{}/gone", diff_id.hex()));
         std::fs::create_dir_all(hold.join("busy")).unwrap();
@@ -530,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_live_handle_wrote_stays_until_it_ends() {
+    fn blobs_are_kept_until_their_lease_is_dropped() {
         let (dir, store) = scratch();
         let writer = store.leased();
         image(&writer, b"being pulled");
@@ -544,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_dead_process_left_goes() {
+    fn leftovers_of_a_dead_process_are_removed() {
         let (dir, store) = scratch();
         std::fs::write(dir.path().join("tmp/ingest-dead"), b"x").unwrap();
         std::fs::create_dir_all(dir.path().join("tmp/layer-dead/fs")).unwrap();
@@ -558,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dry_run_says_and_does_not() {
+    fn a_dry_run_reports_without_removing() {
         let (dir, store) = scratch();
         image(&store.leased(), b"x");
         let report = run(&store, Options { dry_run: true, ..Options::default() }).unwrap();
@@ -567,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_download_waits_for_its_next_run() {
+    fn a_partial_download_is_kept_for_resuming() {
         let (_dir, store) = scratch();
         let digest = Digest::sha256(b"hello");
         if let crate::Claim::Mine(partial) = store.claim(&digest, 5).unwrap() {
@@ -579,10 +582,10 @@ mod tests {
     }
 
     #[test]
-    fn what_dead_servers_left_goes_when_it_is_old_and_a_link_to_nothing_too() {
+    fn old_registry_leftovers_and_dangling_links_are_removed() {
         let (dir, store) = scratch();
         let registry = dir.path().join("registry");
-        drop(crate::registry::Shelf::open(&registry, std::sync::Arc::new(Store::open(dir.path()).unwrap())).unwrap());
+        drop(crate::registry::Storage::open(&registry, std::sync::Arc::new(Store::open(dir.path()).unwrap())).unwrap());
         let links = registry.join("repositories/a/b/_blobs/sha256");
         std::fs::create_dir_all(&links).unwrap();
         let make = |path: &Path, age_hours: u64| {
@@ -610,16 +613,16 @@ mod tests {
         assert_eq!(run(&store, Options::default()).unwrap().leftovers, 3);
         assert!(old.iter().all(|path| !path.exists()) && kept.iter().all(|path| path.exists()) && busy.exists());
         assert!(!registry.join("uploads/old").exists());
-        // A user who wants the room takes what no server works on.
+        // `partial` also removes recent uploads, unless a server has them locked.
         assert_eq!(run(&store, Options { partial: true, ..Options::default() }).unwrap().leftovers, 1);
         assert!(!kept[1].exists() && busy.exists());
     }
 
     #[test]
-    fn halves_of_writes_that_a_dead_process_left_go() {
+    fn temporary_files_of_interrupted_writes_are_removed() {
         let (dir, store) = scratch();
         let places = [dir.path().join("uses/x"), dir.path().join("index.json")];
-        // A draft that is forgotten stays, as after a kill.
+        // Leak the drafts to simulate a killed process.
         places.iter().for_each(|place| std::mem::forget(kernel::file::Draft::new(place).unwrap()));
         let halves = || {
             let folders = places.iter().flat_map(|place| names(place.parent().unwrap()).unwrap());
@@ -635,7 +638,7 @@ mod tests {
     }
 
     #[test]
-    fn locks_of_layers_that_a_dead_process_was_making_go() {
+    fn stale_layer_locks_are_removed() {
         let (dir, store) = scratch();
         let lock = dir.path().join(format!("layers/sha256-{}.i.lock", Digest::sha256(b"x").hex()));
         std::fs::write(&lock, "").unwrap();

@@ -1,4 +1,4 @@
-//! Layers: tar streams that become trees, and trees that become tar streams.
+//! Reading, unpacking and writing of image layers.
 
 pub mod compression;
 pub mod diff;
@@ -12,8 +12,8 @@ pub use extract::ExtractError;
 pub use root::RootEntry;
 pub use tar::TarError;
 
-/// Opens the regular file `name` in the tree `root` for reading, links resolved with `root` as `/`; `None` when there is
-/// none.
+/// Opens the regular file `name` for reading, resolving symlinks as if `root` were `/`. Returns
+/// `None` if it does not exist.
 pub fn open_in(root: &std::path::Path, name: &str) -> std::io::Result<Option<std::os::fd::OwnedFd>> {
     use rustix::fs::{FileType, OFlags};
     let dir = crate::sys::open_dir(root)?;
@@ -27,37 +27,30 @@ pub fn open_in(root: &std::path::Path, name: &str) -> std::io::Result<Option<std
     }
 }
 
-/// Why a layer cannot be read or made.
+/// An error from reading or unpacking a layer.
 #[derive(Debug, thiserror::Error)]
 pub enum LayerError {
     /// The stream is not a tar that is safe to unpack.
     #[error(transparent)]
     Tar(#[from] TarError),
-    /// It could not be unpacked.
     #[error(transparent)]
     Extract(#[from] ExtractError),
     /// The stream could not be read or copied.
     #[error("failed to {step}")]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         step: &'static str,
-        /// The cause.
         source: std::io::Error,
     },
-    /// The plain layer is not what the config promises.
-    #[error("its plain content is {actual} but the image's config promises {expected}")]
-    DiffId {
-        /// The promise.
-        expected: String,
-        /// The truth.
-        actual: String,
-    },
-    /// The plain layer is larger than is allowed.
+    /// The uncompressed layer does not match its `diff_id` in the image config.
+    #[error("its uncompressed digest is {actual} but the image config expects {expected}")]
+    DiffId { expected: String, actual: String },
+    /// The uncompressed layer exceeds the size limit.
     #[error(
-        "it unpacks to more than {max} bytes from {packed} bytes: a decompression bomb, or not enough room (shoal leaves 64 MiB of a disk free)"
+        "it unpacks to more than {max} bytes from {packed} bytes: a decompression bomb, or not enough disk space (shoal leaves 64 MiB of a disk free)"
     )]
     Bomb {
-        /// The bound.
+        /// The limit in bytes.
         max: u64,
         /// The size of the compressed blob.
         packed: u64,

@@ -1,7 +1,7 @@
-//! A reference becomes a rootfs: store, registry client, registry server, unpack, archives.
+//! Container images: the local store, a registry client and server, layer unpacking and archives.
 //!
-//! In: references, archives, layers. Out: verified blobs, names, mounted root file systems, and the same again for others.
-//! Nothing from a registry, an archive or a layer is trusted before its digest is checked.
+//! This crate turns an image reference into a mounted rootfs. Content from a registry or an archive
+//! is not trusted until its digest is verified.
 
 pub mod archive;
 pub mod change;

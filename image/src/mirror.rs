@@ -1,8 +1,7 @@
-//! `mirror`: a repository's tags are kept equal somewhere else.
+//! Mirrors the tags of a repository, OCI layout or directory to another one.
 //!
-//! In: two repositories, or layouts and folders of a host, and filters. Out: what was copied. Tags whose digest is the same on both sides cost two requests;
-//! everything else is copied whole (every platform, what refers to it), the tag last, so that an interrupted run leaves
-//! nothing half and the next one goes on.
+//! A tag with the same digest on both sides costs only two requests. Other images are copied with
+//! the tag written last, so an interrupted run leaves no incomplete image and can be resumed.
 
 use crate::copy::{Copied, CopyError, CopyOptions, Place, copy, estimate};
 use crate::progress::{Event, Progress};
@@ -14,32 +13,34 @@ use oci::reference::{Reference, is_tag};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// What may be said about a mirror run.
+/// Options for mirroring a repository.
 #[derive(Debug, Clone, Default)]
 pub struct MirrorOptions {
-    /// How both sides are spoken to.
+    /// Options for copying each image.
     pub copy: CopyOptions,
-    /// Globs; a tag must match one. Empty: all.
+    /// Mirror only tags that match one of these globs, or all tags if empty.
     pub include: Vec<String>,
-    /// Globs; a tag must match none.
+    /// Skip tags that match any of these globs.
     pub exclude: Vec<String>,
-    /// Say what would be done and do nothing.
+    /// Report the transfers without performing them.
     pub dry_run: bool,
 }
 
-/// What happened to one tag.
+/// The result of mirroring one tag.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// Both sides had the same digest.
     Equal(Digest),
-    /// It was copied (or would be, in a dry run).
+    /// The image was copied, or would be in a dry run.
     Copied(Digest, Copied),
-    /// It failed; the others went on.
+    /// The copy failed with this message. Other tags are still mirrored.
     Failed(String),
 }
 
-/// Mirrors every wanted tag of `from` to `to`; returns the outcomes in the order of the tags. A side is a repository, an image
-/// layout whose names are the tags, or a folder that has one folder for each tag.
+/// Mirrors the selected tags of `from` to `to` and returns the outcome for each tag.
+///
+/// Each side is a registry repository, an OCI layout whose image names are the tags, or a directory
+/// with one subdirectory per tag.
 pub async fn mirror(
     store: &Store,
     from: &Place,
@@ -58,10 +59,10 @@ pub async fn mirror(
             let done = one(store, &tag, (&source, &target), options, progress).await;
             done.unwrap_or_else(|error| Outcome::Failed(chain(&error)))
         } else {
-            // A layout names its images as it likes, also as a path that leads out of the target's folder.
-            Outcome::Failed("its name is no tag: `shoal image copy` takes it by any name".to_owned())
+            // Names in a layout are arbitrary and could escape the target directory (`../x`).
+            Outcome::Failed("its name is not a valid tag: use `shoal image copy` for this image".to_owned())
         };
-        progress.event(Event::Message(&format!("{tag}: {}", said(&outcome, options.dry_run))));
+        progress.event(Event::Message(&format!("{tag}: {}", describe(&outcome, options.dry_run))));
         outcomes.push((tag, outcome));
     }
     Ok(outcomes)
@@ -91,7 +92,7 @@ async fn one(
     Ok(if equal { Outcome::Equal(digest) } else { Outcome::Copied(digest, copied) })
 }
 
-/// One side of a mirror: tags, and what each leads to.
+/// The source or destination of a mirror run.
 enum Side {
     Registry(Reference, Box<Repository>),
     Layout(PathBuf),
@@ -105,7 +106,7 @@ impl Side {
             Place::Layout(path, None) => return Ok(Self::Layout(path.clone())),
             Place::Dir(path) => return Ok(Self::Folders(path.clone())),
             other => {
-                let reason = "a mirror has a repository, oci:DIRECTORY or dir:DIRECTORY on each side".to_owned();
+                let reason = "each side of a mirror must be a repository, oci:DIRECTORY or dir:DIRECTORY".to_owned();
                 return Err(CopyError::Place { place: format!("{other:?}"), reason });
             }
         };
@@ -139,12 +140,15 @@ impl Side {
         }
     }
 
-    /// What a tag leads to, where it is there.
+    /// Returns the digest of `tag`, or `None` if it is not known.
     async fn digest(&self, tag: &str) -> Result<Option<Digest>, CopyError> {
         match self {
             Self::Registry(reference, repository) => {
-                let failed =
-                    |source| CopyError::Remote { step: "look at", place: reference.name(), source: Box::new(source) };
+                let failed = |source| CopyError::Remote {
+                    step: "look up a tag in",
+                    place: reference.name(),
+                    source: Box::new(source),
+                };
                 Ok(repository.head_manifest(tag).await.map_err(failed)?.and_then(|(digest, _)| digest))
             }
             Self::Layout(path) if !path.exists() => Ok(None),
@@ -155,7 +159,7 @@ impl Side {
         }
     }
 
-    /// Where the image of a tag is, or should be.
+    /// Returns the location of the image `tag` on this side.
     fn place(&self, tag: &str) -> Result<Place, CopyError> {
         match self {
             Self::Registry(reference, _) => reference
@@ -168,10 +172,10 @@ impl Side {
     }
 }
 
-/// The file of a directory that names all others.
+/// File name of the top-level manifest in the `dir:` format.
 const MANIFEST: &str = "manifest.json";
 
-/// The names in an image layout.
+/// Lists the image names in an OCI layout with their digests.
 fn names(path: &Path) -> Result<Vec<(String, Digest)>, CopyError> {
     let read = |source| CopyError::Store { step: "read", place: path.display().to_string(), source: Box::new(source) };
     let index = Layout::open(path).and_then(|layout| layout.index()).map_err(read)?;
@@ -183,7 +187,9 @@ fn wanted(tag: &str, include: &[String], exclude: &[String]) -> bool {
     (include.is_empty() || matches(include)) && !matches(exclude)
 }
 
-/// `*` is any text, `?` one character. Linear in practice: one place to go back to.
+/// Returns `true` if `text` matches `glob`, where `*` matches any text and `?` one character.
+///
+/// Backtracks only to the last `*`, so the running time is never exponential.
 #[must_use]
 pub fn glob_matches(glob: &str, text: &str) -> bool {
     let (glob, text): (Vec<char>, Vec<char>) = (glob.chars().collect(), text.chars().collect());
@@ -206,7 +212,7 @@ pub fn glob_matches(glob: &str, text: &str) -> bool {
     glob[g..].iter().all(|c| *c == '*')
 }
 
-fn said(outcome: &Outcome, dry_run: bool) -> String {
+fn describe(outcome: &Outcome, dry_run: bool) -> String {
     match outcome {
         Outcome::Equal(_) => "up to date".to_owned(),
         Outcome::Copied(_, copied) => {

@@ -1,8 +1,7 @@
-//! Images from other hosts that hold them, without a registry.
+//! Fetches images from other hosts instead of a registry.
 //!
-//! In: the descriptor that these hosts have under a name, and a function that reads parts of blobs.
-//! Out: the image in the store. Blobs are claimed, continued and verified as in a
-//! [`pull`](crate::pull) from a registry; the name is set last.
+//! The caller supplies the image's descriptor and a function that reads blob ranges. Blobs are
+//! claimed, resumed and verified as in a [`pull`](crate::pull), and the image is tagged last.
 
 use crate::platform;
 use crate::progress::Silent;
@@ -17,7 +16,7 @@ use oci::reference::Reference;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Reads bytes of a blob from one of its holders: at least one byte, from the beginning of the
+/// A function that reads a range of a blob from a peer. It must return a non-empty prefix of the
 /// range.
 pub type ReadPart<'a, E> = &'a (dyn Fn(Digest, Range<u64>) -> BoxFuture<'a, Result<Vec<u8>, E>> + Send + Sync);
 
@@ -33,8 +32,8 @@ impl<E> From<StoreError> for Failure<E> {
     }
 }
 
-/// Fetches the image `target` for this host's platform and names it `reference`. What has arrived
-/// before a failure stays for the next attempt.
+/// Fetches the image `target` for this host's platform and tags it as `reference`. After a failure,
+/// the next attempt reuses the data already received.
 ///
 /// # Errors
 /// The error of `read`, or a [`PullError`].
@@ -50,7 +49,7 @@ pub async fn fetch<E: From<PullError>>(
         Failure::Store(source) => kept(source).into(),
     };
     let unusable = |reason: String| PullError::Image { reference: reference.to_string(), reason };
-    // A lease of its own: what arrives stays until it is named.
+    // The lease protects fetched blobs from garbage collection until the image is tagged.
     let store = &store.leased();
     let platform = Platform::host();
     let mut next = target.clone();
@@ -85,7 +84,8 @@ async fn fetch_blob<E>(store: &Store, blob: &Descriptor, read: ReadPart<'_, E>) 
         }
         Ok::<(), Failure<E>>(())
     };
-    // The holders of a blob with wrong bytes are not told apart: the registry is asked instead.
+    // Do not retry on a digest mismatch, since the faulty peer is unknown. The caller falls back to
+    // the registry.
     obtain(store, blob, 1, &Silent, fill).await
 }
 

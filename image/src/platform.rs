@@ -1,23 +1,22 @@
-//! The choice of a manifest for this host among those of an index.
+//! Selects the best manifest for a platform from an image index.
 //!
-//! In: an index and the platform that is wanted. Out: the best manifest that runs. The order is that of containerd: the
-//! newest variant that the processor has, then older ones; for the host itself then the 32-bit architecture, where
-//! processor and kernel run its programs.
+//! The order of preference is containerd's: the newest variant that the CPU supports, then older
+//! variants, then the 32-bit architecture if this host can run it.
 
 use oci::manifest::ImageIndex;
 use oci::{Descriptor, Platform};
 
-/// The most platforms that a message names.
+/// Maximum number of platforms listed in an error message.
 const SHOWN_MAX: usize = 20;
 
-/// The manifest of `index` that fits `wanted` best; `None` when it has none that runs.
+/// Returns the manifest in `index` that best matches `wanted`, or `None` if none is compatible.
 #[must_use]
 pub fn select<'a>(index: &'a ImageIndex, wanted: &Platform) -> Option<&'a Descriptor> {
     let narrower = || wanted.narrower().filter(|_| *wanted == Platform::host() && kernel::machine::runs_32_bit());
     index.select(wanted).or_else(|| index.select(&narrower()?))
 }
 
-/// The platforms of an index, for messages.
+/// Formats the platforms of an index as a list for error messages.
 #[must_use]
 pub fn available(index: &ImageIndex) -> String {
     let platforms = index.manifests.iter().filter_map(|child| child.platform.as_ref());
@@ -46,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn the_32_bit_architecture_comes_last_and_for_the_host_alone() {
+    fn the_32_bit_fallback_comes_last_and_applies_only_to_the_host() {
         let host = Platform::host();
         let (own, narrower) = (Platform::base().to_string(), host.narrower().map(|platform| platform.to_string()));
         let Some(narrower) = narrower else { return };

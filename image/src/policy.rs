@@ -1,8 +1,8 @@
-//! Which images may be used: a containers `policy.json` and cosign signatures in, yes or a refusal out.
+//! Enforces the image trust policy in `containers/policy.json`, including cosign signatures.
 //!
-//! Keys are files of this host and everything is verified here: no transparency log and no certificate authority is asked.
-//! Understood: `insecureAcceptAnything`, `reject`, `sigstoreSigned` with a key. Anything else refuses the image it applies
-//! to, because a requirement that is not understood is not met. Payload format: containers/image "simple signing".
+//! Supports `insecureAcceptAnything`, `reject` and `sigstoreSigned` with a local key. Any other
+//! requirement rejects the image. No transparency log or certificate authority is contacted.
+//! Payloads use the "simple signing" format of containers/image.
 
 use crate::remote::{self, client::Repository};
 use oci::descriptor::Descriptor;
@@ -14,17 +14,17 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// Bytes of a policy file or a key.
+/// Maximum size of a policy or key file, in bytes.
 const FILE_MAX: u64 = 1 << 20;
-/// Bytes of one signed payload.
+/// Maximum size of a signed payload, in bytes.
 const PAYLOAD_MAX: u64 = 1 << 20;
-/// Signatures looked at for one image.
+/// Maximum number of signatures checked per image.
 const SIGNATURES_MAX: usize = 64;
 /// cosign's layer type for a signed payload.
 const PAYLOAD_TYPE: &str = "application/vnd.dev.cosign.simplesigning.v1+json";
 /// cosign's artifact type when signatures are referrers.
 const ARTIFACT_TYPE: &str = "application/vnd.dev.cosign.artifact.sig.v1+json";
-/// The annotation with the signature, base64.
+/// The annotation that holds the base64-encoded signature.
 const SIGNATURE: &str = "dev.cosignproject.cosign/signature";
 
 /// A policy file.
@@ -47,7 +47,7 @@ struct Requirement {
     key_paths: Option<Vec<PathBuf>>,
     key_data: Option<String>,
     signed_identity: Option<Identity>,
-    /// Whatever else it asks for; a requirement with parts that are not understood is not met.
+    /// Unrecognized fields. A signature requirement that has any rejects the image.
     #[serde(flatten)]
     rest: BTreeMap<String, serde_json::Value>,
 }
@@ -63,55 +63,40 @@ struct Identity {
     signed_prefix: Option<String>,
 }
 
-/// Why an image is refused, or the policy is not usable.
+/// A policy violation, or an error from loading or evaluating the policy.
 #[derive(Debug, thiserror::Error)]
 pub enum PolicyError {
-    /// A file could not be used.
+    /// The policy file or a key file is unreadable or invalid.
     #[error("failed to use {}: {reason}", path.display())]
-    File {
-        /// The policy or a key.
-        path: PathBuf,
-        /// Why.
-        reason: String,
-    },
-    /// A `reject` rule.
+    File { path: PathBuf, reason: String },
+    /// A `reject` rule matches the image.
     #[error("{} rejects it (rule for {scope})", path.display())]
     Rejected {
-        /// The policy.
         path: PathBuf,
         /// The rule that applied.
         scope: String,
     },
-    /// A rule this program does not understand.
+    /// The matching rule has an unsupported requirement.
     #[error("{} asks for `{kind}` (rule for {scope}), which is not supported", path.display())]
     Unsupported {
-        /// The policy.
         path: PathBuf,
         /// The rule that applied.
         scope: String,
-        /// What it asks for.
+        /// The unsupported requirement type.
         kind: String,
     },
-    /// No signature fits.
+    /// No signature satisfies the rule.
     #[error("{digest} has no signature that {} accepts (rule for {scope}): {reason}", path.display())]
     Unsigned {
-        /// The image.
         digest: String,
-        /// The policy.
         path: PathBuf,
         /// The rule that applied.
         scope: String,
-        /// What was found.
         reason: String,
     },
-    /// The registry could not be asked.
+    /// Fetching the signatures from the registry failed.
     #[error("failed to fetch the signatures of {digest}")]
-    Remote {
-        /// The image.
-        digest: String,
-        /// Why.
-        source: Box<remote::Error>,
-    },
+    Remote { digest: String, source: Box<remote::Error> },
 }
 
 impl Policy {
@@ -136,8 +121,8 @@ impl Policy {
         own.into_iter().chain([host]).find(|path| path.exists()).map(|path| Self::read(&path)).transpose()
     }
 
-    /// The rule for an image: its scope and what it requires. The most specific scope of the transport wins, then its empty
-    /// scope, then the default.
+    /// Returns the scope and requirements of the matching rule. The transport's most specific scope
+    /// wins, then its empty scope, then the default.
     fn rule(&self, transport: &str, scopes: Vec<String>) -> (String, &[Requirement]) {
         if let Some(rules) = self.transports.get(transport) {
             for scope in scopes {
@@ -149,8 +134,8 @@ impl Policy {
         ("default".to_owned(), &self.default)
     }
 
-    /// Judges an image that no registry stands behind. Signatures are not looked for there, so that a rule that asks for
-    /// one refuses it.
+    /// Checks an image from a local source. Local signatures are not supported, so a rule that
+    /// requires one rejects the image.
     pub fn check_local(&self, local: Local<'_>) -> Result<(), PolicyError> {
         let (transport, scopes) = local.scopes();
         let (scope, rule) = self.rule(transport, scopes);
@@ -170,14 +155,15 @@ impl Policy {
         Ok(())
     }
 
-    /// Whether this image may come from anywhere: its rule asks for nothing that only its registry can show.
+    /// Returns `true` if the policy accepts this image unconditionally, so that no signatures have
+    /// to be fetched from its registry.
     #[must_use]
-    pub fn accepts_unseen(&self, reference: &Reference) -> bool {
+    pub fn accepts_unconditionally(&self, reference: &Reference) -> bool {
         let (_, rule) = self.rule("docker", scopes_of(reference));
         !rule.is_empty() && rule.iter().all(|requirement| requirement.kind == "insecureAcceptAnything")
     }
 
-    /// Judges an image that was found at `repository`. Every requirement of its rule must be met.
+    /// Checks that an image from `repository` meets every requirement of the matching rule.
     pub async fn check(
         &self,
         reference: &Reference,
@@ -220,26 +206,26 @@ impl Policy {
     }
 }
 
-/// A place of this host that images come from, as containers-policy.json(5) tells them apart.
+/// A local image source. Each variant is a transport of containers-policy.json(5).
 #[derive(Debug, Clone, Copy)]
 pub enum Local<'a> {
     /// `oci:DIRECTORY[:NAME]`.
     Layout(&'a Path, Option<&'a str>),
     /// `oci-archive:FILE[:NAME]`.
     OciArchive(&'a Path, Option<&'a str>),
-    /// A docker archive, which only the transport's own rule can mean.
+    /// A docker archive. This transport has only the empty scope.
     DockerArchive,
     /// `dir:DIRECTORY`.
     Dir(&'a Path),
-    /// This host's store; the image's name there, if it has one.
+    /// The local store, with the image's name if it has one.
     Store(Option<&'a Reference>),
 }
 
 impl Local<'_> {
-    /// The transport, and its scopes from the most specific to the empty one.
+    /// Returns the transport name and the matching scopes, most specific first.
     fn scopes(&self) -> (&'static str, Vec<String>) {
         let below = |path: &Path, name: Option<&str>| {
-            // Policies are written with absolute paths without links.
+            // Policy scopes are absolute paths with symlinks resolved.
             let path =
                 std::fs::canonicalize(path).or_else(|_| std::path::absolute(path)).unwrap_or_else(|_| path.to_owned());
             let named = name.map(|name| format!("{}:{name}", path.display()));
@@ -257,7 +243,7 @@ impl Local<'_> {
     }
 }
 
-/// One signature of an image, not yet believed.
+/// An unverified image signature.
 #[derive(Debug, Clone)]
 pub(crate) struct Signature {
     payload: Vec<u8>,
@@ -265,7 +251,8 @@ pub(crate) struct Signature {
 }
 
 impl Requirement {
-    /// The outer result: the keys are usable. The inner: a signature fits, or why none does.
+    /// Checks that a signature in `found` satisfies this requirement. The outer error means that a
+    /// key is unusable. The inner error explains why no signature matched.
     fn judge(
         &self,
         reference: &Reference,
@@ -300,8 +287,10 @@ impl Requirement {
             );
         }
         if let Some(data) = &self.key_data {
-            let bad =
-                || PolicyError::File { path: "keyData".into(), reason: "it is no base64 of a PEM public key".into() };
+            let bad = || PolicyError::File {
+                path: "keyData".into(),
+                reason: "it is not a base64-encoded PEM public key".into(),
+            };
             let pem = decode(data).and_then(|bytes| String::from_utf8(bytes).ok()).ok_or_else(bad)?;
             keys.push(Key::parse(&pem).ok_or_else(bad)?);
         }
@@ -320,7 +309,8 @@ struct Key {
 }
 
 impl Key {
-    /// Reads a PEM `PUBLIC KEY` (RFC 5280 SubjectPublicKeyInfo). The two algorithms have exactly one DER form each.
+    /// Reads a PEM `PUBLIC KEY` (RFC 5280 SubjectPublicKeyInfo). The two algorithms have exactly
+    /// one DER form each.
     fn parse(pem: &str) -> Option<Self> {
         const P256: &[u8] = &[
             0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86, 0x48,
@@ -343,7 +333,7 @@ impl Key {
     }
 }
 
-/// The digest and the name a payload speaks of.
+/// Extracts the manifest digest and image name from a signed payload.
 fn statement(payload: &[u8]) -> Option<(Digest, String)> {
     let document: serde_json::Value = serde_json::from_slice(payload).ok()?;
     let critical = document.get("critical")?;
@@ -354,7 +344,8 @@ fn statement(payload: &[u8]) -> Option<(Digest, String)> {
     Some((digest, critical.pointer("/identity/docker-reference")?.as_str()?.to_owned()))
 }
 
-/// containers-policy.json "signedIdentity"; the default is `matchRepoDigestOrExact`.
+/// Returns `true` if the signed name matches `reference` under the policy's `signedIdentity` rule,
+/// which defaults to `matchRepoDigestOrExact`.
 fn identity_fits(identity: Option<&Identity>, reference: &Reference, signed: &str) -> bool {
     let Ok(named) = signed.parse::<Reference>() else { return false };
     // The tag must be signed too, unless the image was asked for by its digest.
@@ -391,7 +382,8 @@ fn has_tag(signed: &str) -> bool {
     signed.rsplit('/').next().is_some_and(|last| last.split('@').next().is_some_and(|name| name.contains(':')))
 }
 
-/// Scopes of a reference, the most specific first: with tag or digest, repository, each namespace, host, `*.` parents.
+/// Returns the policy scopes of a reference, most specific first: name with tag or digest,
+/// repository, each namespace, host, and wildcard domains.
 fn scopes_of(reference: &Reference) -> Vec<String> {
     let name = reference.name();
     let mut scopes = vec![format!("{name}:{}", reference.tag().unwrap_or_default())];
@@ -414,7 +406,7 @@ fn scopes_of(reference: &Reference) -> Vec<String> {
     scopes
 }
 
-/// cosign's two places: the tag `ALG-HEX.sig`, and referrers of the signature artifact type.
+/// Fetches cosign signatures from the tag `ALG-HEX.sig` and from the image's referrers.
 async fn signatures_of(digest: &Digest, repository: &Repository) -> remote::Result<Vec<Signature>> {
     let mut manifests = Vec::new();
     match repository.manifest(&format!("{}-{}.sig", digest.algorithm().name(), digest.hex())).await {
@@ -424,7 +416,7 @@ async fn signatures_of(digest: &Digest, repository: &Repository) -> remote::Resu
     }
     let fits =
         |one: &&Descriptor| one.artifact_type.as_deref() == Some(ARTIFACT_TYPE) && media::is_manifest(&one.media_type);
-    // Registries that answer nonsense to an endpoint they do not know still have the tag.
+    // Ignore errors, because registries without the referrers API may return invalid responses.
     let referrers = repository.referrers(digest).await.unwrap_or_default();
     for referrer in referrers.iter().filter(fits).take(SIGNATURES_MAX) {
         manifests.push(repository.manifest(&referrer.digest.to_string()).await?);
@@ -534,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn a_remapped_name_must_be_signed_with_its_tag_as_any_other() {
+    fn a_remapped_name_still_needs_a_signed_tag() {
         let identity: Identity =
             serde_json::from_str(r#"{"type":"remapIdentity","prefix":"mirror.example/x","signedPrefix":"r.example"}"#)
                 .unwrap();

@@ -1,82 +1,65 @@
-//! What long work tells whoever watches: events with bytes, never text for a terminal.
+//! Progress reporting for long operations.
 //!
-//! In: nothing. Out: [`Event`]s to a [`Progress`]. Bars, plain lines and JSON are made from them by the command line.
+//! Operations send [`Event`]s to a [`Progress`]. The CLI renders them as bars, lines or JSON.
 
 use oci::Digest;
 
-/// What kind of content an event is about.
+/// The kind of content that an event refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Content {
     /// A manifest or an index.
     Manifest,
-    /// An image config.
     Config,
-    /// A layer.
     Layer,
-    /// Another blob (an artifact's, a signature's).
+    /// Any other blob, such as an artifact or a signature.
     Other,
 }
 
-/// Something happened to one piece of content. Sizes are bytes.
+/// A progress update, usually for one blob. Sizes are in bytes.
 #[derive(Debug, Clone)]
 pub enum Event<'a> {
-    /// The content is wanted and will be worked on.
-    Queued {
-        /// Which.
-        digest: &'a Digest,
-        /// What it is.
-        content: Content,
-        /// Its size.
-        size: u64,
-    },
-    /// The content was there already.
-    Exists {
-        /// Which.
-        digest: &'a Digest,
-    },
-    /// Bytes have moved. `done` counts from the start of the content and may go back after a failure.
+    /// The blob is queued for transfer.
+    Queued { digest: &'a Digest, content: Content, size: u64 },
+    /// The destination already has the blob.
+    Exists { digest: &'a Digest },
+    /// More bytes were transferred. `done` may decrease after a failure.
     Moved {
-        /// Which.
         digest: &'a Digest,
-        /// Bytes moved so far, bytes resumed from an earlier run included.
+        /// Bytes transferred so far, including those from an earlier run.
         done: u64,
-        /// Bytes in all.
+        /// Total size of the blob.
         size: u64,
     },
-    /// An attempt failed and another follows.
+    /// An attempt failed and will be retried.
     Retry {
-        /// Which.
         digest: &'a Digest,
-        /// Why, in one line.
+        /// A one-line description of the error.
         cause: &'a str,
         /// Milliseconds until the next attempt.
         wait_ms: u64,
     },
-    /// A layer is being turned into a file system.
+    /// A layer is being unpacked.
     Unpacking {
-        /// Which layer, by the digest of its blob.
+        /// Digest of the layer blob.
         digest: &'a Digest,
         /// Bytes of the blob read so far.
         done: u64,
-        /// Bytes of the blob.
+        /// Total size of the blob.
         size: u64,
     },
     /// The content is complete and verified.
-    Done {
-        /// Which.
-        digest: &'a Digest,
-    },
-    /// A line for people: what is being done now.
+    Done { digest: &'a Digest },
+    /// A human-readable status line.
     Message(&'a str),
 }
 
-/// Takes events. Called from several threads at once; must not block for long.
+/// A receiver of progress events. It is called from several threads and must not block for long.
 pub trait Progress: Send + Sync {
-    /// Takes one event.
+    /// Handles one event.
     fn event(&self, event: Event<'_>);
 }
 
-/// Takes every event and shows none.
+/// A [`Progress`] that discards all events.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Silent;
 

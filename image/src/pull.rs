@@ -1,8 +1,7 @@
-//! `pull`: a reference becomes an image in the store.
+//! Pulls images from a registry into the store.
 //!
-//! In: a store, a reference, options. Out: an [`ImageRecord`], or an error with the store as it was. Blobs are fetched in
-//! parallel and in ranges, each by one process at a time; what a cut connection or a killed process left is kept and
-//! verified before it counts. The name is set last.
+//! Blobs are fetched in parallel, large ones in ranges. Only one process downloads a given blob at
+//! a time. Interrupted downloads are resumed and then verified. The image is tagged last.
 
 use crate::fetch;
 use crate::policy::{Policy, PolicyError};
@@ -28,88 +27,66 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tracing::info;
 
-/// A blob smaller than this uses one connection: the others are better used by other layers.
+/// Minimum number of missing bytes for a blob to be downloaded over several connections.
 const PARALLEL_FROM: u64 = 4 * fetch::RANGE_BYTES;
-/// Maximum time to wait for another process that fetches a blob. A large layer takes long over a slow line; a process that is
-/// suspended never ends.
+/// Maximum time to wait for another process to download a blob. It allows for large layers on slow
+/// links, but a suspended process cannot block a pull forever.
 const BUSY_MAX: Duration = Duration::from_secs(3600);
-/// How often a blob that another process fetches is looked at.
+/// Polling interval while another process downloads a blob.
 const BUSY_POLL: Duration = Duration::from_millis(100);
-/// Layers made ready at once: unpacking is bound by cores and the disk, and downloads want their share of both.
+/// Maximum number of layers unpacked in parallel. Kept low to leave CPU and disk for downloads.
 const LAYERS_IN_WORK_MAX: usize = 2;
-/// How deep indexes may be nested; real ones are one deep.
+/// Maximum nesting depth of indexes. Real images have one level.
 pub(crate) const DEPTH_MAX: usize = 4;
-/// Manifests in one image (platforms and their attestations).
+/// Maximum number of manifests in one image, including attestations.
 const MANIFESTS_MAX: usize = 1000;
-/// Bytes of the manifests of one image, which are held until it is here; one has some kilobytes.
+/// Maximum total size of an image's manifests, which stay in memory during the pull.
 const MANIFESTS_BYTES_MAX: usize = 64 << 20;
 
-/// What may be said about a pull.
+/// Options for pulling an image.
 #[derive(Debug, Clone, Default)]
 pub struct PullOptions {
-    /// `--platform`; this host's when absent.
+    /// The platform to pull. Defaults to the host's.
     pub platform: Option<Platform>,
-    /// Every platform of an index.
+    /// Pull every platform of an index.
     pub all_platforms: bool,
-    /// Mirrors, certificates, insecure registries.
+    /// Registry settings: mirrors, certificates and insecure registries.
     pub config: config::Config,
-    /// Who we are.
+    /// The source of registry credentials.
     pub identity: Identity,
-    /// Time limits.
+    /// Timeouts and transfer limits.
     pub limits: Limits,
-    /// Which signatures are needed; none when absent.
+    /// The trust policy. `None` accepts every image.
     pub policy: Option<Policy>,
 }
 
-/// Why a pull failed.
+/// An error from pulling an image.
 #[derive(Debug, thiserror::Error)]
 pub enum PullError {
-    /// The registry, the network or the configuration.
+    /// A registry request failed or the registry configuration is invalid.
     #[error("failed to pull {reference}")]
-    Remote {
-        /// What was asked for.
-        reference: String,
-        /// Why.
-        source: remote::Error,
-    },
-    /// The store.
+    Remote { reference: String, source: remote::Error },
+    /// Reading or writing the local store failed.
     #[error("failed to pull {reference} into the store")]
-    Store {
-        /// What was asked for.
-        reference: String,
-        /// Why.
-        source: StoreError,
-    },
-    /// The index has nothing for this platform.
+    Store { reference: String, source: StoreError },
+    /// The index has no image for the requested platform.
     #[error("{reference} has no image for {platform}; it has {available}")]
     Platform {
-        /// What was asked for.
         reference: String,
-        /// What was wanted.
         platform: String,
-        /// What there is.
+        /// The platforms that the index offers.
         available: String,
     },
-    /// The signature policy.
+    /// The trust policy rejects the image.
     #[error("{reference} is refused by the signature policy")]
-    Policy {
-        /// What was asked for.
-        reference: String,
-        /// Why.
-        source: PolicyError,
-    },
-    /// The image's documents contradict each other or are beyond all bounds.
+    Policy { reference: String, source: PolicyError },
+    /// The image's manifests are inconsistent or exceed a limit.
     #[error("{reference} is not a usable image: {reason}")]
-    Image {
-        /// What was asked for.
-        reference: String,
-        /// Why.
-        reason: String,
-    },
+    Image { reference: String, reason: String },
 }
 
 impl PullError {
-    /// What a user may do about it.
+    /// Returns advice on how to fix the error, if there is any.
     #[must_use]
     pub fn hint(&self) -> Option<String> {
         match self {
@@ -120,7 +97,7 @@ impl PullError {
     }
 }
 
-/// Why one blob failed; the caller adds the reference.
+/// An error from fetching one blob. The caller adds the image reference.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
     #[error(transparent)]
@@ -144,7 +121,9 @@ fn transport(store: &Store, options: &PullOptions) -> Arc<Transport> {
     Arc::new(transport.with_store(store.path()))
 }
 
-/// Pulls `reference` into `store` and names it. Dropping the future stops the transfer; what has arrived stays for the next.
+/// Pulls `reference` into `store` and tags it.
+///
+/// Dropping the future cancels the transfer. The next pull resumes from the data already received.
 pub async fn pull(
     store: &Store,
     reference: &Reference,
@@ -155,7 +134,7 @@ pub async fn pull(
     pull_with(store, reference, options, transport, false, progress).await
 }
 
-/// Returns the digest that the tag of `reference` means at its registry now: one small exchange, no content is kept.
+/// Asks the registry for the current digest of `reference` without pulling the image.
 pub async fn resolve(store: &Store, reference: &Reference, options: &PullOptions) -> Result<Digest, PullError> {
     let remote = |source| PullError::Remote { reference: reference.to_string(), source };
     let transport = transport(store, options);
@@ -164,8 +143,8 @@ pub async fn resolve(store: &Store, reference: &Reference, options: &PullOptions
     repository.resolve(&reference.identifier()).await.map_err(remote)
 }
 
-/// [`pull`], and each layer is made ready to be mounted while others are still on their way. Not with `all_platforms`,
-/// most of which this host never runs.
+/// Like [`pull`], but also prepares each layer for mounting while others are still downloading.
+/// Preparation is skipped with `all_platforms`, since this host cannot run most of those layers.
 pub async fn pull_ready(
     store: &Store,
     reference: &Reference,
@@ -184,7 +163,7 @@ async fn pull_with(
     unpack: bool,
     progress: &dyn Progress,
 ) -> Result<ImageRecord, PullError> {
-    // A lease of its own: everything this pull touches stays until it is named.
+    // The lease protects pulled blobs from garbage collection until the image is tagged.
     let store = &store.leased();
     let began = std::time::Instant::now();
     info!(image = %reference, "pulling");
@@ -206,7 +185,7 @@ async fn pull_with(
     if unpack {
         layers.learn(store, &repository, &manifests, progress).await.map_err(|failure| failure.of(reference))?;
     }
-    // Of an index that only leads to one image nothing else is wanted.
+    // When pulling a single platform, skip blobs that only the index references.
     let wanted: Vec<&Manifest> =
         manifests.iter().filter(|manifest| options.all_platforms || manifest.index().is_none()).collect();
     fetch_all(store, &repository, &wanted, layers, progress).await.map_err(|failure| failure.of(reference))?;
@@ -224,7 +203,7 @@ async fn pull_with(
     })
 }
 
-/// The manifests of an image, top first: one chain down to `platform`, or everything when it is `None`.
+/// Fetches an image's manifests, starting with `top`. Follows only `platform`, if one is given.
 pub(crate) async fn collect(
     repository: &Repository,
     top: Manifest,
@@ -262,7 +241,7 @@ pub(crate) async fn collect(
                 let fetched =
                     fetched.map_err(|source| PullError::Remote { reference: reference.to_string(), source })?;
                 if fetched.raw().len() as u64 != child.size || fetched.media_type() != child.media_type {
-                    return Err(unusable("a manifest is not what its index says about its size or type"));
+                    return Err(unusable("a manifest's size or type does not match its index entry"));
                 }
                 bytes += fetched.raw().len();
                 queue.push_back((fetched, depth + 1));
@@ -273,17 +252,17 @@ pub(crate) async fn collect(
     Ok(all)
 }
 
-/// Layers to be made ready as soon as their blobs are here: the digests of their plain tars, by blob.
+/// The layers to prepare once they are downloaded, as a map from blob digest to `diff_id`.
 #[derive(Debug, Default)]
 pub(crate) struct Layers {
     diff_ids: HashMap<Digest, Digest>,
-    /// Configs that were fetched to learn them.
+    /// Digests of the configs that have already been fetched.
     configs: HashSet<Digest>,
 }
 
 impl Layers {
-    /// Fetches the configs of images and learns their layers. What is no image (an artifact) has none; a config that does
-    /// not fit its manifest is left to whoever uses the image, who says what is wrong with it.
+    /// Fetches the image configs and records their `diff_id`s. Skips artifacts and configs that do
+    /// not match their manifest. Such a mismatch is reported when the image is used.
     async fn learn(
         &mut self,
         store: &Store,
@@ -310,7 +289,8 @@ impl Layers {
     }
 }
 
-/// Fetches configs and layers of manifests, several at once; `layers` are made ready meanwhile, on threads of their own.
+/// Fetches the configs and layers of `manifests` concurrently, preparing `layers` in the
+/// background.
 pub(crate) async fn fetch_all(
     store: &Store,
     repository: &Repository,
@@ -334,7 +314,7 @@ pub(crate) async fn fetch_all(
         if let Some(diff_id) = diff_ids.get(&blob.digest) {
             preparing.spawn(make_ready(store.clone(), blob.clone(), *diff_id, Arc::clone(&permits)));
         }
-        // A layer that cannot be made ready ends the pull now, not after the last byte.
+        // If preparing a layer failed, return without waiting for the other downloads.
         while let Some(made) = preparing.try_join_next() {
             made.expect("a layer's preparation does not panic")?;
         }
@@ -345,17 +325,18 @@ pub(crate) async fn fetch_all(
     Ok(())
 }
 
-/// Makes one layer ready to be mounted, when it is its turn.
+/// Waits for a permit, then prepares one layer for mounting.
 async fn make_ready(store: Store, blob: Descriptor, diff_id: Digest, permits: Arc<Semaphore>) -> Result<(), Failure> {
-    let _permit = permits.acquire_owned().await.expect("nobody closes it");
+    let _permit = permits.acquire_owned().await.expect("the semaphore is never closed");
     let work = move || store.ensure_layer(&blob, &diff_id, store.layer_form(), &Silent).map(drop);
     let made = tokio::task::spawn_blocking(work).await;
     Ok(made.expect("a layer's preparation does not panic")?)
 }
 
-/// Brings one blob into the store, wherever its bytes come from: claims it, lets `fill` fetch what
-/// is missing, and verifies it. Waits while another process or task fetches the blob. `fill` gets
-/// the number of the round; bytes with another digest begin the next one, up to `rounds` in all.
+/// Claims a blob, calls `fill` to fetch its missing bytes, then verifies and stores it.
+///
+/// Waits while another process or task fetches the blob. A digest mismatch starts a new attempt, up
+/// to `rounds` in total. `fill` receives the attempt number, starting at 0.
 pub(crate) async fn obtain<E: From<StoreError>>(
     store: &Store,
     blob: &Descriptor,
@@ -382,7 +363,7 @@ pub(crate) async fn obtain<E: From<StoreError>>(
             Claim::Mine(partial) => Arc::new(partial),
         };
         fill(&partial, round).await?;
-        let partial = Arc::into_inner(partial).expect("the download's tasks are over");
+        let partial = Arc::into_inner(partial).expect("the download's tasks have finished");
         match tokio::task::block_in_place(|| partial.commit()) {
             Ok(()) => {
                 progress.event(Event::Done { digest: &blob.digest });
@@ -408,7 +389,7 @@ pub(crate) async fn fetch_blob(
     blob: &Descriptor,
     progress: &dyn Progress,
 ) -> Result<(), Failure> {
-    // A source whose bytes had the wrong digest is asked last in the next round.
+    // After a digest mismatch, the next attempt starts with the next source.
     let rounds = repository.sources.len().max(2);
     let fill = async |partial: &Arc<Partial>, round| {
         Download {
@@ -427,7 +408,7 @@ pub(crate) async fn fetch_blob(
     obtain(store, blob, rounds, progress, fill).await
 }
 
-/// One blob on its way.
+/// The state of one blob download.
 struct Download<'a> {
     repository: &'a Repository,
     blob: &'a Descriptor,
@@ -435,9 +416,9 @@ struct Download<'a> {
     progress: &'a dyn Progress,
     first_source: usize,
     moved: AtomicU64,
-    /// Set when a source answered a request for a range with something else: from then on the whole blob is asked for.
+    /// Set when a source mishandles a range request. Later requests then fetch the whole blob.
     whole: AtomicBool,
-    /// Held by the one request for the whole blob.
+    /// Ensures that only one request for the whole blob runs at a time.
     alone: tokio::sync::Mutex<()>,
 }
 
@@ -453,7 +434,7 @@ impl Download<'_> {
             }
             Ok::<(), Failure>(())
         };
-        // The first piece goes alone: it tells whether the source knows ranges at all.
+        // Fetch the first range alone to find out whether the source supports range requests.
         if let Some(piece) = take() {
             self.piece(piece).await?;
         }
@@ -462,15 +443,15 @@ impl Download<'_> {
         Ok(())
     }
 
-    /// Fetches one range, going on where it broke off as long as there is progress.
+    /// Fetches one range, resuming after errors for as long as it makes progress.
     async fn piece(&self, piece: std::ops::Range<u64>) -> Result<(), Failure> {
         let mut at = piece.start;
         let mut failures = 0;
         let (mut source, mut last_resort) = (self.first_source, false);
         while at < piece.end {
-            // A source without ranges sends everything: one request for that is enough.
+            // Without range support each response carries the whole blob, so send only one request.
             let _alone = if self.whole.load(Ordering::Relaxed) { Some(self.alone.lock().await) } else { None };
-            // Another answer may have brought these bytes (a source without ranges sends everything).
+            // A whole-blob response to another request may already have filled this range.
             let Some(gap) = self.partial.missing().into_iter().find(|gap| gap.end > at && gap.start < piece.end) else {
                 return Ok(());
             };
@@ -485,7 +466,7 @@ impl Download<'_> {
                 }
                 Err(Failure::Remote(error)) => {
                     if let Some(endpoint) = self.source(source) {
-                        self.repository.blame(endpoint, &error);
+                        self.repository.note_failure(endpoint, &error);
                     }
                     error
                 }
@@ -508,7 +489,7 @@ impl Download<'_> {
             if hopeless || (!error.is_transient() && failures as usize >= self.sources_max()) {
                 return Err(error.into());
             }
-            // After a mirror comes another source, which need not wait.
+            // No backoff after a mirror fails, because the next attempt uses another source.
             let pause =
                 if mirror { Duration::ZERO } else { fetch::pause(failures, random(), None).unwrap_or_default() };
             let cause = error.to_string();
@@ -523,9 +504,9 @@ impl Download<'_> {
         self.repository.sources.get(at % self.sources_max())
     }
 
-    /// The next source from `at` on that is no failed mirror. As a last resort these are asked too.
+    /// Returns the first source index from `at` on, skipping failed mirrors unless `last_resort`.
     fn usable(&self, at: usize, last_resort: bool) -> usize {
-        let failed = |at: &usize| self.source(*at).is_some_and(|endpoint| self.repository.passes_over(endpoint));
+        let failed = |at: &usize| self.source(*at).is_some_and(|endpoint| self.repository.is_skipped(endpoint));
         (at..at + self.sources_max()).find(|at| last_resort || !failed(at)).unwrap_or(at)
     }
 
@@ -550,13 +531,13 @@ impl Download<'_> {
             }
         };
         let url = response.url().clone();
-        // A source without ranges begins at 0 and sends everything: all of it that is missing is taken.
+        // A source without range support sends the whole blob, so read to its end.
         let stop = if range.is_some() && at == first && response.status().as_u16() == 206 { end } else { size };
         while at < stop {
             let chunk = response.chunk().await.map_err(|error| {
                 let error = remote::Error::exchange(&url, error);
                 if let Some(endpoint) = endpoint {
-                    self.repository.blame(endpoint, &error);
+                    self.repository.note_failure(endpoint, &error);
                 }
                 error
             })?;
@@ -564,8 +545,8 @@ impl Download<'_> {
                 let reason = format!("it ended at byte {at} of {stop}");
                 return Err(remote::Error::Broken { host: remote::error::host(&url), reason }.into());
             };
-            let room = usize::try_from(stop - at).unwrap_or(usize::MAX);
-            if chunk.len() > room {
+            let remaining = usize::try_from(stop - at).unwrap_or(usize::MAX);
+            if chunk.len() > remaining {
                 return Err(remote::Error::protocol(&url, "sends more bytes than the blob has").into());
             }
             self.repository.throttle(chunk.len() as u64).await;

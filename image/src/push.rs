@@ -1,8 +1,8 @@
-//! `push`: an image of the store goes to a registry.
+//! Pushes images from the store to a registry.
 //!
-//! In: a store, what to push, where. Out: the digest under its new name. Blobs go in parallel and resume where they broke
-//! off; what the registry has is skipped or mounted from another of its repositories; manifests follow their blobs and the
-//! tag comes last. Manifests are sent byte for byte.
+//! Blobs are uploaded in parallel and resume after an interruption. Blobs that the registry already
+//! has are skipped or mounted from another repository. Manifests are then sent unchanged, and the
+//! tag is set last.
 
 use crate::fetch;
 use crate::progress::{Event, Progress};
@@ -19,51 +19,39 @@ use oci::reference::Reference;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Repositories a blob is tried to be mounted from.
+/// Maximum number of repositories to try for a cross-repository blob mount.
 const MOUNTS_MAX: usize = 4;
 
-/// What may be said about a push.
+/// Options for pushing an image.
 #[derive(Debug, Clone, Default)]
 pub struct PushOptions {
-    /// Certificates, insecure registries.
+    /// Registry settings: certificates and insecure registries.
     pub config: config::Config,
-    /// Who we are.
+    /// The source of registry credentials.
     pub identity: Identity,
-    /// Time limits.
+    /// Timeouts and transfer limits.
     pub limits: Limits,
 }
 
-/// Why a push failed.
+/// An error from pushing an image.
 #[derive(Debug, thiserror::Error)]
 pub enum PushError {
-    /// The registry, the network or the configuration.
+    /// A registry request failed or the registry configuration is invalid.
     #[error("failed to push {reference}")]
-    Remote {
-        /// Where to.
-        reference: String,
-        /// Why.
-        source: remote::Error,
-    },
-    /// The store.
-    #[error("failed to read what is to be pushed to {reference}")]
-    Store {
-        /// Where to.
-        reference: String,
-        /// Why.
-        source: StoreError,
-    },
-    /// The image is not whole in the store.
-    #[error("{digest} is not in the store, so {reference} cannot be pushed whole")]
+    Remote { reference: String, source: remote::Error },
+    /// Reading the local store failed.
+    #[error("failed to read the image to push to {reference}")]
+    Store { reference: String, source: StoreError },
+    /// A blob of the image is missing from the store.
+    #[error("cannot push {reference}: {digest} is not in the store")]
     Incomplete {
-        /// Where to.
         reference: String,
-        /// What is missing.
+        /// Digest of the missing blob.
         digest: String,
     },
-    /// The destination's name promises another image.
-    #[error("{reference} cannot hold the image {digest}: its name has another digest")]
+    /// The destination reference pins a digest other than the image's.
+    #[error("cannot push {digest} as {reference}: the reference pins another digest")]
     Pinned {
-        /// Where to.
         reference: String,
         /// The image's digest.
         digest: String,
@@ -71,7 +59,7 @@ pub enum PushError {
 }
 
 impl PushError {
-    /// What a user may do about it.
+    /// Returns advice on how to fix the error, if there is any.
     #[must_use]
     pub fn hint(&self) -> Option<String> {
         match self {
@@ -82,16 +70,18 @@ impl PushError {
     }
 }
 
-/// What a push did.
+/// The result of a successful push.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pushed {
-    /// The digest the tag names.
+    /// Digest of the pushed manifest or index.
     pub digest: Digest,
-    /// Its manifest's bytes.
+    /// Size of the pushed manifest or index in bytes.
     pub size: u64,
 }
 
-/// Pushes the image `target` of the store to `reference`. An index of which only one image is here is pushed as that image.
+/// Pushes the stored image `target` to `reference`.
+///
+/// If the store has only one image of a multi-platform index, that image is pushed instead.
 pub async fn push(
     store: &Store,
     target: &Descriptor,
@@ -122,7 +112,7 @@ pub async fn push(
     while let Some(sent) = running.next().await {
         sent?;
     }
-    // Children before their index, the tag at the very end.
+    // Push child manifests before their index, and set the tag last.
     for manifest in manifests.iter().skip(1).rev() {
         send_manifest(&repository, &manifest.digest().to_string(), manifest).await.map_err(remote)?;
     }
@@ -153,7 +143,7 @@ async fn send_blob(
 ) -> Result<(), PushError> {
     let file = match store.layout().find_blob(&blob.digest) {
         Ok(Some((file, _))) => Arc::new(file),
-        // A layer that lives elsewhere is named by its URLs and need not be sent.
+        // Foreign layers are referenced by URL and need no upload.
         Ok(None) if media::is_foreign_layer(&blob.media_type) => {
             progress.event(Event::Exists { digest: &blob.digest });
             return Ok(());
@@ -166,7 +156,7 @@ async fn send_blob(
     };
     let kept = |source| PushError::Store { reference: reference.to_string(), source };
     let place = format!("{}/{}", repository.registry, repository.name);
-    // Without a turn of its own (another process sends the same) this upload is not remembered.
+    // `None` if another process is pushing this blob. A later run then cannot resume this upload.
     let sending = store.sending(&place, &blob.digest).map_err(kept)?;
     let begun = sending.as_ref().and_then(Sending::place).map(str::to_owned);
     let watch = Watcher { blob, progress, sending: Mutex::new(sending) };
@@ -183,7 +173,7 @@ async fn send_blob(
     Ok(())
 }
 
-/// Tells the user how far a blob is, and the store where it goes.
+/// Reports upload progress and saves the upload URL so that a later run can resume.
 struct Watcher<'a> {
     blob: &'a Descriptor,
     progress: &'a dyn Progress,
@@ -197,20 +187,20 @@ impl Watch for Watcher<'_> {
 
     fn moves_to(&self, place: &str) {
         if let Some(sending) = &mut *self.sending.lock().unwrap_or_else(PoisonError::into_inner) {
-            // What cannot be remembered (a full disk) is sent again after a kill; the push goes on.
+            // Ignore errors such as a full disk: the saved URL is only needed to resume.
             let _ = sending.moved(place);
         }
     }
 }
 
-/// The manifests below `top` that are in the store, top first. When exactly one image of an index is here and others are
-/// not, that image stands for it, as it is what the user has.
+/// Returns `top` followed by its stored descendant manifests. If only one image of a larger index
+/// is stored, returns just that image.
 fn gather(store: &Store, top: Manifest, seen: &mut HashSet<Digest>) -> Result<Vec<Manifest>, StoreError> {
     let Some(index) = top.index() else { return Ok(vec![top]) };
     let mut children = Vec::new();
     let mut missing = false;
     for child in &index.manifests {
-        // Each document once, however often hostile indexes name it.
+        // Visit each manifest once, even if a malicious index lists it many times.
         if !seen.insert(child.digest) {
             continue;
         }
@@ -235,7 +225,8 @@ fn gather(store: &Store, top: Manifest, seen: &mut HashSet<Digest>) -> Result<Ve
     Ok(all)
 }
 
-/// The repositories of the same registry that have a layer, as far as this store knows, by layer: it may be mounted from there.
+/// Maps each layer to other repositories of the destination registry that it could be mounted from,
+/// based on the names of local images.
 fn siblings(store: &Store, reference: &Reference) -> Result<HashMap<Digest, Vec<String>>, StoreError> {
     let mut holders: HashMap<Digest, Vec<String>> = HashMap::new();
     for image in store.images()? {

@@ -1,7 +1,7 @@
-//! The registry server: OCI distribution-spec 1.1 over the store.
+//! An OCI distribution-spec 1.1 registry server backed by the store.
 //!
-//! In: HTTP requests. Out: blobs, manifests, tags, referrers. It never serves a byte that was not verified, never names
-//! bytes that are not there, and loses nothing it has acknowledged, also when it is killed.
+//! It serves only verified content and accepts a manifest only once its blobs are stored.
+//! Acknowledged pushes survive a crash.
 
 pub mod access;
 pub mod api;
@@ -9,8 +9,8 @@ pub mod error;
 pub(crate) mod leftovers;
 pub mod route;
 pub mod serve;
-pub mod shelf;
+pub mod storage;
 pub(crate) mod upload;
 
 pub use api::{Push, Registry};
-pub use shelf::Shelf;
+pub use storage::Storage;

@@ -1,7 +1,7 @@
-//! The registry client: OCI distribution-spec 1.1 and docker v2 over HTTP.
+//! An HTTP client for OCI distribution-spec 1.1 and docker v2 registries.
 //!
-//! In: references and digests. Out: verified documents and ranges of bytes. It believes nothing a registry says: sizes are
-//! bounded, digests verified, redirects and token realms judged before credentials go anywhere.
+//! Registries are not trusted. Response sizes are limited, digests are verified, and redirects and
+//! token realms are checked before credentials are sent.
 
 pub mod auth;
 pub mod challenge;

@@ -1,7 +1,6 @@
-//! The ports of this crate: what pull, push, copy and the registry need of a place that keeps bytes by digest.
+//! The [`Blobs`] trait, an interface to content-addressed storage.
 //!
-//! The store implements them; tests bring their own. Plain types only, so that a peer-to-peer source can stand beside a
-//! registry without either knowing the other.
+//! The store implements it for the registry server. Tests can substitute a fake.
 
 use oci::digest::Digest;
 use std::fmt::Debug;
@@ -9,19 +8,19 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-/// Bytes by digest. A digest that is answered for is complete and verified; there are no half blobs behind this port.
+/// Content-addressed storage that exposes only complete, verified blobs.
 pub trait Blobs: Debug + Send + Sync {
     /// Returns the size in bytes, `None` when the blob is not there.
     fn size(&self, digest: &Digest) -> io::Result<Option<u64>>;
 
-    /// Opens a blob for reading by position, `None` when it is not there.
+    /// Opens a blob for reading. Returns `None` if it does not exist.
     fn open(&self, digest: &Digest) -> io::Result<Option<File>>;
 
-    /// Says that the blob is about to be named: a collection that runs at this moment keeps it. Returns `false` when it is not there.
+    /// Protects a blob from concurrent garbage collection. Returns `false` if it does not exist.
     fn keep(&self, digest: &Digest) -> io::Result<bool>;
 
-    /// Takes over the file at `path`, whose bytes the caller has verified against `digest`. It is synced and then moved, never
-    /// copied; afterwards the path is gone, also when the blob was there already.
+    /// Syncs the file at `path` and moves it into storage. The caller must have verified it against
+    /// `digest`. If the blob already exists, the file is deleted instead.
     fn adopt(&self, digest: &Digest, path: &Path) -> io::Result<()>;
 
     /// Stores a small document that the caller has verified.

@@ -1,17 +1,16 @@
-//! The image store: an OCI image layout on disk, plus what makes it fast and safe.
+//! The local image store: an OCI image layout with additional state directories.
 //!
 //! ```text
 //! oci-layout  index.json  blobs/ALG/HEX     the layout; other tools read it in place
-//! index.lock                                one writer of index.json at a time
-//! tmp/                                      blobs and layers being written, each locked by its writer
-//! partial/                                  downloads that can go on, with their journals
+//! index.lock                                serializes writes to index.json
+//! tmp/                                      blobs and layers being written, locked by the writer
+//! partial/                                  resumable downloads and their journals
 //! layers/                                   layers as mountable file systems
-//! sending/                                  where pushes of ours are, for those that are killed
-//! leases/  uses/  gc.lock                   what is not garbage, and who says so
+//! sending/                                  upload URLs for resuming interrupted pushes
+//! leases/  uses/  gc.lock                   garbage collection roots and lock
 //! ```
 //!
-//! In: bytes, names. Out: verified blobs, image records, mounted root file systems. Any number of processes work in one
-//! store; none of them has to be running.
+//! The store needs no daemon, and any number of processes can use it concurrently.
 
 mod adopt;
 mod erofs;
@@ -46,8 +45,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A handle to an image store. Clones share one lease: everything that was written or claimed through a handle is held
-/// against garbage collection until the last clone is gone.
+/// A handle to an image store.
+///
+/// Clones share one lease. Content written or claimed through a handle is protected from garbage
+/// collection until the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Store {
     inner: Arc<Inner>,
@@ -60,14 +61,15 @@ pub(crate) struct Inner {
     recent: Mutex<Recent>,
 }
 
-/// Two leases in turn: what was held lately stays held for between one and two periods.
+/// Two rotating leases that protect a digest for at least [`RECENT_PERIOD`].
 #[derive(Debug, Default)]
 struct Recent {
     now: Option<(Instant, Lease)>,
     before: Option<Lease>,
 }
 
-/// How long [`Store::hold_recent`] holds at least: an upload and the manifest that names it are minutes apart at most.
+/// Minimum duration of [`Store::hold_recent`]. It covers the gap between a blob upload and the push
+/// of its manifest.
 const RECENT_PERIOD: Duration = Duration::from_secs(600);
 
 impl Inner {
@@ -77,12 +79,12 @@ impl Inner {
 }
 
 impl Store {
-    /// Opens the store in the directory `path`, making an empty one where there is none.
+    /// Opens the store at `path`, creating it if needed.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         if !path.exists()
             && let Some(contexts) = label::Contexts::host()
         {
-            // What is made in it has the label by itself: with layers that have it no start has to give it to them.
+            // Layers inherit this SELinux label, so container starts do not have to relabel them.
             sys::create_dirs(path).map_err(StoreError::io("create the directory", path))?;
             label::give(path, &contexts.read_only).map_err(StoreError::io("label", path))?;
         }
@@ -94,30 +96,30 @@ impl Store {
         Ok(Self { inner: Arc::new(Inner { layout, recent: Mutex::default() }), lease: Arc::default() })
     }
 
-    /// A handle to the same store with a lease of its own: for one request of a long-lived process.
+    /// Returns a handle with a separate lease, for one operation in a long-running process.
     #[must_use]
     pub fn leased(&self) -> Self {
         Self { inner: Arc::clone(&self.inner), lease: Arc::default() }
     }
 
-    /// The directory of the store.
+    /// Returns the store's root directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         self.inner.path()
     }
 
-    /// The image layout.
+    /// Returns the underlying OCI image layout.
     #[must_use]
     pub fn layout(&self) -> &Layout {
         &self.inner.layout
     }
 
-    /// Whether the blob is here. For a decision to rely on it, [`Store::hold`] it first.
+    /// Returns `true` if the blob exists. Call [`Store::hold`] first to ensure that it stays.
     pub fn has(&self, digest: &Digest) -> Result<bool, StoreError> {
         Ok(self.layout().find_blob(digest)?.is_some())
     }
 
-    /// The size of a blob in bytes; `None` when it is not here.
+    /// Returns the size of a blob in bytes, or `None` if it does not exist.
     pub fn blob_size(&self, digest: &Digest) -> Result<Option<u64>, StoreError> {
         Ok(self.layout().find_blob(digest)?.map(|(_, size)| size))
     }
@@ -132,17 +134,17 @@ impl Store {
         self.layout().read_blob(digest, bytes_max)
     }
 
-    /// Reads a manifest or index and verifies it. `declared` is the type its descriptor gives.
+    /// Reads and verifies a manifest or index. `declared` is the media type from its descriptor.
     pub fn manifest(&self, digest: &Digest, declared: Option<&str>) -> Result<Manifest, StoreError> {
         self.layout().read_manifest(digest, declared)
     }
 
-    /// Reads a whole blob and says whether it is what its digest promises.
+    /// Hashes a blob and returns `true` if it matches its digest.
     pub fn verify_blob(&self, digest: &Digest) -> Result<bool, StoreError> {
         self.layout().verify_blob(digest)
     }
 
-    /// Holds `digest` against garbage collection for as long as this handle or a clone of it lives.
+    /// Protects `digest` from garbage collection until this handle and its clones are dropped.
     pub fn hold(&self, digest: &Digest) -> Result<(), StoreError> {
         let mut lease = self.lease.lock().unwrap_or_else(PoisonError::into_inner);
         if lease.is_none() {
@@ -154,8 +156,8 @@ impl Store {
         }
     }
 
-    /// Holds `digest` for the next ten to twenty minutes, as long as the process lives: for servers, whose requests end
-    /// before what they brought is named.
+    /// Protects `digest` from garbage collection for at least ten minutes while the store is open.
+    /// Servers need this because a blob and its manifest arrive in separate requests.
     pub fn hold_recent(&self, digest: &Digest) -> Result<(), StoreError> {
         let mut recent = self.inner.recent.lock().unwrap_or_else(PoisonError::into_inner);
         match &recent.now {
@@ -168,12 +170,12 @@ impl Store {
         Ok(())
     }
 
-    /// A new file in `tmp/`, locked so that garbage collection sees that someone writes it.
+    /// Creates a file in `tmp/` and locks it so that garbage collection leaves it alone.
     pub(crate) fn temporary(&self, what: &str) -> Result<(File, PathBuf), StoreError> {
         let path = self.path().join("tmp").join(kernel::file::unique_name(what));
         let lock_path = self.path().join("gc.lock");
         let lock = layout::open_lock(&lock_path)?;
-        // Between creation and lock the file looks abandoned: no sweep may run.
+        // Block garbage collection until the new file is locked, or it would look abandoned.
         lock.lock_shared().map_err(StoreError::io("lock", &lock_path))?;
         let file = File::options()
             .create_new(true)
@@ -186,7 +188,7 @@ impl Store {
     }
 }
 
-/// A directory in `tmp/`, locked by its writer; removed with what is in it unless it was renamed.
+/// A locked directory in `tmp/`. It is removed on drop unless it was renamed.
 #[derive(Debug)]
 pub(crate) struct TemporaryDir {
     path: PathBuf,
@@ -202,13 +204,14 @@ impl TemporaryDir {
 
 impl Drop for TemporaryDir {
     fn drop(&mut self) {
-        // Renamed away in the good case; else the next collection takes what cannot be removed now.
+        // The directory may have been renamed. On other errors, garbage collection removes it
+        // later.
         let _ = remove_tree(&self.path);
     }
 }
 
 impl Store {
-    /// A new directory in `tmp/`.
+    /// Creates a locked directory in `tmp/`.
     pub(crate) fn temporary_dir(&self, what: &str) -> Result<TemporaryDir, StoreError> {
         let path = self.path().join("tmp").join(kernel::file::unique_name(what));
         let lock_path = self.path().join("gc.lock");
@@ -227,11 +230,11 @@ pub(crate) mod testing {
     use oci::Descriptor;
     use oci::manifest::{ImageManifest, media};
 
-    /// A whole image of one layer that holds `content`; three blobs, no name.
+    /// Stores an untagged single-layer image containing `content`. This adds three blobs.
     pub(crate) fn image(store: &Store, content: &[u8]) -> Descriptor {
         let mut tar = crate::layer::write::Writer::new(Vec::new());
-        tar.plain_file("content", content.len() as u64, &mut &*content).expect("memory takes everything");
-        let tar = tar.finish().expect("memory takes everything");
+        tar.plain_file("content", content.len() as u64, &mut &*content).expect("writing to a Vec cannot fail");
+        let tar = tar.finish().expect("writing to a Vec cannot fail");
         let layer = store.put(media::OCI_LAYER, &tar).expect("the store takes a layer");
         let config = format!(
             r#"{{"architecture":"amd64","os":"linux","rootfs":{{"type":"layers","diff_ids":["{}"]}}}}"#,
@@ -243,7 +246,7 @@ pub(crate) mod testing {
         store.put(media::OCI_MANIFEST, &raw).expect("the store takes a manifest")
     }
 
-    /// An empty store in a directory that goes with the first value.
+    /// Creates an empty store in a temporary directory.
     pub(crate) fn scratch() -> (tempfile::TempDir, Store) {
         let dir = tempfile::tempdir().expect("a temporary directory can be made");
         let store = Store::open(dir.path()).expect("an empty directory becomes a store");

@@ -1,7 +1,4 @@
-//! System calls of the store, layers and mirrors: every path is resolved by the kernel inside one directory handle.
-//!
-//! In: directory handles and relative names. Out: handles and facts. Nothing here follows a link out of the handle it was
-//! given.
+//! System call helpers, mainly for resolving untrusted paths inside a directory descriptor.
 
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, Stat};
 use rustix::io::Errno;
@@ -10,7 +7,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
-/// How often an `openat2` that lost a race against a rename is tried again (the kernel answers EAGAIN).
+/// Maximum number of retries when `openat2` races with a rename and returns EAGAIN.
 const RESOLVE_ATTEMPTS_MAX: usize = 64;
 
 /// Opens a directory that the caller trusts, by path.
@@ -18,7 +15,7 @@ pub(crate) fn open_dir(path: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(path, OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?)
 }
 
-/// Opens `name` inside `root`: links are resolved as if `root` were `/`, magic links never. openat2(2).
+/// Opens `name` with openat2(2), resolving symlinks as if `root` were `/`. Rejects magic links.
 pub(crate) fn open_in_root(
     root: impl AsFd,
     name: impl rustix::path::Arg + Copy,
@@ -27,7 +24,7 @@ pub(crate) fn open_in_root(
     open2(root.as_fd(), name, flags, ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS)
 }
 
-/// Opens `name` below `root` when no component of it is a link. openat2(2).
+/// Opens `name` under `root` with openat2(2). Fails if any component is a symlink.
 pub(crate) fn open_no_links(
     root: impl AsFd,
     name: impl rustix::path::Arg + Copy,
@@ -51,13 +48,15 @@ fn open2(
     }
 }
 
-/// Opens the regular file `name` below `root` for reading; `None` when there is none. A link, a pipe or a device under
-/// that name is an error: a store that someone else filled could otherwise name a host file.
+/// Opens the regular file `name` under `root`, or returns `None` if it does not exist. Rejects
+/// symlinks and special files, through which an untrusted layout could expose host files.
 pub(crate) fn open_regular(root: impl AsFd, name: impl rustix::path::Arg + Copy) -> io::Result<Option<(File, Stat)>> {
     let fd = match open_no_links(root, name, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK) {
         Ok(fd) => fd,
         Err(Errno::NOENT) => return Ok(None),
-        Err(Errno::LOOP) => return Err(io::Error::other("it is a symbolic link, which could name a file of the host")),
+        Err(Errno::LOOP) => {
+            return Err(io::Error::other("it is a symbolic link, which could point to a file of the host"));
+        }
         Err(errno) => return Err(errno.into()),
     };
     let stat = rustix::fs::fstat(&fd)?;
@@ -67,7 +66,7 @@ pub(crate) fn open_regular(root: impl AsFd, name: impl rustix::path::Arg + Copy)
     Ok(Some((File::from(fd), stat)))
 }
 
-/// Facts about `name` in `dir` itself, links not followed; `None` when there is none.
+/// Stats `name` in `dir` without following symlinks. Returns `None` if it does not exist.
 pub(crate) fn stat_at(dir: impl AsFd, name: impl rustix::path::Arg) -> Result<Option<Stat>, Errno> {
     match rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => Ok(Some(stat)),
@@ -76,19 +75,19 @@ pub(crate) fn stat_at(dir: impl AsFd, name: impl rustix::path::Arg) -> Result<Op
     }
 }
 
-/// Creates a directory with all its parents (mode 0700 for what is new) and says nothing when it is there.
+/// Creates a directory and its missing parents with mode 0700. Succeeds if it already exists.
 pub(crate) fn create_dirs(path: &Path) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Bytes that an unprivileged user may still write on the file system of `path`.
+/// Returns the bytes available to unprivileged users on the file system of `path`.
 pub(crate) fn free_bytes(path: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(path)?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// How many user ids this process knows: all of them in the host's own user namespace.
+/// Returns the number of uids mapped in this process's user namespace.
 fn ids_known() -> u64 {
     static IDS: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
     *IDS.get_or_init(|| {
@@ -98,12 +97,13 @@ fn ids_known() -> u64 {
     })
 }
 
-/// Whether this is root of the host itself, not of a user namespace: it makes devices and `trusted.` attributes.
+/// Returns `true` for root in the host's user namespace, who can create devices and `trusted.`
+/// xattrs.
 pub(crate) fn is_host_root() -> bool {
     rustix::process::geteuid().is_root() && ids_known() >= u64::from(u32::MAX)
 }
 
-/// Whether this process can give files to others: root, here or in a user namespace with more than one id.
+/// Returns `true` if this process can chown files: it is root and has more than one uid mapped.
 pub(crate) fn keeps_owners() -> bool {
     rustix::process::geteuid().is_root() && ids_known() > 1
 }

@@ -1,8 +1,8 @@
-//! Removing a tree that somebody else has filled: a container's changes, a volume, an unpacked image.
+//! Removes untrusted directory trees, such as a container's changes or a volume.
 //!
-//! In: the path of a directory of ours. Out: nothing of it. Goes by directory handles and never follows a link. A tree may be
-//! deeper than a path is long and deeper than a process may hold files open: what lies too deep is moved up and removed from
-//! there. Never crosses into a mounted file system.
+//! Removal uses directory descriptors and never follows symlinks or enters another file system.
+//! Deep subtrees are first moved to the top, so neither PATH_MAX nor the open file limit restricts
+//! the depth.
 
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
@@ -11,16 +11,16 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
-/// Directories held open below each other, two descriptors each; far below the usual limit of 1,024 open files.
+/// Maximum recursion depth. At two descriptors per level it is far below the usual limit of 1,024.
 const OPEN_MAX: usize = 32;
 
-/// How often a directory is read again because something was still in it: only another process can be the reason.
+/// Maximum number of passes over a directory that another process keeps refilling.
 const PASSES_MAX: usize = 16;
 
-/// Removes a directory and everything below it; what is not there is removed already. A file or link is removed as such.
+/// Removes a file, symlink or directory tree. Succeeds if `path` does not exist.
 ///
 /// # Errors
-/// The first refusal of the kernel; the rest of the tree is still there and the call can be repeated.
+/// Returns the first I/O error. The rest of the tree remains, and the call can be retried.
 pub fn remove_tree(path: &Path) -> io::Result<()> {
     match open_top(path) {
         Ok(top) => clear(&top)?,
@@ -34,7 +34,7 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes `name` in `parent`, with everything below it when it is a directory. Links are removed, never followed.
+/// Removes `name` in `parent` recursively, without following symlinks.
 pub(crate) fn remove_at(parent: &OwnedFd, name: &[u8]) -> io::Result<()> {
     match rustix::fs::unlinkat(parent, name, AtFlags::empty()) {
         Ok(()) | Err(Errno::NOENT) => return Ok(()),
@@ -67,12 +67,12 @@ fn clear(top: &OwnedFd) -> io::Result<()> {
 struct Remover<'a> {
     top: BorrowedFd<'a>,
     device: u64,
-    /// Directories moved up so far: the next one's name.
+    /// Number of directories moved to the top, used to generate unique names.
     moved: u64,
 }
 
 impl Remover<'_> {
-    /// Removes what is in a directory. At most `OPEN_MAX` calls are below each other.
+    /// Removes the contents of a directory, recursing at most `OPEN_MAX` levels.
     fn empty(&mut self, folder: BorrowedFd<'_>, depth: usize) -> io::Result<()> {
         let mut passes = 0;
         while passes < PASSES_MAX {
@@ -90,7 +90,7 @@ impl Remover<'_> {
             if !found {
                 return Ok(());
             }
-            // What was moved up is new here by our own doing.
+            // Moving directories to the top adds entries, so such a pass does not count as a retry.
             passes = if self.moved == moved { passes + 1 } else { 0 };
         }
         Err(io::Error::other("another process keeps writing into the tree"))
@@ -119,7 +119,7 @@ impl Remover<'_> {
         gone(rustix::fs::unlinkat(folder, name, AtFlags::REMOVEDIR))
     }
 
-    /// Moves a directory to the top, under a name that nothing has there.
+    /// Moves a directory to the top of the tree under an unused name.
     fn lift(&mut self, folder: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
         loop {
             let fresh = CString::new(format!(".removed-{}", self.moved)).expect("digits hold no NUL");
@@ -133,12 +133,12 @@ impl Remover<'_> {
     }
 }
 
-/// Opens a directory; one that its owner may not read is made readable first.
+/// Opens a subdirectory, making it readable first if access is denied.
 fn open_below(folder: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::RDONLY | OFlags::CLOEXEC;
     match rustix::fs::openat(folder, name, flags, Mode::empty()) {
         Err(Errno::ACCESS) => {
-            // It is a directory: rmdir has just said so. A link put in its place meanwhile is refused by the second open.
+            // If a symlink replaces the directory concurrently, the second open rejects it.
             rustix::fs::chmodat(folder, name, Mode::RWXU, AtFlags::empty())?;
             rustix::fs::openat(folder, name, flags, Mode::empty())
         }
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
     use rustix::fs::{mkdirat, openat};
 
-    /// A chain of `depth` directories made by descriptor, since no path could name its end.
+    /// Creates `depth` nested directories. Uses descriptors because the path exceeds PATH_MAX.
     fn chain(top: &Path, depth: usize) {
         let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
         let mut at: OwnedFd = std::fs::File::open(top).unwrap().into();
@@ -171,8 +171,8 @@ mod tests {
 
     #[test]
     fn a_tree_deeper_than_paths_and_open_files_is_removed() {
-        let room = tempfile::tempdir().unwrap();
-        let tree = room.path().join("tree");
+        let temp = tempfile::tempdir().unwrap();
+        let tree = temp.path().join("tree");
         std::fs::create_dir(&tree).unwrap();
         // 3,000 levels: 33,000 bytes of path, and more than the usual 1,024 open files.
         chain(&tree, 3_000);
@@ -185,8 +185,8 @@ mod tests {
 
     #[test]
     fn links_are_removed_and_not_followed() {
-        let room = tempfile::tempdir().unwrap();
-        let (tree, outside) = (room.path().join("tree"), room.path().join("outside"));
+        let temp = tempfile::tempdir().unwrap();
+        let (tree, outside) = (temp.path().join("tree"), temp.path().join("outside"));
         std::fs::create_dir_all(tree.join("sub/closed")).unwrap();
         std::fs::create_dir_all(&outside).unwrap();
         std::fs::write(outside.join("kept"), "x").unwrap();
@@ -204,11 +204,11 @@ mod tests {
 
     #[test]
     fn a_wide_tree_is_removed() {
-        let room = tempfile::tempdir().unwrap();
+        let temp = tempfile::tempdir().unwrap();
         for n in 0..3_000 {
-            std::fs::create_dir_all(room.path().join(format!("tree/{n}/{n}"))).unwrap();
+            std::fs::create_dir_all(temp.path().join(format!("tree/{n}/{n}"))).unwrap();
         }
-        remove_tree(&room.path().join("tree")).unwrap();
-        assert!(!room.path().join("tree").exists());
+        remove_tree(&temp.path().join("tree")).unwrap();
+        assert!(!temp.path().join("tree").exists());
     }
 }

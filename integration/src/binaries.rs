@@ -1,8 +1,10 @@
-//! Where the built binaries and the peers' tools are. A missing one is a clear failure, never a silent skip.
+//! Locates the built binaries and third-party tools. A missing program fails the test instead of
+//! skipping it.
 
 use std::path::{Path, PathBuf};
 
-/// Returns the folder of the built binaries: `SHOAL_BIN_DIR`, else `target/release` of this workspace.
+/// Returns the folder of the built binaries: `SHOAL_BIN_DIR`, else `target/release` of this
+/// workspace.
 pub fn folder() -> PathBuf {
     std::env::var_os("SHOAL_BIN_DIR").map_or_else(
         || {
@@ -18,24 +20,24 @@ pub fn folder() -> PathBuf {
 /// Returns the path of one built binary.
 ///
 /// # Panics
-/// When it is not there, with the command that builds it.
+/// Panics if the binary has not been built.
 pub fn built(name: &str) -> PathBuf {
     let path = folder().join(name);
     assert!(path.exists(), "{} is not built; run: cargo xtask build", path.display());
     path
 }
 
-/// The command line `shoal`.
+/// Returns the path of the `shoal` binary.
 pub fn shoal() -> PathBuf {
     built("shoal")
 }
 
-/// The OCI runtime `shoal-runtime`.
+/// Returns the path of the `shoal-runtime` binary.
 pub fn runtime() -> PathBuf {
     built("shoal-runtime")
 }
 
-/// The static guest probe.
+/// Returns the path of the static `probe` binary, which tests run inside containers.
 pub fn probe() -> PathBuf {
     built("probe")
 }
@@ -43,7 +45,7 @@ pub fn probe() -> PathBuf {
 /// Returns the path of a tool from Debian, looked up in PATH and the sbin folders.
 ///
 /// # Panics
-/// When it is not installed, with the package to install.
+/// Panics if the tool is missing. The message names the package to install.
 pub fn tool(name: &str, package: &str) -> PathBuf {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path)

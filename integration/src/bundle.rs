@@ -1,4 +1,5 @@
-//! Bundles for runtime tests: a rootfs of busybox and the probe, and a `config.json` that a test edits as JSON.
+//! Bundles for runtime tests: a rootfs of busybox and the probe, and a `config.json` that a test
+//! edits as JSON.
 
 use crate::{Cmd, Scratch, binaries};
 use serde_json::{Value, json};
@@ -13,7 +14,7 @@ pub struct Bundle {
 }
 
 impl Bundle {
-    /// Makes a bundle whose process is `args`, with the default namespaces, mounts and limits of `runc spec`, no terminal.
+    /// Creates a bundle that runs `args`, with the defaults of `runc spec` but no terminal.
     pub fn new(args: &[&str]) -> Self {
         let scratch = Scratch::new("bundle");
         fill_rootfs(&scratch.join("rootfs"));
@@ -51,7 +52,8 @@ impl Bundle {
     }
 }
 
-/// Fills `rootfs` with busybox (all applets in /bin), the probe, and the usual folders and account files.
+/// Fills `rootfs` with busybox (all applets in /bin), the probe, and the usual folders and account
+/// files.
 pub fn fill_rootfs(rootfs: &Path) {
     for folder in ["bin", "dev", "etc", "home", "proc", "root", "sys", "tmp", "var", "run"] {
         std::fs::create_dir_all(rootfs.join(folder)).expect("the scratch folder is writable");
@@ -68,7 +70,7 @@ pub fn fill_rootfs(rootfs: &Path) {
     std::fs::write(rootfs.join("etc/group"), "root:x:0:\nuser:x:1000:\nextra:x:2000:user\n").expect("etc is writable");
 }
 
-/// The configuration that `runc spec` writes, without a terminal.
+/// Returns the configuration that `runc spec` writes, with the terminal disabled.
 pub fn default_config() -> Value {
     let capabilities = json!(["CAP_AUDIT_WRITE", "CAP_KILL", "CAP_NET_BIND_SERVICE"]);
     json!({

@@ -1,4 +1,4 @@
-//! Running a program to its end with a deadline, its output captured.
+//! Runs external commands with a timeout and captures their output.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{Read, Write};
@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-/// No command of a test needs longer on two busy cores; a hang shows as this and not as a hung suite.
+/// Default timeout of a command, long enough for a busy two-core machine.
 const DEADLINE: Duration = Duration::from_secs(120);
 
-/// A program to run: arguments, environment, network namespace, input and deadline.
+/// A command to run, with its arguments, environment, working directory, input and timeout.
 #[derive(Debug, Clone)]
 pub struct Cmd {
     program: OsString,
@@ -25,21 +25,18 @@ pub struct Cmd {
     deadline: Duration,
 }
 
-/// What a program left behind when it ended.
+/// The exit status and output of a finished command.
 #[derive(Debug, Clone)]
 pub struct Outcome {
     /// The command line, for messages.
     pub line: String,
-    /// Exit status.
     pub status: ExitStatus,
-    /// Standard output.
     pub stdout: String,
-    /// Standard error.
     pub stderr: String,
 }
 
 impl Cmd {
-    /// A command for `program`, found through PATH unless it is a path.
+    /// Creates a command that runs `program`, which is a path or a name to look up in `PATH`.
     pub fn new(program: impl AsRef<OsStr>) -> Self {
         Self {
             program: program.as_ref().to_owned(),
@@ -93,7 +90,7 @@ impl Cmd {
         self
     }
 
-    /// Returns the command line as one would type it.
+    /// Returns the program and its arguments, joined by spaces.
     pub fn line(&self) -> String {
         std::iter::once(&self.program)
             .chain(&self.args)
@@ -102,7 +99,7 @@ impl Cmd {
             .join(" ")
     }
 
-    /// Returns the standard library's command, for tests that need to hold the process.
+    /// Returns an equivalent [`Command`], for tests that manage the child process themselves.
     pub fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         command.args(&self.args).envs(self.envs.iter().map(|(name, value)| (name, value)));
@@ -112,18 +109,19 @@ impl Cmd {
         command
     }
 
-    /// Runs the command to its end.
+    /// Runs the command to completion.
     ///
     /// # Panics
-    /// When it cannot be started or does not end before its deadline (it is then killed).
+    /// Panics if the command cannot be started or times out. On timeout it is killed.
     pub fn run(&self) -> Outcome {
         self.attempt().unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Like [`Cmd::run`], for whoever tidies up: a panic in a `Drop` would hide what a test found, or end its neighbours.
+    /// Like [`Cmd::run`], but returns an error instead of panicking. Use it in `Drop`, where a
+    /// second panic would hide the test's failure or abort other tests.
     ///
     /// # Errors
-    /// When it cannot be started or does not end before its deadline (it is then killed).
+    /// Fails if the command cannot be started or times out. On timeout it is killed.
     pub fn attempt(&self) -> Result<Outcome, String> {
         let line = self.line();
         let mut child = self
@@ -132,7 +130,7 @@ impl Cmd {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .map_err(|error| format!("start {line}: {error}"))?;
+            .map_err(|error| format!("failed to start {line}: {error}"))?;
         let mut stdin = child.stdin.take().expect("stdin is piped");
         let input = self.input.clone();
         let feeder = std::thread::spawn(move || {
@@ -149,17 +147,17 @@ impl Cmd {
     /// Runs the command and returns its standard output.
     ///
     /// # Panics
-    /// When it fails.
+    /// Panics if the command fails.
     pub fn ok(&self) -> String {
         self.run().expect_success().stdout
     }
 }
 
 impl Outcome {
-    /// Returns itself when the program succeeded.
+    /// Asserts that the command succeeded.
     ///
     /// # Panics
-    /// When it did not, with all it printed.
+    /// Panics with the command's output if it failed.
     #[must_use]
     pub fn expect_success(self) -> Self {
         assert!(
@@ -173,20 +171,20 @@ impl Outcome {
         self
     }
 
-    /// Returns itself when the program ended with the exit code `code`.
+    /// Asserts that the command exited with `code`.
     ///
     /// # Panics
-    /// When it ended otherwise.
+    /// Panics on any other exit status.
     #[must_use]
     pub fn expect_code(self, code: i32) -> Self {
         assert_eq!(self.status.code(), Some(code), "{}\nstdout: {}\nstderr: {}", self.line, self.stdout, self.stderr);
         self
     }
 
-    /// Returns itself when the program failed.
+    /// Asserts that the command failed.
     ///
     /// # Panics
-    /// When it succeeded.
+    /// Panics if it succeeded.
     #[must_use]
     pub fn expect_failure(self) -> Self {
         assert!(!self.status.success(), "{} succeeded\nstdout: {}\nstderr: {}", self.line, self.stdout, self.stderr);
@@ -194,22 +192,22 @@ impl Outcome {
     }
 }
 
-/// A pipe being read to its end, or until it stays empty after the program's end (a detached container keeps its copy for
-/// ever).
+/// A thread that reads a pipe until EOF, or until the pipe stays empty after the command has
+/// exited. EOF may never come, because a detached container inherits the write end.
 struct Drain {
     ended: Arc<AtomicBool>,
     reader: std::thread::JoinHandle<Vec<u8>>,
 }
 
-/// How long after the program's end its pipe may stay open and empty. The reader itself takes the time: one that was not
-/// given a processor meanwhile has still to read what the program had said.
+/// Time to keep reading an empty pipe after the command has exited. The reader thread measures it,
+/// so that no output is lost if that thread is scheduled late.
 const PIPE_GRACE: Duration = Duration::from_millis(300);
 
-/// The largest pipe without privilege.
+/// Maximum pipe capacity for an unprivileged process, in bytes.
 const PIPE_LEN_MAX: usize = 1 << 20;
 
-/// How often the reader looks whether the program has ended.
-const LOOK_MS: u16 = 20;
+/// Interval at which the reader checks whether the command has exited.
+const POLL_INTERVAL_MS: u16 = 20;
 
 fn drain(mut pipe: impl Read + AsFd + Send + 'static) -> Drain {
     let ended = Arc::new(AtomicBool::new(false));
@@ -219,7 +217,7 @@ fn drain(mut pipe: impl Read + AsFd + Send + 'static) -> Drain {
         let (mut seen, mut left) = (None::<Instant>, PIPE_LEN_MAX);
         loop {
             let is_over = seen.is_some_and(|seen| seen.elapsed() >= PIPE_GRACE);
-            let ready = poll(&mut [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)], PollTimeout::from(LOOK_MS));
+            let ready = poll(&mut [PollFd::new(pipe.as_fd(), PollFlags::POLLIN)], PollTimeout::from(POLL_INTERVAL_MS));
             match ready {
                 Ok(0) if is_over => return bytes,
                 Ok(0) | Err(_) => {}
@@ -227,7 +225,8 @@ fn drain(mut pipe: impl Read + AsFd + Send + 'static) -> Drain {
                     Ok(0) | Err(_) => return bytes,
                     Ok(count) => {
                         bytes.extend_from_slice(&buffer[..count]);
-                        // More than a pipe holds is said by another, who may go on without end.
+                        // After the exit, read at most one pipe's capacity. Further output comes
+                        // from another process, which might never stop writing.
                         left -= count.min(left) * usize::from(seen.is_some());
                         if left == 0 {
                             return bytes;
@@ -256,7 +255,7 @@ fn wait(child: &mut Child, line: &str, within: Duration) -> Result<ExitStatus, S
             return Ok(status);
         }
         if Instant::now() >= deadline {
-            // The process may have ended in between; then there is nothing to kill.
+            // Ignore errors: the process may have just exited.
             let _ = child.kill();
             let _ = child.wait();
             return Err(format!("{line}: still running after {within:?}"));

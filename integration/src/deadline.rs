@@ -1,26 +1,27 @@
-//! Waiting for a condition: polled with a deadline, never a bare sleep.
+//! Helpers that poll a condition with a timeout. Tests use them instead of fixed sleeps.
 
 use std::time::{Duration, Instant};
 
-/// How often a condition is looked at. Short, so that a test ends soon after its condition holds.
+/// Polling interval. It is short so that a test continues soon after its condition holds.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// What took longer is said: it shows only when the test fails later on, and is where to look first.
-const REMARKABLE: Duration = Duration::from_secs(2);
+/// Waits longer than this are printed, to help diagnose a later failure of the test.
+const SLOW_WAIT: Duration = Duration::from_secs(2);
 
 /// Polls `condition` until it returns a value or `within` has passed.
 ///
 /// # Panics
-/// When the deadline passes, naming `what` was awaited.
+/// Panics on timeout. The message includes `what`.
 pub fn eventually<T>(what: &str, within: Duration, condition: impl FnMut() -> Option<T>) -> T {
     let began = Instant::now();
-    let value = soon(within, condition).unwrap_or_else(|| panic!("not within {within:?}: {what}"));
-    if began.elapsed() > REMARKABLE {
+    let value = soon(within, condition).unwrap_or_else(|| panic!("timed out after {within:?} waiting for: {what}"));
+    if began.elapsed() > SLOW_WAIT {
         println!("after {:.1} s: {what}", began.elapsed().as_secs_f64());
     }
     value
 }
 
-/// Polls `condition` until it returns a value, `None` when `within` has passed: for cleaning up, which must not panic.
+/// Polls `condition` until it returns a value, or returns `None` after `within`. Meant for cleanup
+/// code, which must not panic.
 pub fn soon<T>(within: Duration, mut condition: impl FnMut() -> Option<T>) -> Option<T> {
     let deadline = Instant::now() + within;
     loop {
@@ -34,15 +35,15 @@ pub fn soon<T>(within: Duration, mut condition: impl FnMut() -> Option<T>) -> Op
     }
 }
 
-/// The rhythm of what a test makes: requests of a load, pieces through a slow link. Never a wait for something to happen.
+/// Sleeps to limit the rate of generated load. To wait for a condition, use [`eventually`].
 pub fn pace(rhythm: Duration) {
     std::thread::sleep(rhythm);
 }
 
-/// Watches a value for as long as `during`: what must stand still.
+/// Asserts that `value` stays constant for the duration `during`.
 ///
 /// # Panics
-/// When it changes, naming `what` should not have.
+/// Panics if the value changes. The message includes `what`.
 pub fn unchanged<T: PartialEq + std::fmt::Debug>(what: &str, during: Duration, mut value: impl FnMut() -> T) {
     let until = Instant::now() + during;
     let first = value();

@@ -1,4 +1,4 @@
-//! A host: a network namespace of its own with a `SHOAL_ROOT` of its own. Hosts meet on a [`Lan`].
+//! Simulated hosts, each with its own network namespace and `SHOAL_ROOT`. A [`Lan`] connects them.
 
 use crate::{Cmd, Scratch, binaries};
 use std::net::Ipv4Addr;
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// One host of a test: network namespace, root folder, and the commands that act inside it.
+/// A simulated host, consisting of a network namespace and a root directory.
 #[derive(Debug)]
 pub struct Host {
     /// Name of the network namespace, unique on this machine.
@@ -17,7 +17,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// Makes a host with loopback up and no other link.
+    /// Creates a host that has only a loopback interface.
     pub fn new(what: &str) -> Self {
         let netns = format!("sh{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let _ = Cmd::new("ip").args(["netns", "add", &netns]).ok();
@@ -26,14 +26,14 @@ impl Host {
         host
     }
 
-    /// Gives the host the binaries of another version.
+    /// Uses the binaries in `folder`, for example those of an older version.
     #[must_use]
     pub fn with_binaries(mut self, folder: &Path) -> Self {
         self.shoal = folder.join("shoal");
         self
     }
 
-    /// Returns the folder that holds everything of this host (`SHOAL_ROOT`).
+    /// Returns this host's `SHOAL_ROOT` directory.
     pub fn root(&self) -> &Path {
         self.scratch.path()
     }
@@ -43,7 +43,8 @@ impl Host {
         Path::new("/run/netns").join(&self.netns)
     }
 
-    /// A command inside this host: `nsenter`, since `ip netns exec` would hide the cgroup mounts.
+    /// Returns a command that runs on this host. Uses `nsenter`, because `ip netns exec` would hide
+    /// the cgroup mounts.
     pub fn cmd(&self, program: impl AsRef<std::ffi::OsStr>) -> Cmd {
         Cmd::new("nsenter")
             .arg(format!("--net={}", self.netns_path().display()))
@@ -52,7 +53,7 @@ impl Host {
             .env("SHOAL_ROOT", self.root())
     }
 
-    /// The command line `shoal` inside this host.
+    /// Returns a command that runs `shoal` on this host.
     pub fn shoal<S: AsRef<std::ffi::OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Cmd {
         assert!(self.shoal.exists(), "{} is not built; run: cargo xtask build", self.shoal.display());
         self.cmd(&self.shoal).args(args)
@@ -61,7 +62,7 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        // What still runs inside belongs to this host alone: end it, then the namespace can go.
+        // Remove the host's containers and kill its processes before deleting the namespace.
         if self.shoal.exists() && self.root().join("data").exists() {
             let list = self.cmd(&self.shoal).args(["ps", "-aq", "--no-trunc"]).attempt().ok();
             let list = list.filter(|list| list.status.success()).map(|list| list.stdout).unwrap_or_default();
@@ -79,7 +80,7 @@ impl Drop for Host {
     }
 }
 
-/// A switch that hosts are plugged into: a bridge in a network namespace of its own, one /24.
+/// A simulated switch for one /24 subnet, implemented as a bridge in its own network namespace.
 #[derive(Debug)]
 pub struct Lan {
     switch: Host,
@@ -88,7 +89,7 @@ pub struct Lan {
 }
 
 impl Lan {
-    /// Makes a switch for 10.`a`.`b`.0/24.
+    /// Creates a switch for 10.`a`.`b`.0/24.
     pub fn new(a: u8, b: u8) -> Self {
         let switch = Host::new("lan");
         let _ = switch.cmd("ip").args(["link", "add", "br0", "type", "bridge"]).ok();
@@ -99,7 +100,7 @@ impl Lan {
     /// Plugs a host in as `eth0` and returns its address.
     ///
     /// # Panics
-    /// When the subnet is full or a link cannot be made.
+    /// Panics if the subnet is full or the link cannot be created.
     pub fn plug(&self, host: &Host) -> Ipv4Addr {
         let number = self.plugged.fetch_add(1, Ordering::Relaxed) + 1;
         let last = u8::try_from(number).expect("a test plugs fewer than 255 hosts into one switch");
@@ -116,13 +117,14 @@ impl Lan {
         address
     }
 
-    /// Takes the cable of the `number`-th plugged host (from 1) out or back in.
+    /// Sets a host's switch port up or down. Hosts are numbered from 1 in the order they were
+    /// plugged in.
     pub fn cable(&self, number: u32, up: bool) {
         let state = if up { "up" } else { "down" };
         let _ = self.switch.cmd("ip").args(["link", "set", &format!("p{number}"), state]).ok();
     }
 
-    /// Returns the namespace of the switch, for rules that lose or cut packets.
+    /// Returns the switch's namespace, where tests can add rules that drop packets.
     pub fn switch(&self) -> &Host {
         &self.switch
     }

@@ -1,4 +1,4 @@
-//! Images for tests, made here: an OCI archive whose layers are given as lists of files. No registry is needed.
+//! Builds test images as OCI archives, so that tests need no registry.
 
 use crate::Scratch;
 use serde_json::{Value, json};
@@ -64,7 +64,8 @@ impl Builder {
         self
     }
 
-    /// Adds a layer given as it travels: its media type, its bytes, and what the configuration says of its plain tar.
+    /// Adds an already compressed layer. `diff_id` is recorded as the digest of its uncompressed
+    /// tar.
     pub fn packed_layer(&mut self, media_type: &str, bytes: Vec<u8>, diff_id: &str) -> &mut Self {
         self.diff_ids.push(diff_id.to_owned());
         let descriptor = self.blob(media_type, bytes);

@@ -1,7 +1,8 @@
-//! What every integration suite shares: the built binaries, hosts as network namespaces, bundles, images, deadlines.
+//! Shared helpers for the integration suites: simulated hosts, bundles, images and polling.
 //!
-//! In: the binaries of `SHOAL_BIN_DIR` (default `target/release`) and the tools of Debian. Out: scratch folders, hosts and
-//! processes that remove themselves when they are dropped, also when a test fails. Nothing here imports shoal's crates.
+//! Tests run the binaries in `SHOAL_BIN_DIR` (default `target/release`) and Debian's tools. These
+//! helpers import none of shoal's crates. Scratch directories, hosts and processes are cleaned up
+//! on drop, even if a test fails.
 
 pub mod binaries;
 pub mod bundle;

@@ -1,6 +1,7 @@
-//! A scratch folder of one test that takes everything below it along when it is dropped: mounts first, then files.
+//! Per-test temporary directories that are unmounted and removed on drop.
 //!
-//! What lives as long as the process (a shared archive), and what a killed run left, goes with the next run.
+//! Directories that are never dropped, because they are static or the run was killed, are removed
+//! by the next run.
 
 use nix::mount::{MntFlags, umount2};
 use std::path::{Path, PathBuf};
@@ -17,7 +18,7 @@ pub struct Scratch {
 }
 
 impl Scratch {
-    /// Makes an empty folder whose name starts with `what`.
+    /// Creates an empty directory whose name contains `what`.
     pub fn new(what: &str) -> Self {
         static SWEPT: Once = Once::new();
         SWEPT.call_once(sweep);
@@ -39,7 +40,7 @@ impl Scratch {
         self.folder.path().join(name)
     }
 
-    /// Returns a name that no other test uses, good as container id, network namespace or cgroup name.
+    /// Returns a unique name, suitable for a container, network namespace or cgroup.
     pub fn id(&self) -> &str {
         &self.id
     }
@@ -51,14 +52,15 @@ impl Drop for Scratch {
     }
 }
 
-/// Deepest mounts first, so that nothing is busy; detached, so that a stray process cannot hold the test up.
+/// Unmounts everything under `folder`, newest first. Uses lazy unmounts, so that a stray process
+/// cannot block the test.
 fn unmount_below(folder: &Path) {
     for mount in mounts_below(folder).iter().rev() {
         let _ = umount2(mount, MntFlags::MNT_DETACH);
     }
 }
 
-/// Removes the scratch folders whose process is no more.
+/// Removes scratch directories whose owning process has exited.
 fn sweep() {
     for entry in std::fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten() {
         let gone =
@@ -70,7 +72,7 @@ fn sweep() {
     }
 }
 
-/// The process in a scratch folder's name, `shoal-WHAT-PID-NUMBER-RANDOM`.
+/// Extracts the PID from a directory name of the form `shoal-WHAT-PID-NUMBER-RANDOM`.
 fn owner(name: &str) -> Option<&str> {
     let mut words = name.strip_prefix("shoal-")?.rsplit('-');
     let (random, number, pid) = (words.next()?, words.next()?, words.next()?);
@@ -94,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_owner_of_a_scratch_folder_is_in_its_name() {
+    fn owner_pid_is_parsed_from_directory_name() {
         assert_eq!(owner("shoal-mesh-image-12-3-aB9xYz"), Some("12"));
         for other in ["shoal-mesh-image-12", "shoal-x-y-3-aB9xYz", "tmp-12-3-aB9xYz", "shoal-data"] {
             assert_eq!(owner(other), None, "{other}");

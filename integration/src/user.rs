@@ -1,25 +1,23 @@
-//! A user of the host without any right, made for one test.
+//! Temporary unprivileged user accounts for tests.
 
 use crate::{Cmd, binaries};
 use std::ffi::OsStr;
 use std::path::Path;
 
-/// An account that exists as long as this value; Debian's useradd gives it subordinate ids.
+/// A user account that is deleted on drop. Debian's useradd assigns it subordinate ids.
 #[derive(Debug)]
 pub struct User {
-    /// Its name, unique on this machine.
+    /// The account name, unique on this machine.
     pub name: String,
-    /// Its number.
     pub uid: u32,
-    /// The number of its group.
     pub gid: u32,
 }
 
 impl User {
-    /// Makes the account.
+    /// Creates the account.
     ///
     /// # Panics
-    /// When useradd(8) is missing or fails.
+    /// Panics if useradd(8) is missing or fails.
     pub fn new(what: &str) -> Self {
         let name = format!("shoal-{what}-{}", std::process::id());
         let _ = Cmd::new(binaries::tool("useradd", "passwd")).args(["--no-create-home", "--user-group", &name]).ok();
@@ -27,10 +25,10 @@ impl User {
         Self { uid: id("-u"), gid: id("-g"), name }
     }
 
-    /// Returns the first subordinate id and their number in `file`, as `/etc/subuid`.
+    /// Returns the start and length of the user's id range in `file`, such as `/etc/subuid`.
     ///
     /// # Panics
-    /// When there are none.
+    /// Panics if the file has no entry for the user.
     pub fn subordinate(&self, file: &str) -> (u32, u32) {
         let text = std::fs::read_to_string(file).expect("uidmap is installed");
         let line = text.lines().find_map(|line| line.strip_prefix(&format!("{}:", self.name)));
@@ -38,19 +36,19 @@ impl User {
         (first.parse().expect("a number"), count.parse().expect("a number"))
     }
 
-    /// What stands before a command line to run it as this user, in an environment of `env` alone.
+    /// Returns a command prefix that runs a program as this user, with only the variables in `env`.
     pub fn words(&self, env: &[&str]) -> Vec<String> {
         let ids = ["setpriv".into(), format!("--reuid={}", self.uid), format!("--regid={}", self.gid)];
         let clean = ["--clear-groups", "/usr/bin/env", "-i"].map(str::to_owned);
         ids.into_iter().chain(clean).chain(env.iter().map(|word| (*word).to_owned())).collect()
     }
 
-    /// Gives everything below `path` to this user.
+    /// Recursively changes the owner of `path` to this user.
     pub fn own(&self, path: &Path) {
         let _ = Cmd::new("chown").args(["-R", "-h", &format!("{}:{}", self.uid, self.gid)]).arg(path).ok();
     }
 
-    /// Whether this user can execute `program`.
+    /// Returns `true` if this user can execute `program`.
     pub fn can_execute(&self, program: impl AsRef<OsStr>) -> bool {
         let words = self.words(&["PATH=/usr/bin:/bin"]);
         Cmd::new(&words[0]).args(&words[1..]).args(["test", "-x"]).arg(program).run().status.success()

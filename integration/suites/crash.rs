@@ -1,5 +1,5 @@
-//! The runtime killed at every system call of create, start, exec and delete: `delete --force` always cleans up, and nothing
-//! is left: no state, cgroup, mount or process.
+//! Crash tests for the runtime. They kill it at each system call of create, start, exec and delete,
+//! then check that `delete --force` leaves no state, cgroup, mount or process behind.
 //!
 //! `SHOAL_CRASH_STRIDE` (default 9) tries every n-th call; `cargo xtask soak crash` tries each.
 
@@ -10,24 +10,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How long a killed container's processes may take to be gone.
+/// Timeout for a killed container's processes to exit.
 const SOON: Duration = Duration::from_secs(20);
 
 fn stride() -> u32 {
     std::env::var("SHOAL_CRASH_STRIDE").ok().and_then(|text| text.parse().ok()).unwrap_or(9)
 }
 
-/// One operation to be killed in, and what prepares it.
+/// A runtime operation to interrupt, and its setup.
 struct Walk {
     /// The container's program.
     program: &'static [&'static str],
-    /// Whether the runtime's children are followed too; the operation must then end with all of them.
+    /// Also trace the runtime's children. They must then all exit for the operation to finish.
     follow: bool,
     prepare: fn(&Attempt),
     operation: fn(&Attempt) -> Cmd,
 }
 
-/// One attempt: a bundle, a state folder, an id.
+/// The bundle and state directory for one run of an operation.
 struct Attempt {
     bundle: Bundle,
     root: Scratch,
@@ -48,7 +48,7 @@ impl Attempt {
         self.runtime(&["create", "--bundle"]).arg(self.bundle.path()).arg(self.bundle.id())
     }
 
-    /// What is left of the container on the host, as text; empty when nothing is.
+    /// Lists the container's leftovers on the host, one per line.
     fn left(&self) -> String {
         let mut left = Vec::new();
         let state: Vec<PathBuf> =
@@ -75,7 +75,7 @@ fn cgroups_called(id: &str) -> Vec<PathBuf> {
     found
 }
 
-/// Processes whose root lies in the bundle (a container's own) or whose command line names it (a stage that hangs).
+/// Returns the live processes whose command line mentions `bundle`, such as a hung runtime stage.
 fn processes_of(bundle: &Path) -> Vec<String> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -92,17 +92,18 @@ fn processes_of(bundle: &Path) -> Vec<String> {
     found
 }
 
-/// A call of the traced program: its name, and how many of that name (itself included) its process has made by then.
+/// A kill point: the name of a system call and its occurrence within a process, counted from 1.
 type Point = (String, u32);
 
-/// Traces one whole operation; every call of every process in it is a point, as strace counts them: by process and name.
+/// Traces the operation once and returns a kill point for each system call. Calls are counted per
+/// process and name, as strace does.
 fn points(walk: &Walk) -> Vec<Point> {
     let attempt = Attempt::new(walk.program);
     (walk.prepare)(&attempt);
     let log = attempt.root.join("calls");
     let _ = traced(walk, &(walk.operation)(&attempt), &["-o", &log.to_string_lossy()]).run().expect_success();
     let text = std::fs::read_to_string(&log).expect("strace writes its log");
-    std::fs::remove_file(&log).expect("the log is ours");
+    std::fs::remove_file(&log).expect("the log can be removed");
     let _ = attempt.runtime(&["delete", "--force", attempt.bundle.id()]).ok();
     let mut made: BTreeMap<(String, String), u32> = BTreeMap::new();
     let mut points = Vec::new();
@@ -149,7 +150,7 @@ fn walk(walk: &Walk) {
         let left = eventually_empty(&attempt);
         assert!(left.is_empty(), "killed at {name} {count} of {}:\n{left}", operation.line());
     }
-    assert!(tried > 0, "the operation makes calls");
+    assert!(tried > 0, "no system calls were traced");
     println!("{tried} of {} points tried", points.len());
 }
 
@@ -162,7 +163,7 @@ fn eventually_empty(attempt: &Attempt) -> String {
     left
 }
 
-/// A program that stays.
+/// A command that runs until it is killed.
 const STAYS: [&str; 2] = ["probe", "pause"];
 
 #[test]
@@ -217,7 +218,7 @@ fn delete_killed_anywhere_can_be_repeated() {
 }
 
 #[test]
-fn the_check_sees_what_is_left() {
+fn leftover_check_detects_a_live_container() {
     let attempt = Attempt::new(&STAYS);
     let _ = attempt.create().ok();
     let left = attempt.left();
@@ -227,7 +228,7 @@ fn the_check_sees_what_is_left() {
 }
 
 #[test]
-fn a_hook_that_deletes_its_own_container_is_refused_and_not_waited_for() {
+fn hook_deleting_its_own_container_fails_without_deadlock() {
     let mut attempt = Attempt::new(&STAYS);
     let (root, id) = (attempt.root.path().to_owned(), attempt.bundle.id().to_owned());
     let args = serde_json::json!(["shoal-runtime", "--root", root, "delete", "--force", id]);
@@ -237,7 +238,7 @@ fn a_hook_that_deletes_its_own_container_is_refused_and_not_waited_for() {
     let created = attempt.create().deadline(Duration::from_secs(20)).run().expect_failure();
     assert!(created.stderr.contains("which has started this command"), "{}", created.stderr);
     assert!(eventually_empty(&attempt).is_empty());
-    // Nobody waits for a poststart hook with the container in hand: it may do what everybody may.
+    // The container is not locked while a poststart hook runs, so that hook may delete it.
     attempt.bundle.config["hooks"] = serde_json::json!({"poststart": hook});
     attempt.bundle.write();
     let _ = attempt.create().ok();

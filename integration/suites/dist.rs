@@ -1,4 +1,4 @@
-//! The tarball that users install from: made of the built binaries, checked by its sum, installed below a folder, removed again.
+//! Tests the release tarball: builds it, verifies its checksum, installs it and uninstalls it.
 
 use integration::{Cmd, Scratch, binaries};
 use std::fs;
@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// `cargo xtask` may have to be built first, on two busy cores.
+/// Timeout for `cargo xtask dist`, which may first have to compile on a busy two-core machine.
 const PATIENCE: Duration = Duration::from_secs(300);
 
 fn top() -> PathBuf {
@@ -73,7 +73,7 @@ fn the_tarball_installs_runs_and_leaves_only_the_configuration_behind() {
     let unit = fs::read_to_string(prefix.join("lib/systemd/system/shoal-node.service")).expect("installed");
     assert!(unit.contains("ExecStart=/opt/shoal/bin/shoal mesh up"), "{unit}");
 
-    // A second installation keeps what the operator wrote.
+    // Reinstalling keeps the operator's configuration.
     let config = root.join("etc/shoal/node.env");
     fs::write(&config, "MESH_UP=--name here\n").expect("writable");
     let _ = install(&[]).expect_success();

@@ -1,9 +1,11 @@
-//! What the README and the how-tos tell a reader to type is typed here: every block that opens with three backticks and `sh`.
+//! Runs the `sh` code blocks of the README and the how-to guides.
 //!
-//! A document is one shell, its blocks in order. HTML comments, which a reader does not see, say the rest: `<!-- on n2 -->` before
-//! a block types it on that host (`n1` until told otherwise; three hosts on one switch, 10.20.0.1 to 10.20.0.3), and
-//! `<!-- setup` … `-->` is shell that the reader is taken to have done; `docs/prelude.sh` lists what it may call. What is not to be
-//! run (another machine's prompt, an example's output) opens with `text`.
+//! The blocks of a document run in order in one shell. Blocks marked `text` are skipped. There are
+//! three hosts on one switch, 10.20.0.1 to 10.20.0.3. HTML comments control the run:
+//!
+//! - `<!-- on n2 -->` runs the following blocks on that host. The default is `n1`.
+//! - `<!-- setup` … `-->` contains hidden setup commands, which may call the functions in
+//!   `docs/prelude.sh`.
 
 use integration::host::Lan;
 use integration::{Cmd, Host, Scratch, binaries};
@@ -11,7 +13,7 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The longest document on two busy cores.
+/// Timeout for one document on a busy two-core machine.
 const PATIENCE: Duration = Duration::from_secs(150);
 
 const PRELUDE: &str = include_str!("docs/prelude.sh");
@@ -45,7 +47,7 @@ fn script(name: &str, text: &str) -> String {
     out
 }
 
-/// Ends the node and the containers before the folders go.
+/// Hosts whose nodes are stopped on drop, before their directories are removed.
 struct Hosts(Vec<Host>);
 
 impl Drop for Hosts {
@@ -58,7 +60,7 @@ impl Drop for Hosts {
     }
 }
 
-/// Types a document.
+/// Runs the shell blocks of the document `name`.
 fn read(name: &str) {
     for (tool, package) in [("busybox", "busybox-static"), ("curl", "curl"), ("jq", "jq"), ("skopeo", "skopeo")] {
         let _ = binaries::tool(tool, package);
@@ -94,7 +96,7 @@ macro_rules! documents {
         $(#[test] fn $test() { read($path); })*
 
         #[test]
-        fn no_how_to_is_left_out() {
+        fn every_how_to_is_tested() {
             let mut there: Vec<String> = std::fs::read_dir(top().join("docs/how-to"))
                 .expect("the how-tos are there")
                 .flatten()

@@ -1,16 +1,16 @@
-//! `mesh doctor` on hosts with the likeliest mistakes, each made on purpose: it names what is wrong and what to do.
+//! Tests that `mesh doctor` diagnoses common misconfigurations and suggests a fix for each.
 
 use integration::host::Lan;
 use integration::{Host, Scratch, binaries, eventually};
 use std::time::Duration;
 
-/// A member is called down after some seconds, on two busy cores later.
+/// Timeout that covers failure detection on a busy two-core machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A program that holds the port until it is dropped.
-struct Squatter(std::process::Child);
+struct PortHolder(std::process::Child);
 
-impl Drop for Squatter {
+impl Drop for PortHolder {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -18,16 +18,17 @@ impl Drop for Squatter {
 }
 
 #[test]
-fn a_host_with_every_mistake_hears_of_each() {
+fn doctor_reports_every_misconfiguration() {
     let _ = binaries::tool("nc", "netcat-openbsd");
     let (host, scratch) = (Host::new("doctor"), Scratch::new("doctor"));
     let _ = host.cmd("sysctl").args(["-qw", "net.ipv4.ip_forward=0"]).run();
-    let squatter = host.cmd("nc").args(["-l", "-k", "4700"]).command().spawn().expect("nc starts");
-    let _squatter = Squatter(squatter);
+    let port_holder = host.cmd("nc").args(["-l", "-k", "4700"]).command().spawn().expect("nc starts");
+    let _port_holder = PortHolder(port_holder);
     eventually("the port is taken", PATIENCE, || {
         host.cmd("nc").args(["-z", "127.0.0.1", "4700"]).run().status.success().then_some(())
     });
-    // In a mount namespace of its own: cgroups read-only, the data folder on a full disk, few descriptors.
+    // In a private mount namespace, make cgroups read-only, fill the data disk and lower the open
+    // file limit.
     let script = "mount --make-rprivate /
         for point in $(awk '$3 ~ /^cgroup/ {print $2}' /proc/mounts); do mount -o remount,bind,ro $point; done
         mount -t tmpfs -o size=64k none \"$FULL\"; head -c 100000 /dev/zero > $FULL/all 2>/dev/null
@@ -41,9 +42,9 @@ fn a_host_with_every_mistake_hears_of_each() {
         .expect_code(1)
         .stdout;
     for (what, hint) in [
-        ("cgroups cannot be made", "read-write"),
+        ("cgroups cannot be created", "read-write"),
         ("is full", "shoal image prune"),
-        ("may open only 512 files", "LimitNOFILE"),
+        ("the limit on open files is only 512", "LimitNOFILE"),
         ("not found or not executable: shoal-runtime", "SHOAL_RUNTIME"),
         ("port 4700 is taken (tcp)", "ss -lntup"),
         ("no node answers on this host", "shoal mesh up"),
@@ -55,7 +56,7 @@ fn a_host_with_every_mistake_hears_of_each() {
 }
 
 #[test]
-fn a_member_that_ended_is_told_from_one_behind_a_firewall() {
+fn doctor_distinguishes_stopped_node_from_firewalled_node() {
     let _ = binaries::tool("nft", "nftables");
     let lan = Lan::new(20, 1);
     let hosts: Vec<Host> = (0..3).map(|_| Host::new("doctor")).collect();
@@ -74,9 +75,9 @@ fn a_member_that_ended_is_told_from_one_behind_a_firewall() {
     eventually("all is well", PATIENCE, || doctor().contains("ok   all 3 members answer").then_some(()));
 
     let _ = hosts[1].shoal(["mesh", "down"]).deadline(PATIENCE).ok();
-    let rules = "add table ip wall; add chain ip wall in { type filter hook input priority 0; policy drop; }";
+    let rules = "add table ip block; add chain ip block in { type filter hook input priority 0; policy drop; }";
     let _ = hosts[2].cmd("nft").arg(rules).ok();
-    let told = eventually("both are missed", PATIENCE, || {
+    let told = eventually("both nodes are reported unreachable", PATIENCE, || {
         let told = doctor();
         (told.contains("n2 does not answer") && told.contains("n3 does not answer")).then_some(told)
     });

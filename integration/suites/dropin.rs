@@ -1,6 +1,8 @@
-//! The runtime under the engines people have: podman, docker, containerd, buildah — each unchanged, started by hand.
+//! Tests `shoal-runtime` as a drop-in runtime for unmodified podman, docker, containerd and
+//! buildah.
 //!
-//! `SHOAL_DROPIN_RUNTIME=/usr/sbin/runc` asks the same of runc: what fails there is the engine's, not ours.
+//! Set `SHOAL_DROPIN_RUNTIME=/usr/sbin/runc` to run the tests with runc. A test that also fails
+//! with runc points to a problem in the engine.
 
 use integration::bundle::fill_rootfs;
 use integration::{Cmd, Outcome, Scratch, binaries, eventually};
@@ -8,14 +10,14 @@ use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-/// How long an engine may take to do what it was told, on two busy cores.
+/// Timeout for an engine operation on a busy two-core machine.
 const SOON: Duration = Duration::from_secs(60);
 
 fn runtime() -> PathBuf {
     std::env::var_os("SHOAL_DROPIN_RUNTIME").map_or_else(binaries::runtime, PathBuf::from)
 }
 
-/// A plain tar of the rootfs that every engine imports.
+/// Creates an uncompressed tar of the test rootfs for the engines to import.
 fn rootfs_tar(scratch: &Scratch) -> PathBuf {
     let (folder, tar) = (scratch.join("rootfs"), scratch.join("rootfs.tar"));
     fill_rootfs(&folder);
@@ -23,12 +25,13 @@ fn rootfs_tar(scratch: &Scratch) -> PathBuf {
     tar
 }
 
-/// A command as if typed at a terminal.
+/// Wraps `cmd` so that it runs on a pseudo-terminal.
 fn at_a_terminal(cmd: &Cmd) -> Cmd {
     Cmd::new("script").args(["-q", "-e", "-c", &cmd.line(), "/dev/null"])
 }
 
-/// Podman with a store of its own, in a view of cgroups that it accepts (pure v1: it refuses the hybrid one).
+/// A podman installation with a private store. Its commands run with the cgroup v2 mount of a
+/// hybrid host hidden, because podman rejects the hybrid layout.
 struct Podman {
     scratch: Scratch,
 }
@@ -63,7 +66,7 @@ impl Podman {
         self.tool("podman", &all)
     }
 
-    /// A detached container that prints `started` and waits.
+    /// Starts a detached container and waits until it prints `started`.
     fn detached(&self, name: &str, flags: &[&str]) {
         let mut args = vec!["run", "-d", "--network", "none", "--name", name];
         args.extend(flags);
@@ -74,7 +77,7 @@ impl Podman {
             "echo started; trap 'exit 5' TERM; while :; do sleep 0.1; done",
         ]);
         let _ = self.cmd(&args).ok();
-        eventually("it says started", SOON, || {
+        eventually("the container logs `started`", SOON, || {
             self.cmd(&["logs", name]).run().stdout.contains("started").then_some(())
         });
     }
@@ -127,7 +130,8 @@ fn podman_gives_a_terminal() {
         "-c",
         "test -t 0 && tty && stty size; sleep 1",
     ]);
-    // Podman attaches beside the start: what a program says before that may not be shown, so it lingers and is asked again.
+    // Podman attaches concurrently with the start and may miss early output. The container
+    // therefore sleeps before exiting, and the test retries.
     eventually("podman shows the terminal", SOON, || {
         at_a_terminal_quoted(&run).run().expect_success().stdout.contains("/dev/pts/").then_some(())
     });
@@ -137,7 +141,8 @@ fn podman_gives_a_terminal() {
     assert!(shown.stdout.contains("/dev/pts/"), "{}", shown.stdout);
 }
 
-/// `script` takes one line of shell: every word is quoted, and the environment that [`Podman::tool`] sets goes along.
+/// Like [`at_a_terminal`], but shell-quotes every argument and passes on the environment set by
+/// [`Podman::tool`].
 fn at_a_terminal_quoted(cmd: &Cmd) -> Cmd {
     let command = cmd.command();
     let quote = |word: &std::ffi::OsStr| format!("'{}'", word.to_string_lossy().replace('\'', r"'\''"));
@@ -157,7 +162,7 @@ fn podman_runs_health_checks() {
 }
 
 #[test]
-fn buildah_builds_with_it() {
+fn buildah_builds_an_image() {
     let podman = Podman::new();
     let file = podman.scratch.join("Containerfile");
     std::fs::write(
@@ -181,7 +186,7 @@ fn buildah_builds_with_it() {
     );
 }
 
-/// Something served by a daemon of ours, ended when dropped.
+/// A daemon started by a test and stopped on drop.
 struct Daemon {
     child: Child,
     scratch: Scratch,
@@ -209,7 +214,8 @@ impl Drop for Daemon {
         let pid = nix::unistd::Pid::from_raw(i32::try_from(self.child.id()).expect("a pid"));
         let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM);
         let _ = self.child.wait();
-        // Shims of containers that a failed test left outlive their daemon: they carry the scratch folder in their command line.
+        // After a failed test, container shims can outlive the daemon. Find them by the scratch
+        // directory in their command line.
         let _ = Cmd::new("pkill").args(["-KILL", "-f", &self.scratch.path().to_string_lossy()]).attempt();
     }
 }
@@ -267,7 +273,9 @@ fn docker_runs_execs_logs_pauses_stops() {
         &waits,
     )
     .expect_success();
-    eventually("it says started", SOON, || docker(&["logs", "box"]).run().stdout.contains("started").then_some(()));
+    eventually("the container logs `started`", SOON, || {
+        docker(&["logs", "box"]).run().stdout.contains("started").then_some(())
+    });
     assert!(docker(&["exec", "box", "/bin/id"]).ok().contains("uid=0"));
     let _ = docker(&["exec", "box", "/bin/probe", "exit", "3"]).run().expect_code(3);
     let inspect = |format: &str| docker(&["inspect", "-f", format, "box"]).ok().trim().to_owned();

@@ -1,5 +1,7 @@
-//! Docker's verbs of everyday life on one host: each case asserts an effect seen inside the container or on the host. Every
-//! test has a network namespace and a `SHOAL_ROOT` of its own; both go when it ends.
+//! Tests the Docker-compatible commands on a single host.
+//!
+//! Each test checks an observable effect in the container or on the host, and runs with its own
+//! temporary network namespace and `SHOAL_ROOT`.
 
 #[path = "engine/care.rs"]
 mod care;

@@ -1,9 +1,9 @@
-//! Containers on a host that confines by AppArmor or by SELinux: what each of them keeps from a container, and what it leaves.
+//! Tests container confinement with AppArmor and SELinux.
 //!
-//! Every test here is ignored by itself and runs in the machine of `cargo xtask vm --lsm MODULE`, which `suites/vm.rs` boots once for
-//! each module. The policies are enforced: a label that is missing anywhere is a file that cannot be opened.
+//! These tests are ignored by default. `suites/vm.rs` runs them with `cargo xtask vm --lsm MODULE`,
+//! once per module. The policies are enforcing, so a missing label causes an access error.
 
-#[expect(dead_code, reason = "the engine suite needs more of it")]
+#[expect(dead_code, reason = "some helpers are used only by the engine suite")]
 #[path = "engine/case.rs"]
 mod case;
 
@@ -12,7 +12,7 @@ mod apparmor {
     use integration::{Cmd, Scratch, binaries};
     use std::fs;
 
-    /// Loads or removes the profile that `shoal` prints.
+    /// Runs `apparmor_parser` on shoal's default profile: `-r` loads it and `-R` unloads it.
     fn parser(flag: &str) {
         let profile = Cmd::new(binaries::shoal()).args(["generate", "apparmor"]).ok();
         let _ = Cmd::new(binaries::tool("apparmor_parser", "apparmor")).args([flag, "-K"]).input(profile).ok();
@@ -22,7 +22,7 @@ mod apparmor {
     #[ignore = "needs AppArmor: suites/vm.rs runs it in cargo xtask vm --lsm apparmor"]
     fn a_container_is_confined_by_the_profile_and_can_be_stopped_and_entered() {
         let place = Place::new("apparmor");
-        // Not loaded yet: said once, with what to do.
+        // While the profile is not loaded, only the first run prints a warning with instructions.
         let said = place.run("run --rm --network none BB true").expect_success().stderr;
         assert!(said.contains("shoal generate apparmor | apparmor_parser -r"), "{said}");
         assert_eq!(place.run("run --rm --network none BB true").expect_success().stderr, "");
@@ -41,7 +41,7 @@ mod apparmor {
         let _ = place.cmd("run -d --name one --network none BB sh -c").arg(script).ok();
         assert_eq!(place.ok("exec one cat /proc/self/attr/current"), "shoal-default (enforce)");
         assert_eq!(place.inspect("one")["AppArmorProfile"], "shoal-default");
-        // Processes of one container signal and trace each other.
+        // Processes in the same container may signal and trace each other.
         assert_eq!(place.ok("exec one sh -c 'sleep 100 & kill $! && readlink /proc/1/exe'"), "/bin/busybox");
         let _ = place.ok("stop one");
         assert_eq!((place.ok("logs one").as_str(), place.state("one", "ExitCode").as_str()), ("asked", "3"));
@@ -52,11 +52,11 @@ mod apparmor {
 
     #[test]
     #[ignore = "needs AppArmor: suites/vm.rs runs it in cargo xtask vm --lsm apparmor"]
-    fn root_inside_cannot_turn_the_kernels_switches_when_nothing_else_keeps_it_from_them() {
+    fn profile_alone_blocks_writes_to_kernel_settings() {
         parser("-r");
         let place = Place::new("switches");
         let host = std::process::id();
-        // No mask, every capability, the host's processes: what is refused now is refused by the profile.
+        // Disable all other protections, so that any denial comes from the AppArmor profile.
         let script = format!(
             "t() {{ \"$@\" 2>/dev/null && echo \"$*\"; }}; w() {{ (: >> $1) 2>/dev/null && echo \"write $1\"; }}
              w /proc/sysrq-trigger; w /proc/sys/kernel/sysrq; w /proc/sys/kernel/core_pattern; w /proc/sys/vm/panic_on_oom
@@ -69,13 +69,13 @@ mod apparmor {
         assert_eq!(place.sh(flags, &script), may);
         let free = place.sh(&format!("{flags} --security-opt apparmor=unconfined"), &script);
         for word in ["sysrq-trigger", "core_pattern", "mount -t tmpfs", "kill -WINCH"] {
-            assert!(free.contains(word), "without the profile it may: {word}: {free}");
+            assert!(free.contains(word), "{word} must succeed without the profile: {free}");
         }
     }
 
     #[test]
     #[ignore = "needs AppArmor: suites/vm.rs runs it in cargo xtask vm --lsm apparmor"]
-    fn an_installation_loads_the_profile_and_takes_it_away() {
+    fn install_loads_and_uninstall_unloads_the_profile() {
         parser("-r");
         parser("-R");
         let loaded = || {
@@ -93,10 +93,10 @@ mod apparmor {
             ("engine/apparmor/shoal-default", "from/share/shoal/apparmor/shoal-default"),
         ] {
             let to = folder.join(to);
-            fs::create_dir_all(to.parent().expect("it has one")).expect("writable");
+            fs::create_dir_all(to.parent().expect("the value is present")).expect("writable");
             let _ = fs::copy(top.join(from), to).expect("copied");
         }
-        // The machine's /etc is read-only: a copy in memory stands in for it.
+        // The VM's `/etc` is read-only, so mount a writable overlay on it.
         let script = format!(
             "mkdir {0}/u {0}/w && mount -t overlay -o lowerdir=/etc,upperdir={0}/u,workdir={0}/w etc /etc",
             folder.path().display()
@@ -121,28 +121,29 @@ mod selinux {
     use std::path::Path;
     use std::sync::Once;
 
-    /// What the kernel labels before a policy names anything; their order is the kernel's.
+    /// SELinux's initial security identifiers (SIDs), in the order the kernel expects.
     const INITIAL: &str = "kernel security unlabeled fs file file_labels init any_socket port netif netmsg node igmp_packet \
         icmp_socket tcp_socket sysctl_modprobe sysctl sysctl_fs sysctl_kernel sysctl_net sysctl_net_unix sysctl_vm sysctl_dev kmod \
         policy scmp_packet devnull";
 
-    /// A host whose policy is enforced.
+    /// Creates a test host, after loading and enforcing the SELinux policy on first use.
     fn place(what: &str) -> Place {
         static LOADED: Once = Once::new();
         LOADED.call_once(|| {
             let mut text = include_str!("labels/policy.cil").to_owned();
             let categories: Vec<String> = (0..1024).map(|number| format!("c{number}")).collect();
             for category in &categories {
-                writeln!(text, "(category {category})").expect("text takes text");
+                writeln!(text, "(category {category})").expect("writing to a String succeeds");
             }
             writeln!(text, "(categoryorder ({}))\n(sidorder ({INITIAL}))", categories.join(" "))
-                .expect("text takes text");
+                .expect("writing to a String succeeds");
             for sid in INITIAL.split_whitespace() {
                 let context = match sid {
                     "kernel" | "init" => "system_r host_t ((s0) (s0 (range c0 c1023)))",
                     _ => "object_r host_file_t ((s0) (s0))",
                 };
-                writeln!(text, "(sid {sid})\n(sidcontext {sid} (system_u {context}))").expect("text takes text");
+                writeln!(text, "(sid {sid})\n(sidcontext {sid} (system_u {context}))")
+                    .expect("writing to a String succeeds");
             }
             let folder = Scratch::new("policy");
             let (source, policy) = (folder.join("policy.cil"), folder.join("policy"));
@@ -150,13 +151,14 @@ mod selinux {
             let compiler =
                 Cmd::new(binaries::tool("secilc", "secilc")).args(["-M", "true", "-c", "33", "-f", "/dev/null"]);
             let _ = compiler.arg("-o").arg(&policy).arg(source).ok();
-            fs::write("/sys/fs/selinux/load", fs::read(policy).expect("made")).expect("the kernel takes the policy");
+            fs::write("/sys/fs/selinux/load", fs::read(policy).expect("the path was created"))
+                .expect("the kernel takes the policy");
             fs::write("/sys/fs/selinux/enforce", "1").expect("it is enforced");
         });
         Place::new(what)
     }
 
-    /// The label of a file, as the kernel has it.
+    /// Returns the SELinux label of a file.
     fn label(path: &Path) -> String {
         let text = Cmd::new("getfattr").args(["-h", "--only-values", "-n", "security.selinux"]).arg(path).ok();
         text.trim_end_matches('\0').to_owned()
@@ -182,16 +184,18 @@ mod selinux {
             process.strip_prefix("system_u:system_r:container_t:s0:c").expect("the default type, with categories");
         assert_eq!(files, format!("system_u:object_r:container_file_t:s0:c{level}"));
         assert_ne!(process, other);
-        let current = |pid: i32| fs::read_to_string(format!("/proc/{pid}/attr/current")).expect("it runs");
+        let current =
+            |pid: i32| fs::read_to_string(format!("/proc/{pid}/attr/current")).expect("the process is running");
         assert_eq!(current(place.pid("one")).trim_end_matches('\0'), process);
         assert_eq!(place.ok("exec one cat /proc/self/attr/current").trim_end_matches('\0'), process);
-        // It writes where containers write, in memory too.
+        // The container can write to its usual locations, including tmpfs mounts.
         let all = "for f in /new /tmp/new /dev/new /dev/shm/new /dev/mqueue/new /etc/hosts; do : >> $f || echo $f; done; ls /home";
         let _ = place.cmd("exec one sh -c").arg(all).run().expect_success();
         let new =
             place.inspect("one")["GraphDriver"]["Data"]["UpperDir"].as_str().map(|upper| Path::new(upper).join("new"));
-        assert_eq!(label(&new.expect("it has one")), files);
-        // Who shares memory has the same label; who is the host's equal has none of ours, and files that no other reaches.
+        assert_eq!(label(&new.expect("the value is present")), files);
+        // Containers that share IPC share a label. Privileged containers and those in host
+        // namespaces get no process label, and their files get reserved categories.
         let own = |flags: &str| {
             let text = place.sh(&format!("--network none {flags}"), "cat /proc/self/attr/current");
             text.trim_end_matches('\0').to_owned()
@@ -211,17 +215,17 @@ mod selinux {
             125,
             "this host lacks SELinux with this label",
         );
-        // The same after a restart, and free when it is gone.
+        // The categories survive a restart and are released on removal.
         let _ = place.ok("restart -t 0 one");
         assert_eq!(labels("one").0, process);
         let all = place.ok("ps -aq").replace('\n', " ");
         let _ = place.ok(&format!("rm -f {all}"));
-        assert_eq!(fs::read_dir(place.host.root().join("data/categories")).expect("some were").count(), 0);
+        assert_eq!(fs::read_dir(place.host.root().join("data/categories")).expect("the directory exists").count(), 0);
     }
 
     #[test]
     #[ignore = "needs SELinux: suites/vm.rs runs it in cargo xtask vm --lsm selinux"]
-    fn a_bind_is_out_of_reach_until_it_is_relabelled_for_all_or_for_one() {
+    fn bind_mount_is_inaccessible_until_relabelled() {
         let place = place("binds");
         let folder = place.host.root().join("site");
         fs::create_dir_all(folder.join("below")).expect("writable");
@@ -237,17 +241,17 @@ mod selinux {
         assert_eq!(read(""), "page");
         let _ = place.ok("run -d --name mine --network none -v ~/site:/site:Z BB sleep 1000");
         assert_eq!(place.ok("exec mine cat /site/below/page"), "page");
-        assert_eq!(read(""), "", "it is the other's alone");
+        assert_eq!(read(""), "", "a private label must block other containers");
         let _ = place.refused("create -v /etc:/x:z BB true", 125, "rely on its label");
         let _ = place.refused("create -v /usr/bin:/x:Z BB true", 125, "rely on its label");
         assert_ne!(label(&folder.join("below/link")), label(Path::new("/etc")));
-        // Volumes are for containers from the start.
+        // Volumes are labelled for containers without `:z`.
         let _ = place.ok("run --rm --network none -v vol:/etc BB sh -c 'echo more > /etc/more'");
         assert_eq!(place.ok("run --rm --network none -v vol:/vol BB cat /vol/more"), "more");
-        // One that was empty for its first container is filled for the second.
+        // A volume that its first container left empty is populated for the second.
         let _ = place.ok("run --rm --network none -v late:/late BB true");
         assert!(place.ok("run --rm --network none -v late:/etc BB cat /etc/passwd").contains("root"));
-        // One that stands for a directory of the host's own is as little relabelled as that itself.
+        // A volume that binds a system directory cannot be relabelled either.
         let _ = place.ok("volume create --opt type=none --opt o=bind --opt device=/etc hosts");
         let _ = place.refused("run --rm --network none -v hosts:/x:z BB true", 125, "rely on its label");
         assert_eq!(place.ok("run --rm --network none --tmpfs /t BB sh -c 'echo t > /t/t; cat /t/t'"), "t");

@@ -1,5 +1,5 @@
-//! Layers on a real kernel: what is mounted and what is unpacked equals what GNU tar makes of the same archive, and
-//! whiteouts hide what umoci's unpack does not show either.
+//! Tests mounted and unpacked layers on a real kernel, comparing them with the results of GNU tar
+//! and umoci.
 
 #[path = "layers/hostile.rs"]
 mod hostile;
@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
-/// Everything a file system keeps of a tree, by name; not sizes and link counts of directories, which overlayfs makes up.
+/// Returns the metadata and checksum of every path in a tree. Omits the sizes and link counts of
+/// directories, which overlayfs does not preserve.
 fn listing(root: &Path) -> BTreeMap<String, String> {
     let script = r#"
         cd "$1"
@@ -43,7 +44,7 @@ fn sh(folder: &Path, script: &str) {
     Cmd::new("sh").args(["-ec", script]).folder(folder).ok();
 }
 
-/// A tree with every kind of thing, and its tar.
+/// Creates a tree with every file type and attribute, and returns it as a tar in `format`.
 fn tree(scratch: &Scratch, format: &str) -> Vec<u8> {
     let tree = scratch.join("tree");
     std::fs::create_dir(&tree).expect("a scratch folder");
@@ -116,23 +117,23 @@ fn every_form_equals_gnu_tar(format: &str) {
 }
 
 #[test]
-fn a_gnu_layer_becomes_what_tar_makes_of_it() {
+fn gnu_layer_matches_tar_extraction() {
     every_form_equals_gnu_tar("gnu");
 }
 
 #[test]
-fn a_pax_layer_becomes_what_tar_makes_of_it() {
+fn pax_layer_matches_tar_extraction() {
     every_form_equals_gnu_tar("pax");
 }
 
 #[test]
-fn the_old_sparse_forms_become_what_tar_makes_of_them() {
+fn old_sparse_formats_match_tar_extraction() {
     every_form_equals_gnu_tar("pax00");
     every_form_equals_gnu_tar("pax01");
 }
 
 #[test]
-fn whiteouts_hide_in_every_form_what_they_remove_when_unpacked() {
+fn whiteouts_have_the_same_effect_mounted_and_unpacked() {
     let scratch = Scratch::new("whiteouts");
     let make = |name: &str, script: &str| -> Vec<u8> {
         let folder = scratch.join(name);
@@ -149,7 +150,7 @@ fn whiteouts_hide_in_every_form_what_they_remove_when_unpacked() {
         "top",
         "mkdir -p d e f g; touch d/.wh..wh..opq; echo 2 > d/new; touch e/.wh.x .wh.gone .wh.never; rmdir f; echo 2 > f; touch g/.wh.file; mkdir g/file; echo 2 > g/file/in",
     );
-    // The empty layer and the same layer twice change nothing.
+    // An empty layer and a repeated layer must not change the result.
     let empty = make("empty", "true");
     load(&scratch, &[base, top.clone(), empty, top]);
     let flat = scratch.join("flat");
@@ -166,7 +167,7 @@ fn whiteouts_hide_in_every_form_what_they_remove_when_unpacked() {
     }
 }
 
-/// A tar of what `script` makes in an empty folder; `names` are its entries, in order.
+/// Runs `script` in an empty directory and returns a tar of the entries `names`, in that order.
 fn archive(scratch: &Scratch, name: &str, script: &str, names: &str) -> Vec<u8> {
     let folder = scratch.join(name);
     std::fs::create_dir(&folder).expect("a scratch folder");
@@ -176,7 +177,7 @@ fn archive(scratch: &Scratch, name: &str, script: &str, names: &str) -> Vec<u8> 
 }
 
 #[test]
-fn layers_that_rely_on_those_below_are_shown_as_umoci_unpacks_them() {
+fn layers_depending_on_lower_layers_match_umoci() {
     let scratch = Scratch::new("rely");
     let base = archive(
         &scratch,
@@ -185,7 +186,8 @@ fn layers_that_rely_on_those_below_are_shown_as_umoci_unpacks_them() {
          chmod 700 d; chown 7:8 own; setfattr -n user.x -v y d/e; echo p > plain/p; echo t > d/e/t",
         "usr usr/lib usr/lib/old lib tmp file d d/e d/e/t own plain plain/p",
     );
-    // Its directories are not mentioned: some have attributes below, one is new.
+    // This layer has no directory entries. Most of its parent directories exist in the base layer,
+    // and one is new.
     let implied = archive(
         &scratch,
         "implied",
@@ -217,7 +219,8 @@ fn layers_that_rely_on_those_below_are_shown_as_umoci_unpacks_them() {
     let image = format!("{}:1", layout.display());
     Cmd::new(&umoci).args(["unpack", "--image", &image, &theirs.display().to_string()]).ok();
     let theirs = theirs.join("rootfs");
-    // The times of directories into which a later layer put something are the time of unpacking.
+    // Ignore directory timestamps: adding a file from a later layer sets them to the time of
+    // unpacking.
     let facts = |root: &Path| -> BTreeMap<String, String> {
         let clean = |name: &String, facts: &String| {
             let directory = facts.starts_with("d ");
@@ -237,7 +240,7 @@ fn layers_that_rely_on_those_below_are_shown_as_umoci_unpacks_them() {
             shoal(&scratch, &["image", "mount", "layers:1", &path]).env("SHOAL_LAYER_FORM", form).ok();
             assert_eq!(facts(&mounted), expected, "{form}, {turn}");
             shoal(&scratch, &["image", "unmount", &path]).env("SHOAL_LAYER_FORM", form).ok();
-            // What is merged is kept for the next time by the image's name.
+            // `gc` keeps the merged layers while the image is tagged.
             let before = std::fs::read_dir(scratch.join("root/data/images/layers")).expect("a store").count();
             shoal(&scratch, &["image", "gc"]).ok();
             assert_eq!(std::fs::read_dir(scratch.join("root/data/images/layers")).expect("a store").count(), before);
@@ -252,9 +255,10 @@ fn layers_that_rely_on_those_below_are_shown_as_umoci_unpacks_them() {
     assert_eq!(left, 0, "nothing is kept for an image that is gone");
 }
 
-/// What docker 20.10 and podman 4.3 show of these layers. (umoci's unpack writes through the link.)
+/// The expected trees match docker 20.10 and podman 4.3. umoci differs: it writes through the
+/// symlink.
 #[test]
-fn a_directory_of_a_layer_hides_a_link_or_file_below_it_in_every_form() {
+fn directory_hides_a_symlink_or_file_of_a_lower_layer() {
     let scratch = Scratch::new("hide");
     let base = archive(
         &scratch,
@@ -268,7 +272,7 @@ fn a_directory_of_a_layer_hides_a_link_or_file_below_it_in_every_form() {
         "mkdir -p link/a d/abs gone file; echo 2 > link/a/new; echo 2 > d/abs/new; touch gone/.wh.old; echo 2 > file/new",
         "link/a/new d/abs/new gone/.wh.old file/new",
     );
-    // With a link to a file of a lower layer all three are unpacked into one directory.
+    // A hard link into a lower layer forces all three layers to be unpacked into one directory.
     let links = {
         let script = "mkdir -p link; echo f > hard; ln hard link/hard; tar --format=pax -cf ../links.tar hard link/hard; \
                       tar --delete -f ../links.tar hard";
@@ -306,7 +310,7 @@ fn a_directory_of_a_layer_hides_a_link_or_file_below_it_in_every_form() {
 }
 
 #[test]
-fn a_hard_link_to_nothing_is_refused_in_every_form() {
+fn hard_link_to_a_missing_file_is_rejected() {
     let scratch = Scratch::new("nothing");
     let folder = scratch.join("links");
     std::fs::create_dir(&folder).expect("a scratch folder");
@@ -325,7 +329,7 @@ fn a_hard_link_to_nothing_is_refused_in_every_form() {
 }
 
 #[test]
-fn one_image_mounted_and_unmounted_by_many_at_once_always_shows_its_files() {
+fn concurrent_mounts_of_one_image_always_show_its_files() {
     let scratch = Scratch::new("many");
     let layer = |n: usize| archive(&scratch, &format!("l{n}"), &format!("echo {n} > f{n}"), &format!("f{n}"));
     load(&scratch, &(0..4).map(layer).collect::<Vec<_>>());

@@ -1,5 +1,7 @@
-//! Who is in and what they agree on, with real processes in network namespaces: tokens, eviction, leaving, resuming, cloned
-//! keys, changed addresses, cuts and their conflicts, dead disks, poisoned rows, strangers at the door. No containers.
+//! Tests mesh membership and replication with real node processes, without containers.
+//!
+//! Covers tokens, eviction, leaving, restarts, cloned keys, address changes, partitions and
+//! conflicts, full disks, invalid rows and unauthenticated connections.
 
 #[path = "membership/api.rs"]
 mod api;
@@ -23,10 +25,10 @@ use std::process::{Child, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-/// No step of a small mesh takes longer on two busy cores.
+/// Timeout for one step of a test on a busy two-core machine.
 const PATIENCE: Duration = Duration::from_secs(40);
 
-/// Each mesh has a switch, and each switch a subnet of its own.
+/// Counter that gives each test mesh its own subnet.
 static SUBNET: AtomicU8 = AtomicU8::new(1);
 
 /// Runs `work` inside a network namespace.
@@ -44,9 +46,9 @@ fn at<T: Send + 'static>(netns: &Path, work: impl FnOnce() -> T + Send + 'static
 struct Node {
     host: Host,
     name: String,
-    /// Where it listens.
+    /// The listen address, as `HOST:PORT`.
     address: String,
-    /// Which socket of the switch it is plugged into, from 1.
+    /// The number of the node's switch port, starting at 1.
     plug: u32,
 }
 
@@ -91,7 +93,7 @@ impl Node {
         got.status.success().then_some(got.stdout)
     }
 
-    /// The node's own process.
+    /// Returns the PID of the node process, if it is running.
     fn agent(&self) -> Option<Pid> {
         let inside = Cmd::new("ip").args(["netns", "pids", &self.host.netns]).run().stdout;
         let is_agent = |pid: &i32| {
@@ -102,7 +104,7 @@ impl Node {
     }
 
     fn signal(&self, signal: Signal) {
-        kill(self.agent().expect("the node's process runs"), signal).expect("the process is ours");
+        kill(self.agent().expect("the node's process runs"), signal).expect("the process exists");
     }
 
     fn kill(&self) {
@@ -120,7 +122,7 @@ impl Drop for Node {
     }
 }
 
-/// Nodes on one switch.
+/// A test mesh whose nodes share one switch.
 struct Mesh {
     nodes: Vec<Node>,
     lan: Lan,
@@ -146,7 +148,7 @@ impl Mesh {
         mesh
     }
 
-    /// A host on the switch, without a node.
+    /// Connects a new host to the switch without starting its node.
     fn host(&self, number: u32, v6: bool) -> Node {
         let host = Host::new("member");
         let address = self.lan.plug(&host);
@@ -184,7 +186,7 @@ fn refused(command: &Cmd, words: &str) {
 }
 
 #[test]
-fn tokens_that_are_spent_expired_foreign_revoked_or_torn_say_so() {
+fn used_expired_foreign_revoked_and_truncated_tokens_are_rejected() {
     let mesh = Mesh::new(2);
     let first = &mesh.nodes[0];
     let once = first.token(&["--uses", "1"]);
@@ -197,19 +199,19 @@ fn tokens_that_are_spent_expired_foreign_revoked_or_torn_say_so() {
     });
     let torn = &once[..once.len() - 3];
     refused(&late.up_with(&["--join", torn]), "its end is missing");
-    // Another mesh's token, with the address of a node of this one.
+    // Present another mesh's token to a node of this mesh.
     let other = mesh.host(5, false);
     let _ = other.up_with(&[]).ok();
     let foreign = other.token(&[]);
     let _ = other.shoal(["mesh", "down"]).ok();
     refused(&late.up_with(&["--join", &format!("{foreign}@{}", first.address)]), "another cluster");
-    // Without it nobody is there: what was tried is named.
+    // The token's own address is unreachable. The error lists the addresses that were tried.
     refused(&late.up_with(&["--join", &foreign]), &format!("tried {} (connection refused)", other.address));
     let table = first.shoal(["mesh", "token", "ls"]).ok();
     assert!(table.contains("EXPIRES") && table.contains("1/1") && table.contains("in 23 h"), "{table}");
-    // A revoked one, by the other node that never made it.
+    // Revoke a token on a node other than its issuer.
     let doomed = first.token(&[]);
-    // Its own node lists it at once, and it has the most time left.
+    // The issuer lists the new token immediately. It is the one that expires last.
     let listed = first.json(&["mesh", "token", "ls"]);
     let newest = listed.as_array().and_then(|all| all.iter().max_by_key(|token| token["expires_ms"].as_u64()));
     let id = newest.and_then(|token| token["id"].as_str()).expect("a token is listed");
@@ -219,10 +221,10 @@ fn tokens_that_are_spent_expired_foreign_revoked_or_torn_say_so() {
     };
     eventually("the other node knows the token", PATIENCE, || revoked(&mesh.nodes[1]));
     let _ = mesh.nodes[1].shoal(["mesh", "token", "revoke", id]).ok();
-    eventually("the first node knows", PATIENCE, || revoked(first).filter(|revoked| *revoked));
+    eventually("the first node sees the revocation", PATIENCE, || revoked(first).filter(|revoked| *revoked));
     refused(&late.up_with(&["--join", &doomed]), "revoked");
     refused(&first.shoal(["mesh", "token", "revoke", "0000"]), "no token");
-    // The refused one has begun nothing: a good token lets it in.
+    // The failed attempts left no state behind, so a valid token still works.
     let _ = late.up_with(&["--join", &first.token(&[])]).ok();
 }
 
@@ -230,7 +232,7 @@ fn tokens_that_are_spent_expired_foreign_revoked_or_torn_say_so() {
 fn an_evicted_node_is_dropped_everywhere_and_stays_out() {
     let mesh = Mesh::new(4);
     let [first, second, third, last] = &mesh.nodes[..] else { panic!("four nodes") };
-    // A member that is no operator evicts.
+    // Evict from a member that is not an operator.
     let began = Instant::now();
     let _ = second.shoal(["mesh", "evict", "n4", "--yes"]).ok();
     for node in [first, second, third] {
@@ -239,44 +241,44 @@ fn an_evicted_node_is_dropped_everywhere_and_stays_out() {
             (status["alive"] == 3 && status["connections"] == 2).then_some(())
         });
     }
-    // The command lines themselves take their time here; the goal is two seconds.
+    // The target is two seconds. This measurement includes the overhead of the CLI calls.
     println!("evicted on three nodes after {:?}", began.elapsed());
-    eventually("it is told, or alone", PATIENCE, || (last.status()["connections"] == 0).then_some(()));
+    eventually("the evicted node has no connections", PATIENCE, || (last.status()["connections"] == 0).then_some(()));
     let _ = last.shoal(["mesh", "down"]).ok();
     let _ = last.up_with(&[]).run();
     unchanged("the evicted node does not come back", Duration::from_secs(3), || {
         first.json(&["mesh", "members"]).as_array().map(Vec::len)
     });
     refused(&first.shoal(["mesh", "evict", "n4", "--yes"]), "n4");
-    // One leaves by itself; the rest see it at once and it can join again as somebody new.
+    // A node leaves voluntarily. The others see that, and it can rejoin with a new identity.
     let token = first.token(&[]);
     let _ = third.shoal(["mesh", "leave", "--yes"]).ok();
     eventually("two are left", PATIENCE, || (first.json(&["mesh", "members"]).as_array()?.len() == 2).then_some(()));
     eventually("its process ends", PATIENCE, || third.agent().is_none().then_some(()));
     let _ = third.up_with(&["--join", &token]).ok();
-    eventually("three again", PATIENCE, || (second.status()["alive"] == 3).then_some(()));
-    // One whose node does not run forgets by itself, and comes back the same way.
+    eventually("three members are alive", PATIENCE, || (second.status()["alive"] == 3).then_some(()));
+    // `mesh leave` also works while the node is stopped, and the host can rejoin afterwards.
     let _ = last.shoal(["mesh", "down"]).run();
     eventually("its process has ended", PATIENCE, || last.agent().is_none().then_some(()));
     let _ = last.shoal(["mesh", "leave", "--yes"]).ok();
-    refused(&last.shoal(["mesh", "leave", "--yes"]), "this host is in no mesh");
+    refused(&last.shoal(["mesh", "leave", "--yes"]), "this host is not a member of a mesh");
     let _ = last.up_with(&["--join", &token]).ok();
-    eventually("four again", PATIENCE, || (second.status()["alive"] == 4).then_some(()));
+    eventually("four members are alive", PATIENCE, || (second.status()["alive"] == 4).then_some(()));
 }
 
 #[test]
-fn a_node_resumes_by_itself_also_at_another_address_and_after_all_were_off() {
+fn node_rejoins_after_restart_address_change_and_full_outage() {
     let mut mesh = Mesh::new(3);
     let _ = mesh.nodes[0].put("color", "blue");
     mesh.all_equal();
-    // What a host has free is told to the others, and again when it changes.
+    // A node publishes its free resources and used ports, and updates them when they change.
     let open = |mesh: &Mesh| {
         let seen = mesh.nodes[0].json(&["mesh", "members"]);
         let means = seen.as_array()?.iter().find(|member| member["name"] == "n3")?["means"].clone();
         (means["memory_free_bytes"].as_u64() > Some(0) && means["disk_bytes"].as_u64() > Some(0)).then_some(())?;
         Some(means["ports"].to_string().contains("7788"))
     };
-    eventually("n3 has told what it has", PATIENCE, || (open(&mesh) == Some(false)).then_some(()));
+    eventually("n3 publishes its resources", PATIENCE, || (open(&mesh) == Some(false)).then_some(()));
     let listener = at(&mesh.nodes[2].host.netns_path(), || std::net::TcpListener::bind("0.0.0.0:7788"));
     let listener = listener.expect("nobody has that port");
     eventually("n1 sees the port in use", PATIENCE, || (open(&mesh) == Some(true)).then_some(()));
@@ -285,7 +287,7 @@ fn a_node_resumes_by_itself_also_at_another_address_and_after_all_were_off() {
         let shown = mesh.nodes[0].shoal(["node", "ls"]).ok();
         (shown.contains("DISK") && !shown.contains(" - ")).then_some(())
     });
-    // Down and up, without a token.
+    // A restart needs no token.
     let _ = mesh.nodes[2].shoal(["mesh", "down"]).ok();
     let _ = mesh.nodes[2].up_with(&[]).ok();
     mesh.all_alive();
@@ -296,14 +298,14 @@ fn a_node_resumes_by_itself_also_at_another_address_and_after_all_were_off() {
     let ip = moved.split(':').next().expect("an address").to_owned();
     let _ = mesh.nodes[2].host.cmd("ip").args(["addr", "flush", "dev", "eth0"]).ok();
     let _ = mesh.nodes[2].host.cmd("ip").args(["addr", "add", &format!("{ip}/24"), "dev", "eth0"]).ok();
-    refused(&mesh.nodes[2].up_with(&[]), "no link of this host has that address");
+    refused(&mesh.nodes[2].up_with(&[]), "no interface of this host has that address");
     mesh.nodes[2].address = moved;
     let _ = mesh.nodes[2].up_with(&[]).ok();
     mesh.all_alive();
     eventually("the others know where it is", PATIENCE, || {
         mesh.nodes[0].json(&["mesh", "members"]).to_string().contains(&ip).then_some(())
     });
-    // All off, all on.
+    // Kill all nodes, then restart them.
     for node in &mesh.nodes {
         node.kill();
     }
@@ -317,7 +319,7 @@ fn a_node_resumes_by_itself_also_at_another_address_and_after_all_were_off() {
 }
 
 #[test]
-fn a_name_stays_with_who_has_it_and_who_gave_way_is_still_a_member_when_told_to_join_again() {
+fn name_conflict_renames_the_claimant_which_can_still_rejoin() {
     let mesh = Mesh::new(2);
     let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
     let token = second.token(&[]);
@@ -327,10 +329,10 @@ fn a_name_stays_with_who_has_it_and_who_gave_way_is_still_a_member_when_told_to_
         (row["name_is_new"] == false).then_some(())
     };
     eventually("the second has had its name for a while", PATIENCE, || settled(second));
-    // The elder of the two takes the other's name.
+    // The older node restarts with the other node's name.
     let _ = first.shoal(["mesh", "down"]).ok();
     let _ = first.shoal(["mesh", "up", "--detach", "--name", "n2"]).ok();
-    let name = eventually("the first gives way", PATIENCE, || {
+    let name = eventually("the first node is renamed", PATIENCE, || {
         let name = first.status()["name"].as_str()?.to_owned();
         name.starts_with("n2-").then_some(name)
     });
@@ -342,15 +344,15 @@ fn a_name_stays_with_who_has_it_and_who_gave_way_is_still_a_member_when_told_to_
 }
 
 #[test]
-fn a_copied_key_is_noticed_named_and_refused() {
+fn cloned_node_key_is_detected_and_reported() {
     let mesh = Mesh::new(3);
     let clone = mesh.host(4, false);
     let (from, to) = (mesh.nodes[2].host.root().join("data"), clone.host.root().join("data"));
     let _ = Cmd::new("mkdir").arg("-p").arg(&to).ok();
     let _ = Cmd::new("cp").arg("-a").arg(from.join("mesh")).arg(to.join("mesh")).ok();
     let _ = clone.up_with(&[]).run();
-    let (node, named) = eventually("somebody says that a key is in use twice", PATIENCE, || {
-        // One that is refused ends by itself.
+    let (node, named) = eventually("a node reports the cloned key", PATIENCE, || {
+        // Tolerate a failing command, because a rejected node exits.
         let said = |node: &Node| node.shoal(["mesh", "status", "-o", "json"]).run().stdout;
         mesh.nodes.iter().map(|node| (node, said(node))).find(|(_, text)| text.contains("cloned-key"))
     });
@@ -358,19 +360,19 @@ fn a_copied_key_is_noticed_named_and_refused() {
     assert!(tells(&named), "{named}");
     let doctor = node.shoal(["mesh", "doctor"]).run().stdout;
     assert!(doctor.lines().any(|line| line.starts_with("BAD") && tells(line)), "{doctor}");
-    // The others are not harmed.
+    // The other nodes keep working.
     let _ = mesh.nodes[0].put("after", "clone");
     eventually("the healthy nodes agree", PATIENCE, || mesh.nodes[1].get("after"));
 }
 
 #[test]
-fn both_sides_of_a_cut_write_and_the_loser_is_shown_and_can_be_taken() {
+fn conflicting_writes_in_a_partition_are_listed_and_resolvable() {
     let mesh = Mesh::new(3);
     let [first, second, third] = &mesh.nodes[..] else { panic!("three nodes") };
     let _ = first.put("color", "white");
     mesh.all_equal();
     mesh.lan.cable(third.plug, false);
-    eventually("the cut is seen", PATIENCE, || (first.status()["down"] == 1).then_some(()));
+    eventually("the partition is detected", PATIENCE, || (first.status()["down"] == 1).then_some(()));
     let near = first.put("color", "blue");
     assert!(near.contains("local") || near.contains("replicated"), "{near}");
     let far = third.put("color", "red");
@@ -389,16 +391,18 @@ fn both_sides_of_a_cut_write_and_the_loser_is_shown_and_can_be_taken() {
     let shown = second.shoal(["mesh", "conflicts", "show", &id, "-o", "json"]).ok();
     assert!(shown.contains("red") && shown.contains("blue"), "both sides: {shown}");
     let doctor = second.shoal(["mesh", "doctor"]).run();
-    assert!(doctor.stdout.contains("BAD  1 writings lost"), "{}", doctor.stdout);
+    assert!(doctor.stdout.contains("BAD  1 write conflicts"), "{}", doctor.stdout);
     let doctor = second.shoal(["mesh", "doctor", "-o", "json"]).run().stdout;
     let checks: Value = serde_json::from_str(&doctor).expect("one document");
-    let lost = |check: &Value| check["ok"] == false && check["what"].to_string().contains("1 writings lost");
+    let lost = |check: &Value| check["ok"] == false && check["what"].to_string().contains("1 write conflicts");
     assert!(checks.as_array().is_some_and(|all| all.iter().any(lost)), "{doctor}");
-    // The table shows the beginning of the id; that is enough.
+    // An id prefix, as shown in the table, is sufficient.
     let _ = second.shoal(["mesh", "conflicts", "resolve", "--take-lost", &id[..20]]).ok();
     let other = if stands == "red" { "blue" } else { "red" };
     for node in &mesh.nodes {
-        eventually("the loser stands", PATIENCE, || (node.get("color").as_deref() == Some(other)).then_some(()));
+        eventually("the losing value is restored", PATIENCE, || {
+            (node.get("color").as_deref() == Some(other)).then_some(())
+        });
         eventually("no conflict is left", PATIENCE, || {
             node.json(&["mesh", "conflicts", "ls"]).as_array()?.is_empty().then_some(())
         });
@@ -406,7 +410,7 @@ fn both_sides_of_a_cut_write_and_the_loser_is_shown_and_can_be_taken() {
     refused(&first.shoal(["mesh", "conflicts", "resolve", "nothing"]), "no such conflict");
 }
 
-/// A process that prints lines, ended when dropped.
+/// A child process whose output is read line by line. It is killed on drop.
 struct Lines {
     child: Child,
     seen: std::sync::mpsc::Receiver<String>,
@@ -458,12 +462,12 @@ fn keys_are_listed_watched_removed_backed_up_and_restored() {
     }
     let _ = first.put("else", "where");
     watch.wait_for("value 4");
-    // Two who have read the same: one writes over it, the other is told.
-    let read = first.json(&["kv", "ls", "else"])[0]["version"].as_str().expect("it has one").to_owned();
+    // Of two conditional writes against the same version, only the first succeeds.
+    let read = first.json(&["kv", "ls", "else"])[0]["version"].as_str().expect("the value is present").to_owned();
     let over = |value: &str| first.shoal(["kv", "put", "--over", &read, "else", value]);
     let _ = over("one").ok();
-    refused(&over("other"), "somebody changed it meanwhile");
-    refused(&first.shoal(["kv", "put", "--over", "none", "else", "first"]), "somebody changed it meanwhile");
+    refused(&over("other"), "it was changed concurrently");
+    refused(&first.shoal(["kv", "put", "--over", "none", "else", "first"]), "it was changed concurrently");
     let listed = eventually("all keys are at the second node", PATIENCE, || {
         let all = second.json(&["kv", "ls", "app/"]);
         (all.as_array()?.len() == 5).then_some(all)
@@ -497,12 +501,18 @@ fn keys_are_listed_watched_removed_backed_up_and_restored() {
         (text.matches("ms").count() >= 2).then_some(text)
     });
     assert!(rtt.contains("self"), "{rtt}");
-    eventually("a healthy mesh passes the doctor's questions about it", PATIENCE, || {
+    eventually("mesh doctor passes", PATIENCE, || {
         let doctor = first.shoal(["mesh", "doctor"]).run().stdout;
-        ["all 3 members answer", "clocks agree", "one version", "every row is understood", "no writing lost"]
-            .iter()
-            .all(|words| doctor.contains(&format!("ok   {words}")))
-            .then_some(())
+        [
+            "all 3 members answer",
+            "clocks agree",
+            "one version",
+            "all replicated rows are readable",
+            "there are no write conflicts",
+        ]
+        .iter()
+        .all(|words| doctor.contains(&format!("ok   {words}")))
+        .then_some(())
     });
 }
 
@@ -518,7 +528,7 @@ fn two_of_three_are_killed_and_the_last_takes_writes_at_once() {
         let said = last.put("alone", &last.name);
         let took = began.elapsed();
         assert!(said.contains("(local)"), "{said}");
-        // Nobody is waited for but for a moment.
+        // The write waits only briefly for the dead peers.
         assert!(took < Duration::from_secs(15), "{took:?}");
         for back in pair {
             let _ = mesh.nodes[back].up_with(&[]).ok();
@@ -549,7 +559,7 @@ fn a_node_killed_in_the_middle_of_its_writes_loses_nothing_it_acknowledged() {
                 }
                 done
             });
-            // Killed while it writes, at a moment of no meaning.
+            // Kill the node at an arbitrary point during the writes.
             eventually("some are written", PATIENCE, || node.get(&format!("r{round}/{}", 2 + round % 3)));
             node.kill();
             stop.store(true, Ordering::Relaxed);
@@ -571,49 +581,50 @@ fn an_ipv6_only_mesh_works() {
 }
 
 #[test]
-fn a_poisoned_row_kills_nobody_and_is_named_on_every_node() {
+fn invalid_row_is_quarantined_on_every_node() {
     let mesh = Mesh::new(3);
     let first = &mesh.nodes[0];
     let _ = first.put("poison", "no service at all");
     let file = first.host.root().join("backup.json");
     let _ = first.shoal(["mesh", "backup"]).arg(&file).ok();
     let text = std::fs::read_to_string(&file).expect("the backup is a file");
-    let mut document: Value = serde_json::from_str(&text).expect("and JSON");
-    let rows = document["rows"].as_array_mut().expect("with rows");
-    // Format and flags, then the table: kv is 18, service is 6.
+    let mut document: Value = serde_json::from_str(&text).expect("the backup is JSON");
+    let rows = document["rows"].as_array_mut().expect("the backup has rows");
+    // A row's first byte holds format and flags, and its second the table. Change the table from kv
+    // (0x12) to service (0x06).
     rows.retain(|row| row.as_str().is_some_and(|row| row.starts_with("1212")));
     assert_eq!(rows.len(), 1);
     rows[0] = rows[0].as_str().expect("hex").replacen("1212", "1206", 1).into();
-    std::fs::write(&file, document.to_string()).expect("the folder is ours");
+    std::fs::write(&file, document.to_string()).expect("the directory is writable");
     let agents: Vec<_> = mesh.nodes.iter().map(Node::agent).collect();
     let _ = first.shoal(["mesh", "restore"]).arg(&file).ok();
     let began = Instant::now();
     for node in &mesh.nodes {
-        eventually("the row is named", PATIENCE, || {
+        eventually("the row is quarantined", PATIENCE, || {
             node.shoal(["mesh", "status"]).ok().contains("quarantined service/poison").then_some(())
         });
     }
     println!("named everywhere after {:?}", began.elapsed());
     let _ = mesh.nodes[1].put("still", "alive");
-    eventually("keys travel", PATIENCE, || mesh.nodes[2].get("still"));
-    assert_eq!(mesh.nodes.iter().map(Node::agent).collect::<Vec<_>>(), agents, "nobody died");
-    // It also survives a start with that row on disk.
+    eventually("the key is replicated", PATIENCE, || mesh.nodes[2].get("still"));
+    assert_eq!(mesh.nodes.iter().map(Node::agent).collect::<Vec<_>>(), agents, "no node may have restarted");
+    // A node also starts with the invalid row on disk.
     mesh.nodes[2].kill();
     let _ = mesh.nodes[2].up_with(&[]).ok();
     mesh.all_alive();
 }
 
 #[test]
-fn a_full_disk_is_an_error_of_its_own_node_alone_and_passes() {
+fn full_disk_affects_only_its_node_which_recovers() {
     let mesh = Mesh::new(2);
     let node = mesh.host(3, false);
     let folder = node.host.root().join("data/mesh");
-    std::fs::create_dir_all(&folder).expect("the root is ours");
+    std::fs::create_dir_all(&folder).expect("the directory is writable");
     let _ = Cmd::new("mount").args(["-t", "tmpfs", "-o", "size=12m,mode=700", "mesh-disk"]).arg(&folder).ok();
     let _ = node.up_with(&["--join", &mesh.nodes[0].token(&[])]).ok();
     eventually("three members", PATIENCE, || (node.status()["alive"] == 3).then_some(()));
     assert!(node.put("before", "1").contains("before"));
-    // Everything that is left is taken.
+    // Fill the disk.
     let _ = Cmd::new("dd").args(["if=/dev/zero", "bs=64k"]).arg(format!("of={}/ballast", folder.display())).run();
     let refusal = eventually("a write is refused", PATIENCE, || {
         let outcome = node.shoal(["kv", "put", "full", &"x".repeat(100_000)]).run();
@@ -621,15 +632,15 @@ fn a_full_disk_is_an_error_of_its_own_node_alone_and_passes() {
     });
     assert!(refusal.contains("No space left") || refusal.contains("disk"), "{refusal}");
     assert!(!refusal.contains("local"), "{refusal}");
-    eventually("status names it", PATIENCE, || node.alarms().contains("store").then_some(()));
+    eventually("status shows a store alarm", PATIENCE, || node.alarms().contains("store").then_some(()));
     let _ = mesh.nodes[0].put("others", "go on");
-    eventually("the node still follows", PATIENCE, || node.get("others"));
+    eventually("the node still replicates", PATIENCE, || node.get("others"));
     eventually("it is alive for the others", PATIENCE, || (mesh.nodes[0].status()["alive"] == 3).then_some(()));
-    std::fs::remove_file(folder.join("ballast")).expect("it is ours");
+    std::fs::remove_file(folder.join("ballast")).expect("the file can be removed");
     eventually("it takes writes again", PATIENCE, || {
         node.shoal(["kv", "put", "after", "2"]).run().status.success().then_some(())
     });
-    // What came while the disk was full is on it now.
+    // Rows received while the disk was full must have been persisted by now.
     node.kill();
     for other in &mesh.nodes {
         other.kill();
@@ -642,10 +653,10 @@ fn a_full_disk_is_an_error_of_its_own_node_alone_and_passes() {
 }
 
 #[test]
-fn strangers_at_the_door_and_a_peer_that_does_not_read_keep_nobody_out() {
+fn junk_connections_and_a_stalled_peer_do_not_block_the_mesh() {
     let mesh = Mesh::new(3);
     let [first, second, third] = &mesh.nodes[..] else { panic!("three nodes") };
-    // Hundreds of connections that say nothing, or nonsense.
+    // Open hundreds of connections that stay silent or send garbage.
     let address: SocketAddr = first.address.parse().expect("an address");
     let strangers: Vec<TcpStream> = at(&second.host.netns_path(), move || {
         let connect = |n: usize| {
@@ -658,7 +669,7 @@ fn strangers_at_the_door_and_a_peer_that_does_not_read_keep_nobody_out() {
         (0..400).filter_map(connect).collect()
     });
     assert!(strangers.len() > 50, "{} connected", strangers.len());
-    // One node reads nothing for a while; the others write much.
+    // Suspend one node while another writes a lot of data.
     third.signal(Signal::SIGSTOP);
     for n in 0..40 {
         let _ = first.shoal(["kv", "put", &format!("bulk/{n}"), "-"]).input(vec![b'x'; 200_000]).ok();
@@ -666,8 +677,8 @@ fn strangers_at_the_door_and_a_peer_that_does_not_read_keep_nobody_out() {
     eventually("the other node has all", PATIENCE, || {
         (second.json(&["kv", "ls", "bulk/"]).as_array()?.len() == 40).then_some(())
     });
-    let memory =
-        std::fs::read_to_string(format!("/proc/{}/status", first.agent().expect("it runs"))).expect("its status");
+    let memory = std::fs::read_to_string(format!("/proc/{}/status", first.agent().expect("the process is running")))
+        .expect("its status");
     let resident = memory.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or_default().trim().to_owned();
     println!("resident with a peer that does not read: {resident}");
     let kilobytes: u64 = resident.split(' ').next().and_then(|text| text.parse().ok()).expect("a number");

@@ -1,5 +1,7 @@
-//! A mesh of three hosts on one switch: join, replicated keys, services answered through every node with the client's address
-//! kept, names, images from peers, nodes killed and back, updates under load, leaving. Real processes, real kernels' networks.
+//! End-to-end tests of a three-host mesh, with real processes and kernel networking.
+//!
+//! Covers joining and leaving, replicated keys, service routing, DNS, image transfer between peers,
+//! node failures and updates under load.
 
 #[path = "mesh/answers.rs"]
 mod answers;

@@ -1,5 +1,7 @@
-//! Networks of one host: published ports, isolation, names, volumes' verbs, on real namespaces. Each host is a namespace of its
-//! own; servers and clients are sockets that the test opens inside the namespaces of containers and hosts.
+//! Tests single-host networking (published ports, isolation, DNS) and the volume commands.
+//!
+//! The tests act as servers and clients by opening sockets inside the network namespaces of
+//! containers and hosts.
 
 use integration::host::Lan;
 use integration::image::Builder;
@@ -12,9 +14,9 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-/// No step of one host takes longer on two busy cores.
+/// Timeout for one step of a test on a busy two-core machine.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Who is connected has said its word after this time.
+/// Read timeout for a server's response.
 const ANSWER: Duration = Duration::from_secs(5);
 
 /// Runs `work` inside a network namespace.
@@ -28,7 +30,7 @@ fn at<T: Send + 'static>(netns: &Path, work: impl FnOnce() -> T + Send + 'static
     .expect("the work does not panic")
 }
 
-/// The archive of the test image, made once.
+/// Returns the archive of the test image, building it on first use.
 fn archive() -> &'static Path {
     static ARCHIVE: OnceLock<(integration::Scratch, PathBuf)> = OnceLock::new();
     let made = || {
@@ -39,7 +41,7 @@ fn archive() -> &'static Path {
     &ARCHIVE.get_or_init(made).1
 }
 
-/// A host with the image loaded.
+/// Creates a host and loads the test image.
 fn host(what: &str) -> Host {
     let host = Host::new(what);
     let _ = host.shoal(["load", "-i"]).arg(archive()).ok();
@@ -59,7 +61,7 @@ fn run(host: &Host, flags: &[&str]) -> Box {
 }
 
 impl Box {
-    /// The container's first address on a network, from `inspect`.
+    /// Returns the container's IPv4 address on `network`.
     fn ip(&self, host: &Host, network: &str) -> Ipv4Addr {
         let text = host.shoal(["network", "inspect", network]).ok();
         let value: serde_json::Value = serde_json::from_str(&text).expect("JSON");
@@ -67,7 +69,7 @@ impl Box {
         entry.split('/').next().and_then(|ip| ip.parse().ok()).expect("an address")
     }
 
-    /// Serves TCP: says `name` and the client's address to everyone, until the test ends.
+    /// Starts a TCP server in the container that responds with `name` and the client's address.
     fn serve_tcp(&self, port: u16, name: &'static str) {
         let listener = at(&self.netns, move || TcpListener::bind(("::", port)).expect("the port is free inside"));
         std::thread::spawn(move || {
@@ -79,7 +81,7 @@ impl Box {
         });
     }
 
-    /// Serves UDP in the same way.
+    /// Starts a UDP server in the container that responds with `name` and the client's address.
     fn serve_udp(&self, port: u16, name: &'static str) {
         let socket = at(&self.netns, move || UdpSocket::bind(("0.0.0.0", port)).expect("the port is free inside"));
         std::thread::spawn(move || {
@@ -91,10 +93,10 @@ impl Box {
     }
 }
 
-/// More than the second after which a lost first packet is sent again.
+/// Connect timeout. It allows for a lost SYN, which is retransmitted after one second.
 const REACHED_WITHIN: Duration = Duration::from_secs(3);
 
-/// What a TCP server says to a client in a namespace; `None` when it cannot be reached.
+/// Connects from `netns` and returns the server's response, or `None` if it is unreachable.
 fn ask(netns: &Path, address: impl Into<IpAddr>, port: u16) -> Option<String> {
     let address = SocketAddr::new(address.into(), port);
     at(netns, move || {
@@ -117,7 +119,7 @@ fn ask_udp(netns: &Path, address: Ipv4Addr, port: u16) -> Option<String> {
     })
 }
 
-/// A host, a client on the same LAN, and the host's address.
+/// Creates a LAN with a host and a client. Also returns the host's and the client's address.
 fn with_client(what: &str, subnet: u8) -> (Lan, Host, Host, Ipv4Addr, Ipv4Addr) {
     let lan = Lan::new(77, subnet);
     let (host, client) = (host(what), Host::new("client"));
@@ -126,27 +128,28 @@ fn with_client(what: &str, subnet: u8) -> (Lan, Host, Host, Ipv4Addr, Ipv4Addr) 
 }
 
 #[test]
-fn a_published_port_answers_outside_here_and_the_container_itself() {
+fn published_port_is_reachable_from_lan_host_and_container() {
     let (_lan, host, client, address, other) = with_client("publish", 1);
     let web = run(&host, &["-p", "8080:80", "-p", "127.0.0.1:8081:80", "-p", "8082:82"]);
     web.serve_tcp(80, "web");
-    // Another host, with its own address.
+    // Another host can connect, and its source address is preserved.
     assert_eq!(ask(&client.netns_path(), address, 8080), Some(format!("web {other}")));
-    // This host, by every address it has.
+    // The host itself can connect through each of its addresses.
     for own in [Ipv4Addr::LOCALHOST, address] {
         assert!(ask(&host.netns_path(), own, 8080).is_some_and(|text| text.starts_with("web ")), "{own}");
     }
-    // Published on localhost alone: here yes, there no.
+    // A port published on 127.0.0.1 is not reachable from other hosts.
     assert!(ask(&host.netns_path(), Ipv4Addr::LOCALHOST, 8081).is_some());
     assert_eq!(ask(&client.netns_path(), address, 8081), None);
     // Hairpin: the container calls its own published port.
     assert!(ask(&web.netns, address, 8080).is_some_and(|text| text.starts_with("web ")));
-    // Not published: the neighbour who knows the way is not let in.
+    // Another host cannot reach the container's address directly, even with a route to it.
     let inside = web.ip(&host, "bridge");
     let _ = client.cmd("ip").args(["route", "add", &format!("{inside}/32"), "via", &address.to_string()]).ok();
     assert_eq!(ask(&client.netns_path(), inside, 80), None);
-    // Removed: the port is free and nothing of it is left. A client that only writes learns of it.
-    let _listener = at(&web.netns, || TcpListener::bind("0.0.0.0:82").expect("free"));
+    // Removing the container deletes its rules and resets connections, even for a client that only
+    // writes.
+    let _listener = at(&web.netns, || TcpListener::bind("0.0.0.0:82").expect("the name or port is unused"));
     let mut writer = at(&client.netns_path(), move || TcpStream::connect((address, 8082)).expect("the port answers"));
     writer.write_all(b"x").expect("a new connection takes some bytes");
     let _ = host.shoal(["rm", "-f", &web.id]).ok();
@@ -156,14 +159,14 @@ fn a_published_port_answers_outside_here_and_the_container_itself() {
 }
 
 #[test]
-fn udp_and_ranges_are_published_and_a_new_container_gets_the_old_ones_flows() {
+fn udp_ranges_are_published_and_flows_move_to_a_new_container() {
     let (_lan, host, client, address, other) = with_client("udp", 2);
     let first = run(&host, &["-p", "9000-9002:9000-9002/udp"]);
     first.serve_udp(9001, "first");
     let answer = eventually("a datagram is answered", PATIENCE, || ask_udp(&client.netns_path(), address, 9001));
     assert_eq!(answer, format!("first {other}"));
-    // One flow from one source port goes on while the container behind it is replaced.
-    let socket = at(&client.netns_path(), || UdpSocket::bind("0.0.0.0:5353").expect("free"));
+    // Keep using one UDP flow while the container behind the port is replaced.
+    let socket = at(&client.netns_path(), || UdpSocket::bind("0.0.0.0:5353").expect("the name or port is unused"));
     socket.set_read_timeout(Some(Duration::from_millis(300))).expect("a timeout");
     let say = |socket: &UdpSocket| {
         socket.send_to(b"?", (address, 9001)).ok()?;
@@ -181,7 +184,7 @@ fn udp_and_ranges_are_published_and_a_new_container_gets_the_old_ones_flows() {
 }
 
 #[test]
-fn a_taken_port_is_refused_with_its_holders_name_and_leaves_nothing() {
+fn port_conflict_names_the_owner_and_leaves_no_rules() {
     let host = host("taken");
     let _first = run(&host, &["--name", "holder", "-p", "8080:80"]);
     let refused = host
@@ -191,14 +194,14 @@ fn a_taken_port_is_refused_with_its_holders_name_and_leaves_nothing() {
     assert!(refused.stderr.contains("8080") && refused.stderr.contains("holder"), "{}", refused.stderr);
     let rules = host.cmd("nft").args(["list", "table", "inet", "shoal"]).ok();
     assert!(rules.contains("8080") && !rules.contains("8079"), "{rules}");
-    // A program of the host that listens is in the way, too.
-    let _listener = at(&host.netns_path(), || TcpListener::bind("0.0.0.0:8090").expect("free"));
+    // A listening program on the host also causes a conflict.
+    let _listener = at(&host.netns_path(), || TcpListener::bind("0.0.0.0:8090").expect("the name or port is unused"));
     let busy = host.shoal(["run", "-d", "-p", "8090:80", "localhost/net:1", "sleep", "9"]).run().expect_failure();
     assert!(busy.stderr.contains("8090"), "{}", busy.stderr);
 }
 
 #[test]
-fn networks_are_apart_and_internal_ones_lead_nowhere() {
+fn networks_are_isolated_and_internal_ones_have_no_egress() {
     let (_lan, host, client, address, other) = with_client("apart", 3);
     let _ = host.shoal(["network", "create", "red"]).ok();
     let _ = host.shoal(["network", "create", "--internal", "inner"]).ok();
@@ -215,7 +218,7 @@ fn networks_are_apart_and_internal_ones_lead_nowhere() {
     assert_eq!(ask(&red.netns, default.ip(&host, "bridge"), 80), None, "another network");
     assert!(ask(&red.netns, address, 8080).is_some(), "a published port is open to all");
     assert!(ask(&inner_too.netns, inner.ip(&host, "inner"), 80).is_some(), "its own network");
-    let server = at(&client.netns_path(), || TcpListener::bind("0.0.0.0:7000").expect("free"));
+    let server = at(&client.netns_path(), || TcpListener::bind("0.0.0.0:7000").expect("the name or port is unused"));
     std::thread::spawn(move || {
         for stream in server.incoming().flatten() {
             let mut stream = stream;
@@ -223,12 +226,12 @@ fn networks_are_apart_and_internal_ones_lead_nowhere() {
             let _ = stream.write_all(from.as_bytes());
         }
     });
-    assert_eq!(ask(&red.netns, other, 7000), Some(address.to_string()), "out, under the host's address");
-    assert_eq!(ask(&inner.netns, other, 7000), None, "no way out");
+    assert_eq!(ask(&red.netns, other, 7000), Some(address.to_string()), "egress uses the host's address");
+    assert_eq!(ask(&inner.netns, other, 7000), None, "an internal network has no egress");
 }
 
 #[test]
-fn ipv6_is_given_published_and_left_under_the_hosts_address() {
+fn ports_are_published_over_ipv6() {
     let (_lan, host, client, _, _) = with_client("six", 4);
     let _ = host.cmd("ip").args(["-6", "addr", "add", "2001:db8::1/64", "dev", "eth0", "nodad"]).ok();
     let _ = client.cmd("ip").args(["-6", "addr", "add", "2001:db8::2/64", "dev", "eth0", "nodad"]).ok();
@@ -241,7 +244,7 @@ fn ipv6_is_given_published_and_left_under_the_hosts_address() {
 }
 
 #[test]
-fn names_and_aliases_resolve_while_their_containers_live_and_the_resolver_goes_with_the_last() {
+fn names_and_aliases_resolve_and_the_resolver_exits_with_the_last_container() {
     let host = host("names");
     let _ = host.shoal(["network", "create", "web"]).ok();
     let one = run(&host, &["--network", "web", "--name", "one", "--network-alias", "api"]);
@@ -262,7 +265,7 @@ fn names_and_aliases_resolve_while_their_containers_live_and_the_resolver_goes_w
     let named = run(&host, &["--network", "web", "--name", "three", "--hostname", "database"]);
     assert_eq!(dig(&two, &["+short", "database"]).trim(), named.ip(&host, "web").to_string());
     let _ = host.shoal(["rm", "-f", "three"]).ok();
-    // From inside, as programs do it.
+    // Also resolve through the container's own `resolv.conf`.
     assert!(host.shoal(["exec", "two", "nslookup", "one"]).ok().contains(&one.ip(&host, "web").to_string()));
     let _ = host.shoal(["rm", "-f", "one"]).ok();
     assert_eq!(dig(&two, &["+short", "api"]).trim(), two.ip(&host, "web").to_string());
@@ -291,7 +294,7 @@ fn a_network_keeps_its_mtu_when_its_last_container_has_gone() {
 }
 
 #[test]
-fn a_resolver_tells_strangers_nothing() {
+fn resolver_ignores_queries_from_other_networks() {
     let host = host("strangers");
     let _ = host.shoal(["network", "create", "web"]).ok();
     let one = run(&host, &["--network", "web", "--name", "one"]);
@@ -311,12 +314,12 @@ fn a_resolver_tells_strangers_nothing() {
 }
 
 #[test]
-fn a_container_asks_by_the_network_where_only_the_host_can_ask() {
+fn dns_is_forwarded_to_a_server_on_the_hosts_loopback() {
     let host = host("loopback");
     let conf = host.root().join("resolv.conf");
-    std::fs::write(&conf, "nameserver 127.0.0.1\n").expect("ours");
-    // A server on the host's loopback that answers everything with one address.
-    let socket = at(&host.netns_path(), || UdpSocket::bind("127.0.0.1:53")).expect("free");
+    std::fs::write(&conf, "nameserver 127.0.0.1\n").expect("the test has permission");
+    // Start a DNS server on the host's loopback that answers every query with 192.0.2.77.
+    let socket = at(&host.netns_path(), || UdpSocket::bind("127.0.0.1:53")).expect("the name or port is unused");
     let _ = std::thread::spawn(move || {
         let mut bytes = [0; 512];
         while let Ok((length, client)) = socket.recv_from(&mut bytes) {
@@ -349,7 +352,8 @@ fn a_running_container_is_connected_and_disconnected() {
     assert!(ask(&web.netns, address, 80).is_some());
     let _ = host.shoal(["network", "connect", "back", "web"]).run().expect_failure();
     let _ = host.shoal(["network", "rm", "back"]).run().expect_failure();
-    // Names come and go with the networks, also from inside, and what the container wrote down itself stays.
+    // Name resolution follows connect and disconnect. The container's own edits to `/etc/hosts` are
+    // kept.
     let _ = host.shoal(["exec", "web", "sh", "-c", "echo 192.0.2.7 mine >> /etc/hosts"]).ok();
     let asked = || host.shoal(["exec", "web", "nslookup", "db"]).run().stdout;
     assert!(asked().contains(&address.to_string()), "{}", asked());
@@ -363,7 +367,7 @@ fn a_running_container_is_connected_and_disconnected() {
 }
 
 #[test]
-fn a_flushed_ruleset_comes_back_by_reload() {
+fn reload_restores_a_flushed_ruleset() {
     let (_lan, host, client, address, _) = with_client("reload", 5);
     let web = run(&host, &["-p", "8080:80"]);
     web.serve_tcp(80, "web");
@@ -374,11 +378,11 @@ fn a_flushed_ruleset_comes_back_by_reload() {
 }
 
 #[test]
-fn a_host_is_no_router_between_its_own_interfaces_because_of_containers() {
+fn containers_do_not_turn_the_host_into_a_router() {
     let (_lan, host, client, address, other) = with_client("router", 7);
     let (far_lan, far) = (Lan::new(77, 8), Host::new("far"));
     let (inner, outer) = (Host::new("cable"), far_lan.plug(&far));
-    // A second interface of the host, on the far switch.
+    // Give the host a second interface, connected to the other switch.
     let _ = inner.cmd("ip").args(["link", "add", "eth1", "type", "veth", "peer", "name", "eth0"]).ok();
     let _ = inner.cmd("ip").args(["link", "set", "eth1", "netns", &host.netns]).ok();
     let _ = inner.cmd("ip").args(["link", "set", "eth0", "netns", &far_lan.switch().netns]).ok();
@@ -393,22 +397,23 @@ fn a_host_is_no_router_between_its_own_interfaces_because_of_containers() {
         ping.args(["ping", "-c", "1", "-W", "3", &address.to_string()]).run().status.success()
     };
     let _ = forwarding("1");
-    assert!(reaches(&client.netns_path(), outer), "the way is there");
+    assert!(reaches(&client.netns_path(), outer), "the route must work with forwarding on");
     let _ = forwarding("0");
-    // What comes in by this one alone is led on already; what comes in by the other is not, wherever it wants to.
+    // Forwarding is already enabled on eth1. That must not allow forwarding from eth0.
     let _ = host.cmd("sysctl").args(["-w", "net.ipv4.conf.eth1.forwarding=1"]).ok();
     let boxed = run(&host, &[]);
     assert!(reaches(&boxed.netns, outer) && reaches(&boxed.netns, other), "containers go everywhere");
-    assert!(!reaches(&client.netns_path(), outer), "others do not go through");
+    assert!(!reaches(&client.netns_path(), outer), "other traffic must not be forwarded");
     for repair in [&["network", "reload"][..], &["run", "--rm", "localhost/net:1", "true"]] {
         let _ = host.cmd("nft").args(["flush", "ruleset"]).ok();
         let _ = host.shoal(repair).ok();
-        assert!(!reaches(&client.netns_path(), outer), "nor after {repair:?}");
+        assert!(!reaches(&client.netns_path(), outer), "traffic is forwarded after {repair:?}");
     }
-    // A hotspot, virtual machines, containers of others: whoever translates addresses wants to be a router.
+    // If other software (a hotspot, VMs, another engine) sets up NAT, its traffic must still be
+    // forwarded.
     let nat = "table ip nat { chain post { type nat hook postrouting priority 100; oifname eth1 masquerade; }; }";
     let _ = host.cmd("nft").arg(nat).ok();
-    assert!(reaches(&client.netns_path(), outer), "what somebody else leads goes through");
+    assert!(reaches(&client.netns_path(), outer), "traffic with foreign NAT must be forwarded");
 }
 
 #[test]
@@ -428,11 +433,11 @@ fn machines_on_a_bridge_of_the_host_reach_each_other_as_before() {
     let reaches = || machines[0].cmd("ping").args(["-c", "1", "-W", "2", "10.77.11.2"]).run().status.success();
     assert!(reaches());
     let _boxed = run(&host, &[]);
-    assert!(reaches(), "also where bridged frames are shown to the packet filter");
+    assert!(reaches(), "bridged traffic must pass, even with br_netfilter");
 }
 
 #[test]
-fn a_macvlan_gives_a_container_an_address_beside_the_host() {
+fn macvlan_container_gets_an_address_on_the_hosts_lan() {
     let (_lan, host, client, _, other) = with_client("macvlan", 9);
     let create = |parent: &str, name: &str| {
         let parent = format!("parent={parent}");
@@ -449,13 +454,13 @@ fn a_macvlan_gives_a_container_an_address_beside_the_host() {
     assert!(refused.stderr.contains("interface eth7"), "{}", refused.stderr);
     let _ = host.shoal(["rm", "-f", "box"]).ok();
     let _ = host.shoal(["network", "rm", "lan", "lost"]).ok();
-    assert!(host.cmd("ip").args(["-o", "link"]).ok().contains("eth0"), "the parent is the host's");
+    assert!(host.cmd("ip").args(["-o", "link"]).ok().contains("eth0"), "the parent interface must remain");
 }
 
 #[test]
-fn port_53_of_the_host_and_names_of_containers_get_along() {
+fn container_dns_works_when_host_port_53_is_in_use() {
     let (_lan, host, client, address, _) = with_client("port53", 10);
-    // A program of the host has it first.
+    // First, a program on the host occupies port 53.
     let server = at(&host.netns_path(), || (UdpSocket::bind("0.0.0.0:53"), TcpListener::bind("0.0.0.0:53")));
     let _ = host.shoal(["network", "create", "web"]).ok();
     let one = run(&host, &["--network", "web", "--name", "one"]);
@@ -466,7 +471,8 @@ fn port_53_of_the_host_and_names_of_containers_get_along() {
     };
     known("one", &one);
     let _ = host.shoal(["rm", "-f", "one"]).ok();
-    // Then a container publishes it, once beside a resolver that had to listen elsewhere, once beside one that has port 53.
+    // Then a container publishes port 53: first with the resolver on a fallback port, then with the
+    // resolver on port 53.
     drop(server);
     for name in ["three", "four"] {
         let dns = run(&host, &["--network", "web", "--name", name, "-p", "53:53/udp", "-p", "53:53"]);
@@ -481,16 +487,16 @@ fn port_53_of_the_host_and_names_of_containers_get_along() {
 }
 
 #[test]
-fn a_foreign_drop_policy_is_named_with_the_rule_to_add() {
+fn foreign_drop_policy_is_reported_with_the_rule_to_add() {
     let host = host("foreign");
     let _ = host.cmd("nft").args(["add", "table", "ip", "filter"]).ok();
     let chain = "{ type filter hook forward priority 0 ; policy drop ; }";
     let _ = host.cmd("nft").args(["add", "chain", "ip", "filter", "FORWARD", chain]).ok();
     let told = host.shoal(["run", "--rm", "localhost/net:1", "true"]).run().expect_success();
     assert!(told.stderr.contains("iptables -I FORWARD"), "{}", told.stderr);
-    assert!(!told.stderr.contains("dport 53"), "nobody asks the host: {}", told.stderr);
+    assert!(!told.stderr.contains("dport 53"), "unexpected DNS hint: {}", told.stderr);
     let rules = host.cmd("nft").args(["list", "table", "ip", "filter"]).ok();
-    assert!(!rules.contains("accept"), "others' rules are theirs: {rules}");
+    assert!(!rules.contains("accept"), "foreign rules were modified: {rules}");
     let chain = "{ type filter hook input priority 0 ; policy drop ; }";
     let _ = host.cmd("nft").args(["add", "chain", "ip", "filter", "INPUT", chain]).ok();
     let _ = host.shoal(["network", "create", "names"]).ok();
@@ -510,13 +516,13 @@ fn an_interface_of_the_host_never_becomes_a_networks_bridge() {
         host.shoal(["network", "create", "-o", &option, network]).run()
     };
     let _ = bridge("lan0");
-    assert!(create("one", "lan0").expect_failure().stderr.contains("lan0 is an interface of this host"));
+    assert!(create("one", "lan0").expect_failure().stderr.contains("interface lan0 already exists"));
     let _ = create("one", "own0").expect_success();
     assert!(create("two", "own0").expect_failure().stderr.contains("network one"));
-    // Somebody makes one of that name before the first container does.
+    // Another program creates a bridge with that name before the network's first container starts.
     let _ = bridge("own0");
     let refused = host.shoal(["run", "--rm", "--network", "one", "localhost/net:1", "true"]).run().expect_failure();
-    assert!(refused.stderr.contains("not made for network one"), "{}", refused.stderr);
+    assert!(refused.stderr.contains("not created for network one"), "{}", refused.stderr);
     let _ = host.shoal(["network", "rm", "one"]).ok();
     let links = host.cmd("ip").args(["-o", "link"]).ok();
     assert!(links.contains("own0") && links.contains("lan0"), "{links}");
@@ -530,8 +536,8 @@ fn many_ports_are_published_in_one_go() {
     let took = before.elapsed();
     web.serve_tcp(20_321, "web");
     assert!(ask(&client.netns_path(), address, 20_321).is_some());
-    assert!(ask(&host.netns_path(), Ipv6Addr::LOCALHOST, 20_321).is_some(), "where the kernel cannot lead, too");
-    // One by one it was minutes.
+    assert!(ask(&host.netns_path(), Ipv6Addr::LOCALHOST, 20_321).is_some(), "::1 must be forwarded too");
+    // Publishing the ports one at a time used to take minutes.
     assert!(took < Duration::from_secs(20), "500 ports took {took:?}");
 }
 
@@ -544,7 +550,8 @@ fn volumes_keep_their_content_and_are_filled_from_the_image() {
     };
     let _ = sh("data:/d", "echo kept > /d/file");
     assert_eq!(sh("data:/d", "cat /d/file").trim(), "kept");
-    // /home of the image is filled in; the second container sees what the first changed.
+    // The volume is populated from the image's `/etc`. The second container sees the first one's
+    // change.
     assert!(sh("etc:/etc", "cat /etc/passwd; echo changed > /etc/passwd").contains("root:x:0:0"));
     assert_eq!(sh("etc:/etc", "cat /etc/passwd").trim(), "changed");
     assert_eq!(host.shoal(["volume", "ls", "-q"]).ok().lines().collect::<Vec<_>>(), ["data", "etc"]);
@@ -556,7 +563,7 @@ fn volumes_keep_their_content_and_are_filled_from_the_image() {
 }
 
 #[test]
-fn no_container_can_make_itself_the_way_out_for_others_or_for_the_host() {
+fn router_advertisements_from_containers_are_ignored() {
     let host = host("ra");
     let knob = |place: &[&str], interface: &str, name: &str| {
         let path = format!("/proc/sys/net/ipv6/conf/{interface}/{name}");
@@ -579,7 +586,7 @@ fn no_container_can_make_itself_the_way_out_for_others_or_for_the_host() {
 }
 
 #[test]
-fn the_way_out_and_the_ports_are_on_a_network_that_leads_out() {
+fn default_route_and_published_ports_use_a_non_internal_network() {
     let host = host("outward");
     for flags in [&["--internal", "inner"][..], &["front"], &["third"]] {
         let _ = host.shoal(["network", "create"]).args(flags).ok();
@@ -597,12 +604,12 @@ fn the_way_out_and_the_ports_are_on_a_network_that_leads_out() {
     };
     default("front");
     assert!(ask(&host.netns_path(), Ipv4Addr::LOCALHOST, 18080).is_some(), "published though the first is internal");
-    // The network that leads out goes, and another takes its place.
+    // Disconnecting the network that has the default route moves the route to another network.
     let _ = host.shoal(["network", "connect", "third", "box"]).ok();
     let _ = host.shoal(["network", "disconnect", "front", "box"]).ok();
     default("third");
     assert!(ask(&host.netns_path(), Ipv4Addr::LOCALHOST, 18080).is_some(), "published anew");
-    assert!(ask(&host.netns_path(), Ipv6Addr::LOCALHOST, 18080).is_some(), "also where the monitor leads");
+    assert!(ask(&host.netns_path(), Ipv6Addr::LOCALHOST, 18080).is_some(), "::1 must be forwarded too");
     let _ = host.shoal(["network", "disconnect", "third", "box"]).ok();
     assert!(!route().contains("default"));
     let _ = host.shoal(["network", "connect", "front", "box"]).ok();
@@ -610,7 +617,7 @@ fn the_way_out_and_the_ports_are_on_a_network_that_leads_out() {
 }
 
 #[test]
-fn what_connect_gave_is_kept_and_a_new_name_is_known_at_once() {
+fn connect_options_survive_restart_and_rename_updates_dns() {
     let host = host("kept");
     let _ = host.shoal(["network", "create", "--subnet", "10.92.0.0/24", "web"]).ok();
     let _ = run(&host, &["--name", "client", "--network", "web"]);
@@ -640,7 +647,7 @@ fn what_connect_gave_is_kept_and_a_new_name_is_known_at_once() {
 }
 
 #[test]
-fn a_resolver_that_is_killed_comes_back_by_itself() {
+fn killed_resolver_is_restarted() {
     let host = host("revive");
     let _ = host.shoal(["network", "create", "web"]).ok();
     let one = run(&host, &["--name", "one", "--network", "web"]);
@@ -652,9 +659,10 @@ fn a_resolver_that_is_killed_comes_back_by_itself() {
         let value: serde_json::Value = serde_json::from_slice(&text).ok()?;
         i32::try_from(value["pid"].as_i64()?).ok()
     };
-    let first = eventually("it says who it is", PATIENCE, process);
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(first), nix::sys::signal::Signal::SIGKILL).expect("ours");
-    eventually("another has taken its place", PATIENCE, || process().filter(|pid| *pid != first));
+    let first = eventually("the resolver writes its PID file", PATIENCE, process);
+    nix::sys::signal::kill(nix::unistd::Pid::from_raw(first), nix::sys::signal::Signal::SIGKILL)
+        .expect("the test has permission");
+    eventually("a new resolver is running", PATIENCE, || process().filter(|pid| *pid != first));
     let address = one.ip(&host, "web").to_string();
     eventually("names are known", PATIENCE, || {
         host.shoal(["exec", "two", "nslookup", "one"]).run().stdout.contains(&address).then_some(())
@@ -662,7 +670,7 @@ fn a_resolver_that_is_killed_comes_back_by_itself() {
 }
 
 #[test]
-fn ipv6_of_the_host_leads_to_containers_without_it_and_loopback_to_all() {
+fn host_ipv6_and_loopback_reach_containers_with_and_without_ipv6() {
     let host = host("forward");
     let plain = run(&host, &["--name", "plain", "-p", "8080:80", "-p", "5353:53/udp", "-p", "[::1]:8081:80"]);
     plain.serve_tcp(80, "plain");
@@ -684,7 +692,8 @@ fn ipv6_of_the_host_leads_to_containers_without_it_and_loopback_to_all() {
     assert!(said.starts_with("plain ") && port == 5353, "{said} from {port}");
     let _ = host.cmd("ip").args(["-6", "addr", "add", "fd99::1/64", "dev", "lo"]).ok();
     assert!(ask(&netns, "fd99::1".parse::<Ipv6Addr>().expect("an address"), 8080).is_some());
-    // Other programs find them taken, and a container that has IPv6 is led to by the kernel, but for loopback.
+    // Other programs cannot bind the published port. For a container with IPv6, the kernel forwards
+    // all connections except those to loopback.
     assert!(at(&netns, || TcpListener::bind((Ipv6Addr::LOCALHOST, 8081)).is_err()));
     let _ =
         host.shoal(["network", "create", "--ipv6", "--subnet", "10.94.0.0/24", "--subnet", "fd94::/64", "six"]).ok();

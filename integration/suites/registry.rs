@@ -1,5 +1,6 @@
-//! Registries and their clients: ours under docker, podman, skopeo, buildah and ctr; our client against docker-registry;
-//! cut connections, killed processes, full disks. Everything on loopback, in folders that go with the test.
+//! Registry tests: shoal's server with docker, podman, skopeo, buildah and ctr, and shoal's client
+//! with docker-registry. Also covers dropped connections, killed processes and full disks. All
+//! servers run on loopback.
 
 #[path = "registry/archives.rs"]
 mod archives;

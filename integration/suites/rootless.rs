@@ -1,6 +1,7 @@
-//! The runtime without root: with subordinate ids, with a single id and no helper, and inside an unprivileged container.
+//! Tests the runtime without root: with subordinate ids, with a single id, and nested in an
+//! unprivileged container.
 //!
-//! A user of the test's own is made and removed again; everything it runs is started through setpriv(1).
+//! The tests create temporary accounts and run commands as them with setpriv(1).
 
 use integration::bundle::Bundle;
 use integration::{Cmd, Outcome, Scratch, binaries, eventually};
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(20);
 
-/// An account that exists as long as this value; Debian's useradd gives it subordinate ids.
+/// A user account that is deleted on drop. Debian's useradd assigns it subordinate ids.
 struct User {
     name: String,
     uid: u32,
@@ -25,7 +26,7 @@ impl User {
         Self { uid: id("-u"), gid: id("-g"), name }
     }
 
-    /// The first subordinate id in `file`.
+    /// Returns the start and length of the user's subordinate id range in `file`.
     fn subordinate(&self, file: &str) -> (u32, u32) {
         let text = std::fs::read_to_string(file).expect("uidmap is installed");
         let line = text.lines().find_map(|line| line.strip_prefix(&format!("{}:", self.name)));
@@ -33,13 +34,13 @@ impl User {
         (first.parse().expect("a number"), count.parse().expect("a number"))
     }
 
-    /// A command of this user, in an environment of `env` alone.
+    /// Returns a command that runs as this user, with only the variables in `env`.
     fn cmd(&self, env: &[&str], program: &Path) -> Cmd {
         let ids = [format!("--reuid={}", self.uid), format!("--regid={}", self.gid), "--clear-groups".into()];
         Cmd::new("setpriv").args(ids).args(["/usr/bin/env", "-i"]).args(env).arg(program)
     }
 
-    /// Gives everything below `path` to this user.
+    /// Recursively changes the owner of `path` to this user.
     fn own(&self, path: &Path) {
         let _ = Cmd::new("chown").args(["-R", "-h", &format!("{}:{}", self.uid, self.gid)]).arg(path).ok();
     }
@@ -51,7 +52,8 @@ impl Drop for User {
     }
 }
 
-/// A bundle of the user's, with the runtime beside it (the folder of built binaries may be closed to others).
+/// A bundle owned by the test user, and a copy of the runtime in case the user cannot access the
+/// build directory.
 struct Place {
     bundle: Bundle,
     state: Scratch,
@@ -80,11 +82,11 @@ impl Place {
     }
 }
 
-/// Maps root inside to the user, and nobody else.
+/// Configures a single id mapping, from the container's root to `user`.
 fn single(config: &mut Value, user: &User) {
     config["linux"]["uidMappings"] = json!([{"containerID": 0, "hostID": user.uid, "size": 1}]);
     config["linux"]["gidMappings"] = json!([{"containerID": 0, "hostID": user.gid, "size": 1}]);
-    // The group of terminals is not mapped.
+    // Remove `gid=5`, because the tty group is not mapped.
     for mount in config["mounts"].as_array_mut().expect("a list") {
         if let Some(options) = mount["options"].as_array_mut() {
             options.retain(|option| option != "gid=5");
@@ -97,7 +99,8 @@ fn lifecycle(place: &Place, user: &User, env: &[&str], id: &str) {
     let run = |args: &[&str]| place.run(user, env, args);
     let _ = run(&["create", id]).expect_success();
     assert_eq!(run(&["exec", id, "cat", "/etc/hostname"]).expect_success().stdout, "before its start\n");
-    // It is the runtime until then, with what the caller's environment holds.
+    // Before `start`, PID 1 is still the runtime. Its environment is the caller's and must not be
+    // readable.
     let _ = run(&["exec", id, "cat", "/proc/1/environ"]).expect_failure();
     let _ = run(&["start", id]).expect_success();
     let state: Value = serde_json::from_str(&run(&["state", id]).expect_success().stdout).expect("JSON");
@@ -141,7 +144,7 @@ fn subordinate_ids_are_mapped_by_the_helpers() {
 }
 
 #[test]
-fn ids_of_others_are_refused_with_the_way_out() {
+fn mapping_foreign_ids_fails_with_a_hint() {
     let user = User::new("greedy");
     let mut place = Place::new(&user, &["probe", "true"]);
     place.bundle.config["linux"]["uidMappings"] = json!([{"containerID": 0, "hostID": 0, "size": 1}]);
@@ -153,13 +156,13 @@ fn ids_of_others_are_refused_with_the_way_out() {
 }
 
 #[test]
-fn the_default_root_of_a_user_must_be_the_users_own() {
+fn default_state_directory_must_be_owned_by_the_user() {
     let user = User::new("root");
     let place = Place::new(&user, &["probe", "true"]);
     let root = PathBuf::from(format!("/tmp/shoal-runtime-{}", user.uid));
     let list = || user.cmd(&[], &place.runtime).args(["list", "-q"]).run();
     user.own(place.state.path());
-    // Somebody else was there first.
+    // Another user has already created the directory.
     std::fs::create_dir(&root).expect("nobody uses this id");
     let refused = list();
     std::fs::remove_dir(&root).expect("made above");
@@ -172,7 +175,7 @@ fn the_default_root_of_a_user_must_be_the_users_own() {
 }
 
 #[test]
-fn it_runs_inside_an_unprivileged_container() {
+fn runtime_works_inside_an_unprivileged_container() {
     let inner = "/inner";
     let script = "cd /inner && /inner/shoal-runtime --root /tmp/state run nested; echo code $?; \
                   /inner/shoal-runtime --root /tmp/state list -q";
@@ -182,7 +185,7 @@ fn it_runs_inside_an_unprivileged_container() {
     outer.config["linux"]["uidMappings"] = map.clone();
     outer.config["linux"]["gidMappings"] = map;
     outer.config["linux"]["namespaces"].as_array_mut().expect("a list").push(json!({"type": "user"}));
-    // What is hidden of a procfs is hidden from containers inside too: then the kernel gives them none.
+    // The kernel refuses to mount a nested procfs if parts of the outer one are masked.
     for list in ["maskedPaths", "readonlyPaths"] {
         outer.config["linux"][list] = json!([]);
     }
@@ -202,9 +205,10 @@ fn it_runs_inside_an_unprivileged_container() {
     let _ = Cmd::new("chown").args(["-R", "-h", &format!("{first}:{first}")]).arg(outer.rootfs()).ok();
     let _ = Cmd::new("chown").args(["-R", "-h", &format!("{0}:{0}", first + 1000)]).arg(&folder).ok();
     std::fs::set_permissions(outer.rootfs().join("tmp"), std::os::unix::fs::PermissionsExt::from_mode(0o1777))
-        .expect("ours");
-    // The root of the container must be able to walk to its root file system.
-    std::fs::set_permissions(outer.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("ours");
+        .expect("the test has permission");
+    // The container's root user needs search permission on the path to its rootfs.
+    std::fs::set_permissions(outer.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))
+        .expect("the test has permission");
     outer.write();
     let state = Scratch::new("state");
     let outcome = Cmd::new(binaries::runtime()).arg("--root").arg(state.path()).arg("run").arg("--bundle");
@@ -213,7 +217,8 @@ fn it_runs_inside_an_unprivileged_container() {
     assert_eq!(lines, ["0", "0       1000          1", "code 5"], "{}", outcome.stderr);
 }
 
-/// CVE-2023-25809: without a cgroup namespace the container sees the cgroup its caller is in, and must not write to it.
+/// CVE-2023-25809: without a cgroup namespace the container sees the cgroup its caller is in, and
+/// must not write to it.
 #[test]
 fn without_a_cgroup_namespace_the_callers_cgroup_is_read_only() {
     let user = User::new("cg");
@@ -221,7 +226,7 @@ fn without_a_cgroup_namespace_the_callers_cgroup_is_read_only() {
     let mut place = Place::new(&user, &["sh", "-c", script]);
     let mount = json!({"destination": "/sys/fs/cgroup", "type": "cgroup", "source": "cgroup", "options": ["nosuid", "noexec", "nodev", "relatime"]});
     let _ = place.bundle.mount(mount);
-    // The caller's cgroup belongs to the user, as below a user's systemd.
+    // Delegate the caller's cgroup to the user, as a systemd user session does.
     let mut folders = Vec::new();
     for entry in std::fs::read_dir("/sys/fs/cgroup").expect("cgroups are mounted").flatten() {
         let folder = entry.path().join(format!("shoal-user-{}", std::process::id()));

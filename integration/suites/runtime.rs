@@ -1,8 +1,10 @@
-//! What an OCI runtime must do, asked of any runtime: `cargo test -p integration --test runtime -- [--runtime PATH] [--table]`.
+//! A conformance suite for any OCI runtime.
 //!
-//! Every case passes against Debian's `runc` (and `crun`, where it starts) unless its `differs` says why not; then ours is
-//! judged by the same code. `--table` runs all three and prints one line of JSON a case; `cargo xtask table runtime` makes
-//! the table of it.
+//! Usage: `cargo test -p integration --test runtime -- [--runtime PATH] [--table]`.
+//!
+//! Every case also passes with Debian's `runc` and, where it can run, `crun`, unless the case's
+//! `differs` list explains why not. `--table` runs all three runtimes and prints one JSON line per
+//! case, which `cargo xtask table runtime` turns into a table.
 
 #[path = "runtime/bad_input.rs"]
 mod bad_input;
@@ -104,7 +106,7 @@ fn all() -> Vec<Case> {
     .concat()
 }
 
-/// Reads the options of `--generated`; the peers are Debian's unless `--peer` names others.
+/// Parses the options of `--generated`. Without `--peer`, shoal is compared with runc and crun.
 fn generated(ours: &[String]) -> Option<generated::Generated> {
     let values = |name: &str| {
         let prefix = format!("{name}=");
@@ -121,7 +123,7 @@ fn generated(ours: &[String]) -> Option<generated::Generated> {
     Some(generated::Generated { count, seed: number("--seed").unwrap_or(1), ours, peers, user })
 }
 
-/// Takes our own options out of the command line; the rest is libtest's.
+/// Splits the arguments into this suite's own options and those for libtest.
 fn split(args: Vec<String>) -> (Vec<String>, Vec<String>) {
     let mut ours = Vec::new();
     let mut libtest = Vec::new();
@@ -150,7 +152,8 @@ fn judge(case: &Case, subject: &Subject) -> Result<(), String> {
     })
 }
 
-/// One line of JSON a case: why each runtime fails it (null where it passes), and the known differences.
+/// Runs the cases with all three runtimes and prints one JSON line per case, with each runtime's
+/// failure (`null` if it passed) and the known differences.
 fn table(cases: &[Case], filter: &str) -> std::process::ExitCode {
     std::panic::set_hook(Box::new(|_| {}));
     let subjects = [

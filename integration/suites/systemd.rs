@@ -1,7 +1,7 @@
-//! The runtime under a running systemd, and with a CRIU whose kernel it knows: what the host of the other suites has not.
+//! Tests that need a running systemd or a kernel that CRIU supports.
 //!
-//! Every test here is ignored by itself and runs in the machine of `cargo xtask vm --systemd`, which
-//! `suites/vm.rs` boots once for all of them.
+//! They are ignored by default. `suites/vm.rs` runs them all in one VM, with
+//! `cargo xtask vm --systemd`.
 
 use integration::bundle::Bundle;
 use integration::{Cmd, Outcome, Scratch, binaries, eventually};
@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Emulated processors are slow.
+/// Timeout for a state change. It is long because the VM's CPUs are emulated.
 const SOON: Duration = Duration::from_secs(240);
 
-/// A container in a state folder of its own; dropped, it is deleted by force.
+/// A container with its own state directory, force-deleted on drop.
 struct Container {
     bundle: Bundle,
     root: Scratch,
@@ -52,7 +52,7 @@ impl Drop for Container {
     }
 }
 
-/// The value of one property of a unit, as systemd's clients see it.
+/// Returns a property of a unit, as printed by `systemctl show`.
 fn property(unit: &str, name: &str) -> String {
     Cmd::new("systemctl").args(["show", "--property", name, "--value", unit]).ok().trim().to_owned()
 }
@@ -98,7 +98,8 @@ fn a_container_is_a_scope_with_its_limits_from_start_to_delete() {
     let cgroup = cgroup_of(&unit);
     assert_eq!(file(&cgroup, "cgroup.procs"), container.state()["pid"].to_string());
     assert_eq!(file(&cgroup, "memory.max"), "67108864");
-    // A reload makes systemd write what it knows; it must know the same.
+    // On reload, systemd rewrites the cgroup files from the unit's properties. The limit must
+    // survive that.
     let _ = Cmd::new("systemctl").arg("daemon-reload").ok();
     assert_eq!(file(&cgroup, "memory.max"), "67108864");
     let id = container.id();
@@ -119,7 +120,7 @@ fn a_container_is_a_scope_with_its_limits_from_start_to_delete() {
 
 #[test]
 #[ignore = "needs a running systemd: suites/vm.rs runs it in cargo xtask vm --systemd"]
-fn a_unit_that_somebody_has_is_refused_and_left_alone() {
+fn unit_name_in_use_is_rejected_and_left_running() {
     let (first, unit) = limited("taken");
     let _ = first.launch().expect_success();
     let (second, _) = limited("taken");
@@ -141,7 +142,7 @@ fn a_scope_stopped_by_systemd_is_a_stopped_container() {
     assert_eq!(property(&unit, "LoadState"), "not-found");
 }
 
-/// A container that counts in a file of its root file system.
+/// Returns a container that keeps incrementing a counter in `/tmp/count`.
 fn counter() -> Container {
     let script = "i=0; while :; do i=$((i+1)); echo $i > /tmp/count; sleep 0.1; done";
     Container::new(&[], &["sh", "-c", script])
@@ -176,7 +177,7 @@ fn restore(container: &Container, images: &Path) {
 
 #[test]
 #[ignore = "needs a kernel that CRIU knows: suites/vm.rs runs it in cargo xtask vm --systemd"]
-fn a_checkpoint_goes_on_where_it_stopped() {
+fn restored_container_resumes_from_its_checkpoint() {
     let container = counter();
     let images = Scratch::new("images");
     let _ = container.launch().expect_success();
@@ -192,7 +193,7 @@ fn a_checkpoint_goes_on_where_it_stopped() {
 
 #[test]
 #[ignore = "needs a kernel that CRIU knows: suites/vm.rs runs it in cargo xtask vm --systemd"]
-fn a_checkpoint_can_leave_it_running_and_build_on_an_earlier_one() {
+fn checkpoint_supports_pre_dump_and_leave_running() {
     let container = counter();
     let images = Scratch::new("images");
     let _ = container.launch().expect_success();
@@ -206,7 +207,8 @@ fn a_checkpoint_can_leave_it_running_and_build_on_an_earlier_one() {
     assert!(pages("second") < pages("first"), "{} {}", pages("second"), pages("first"));
 }
 
-/// An account with a manager of its own, as a login gives it; gone with the machine.
+/// A user account with a running systemd user manager. It needs no cleanup, because the VM is
+/// discarded.
 struct Session {
     uid: u32,
     gid: u32,
@@ -226,7 +228,7 @@ impl Session {
         PathBuf::from(format!("/run/user/{}", self.uid))
     }
 
-    /// A command as this user, outside every unit of the user's.
+    /// Returns a command that runs as this user, outside the user's systemd units.
     fn outside(&self, program: &str) -> Cmd {
         Cmd::new("setpriv")
             .args([format!("--reuid={}", self.uid), format!("--regid={}", self.gid), "--clear-groups".into()])
@@ -235,7 +237,7 @@ impl Session {
             .arg(program)
     }
 
-    /// A command in a service of the user's manager, where a shell of the user would run.
+    /// Returns a command that runs in a transient service of the user's systemd manager.
     fn inside(&self, program: &Path) -> Cmd {
         self.outside("systemd-run").args(["--user", "--pipe", "--wait", "--quiet", "--collect", "--"]).arg(program)
     }
@@ -265,7 +267,7 @@ fn a_user_with_a_session_gets_scopes_of_the_users_manager() {
     linux["gidMappings"] = json!([{"containerID": 0, "hostID": session.gid, "size": 1}]);
     for mount in bundle.config["mounts"].as_array_mut().expect("a list") {
         if let Some(options) = mount["options"].as_array_mut() {
-            // The group of terminals is not mapped.
+            // Remove `gid=5`, because the tty group is not mapped.
             options.retain(|option| option != "gid=5");
         }
     }
@@ -298,7 +300,7 @@ fn a_user_with_a_session_gets_scopes_of_the_users_manager() {
     assert_eq!(session.property(unit, "ActiveState"), "inactive");
 }
 
-/// A service unit of this machine; dropped, it is gone.
+/// A systemd service that is stopped and removed on drop.
 struct Unit(&'static str);
 
 impl Unit {
@@ -318,7 +320,7 @@ impl Drop for Unit {
 
 #[test]
 #[ignore = "needs a running systemd: suites/vm.rs runs it in cargo xtask vm --systemd"]
-fn a_container_with_the_unit_that_is_generated_is_a_service_like_others() {
+fn generated_unit_starts_and_stops_the_container() {
     let scratch = Scratch::new("service");
     let image = integration::image::Builder::busybox("localhost/unit:1").archive_in(scratch.path());
     let shoal = |args: &[&str]| {

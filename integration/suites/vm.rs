@@ -1,8 +1,7 @@
-//! The runtime suite on pure cgroup v2 and an older kernel (6.1), the systemd suite, and labels by AppArmor and SELinux: one boot
-//! of a virtual machine for each.
+//! Runs other suites in virtual machines with `xtask vm`: the runtime suite on pure cgroup v2 with
+//! Linux 6.1, the systemd suite, and the AppArmor and SELinux suites.
 //!
-//! In: the suites' own test binaries, run inside by `xtask vm`. What the small machine's kernel has not is named here, and
-//! the runtime must say so in words.
+//! The VM's kernel lacks some features. The runtime must report each with a clear error.
 
 use integration::{Cmd, binaries};
 use std::io::Write;
@@ -10,13 +9,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
 use std::time::Duration;
 
-/// The machine is slow where it is shared; a hang is longer than this.
+/// Timeout for one VM run, long enough for a heavily loaded host.
 const DEADLINE: Duration = Duration::from_secs(1_000);
 
 /// The parts of the suite that depend on the kernel and on cgroups.
 const PARTS: [&str; 4] = ["cgroups::", "lifecycle::", "namespaces::", "exec::"];
 
-/// What the machine's kernel lacks: the case, and what the runtime must say about it, if the case gets that far.
+/// Cases that fail because the VM's kernel lacks a feature, each with the expected error text.
 const ABSENT: [(&str, &str); 5] = [
     ("namespaces::a_time_namespace_has_its_offsets", "this host lacks namespaces of the kind time"),
     ("cgroups::cpuset_is_set", "create a cgroup of the cpuset controller on this host"),
@@ -25,11 +24,11 @@ const ABSENT: [(&str, &str); 5] = [
         "namespaces::an_idmapped_bind_takes_the_map_of_a_joined_user_namespace",
         "this host lacks id-mapped mounts of this file system",
     ),
-    // The device is allowed, and no driver answers.
+    // Access is allowed, but the kernel has no FUSE driver (ENODEV).
     ("cgroups::an_allowed_device_can_be_opened", "/dev/mine errno 19"),
 ];
 
-/// The newest build of a suite.
+/// Builds a test suite and returns the path of its executable.
 fn suite(name: &str) -> PathBuf {
     let top = Path::new(env!("CARGO_MANIFEST_DIR"));
     let args = ["test", "-q", "-p", "integration", "--test", name, "--no-run", "--message-format", "json"];
@@ -41,11 +40,12 @@ fn suite(name: &str) -> PathBuf {
     executables.next().expect("cargo names the executable of the suite")
 }
 
-/// The machine whose processors are emulated takes all there are: beside it no other runs.
+/// Lets the emulated VM, which needs all cores, run alone. It takes the write lock, and other VMs
+/// take read locks.
 static CORES: RwLock<()> = RwLock::new(());
 
 #[test]
-fn the_runtime_suite_holds_on_pure_cgroup_v2() {
+fn runtime_suite_passes_on_pure_cgroup_v2() {
     let _some = CORES.read().unwrap_or_else(PoisonError::into_inner);
     let suite = suite("runtime");
     let suite = suite.display();
@@ -80,8 +80,8 @@ fn scopes_and_checkpoints_work_under_a_running_systemd() {
         .deadline(DEADLINE)
         .run();
     if let Some(reason) = outcome.stderr.lines().find(|line| line.contains("no kernel for the machine")) {
-        // Not by `eprintln`, whose words are kept back of a test that does not fail.
-        writeln!(std::io::stderr(), "the systemd suite is not run: {reason}").expect("somebody listens");
+        // Write to stderr directly, because libtest hides `eprintln!` output of passing tests.
+        writeln!(std::io::stderr(), "the systemd suite is not run: {reason}").expect("stderr is writable");
         return;
     }
     assert!(outcome.status.success(), "{}\n{}", outcome.stdout, outcome.stderr);
@@ -113,14 +113,14 @@ fn containers_are_kept_apart_by_selinux() {
 }
 
 #[test]
-fn monitors_outlive_the_end_of_memory_and_probes_are_ended_on_pure_cgroup_v2() {
+fn oom_protection_and_health_check_cleanup_work_on_pure_cgroup_v2() {
     let _some = CORES.read().unwrap_or_else(PoisonError::into_inner);
-    // With a module the machine has the file system of containers.
+    // `--lsm` selects a VM that supports the file system that containers need.
     let outcome = Cmd::new(env!("CARGO"))
         .args(["run", "-q", "-p", "xtask", "--", "vm", "--lsm", "apparmor", "--"])
         .arg(suite("engine"))
-        .args(["--include-ignored", "--exact", "limits::a_monitor_and_a_node_outlive_the_end_of_memory"])
-        .arg("probes::nothing_that_a_probe_has_started_outlives_it")
+        .args(["--include-ignored", "--exact", "limits::monitor_and_node_survive_memory_exhaustion"])
+        .arg("probes::children_of_a_health_check_do_not_outlive_it")
         .folder(Path::new(env!("CARGO_MANIFEST_DIR")))
         .env("SHOAL_BIN_DIR", binaries::folder())
         .deadline(DEADLINE)

@@ -1,10 +1,11 @@
-//! The identity of the running system since its last start.
+//! The kernel's boot id.
 
 use std::sync::OnceLock;
 
-/// Returns the id of this boot, or `None` if the kernel does not tell it.
+/// Returns the id of the current boot, or `None` if it cannot be read.
 ///
-/// A record that was written under another id describes processes, mounts and interfaces that are gone.
+/// A record with a different boot id describes processes, mounts and interfaces that no longer
+/// exist.
 pub fn id() -> Option<&'static str> {
     static ID: OnceLock<Option<String>> = OnceLock::new();
     let read = || {
@@ -17,7 +18,7 @@ pub fn id() -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_id_is_one_line_and_stays() {
+    fn boot_id_is_trimmed_and_stable() {
         let id = super::id().expect("Linux has one");
         assert!(!id.contains(char::is_whitespace));
         assert_eq!(Some(id), super::id());

@@ -1,28 +1,31 @@
-//! File descriptors: those that a process inherits or receives, and those that tell of events.
+//! Helpers for closing and receiving file descriptors, and for inotify and eventfd.
 #![expect(unsafe_code, reason = "I2: this crate makes the system calls of the others")]
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
-/// Closes what the caller had open beyond the first three descriptors and did not mean for this process: it would stay open for
-/// as long. To be called first of all, before anything is opened. `close_range(2)`
+/// Closes all inherited descriptors except stdin, stdout and stderr, using `close_range(2)`. Must
+/// be called before the process opens anything.
 pub fn close_inherited() {
-    // SAFETY: nothing of this process is open yet, so no descriptor that is closed has an owner here. A kernel without the call
-    // leaves them open.
+    // SAFETY: the process has not opened anything yet, so no Rust value owns these descriptors. On
+    // kernels without `close_range` they stay open.
     unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, 0) };
 }
 
-/// Gives the calling thread a table of files of its own, in which `keep` alone is left above standard error: as many files more as a
-/// process may have. The thread must own no other open file.
+/// Gives the calling thread a private descriptor table that holds only stdio and `keep`, so that
+/// the open-file limit applies to it separately.
+///
+/// The thread must not own any other descriptor.
 pub fn own_files(keep: BorrowedFd<'_>) -> io::Result<()> {
-    // What the handler of this signal writes to is a number of the other threads' table.
+    // Block SIGCHLD here, because its handler writes to a descriptor in the other threads' table.
     nix::sys::signal::SigSet::from(nix::sys::signal::Signal::SIGCHLD).thread_block()?;
     let keep = libc::c_uint::try_from(keep.as_raw_fd()).map_err(io::Error::other)?;
     for (first, last) in [(3, keep.saturating_sub(1)), (keep + 1, libc::c_uint::MAX)] {
         if first > last {
             continue;
         }
-        // SAFETY: the caller owns nothing that is closed, and the other threads keep the table that they have.
+        // SAFETY: the calling thread owns none of the closed descriptors, and other threads keep
+        // the original table.
         let answer = unsafe { libc::syscall(libc::SYS_close_range, first, last, libc::CLOSE_RANGE_UNSHARE) };
         if answer != 0 {
             return Err(io::Error::last_os_error());
@@ -31,7 +34,8 @@ pub fn own_files(keep: BorrowedFd<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Receives one descriptor over a unix socket, as `--console-socket` sends it; `None` when the message carries none.
+/// Receives one descriptor over a unix socket, as `--console-socket` sends it; `None` when the
+/// message carries none.
 pub fn receive_descriptor(socket: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
     use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
     let mut text = [0u8; 4096];
@@ -42,7 +46,8 @@ pub fn receive_descriptor(socket: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>>
     for part in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(descriptors) = part {
             for raw in descriptors {
-                // SAFETY: the kernel has just installed this descriptor for us; nobody else owns it.
+                // SAFETY: the kernel has just installed this descriptor for us; nobody else owns
+                // it.
                 let fd = unsafe { OwnedFd::from_raw_fd(raw) };
                 received.get_or_insert(fd);
             }
@@ -51,27 +56,27 @@ pub fn receive_descriptor(socket: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>>
     Ok(received)
 }
 
-/// Watches one directory or file for the events of `mask`. `inotify(7)`; reading the descriptor only empties it.
+/// Returns an `inotify(7)` descriptor that watches a file or directory for the events in `mask`.
 pub fn watch(path: &std::path::Path, mask: u32) -> io::Result<OwnedFd> {
     use std::os::unix::ffi::OsStrExt;
-    // SAFETY: takes one flag word.
+    // SAFETY: the call takes only an integer argument.
     let fd = owned(i64::from(unsafe { libc::inotify_init1(libc::IN_CLOEXEC | libc::IN_NONBLOCK) }))?;
     let path = std::ffi::CString::new(path.as_os_str().as_bytes())?;
-    // SAFETY: the path is a NUL-terminated string that lives over the call.
+    // SAFETY: the path is a NUL-terminated string that outlives the call.
     let answer = unsafe { libc::inotify_add_watch(fd.as_fd().as_raw_fd(), path.as_ptr(), mask) };
     if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(fd) }
 }
 
-/// A counter that the kernel raises: readable once something has happened. `eventfd(2)`
+/// Creates a non-blocking `eventfd(2)`, which is readable while its counter is non-zero.
 pub fn event_counter() -> io::Result<OwnedFd> {
-    // SAFETY: takes two integers.
+    // SAFETY: the call takes only integer arguments.
     owned(i64::from(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) }))
 }
 
 /// Takes ownership of the descriptor a system call returned.
 pub(crate) fn owned(answer: i64) -> io::Result<OwnedFd> {
     match RawFd::try_from(answer) {
-        // SAFETY: a non-negative answer is a descriptor that the kernel has just made for us.
+        // SAFETY: a non-negative return value is a new descriptor with no other owner.
         Ok(fd) if fd >= 0 => Ok(unsafe { OwnedFd::from_raw_fd(fd) }),
         _ => Err(io::Error::last_os_error()),
     }

@@ -1,6 +1,7 @@
-//! Files that are replaced whole: a reader sees the old content or the new one, also after a crash.
+//! Atomic file replacement. Readers see either the old contents or the new contents.
 //!
-//! The new content is written to a [`Draft`], a hidden file in the same folder, which is then renamed over the old file.
+//! The new content is written to a [`Draft`], a hidden file in the same folder, which is then
+//! renamed over the old file.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -9,28 +10,28 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Part of a replacement that has reached the disk when the call returns.
+/// The durability guarantee of a file replacement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durable {
-    /// Nothing. A power cut may leave an empty file.
+    /// No fsync. A power failure may leave an empty file.
     No,
-    /// The content. A power cut leaves the old file or the new one, never a torn one.
+    /// Syncs the file. A power failure leaves either the old file or the complete new one.
     Yes,
-    /// The content and the name. A power cut leaves the new file.
+    /// Syncs the file and its directory, so the new file survives a power failure.
     Named,
 }
 
-/// First part of the name of every draft.
+/// File name prefix of drafts.
 const DRAFT: &str = ".new";
 
-/// Returns whether a file of this name is a [`Draft`]. One whose process has died is never removed by
-/// itself.
+/// Returns true if `name` is the file name of a [`Draft`]. Drafts of crashed processes are not
+/// removed automatically.
 #[must_use]
 pub fn is_draft(name: &str) -> bool {
     name.strip_prefix(DRAFT).is_some_and(|rest| rest.starts_with('-'))
 }
 
-/// A new file that has not yet taken its target's place. Dropping it removes it.
+/// A temporary file that will replace a target file. It is deleted if dropped before that.
 #[derive(Debug)]
 pub struct Draft {
     /// The file to write to.
@@ -44,7 +45,7 @@ impl Draft {
     /// Creates an empty draft in the folder of `target`.
     ///
     /// # Errors
-    /// The folder does not exist or refuses new files.
+    /// Fails if the directory is missing or not writable.
     pub fn new(target: &Path) -> io::Result<Self> {
         Self::with_mode(target, 0o666)
     }
@@ -52,24 +53,24 @@ impl Draft {
     /// Creates an empty draft that only its owner may read, for keys and other secrets.
     ///
     /// # Errors
-    /// The folder does not exist or refuses new files.
+    /// Fails if the directory is missing or not writable.
     pub fn private(target: &Path) -> io::Result<Self> {
         Self::with_mode(target, 0o600)
     }
 
     fn with_mode(target: &Path, mode: u32) -> io::Result<Self> {
-        // Without the target's name, which may be as long as a name can be. `create_new` follows no link that somebody else
-        // left there.
+        // Do not include the target's name, which may already have the maximum length. `create_new`
+        // refuses to follow a planted symlink.
         let path = target.with_file_name(unique_name(DRAFT));
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(mode).open(&path)?;
         Ok(Self { file, path, target: target.to_owned(), is_placed: false })
     }
 
-    /// Renames the draft to its target, replacing a file that is there.
+    /// Renames the draft to its target, replacing any existing file.
     ///
     /// # Errors
-    /// The file system refuses to flush or to rename. The old file is then still there, unless only the folder could not be
-    /// flushed.
+    /// Fails if syncing or renaming fails. The old file is then intact, unless only the final
+    /// directory sync failed.
     pub fn place(mut self, durable: Durable) -> io::Result<()> {
         if durable != Durable::No {
             self.file.sync_all()?;
@@ -88,18 +89,18 @@ impl Drop for Draft {
     }
 }
 
-/// Replaces a file by `bytes`.
+/// Atomically replaces a file's contents with `bytes`.
 ///
 /// # Errors
-/// Those of [`Draft::new`] and [`Draft::place`], and a full disk.
+/// Fails if [`Draft::new`], the write or [`Draft::place`] fails.
 pub fn replace(path: &Path, bytes: &[u8], durable: Durable) -> io::Result<()> {
     fill(Draft::new(path)?, bytes, durable)
 }
 
-/// Replaces a file by `bytes` that only its owner may read.
+/// Like [`replace`], but makes the file readable only by its owner.
 ///
 /// # Errors
-/// Those of [`replace`].
+/// See [`replace`].
 pub fn replace_private(path: &Path, bytes: &[u8], durable: Durable) -> io::Result<()> {
     fill(Draft::private(path)?, bytes, durable)
 }
@@ -109,7 +110,7 @@ fn fill(mut draft: Draft, bytes: &[u8], durable: Durable) -> io::Result<()> {
     draft.place(durable)
 }
 
-/// Flushes the names in a folder to the disk.
+/// Syncs a directory's entries to disk.
 ///
 /// # Errors
 /// The folder cannot be opened or flushed.
@@ -117,9 +118,10 @@ pub fn sync_folder(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Returns a file name that no other process or thread uses: `prefix`, process, time and a counter.
+/// Returns a unique file name built from `prefix`, the PID, the time and a counter.
 ///
-/// The time tells apart processes with equal numbers in different containers that share a folder.
+/// The time distinguishes processes that have the same PID in different containers and share a
+/// directory.
 pub fn unique_name(prefix: &str) -> String {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let nanos = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos());
@@ -169,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_in_the_working_folder_lies_in_it() {
+    fn folder_of_a_bare_name_is_the_current_directory() {
         assert_eq!(folder(Path::new("state.json")), Path::new("."));
         assert_eq!(folder(Path::new("/a/b")), Path::new("/a"));
     }

@@ -1,7 +1,7 @@
-//! Safe functions over what Linux offers to a process.
+//! Safe wrappers around Linux system calls and netlink.
 //!
-//! In: plain values, paths and borrowed descriptors. Out: owned descriptors, bytes and `io::Result`. Nothing here decides
-//! anything, runs before it is called, or imports another crate of this workspace: the lean binaries link it.
+//! This crate contains no policy, runs no initialization code and depends on no other workspace
+//! crate, so that the small helper binaries can link it.
 
 pub mod boot;
 pub mod descriptor;

@@ -3,16 +3,16 @@
 
 use std::path::Path;
 
-/// Returns true if processor and kernel run programs of the 32-bit architecture below the host's own.
+/// Returns true if the CPU and kernel can run the 32-bit variant of the host's architecture.
 pub fn runs_32_bit() -> bool {
     match std::env::consts::ARCH {
-        // The kernel has this setting when it has the system calls of 32-bit programs.
+        // This sysctl exists only if the kernel supports 32-bit system calls.
         "x86_64" => Path::new("/proc/sys/abi/vsyscall32").exists(),
         "aarch64" => {
             const ASK: libc::c_ulong = 0xffff_ffff;
             const LINUX32: libc::c_ulong = 0x0008;
-            // SAFETY: personality(2) takes a number and changes how this thread sees the machine's name. The second call
-            // fails where the processor runs no 32-bit programs; the third brings the thread's own value back.
+            // SAFETY: personality(2) takes an integer and affects only this thread. The second call
+            // fails if the CPU cannot run 32-bit programs; the third restores the original value.
             unsafe {
                 let before = libc::personality(ASK);
                 let is_able = libc::personality(LINUX32) >= 0;

@@ -1,11 +1,11 @@
-//! Mounts, where `rustix` and `nix` lack a safe function.
+//! Mount operations for which `rustix` and `nix` have no safe wrapper.
 #![expect(unsafe_code, reason = "I2: this crate makes the system calls of the others")]
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-/// Maps the owners in a detached mount through a user namespace, with `recursive` also in the mounts below it.
-/// `mount_setattr(2)` MOUNT_ATTR_IDMAP
+/// Applies a user namespace's id mapping to a detached mount and, if `recursive`, to its submounts.
+/// See MOUNT_ATTR_IDMAP in `mount_setattr(2)`.
 pub fn set_idmap(mount: BorrowedFd<'_>, userns: BorrowedFd<'_>, recursive: bool) -> io::Result<()> {
     let attributes = libc::mount_attr {
         attr_set: libc::MOUNT_ATTR_IDMAP,
@@ -13,8 +13,8 @@ pub fn set_idmap(mount: BorrowedFd<'_>, userns: BorrowedFd<'_>, recursive: bool)
         propagation: 0,
         userns_fd: u64::try_from(userns.as_raw_fd()).map_err(io::Error::other)?,
     };
-    // SAFETY: both descriptors are borrowed over the call, the path is an empty C string, and the kernel reads as many bytes
-    // of the local structure as it is told.
+    // SAFETY: both descriptors outlive the call, the path is an empty C string, and the size
+    // matches `attributes`.
     let answer = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
@@ -28,8 +28,9 @@ pub fn set_idmap(mount: BorrowedFd<'_>, userns: BorrowedFd<'_>, recursive: bool)
     if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Gives the calling thread a mount namespace of its own, a copy of the process's. `unshare(2)` CLONE_NEWNS
+/// Moves the calling thread into a copy of its mount namespace, using `unshare(2)`.
 pub fn own_mounts() -> io::Result<()> {
-    // SAFETY: takes one integer. What the thread shares no more (root, working directory, mounts) is no memory of ours.
+    // SAFETY: the call takes only an integer. Unsharing the root, working directory and mounts does
+    // not affect memory.
     if unsafe { libc::unshare(libc::CLONE_NEWNS) } < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -1,5 +1,5 @@
-//! A netlink socket: sends what [`message::Buffer`] holds and reads the kernel's answers. In: a family, perhaps another
-//! network namespace. Out: acknowledgements, errors by message, dumps. Never starts a process.
+//! A blocking netlink socket that sends a [`message::Buffer`] and reads acknowledgements, errors
+//! and dumps.
 
 pub mod link;
 pub mod message;
@@ -19,21 +19,20 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
-/// `NLMSG_ERROR`.
 const NLMSG_ERROR: u16 = 2;
-/// `NLMSG_DONE`.
 const NLMSG_DONE: u16 = 3;
-/// `NLM_F_MULTI`.
+/// The `NLM_F_MULTI` flag, which marks a multipart reply.
 const MULTI: u16 = 2;
 /// Big enough for any message of a dump: the kernel fills at most 32 KiB a datagram.
 const RECEIVE_BYTES: usize = 64 * 1024;
 
-/// The sequence number of a transaction's frame.
+/// Sequence number of the message that begins an nf_tables batch.
 const FRAME: u32 = 1;
-/// How much may wait in the kernel: a thousand answers of 1 KiB each with what the kernel adds. Taken only as needed.
+/// Socket buffer size, enough for a thousand 1 KiB replies plus overhead. The kernel allocates it
+/// on demand.
 const BUFFER_BYTES: usize = 4 << 20;
 
-/// Which kernel subsystem a socket talks to.
+/// The kernel subsystem that a socket talks to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Family {
     /// Links, addresses, routes, rules.
@@ -61,7 +60,8 @@ impl Socket {
         };
         let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
         bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
-        // Room for an error to every message of a large transaction. Without the privilege the usual room has to do.
+        // Enlarge the buffers to fit an error for every message of a large transaction. Without
+        // CAP_NET_ADMIN, the default size stays.
         let _ = setsockopt(&fd, sockopt::RcvBufForce, &BUFFER_BYTES);
         let _ = setsockopt(&fd, sockopt::SndBufForce, &BUFFER_BYTES);
         Ok(Self { fd, buffer: vec![0; RECEIVE_BYTES] })
@@ -72,7 +72,7 @@ impl Socket {
         in_namespace(namespace, move || Self::open(family))?
     }
 
-    /// Lets a request fail after this time without an answer.
+    /// Sets the receive timeout.
     pub fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
         let seconds = i64::try_from(timeout.as_secs()).unwrap_or(i64::MAX);
         Ok(setsockopt(&self.fd, sockopt::ReceiveTimeout, &TimeVal::new(seconds, timeout.subsec_micros().into()))?)
@@ -96,8 +96,10 @@ impl Socket {
         first
     }
 
-    /// Sends an nf_tables transaction whose message `last` asks for an acknowledgement; returns (sequence number, errno) of
-    /// every message that failed, none when it was committed. A failure of the transaction itself has the number 1.
+    /// Sends an nf_tables transaction in which message `last` requests an acknowledgement.
+    ///
+    /// Returns the sequence number and errno of each failed message; an empty list means that the
+    /// transaction was committed. Sequence number 1 refers to the transaction as a whole.
     pub fn transaction(&mut self, buffer: &Buffer, last: u32) -> io::Result<Vec<(u32, i32)>> {
         self.send(buffer)?;
         let mut failed = Vec::new();
@@ -116,14 +118,14 @@ impl Socket {
         }
     }
 
-    /// Sends one request and returns every message of the answer: a dump to its end, or one object.
+    /// Sends a request and returns all reply messages, for either a dump or a single object.
     pub fn query(&mut self, buffer: &Buffer) -> io::Result<Vec<Message>> {
         self.send(buffer)?;
         let mut answers = Vec::new();
         loop {
             for message in self.receive()? {
                 match message.kind {
-                    // Its payload is the error that ended a dump early, or 0.
+                    // The payload is 0, or the error that aborted the dump.
                     NLMSG_DONE => {
                         let code = -(ne32(&message.payload, 0).cast_signed());
                         return if code <= 0 { Ok(answers) } else { Err(io::Error::from_raw_os_error(code)) };
@@ -170,10 +172,10 @@ impl Socket {
     }
 }
 
-/// Runs `work` in another network namespace, on a thread of its own that ends with it.
+/// Runs `work` on a temporary thread in another network namespace.
 ///
-/// A thread, because a process's own namespace must not change under its other parts; sockets that `work` opens stay in
-/// that namespace after it.
+/// Other threads keep their namespace. Sockets opened by `work` stay in the target namespace after
+/// it returns.
 pub fn in_namespace<T: Send>(namespace: &Path, work: impl FnOnce() -> T + Send) -> io::Result<T> {
     let target = File::open(namespace)?;
     std::thread::scope(|scope| {

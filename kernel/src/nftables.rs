@@ -1,8 +1,8 @@
-//! nf_tables messages: tables, chains, rules as lists of expressions, sets, maps and their elements, in one transaction. In:
-//! typed values. Out: bytes for a netlink socket. Never does I/O and knows no table of ours.
+//! Encodes nf_tables transactions (tables, chains, rules, sets, maps and elements) as netlink
+//! messages, without I/O.
 //!
-//! Written here because no crate with a licence and a reach that fit encodes maps, fib and numgen; `nft list ruleset` judges
-//! it in the tests. Source: `include/uapi/linux/netfilter/nf_tables.h`.
+//! No existing crate with a suitable licence supports maps, `fib` and `numgen`. The tests verify
+//! the encoding with `nft list ruleset`. Source: `include/uapi/linux/netfilter/nf_tables.h`.
 
 use crate::netlink::message::{APPEND, Buffer, CREATE, EXCL};
 use ipnet::IpNet;
@@ -26,12 +26,13 @@ const DELSETELEM: u16 = SUBSYSTEM | 14;
 
 /// `NFPROTO_INET`: one table for IPv4 and IPv6.
 pub const INET: u8 = 1;
-/// `NFPROTO_IPV4`.
+/// The IPv4 family (`NFPROTO_IPV4`).
 pub const IPV4: u8 = 2;
-/// `NFPROTO_IPV6`.
+/// The IPv6 family (`NFPROTO_IPV6`).
 pub const IPV6: u8 = 10;
 
-/// A type of a set's key or data, by the number that the `nft` program uses to print it, and its length in registers.
+/// The data type of a set's keys or values: the type id used by the `nft` program, and a length in
+/// bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Type {
     number: u32,
@@ -53,10 +54,11 @@ impl Type {
     pub const MARK: Self = Self { number: 19, bytes: 4 };
     /// An interface's name.
     pub const IFNAME: Self = Self { number: 41, bytes: 16 };
-    /// A plain number, as `numgen` makes.
+    /// An integer, as produced by `numgen`.
     pub const INTEGER: Self = Self { number: 4, bytes: 4 };
 
-    /// Tells the `nft` program how to print keys: type 0 (key byte order), 4 bytes, 1 host or 2 network order.
+    /// Encodes the user data that tells `nft` the byte order of keys: type 0, length 4, and value 1
+    /// (host order) or 2 (network order).
     fn user_data(self) -> [u8; 6] {
         let host_order = [Self::IFNAME, Self::MARK, Self::INTEGER].contains(&self);
         let value = u32::from(!host_order) + 1;
@@ -64,7 +66,7 @@ impl Type {
         [0, 4, bytes[0], bytes[1], bytes[2], bytes[3]]
     }
 
-    /// Joins types: each part takes whole 4-byte registers.
+    /// Concatenates types, padding each to a multiple of 4 bytes.
     pub fn concat(parts: &[Self]) -> Self {
         parts.iter().fold(Self { number: 0, bytes: 0 }, |sum, part| Self {
             number: (sum.number << 6) | part.number,
@@ -80,14 +82,14 @@ pub fn part(bytes: &[u8]) -> Vec<u8> {
     padded
 }
 
-/// An interface's name as a key: 16 bytes, zero-filled.
+/// Encodes an interface name, zero-padded to 16 bytes.
 pub fn ifname(name: &str) -> Vec<u8> {
     let mut padded = name.as_bytes().to_vec();
     padded.resize(16, 0);
     padded
 }
 
-/// Returns an address's bytes: as a key, as data or as a value to compare with.
+/// Returns an address's bytes in network order.
 pub fn octets(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => address.octets().to_vec(),
@@ -106,27 +108,26 @@ pub const SOURCE6: Field = (8, 16);
 /// The destination address in an IPv6 header.
 pub const DESTINATION6: Field = (24, 16);
 
-/// What a set holds.
+/// The kind of a set or map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Keys.
+    /// A plain set of keys.
     Set,
     /// Ranges of keys.
     Ranges,
-    /// Keys with data.
+    /// A map with values of this type.
     Map(Type),
-    /// Keys with data. The kernel removes an element after this time unless it is written again.
+    /// A map whose elements expire after the given time unless they are rewritten.
     Leased(Type, Duration),
-    /// Keys with verdicts.
+    /// A map from keys to verdicts.
     VerdictMap,
 }
 
-/// A value that an element's key leads to.
+/// The value of an element.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Data {
-    /// Nothing: a plain set.
+    /// No value, for plain sets.
     None,
-    /// Bytes.
     Value(Vec<u8>),
     /// A jump to a chain.
     Jump(String),
@@ -137,24 +138,23 @@ pub enum Data {
 pub struct Element {
     /// The key's bytes.
     pub key: Vec<u8>,
-    /// What it leads to.
     pub data: Data,
-    /// Whether this key closes a range (exclusive).
+    /// True if this key is the exclusive end of a range.
     pub range_end: bool,
 }
 
 impl Element {
-    /// A plain key.
+    /// Creates a set element.
     pub fn key(key: Vec<u8>) -> Self {
         Self { key, data: Data::None, range_end: false }
     }
 
-    /// A key with bytes.
+    /// Creates a map element.
     pub fn value(key: Vec<u8>, value: Vec<u8>) -> Self {
         Self { key, data: Data::Value(value), range_end: false }
     }
 
-    /// The two elements of a range; `None` as the end means up to the last key.
+    /// Creates the elements of a range. Without `end`, the range extends to the maximum key.
     pub fn range(start: Vec<u8>, end: Option<Vec<u8>>) -> Vec<Self> {
         let mut elements = vec![Self::key(start)];
         elements.extend(end.map(|key| Self { key, data: Data::None, range_end: true }));
@@ -162,31 +162,31 @@ impl Element {
     }
 }
 
-/// Where a base chain hooks in.
+/// The netfilter hook of a base chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hook {
     /// `filter`, `nat` or `route`.
     pub kind: &'static str,
     /// 0 prerouting, 1 input, 2 forward, 3 output, 4 postrouting.
     pub number: u32,
-    /// Lower runs earlier.
+    /// Chains with a lower value run first.
     pub priority: i32,
 }
 
-/// A verdict's number in `linux/netfilter.h` and nf_tables.
+/// The verdict of a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict<'a> {
-    /// The packet ends here.
+    /// Discard the packet.
     Drop,
-    /// No further rule of this base chain is asked.
+    /// Accept the packet and skip the rest of this base chain.
     Accept,
-    /// Back to the calling chain.
+    /// Return to the calling chain.
     Return,
-    /// On in another chain, and back.
+    /// Evaluate another chain, then continue in this one.
     Jump(&'a str),
 }
 
-/// What `fib` or `meta` or `ct` load, and what a rule does: one rule's expressions, in order.
+/// A rule, built as a sequence of expressions.
 #[derive(Debug, Default)]
 pub struct Rule {
     expressions: Vec<Buffer>,
@@ -201,11 +201,11 @@ pub const R32: u32 = 8;
 
 /// `fib` flags, results and types of addresses.
 mod fib {
-    /// Ask about the source address.
+    /// Look up the source address.
     pub(super) const SOURCE: u32 = 1;
-    /// Ask about the destination address.
+    /// Look up the destination address.
     pub(super) const DESTINATION: u32 = 2;
-    /// Count only the interface that the packet came by.
+    /// Restrict the lookup to the incoming interface.
     pub(super) const INCOMING: u32 = 8;
     /// The result is the index of the interface that the route uses, 0 without one.
     pub(super) const INTERFACE: u32 = 1;
@@ -219,7 +219,7 @@ mod fib {
 
 /// `meta` keys.
 pub mod meta {
-    /// The packet's place in a queue (`skb->priority`).
+    /// The packet's priority (`skb->priority`).
     pub const PRIORITY: u32 = 2;
     /// The packet's mark.
     pub const MARK: u32 = 3;
@@ -246,13 +246,13 @@ pub mod ct {
     pub const STATUS: u32 = 2;
     /// The connection's mark.
     pub const MARK: u32 = 3;
-    /// The zone: connections of different zones are never taken for one another.
+    /// The conntrack zone. Connections in different zones are tracked separately.
     pub const ZONE: u32 = 17;
-    /// established | related.
+    /// State bits of established and related connections.
     pub const ESTABLISHED_RELATED: u32 = 2 | 4;
-    /// `IPS_SRC_NAT | IPS_DST_NAT`.
+    /// Status bits for source and destination NAT (`IPS_SRC_NAT | IPS_DST_NAT`).
     pub const NAT: u32 = 16 | 32;
-    /// `IPS_DST_NAT`.
+    /// Status bit for destination NAT (`IPS_DST_NAT`).
     pub const DNAT: u32 = 32;
 }
 
@@ -315,7 +315,8 @@ impl Rule {
         })
     }
 
-    /// Puts what a connection's first sender sends into the zone in a register; the answers stay in the common one.
+    /// Sets the conntrack zone of the original direction from a register. Replies stay in the
+    /// default zone.
     pub fn ct_zone_of_origin(self, register: u32) -> Self {
         const ORIGINAL: u8 = 0;
         self.push("ct", |b| {
@@ -349,12 +350,12 @@ impl Rule {
         })
     }
 
-    /// Goes on where the register equals the value.
+    /// Matches if the register equals `value`.
     pub fn equals(self, register: u32, value: &[u8]) -> Self {
         self.compare(0, register, value)
     }
 
-    /// Goes on where the register differs from the value.
+    /// Matches if the register differs from `value`.
     pub fn differs(self, register: u32, value: &[u8]) -> Self {
         self.compare(1, register, value)
     }
@@ -367,7 +368,7 @@ impl Rule {
         })
     }
 
-    /// Keeps the masked bits of a register.
+    /// Applies a bitwise AND with `mask` to a register.
     pub fn mask(self, register: u32, mask: &[u8]) -> Self {
         let length = u32::try_from(mask.len()).expect("a mask is at most 16 bytes");
         self.push("bitwise", |b| {
@@ -379,67 +380,67 @@ impl Rule {
         })
     }
 
-    /// Goes on where a connection has one of the bits.
+    /// Matches if the conntrack field `key` has any of `bits` set.
     pub fn ct_any(self, key: u32, bits: u32) -> Self {
         self.ct(key, R1).mask(R1, &bits.to_ne_bytes()).differs(R1, &0u32.to_ne_bytes())
     }
 
-    /// Goes on for packets of one network protocol.
+    /// Matches packets of one address family.
     pub fn family(self, family: u8) -> Self {
         self.meta(meta::NFPROTO, R1).equals(R1, &[family])
     }
 
-    /// Goes on where `key`, a name or a kind of an interface, equals `name`.
+    /// Matches if the interface name or kind selected by `key` equals `name`.
     pub fn interface(self, key: u32, name: &str) -> Self {
         self.meta(key, R1).equals(R1, &ifname(name))
     }
 
-    /// Goes on where the address at `offset` of the network header belongs to a network.
+    /// Matches if the address at `offset` in the network header is in `network`.
     pub fn within(self, offset: u32, network: IpNet) -> Self {
         let length = if network.addr().is_ipv4() { 4 } else { 16 };
         let (mask, address) = (octets(network.netmask()), octets(network.network()));
         self.network_header(offset, length, R1).mask(R1, &mask).equals(R1, &address)
     }
 
-    /// Goes on for IPv4 packets whose address in this field belongs to 127.0.0.0/8.
+    /// Matches IPv4 packets whose address in this field is in 127.0.0.0/8.
     pub fn loopback4(self, (offset, _): Field) -> Self {
         let loopback = IpNet::new_assert(Ipv4Addr::new(127, 0, 0, 0).into(), 8);
         self.family(IPV4).within(offset, loopback)
     }
 
-    /// Goes on where a field of the network header is in the set.
+    /// Matches if a field of the network header is in the set.
     pub fn header_in(self, (offset, length): Field, set: &str) -> Self {
         self.network_header(offset, length, R1).in_set(set, R1)
     }
 
-    /// Goes on where the destination is an address of this host.
+    /// Matches if the destination is a local address.
     pub fn destined_here(self) -> Self {
         self.fib(fib::TYPE, fib::DESTINATION).equals(R1, &fib::LOCAL.to_ne_bytes())
     }
 
-    /// Goes on where the destination is an address of the interface that the packet came by.
+    /// Matches if the destination is an address of the incoming interface.
     pub fn destined_to_its_interface(self) -> Self {
         self.fib(fib::TYPE, fib::DESTINATION | fib::INCOMING).equals(R1, &fib::LOCAL.to_ne_bytes())
     }
 
-    /// Goes on where the destination is no address of the interface that the packet came by.
+    /// Matches if the destination is not an address of the incoming interface.
     pub fn destined_beside_its_interface(self) -> Self {
         self.fib(fib::TYPE, fib::DESTINATION | fib::INCOMING).differs(R1, &fib::LOCAL.to_ne_bytes())
     }
 
-    /// Goes on where this host itself takes the packet: its own addresses, broadcasts and multicasts.
+    /// Matches packets delivered to this host: local, broadcast and multicast destinations.
     pub fn taken_here(self) -> Self {
         self.fib(fib::TYPE, fib::DESTINATION).differs(R1, &fib::UNICAST.to_ne_bytes())
     }
 
-    /// Goes on where the source is an address of this host, 127.0.0.0/8 included.
+    /// Matches if the source is a local address, including 127.0.0.0/8.
     pub fn claims_this_host(self) -> Self {
         self.fib(fib::TYPE, fib::SOURCE).equals(R1, &fib::LOCAL.to_ne_bytes())
     }
 
-    /// Goes on where the reverse path check fails: this host has no route to the source through the
+    /// Matches if the reverse path check fails: there is no route to the source through the
     /// incoming interface.
-    pub fn came_astray(self) -> Self {
+    pub fn fails_reverse_path(self) -> Self {
         self.fib(fib::INTERFACE, fib::SOURCE | fib::INCOMING).equals(R1, &0u32.to_ne_bytes())
     }
 
@@ -452,7 +453,7 @@ impl Rule {
         })
     }
 
-    /// Goes on where the register's key is in the set.
+    /// Matches if the register's value is in the set.
     pub fn in_set(self, set: &str, register: u32) -> Self {
         self.push("lookup", |b| {
             b.text(1, set);
@@ -460,7 +461,7 @@ impl Rule {
         })
     }
 
-    /// Goes on where the register's key is not in the set.
+    /// Matches if the register's value is not in the set.
     pub fn not_in_set(self, set: &str, register: u32) -> Self {
         self.push("lookup", |b| {
             b.text(1, set);
@@ -469,7 +470,8 @@ impl Rule {
         })
     }
 
-    /// Goes on where the map has the register's key, with the data in `into` (0: the verdict).
+    /// Looks up the register's value in a map and stores the result in register `into` (0 for the
+    /// verdict). The rule does not match if the key is missing.
     pub fn map(self, map: &str, register: u32, into: u32) -> Self {
         self.push("lookup", |b| {
             b.text(1, map);
@@ -487,7 +489,7 @@ impl Rule {
         })
     }
 
-    /// Sends the connection to the address and port in two registers.
+    /// Applies destination NAT, reading the address and port from registers.
     pub fn dnat(self, family: u8, address: u32, port: u32) -> Self {
         self.push("nat", |b| {
             b.be32(1, 1);
@@ -497,7 +499,7 @@ impl Rule {
         })
     }
 
-    /// Gives the connection the address in a register as its source.
+    /// Applies source NAT, reading the address from a register.
     pub fn snat(self, family: u8, address: u32) -> Self {
         self.push("nat", |b| {
             b.be32(1, 0);
@@ -506,12 +508,12 @@ impl Rule {
         })
     }
 
-    /// Goes on where no route leads to the destination.
-    pub fn leads_nowhere(self) -> Self {
+    /// Matches if there is no route to the destination.
+    pub fn has_no_route(self) -> Self {
         self.fib(fib::INTERFACE, fib::DESTINATION).equals(R1, &0u32.to_ne_bytes())
     }
 
-    /// Refuses a TCP packet with a reset, as a host does where nobody listens.
+    /// Rejects a TCP packet with a reset.
     pub fn reset(self) -> Self {
         const TCP: u8 = 6;
         const TCP_RST: u32 = 1;
@@ -528,7 +530,7 @@ impl Rule {
         })
     }
 
-    /// Sends the connection to the address in a register; its port stays.
+    /// Applies destination NAT to the address in a register, keeping the port.
     pub fn dnat_address(self, family: u8, address: u32) -> Self {
         self.push("nat", |b| {
             b.be32(1, 1);
@@ -537,12 +539,12 @@ impl Rule {
         })
     }
 
-    /// Gives the connection the outgoing interface's address as its source.
+    /// Applies source NAT with the outgoing interface's address.
     pub fn masquerade(self) -> Self {
         self.push("masq", |_| {})
     }
 
-    /// Ends with a verdict.
+    /// Ends the rule with a verdict.
     pub fn verdict(self, verdict: Verdict<'_>) -> Self {
         self.push("immediate", |b| {
             b.be32(1, 0);
@@ -568,7 +570,7 @@ fn encode_verdict(b: &mut Buffer, verdict: Verdict<'_>) {
     });
 }
 
-/// A transaction on one table: everything in it happens, or nothing.
+/// An atomic transaction on one table.
 #[derive(Debug)]
 pub struct Batch<'a> {
     table: &'a str,
@@ -584,10 +586,11 @@ impl<'a> Batch<'a> {
         Self { table, buffer, next_set: 1 }
     }
 
-    /// Ends the transaction; returns the bytes and the sequence number after whose answer no more will come.
+    /// Finishes the transaction and returns the buffer and the sequence number of the last expected
+    /// reply.
     ///
-    /// Only the last message asks for an acknowledgement: every failure is told anyway, and an answer to each of many
-    /// hundreds would overrun the socket's buffer.
+    /// Only the last message requests an acknowledgement. Failures are always reported, and
+    /// hundreds of acknowledgements would overflow the socket buffer.
     pub fn finish(mut self) -> (Buffer, u32) {
         let last = self.buffer.count();
         self.buffer.ask_acknowledgement();
@@ -604,7 +607,7 @@ impl<'a> Batch<'a> {
         self.buffer.begin(kind, flags, &[INET, 0, 0, 0]);
     }
 
-    /// Makes the table; with `exclusive`, one that is there already fails the transaction.
+    /// Creates the table. With `exclusive`, the transaction fails if it already exists.
     pub fn table(&mut self, exclusive: bool) -> &mut Self {
         self.begin(NEWTABLE, if exclusive { CREATE | EXCL } else { CREATE });
         self.buffer.text(1, self.table);
@@ -612,14 +615,14 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Removes the table with all in it.
+    /// Removes the table and its contents.
     pub fn table_remove(&mut self) -> &mut Self {
         self.begin(DELTABLE, 0);
         self.buffer.text(1, self.table);
         self
     }
 
-    /// Makes a chain, hooked in or only jumped to.
+    /// Creates a base chain if `hook` is given, otherwise a regular chain.
     pub fn chain(&mut self, name: &str, hook: Option<Hook>) -> &mut Self {
         self.begin(NEWCHAIN, CREATE);
         let b = &mut self.buffer;
@@ -659,7 +662,7 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Removes a set that no rule asks.
+    /// Removes a set, which no rule may reference.
     pub fn set_remove(&mut self, set: &str) -> &mut Self {
         self.begin(DELSET, 0);
         self.buffer.text(1, self.table);
@@ -681,7 +684,7 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Makes a set or map.
+    /// Creates a set or map.
     pub fn set(&mut self, name: &str, key: Type, kind: Kind) -> &mut Self {
         const INTERVAL: u32 = 4;
         const MAP: u32 = 8;
@@ -723,7 +726,8 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Adds elements; with `exclusive`, a key that is there already fails the transaction with `EEXIST`.
+    /// Adds elements; with `exclusive`, a key that is there already fails the transaction with
+    /// `EEXIST`.
     pub fn add(&mut self, set: &str, elements: &[Element], exclusive: bool) -> &mut Self {
         self.begin(NEWSETELEM, if exclusive { CREATE | EXCL } else { CREATE });
         self.elements(set, elements, true);
@@ -750,7 +754,7 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Writes the attributes of an element message: also what a query for one element carries.
+/// Encodes the attributes of a message that adds, removes or queries set elements.
 pub fn encode_elements(b: &mut Buffer, table: &str, set: &str, elements: &[Element], with_data: bool) {
     const INTERVAL_END: u32 = 1;
     b.text(1, table);
@@ -772,7 +776,7 @@ pub fn encode_elements(b: &mut Buffer, table: &str, set: &str, elements: &[Eleme
     });
 }
 
-/// The `nfgenmsg` of a batch's first and last message.
+/// Returns the `nfgenmsg` header of a batch's begin and end messages.
 fn frame() -> [u8; 4] {
     [0, 0, 0, 10]
 }

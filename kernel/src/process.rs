@@ -1,4 +1,4 @@
-//! Processes: handles that outlive a reused number, signals, and children that have ended.
+//! Process helpers: pidfds, signals and waiting for children.
 #![expect(unsafe_code, reason = "I2: this crate makes the system calls of the others")]
 
 use crate::descriptor::{event_counter, owned};
@@ -6,29 +6,31 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, IntoRawFd, OwnedFd};
 use std::sync::atomic::{AtomicI32, Ordering};
 
-/// Opens a handle of a process that stays valid when its number is reused. `pidfd_open(2)`
+/// Opens a process handle that is safe against PID reuse. See `pidfd_open(2)`.
 pub fn pidfd_open(pid: i32) -> io::Result<OwnedFd> {
     // SAFETY: the call takes two integers and touches no memory of ours.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
     owned(fd)
 }
 
-/// Sends a signal to the process behind a handle. `pidfd_send_signal(2)`
+/// Sends a signal through a pidfd. See `pidfd_send_signal(2)`.
 pub fn pidfd_send_signal(process: BorrowedFd<'_>, signal: i32) -> io::Result<()> {
-    // SAFETY: the descriptor is borrowed for the call; the info pointer is null, as the manual page allows.
+    // SAFETY: the descriptor is borrowed for the call; the info pointer is null, as the manual page
+    // allows.
     let answer = unsafe {
         libc::syscall(libc::SYS_pidfd_send_signal, process.as_raw_fd(), signal, std::ptr::null::<libc::siginfo_t>(), 0)
     };
     if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Sends a signal by number. `kill(2)`
+/// Sends a signal to a PID. See `kill(2)`.
 pub fn send_signal(pid: i32, signal: i32) -> io::Result<()> {
-    // SAFETY: takes two integers.
+    // SAFETY: the call takes only integer arguments.
     if unsafe { libc::kill(pid, signal) } < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Waits for a blocked signal of the set and returns its number, a real-time one's too. `sigwait(3)`
+/// Waits for a blocked signal in `set` and returns its number. Supports real-time signals. See
+/// `sigwait(3)`.
 pub fn wait_signal(set: &nix::sys::signal::SigSet) -> io::Result<i32> {
     let mut signal = 0;
     // SAFETY: reads the set and writes one integer.
@@ -38,8 +40,11 @@ pub fn wait_signal(set: &nix::sys::signal::SigSet) -> io::Result<i32> {
     }
 }
 
-/// Waits for a child (any with -1) and returns its number and exit code: 128 + signal when a signal ended it, also one of the
-/// real-time signals, which have no name. `None` with `WNOHANG` while none has ended. `waitpid(2)`
+/// Waits for a child (any child if `pid` is -1) and returns its PID and exit code. See
+/// `waitpid(2)`.
+///
+/// The code is 128 plus the signal number if a signal, including a real-time signal, killed the
+/// child. With `WNOHANG`, returns `None` if no child has exited.
 pub fn wait_child(pid: i32, flags: i32) -> io::Result<Option<(i32, i32)>> {
     loop {
         let mut status = 0;
@@ -59,7 +64,7 @@ pub fn wait_child(pid: i32, flags: i32) -> io::Result<Option<(i32, i32)>> {
     }
 }
 
-/// The number of a child that has ended and is still to be waited for. `waitid(2)`
+/// Returns the PID of an exited child without reaping it. See `waitid(2)`.
 pub fn ended_child() -> io::Result<Option<i32>> {
     // SAFETY: all zeroes are a valid siginfo_t.
     let mut info: libc::siginfo_t = unsafe { std::mem::zeroed() };
@@ -68,15 +73,16 @@ pub fn ended_child() -> io::Result<Option<i32>> {
     if answer < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: after a waitid the number is set, or zero where no child has ended.
+    // SAFETY: after a successful `waitid`, `si_pid` is valid, or zero if no child has exited.
     let pid = unsafe { info.si_pid() };
     Ok((pid != 0).then_some(pid))
 }
 
-/// Leaves the caller's session and process group: the parent process ends at once with status 0, the child goes on.
-/// Must be called before any thread is started.
+/// Forks and continues in the child, in a new session. The parent exits with status 0. Must be
+/// called before any thread is started.
 pub fn daemonize() -> io::Result<()> {
-    // SAFETY: the monitor is single-threaded here, so the child may run any code; the parent leaves by `_exit`.
+    // SAFETY: the monitor is single-threaded here, so the child may run any code; the parent leaves
+    // by `_exit`.
     match unsafe { libc::fork() } {
         -1 => Err(io::Error::last_os_error()),
         // SAFETY: setsid takes no arguments.
@@ -89,10 +95,11 @@ pub fn daemonize() -> io::Result<()> {
     }
 }
 
-/// Where [`child_ended`] counts.
+/// The eventfd that [`child_ended`] writes to.
 static ENDED_CHILDREN: AtomicI32 = AtomicI32::new(-1);
 
-/// A counter that the end of any child of this process raises from now on. Programs that it executes are not concerned.
+/// Installs a SIGCHLD handler and returns an eventfd that is signalled whenever a child exits.
+/// Executed programs inherit neither.
 pub fn ended_children() -> io::Result<BorrowedFd<'static>> {
     use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
     // Never closed: the handler may run at any time.
@@ -100,15 +107,16 @@ pub fn ended_children() -> io::Result<BorrowedFd<'static>> {
     ENDED_CHILDREN.store(counter, Ordering::Relaxed);
     let flags = SaFlags::SA_RESTART | SaFlags::SA_NOCLDSTOP;
     let action = SigAction::new(SigHandler::Handler(child_ended), flags, SigSet::empty());
-    // SAFETY: the handler makes one write and touches nothing but errno, which it puts back.
+    // SAFETY: the handler only calls `write` and restores errno.
     unsafe { sigaction(Signal::SIGCHLD, &action) }?;
-    // SAFETY: the descriptor was given up above and is closed by nobody.
+    // SAFETY: the descriptor was leaked above and is never closed.
     Ok(unsafe { BorrowedFd::borrow_raw(counter) })
 }
 
 extern "C" fn child_ended(_: libc::c_int) {
     let one = 1u64.to_ne_bytes();
-    // SAFETY: write(2) may be called in a signal handler, and reads eight bytes that live over the call; errno is this thread's own.
+    // SAFETY: write(2) is async-signal-safe, the buffer outlives the call, and errno is
+    // thread-local.
     unsafe {
         let errno = *libc::__errno_location();
         libc::write(ENDED_CHILDREN.load(Ordering::Relaxed), one.as_ptr().cast(), one.len());

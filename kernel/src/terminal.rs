@@ -1,11 +1,11 @@
-//! Terminals: their size, and the end that programs have.
+//! Terminal ioctls for the window size and the pty slave.
 #![expect(unsafe_code, reason = "I2: this crate makes the system calls of the others")]
 
 use crate::descriptor::owned;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
-/// Rows and columns of a terminal. `ioctl_tty(2)` TIOCGWINSZ
+/// Returns a terminal's rows and columns. See TIOCGWINSZ in `ioctl_tty(2)`.
 pub fn window_size(terminal: BorrowedFd<'_>) -> io::Result<(u16, u16)> {
     let mut size = libc::winsize { ws_row: 0, ws_col: 0, ws_xpixel: 0, ws_ypixel: 0 };
     // SAFETY: the kernel writes one winsize into the local variable.
@@ -21,9 +21,10 @@ pub fn set_window_size(terminal: BorrowedFd<'_>, rows: u16, columns: u16) -> io:
     if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Opens the end of a terminal that programs have, from the other one, wherever it is mounted. `ioctl_tty(2)` TIOCGPTPEER
+/// Opens the slave end of a pty from its master, wherever devpts is mounted. See TIOCGPTPEER in
+/// `ioctl_tty(2)`.
 pub fn terminal_peer(terminal: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
-    // SAFETY: takes one flag word and touches no memory of ours.
+    // SAFETY: this ioctl takes only an integer argument.
     owned(i64::from(unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCGPTPEER, flags) }))
 }

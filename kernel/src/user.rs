@@ -1,9 +1,10 @@
-//! Whom a thread acts as.
+//! Per-thread file system credentials.
 #![expect(unsafe_code, reason = "I2: this crate makes the system calls of the others")]
 
 use std::io;
 
-/// Lets the calling thread make files as `user` and `group`, with every right it has kept. `setfsuid(2)`, `capset(2)`
+/// Makes the calling thread create files as `user` and `group` while keeping its capabilities. See
+/// `setfsuid(2)` and `capset(2)`.
 pub fn make_files_as(user: u32, group: u32) -> io::Result<()> {
     /// `_LINUX_CAPABILITY_VERSION_3`, whose sets are two words each.
     const VERSION: u32 = 0x2008_0522;
@@ -26,13 +27,13 @@ pub fn make_files_as(user: u32, group: u32) -> io::Result<()> {
         libc::setfsgid(group);
         libc::setfsuid(user);
     }
-    // SAFETY: the kernel reads the header and writes the two words of each set, as its version 3 says.
+    // SAFETY: with version 3, the kernel reads the header and writes exactly two `Sets`.
     let answer = unsafe { libc::syscall(libc::SYS_capget, &raw const header, sets.as_mut_ptr()) };
     if answer < 0 {
         return Err(io::Error::last_os_error());
     }
     for set in &mut sets {
-        // A file system user other than 0 has lost those over files.
+        // A non-zero fsuid clears the effective file capabilities, so restore them.
         set.effective = set.permitted;
     }
     // SAFETY: the kernel reads the header and both sets.

@@ -24,7 +24,8 @@ pub fn names(file: BorrowedFd<'_>) -> io::Result<Vec<CString>> {
 pub fn read(file: BorrowedFd<'_>, name: &CStr) -> io::Result<Vec<u8>> {
     // 64 KiB is the kernel's own bound (XATTR_SIZE_MAX).
     let mut value = vec![0u8; 64 * 1024];
-    // SAFETY: the name ends with NUL; the kernel writes at most the given number of bytes into the buffer.
+    // SAFETY: the name ends with NUL; the kernel writes at most the given number of bytes into the
+    // buffer.
     let length = unsafe { libc::fgetxattr(file.as_raw_fd(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
     let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
     value.truncate(length);

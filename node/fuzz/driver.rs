@@ -1,4 +1,5 @@
-//! The driver of the node's fuzz targets on the stable toolchain: `cargo xtask fuzz TARGET --seconds N [--seed S]`.
+//! The driver of the node's fuzz targets on the stable toolchain:
+//! `cargo xtask fuzz TARGET --seconds N [--seed S]`.
 
 #[path = "../../tests/fuzz/random.rs"]
 mod random;

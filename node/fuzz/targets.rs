@@ -1,12 +1,12 @@
-//! What is fuzzed: calls of hostile peers and rows that a hostile node has written, as far as they are read without a socket.
+//! Fuzz targets for the requests and rows that a hostile peer can send.
 //!
-//! In: any bytes. Out: a class of outcome, by which a driver without coverage knows something new when it sees it. A target
-//! panics when an invariant is broken, and never else.
+//! Each target takes arbitrary bytes and returns an outcome class, which lets a driver without
+//! coverage data recognize new behaviour. A target panics only if an invariant is broken.
 
 use container::Amount;
 use node::blobs::Want;
 use node::cluster::{self, Ask};
-use node::means::Means;
+use node::means::HostCapacity;
 use node::sites::Summary;
 use p2p::id::NodeId;
 use p2p::table::row::Version;
@@ -17,12 +17,12 @@ use scheduler::model::{Answer, NodeFacts};
 /// A fuzz target.
 pub(crate) type Target = fn(&[u8]) -> String;
 
-/// Every target by its name, which is also the name of its corpus.
+/// All targets by name. Each name is also the name of the target's corpus directory.
 pub(crate) const TARGETS: [(&str, Target); 3] = [("ask", ask), ("want", want), ("rows", rows)];
 
 const MEMORY: u64 = 1 << 30;
 
-/// A core that is ready to admit.
+/// Returns a scheduler that is ready to accept reservations.
 fn core() -> Core {
     let me = NodeId(1).to_string();
     let mut core = Core::new(Config { me: me.clone(), seed: 1 }, 1_000);
@@ -38,14 +38,14 @@ fn core() -> Core {
     core
 }
 
-/// Lets a core act for a while; it neither panics nor sets aside more than there is. Returns how many actions it took.
+/// Runs the scheduler for a few ticks, asserts that it becomes idle, and returns its action count.
 fn settle(core: &mut Core) -> usize {
     let mut actions = 0;
     for step in 0..8u64 {
         core.handle(2_000 + step * 5_000, Event::Tick);
         while let Some(action) = core.poll_action() {
             actions += 1;
-            assert!(actions < 10_000, "it does not come to rest");
+            assert!(actions < 10_000, "the scheduler never becomes idle");
             if let Action::Reserve(_, reserve) = action {
                 core.handle(2_000, Event::Reserved { id: reserve.id, answer: Answer::Refused("no".to_owned()) });
             }
@@ -54,7 +54,7 @@ fn settle(core: &mut Core) -> usize {
     actions
 }
 
-/// A call of a peer.
+/// Fuzzes the parsing and handling of a scheduler request from a peer.
 pub(crate) fn ask(bytes: &[u8]) -> String {
     let ask = match serde_json::from_slice::<Ask>(bytes) {
         Ok(ask) => ask,
@@ -87,12 +87,12 @@ pub(crate) fn ask(bytes: &[u8]) -> String {
     }
 }
 
-/// A wish for an image or a part of a blob.
+/// Fuzzes the parsing of a request for an image or a blob range.
 pub(crate) fn want(bytes: &[u8]) -> String {
     match serde_json::from_slice::<Want>(bytes) {
         Err(error) => class("refused", &error.to_string()),
         Ok(want) => {
-            let text = serde_json::to_vec(&want).expect("a wish that was read can be written");
+            let text = serde_json::to_vec(&want).expect("a parsed request can be serialized");
             assert!(serde_json::from_slice::<Want>(&text).is_ok_and(|again| again == want));
             match want {
                 Want::Image { image } => format!("image of {:b}", image.len().next_power_of_two()),
@@ -102,17 +102,21 @@ pub(crate) fn want(bytes: &[u8]) -> String {
     }
 }
 
-/// A row of each table the scheduler reads: an error in words, or an event after which the core comes to rest.
+/// Fuzzes the rows of the scheduler's tables. Each row must produce an error, or an event after
+/// which the scheduler becomes idle.
 pub(crate) fn rows(bytes: &[u8]) -> String {
     let node = NodeId(1);
     let version = Version::Shared { generation: 1, time_ms: 1, writer: node, id: 1, ancestors: vec![] };
     let mut outcome = String::new();
-    if let Ok(means) = serde_json::from_slice::<Means>(bytes) {
+    if let Ok(means) = serde_json::from_slice::<HostCapacity>(bytes) {
         let site = Summary::of("s", [means.clone(), means.clone()].iter());
-        assert!(!site.worth_telling(&site) && !means.worth_telling(&means, std::time::Duration::MAX), "nothing moved");
+        assert!(
+            !site.should_publish(&site) && !means.should_publish(&means, std::time::Duration::MAX),
+            "nothing moved"
+        );
         outcome += &format!("{:b} busy ", site.cpu_busy.min(1_000).next_power_of_two());
     }
-    let _ = serde_json::from_slice::<Summary>(bytes).map(|said| said.worth_telling(&Summary::default()));
+    let _ = serde_json::from_slice::<Summary>(bytes).map(|said| said.should_publish(&Summary::default()));
     for (table, id) in [
         (Table::NODE_FACTS, node.to_string()),
         (Table::NODE_POLICY, node.to_string()),
@@ -135,7 +139,7 @@ pub(crate) fn rows(bytes: &[u8]) -> String {
     outcome
 }
 
-/// The words of an outcome without what is quoted or counted in it.
+/// Reduces a message to its outcome class by removing quoted text and digits.
 fn class(stage: &str, words: &str) -> String {
     let mut class = format!("{stage}: ");
     let mut quoted = false;

@@ -1,6 +1,7 @@
-//! Announces this node's absence before its process stops. In: the reason for the stop. Out:
-//! `absence` in the node's facts, which peers confirm. Before a reboot, also waits until the
-//! replicas have moved or stopped. The next start writes facts without the absence.
+//! Announces this node's absence before its process stops.
+//!
+//! Sets `absence` in the node's facts and waits for peers to confirm the write. Before a reboot,
+//! also waits until the replicas have moved or stopped. The next start clears the field.
 
 use super::{Clock, Handle, cluster};
 use p2p::Mesh;
@@ -36,9 +37,9 @@ fn of_state(state: &[u8]) -> AbsenceKind {
 /// Announces this node's absence to the other nodes. Before a reboot, also waits for a limited time
 /// until no replica runs here.
 pub(super) async fn announce(mesh: &Mesh, handle: &Handle, clock: Clock, kind: AbsenceKind) {
-    let absence = Some(Absence { kind, since_ms: clock.wall() });
+    let absence = Some(Absence { kind, since_ms: clock.unix_ms() });
     let change = cluster::change_facts(mesh, |facts| facts.absence = absence);
-    // An error means that the node goes unannounced: the others then replace its replicas.
+    // If this fails, the node stops unannounced and the other nodes replace its replicas.
     let _ = tokio::time::timeout(CONFIRMED_WITHIN, change).await;
     if kind == AbsenceKind::Reboot {
         let _ = tokio::time::timeout(EMPTY_WITHIN, empty(handle, mesh.id().to_string())).await;
@@ -63,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_shuts_down_is_told_from_a_service_that_is_restarted() {
+    fn host_shutdown_is_distinguished_from_a_service_restart() {
         assert_eq!(of_state(b"stopping\n"), AbsenceKind::Reboot);
         for state in ["running\n", "degraded\n", "offline\n", ""] {
             assert_eq!(of_state(state.as_bytes()), AbsenceKind::Process, "{state}");

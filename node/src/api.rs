@@ -1,5 +1,7 @@
-//! The node's API: HTTP/1.1 with JSON on a unix socket, and over TLS when asked. In: requests of people and programs. Out: what this node knows,
-//! and writes to the table. Every call has a role it needs, a request id, and errors as RFC 9457 problems.
+//! The node's API: JSON over HTTP/1.1 on a unix socket, and optionally over TLS.
+//!
+//! Each endpoint requires a role. Each response carries a request id, and errors are RFC 9457
+//! problem details.
 
 pub mod describe;
 mod drain;
@@ -43,31 +45,31 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{Semaphore, oneshot};
 use tracing::{debug, info};
 
-/// The largest request body: a backup of a mesh with a hundred thousand small rows fits.
+/// Maximum body size of restore and key-value requests. It fits a backup with 100,000 small rows.
 const BODY_BYTES_MAX: usize = 64 << 20;
-/// The largest body of calls that bring no backup and no value: a service with all its lists full.
+/// Maximum body size of ordinary requests. It fits a service spec with all lists at full length.
 const BODY_BYTES_USUAL: usize = 4 << 20;
-/// How long a body may take to arrive.
+/// Timeout for receiving a request body.
 const BODY_WITHIN: std::time::Duration = std::time::Duration::from_secs(60);
-/// Connections at a time; watchers hold one each.
+/// Maximum number of concurrent connections. Each watch request holds one.
 const CONNECTIONS_MAX: usize = 512;
-/// The longest a write waits for this node's own disk before its outcome is called unknown. For peers the mesh waits far
-/// shorter, and answers `local`.
+/// Time that a write waits for the local disk before its outcome is reported as unknown. The wait
+/// for peers is much shorter, and ends with durability `local`.
 pub(super) const WRITE_WAIT_MS: u64 = 10_000;
 
-/// What a caller may do. Later ones may do what earlier ones may.
+/// The permissions of an API caller. An operator may do everything that a reader may.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "ApiRole")]
 pub enum Role {
-    /// Looks.
+    /// Read-only access.
     #[default]
     Reader,
-    /// Changes services, keys and nodes.
+    /// May also change services, keys and nodes.
     Operator,
 }
 
-/// Everything a call may need.
+/// State shared by all request handlers.
 #[derive(Debug)]
 pub struct Context {
     pub(super) mesh: Mesh,
@@ -78,10 +80,11 @@ pub struct Context {
     pub(super) volumes: Volumes,
     pub(super) clock: Clock,
     pub(super) socket: PathBuf,
-    /// Where the API is reached over TLS, if it is.
-    pub(super) told: Option<tls::Told>,
+    /// The TLS endpoint, if enabled.
+    pub(super) told: Option<tls::ApiEndpoint>,
     feeds: feed::Feeds,
-    /// Held from choosing ports to the core's knowing of it.
+    /// Serializes port assignment. Held until the scheduler has seen the service with its new
+    /// ports.
     pub(super) ports: tokio::sync::Mutex<()>,
     ended: Mutex<Option<oneshot::Sender<End>>>,
     requests: AtomicU64,
@@ -89,8 +92,8 @@ pub struct Context {
 }
 
 impl Context {
-    /// Joins the parts of a node that the API shows. `ended` is sent when a call ends the node.
-    #[expect(clippy::too_many_arguments, reason = "the parts of a node, each once")]
+    /// Creates the context. `ended` is signalled when a request shuts the node down.
+    #[expect(clippy::too_many_arguments, reason = "one argument per node component")]
     pub(crate) fn new(
         mesh: Mesh,
         handle: Handle,
@@ -101,7 +104,7 @@ impl Context {
         clock: Clock,
         ended: oneshot::Sender<End>,
         socket: PathBuf,
-        told: Option<tls::Told>,
+        told: Option<tls::ApiEndpoint>,
     ) -> Arc<Self> {
         Arc::new(Self {
             mesh,
@@ -121,7 +124,7 @@ impl Context {
         })
     }
 
-    /// The id of a request: the caller's own, or the next of this node.
+    /// Returns the request id that the caller supplied, or generates one.
     fn request_id(&self, given: Option<&str>) -> String {
         let serial = self.requests.fetch_add(1, Ordering::Relaxed);
         match given {
@@ -130,11 +133,11 @@ impl Context {
         }
     }
 
-    /// Ends the node once the answer to this call is out.
+    /// Shuts the node down after a short delay, so that the current response can be sent.
     pub(super) fn end(&self, end: End) {
-        if let Some(ended) = self.ended.lock().expect("no holder panics").take() {
+        if let Some(ended) = self.ended.lock().expect("the lock is not poisoned").take() {
             self.handle.tasks.spawn("end", async move {
-                // The answer is a few hundred bytes on a local socket.
+                // This is ample time to send a response of a few hundred bytes.
                 tokio::time::sleep(std::time::Duration::from_millis(100)).await;
                 let _ = ended.send(end);
             });
@@ -142,46 +145,45 @@ impl Context {
     }
 }
 
-/// One call, its parts taken apart.
+/// A parsed API request.
 #[derive(Debug)]
 pub(super) struct Call {
-    /// What the path's braces matched.
+    /// Path parameters, by their name in the route.
     pub(super) path: BTreeMap<&'static str, String>,
-    /// The query's pairs.
+    /// Decoded query parameters.
     pub(super) query: BTreeMap<String, String>,
-    /// The body.
     pub(super) body: Vec<u8>,
-    /// The last event a watcher has seen.
+    /// The `Last-Event-ID` header of a resumed watch.
     pub(super) last_event_id: Option<String>,
-    /// Who calls.
+    /// The caller's identity.
     pub(super) actor: Actor,
 }
 
 impl Call {
-    /// Returns a part of the path that the route names.
+    /// Returns a path parameter, or an empty string if the route has none of this name.
     pub(super) fn part(&self, name: &str) -> &str {
         self.path.get(name).map_or("", String::as_str)
     }
 
-    /// Says whether a query flag is set.
+    /// Returns true if a boolean query parameter is set to true.
     pub(super) fn flag(&self, name: &str) -> bool {
         self.query.get(name).is_some_and(|value| matches!(value.as_str(), "" | "1" | "true"))
     }
 
-    /// Says whether a query flag is switched off.
+    /// Returns true if a boolean query parameter is explicitly set to false.
     pub(super) fn off(&self, name: &str) -> bool {
         self.query.get(name).is_some_and(|value| matches!(value.as_str(), "0" | "false"))
     }
 
-    /// Reads a number of the query.
+    /// Parses an optional numeric query parameter.
     pub(super) fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, Problem> {
         let read =
             |text: &String| text.parse().map_err(|_| Problem::bad_request(format!("{name}={text}: not a number")));
         self.query.get(name).map(read).transpose()
     }
 
-    /// Reads the body as the spec of a service. Unknown fields are refused, also below those of the
-    /// container: serde buffers these, so that [`Self::json`] alone would not see them.
+    /// Parses the body as a service spec, rejecting unknown nested fields. The container's fields
+    /// need a second pass, because `#[serde(flatten)]` hides them from [`Self::json`].
     pub(super) fn service(&self) -> Result<scheduler::service::ServiceSpec, Problem> {
         #[derive(serde::Deserialize)]
         struct Containers {
@@ -192,23 +194,23 @@ impl Call {
         let mut unread = Vec::new();
         let mut text = serde_json::Deserializer::from_slice(&self.body);
         let read: Result<Containers, _> = serde_ignored::deserialize(&mut text, |path| unread.push(path.to_string()));
-        // Fields of the template itself are known to the spec, or in its `extra`.
+        // Unknown top-level fields of the template end up in its `extra` map and are checked later.
         unread.retain(|path| path.starts_with("template.") && path.matches('.').count() > 1);
         match (read, unread.is_empty()) {
             (Ok(_), true) => Ok(spec),
             (Ok(_), false) => Err(Problem::unknown_fields(&unread)),
-            (Err(error), _) => Err(Problem::bad_request(format!("the body is not what was expected: {error}"))),
+            (Err(error), _) => Err(Problem::bad_request(format!("invalid request body: {error}"))),
         }
     }
 
-    /// Reads the body as JSON. What nobody would read is refused: a limit with a typo is no limit.
+    /// Parses the body as JSON. Unknown fields are rejected, so that a typo is not silently
+    /// ignored.
     pub(super) fn json<T: serde::de::DeserializeOwned>(&self) -> Result<T, Problem> {
         let mut unread = Vec::new();
         let mut text = serde_json::Deserializer::from_slice(&self.body);
         let read = serde_ignored::deserialize(&mut text, |path| unread.push(path.to_string()));
         let value = read.and_then(|value| text.end().map(|()| value));
-        let value =
-            value.map_err(|error| Problem::bad_request(format!("the body is not what was expected: {error}")))?;
+        let value = value.map_err(|error| Problem::bad_request(format!("invalid request body: {error}")))?;
         if unread.is_empty() {
             return Ok(value);
         }
@@ -216,14 +218,14 @@ impl Call {
     }
 }
 
-/// Serves the socket until it is dropped.
+/// Serves the API on a unix socket until the future is dropped.
 pub(crate) async fn serve(listener: std::os::unix::net::UnixListener, context: Arc<Context>) {
     let Ok(listener) = tokio::net::UnixListener::from_std(listener) else { return };
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         let Ok((stream, _)) = listener.accept().await else {
-            // No descriptor is left, as a rule: asking again at once would take a whole processor until there is one.
+            // The process is probably out of file descriptors. Sleep to avoid a busy loop.
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
             continue;
         };
@@ -234,7 +236,7 @@ pub(crate) async fn serve(listener: std::os::unix::net::UnixListener, context: A
         tasks.spawn("API connection", async move {
             let service = service_fn(move |request| {
                 let (context, actor) = (Arc::clone(&context), actor.clone());
-                // The socket is the owner's alone, so whoever connects is an operator.
+                // Only the socket's owner can connect, so every caller is an operator.
                 async move { Ok::<_, std::convert::Infallible>(answer(&context, request, actor, Role::Operator).await) }
             });
             let connection = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service);
@@ -256,7 +258,7 @@ async fn answer(context: &Arc<Context>, request: Request<Incoming>, actor: Actor
             problem.response(&id)
         }
     };
-    // Neither the query nor the body: both may hold what is secret.
+    // Do not log the query or the body, which may contain secrets.
     let (status, ms) = (response.status().as_u16(), began.elapsed().as_millis());
     match method {
         hyper::Method::GET => debug!(%method, path, status, ms, who, request = id, "answered"),

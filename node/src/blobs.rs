@@ -1,5 +1,7 @@
-//! Images from peers: who holds one, and its bytes in parts. In: an image's name. Out: the image in this node's store, every
-//! blob verified there, or why no peer could give it. Parts come from all holders in turn; one that fails is left out.
+//! Fetches images from peers, and serves them to peers.
+//!
+//! Blobs are requested in parts, round-robin from all peers that have the image, and are verified
+//! by the local store. A peer that fails is not asked again during that fetch.
 
 use super::error::{HolderError, HostError};
 use super::port::Images;
@@ -18,39 +20,38 @@ use std::time::Duration;
 use thiserror::Error;
 use tracing::debug;
 
-/// The calls of this file, version 1: JSON of [`Want`]; the answer is a descriptor's JSON (empty when the image is not there)
-/// or bytes.
+/// The image transfer protocol. A request is a [`Want`] as JSON. The response is blob data, or a
+/// descriptor as JSON (empty if the peer lacks the image).
 pub const PROTOCOL: &str = "/shoal/blob/1";
-/// How long peers may take to say whether they hold an image.
+/// Timeout for a peer to answer whether it has an image.
 const FIND_WITHIN: Duration = Duration::from_secs(2);
-/// How often peers are asked while nobody holds it and somebody has not answered: a peer that is busy, or whose link is just
-/// being made, has not said no.
+/// Maximum number of query rounds while no peer has the image and some have not answered. A silent
+/// peer may be busy or still connecting.
 const FIND_ROUNDS: usize = 4;
-/// The pause between two rounds.
+/// Delay between two rounds of asking peers for an image.
 const FIND_AGAIN: Duration = Duration::from_millis(500);
-/// The largest part a peer is asked for: two of them fit in a call with room to spare.
+/// Maximum size of a requested blob part, well below the size limit of a call.
 const PART_BYTES: u64 = 1 << 20;
-/// How long a holder may take for a part while there are others: then it is left out, slow or dead.
+/// Timeout for one part if other peers have the image. A slower peer is dropped.
 const OTHERS_WITHIN: Duration = Duration::from_secs(3);
-/// How often a part is asked for before the fetch fails; each time of another holder.
+/// Maximum number of attempts per part, each with a different peer.
 const TRIES: usize = 4;
 
-/// What one node asks of another.
+/// An image request from one node to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Want {
-    /// What the name points at.
+    /// Requests the descriptor that an image name resolves to.
     Image {
-        /// The image's name as the service says it.
+        /// The image name, as written in the service.
         image: String,
     },
-    /// A part of a blob.
+    /// Requests a byte range of a blob.
     Part {
-        /// The blob.
         digest: String,
-        /// Where it begins, in bytes.
+        /// Start of the range, in bytes.
         offset: u64,
-        /// How long it is at most, in bytes.
+        /// Maximum length of the range.
         bytes: u64,
     },
 }
@@ -64,7 +65,7 @@ pub(crate) async fn serve(mesh: &Mesh, images: Arc<dyn Images>) -> Result<(), Er
             let (images, mesh) = (Arc::clone(&images), asked.clone());
             Box::pin(async move {
                 if mesh.role(peer).await? < Role::Member {
-                    return Err(Refusal::new(format!("node {peer} may only read, and runs nothing")));
+                    return Err(Refusal::new(format!("node {peer} may only read and cannot fetch images")));
                 }
                 let answer: Result<Vec<u8>, HostError> = match calls::read::<Want>(&bytes)? {
                     Want::Image { image } => {
@@ -89,8 +90,8 @@ struct Holders {
 }
 
 impl Holders {
-    /// Asks one holder for a part. While there are others it has little time; the last has as much as a call may take, unless it
-    /// is known to be down.
+    /// Requests a part from one peer. Gives up after [`OTHERS_WITHIN`] if other peers have the
+    /// image or this one is down. Otherwise the normal call timeout applies.
     async fn part(&self, peer: p2p::NodeId, others: bool, want: Vec<u8>) -> Result<Vec<u8>, Error> {
         let mut call = std::pin::pin!(self.mesh.call(peer, PROTOCOL, want));
         loop {
@@ -109,15 +110,15 @@ impl Holders {
         self.mesh.members().await.is_ok_and(|members| members.iter().any(down))
     }
 
-    /// Reads the beginning of a range from one of the holders. Leaves out those that fail.
+    /// Reads up to [`PART_BYTES`] from the start of `range`, dropping peers that fail.
     async fn read(&self, digest: Digest, range: Range<u64>) -> Result<Vec<u8>, HolderError> {
         let asked = (range.end - range.start).min(PART_BYTES);
         let want = Want::Part { digest: digest.to_string(), offset: range.start, bytes: asked };
-        let want = serde_json::to_vec(&want).expect("plain data has a JSON form");
+        let want = serde_json::to_vec(&want).expect("the value serializes to JSON");
         let mut failed = HolderError::NoneLeft;
         for _ in 0..TRIES {
             let (peer, others) = {
-                let peers = self.peers.lock().expect("no holder panics");
+                let peers = self.peers.lock().expect("the lock is not poisoned");
                 let Some(count) = std::num::NonZero::new(peers.len()) else { return Err(failed) };
                 (peers[self.turn.fetch_add(1, Ordering::Relaxed) % count], count.get() > 1)
             };
@@ -126,8 +127,8 @@ impl Holders {
                 Ok(part) => HolderError::Length { peer, sent: part.len(), asked },
                 Err(error) => error.into(),
             };
-            debug!(%peer, "a holder of the image is passed over: {failed}");
-            self.peers.lock().expect("no holder panics").retain(|other| *other != peer);
+            debug!(%peer, "dropping a peer as image source: {failed}");
+            self.peers.lock().expect("the lock is not poisoned").retain(|other| *other != peer);
         }
         Err(failed)
     }
@@ -139,25 +140,26 @@ pub(crate) enum FetchError {
     /// Every other node said that it lacks the image.
     #[error("no peer holds it")]
     NotHeld,
-    /// Nobody said that it holds the image, and some nodes said nothing.
-    #[error("its holders: {count} of them did not say whether they hold it")]
+    /// No peer reported having the image, and some did not answer.
+    #[error("fetching from peers: {count} did not answer")]
     Silent {
         /// Number of silent nodes.
         count: usize,
     },
     /// The mesh has stopped.
-    #[error("its holders: {0}")]
+    #[error("fetching from peers: {0}")]
     Mesh(#[from] Error),
     /// The nodes that hold the image did not send it, or this host did not store it.
-    #[error("its holders: {0}")]
+    #[error("fetching from peers: {0}")]
     Host(#[from] HostError),
 }
 
-/// Asks every living peer what a name points at there. Returns who holds what, and how many did not answer.
+/// Asks all live peers to resolve an image name. Returns the peers grouped by descriptor, and the
+/// number that did not answer.
 async fn find(mesh: &Mesh, image: &str) -> Result<(BTreeMap<String, Vec<p2p::NodeId>>, usize), Error> {
-    let ask = serde_json::to_vec(&Want::Image { image: image.to_owned() }).expect("plain data has a JSON form");
+    let ask = serde_json::to_vec(&Want::Image { image: image.to_owned() }).expect("the value serializes to JSON");
     let members = mesh.members().await?;
-    // What a reader says it holds nobody runs.
+    // Read-only nodes are not trusted as a source of images.
     let lives =
         |member: &Member| member.role >= Role::Member && matches!(member.liveness, Liveness::Alive | Liveness::Suspect);
     let asked = members.into_iter().filter(|member| !member.is_self && lives(member)).map(|member| {
@@ -179,7 +181,7 @@ async fn find(mesh: &Mesh, image: &str) -> Result<(BTreeMap<String, Vec<p2p::Nod
     Ok((found, silent))
 }
 
-/// What most of the living peers hold under a name: a descriptor's JSON. `None` when none holds it.
+/// Returns the descriptor (as JSON) that most live peers have for an image name, if any has it.
 pub(crate) async fn held(mesh: &Mesh, image: &str) -> Option<String> {
     let (found, _) = find(mesh, image).await.ok()?;
     found.into_iter().max_by_key(|(_, peers)| peers.len()).map(|(target, _)| target)
@@ -195,7 +197,7 @@ pub(crate) async fn fetch(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) ->
         tokio::time::sleep(FIND_AGAIN).await;
         (found, silent) = find(mesh, image).await?;
     }
-    // One name may point at different things on different nodes: what most hold is meant.
+    // The name may resolve differently on different nodes, so use the most common descriptor.
     let Some((target, peers)) = found.into_iter().max_by_key(|(_, peers)| peers.len()) else {
         return Err(if silent > 0 { FetchError::Silent { count: silent } } else { FetchError::NotHeld });
     };

@@ -10,22 +10,22 @@ use thiserror::Error;
 /// Failure of a call to another node.
 #[derive(Debug, Error)]
 pub(crate) enum CallError {
-    /// The text is no node's id.
+    /// The node id is malformed.
     #[error(transparent)]
     Id(#[from] IdError),
     /// The mesh did not deliver the call, or the node refused.
     #[error(transparent)]
     Mesh(#[from] mesh::Error),
     /// The answer is not the expected JSON.
-    #[error("its answer is not understood: {0}")]
+    #[error("invalid response: {0}")]
     Answer(serde_json::Error),
-    /// The caller waits no longer.
+    /// The call timed out.
     #[error("no answer in time")]
     Late,
 }
 
 impl CallError {
-    /// Returns true if the other node did not answer, rather than refuse.
+    /// Returns true if the other node did not answer, as opposed to refusing the call.
     pub(crate) fn is_silence(&self) -> bool {
         matches!(self, Self::Late | Self::Mesh(mesh::Error::Call { .. }))
     }
@@ -38,12 +38,12 @@ pub(crate) async fn call<T: DeserializeOwned>(
     protocol: &str,
     ask: &impl Serialize,
 ) -> Result<T, CallError> {
-    let bytes = serde_json::to_vec(ask).expect("plain data has a JSON form");
+    let bytes = serde_json::to_vec(ask).expect("the value serializes to JSON");
     let answer = mesh.call(peer, protocol, bytes).await?;
     serde_json::from_slice(&answer).map_err(CallError::Answer)
 }
 
-/// Reads the request of another node.
+/// Parses a JSON request from another node.
 pub(crate) fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
-    serde_json::from_slice(bytes).map_err(|error| Refusal::new(format!("not understood: {error}")))
+    serde_json::from_slice(bytes).map_err(|error| Refusal::new(format!("invalid request: {error}")))
 }

@@ -1,4 +1,5 @@
-//! The mesh as the core sees it: rows become events, actions become rows and calls. Nothing is decided here.
+//! Connects the scheduler to the mesh: turns rows into scheduler events, and scheduler actions into
+//! row writes and calls.
 
 pub(crate) mod naming;
 
@@ -19,7 +20,7 @@ use scheduler::model::{
     Answer, InstanceRow, NodeFacts, NodeId, NodeLiveness, NodePolicy, Release, Reserve, RolloutRow, ServiceRow,
     VolumeHome,
 };
-use scheduler::port::{LogPart, LogWish};
+use scheduler::port::{LogPart, LogQuery};
 use scheduler::service::LIST_MAX;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -29,22 +30,24 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot};
 
-/// The calls between schedulers, version 1: JSON of [`Ask`], answered with JSON of [`Answer`] or of lines.
+/// The protocol between schedulers. A request is an [`Ask`] as JSON, and the response is JSON too,
+/// such as an [`Answer`] or log lines.
 pub const PROTOCOL: &str = "/shoal/scheduler/1";
-/// Writes that wait for the mesh.
+/// Capacity of the queues of row writes and row changes.
 const WRITES_MAX: usize = 1_024;
-/// How long a node may take to say which ports are taken there: an operator waits, and it is a courtesy.
+/// Timeout for asking a node which host ports are in use. It is short because a user is waiting and
+/// the result is only a warning.
 const HELD_WITHIN: Duration = Duration::from_secs(3);
-/// How long after a write that the disk refused it is tried again.
+/// Delay before retrying a write that failed with a disk error.
 const WRITE_AGAIN: Duration = Duration::from_secs(2);
-/// How often members are read in whole: changes come by themselves, this catches a lost one.
+/// Interval at which the full member list is re-read, in case a change notification was lost.
 const MEMBERS_EVERY: Duration = Duration::from_secs(5);
 
 /// Prefix of a log position for an older node, which returns no positions itself. A time in
 /// nanoseconds since 1970 follows.
 pub const BY_TIME: &str = "t.";
 
-/// What one node asks of another.
+/// A request from one node's scheduler to another's.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Ask {
@@ -52,16 +55,16 @@ pub enum Ask {
     Reserve(Box<Reserve>),
     /// Stop an instance.
     Release(Release),
-    /// Send what an instance wrote.
+    /// Return an instance's log.
     Logs {
-        /// The instance.
+        /// The instance id.
         id: String,
-        /// At most this many lines, the last ones.
+        /// Maximum number of lines, counted from the end.
         tail: usize,
-        /// None from before this time, in nanoseconds since 1970.
+        /// Skip lines before this time, in nanoseconds since 1970.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         since: Option<u64>,
-        /// Each begins with its time and a space.
+        /// Prefix each line with its timestamp and a space.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         times: bool,
         /// Position from an earlier answer; empty for the first request. An older node does not
@@ -69,20 +72,18 @@ pub enum Ask {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         after: Option<String>,
     },
-    /// Know that something was pushed to a registry.
+    /// A notification that an image was pushed to a registry.
     Pushed {
-        /// The repository within it.
+        /// The repository name, without the registry host.
         repository: String,
     },
-    /// Say which of these ports programs of the host listen on.
-    Held {
-        /// The ports.
-        ports: Vec<(u16, Protocol)>,
-    },
+    /// Report which of these ports are in use by host processes.
+    Held { ports: Vec<(u16, Protocol)> },
 }
 
 impl Ask {
-    /// Says whether a node that may only read is answered: which programs a host runs is its operators' business.
+    /// Returns true if a read-only node may send this request. Port queries are excluded because
+    /// they reveal which programs a host runs.
     fn is_for_readers(&self) -> bool {
         matches!(self, Self::Logs { .. })
     }
@@ -119,7 +120,7 @@ pub(crate) async fn serve(
                     Ask::Logs { id, tail, since, times, after } => {
                         let is_older = after.is_none();
                         let after = after.filter(|after| !after.is_empty());
-                        let part = worker.logs(&id, LogWish { tail, since, times, after }).await?;
+                        let part = worker.logs(&id, LogQuery { tail, since, times, after }).await?;
                         if is_older { serde_json::to_vec(&part.lines) } else { serde_json::to_vec(&part) }
                     }
                 };
@@ -133,16 +134,16 @@ pub(crate) async fn serve(
 async fn reserve_here(handle: &Handle, reserve: Box<Reserve>) -> Answer {
     let (sender, receiver) = oneshot::channel();
     let _ = handle.inputs.send(Input::Reserve(reserve, sender)).await;
-    receiver.await.unwrap_or_else(|_| Answer::Refused("the node ends".to_owned()))
+    receiver.await.unwrap_or_else(|_| Answer::Refused("the node is shutting down".to_owned()))
 }
 
 async fn release_here(handle: &Handle, release: Release) -> Answer {
     let (sender, receiver) = oneshot::channel();
     let _ = handle.inputs.send(Input::Release(release, sender)).await;
-    receiver.await.unwrap_or_else(|_| Answer::Refused("the node ends".to_owned()))
+    receiver.await.unwrap_or_else(|_| Answer::Refused("the node is shutting down".to_owned()))
 }
 
-/// Asks a node, or this one, to run an instance. An error is a refusal.
+/// Asks a node, possibly this one, to run an instance. Errors are returned as refusals.
 pub(crate) async fn ask_reserve(
     mesh: &Mesh,
     handle: &Handle,
@@ -153,7 +154,8 @@ pub(crate) async fn ask_reserve(
     if to == me {
         return reserve_here(handle, reserve).await;
     }
-    // Later the instance is placed elsewhere: a host that comes back shall not be asked any more.
+    // After the timeout the instance is placed elsewhere, so cancel the call before a returning
+    // host can receive it.
     let (within, ask) = (Duration::from_millis(RESERVE_MS_MAX), Ask::Reserve(reserve));
     let asked = tokio::time::timeout(within, call(mesh, to, &ask)).await;
     asked.unwrap_or(Err(CallError::Late)).unwrap_or_else(refused)
@@ -167,13 +169,13 @@ pub(crate) async fn ask_release(mesh: &Mesh, handle: &Handle, me: &NodeId, to: &
     call(mesh, to, &Ask::Release(release)).await.unwrap_or_else(refused)
 }
 
-/// Returns the answer that a failed call stands for.
+/// Converts a failed call into a refusal.
 fn refused(error: CallError) -> Answer {
     Answer::Refused(error.to_string())
 }
 
-/// Asks a node for what an instance wrote.
-pub(crate) async fn ask_logs(mesh: &Mesh, to: &NodeId, id: &str, wish: LogWish) -> Result<LogPart, CallError> {
+/// Fetches an instance's log from its node.
+pub(crate) async fn ask_logs(mesh: &Mesh, to: &NodeId, id: &str, log_query: LogQuery) -> Result<LogPart, CallError> {
     /// An older node answers with lines alone.
     #[derive(Deserialize)]
     #[serde(untagged)]
@@ -181,7 +183,7 @@ pub(crate) async fn ask_logs(mesh: &Mesh, to: &NodeId, id: &str, wish: LogWish) 
         Part(LogPart),
         Lines(Vec<String>),
     }
-    let LogWish { tail, since, times, after } = wish;
+    let LogQuery { tail, since, times, after } = log_query;
     // An older node continues its log from a time, not from a position.
     let since = after.as_ref().and_then(|after| after.strip_prefix(BY_TIME)?.parse().ok()).or(since);
     let ask = Ask::Logs { id: id.to_owned(), tail, since, times, after: Some(after.unwrap_or_default()) };
@@ -191,12 +193,13 @@ pub(crate) async fn ask_logs(mesh: &Mesh, to: &NodeId, id: &str, wish: LogWish) 
     }
 }
 
-/// Tells a node that something was pushed to a registry; one that cannot be told looks by itself in its time.
+/// Notifies a node of a registry push. Errors are ignored, because the node also polls.
 pub(crate) async fn tell_pushed(mesh: &Mesh, to: &NodeId, repository: &str) {
     let _ = call::<()>(mesh, to, &Ask::Pushed { repository: repository.to_owned() }).await;
 }
 
-/// Asks a node, or this one, which of these ports programs of its host listen on; none when it does not say.
+/// Asks a node, possibly this one, which of these ports host processes listen on. Returns an empty
+/// list on failure.
 pub(crate) async fn ask_held(mesh: &Mesh, me: &NodeId, to: &NodeId, ports: &[(u16, Protocol)]) -> Vec<Held> {
     if to == me {
         return held_here(ports.to_vec()).await;
@@ -214,10 +217,9 @@ async fn call<T: DeserializeOwned>(mesh: &Mesh, to: &NodeId, ask: &Ask) -> Resul
     calls::call(mesh, to.parse()?, PROTOCOL, ask).await
 }
 
-/// Writes this node's facts once more, under the name it has now.
+/// Updates the name in this node's facts.
 async fn announce_again(mesh: &Mesh, name: &str) {
-    // What is written without it names the node as the mesh does, see `announce`.
-    // If this write fails, the next start writes the new name.
+    // If this write fails, `announce` writes the new name at the next start.
     let _ = change_facts(mesh, |facts| name.clone_into(&mut facts.name)).await;
 }
 
@@ -232,7 +234,7 @@ pub(crate) async fn change_facts(mesh: &Mesh, change: impl FnOnce(&mut NodeFacts
     let row = mesh.get(key.clone()).await?;
     let Some(mut facts) = row.and_then(|row| row.body.parse::<NodeFacts>().ok()) else { return Ok(()) };
     change(&mut facts);
-    let written = mesh.begin(key, Some(Body::json(&facts).expect("plain data has a JSON form"))).await?;
+    let written = mesh.begin(key, Some(Body::json(&facts).expect("the value serializes to JSON"))).await?;
     drop(turn);
     written.await.map(drop)
 }
@@ -241,9 +243,9 @@ pub(crate) async fn change_facts(mesh: &Mesh, change: impl FnOnce(&mut NodeFacts
 pub(crate) async fn announce(mesh: &Mesh, handle: &Handle, me: &NodeId, facts: &NodeFacts) -> Result<(), Error> {
     let owner = me.parse::<p2p::NodeId>().expect("the mesh's own id");
     let facts = NodeFacts { name: mesh.status().await?.name, ..facts.clone() };
-    let body = Body::json(&facts).expect("plain data has a JSON form");
+    let body = Body::json(&facts).expect("the value serializes to JSON");
     let (mesh, key) = (mesh.clone(), Key::owned(Table::NODE_FACTS, owner, ""));
-    // The write is accepted at once; that two peers have it is not worth waiting for.
+    // Queue the write now, but wait for its replication in the background.
     let mut put = Box::pin(async move { mesh.put(key, body).await });
     match futures::poll!(&mut put) {
         std::task::Poll::Ready(done) => done.map(drop),
@@ -275,13 +277,13 @@ pub const TABLES: [Table; 7] = [
     Table::INSTANCE,
 ];
 
-/// Turns rows and verdicts into events, for as long as the node runs. First everything there is, then changes; a watcher
-/// that fell behind reads everything again.
+/// Sends rows and membership changes to the scheduler as events while the node runs. Starts with
+/// the current state, and re-reads it whenever a watcher lags.
 pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
     let (sender, mut changes) = mpsc::channel::<(Table, Change)>(WRITES_MAX);
     let Ok(mut members) = mesh.watch_members().await else { return };
     let mut known = BTreeMap::new();
-    let (mut told, mut watchers) = (Told::default(), Supervisor::default());
+    let (mut told, mut watchers) = (KnownKeys::default(), Supervisor::default());
     read_members(&mesh, &handle, &mut known).await;
     for table in TABLES {
         let Ok(receiver) = mesh.watch(table).await else { return };
@@ -299,7 +301,8 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
                 Some(change) => {
                     let node = change.id.to_string();
                     if !known.contains_key(&node) {
-                        // What it may do is known before anything of it is believed.
+                        // Load the new member's role first, so that a read-only node is never
+                        // trusted.
                         read_members(&mesh, &handle, &mut known).await;
                     }
                     let word = serde_json::to_value(change.liveness).ok();
@@ -310,7 +313,8 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
                     }
                     handle.event(Event::Member { node, liveness: liveness(change.liveness) }).await;
                 }
-                // This watcher was too slow for the mesh, which let it go: everything is read anew.
+                // The mesh dropped this watcher for being too slow. Resubscribe and re-read all
+                // members.
                 None => match mesh.watch_members().await {
                     Ok(again) => {
                         members = again;
@@ -333,11 +337,12 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
                 }
                 None => return,
             },
-            // Without one of them this node would never hear of a table again.
+            // If a table watcher exits, this node would miss all further changes to that table.
             _ = watchers.exited() => return,
             _ = every.tick() => {
                 read_members(&mesh, &handle, &mut known).await;
-                // Who has just started takes everybody for alive, also whose name it was given.
+                // Skip the first tick. A node that has just started assumes that all members are
+                // alive, including a dead one whose name it took over.
                 if !std::mem::take(&mut is_first) {
                     naming::keep_apart(&mesh).await;
                 }
@@ -349,8 +354,8 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
     }
 }
 
-/// Hands a table's changes on, for as long as the mesh runs. A watcher that was let go is made anew, and everything is read
-/// again.
+/// Forwards a table's changes while the mesh runs. If the mesh drops the watcher, resubscribes and
+/// sends [`Change::Lagged`] to trigger a full read.
 async fn pass_on(
     mesh: Mesh,
     table: Table,
@@ -371,7 +376,7 @@ async fn pass_on(
     }
 }
 
-/// Whether this node was told that it is no member any more.
+/// Returns true if this node has learned that it is no longer a member.
 async fn is_expelled(mesh: &Mesh) -> bool {
     mesh.status().await.is_ok_and(|status| status.expelled.is_some())
 }
@@ -395,13 +400,13 @@ async fn read_members(mesh: &Mesh, handle: &Handle, known: &mut BTreeMap<NodeId,
     *known = present;
 }
 
-/// The keys the core has been told of. A watcher that fell behind learns from it what was deleted meanwhile: what is no
-/// longer there sends no change.
+/// The keys of the rows delivered to a consumer. A watcher that lagged compares them with the table
+/// to find the deletions that it missed.
 #[derive(Debug, Default)]
-pub(crate) struct Told(BTreeSet<Key>);
+pub(crate) struct KnownKeys(BTreeSet<Key>);
 
-impl Told {
-    /// A row came, or the tombstone of one.
+impl KnownKeys {
+    /// Records a delivered row or tombstone.
     pub(crate) fn saw(&mut self, row: &Row) {
         if row.deleted {
             self.0.remove(&row.key);
@@ -410,12 +415,13 @@ impl Told {
         }
     }
 
-    /// A row was forgotten.
+    /// Records that a row was removed.
     pub(crate) fn gone(&mut self, key: &Key) {
         self.0.remove(key);
     }
 
-    /// The whole table was read: returns what is missing from it.
+    /// Replaces the known keys of `table` with those of `rows`, and returns the keys that have
+    /// vanished.
     pub(crate) fn missing(&mut self, table: Table, rows: &[Row]) -> Vec<Key> {
         let present: BTreeSet<&Key> = rows.iter().filter(|row| !row.deleted).map(|row| &row.key).collect();
         let missing: Vec<Key> =
@@ -428,7 +434,7 @@ impl Told {
     }
 }
 
-async fn read_table(mesh: &Mesh, handle: &Handle, told: &mut Told, table: Table) -> bool {
+async fn read_table(mesh: &Mesh, handle: &Handle, told: &mut KnownKeys, table: Table) -> bool {
     let Ok(rows) = mesh.rows_with(table, "", true).await else { return false };
     for key in told.missing(table, &rows) {
         forget(mesh, handle, table, &key).await;
@@ -439,7 +445,8 @@ async fn read_table(mesh: &Mesh, handle: &Handle, told: &mut Told, table: Table)
     true
 }
 
-/// Tells the core that a row is no more.
+/// Tells the scheduler that a row was deleted. For a policy row, sends the node's re-read policy
+/// instead.
 async fn forget(mesh: &Mesh, handle: &Handle, table: Table, key: &Key) {
     let event = match table {
         Table::NODE_POLICY => {
@@ -455,7 +462,7 @@ async fn forget(mesh: &Mesh, handle: &Handle, table: Table, key: &Key) {
 
 async fn deliver(mesh: &Mesh, handle: &Handle, table: Table, row: Row) {
     if row.deleted || table == Table::NODE_POLICY {
-        // Of two rows about one node either may have changed.
+        // A node's policy is split over two rows, so re-read both whichever changed.
         return forget(mesh, handle, table, &row.key).await;
     }
     match event(table, &row) {
@@ -470,53 +477,38 @@ async fn deliver(mesh: &Mesh, handle: &Handle, table: Table, row: Row) {
     }
 }
 
-/// A row that the core cannot take.
+/// An error from converting a row into a scheduler event.
 #[derive(Debug, Error)]
 pub enum EventError {
-    /// Its body is not what the table holds.
+    /// The body does not parse as the table's row type.
     #[error(transparent)]
     Body(#[from] serde_json::Error),
-    /// The losing row that it keeps cannot be read.
+    /// The losing row inside a conflict row cannot be decoded.
     #[error(transparent)]
     Lost(#[from] codec::RowError),
-    /// The row of one service describes another one.
+    /// The service name in the body does not match the row's key.
     #[error("the row of {key} names {name}")]
-    Service {
-        /// Id of the row.
-        key: String,
-        /// Name in its body.
-        name: String,
-    },
-    /// The row of one slot's volume describes another one.
+    Service { key: String, name: String },
+    /// The volume or slot in the body does not match the row's key.
     #[error("the row of {key} names {volume}, slot {slot}")]
-    Home {
-        /// Id of the row.
-        key: String,
-        /// Volume in its body.
-        volume: String,
-        /// Slot in its body.
-        slot: u32,
-    },
-    /// The row of one instance describes another one, or one of another node.
+    Home { key: String, volume: String, slot: u32 },
+    /// The node or instance id in the body does not match the row's key.
     #[error("the row of {key} names another node or instance")]
-    Instance {
-        /// Id of the row.
-        key: String,
-    },
+    Instance { key: String },
 }
 
-/// Reads a row of a table that the core knows; `None` for other tables. The key must agree with the body: nobody speaks for
-/// another node.
+/// Converts a row into a scheduler event, or returns `None` if the row yields none. The body must
+/// match the key, so that no node can write on behalf of another.
 ///
 /// # Errors
-/// [`EventError`] for the quarantine.
+/// [`EventError`] if the row is invalid and should be quarantined.
 pub fn event(table: Table, row: &Row) -> Result<Option<Event>, EventError> {
     let owner = || row.key.owner().map(|id| id.to_string()).unwrap_or_default();
     Ok(Some(match table {
         Table::NODE_FACTS => Event::Facts(owner(), row.body.parse::<NodeFacts>()?),
         Table::NODE_POLICY => match policy::subject(&row.key.id) {
             (node, false) => Event::Policy(node.to_owned(), Some(row.body.parse::<NodePolicy>()?)),
-            // Only together with the first row does it mean something.
+            // The labels row is only meaningful together with the availability row.
             (_, true) => return Ok(None),
         },
         Table::SERVICE => {
@@ -566,7 +558,7 @@ fn lost_version(row: &Row) -> Result<Option<LostVersion>, EventError> {
     }))
 }
 
-/// What the end of a row means to the core; `None` when it means nothing.
+/// Returns the scheduler event for a deleted row, if there is one.
 #[must_use]
 pub fn gone(table: Table, key: &Key) -> Option<Event> {
     match table {
@@ -583,7 +575,7 @@ pub fn gone(table: Table, key: &Key) -> Option<Event> {
     }
 }
 
-/// The core's word for a verdict of the membership.
+/// Converts the membership's liveness into the scheduler's type.
 #[must_use]
 pub fn liveness(liveness: p2p::membership::Liveness) -> NodeLiveness {
     match liveness {
@@ -594,11 +586,11 @@ pub fn liveness(liveness: p2p::membership::Liveness) -> NodeLiveness {
     }
 }
 
-/// Settles a conflict between versions of a service, unless the service's row is no longer
+/// Writes the settlement of a service conflict, provided that the current row still equals
 /// `stands`.
 pub(crate) async fn settle(mesh: &Mesh, stands: &ServiceRow, settlement: Settlement) {
     let key = Key::global(Table::SERVICE, &stands.spec.name);
-    let body = Body::json(&settlement.row).expect("plain data has a JSON form");
+    let body = Body::json(&settlement.row).expect("the value serializes to JSON");
     let (known, at) = (stands.clone(), key.clone());
     let check = move |get: &dyn Fn(&Key) -> Option<Row>| {
         get(&at).and_then(|row| row.body.parse::<ServiceRow>().ok()).is_some_and(|row| row == known)
@@ -613,35 +605,37 @@ pub(crate) struct Writer {
     writes: mpsc::Sender<Write>,
 }
 
-/// What a steward writes.
+/// An entry in the write queue.
 #[derive(Debug)]
 enum Write {
     Put(Key, Body),
-    /// Nothing: tells when everything before it stands in this node's table.
+    /// A barrier, signalled once all earlier writes are in the local table.
     Mark(oneshot::Sender<()>),
     Delete(Key),
-    /// A service, over the generation before it and nothing newer: an operator's change that this node has not seen stands,
-    /// whichever of the two clocks is ahead.
+    /// A service row with its id and generation, written only over the directly preceding
+    /// generation. A concurrent change by an operator wins regardless of timestamps.
     Service(Key, Body, String, u64),
 }
 
-/// Whether a service's row is the one with this id, before this generation.
+/// Returns true if `row` is the service with this id and directly precedes `generation`.
 fn precedes(row: Option<Row>, id: &str, generation: u64) -> bool {
     let known = row.and_then(|row| row.body.parse::<ServiceRow>().ok());
     known.is_some_and(|known| known.id == id && known.generation + 1 == generation)
 }
 
-/// Rows of this node that its disk refused: the core takes them for written, so they are written as soon as that goes.
+/// Tracks writes that failed with a disk error. The scheduler assumes that they succeeded, so they
+/// must be retried.
 #[derive(Debug, Default)]
 struct Refused {
-    /// Counts the writes of each key that is under way or waits.
+    /// The serial number of the latest write in flight for each key.
     latest: BTreeMap<Key, u64>,
     waiting: BTreeMap<Key, Write>,
     serial: u64,
 }
 
 impl Refused {
-    /// A write of this key begins: what waits is older.
+    /// Registers a new write, which supersedes any pending retry of its key. Returns its serial
+    /// number.
     fn begins(&mut self, key: &Key) -> u64 {
         self.serial += 1;
         self.waiting.remove(key);
@@ -649,7 +643,8 @@ impl Refused {
         self.serial
     }
 
-    /// A write ended; `again` is what to write when it was refused. Only the last of a key counts.
+    /// Records that a write finished, and queues `again` as a retry unless a newer write has
+    /// superseded it.
     fn ended(&mut self, key: Key, serial: u64, again: Option<Write>) {
         if self.latest.get(&key) != Some(&serial) {
             return;
@@ -661,7 +656,7 @@ impl Refused {
     }
 }
 
-/// Writes one row. It has its place among the writes when this returns; only the wait for its peers runs beside the next.
+/// Submits one write to the mesh in order, and waits for its result in a background task.
 async fn do_write(
     mesh: &Mesh,
     spawner: &Spawner,
@@ -732,11 +727,11 @@ impl Writer {
     }
 
     async fn put(&self, key: Key, body: &impl Serialize) {
-        let body = Body::json(body).expect("plain data has a JSON form");
+        let body = Body::json(body).expect("the value serializes to JSON");
         let _ = self.writes.send(Write::Put(key, body)).await;
     }
 
-    /// Waits until what was written so far stands in this node's table, so that what is written next comes after it.
+    /// Waits until all queued writes are in the local table.
     pub(crate) async fn settled(&self) {
         let (done, mark) = oneshot::channel();
         let _ = self.writes.send(Write::Mark(done)).await;
@@ -758,7 +753,7 @@ impl Writer {
     }
 
     pub(crate) async fn put_service(&self, row: &ServiceRow) {
-        let body = Body::json(row).expect("plain data has a JSON form");
+        let body = Body::json(row).expect("the value serializes to JSON");
         let key = Key::global(Table::SERVICE, &row.spec.name);
         let _ = self.writes.send(Write::Service(key, body, row.id.clone(), row.generation)).await;
     }
@@ -775,14 +770,14 @@ mod tests {
     }
 
     #[test]
-    fn readers_are_not_told_what_listens_on_hosts() {
+    fn readers_cannot_query_host_ports() {
         let logs = Ask::Logs { id: String::new(), tail: 1, since: None, times: false, after: None };
         assert!(logs.is_for_readers());
         assert!(!Ask::Held { ports: vec![(22, Protocol::Tcp)] }.is_for_readers());
     }
 
     #[test]
-    fn a_steward_goes_back_over_the_generation_it_knew_and_over_no_other() {
+    fn automatic_rollback_overwrites_only_the_preceding_generation() {
         let service = |generation: u64| {
             let spec = scheduler::service::ServiceSpec::new("web", "a");
             let body = serde_json::json!({
@@ -797,7 +792,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_the_disk_refused_waits_until_a_newer_one_is_written() {
+    fn failed_write_is_retried_unless_superseded() {
         let (key, body) = (Key::global(Table::ROLLOUT, "web"), || Body(vec![1]));
         let mut refused = Refused::default();
         let first = refused.begins(&key);
@@ -814,17 +809,17 @@ mod tests {
 
     #[test]
     fn a_watcher_that_fell_behind_learns_what_was_deleted_meanwhile() {
-        let mut told = Told::default();
+        let mut told = KnownKeys::default();
         let services = [row(Table::SERVICE, "a", false), row(Table::SERVICE, "b", false)];
         assert!(told.missing(Table::SERVICE, &services).is_empty());
         told.saw(&row(Table::SERVICE, "c", false));
         told.saw(&row(Table::ROLLOUT, "a", false));
         told.saw(&row(Table::SERVICE, "b", true));
-        // Then a thousand changes were missed, among them the end of `a` and `c` and the beginning of `d`.
+        // The watcher then misses the deletion of `a` and `c` and the creation of `d`.
         let now = [row(Table::SERVICE, "d", false), row(Table::SERVICE, "a", true)];
         let missing: Vec<String> = told.missing(Table::SERVICE, &now).into_iter().map(|key| key.id).collect();
         assert_eq!(missing, ["a", "c"]);
-        assert!(told.missing(Table::SERVICE, &now).is_empty(), "told once");
-        assert_eq!(told.missing(Table::ROLLOUT, &[]).len(), 1, "tables are apart");
+        assert!(told.missing(Table::SERVICE, &now).is_empty(), "deletions are reported once");
+        assert_eq!(told.missing(Table::ROLLOUT, &[]).len(), 1, "tables are tracked separately");
     }
 }

@@ -1,5 +1,7 @@
-//! This node's containers: actions become calls to the engine on a pool of threads, what the engine shows becomes events.
-//! Operations of one instance never overlap; those of different ones do, up to a bound.
+//! Runs this node's containers: executes scheduler actions as engine calls on a thread pool, and
+//! reports container state as events.
+//!
+//! Operations on one instance run in order. Different instances run concurrently, up to a limit.
 
 #[cfg(feature = "engine")]
 mod cleanups;
@@ -25,7 +27,7 @@ use p2p::Mesh;
 use scheduler::core::Event;
 use scheduler::home;
 use scheduler::model::{FailureKind, InstanceRow, NodeFacts, NodeId, Slot};
-use scheduler::port::{InstanceConfig, LogPart, LogWish, Observed};
+use scheduler::port::{InstanceConfig, LogPart, LogQuery, Observed};
 use scheduler::service::Service;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -34,35 +36,39 @@ use thiserror::Error;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tracing::{Instrument as _, Span, info, warn};
 
-/// Starts and removals at a time: each is a process or two, and starts are bound by the kernel, not by us.
+/// Maximum number of concurrent starts and removals. More would not help, because the kernel is the
+/// bottleneck.
 const OPERATIONS_MAX: usize = 8;
-/// Images fetched at a time: one that is slow or stalled must not keep what is here from starting, nor all of them others.
+/// Maximum number of concurrent image pulls. They have their own limit, so that slow pulls cannot
+/// block containers whose image is present.
 const PULLS_MAX: usize = 8;
-/// Containers stopped at a time: nearly all of it is waiting for their grace, on a thread each.
+/// Maximum number of concurrent stops. Each occupies a thread that mostly waits out the grace
+/// period.
 const STOPS_MAX: usize = 128;
-/// Operations queued for one instance: start, stop and remove are all there are, each asked for once.
+/// Capacity of an instance's operation queue. It needs only one start, one stop and one removal.
 const QUEUE_MAX: usize = 8;
-/// How often the engine is asked what its containers do.
+/// Normal interval for polling container state.
 const LIST_EVERY: Duration = Duration::from_millis(500);
-/// How often while something that was just started does not work yet: traffic waits for it.
+/// Polling interval while a new container is not ready yet, because traffic is waiting for it.
 const LIST_SOON: Duration = Duration::from_millis(50);
-/// How long after a start that is so: a check that takes minutes is not worth more.
+/// Maximum duration of fast polling after a container starts.
 const SOON_MAX: Duration = Duration::from_secs(20);
 /// Pause before another attempt to claim a volume.
 const CLAIM_AGAIN: Duration = Duration::from_secs(1);
 /// Maximum number of attempts to claim the volumes of an instance that already runs. The next start
 /// of this node tries again.
 const CLAIMS_MAX: usize = 600;
-/// Number of failed attempts to claim the homes of a new instance's volumes before the instance counts as failed.
+/// Number of failed attempts to claim the homes of a new instance's volumes before the instance
+/// counts as failed.
 const CLAIM_FAILURES_MAX: usize = 10;
-/// How often when this node runs nothing.
+/// Upper limit of the polling interval while this node has no containers.
 const LIST_IDLE: Duration = Duration::from_secs(5);
 
 /// A handle to the containers of this node; clones share it.
 #[derive(Clone)]
 pub struct Worker {
     me: NodeId,
-    /// What this node says of itself, for the placeholders of templates.
+    /// This node's facts, used to expand template variables.
     facts: Arc<NodeFacts>,
     port: Arc<dyn Engine>,
     handle: Handle,
@@ -70,9 +76,9 @@ pub struct Worker {
     permits: Arc<Semaphore>,
     pulls: Arc<Semaphore>,
     stops: Arc<Semaphore>,
-    /// Told when something was started: whoever watches looks often from then on, not after the pause it is in.
+    /// Notified when a container starts, so that the watcher switches to fast polling immediately.
     started: Arc<Notify>,
-    /// Held from asking the engine to the end of telling: an older listing never comes after a newer one.
+    /// Held while containers are listed and reported, so that reports are never reordered.
     listing: Arc<tokio::sync::Mutex<()>>,
     mesh: Mesh,
 }
@@ -85,19 +91,20 @@ impl std::fmt::Debug for Worker {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Instance → container, as started or listed.
+    /// Container ids by instance id.
     containers: BTreeMap<String, String>,
-    /// What was reported last.
+    /// The last reported state of each instance.
     seen: BTreeMap<String, Observed>,
-    /// Instances whose operations are queued; each has a task of its own that does them in order.
+    /// The operation queue of each busy instance, drained in order by a dedicated task.
     queues: HashMap<String, mpsc::Sender<Operation>>,
-    /// Counts listings.
+    /// The number of the latest container listing.
     listings: u64,
-    /// When something was started last.
+    /// Time of the latest container start.
     started: Option<Instant>,
-    /// Spans of the log, by instance: kept until its container is removed.
+    /// The tracing span of each instance, kept until its container is removed.
     spans: HashMap<String, Span>,
-    /// Instances with an operation that ended during or after this listing: what it says of them may be old.
+    /// For each instance, the number of the latest listing when its last operation finished. That
+    /// listing may be stale for the instance.
     acted: HashMap<String, u64>,
 }
 
@@ -108,7 +115,7 @@ impl State {
         self.listings
     }
 
-    /// Says whether something that was started a moment ago does not work yet.
+    /// Returns true if a recently started container is not ready yet.
     fn is_starting(&self) -> bool {
         let begins = |seen: &Observed| {
             matches!(seen, Observed::Starting | Observed::Running { health: HealthStatus::Starting, .. })
@@ -116,13 +123,13 @@ impl State {
         self.started.is_some_and(|at| at.elapsed() < SOON_MAX) && self.seen.values().any(begins)
     }
 
-    /// Notes that an operation of an instance ended now.
+    /// Records that an operation on an instance has just finished.
     fn act(&mut self, id: &str) {
         let listing = self.listings;
         self.acted.insert(id.to_owned(), listing);
     }
 
-    /// Takes a listing; returns what changed since the last one.
+    /// Applies a container listing and returns the changes since the previous one.
     fn take(&mut self, listing: u64, listed: Vec<(String, String, Observed)>) -> Vec<(String, Observed)> {
         let mut events = Vec::new();
         let mut present = BTreeSet::new();
@@ -137,7 +144,8 @@ impl State {
             }
             present.insert(id);
         }
-        // Gone without our doing; an instance with an operation under way speaks for itself.
+        // Report containers that vanished unexpectedly. Skip instances with a pending operation,
+        // which reports its own result.
         let is_gone =
             |id: &&String| !present.contains(*id) && !self.queues.contains_key(*id) && !is_old(&self.acted, id);
         let gone: Vec<String> = self.seen.keys().filter(is_gone).cloned().collect();
@@ -183,10 +191,10 @@ impl Worker {
 
     /// Returns the container of an instance.
     pub(crate) fn container(&self, id: &str) -> Option<String> {
-        self.state.lock().expect("no holder panics").containers.get(id).cloned()
+        self.state.lock().expect("the lock is not poisoned").containers.get(id).cloned()
     }
 
-    /// Fetches the image, makes the container and starts it.
+    /// Queues a start, which fetches the image and then creates and starts the container.
     pub(crate) fn start(&self, row: InstanceRow, service: Service) {
         let id = row.id.clone();
         self.queue(&id, Operation::Start(Box::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts)))));
@@ -194,11 +202,12 @@ impl Worker {
 
     /// Makes this node the home of those volumes of a running instance that have no home.
     pub(crate) fn claim(&self, row: InstanceRow, service: Service) {
-        let (worker, wish) = (self.clone(), Arc::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts))));
+        let (worker, request) =
+            (self.clone(), Arc::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts))));
         self.handle.tasks.spawn("volume claim", async move {
-            // The instance runs on meanwhile. Retry if the disk refuses the row.
+            // The instance keeps running meanwhile. Retry if the row cannot be written.
             for _ in 0..CLAIMS_MAX {
-                if worker.claim_homes(&wish).await.is_ok() {
+                if worker.claim_homes(&request).await.is_ok() {
                     return;
                 }
                 tokio::time::sleep(CLAIM_AGAIN).await;
@@ -208,14 +217,15 @@ impl Worker {
 
     /// Makes this node the home of an instance's volumes. Returns whether this node is the home of
     /// all volumes that need one.
-    async fn claim_homes(&self, wish: &Arc<InstanceConfig>) -> Result<bool, VolumeError> {
-        let InstanceRow { slot, service_id, .. } = &wish.instance;
+    async fn claim_homes(&self, request: &Arc<InstanceConfig>) -> Result<bool, VolumeError> {
+        let InstanceRow { slot, service_id, .. } = &request.instance;
         let Slot::Number(number) = slot else { return Ok(true) };
-        // One time for all: of two nodes that start the slot at once, the earlier one gets all of its volumes.
+        // Use one timestamp for all claims, so that if two nodes start the slot at once, the
+        // earlier one wins every volume.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now = u64::try_from(now.as_millis()).unwrap_or(0);
-        for kept in home::kept(&wish.service.spec, service_id, slot) {
-            let (port, asked, mount) = (Arc::clone(&self.port), Arc::clone(wish), kept.mount.clone());
+        for kept in home::kept(&request.service.spec, service_id, slot) {
+            let (port, asked, mount) = (Arc::clone(&self.port), Arc::clone(request), kept.mount.clone());
             if !blocking(move || port.keeps(&asked, &mount)).await? {
                 continue;
             }
@@ -227,12 +237,13 @@ impl Worker {
         Ok(true)
     }
 
-    /// Returns whether the content of one of the instance's volumes is being moved, copied or imported.
-    async fn waits_for_volume(&self, wish: &Arc<InstanceConfig>) -> bool {
-        let (port, wish) = (Arc::clone(&self.port), Arc::clone(wish));
+    /// Returns whether the content of one of the instance's volumes is being moved, copied or
+    /// imported.
+    async fn waits_for_volume(&self, request: &Arc<InstanceConfig>) -> bool {
+        let (port, request) = (Arc::clone(&self.port), Arc::clone(request));
         let is_busy = move || {
-            let InstanceRow { slot, service_id, .. } = &wish.instance;
-            let kept = home::kept(&wish.service.spec, service_id, slot);
+            let InstanceRow { slot, service_id, .. } = &request.instance;
+            let kept = home::kept(&request.service.spec, service_id, slot);
             kept.iter().any(|kept| !kept.volume.starts_with('/') && port.is_volume_busy(&kept.volume))
         };
         tokio::task::spawn_blocking(is_busy).await.unwrap_or(false)
@@ -249,24 +260,24 @@ impl Worker {
     }
 
     /// Returns a section of an instance's log.
-    pub(crate) async fn logs(&self, id: &str, wish: LogWish) -> Result<LogPart, HostError> {
-        // One that never began has written nothing; why it did not, `service ps` says.
+    pub(crate) async fn logs(&self, id: &str, request: LogQuery) -> Result<LogPart, HostError> {
+        // An instance without a container has no log.
         let Some(container) = self.container(id) else { return Ok(LogPart::default()) };
         let port = Arc::clone(&self.port);
-        blocking(move || port.logs(&container, &wish)).await
+        blocking(move || port.logs(&container, &request)).await
     }
 
     /// Lists containers for as long as the node runs, and reports what changed.
     pub(crate) async fn watch(self) {
         let mut first = true;
         loop {
-            // When the engine's state could not be read nothing is known, so nothing is reported.
+            // If listing fails, report nothing and try again later.
             let count = self.list_once().await;
             if count.is_some() && std::mem::take(&mut first) {
                 self.handle.event(Event::ContainersListed).await;
             }
             let pause = {
-                let state = self.state.lock().expect("no holder panics");
+                let state = self.state.lock().expect("the lock is not poisoned");
                 match count {
                     Some(0) if state.queues.is_empty() => LIST_IDLE.min(LIST_EVERY * 4),
                     _ if state.is_starting() => LIST_SOON,
@@ -281,17 +292,18 @@ impl Worker {
     }
 
     fn queue(&self, id: &str, operation: Operation) {
-        let mut state = self.state.lock().expect("no holder panics");
+        let mut state = self.state.lock().expect("the lock is not poisoned");
         let operation = match state.queues.get(id) {
             Some(queue) => match queue.try_send(operation) {
-                // A full queue cannot be: see the constant. What it would hold is asked for again by the next evaluation.
+                // The queue cannot fill up (see `QUEUE_MAX`). If it did, the scheduler would repeat
+                // the request.
                 Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => return,
                 Err(mpsc::error::TrySendError::Closed(operation)) => operation,
             },
             None => operation,
         };
         let (sender, receiver) = mpsc::channel(QUEUE_MAX);
-        sender.try_send(operation).expect("a new queue has room");
+        sender.try_send(operation).expect("a new queue is not full");
         state.queues.insert(id.to_owned(), sender);
         let span = state.spans.entry(id.to_owned()).or_insert_with(Span::current).clone();
         drop(state);
@@ -302,7 +314,7 @@ impl Worker {
         let mut next: Option<Operation> = None;
         loop {
             let operation = {
-                let mut state = self.state.lock().expect("no holder panics");
+                let mut state = self.state.lock().expect("the lock is not poisoned");
                 match next.take().map_or_else(|| operations.try_recv(), Ok) {
                     Ok(operation) => operation,
                     Err(_) => {
@@ -312,26 +324,28 @@ impl Worker {
                 }
             };
             match operation {
-                Operation::Start(wish) => next = self.do_start(&id, *wish, &mut operations).await,
+                Operation::Start(request) => next = self.do_start(&id, *request, &mut operations).await,
                 Operation::Stop(grace_ms) => self.do_stop(&id, grace_ms).await,
                 Operation::Remove => self.do_remove(&id).await,
             }
         }
     }
 
-    /// Returns the operation that ended it early: what is still being fetched is not waited for.
+    /// Starts an instance. If another operation arrives during the wait for the image or volumes,
+    /// abandons the start and returns that operation.
     async fn do_start(
         &self,
         id: &str,
-        wish: InstanceConfig,
+        request: InstanceConfig,
         operations: &mut mpsc::Receiver<Operation>,
     ) -> Option<Operation> {
-        let (port, image) = (Arc::clone(&self.port), wish.instance.image.clone());
+        let (port, image) = (Arc::clone(&self.port), request.instance.image.clone());
         let present = crate::spawn_blocking(move || port.has_image(&image)).await.unwrap_or(false);
         if !present {
             self.send(id, Observed::Preparing).await;
-            let (worker, image) = (self.clone(), wish.instance.image.clone());
-            // A task of its own, that holds its place among the pulls for as long as the engine is at it.
+            let (worker, image) = (self.clone(), request.instance.image.clone());
+            // Use a separate task, so that the permit is held until the pull ends even if the start
+            // is abandoned.
             let fetch = async move {
                 let _permit = worker.pulls.acquire().await;
                 worker.obtain(&image).await
@@ -340,7 +354,7 @@ impl Worker {
             let obtained = tokio::select! {
                 obtained = &mut fetched => obtained.unwrap_or(Err(ImageError::Ended)),
                 operation = operations.recv() => {
-                    let message = "it was stopped before it had its image".to_owned();
+                    let message = "stopped while waiting for its image".to_owned();
                     self.send(id, Observed::Ended { code: None, message }).await;
                     return operation;
                 }
@@ -350,15 +364,15 @@ impl Worker {
                 return None;
             }
         }
-        let wish = Arc::new(wish);
+        let request = Arc::new(request);
         let mut failures = 0;
         loop {
-            match self.claim_homes(&wish).await {
-                Ok(true) if !self.waits_for_volume(&wish).await => break,
-                // Another node is the home of a volume: the core learns that too, and stops this
-                // instance. Or the volume is busy, for a while.
+            match self.claim_homes(&request).await {
+                Ok(true) if !self.waits_for_volume(&request).await => break,
+                // Either a volume is temporarily busy, or another node is its home and the
+                // scheduler will stop this instance.
                 Ok(_) => {}
-                // A disk may be full for a moment.
+                // Retry, because the disk may be full only briefly.
                 Err(_) if failures < CLAIM_FAILURES_MAX => failures += 1,
                 Err(error) => {
                     self.send(id, Observed::Ended { code: None, message: error.to_string() }).await;
@@ -367,7 +381,7 @@ impl Worker {
             }
             let stopped = tokio::time::timeout(CLAIM_AGAIN, operations.recv()).await;
             if let Ok(operation) = stopped {
-                let message = "it was stopped before it had its volumes".to_owned();
+                let message = "stopped while waiting for its volumes".to_owned();
                 self.send(id, Observed::Ended { code: None, message }).await;
                 return operation;
             }
@@ -375,13 +389,13 @@ impl Worker {
         let Ok(permit) = self.permits.acquire().await else { return None };
         self.send(id, Observed::Starting).await;
         let port = Arc::clone(&self.port);
-        let started = blocking(move || port.start(&wish)).await;
+        let started = blocking(move || port.start(&request)).await;
         drop(permit);
         match started {
-            // What it does from here on is seen by listing, at once and then regularly.
+            // From here on, polling reports the container's state. Poll once immediately.
             Ok(container) => {
                 {
-                    let mut state = self.state.lock().expect("no holder panics");
+                    let mut state = self.state.lock().expect("the lock is not poisoned");
                     state.containers.insert(id.to_owned(), container);
                     state.started = Some(Instant::now());
                     state.act(id);
@@ -398,14 +412,14 @@ impl Worker {
         None
     }
 
-    /// Asks the engine for every container and tells what changed; returns how many there are.
+    /// Lists all containers and reports changes to the scheduler. Returns the number of containers.
     async fn list_once(&self) -> Option<usize> {
         let _turn = self.listing.lock().await;
-        let listing = self.state.lock().expect("no holder panics").begin_listing();
+        let listing = self.state.lock().expect("the lock is not poisoned").begin_listing();
         let (port, me) = (Arc::clone(&self.port), self.me.clone());
         let listed = tokio::task::spawn_blocking(move || port.list(&me)).await.ok()?.ok()?;
         let count = listed.len();
-        let events = self.state.lock().expect("no holder panics").take(listing, listed);
+        let events = self.state.lock().expect("the lock is not poisoned").take(listing, listed);
         for (id, seen) in events {
             self.handle.event(Event::Container { id, seen }).await;
         }
@@ -447,7 +461,7 @@ impl Worker {
         let port = Arc::clone(&self.port);
         let stopped = blocking(move || port.stop(&container, grace_ms)).await;
         drop(permit);
-        self.state.lock().expect("no holder panics").act(id);
+        self.state.lock().expect("the lock is not poisoned").act(id);
         match stopped {
             Ok(()) => {
                 self.list_once().await;
@@ -455,8 +469,9 @@ impl Worker {
             Err(error) => {
                 let message = error.to_string();
                 warn!("failed to stop: {message}");
-                // It runs on: the next listing says so anew, and the core asks again.
-                self.state.lock().expect("no holder panics").seen.remove(id);
+                // The container is still running. The next listing reports it again, and the
+                // scheduler retries.
+                self.state.lock().expect("the lock is not poisoned").seen.remove(id);
                 self.handle.event(Event::StopFailed { id: id.to_owned(), message }).await;
             }
         }
@@ -464,7 +479,7 @@ impl Worker {
 
     async fn do_remove(&self, id: &str) {
         let container = {
-            let mut state = self.state.lock().expect("no holder panics");
+            let mut state = self.state.lock().expect("the lock is not poisoned");
             state.seen.remove(id);
             state.spans.remove(id);
             state.containers.remove(id)
@@ -477,12 +492,12 @@ impl Worker {
             Ok(()) => info!("removed"),
             Err(error) => warn!("failed to remove: {error}"),
         }
-        self.state.lock().expect("no holder panics").act(id);
+        self.state.lock().expect("the lock is not poisoned").act(id);
     }
 
     async fn send(&self, id: &str, seen: Observed) {
         if matches!(seen, Observed::Ended { .. } | Observed::NoImage { .. }) {
-            self.state.lock().expect("no holder panics").seen.insert(id.to_owned(), seen.clone());
+            self.state.lock().expect("the lock is not poisoned").seen.insert(id.to_owned(), seen.clone());
         }
         self.handle.event(Event::Container { id: id.to_owned(), seen }).await;
     }
@@ -491,30 +506,24 @@ impl Worker {
 /// Failure to get an image from other nodes and from its registry.
 #[derive(Debug, Error)]
 enum ImageError {
-    /// No node sent it, and only nodes can have it.
-    #[error("{peers}, and its name names no registry")]
+    /// No peer sent the image, and it has no registry.
+    #[error("{peers}, and the image names no registry")]
     NoRegistry {
-        /// Failure of the nodes that hold it.
         peers: FetchError,
-        /// True if every node said that it lacks the image.
+        /// True if every node reported that it lacks the image.
         is_missing: bool,
     },
-    /// No node sent it, and its registry did not either.
+    /// Neither a peer nor the registry sent the image.
     #[error("{cause} ({peers})")]
-    Pull {
-        /// Failure of the registry.
-        cause: StartError,
-        /// Failure of the nodes that hold it.
-        peers: FetchError,
-    },
-    /// The task that fetched it panicked, or the node ends.
-    #[error("its fetch was ended")]
+    Pull { cause: StartError, peers: FetchError },
+    /// The fetch task panicked, or the node is shutting down.
+    #[error("the image fetch was aborted")]
     Ended,
 }
 
 impl ImageError {
-    /// Returns the kind of the failure if another attempt would only repeat it. A holder that
-    /// failed to send the image may send it next time.
+    /// Returns the kind of failure if a retry cannot fix it. A failed transfer from a peer is
+    /// always worth retrying.
     fn kind(&self) -> Option<FailureKind> {
         match self {
             Self::NoRegistry { is_missing, .. } => is_missing.then_some(FailureKind::MissingImage),
@@ -534,16 +543,17 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_that_began_before_an_operation_ended_says_nothing_about_its_instance() {
+    fn listing_that_overlaps_an_operation_is_ignored_for_that_instance() {
         let mut state = State::default();
         let first = state.begin_listing();
         assert_eq!(state.take(first, vec![running("a"), running("b")]).len(), 2);
-        // While the second listing is under way, `a` is stopped and removed and `b` is started anew.
+        // While the second listing is under way, `a` is stopped and removed and `b` is started
+        // anew.
         let second = state.begin_listing();
         state.act("a");
         state.act("b");
         assert_eq!(state.take(second, vec![running("a")]), []);
-        // The next one counts again.
+        // The following listing is applied normally.
         let third = state.begin_listing();
         let events = state.take(third, vec![running("b")]);
         assert!(matches!(events.as_slice(), [(id, Observed::Ended { .. })] if id == "a"), "{events:?}");

@@ -9,60 +9,43 @@ use std::path::PathBuf;
 use thiserror::Error;
 use tokio::task::JoinError;
 
-/// The error of another crate.
+/// A boxed error from another crate.
 pub type Cause = Box<dyn Error + Send + Sync>;
 
-/// Failure of a host to do what it was asked to.
+/// An error from an operation on the local host.
 #[derive(Debug, Error)]
 pub enum HostError {
     /// The engine, its store or a registry failed.
     #[error("{}", chain(&**cause))]
-    Engine {
-        /// Their error.
-        cause: Cause,
-    },
-    /// This version cannot describe the service's container.
+    Engine { cause: Cause },
+    /// The container configuration could not be built from the service.
     #[error(transparent)]
     Instance(#[from] InstanceError),
     /// The folder of a mount could not be examined.
-    #[error("failed to look at {}: {cause}", path.display())]
-    Folder {
-        /// The folder.
-        path: PathBuf,
-        /// Error of the operating system.
-        cause: std::io::Error,
-    },
-    /// Another network of this host has the name of the mesh's.
-    #[error("network {name} exists and is another one; remove it: shoal network rm {name}")]
-    ForeignNetwork {
-        /// The name.
-        name: String,
-    },
+    #[error("failed to inspect {}: {cause}", path.display())]
+    Folder { path: PathBuf, cause: std::io::Error },
+    /// An unrelated network on this host has the mesh network's name.
+    #[error("network {name} exists but does not belong to the mesh; remove it: shoal network rm {name}")]
+    ForeignNetwork { name: String },
     /// Every subnet that the mesh offers is in use on this host.
     #[error("no subnet is free")]
     NoSubnet,
-    /// Other nodes show no signatures, and this host wants to see some.
+    /// The host's policy requires a signature, which peers cannot provide.
     #[error("the signature policy of this host lets {image} come from its registry only")]
-    Unsigned {
-        /// The image.
-        image: String,
-    },
+    Unsigned { image: String },
     /// None of the nodes that hold an image sent a part of it.
     #[error(transparent)]
     Holder(#[from] HolderError),
-    /// Somebody ended the work.
-    #[error("it is no longer wanted")]
+    /// The operation was cancelled.
+    #[error("the operation was cancelled")]
     Unwanted,
-    /// The work panicked.
-    #[error("the engine's thread ended: {cause}")]
-    Thread {
-        /// The panic.
-        cause: JoinError,
-    },
+    /// The engine's worker thread panicked.
+    #[error("the engine's thread failed: {cause}")]
+    Thread { cause: JoinError },
 }
 
 impl HostError {
-    /// Keeps an error of the engine, its store or a registry.
+    /// Wraps an error from the engine, the image store or a registry.
     pub fn of(error: impl Error + Send + Sync + 'static) -> Self {
         Self::Engine { cause: Box::new(error) }
     }
@@ -80,23 +63,22 @@ impl From<JoinError> for HostError {
     }
 }
 
-/// Failure of the nodes that hold an image to send a part of it.
+/// An error from fetching part of a blob from the peers that have the image.
 #[derive(Debug, Error)]
 pub enum HolderError {
-    /// All of them failed before.
-    #[error("no holder is left")]
+    /// Every peer has already failed.
+    #[error("all peers with the image have failed")]
     NoneLeft,
-    /// One sent nothing, or more than it was asked for.
-    #[error("{peer} answered with {sent} bytes for {asked}")]
+    /// A peer sent no data, or more than requested.
+    #[error("{peer} answered with {sent} bytes to a request for {asked}")]
     Length {
-        /// The node.
         peer: p2p::NodeId,
-        /// Bytes in its answer.
+        /// Bytes received.
         sent: usize,
-        /// Bytes in the part.
+        /// Bytes requested.
         asked: u64,
     },
-    /// One could not be called, or refused.
+    /// A peer was unreachable or refused the request.
     #[error(transparent)]
     Call(#[from] mesh::Error),
 }
@@ -105,9 +87,8 @@ pub enum HolderError {
 #[derive(Debug, Error)]
 #[error("{cause}")]
 pub struct StartError {
-    /// Kind of the failure, if another attempt would only repeat it.
+    /// The kind of failure, if a retry cannot fix it.
     pub kind: Option<FailureKind>,
-    /// The failure.
     pub cause: HostError,
 }
 

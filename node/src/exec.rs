@@ -1,5 +1,7 @@
-//! One more process in an instance of this node. In: a stream that somebody opened, from this host's API or from another node.
-//! Out: what the process says, and its end. Who hangs up ends the command that runs it.
+//! Serves exec streams from the local API and from other nodes.
+//!
+//! Runs a process in an instance and relays its input, output and exit code. The process is killed
+//! if the client disconnects.
 
 use super::blocking;
 use super::calls::CallError;
@@ -21,20 +23,21 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
-/// Processes of this kind at a time: each is a command with a few descriptors.
+/// Maximum number of concurrent exec sessions from other nodes.
 const EXECS_MAX: usize = 64;
-/// Frames that wait for a slow reader; the process waits then.
+/// Number of frames buffered for a slow reader before the writer blocks.
 const FRAMES_MAX: usize = 16;
-/// What is read at a time: as much as a pipe holds.
+/// Size of one read, equal to the default pipe capacity.
 const BLOCK_BYTES: usize = 64 * 1024;
-/// How long who opened a stream may take to say what for.
+/// Timeout for the request frame on a new stream.
 const ASK_WITHIN: Duration = Duration::from_secs(10);
-/// How often something is said at least. To write is the one way to learn that somebody has hung up whose words wait unread.
+/// Keep-alive interval. While a client's input is backed up unread, only a write reveals that it
+/// has disconnected.
 const SPEAK_EVERY: Duration = Duration::from_secs(2);
-/// How long a process may take to end when it was asked to.
+/// Time between SIGTERM and SIGKILL.
 const END_WITHIN: Duration = Duration::from_secs(2);
 
-/// Takes the streams that other nodes open.
+/// Starts accepting exec streams from other nodes.
 pub(crate) async fn serve(mesh: &Mesh, worker: &Worker, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
     let mut streams = mesh.accept(PROTOCOL).await?;
     let (mesh, worker, permits) = (mesh.clone(), worker.clone(), Arc::new(Semaphore::new(EXECS_MAX)));
@@ -42,7 +45,7 @@ pub(crate) async fn serve(mesh: &Mesh, worker: &Worker, tasks: &mut Supervisor) 
     tasks.spawn("exec server", async move {
         while let Some((peer, stream)) = streams.recv().await {
             let may = mesh.role(peer).await.is_ok_and(|role| role >= Role::Member);
-            // Who may only read gets no word, as one too many.
+            // Close the stream without a reply if the peer is read-only or the limit is reached.
             if let Ok(permit) = Arc::clone(&permits).try_acquire_owned()
                 && may
             {
@@ -57,7 +60,7 @@ pub(crate) async fn serve(mesh: &Mesh, worker: &Worker, tasks: &mut Supervisor) 
     Ok(())
 }
 
-/// Joins a command line to the node that has the instance.
+/// Connects a client's exec stream to the node that runs the instance.
 pub(crate) async fn pass(
     mut client: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     mesh: &Mesh,
@@ -74,13 +77,13 @@ pub(crate) async fn pass(
     match opened {
         Ok(stream) => drop(tokio::io::copy_bidirectional(&mut client, &mut Peer(stream)).await),
         Err(reason) => {
-            let _ = client.write_all(&Frame::Failed(format!("its node: {reason}")).encode()).await;
+            let _ = client.write_all(&Frame::Failed(format!("failed to reach its node: {reason}")).encode()).await;
             let _ = client.shutdown().await;
         }
     }
 }
 
-/// Runs what a stream asks for.
+/// Serves one exec session on this node.
 async fn carry(stream: impl AsyncRead + AsyncWrite + Send + 'static, worker: &Worker) {
     let (reader, writer) = tokio::io::split(stream);
     let (said, outgoing) = mpsc::channel::<Frame>(FRAMES_MAX);
@@ -96,7 +99,7 @@ async fn carry(stream: impl AsyncRead + AsyncWrite + Send + 'static, worker: &Wo
     let _ = writing.join_next().await;
 }
 
-/// Writes what is said; ends with it, or when nobody is there any more.
+/// Writes outgoing frames and keep-alives until the channel closes or the client disconnects.
 async fn speak(mut writer: impl AsyncWrite + Unpin, mut outgoing: mpsc::Receiver<Frame>) {
     loop {
         let frame = match tokio::time::timeout(SPEAK_EVERY, outgoing.recv()).await {
@@ -114,13 +117,13 @@ async fn speak(mut writer: impl AsyncWrite + Unpin, mut outgoing: mpsc::Receiver
 /// Failure to start a process in an instance.
 #[derive(Debug, Error)]
 enum ExecError {
-    /// The stream's first frame did not come, or is another one.
-    #[error("nobody said what to run")]
+    /// The first frame did not arrive in time or was not a request.
+    #[error("no exec request was received")]
     NothingAsked,
     /// The instance has not started, or is gone.
     #[error("the instance has no container on its node")]
     NoContainer,
-    /// The engine failed to start it.
+    /// The engine failed to start the process.
     #[error(transparent)]
     Host(#[from] HostError),
 }
@@ -134,7 +137,8 @@ async fn begin<T: AsyncRead>(incoming: &mut Incoming<T>, worker: &Worker) -> Res
     Ok(blocking(move || port.exec(&container, &ask)).await?)
 }
 
-/// Carries what is said both ways until the process has ended, or nobody listens any more.
+/// Relays input and output until the process exits, and returns the final frame. Kills the process
+/// if the client disconnects.
 async fn run<T: AsyncRead>(running: Running, mut incoming: Incoming<T>, said: &mpsc::Sender<Frame>) -> Frame {
     let Running { input, output, errors, wait, kill, resize } = running;
     let (over, is_over) = watch::channel(false);
@@ -154,7 +158,7 @@ async fn run<T: AsyncRead>(running: Running, mut incoming: Incoming<T>, said: &m
         while let Some(frame) = incoming.next().await {
             match (frame, &typed) {
                 (Frame::Input(bytes), _) if bytes.is_empty() => typed = None,
-                // A process that does not read keeps who types waiting, as a pipe does.
+                // If the process does not read, this blocks the client as a pipe would.
                 (Frame::Input(bytes), Some(typed)) => drop(typed.send(bytes).await),
                 (Frame::Size(rows, columns), _) => resize(rows, columns),
                 _ => {}
@@ -179,7 +183,8 @@ async fn run<T: AsyncRead>(running: Running, mut incoming: Incoming<T>, said: &m
     code.map_or_else(|error| Frame::Failed(error.to_string()), Frame::End)
 }
 
-/// Sends on what a process says, also what it said just before its end. What its children say later is nobody's any more.
+/// Forwards a process's output, including any still buffered when it exits. Later output from its
+/// children is discarded.
 async fn pass_on(
     from: OwnedFd,
     frame: fn(Vec<u8>) -> Frame,
@@ -215,7 +220,7 @@ async fn pass_on(
     }
 }
 
-/// Gives a process what was typed; its stdin ends with the channel.
+/// Writes the client's input to the process, and closes its stdin when the channel closes.
 async fn feed(input: Option<OwnedFd>, mut typed: mpsc::Receiver<Vec<u8>>) {
     let Some(Ok(input)) = input.map(watched) else { return };
     while let Some(bytes) = typed.recv().await {
@@ -232,14 +237,15 @@ async fn feed(input: Option<OwnedFd>, mut typed: mpsc::Receiver<Vec<u8>>) {
     }
 }
 
-/// Frames as they come.
+/// Reads frames from a stream.
 struct Incoming<T> {
     reader: ReadHalf<T>,
     frames: Frames,
 }
 
 impl<T: AsyncRead> Incoming<T> {
-    /// Returns the next frame; `None` when the other end has hung up or speaks something else. Safe to drop half way.
+    /// Returns the next frame, or `None` on disconnect or a protocol error. This method is cancel
+    /// safe.
     async fn next(&mut self) -> Option<Frame> {
         let mut block = vec![0; BLOCK_BYTES];
         loop {
@@ -278,11 +284,11 @@ mod tests {
         tokio::spawn(speak(writer, outgoing));
         let incoming = Incoming { reader, frames: Frames::default() };
         let ended = tokio::spawn(async move { run(running, incoming, &said).await });
-        // Until nothing more is taken.
+        // Write until all buffers are full.
         let block = Frame::Input(vec![0; BLOCK_BYTES]).encode();
         while tokio::time::timeout(Duration::from_millis(200), caller.write_all(&block)).await.is_ok() {}
         drop(caller);
         let ended = tokio::time::timeout(Duration::from_secs(60), ended).await;
-        assert_eq!(ended.expect("it ends").unwrap(), Frame::End(143));
+        assert_eq!(ended.expect("the process exits").unwrap(), Frame::End(143));
     }
 }

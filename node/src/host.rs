@@ -1,4 +1,4 @@
-//! What this host offers to services: processors, memory, architecture. In: /proc and the options. Out: [`NodeFacts`].
+//! Builds this node's [`NodeFacts`] (CPUs, memory, architecture) from `/proc` and the options.
 
 use super::Options;
 use container::Amount;
@@ -6,10 +6,11 @@ use oci::quantity::CPU_NANOS;
 use scheduler::model::NodeFacts;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The share of the host's memory that services may reserve, in percent: the rest is the host's own.
+/// The percentage of the host's memory that services may reserve.
 const MEMORY_PERCENT: u64 = 90;
 
-/// Reads the host's facts; what cannot be read counts as nothing, and nothing with a reservation is placed here then.
+/// Returns this host's facts. A resource that cannot be read counts as zero, so no instance that
+/// reserves it is placed here.
 #[must_use]
 pub fn facts(options: &Options) -> NodeFacts {
     let mesh = &options.mesh;
@@ -33,7 +34,7 @@ pub fn facts(options: &Options) -> NodeFacts {
     }
 }
 
-/// Reads what this host offers: all processors, nine tenths of the memory.
+/// Returns the default capacity for services: all CPUs and 90 % of the memory.
 #[must_use]
 pub fn capacity() -> Amount {
     let cpus = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
@@ -47,7 +48,7 @@ pub fn capacity() -> Amount {
     }
 }
 
-/// The architecture in the words of images.
+/// Returns the CPU architecture in OCI notation, such as `amd64`.
 pub(crate) fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

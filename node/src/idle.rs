@@ -8,20 +8,20 @@ use oci::Digest;
 use scheduler::exec::Ask;
 use scheduler::mirror::{Policy, Report};
 use scheduler::model::VolumeFacts;
-use scheduler::port::{InstanceConfig, LogPart, LogWish, Observed, Stock, Traffic, VolumeSeen};
+use scheduler::port::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, Traffic, VolumeSeen};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// An engine that has every image and makes nothing.
+/// A fake engine that claims to have every image and runs no containers.
 #[derive(Debug, Default)]
 pub(crate) struct Idle {
-    /// Copies of images that have begun and are still wanted.
+    /// Number of mirror runs in progress.
     pub(crate) copying: AtomicUsize,
     /// Resources and images of the host.
-    pub(crate) stock: Mutex<Option<Stock>>,
+    pub(crate) inventory: Mutex<Option<Inventory>>,
 }
 
 fn cannot<T>() -> Result<T, HostError> {
@@ -29,8 +29,8 @@ fn cannot<T>() -> Result<T, HostError> {
 }
 
 impl Engine for Idle {
-    fn stock(&self) -> Option<Stock> {
-        self.stock.lock().unwrap().clone()
+    fn inventory(&self) -> Option<Inventory> {
+        self.inventory.lock().unwrap().clone()
     }
 }
 
@@ -53,7 +53,7 @@ impl Images for Idle {
     fn fetch(&self, _: &str, _: &str, _: ReadPart<'_>) -> Result<(), HostError> {
         cannot()
     }
-    /// There is always more to copy.
+    /// Blocks until the run is cancelled.
     fn mirror(&self, _: &Policy, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<Report, HostError> {
         self.copying.fetch_add(1, Ordering::SeqCst);
         while !unwanted() {
@@ -80,7 +80,7 @@ impl Containers for Idle {
     fn list(&self, _: &str) -> Result<Vec<(String, String, Observed)>, HostError> {
         Ok(Vec::new())
     }
-    fn logs(&self, _: &str, _: &LogWish) -> Result<LogPart, HostError> {
+    fn logs(&self, _: &str, _: &LogQuery) -> Result<LogPart, HostError> {
         Ok(LogPart::default())
     }
     fn exec(&self, _: &str, _: &Ask) -> Result<Running, HostError> {
@@ -128,7 +128,7 @@ impl Volumes for Idle {
     fn serve_volume(&self, _: UnixStream) {}
 }
 
-/// This host has no network between containers.
+/// The fake engine has no overlay network.
 impl Network for Idle {
     fn claim(&self, _: &[(Ipv4Net, Ipv6Net)]) -> Result<Option<(Ipv4Net, u64)>, HostError> {
         Ok(None)

@@ -1,9 +1,10 @@
-//! The events of a node that people and programs watch: placements, updates, members, volumes, paths. In: [`note`] and [`fault`],
-//! which write into the process's log, and the [layer](Journal::layer) of that log which keeps them. Out: numbered entries, so that a
-//! watcher that lost its connection continues where it was (`Last-Event-ID`), also after the node has started anew.
+//! The node's event journal: placements, updates, members, volumes and paths.
 //!
-//! The last entries are in memory; a thread appends them to `journal.jsonl` below the node's folder, one JSON object a line
-//! (format 1). An entry that the disk does not take is in memory alone.
+//! [`note`] and [`fault`] emit tracing events, which [`Journal::layer`] stores as numbered entries.
+//! A watcher can resume from an entry's id (`Last-Event-ID`), even after the node restarts.
+//!
+//! Recent entries are kept in memory. A thread also appends them to `journal.jsonl` in the node's
+//! directory, one JSON object per line (format 1). Write errors are ignored.
 
 use super::Clock;
 use super::spool::{BoundedFile, Spool};
@@ -20,33 +21,31 @@ use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::layer::{Context, Layer};
 use tracing_subscriber::registry::LookupSpan;
 
-/// Entries in memory: at ten a second, seven minutes of an outage can be caught up.
+/// Number of entries kept in memory: about seven minutes at ten entries per second.
 const ENTRIES_MAX: usize = 4_096;
-/// Bytes of the file, and of the full one before it: each holds more entries of usual length than memory does.
+/// Size at which the file is rotated. One file holds more than [`ENTRIES_MAX`] typical entries.
 const FILE_BYTES_MAX: u64 = 2 << 20;
 /// Maximum length of a message: an error of an engine may quote the output of a program.
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
 /// Name of the file in the node's folder.
 const FILE: &str = "journal.jsonl";
-/// Version of a line.
+/// Format version of a line in the file.
 const VERSION: u64 = 1;
-/// Target of the log's events that the journal keeps.
+/// The tracing target of journal events.
 const TARGET: &str = "node::event";
 
-/// The thing that an event is about. Its kind is the name of a field of the log: `service=web`.
+/// The object that an event concerns. The variant selects the log field, as in `service=web`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Subject<'a> {
-    /// A service, with the revision that it is being brought to.
+    /// A service name and, if known, its target revision.
     Service(&'a str, Option<&'a str>),
     /// An instance of a service, by its id.
     Instance(&'a str),
     /// A node, by its id.
     Node(&'a str),
-    /// A volume.
     Volume(&'a str),
-    /// A mirror of images.
+    /// A mirror policy.
     Mirror(&'a str),
-    /// A site.
     Site(&'a str),
 }
 
@@ -80,7 +79,7 @@ macro_rules! write_event {
     }};
 }
 
-/// Records something that happened.
+/// Records an informational event.
 pub(crate) fn note(kind: &str, subject: Subject<'_>, message: &str) {
     write_event!(tracing::Level::INFO, kind, subject, message);
 }
@@ -90,27 +89,28 @@ pub(crate) fn fault(kind: &str, subject: Subject<'_>, message: &str) {
     write_event!(tracing::Level::WARN, kind, subject, message);
 }
 
-/// One entry.
+/// A journal entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Its place in this process's memory.
+    /// The entry's sequence number within this process.
     pub serial: u64,
-    /// Its id on the wire: the start of the node that wrote it, and its number in that start.
+    /// The event id sent to clients: the start time of the process that wrote it and a sequence
+    /// number.
     pub id: String,
     /// The name of the event.
     pub kind: String,
-    /// Its JSON.
+    /// The event as JSON.
     pub data: String,
 }
 
-/// The entries of this node.
+/// The recent events of this node.
 #[derive(Debug)]
 pub struct Journal {
     clock: Clock,
     boot: u64,
     state: Mutex<State>,
     changed: Notify,
-    /// Absent: entries are in memory alone.
+    /// The writer of the journal file, or `None` for an in-memory journal.
     file: Option<Spool>,
 }
 
@@ -122,14 +122,15 @@ struct State {
 }
 
 impl Journal {
-    /// Begins a journal in memory; its name is the time it began.
+    /// Creates an empty in-memory journal.
     #[must_use]
     pub fn new(clock: Clock) -> Self {
         let state = State { next: 1, entries: VecDeque::new() };
         Self { clock, boot: clock.now(), state: Mutex::new(state), changed: Notify::new(), file: None }
     }
 
-    /// Continues the journal in the node's folder. Never fails: what cannot be read or written is left out.
+    /// Opens the journal in the node's directory and loads its recent entries. I/O errors are
+    /// ignored.
     #[must_use]
     pub fn open(clock: Clock, folder: &Path) -> Self {
         let path = folder.join(FILE);
@@ -147,12 +148,13 @@ impl Journal {
         let entries: VecDeque<Entry> = read.map(|(serial, entry)| Entry { serial, ..entry }).collect();
         let next = entries.len() as u64 + 1;
         let mut file = BoundedFile::new(&path, FILE_BYTES_MAX);
-        // A full disk costs lines of the file; the entries in memory are still served.
+        // Ignore write errors such as a full disk. The entries are still served from memory.
         let file = Spool::start("journal", move |line, _| drop(file.write(line))).ok();
         Self { file, state: Mutex::new(State { next, entries }), ..Self::new(clock) }
     }
 
-    /// Returns the layer that keeps the events of [`note`] and [`fault`], whatever the level of the log.
+    /// Returns the tracing layer that stores events from [`note`] and [`fault`], regardless of the
+    /// log level.
     pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>(self: &Arc<Self>) -> impl Layer<S> + use<S> {
         let is_event = |metadata: &Metadata<'_>| metadata.target() == TARGET;
         Keeper(Arc::clone(self)).with_filter(filter_fn(is_event).with_max_level_hint(LevelFilter::INFO))
@@ -161,12 +163,12 @@ impl Journal {
     /// Adds an entry.
     fn push(&self, kind: &str, subject: &str, message: &str) {
         let mut data = Map::new();
-        data.insert("time_ms".to_owned(), self.clock.wall().into());
+        data.insert("time_ms".to_owned(), self.clock.unix_ms().into());
         for (name, value) in [("kind", kind), ("subject", subject), ("message", message)] {
             data.insert(name.to_owned(), value.into());
         }
         let text = Value::Object(data.clone()).to_string();
-        let mut state = self.state.lock().expect("no holder panics");
+        let mut state = self.state.lock().expect("the lock is not poisoned");
         let serial = state.next;
         state.next += 1;
         if state.entries.len() == ENTRIES_MAX {
@@ -176,7 +178,7 @@ impl Journal {
         if let Some(file) = &self.file {
             data.insert("v".to_owned(), VERSION.into());
             data.insert("id".to_owned(), id.clone().into());
-            // Queued under the lock, so that the file has the order of the numbers.
+            // Queue the line under the lock, so that the file is in sequence order.
             file.line(Value::Object(data).to_string());
         }
         state.entries.push_back(Entry { serial, id, kind: kind.to_owned(), data: text });
@@ -184,7 +186,7 @@ impl Journal {
         self.changed.notify_waiters();
     }
 
-    /// Waits a moment for the file, before the process ends.
+    /// Waits briefly for queued entries to reach the file. Call this before exiting.
     pub fn flush(&self) {
         if let Some(file) = &self.file {
             file.flush();
@@ -195,52 +197,53 @@ impl Journal {
         format!("{}-{serial}", self.boot)
     }
 
-    /// Returns an entry's id on the wire.
+    /// Returns the event id for a sequence number.
     #[must_use]
     pub fn id(&self, serial: u64) -> String {
-        let state = self.state.lock().expect("no holder panics");
+        let state = self.state.lock().expect("the lock is not poisoned");
         let known = state.entries.binary_search_by_key(&serial, |entry| entry.serial);
         known.map_or_else(|_| self.made(serial), |at| state.entries[at].id.clone())
     }
 
-    /// Returns the number after the one that `last_id` names: where to continue; `None` when it is no longer kept, so that
-    /// the watcher has missed something.
+    /// Returns the sequence number at which to resume after `last_id`, or `None` if entries since
+    /// then are no longer available.
     #[must_use]
     pub fn after(&self, last_id: &str) -> Option<u64> {
-        let state = self.state.lock().expect("no holder panics");
+        let state = self.state.lock().expect("the lock is not poisoned");
         if let Some(entry) = state.entries.iter().rev().find(|entry| entry.id == last_id) {
             return Some(entry.serial + 1);
         }
-        // A watcher that has heard nothing yet has the number before the first entry.
+        // Also accept the id just before the oldest entry, which a watcher gets before its first
+        // event.
         let (boot, serial) = last_id.split_once('-')?;
         let next = serial.parse::<u64>().ok()?.checked_add(1)?;
         let oldest = state.entries.front().map_or(state.next, |entry| entry.serial);
         (boot.parse() == Ok(self.boot) && next == oldest).then_some(next)
     }
 
-    /// Returns the number of the oldest entry that is kept: what a watcher can still be told that has missed something.
+    /// Returns the sequence number of the oldest available entry.
     #[must_use]
     pub fn oldest(&self) -> u64 {
-        let state = self.state.lock().expect("no holder panics");
+        let state = self.state.lock().expect("the lock is not poisoned");
         state.entries.front().map_or(state.next, |entry| entry.serial)
     }
 
     /// Returns the number of the next entry.
     #[must_use]
     pub fn next(&self) -> u64 {
-        self.state.lock().expect("no holder panics").next
+        self.state.lock().expect("the lock is not poisoned").next
     }
 
-    /// Returns the entries from `serial` on, waiting until there is one. The first has a greater number when those between are
-    /// no longer kept. Dropping the future is safe.
+    /// Returns the entries from `serial` onwards, waiting until there is at least one. Entries that
+    /// have been discarded are skipped. This method is cancel safe.
     pub async fn read(&self, serial: u64) -> Vec<Entry> {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
-            // Registered before looking, so that an entry pushed in between wakes it.
+            // Register before checking, so that an entry pushed in between is not missed.
             changed.as_mut().enable();
             let found: Vec<Entry> = {
-                let state = self.state.lock().expect("no holder panics");
+                let state = self.state.lock().expect("the lock is not poisoned");
                 state.entries.iter().filter(|entry| entry.serial >= serial).cloned().collect()
             };
             if !found.is_empty() {
@@ -310,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_continues_where_it_was_or_learns_that_it_cannot() {
+    fn watcher_resumes_only_from_retained_entries() {
         let journal = Arc::new(Journal::new(Clock::start()));
         assert_eq!(journal.after(&journal.id(0)), Some(1));
         record(&journal, || {
@@ -327,7 +330,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_watcher_continues_after_the_node_has_started_anew() {
+    async fn watcher_resumes_after_a_node_restart() {
         let folder = tempfile::tempdir().unwrap();
         let start = || Arc::new(Journal::open(Clock::start(), folder.path()));
         let first = start();
@@ -340,7 +343,7 @@ mod tests {
         assert!(before[1].data.contains(r#""message":"\"no\nroute\"","subject":"a1","time_ms":"#), "{before:?}");
         drop(first);
         std::thread::sleep(std::time::Duration::from_millis(2));
-        // A line that a crash cut off, and one of a version that this build does not know.
+        // Append a line of an unknown version and a line truncated by a crash.
         let mut file = std::fs::File::options().append(true).open(folder.path().join(FILE)).unwrap();
         std::io::Write::write_all(&mut file, b"{\"v\":2,\"id\":\"1-1\",\"kind\":\"x\"}\n{\"v\":1,\"id\n").unwrap();
         let second = start();

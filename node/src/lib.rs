@@ -1,8 +1,9 @@
-//! The node process: one per host in a mesh. It joins the decisions of [`scheduler::core::Core`] to the mesh's table and calls
-//! ([`cluster`]), the host's containers ([`containers`]) and the API ([`api`]).
+//! The node process, which runs once on each host of a mesh.
 //!
-//! One task owns the core; everything else sends it bounded messages. A node that dies takes no container with it, and
-//! adopts what it finds when it comes back.
+//! It connects [`scheduler::core::Core`] to the mesh's table and calls ([`cluster`]), the host's
+//! containers ([`containers`]) and the API ([`api`]). One task owns the scheduler and receives
+//! messages over a bounded channel. Containers survive a crash of the node process, which adopts
+//! them when it restarts.
 
 mod absence;
 pub mod api;
@@ -32,8 +33,8 @@ pub mod spool;
 mod streams;
 mod subnets;
 mod traffic;
+mod tunnels;
 pub mod volumes;
-mod ways;
 
 pub use process::run;
 
@@ -54,34 +55,34 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tracing::{Span, debug, info, info_span, warn};
 
-/// Messages that wait for the core; senders wait when it is full.
+/// Capacity of the scheduler's input channel.
 const INPUTS_MAX: usize = 4_096;
-/// The longest the core sleeps: a lost timer costs a second, not an hour.
+/// Maximum sleep of the scheduler task, which limits the delay that a missed timer can cause.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
-/// How to run a node.
+/// Options for running a node.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// The mesh's configuration: folder, name, site, labels, addresses, token.
     pub mesh: p2p::mesh::Config,
-    /// Where the API listens.
+    /// The path of the API's unix socket.
     pub socket: PathBuf,
-    /// Where the API listens over TLS too; nowhere when absent.
+    /// The API's optional TLS listener.
     pub api: Option<ApiListen>,
-    /// What services may reserve here; the host's processors and memory when absent.
+    /// The resources that services may reserve. Detected from the host if absent.
     pub capacity: Option<container::Amount>,
 }
 
-/// Where the API listens over TLS.
+/// Settings of the API's TLS listener.
 #[derive(Debug, Clone)]
 pub struct ApiListen {
-    /// `IP:PORT`.
+    /// The address to listen on, as `IP:PORT`.
     pub address: String,
-    /// Where its key and certificate are kept.
+    /// The directory for the key and certificate.
     pub folder: PathBuf,
 }
 
-/// Why a node could not start or had to end.
+/// An error that prevents a node from starting or forces it to exit.
 #[derive(Debug, Error)]
 pub enum NodeError {
     /// The mesh could not be started or joined.
@@ -89,32 +90,21 @@ pub enum NodeError {
     Mesh(#[from] p2p::mesh::Error),
     /// The API's socket could not be opened.
     #[error("failed to listen on {path}: {source}")]
-    Socket {
-        /// The socket's path.
-        path: PathBuf,
-        /// What the system said.
-        source: std::io::Error,
-    },
-    /// The API's listener could not be made.
+    Socket { path: PathBuf, source: std::io::Error },
+    /// The API's TLS listener could not be set up.
     #[error(transparent)]
     Api(#[from] api::tls::TlsError),
-    /// The mesh has a living node of this name.
+    /// A live node of the mesh already has this name.
     #[error(
         "a living node of the mesh is called {name} already; choose another: shoal mesh up --name NAME --join TOKEN"
     )]
-    NameTaken {
-        /// The name.
-        name: String,
-    },
+    NameTaken { name: String },
     /// A task exited that should live as long as the node.
     #[error("fatal: {0}")]
     Task(p2p::supervisor::Exit),
     /// Another node answers on the socket.
     #[error("a node already runs here: {path} answers (stop it with `shoal mesh down`)")]
-    Running {
-        /// The socket's path.
-        path: PathBuf,
-    },
+    Running { path: PathBuf },
 }
 
 /// The node's clock for intervals: milliseconds since 1970 at the start, then monotonic.
@@ -125,41 +115,41 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Reads the wall clock once.
+    /// Starts a clock at the current system time.
     #[must_use]
     pub fn start() -> Self {
         let base = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Self { base_ms: u64::try_from(base.as_millis()).unwrap_or(0), began: Instant::now() }
     }
 
-    /// Returns what the wall clock says now, for times that mean something on other hosts: it may jump.
+    /// Returns the system time in ms since 1970, for timestamps shared with other hosts. It may
+    /// jump.
     #[must_use]
-    pub fn wall(&self) -> Ms {
+    pub fn unix_ms(&self) -> Ms {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         u64::try_from(now.as_millis()).unwrap_or(0)
     }
 
-    /// Returns the time now, for intervals on this host: it never jumps.
+    /// Returns the monotonic time, for measuring intervals on this host.
     #[must_use]
     pub fn now(&self) -> Ms {
         self.base_ms + u64::try_from(self.began.elapsed().as_millis()).unwrap_or(0)
     }
 }
 
-/// A look at the core.
-type Look = Box<dyn FnOnce(&Core, Ms) + Send>;
+/// A closure that reads the scheduler's state on the scheduler task.
+type Query = Box<dyn FnOnce(&Core, Ms) + Send>;
 
-/// What is sent to the task that owns the core.
+/// A message to the scheduler task.
 #[expect(clippy::large_enum_variant, reason = "events are by far the commonest input")]
 pub(crate) enum Input {
-    /// Something happened.
     Event(Event),
-    /// A peer, or this node itself, asks for an instance.
+    /// A request from a peer or this node to run an instance.
     Reserve(Box<Reserve>, oneshot::Sender<Answer>),
     /// A peer, or this node itself, asks to stop an instance.
     Release(Release, oneshot::Sender<Answer>),
-    /// Somebody wants to look.
-    Look(Look),
+    /// A read-only query of the scheduler's state.
+    Query(Query),
 }
 
 impl std::fmt::Debug for Input {
@@ -168,7 +158,7 @@ impl std::fmt::Debug for Input {
             Self::Event(_) => "Event",
             Self::Reserve(..) => "Reserve",
             Self::Release(..) => "Release",
-            Self::Look(_) => "Look",
+            Self::Query(_) => "Query",
         })
     }
 }
@@ -181,12 +171,13 @@ pub(crate) struct Handle {
 }
 
 impl Handle {
-    /// Sends an event; nothing when the node is ending.
+    /// Sends an event to the scheduler. Does nothing if the node is shutting down.
     pub(crate) async fn event(&self, event: Event) {
         let _ = self.inputs.send(Input::Event(event)).await;
     }
 
-    /// Runs `look` on the core and returns what it returned; `None` when the node is ending.
+    /// Runs a closure on the scheduler's state and returns its result, or `None` if the node is
+    /// shutting down.
     pub(crate) async fn look<T: Send + 'static>(
         &self,
         look: impl FnOnce(&Core, Ms) -> T + Send + 'static,
@@ -195,23 +186,24 @@ impl Handle {
         let look = Box::new(move |core: &Core, now: Ms| {
             let _ = sender.send(look(core, now));
         });
-        self.inputs.send(Input::Look(look)).await.ok()?;
+        self.inputs.send(Input::Query(look)).await.ok()?;
         receiver.await.ok()
     }
 }
 
-/// How a node ends by its API.
+/// The kind of shutdown requested through the API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
-    /// It stays a member; containers and traffic go on.
+    /// The process exits. The node stays a member, and its containers keep serving.
     Down,
-    /// It stays a member; its host reboots, after its replicas have moved or stopped.
+    /// The process exits for a reboot once its replicas have moved or stopped. The node stays a
+    /// member.
     Reboot,
-    /// It is no member any more.
+    /// The node has left the mesh.
     Left,
 }
 
-/// The task that owns the core.
+/// The task that owns the scheduler and performs its actions.
 struct Driver {
     core: Core,
     clock: Clock,
@@ -222,11 +214,11 @@ struct Driver {
     worker: containers::Worker,
     calls: HashMap<u64, oneshot::Sender<Answer>>,
     call_serial: u64,
-    /// Told when something came in that routes may depend on.
+    /// Notified after each event that may affect routes.
     changed: Arc<Notify>,
-    /// Told once when this node's own rows and containers are known.
+    /// Set to true once this node has loaded its rows and listed its containers.
     ready: tokio::sync::watch::Sender<bool>,
-    /// Whether the core knew enough to route when it was looked at last.
+    /// The last observed value of [`Core::settled`].
     settled: bool,
 }
 
@@ -243,7 +235,7 @@ impl Driver {
                 input = inputs.recv() => match input {
                     Some(input) => {
                         self.take(input);
-                        // A burst is taken whole before anything is decided.
+                        // Drain all queued inputs, so that a burst is evaluated only once.
                         while let Ok(input) = inputs.try_recv() {
                             self.take(input);
                         }
@@ -255,7 +247,7 @@ impl Driver {
         }
     }
 
-    /// Wakes those that wait for the core to know enough.
+    /// Notifies waiting tasks when the scheduler becomes ready or settled.
     fn tell(&mut self) {
         if self.core.ready() && !*self.ready.borrow() {
             self.ready.send_replace(true);
@@ -287,7 +279,7 @@ impl Driver {
                 let call = self.call(answer);
                 self.core.handle(now, Event::Release(call, release));
             }
-            Input::Look(look) => look(&self.core, now),
+            Input::Query(look) => look(&self.core, now),
         }
     }
 
@@ -297,12 +289,12 @@ impl Driver {
         self.call_serial
     }
 
-    /// Returns the span of an instance that the core knows.
+    /// Returns the tracing span for an instance id.
     fn span(&self, id: &str) -> Span {
         self.core.instance(id).map_or_else(|| info_span!("instance", id), instance_span)
     }
 
-    /// Records what the core has to tell.
+    /// Writes a scheduler note to the journal.
     fn note(&self, note: &Note) {
         let name = &note.subject;
         let subject = match self.core.service(name) {
@@ -355,13 +347,14 @@ impl Driver {
     }
 }
 
-/// Returns the span of an instance: one filter for `service` or `revision` finds a deploy in the logs of all nodes.
+/// Returns an instance's tracing span. Its `service` and `revision` fields let one filter find a
+/// deploy in all nodes' logs.
 fn instance_span(row: &InstanceRow) -> Span {
     let instance = row.slot.task_name(&row.service);
     info_span!("instance", service = row.service, revision = row.revision, instance, id = row.id)
 }
 
-/// Logs what a container does now.
+/// Logs a change of container state.
 fn tell(seen: &Observed) {
     match seen {
         Observed::Preparing => info!("fetching the image"),
@@ -378,20 +371,20 @@ fn tell(seen: &Observed) {
     }
 }
 
-/// Runs blocking work on a thread of its own, within the current span of the log.
+/// Runs blocking work on the blocking thread pool, inside the current tracing span.
 pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     let span = Span::current();
     tokio::task::spawn_blocking(move || span.in_scope(work))
 }
 
-/// Runs a blocking call to the engine on a thread of its own, within the current span of the log.
+/// Runs a blocking engine call with [`spawn_blocking`], converting a panic into an error.
 pub(crate) async fn blocking<T: Send + 'static, E: From<HostError> + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
     spawn_blocking(work).await.unwrap_or_else(|error| Err(HostError::from(error).into()))
 }
 
-/// Facts as `node` rows carry them, for the tests of this crate and the API.
+/// Returns a node's own labels with the operators' additions and removals applied.
 #[must_use]
 pub fn merged_labels(facts: &NodeFacts, policy: &scheduler::model::NodePolicy) -> BTreeMap<String, String> {
     let mut labels = facts.labels.clone();

@@ -1,6 +1,7 @@
-//! TCP ports that programs of this host listen on. In: the network namespace of this process. Out: the ports, of both families.
-//! The kernel's list of listeners is asked for (sock_diag(7)); where that is not to be had, `/proc/net/tcp` is read, for which
-//! the kernel walks its whole table of connections: some 10 ms a family even on a host that has next to none.
+//! Lists the listening TCP ports (IPv4 and IPv6) in this process's network namespace.
+//!
+//! Uses sock_diag(7) and falls back to `/proc/net/tcp`. The fallback makes the kernel walk its
+//! whole connection table, which takes about 10 ms per family even on an idle host.
 
 use kernel::netlink::{Family, Socket};
 use std::collections::BTreeSet;
@@ -11,16 +12,16 @@ use std::time::Duration;
 const BY_FAMILY: u16 = 20;
 /// Length of `struct inet_diag_req_v2`.
 const REQUEST_BYTES: usize = 56;
-/// `AF_INET` and `AF_INET6`, with the table that has their connections as text.
+/// `AF_INET` and `AF_INET6`, each with its fallback file.
 const FAMILIES: [(u8, &str); 2] = [(2, "/proc/net/tcp"), (10, "/proc/net/tcp6")];
 /// `IPPROTO_TCP`.
 const TCP: u8 = 6;
 /// `TCP_LISTEN`.
 const LISTEN: u32 = 10;
-/// The kernel answers at once or never.
+/// Timeout for the netlink reply, which is normally immediate.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
-/// The ports, in order.
+/// Returns all listening TCP ports.
 pub(crate) fn ports() -> BTreeSet<u16> {
     let mut found = BTreeSet::new();
     for (family, path) in FAMILIES {
@@ -39,7 +40,7 @@ fn ask(family: u8, found: &mut BTreeSet<u16>) -> io::Result<()> {
     request[..2].copy_from_slice(&[family, TCP]);
     request[4..8].copy_from_slice(&(1u32 << LISTEN).to_ne_bytes());
     let answers = socket.dump(BY_FAMILY, &request)?;
-    // Family, state, timer, retransmissions; then the port in network order.
+    // In `struct inet_diag_msg`, the big-endian source port follows four one-byte fields.
     found.extend(answers.iter().filter_map(|answer| {
         let port = answer.payload.get(4..6)?;
         Some(u16::from_be_bytes([port[0], port[1]]))
@@ -47,7 +48,7 @@ fn ask(family: u8, found: &mut BTreeSet<u16>) -> io::Result<()> {
     Ok(())
 }
 
-/// Adds the ports that listen of `/proc/net/tcp` or `tcp6` (state 0A).
+/// Adds the listening ports (state `0A`) from the text of `/proc/net/tcp` or `tcp6` to `found`.
 fn read(table: &str, found: &mut BTreeSet<u16>) {
     for line in table.lines().skip(1) {
         let mut words = line.split_whitespace().skip(1);
@@ -62,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ways_find_a_listener_of_either_family_and_no_connection() {
+    fn netlink_and_proc_both_find_only_listeners() {
         let listeners = ["127.0.0.1:0", "[::1]:0"].map(|address| std::net::TcpListener::bind(address).ok());
         let wanted: Vec<_> = listeners.iter().flatten().map(|one| one.local_addr().unwrap()).collect();
         let client = std::net::TcpStream::connect(wanted[0]).unwrap();

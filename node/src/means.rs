@@ -1,6 +1,8 @@
-//! What of this host is free right now: processors, memory, disk, ports. In: `/proc`, the data folder's file system. Out: a
-//! [`Means`] row that the site's nodes hold in memory, written anew when something moved past a threshold, and nothing while
-//! it did not. What services have reserved is told elsewhere ([`scheduler::model::NodeFacts`], their instances).
+//! Measures this host's free CPU, memory and disk space and its listening ports.
+//!
+//! The result is published to the node's site as an in-memory [`HostCapacity`] row, which is
+//! rewritten only when a value changes by more than a threshold. Reservations are tracked
+//! separately, in [`scheduler::model::NodeFacts`] and the instance rows.
 
 use super::journal::{self, Subject};
 use p2p::Mesh;
@@ -11,79 +13,79 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// How often the host is looked at, and the shortest time between two rows.
+/// Minimum interval between two samples.
 pub const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Processors and memory move all the time, on every host at once when a job begins or ends: changes of these alone are told
-/// no more often than this.
+/// Minimum interval between updates caused only by CPU or memory changes. These fluctuate
+/// constantly, often on all hosts at once.
 pub const SOFT_EVERY: Duration = Duration::from_secs(30);
-/// A change of memory or disk below this part of the whole is not told, in thousandths.
+/// Threshold for publishing a change in free memory or disk space, in thousandths of the total.
 pub const STEP: u64 = 50;
-/// The same of the busy part of the processors, which is itself a mean over about half a minute.
+/// Threshold for publishing a change in average CPU utilization, in thousandths.
 pub const CPU_STEP: u64 = 200;
-/// Ports told at most, the lowest.
+/// Maximum number of ports reported. The lowest are kept.
 pub const PORTS_MAX: usize = 256;
-/// Looking may take this part of the time at most: hosts with very many sockets are looked at less often.
+/// Sampling may use at most `1 / COST` of one CPU, so hosts with many sockets are sampled less
+/// often.
 const COST: u32 = 200;
-/// What the mean of the busy part goes over, in ticks of one processor: half a minute, however often it is looked at.
+/// The averaging window for CPU utilization, in clock ticks (30 seconds).
 const MEAN_TICKS: u64 = 3_000;
 
-/// What a host has and has free: the body of a row of [`Table::CAPACITY`].
+/// A host's total and free resources, stored in [`Table::CAPACITY`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "HostCapacity")]
-pub struct Means {
+pub struct HostCapacity {
     /// Format version, 1.
     pub v: u32,
-    /// Architecture as images name it, `amd64`.
+    /// CPU architecture in OCI notation, such as `amd64`.
     #[serde(default)]
     pub arch: String,
-    /// Processors that run.
+    /// Number of available CPUs.
     #[serde(default)]
     pub cpus: u32,
-    /// How busy they are, in thousandths of all, over about half a minute.
+    /// CPU utilization in thousandths, averaged over about 30 seconds.
     #[serde(default)]
     pub cpu_busy: u64,
-    /// Memory, in bytes.
+    /// Total memory, in bytes.
     #[serde(default)]
     pub memory_bytes: u64,
-    /// Of it, what programs can still get.
+    /// Available memory, in bytes.
     #[serde(default)]
     pub memory_free_bytes: u64,
-    /// The file system of the data folder, in bytes.
+    /// Size of the file system that holds the data directory, in bytes.
     #[serde(default)]
     pub disk_bytes: u64,
-    /// Of it, what is free.
+    /// Free space on the data directory's file system, in bytes.
     #[serde(default)]
     pub disk_free_bytes: u64,
     /// TCP ports that programs of the host listen on, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<u16>,
-    /// Fields of a newer version, kept as they came.
+    /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
 }
 
-/// `part` of `whole` in thousandths.
+/// Returns `part / whole` in thousandths, or 0 if `whole` is 0.
 pub(crate) fn thousandths(part: u64, whole: u64) -> u64 {
     part.saturating_mul(1_000).checked_div(whole).unwrap_or(0)
 }
 
-impl Means {
-    /// Whether something moved that is told soon: disk, ports, the size of the host.
+impl HostCapacity {
+    /// Returns true for changes that are published immediately: ports, totals or free disk space.
     fn moved_hard(&self, told: &Self) -> bool {
         self.ports != told.ports
             || (self.cpus, self.memory_bytes, self.disk_bytes) != (told.cpus, told.memory_bytes, told.disk_bytes)
             || thousandths(self.disk_free_bytes.abs_diff(told.disk_free_bytes), self.disk_bytes) > STEP
     }
 
-    /// Whether something moved that moves all the time.
+    /// Returns true if free memory or CPU utilization changed by more than its threshold.
     fn moved_soft(&self, told: &Self) -> bool {
         thousandths(self.memory_free_bytes.abs_diff(told.memory_free_bytes), self.memory_bytes) > STEP
             || self.cpu_busy.abs_diff(told.cpu_busy) > CPU_STEP
     }
 
-    /// Whether a row that was told `ago` has to be told anew. Pure.
+    /// Returns true if this sample should replace `told`, the row published `ago` earlier.
     #[must_use]
-    pub fn worth_telling(&self, told: &Self, ago: Duration) -> bool {
+    pub fn should_publish(&self, told: &Self, ago: Duration) -> bool {
         self.moved_hard(told) || (ago >= SOFT_EVERY && self.moved_soft(told))
     }
 }
@@ -97,8 +99,8 @@ fn memory(meminfo: &str) -> (u64, u64) {
     (of("MemTotal:"), of("MemAvailable:"))
 }
 
-/// Reads (busy, all) ticks of the host's processors from `/proc/stat`, as if they were one: this node may be allowed fewer than
-/// there are. Waiting for a disk is not busy.
+/// Parses the (busy, total) ticks from `/proc/stat`, averaged over all of the host's CPUs. I/O wait
+/// counts as idle.
 fn ticks(stat: &str) -> (u64, u64) {
     let line = stat.lines().find_map(|line| line.strip_prefix("cpu ")).unwrap_or_default();
     let fields: Vec<u64> = line.split_whitespace().take(8).filter_map(|word| word.parse().ok()).collect();
@@ -108,28 +110,28 @@ fn ticks(stat: &str) -> (u64, u64) {
     ((all - idle) / processors, all / processors)
 }
 
-/// Looks at this host again and again.
-struct Look {
+/// Samples this host's resource usage.
+struct Sampler {
     folder: PathBuf,
     before: Option<(u64, u64)>,
-    /// The mean of the busy part, in millionths.
+    /// The moving average of CPU utilization, in millionths.
     busy: u64,
 }
 
-impl Look {
+impl Sampler {
     fn new(folder: &Path) -> Self {
         Self { folder: folder.to_owned(), before: None, busy: 0 }
     }
 
-    /// What is free now. What cannot be read is zero.
-    fn look(&mut self) -> Means {
+    /// Takes one sample. Values that cannot be read are zero.
+    fn look(&mut self) -> HostCapacity {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let (memory_bytes, memory_free_bytes) = memory(&read("/proc/meminfo"));
         let disk = rustix::fs::statvfs(&self.folder).ok();
         let disk = disk.map_or((0, 0), |disk| (disk.f_frsize * disk.f_blocks, disk.f_frsize * disk.f_bavail));
         let cpus = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
         let cpu_busy = self.busy(ticks(&read("/proc/stat")));
-        Means {
+        HostCapacity {
             v: 1,
             arch: super::host::architecture().to_owned(),
             cpus: u32::try_from(cpus).unwrap_or(u32::MAX),
@@ -143,7 +145,8 @@ impl Look {
         }
     }
 
-    /// The mean after one more look, in thousandths. The first one takes what was since the host is up.
+    /// Updates and returns the average CPU utilization, in thousandths. The first sample covers the
+    /// time since boot.
     fn busy(&mut self, now: (u64, u64)) -> u64 {
         let before = self.before.replace(now).unwrap_or_default();
         let (busy, all) = (now.0.saturating_sub(before.0), now.1.saturating_sub(before.1));
@@ -154,17 +157,18 @@ impl Look {
     }
 }
 
-/// What this thread has had of the processors: on a busy host a look takes long and costs no more.
+/// Returns this thread's CPU time. Elapsed time would overstate the cost of a sample on a busy
+/// host.
 fn processor_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
-/// Tells what is free for as long as the node runs.
+/// Publishes this host's free resources while the node runs.
 pub(crate) async fn follow(mesh: Mesh, site: String, folder: PathBuf) {
     let key = Key { scope: Scope::Site(site), ..Key::owned(Table::CAPACITY, mesh.id(), "") };
-    let mut look = Look::new(&folder);
-    let mut told: Option<(Means, Instant)> = None;
+    let mut look = Sampler::new(&folder);
+    let mut told: Option<(HostCapacity, Instant)> = None;
     let mut said = String::new();
     loop {
         let looked = tokio::task::spawn_blocking(move || {
@@ -174,13 +178,13 @@ pub(crate) async fn follow(mesh: Mesh, site: String, folder: PathBuf) {
         });
         let Ok((again, means, cost)) = looked.await else { return };
         look = again;
-        if told.as_ref().is_none_or(|(before, at)| means.worth_telling(before, at.elapsed())) {
-            let body = Body::json(&means).expect("plain data has a JSON form");
+        if told.as_ref().is_none_or(|(before, at)| means.should_publish(before, at.elapsed())) {
+            let body = Body::json(&means).expect("the value serializes to JSON");
             match mesh.put(key.clone(), body).await {
                 Ok(_) => told = Some((means, Instant::now())),
-                // A disk that is full takes no rows; the next look tries again.
+                // The write can fail on a full disk. It is retried after the next sample.
                 Err(error) => {
-                    let text = format!("what this host has free was not told: {error}");
+                    let text = format!("failed to publish this host's free resources: {error}");
                     if text != said {
                         journal::fault("means", Subject::Node(&mesh.id().to_string()), &text);
                         said = text;
@@ -192,10 +196,10 @@ pub(crate) async fn follow(mesh: Mesh, site: String, folder: PathBuf) {
     }
 }
 
-/// What the nodes of this node's site have told, by id.
-pub(crate) async fn of_all(mesh: &Mesh) -> Result<BTreeMap<String, Means>, p2p::mesh::Error> {
+/// Returns the published resources of the nodes in this site, by node id.
+pub(crate) async fn of_all(mesh: &Mesh) -> Result<BTreeMap<String, HostCapacity>, p2p::mesh::Error> {
     let rows = mesh.rows(Table::CAPACITY).await?;
-    let read = |row: &p2p::table::Row| Some((row.key.owner()?.to_string(), row.body.parse::<Means>().ok()?));
+    let read = |row: &p2p::table::Row| Some((row.key.owner()?.to_string(), row.body.parse::<HostCapacity>().ok()?));
     Ok(rows.iter().filter_map(read).collect())
 }
 
@@ -205,8 +209,8 @@ mod tests {
 
     const GB: u64 = 1 << 30;
 
-    fn means() -> Means {
-        Means {
+    fn means() -> HostCapacity {
+        HostCapacity {
             v: 1,
             cpus: 4,
             cpu_busy: 200,
@@ -215,18 +219,18 @@ mod tests {
             disk_bytes: 1_000 * GB,
             disk_free_bytes: 500 * GB,
             ports: vec![22, 80],
-            ..Means::default()
+            ..HostCapacity::default()
         }
     }
 
     #[test]
-    fn what_moves_a_little_is_not_told_and_what_moves_all_the_time_is_told_seldom() {
+    fn small_changes_are_ignored_and_volatile_ones_are_rate_limited() {
         let told = means();
         let (soon, later) = (Duration::from_secs(2), SOFT_EVERY);
-        let judge = |change: fn(&mut Means)| {
+        let judge = |change: fn(&mut HostCapacity)| {
             let mut now = means();
             change(&mut now);
-            (now.worth_telling(&told, soon), now.worth_telling(&told, later))
+            (now.should_publish(&told, soon), now.should_publish(&told, later))
         };
         assert_eq!(judge(|_| ()), (false, false));
         assert_eq!(judge(|now| now.memory_free_bytes -= 5 * GB), (false, false));
@@ -250,8 +254,8 @@ mod tests {
     }
 
     #[test]
-    fn the_busy_part_is_a_mean_and_the_first_look_begins_it() {
-        let mut look = Look::new(Path::new("/"));
+    fn cpu_utilization_is_a_moving_average() {
+        let mut look = Sampler::new(Path::new("/"));
         assert_eq!(look.busy((1_000, 10_000)), 100);
         assert_eq!(look.busy((1_000, 10_000)), 100, "no time passed");
         assert_eq!(look.busy((1_200, 10_200)), 160, "two busy seconds of thirty");
@@ -259,17 +263,17 @@ mod tests {
         for second in 1..=30 {
             often = look.busy((1_200, 10_200 + second * 100));
         }
-        assert_eq!(often, 57, "half a minute of rest, looked at every second");
+        assert_eq!(often, 57, "30 idle seconds, sampled every second");
         look.busy = 160_000;
         look.before = Some((0, 0));
-        assert_eq!(look.busy((0, 3_000)), 0, "or once");
-        let real = Look::new(Path::new("/")).look();
+        assert_eq!(look.busy((0, 3_000)), 0, "30 idle seconds, sampled once");
+        let real = Sampler::new(Path::new("/")).look();
         assert!(real.memory_bytes > 0 && real.disk_bytes > 0 && real.cpus > 0, "{real:?}");
     }
 
     #[test]
     fn a_row_of_a_newer_build_keeps_its_fields() {
-        let row: Means = serde_json::from_str(r#"{"v":2,"arch":"amd64","gpus":3}"#).unwrap();
+        let row: HostCapacity = serde_json::from_str(r#"{"v":2,"arch":"amd64","gpus":3}"#).unwrap();
         assert_eq!(serde_json::to_value(&row).unwrap()["gpus"], 3);
     }
 }

@@ -1,5 +1,5 @@
-//! Standing mirrors on this node: whose turn it is comes from [`scheduler::mirror`], the copying from the engine's side. In: rows of
-//! policies and of what nodes did. Out: runs, and this node's rows about them.
+//! Runs mirror policies on this node and publishes their state rows. [`scheduler::mirror`] decides
+//! when this node runs a policy, and the engine does the copying.
 
 use super::journal::{self, Subject};
 use super::port::Images;
@@ -15,17 +15,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
-/// How often turns are looked at while there are policies.
+/// Interval for checking whether a policy is due.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Runs of one node at a time: each has connections of its own and the bandwidth of its policy.
+/// Maximum number of concurrent runs on one node. Each has its own connections and bandwidth limit.
 const RUNS_MAX: usize = 4;
-/// A run that takes longer is told to be under way: the others wait for it.
+/// Time after which a run is published as in progress, so that other nodes wait for it.
 const TELL_AFTER: Duration = Duration::from_secs(2);
 
-/// Repositories that are remembered while nobody looks: a look takes all of them.
+/// Maximum number of repositories with a pending push notification.
 const PUSHES_MAX: usize = 256;
 
-/// What registries said was pushed, until it is looked at.
+/// Push notifications from registries that have not been handled yet.
 #[derive(Debug)]
 pub(crate) struct Pushes {
     repositories: Mutex<BTreeSet<String>>,
@@ -37,9 +37,9 @@ impl Pushes {
         Arc::new(Self { repositories: Mutex::default(), count: watch::Sender::new(0) })
     }
 
-    /// Something was pushed to a repository.
+    /// Records a push to a repository and wakes the mirror tasks.
     pub(crate) fn tell(&self, repository: &str) {
-        let mut repositories = self.repositories.lock().expect("no holder panics");
+        let mut repositories = self.repositories.lock().expect("the lock is not poisoned");
         if repositories.len() < PUSHES_MAX {
             repositories.insert(repository.to_owned());
         }
@@ -48,11 +48,11 @@ impl Pushes {
     }
 
     fn take(&self) -> BTreeSet<String> {
-        std::mem::take(&mut self.repositories.lock().expect("no holder panics"))
+        std::mem::take(&mut self.repositories.lock().expect("the lock is not poisoned"))
     }
 }
 
-/// Policies that this node is at, each with whether it is no longer wanted.
+/// The ids of the policies running on this node, each with its cancellation flag.
 type Running = BTreeMap<String, Arc<AtomicBool>>;
 
 /// Everything [`follow`] needs.
@@ -66,7 +66,7 @@ pub(crate) struct Context {
     pub(crate) pushes: Arc<Pushes>,
 }
 
-/// Keeps every mirror that is this node's to keep, for as long as the node runs.
+/// Runs each mirror policy whenever it is this node's turn, until the node stops.
 pub(crate) async fn follow(context: Context) {
     let Ok(mut changes) = context.mesh.watch(Table::MIRROR_POLICY).await else { return };
     let mut since: BTreeMap<String, Ms> = BTreeMap::new();
@@ -74,7 +74,7 @@ pub(crate) async fn follow(context: Context) {
     let running: Arc<Mutex<Running>> = Arc::default();
     let permits = Arc::new(Semaphore::new(RUNS_MAX));
     let mut pushed = context.pushes.count.subscribe();
-    // Policies whose source is said to have something new.
+    // The ids of policies with a pending push notification.
     let mut asked: BTreeSet<String> = BTreeSet::new();
     loop {
         pushed.mark_unchanged();
@@ -100,7 +100,8 @@ pub(crate) async fn follow(context: Context) {
             let own = of_policy.get(&context.me).map(|seen| seen.state.clone());
             let look = move |core: &Core, _| {
                 of_policy.retain(|node, _| !core.is_reader(node));
-                // A node that has just started does not know yet who else is at it.
+                // A node that has just started must wait until it knows which other nodes are
+                // running the policy.
                 let places = |node: &&Node| !core.is_reader(&node.id);
                 if told && core.settled() && looks_now(&of, &me, core.nodes().filter(places), &of_policy) {
                     return Some(0);
@@ -110,14 +111,15 @@ pub(crate) async fn follow(context: Context) {
             let Some(due) = context.handle.look(look).await else { return };
             let unwanted = Arc::new(AtomicBool::new(false));
             let free = {
-                let mut running = running.lock().expect("no holder panics");
+                let mut running = running.lock().expect("the lock is not poisoned");
                 let free = due.is_some_and(|at| at <= now) && !running.contains_key(&policy.id);
                 if free {
                     running.insert(policy.id.clone(), Arc::clone(&unwanted));
                 }
                 free
             };
-            // Who is at it looks once more when it has ended; another's is no more to do here.
+            // Keep the notification only if this node is responsible and still busy, so that it
+            // runs again afterwards.
             if free || (told && due != Some(0)) {
                 asked.remove(&policy.id);
             }
@@ -127,13 +129,13 @@ pub(crate) async fn follow(context: Context) {
                 let tasks = context.handle.tasks.clone();
                 tasks.spawn("mirror run", async move {
                     run(&context, &policy, own.unwrap_or_default(), &permits, &unwanted).await;
-                    running.lock().expect("no holder panics").remove(&policy.id);
+                    running.lock().expect("the lock is not poisoned").remove(&policy.id);
                 });
             }
         }
-        // What this node said of a policy that is gone is forgotten once its run has ended.
+        // Keep polling until this node's runs and state rows of removed policies are cleaned up.
         let said = seen.keys().any(|(node, _)| *node == context.me);
-        if policies.is_empty() && !said && running.lock().expect("no holder panics").is_empty() {
+        if policies.is_empty() && !said && running.lock().expect("the lock is not poisoned").is_empty() {
             if changes.recv().await.is_none() {
                 return;
             }
@@ -147,7 +149,8 @@ pub(crate) async fn follow(context: Context) {
     }
 }
 
-/// Every policy that is understood; a row that is not is quarantined. `None` when the node ends.
+/// Returns all valid policies and quarantines invalid rows. Returns `None` if the node is shutting
+/// down.
 pub(crate) async fn policies(mesh: &Mesh) -> Option<Vec<Policy>> {
     let mut policies = Vec::new();
     for row in mesh.rows_with(Table::MIRROR_POLICY, "", true).await.ok()?.into_iter().filter(|row| !row.deleted) {
@@ -165,14 +168,14 @@ pub(crate) async fn policies(mesh: &Mesh) -> Option<Vec<Policy>> {
     Some(policies)
 }
 
-/// What every node said of its last run; `None` when the node ends.
+/// Returns the mirror state rows of all nodes, or `None` if the node is shutting down.
 pub(crate) async fn read_states(mesh: &Mesh) -> Option<Vec<(NodeId, State)>> {
     let rows = mesh.rows_with(Table::MIRROR_STATE, "", true).await.ok()?;
     let live = rows.into_iter().filter(|row| !row.deleted);
     Some(live.filter_map(|row| Some((row.key.owner()?.to_string(), row.body.parse::<State>().ok()?))).collect())
 }
 
-/// Keeps the local time at which each row changed; what is gone is forgotten.
+/// Records the local time at which each state row changed, and drops deleted rows.
 fn note_changes(seen: &mut BTreeMap<(NodeId, String), Seen>, states: Vec<(NodeId, State)>, now: Ms) {
     let mut present = BTreeSet::new();
     for (node, state) in states {
@@ -189,9 +192,9 @@ fn note_changes(seen: &mut BTreeMap<(NodeId, String), Seen>, states: Vec<(NodeId
     seen.retain(|key, _| present.contains(key));
 }
 
-/// Ends the runs of policies that are gone.
+/// Cancels the runs of removed policies.
 fn end_unwanted(policies: &[Policy], running: &Mutex<Running>) {
-    for (id, unwanted) in running.lock().expect("no holder panics").iter() {
+    for (id, unwanted) in running.lock().expect("the lock is not poisoned").iter() {
         if !policies.iter().any(|policy| policy.id == *id) {
             unwanted.store(true, Ordering::Relaxed);
         }
@@ -206,7 +209,8 @@ async fn forget(
     running: &Mutex<Running>,
 ) {
     let is_gone = |id: &String| {
-        !policies.iter().any(|policy| policy.id == *id) && !running.lock().expect("no holder panics").contains_key(id)
+        !policies.iter().any(|policy| policy.id == *id)
+            && !running.lock().expect("the lock is not poisoned").contains_key(id)
     };
     let gone: Vec<String> =
         seen.keys().filter(|(node, id)| *node == context.me && is_gone(id)).map(|(_, id)| id.clone()).collect();
@@ -217,7 +221,7 @@ async fn forget(
     }
 }
 
-/// One run: looks at the source, copies what is new, tells how it went.
+/// Runs a policy once and publishes the result.
 async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaphore, unwanted: &Arc<AtomicBool>) {
     let mut pushed = context.pushes.count.subscribe();
     let permit = permits.acquire().await;
@@ -230,11 +234,11 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
         policy_id: policy.id.clone(),
         name: policy.name.clone(),
         running: true,
-        began_ms: context.clock.wall(),
+        began_ms: context.clock.unix_ms(),
         bytes_total: before.bytes_total,
         changed_ms: before.changed_ms,
         extra: before.extra.clone(),
-        // What failed is said until a run has ended better.
+        // Keep showing the previous errors until this run finishes.
         report: before.report.clone(),
         error: before.error.clone(),
         ..State::default()
@@ -254,12 +258,12 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
         journal::note(
             "mirror",
             Subject::Mirror(name),
-            &format!("it was removed: nothing more goes from {from} to {to}"),
+            &format!("the mirror was removed: stopped copying from {from} to {to}"),
         );
         return;
     }
     state.running = false;
-    state.ended_ms = context.clock.wall();
+    state.ended_ms = context.clock.unix_ms();
     (state.report, state.error) = Default::default();
     match done {
         Ok(report) => {
@@ -283,12 +287,12 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
     for reason in state.report.reasons.iter().chain([&state.error]).filter(|reason| !reason.is_empty() && news) {
         journal::fault("mirror", Subject::Mirror(&policy.name), &format!("failed: {reason}"));
     }
-    // What is as before is told now and then, so that the others know that somebody looks.
+    // Publish an unchanged state periodically, so that other nodes do not take over.
     let old = before.running || before.v == 0 || state.ended_ms.saturating_sub(before.ended_ms) >= TELL_MS;
     if news || old || state.ended_ms.saturating_sub(state.began_ms) >= 2_000 {
         tell(context, &state).await;
     }
-    // Without a row the turn is this node's at once again.
+    // Wait here: if no newer state row was written, this node would be picked again at once.
     let pause = pause(policy, &state).min(TELL_MS);
     tokio::select! {
         () = tokio::time::sleep(Duration::from_millis(pause)) => {}
@@ -298,10 +302,10 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
 
 async fn tell(context: &Context, state: &State) {
     let key = Key::owned(Table::MIRROR_STATE, context.me.parse().expect("the mesh's own id"), &state.policy_id);
-    let body = Body::json(state).expect("plain data has a JSON form");
+    let body = Body::json(state).expect("the value serializes to JSON");
     let mesh = context.mesh.clone();
     let mut put = Box::pin(async move { mesh.put(key, body).await });
-    // The first poll hands it over; that two peers have it is not worth waiting for.
+    // Polling once queues the write. Its replication is awaited in the background.
     if futures::poll!(&mut put).is_pending() {
         context.handle.tasks.spawn("mirror state", async move { drop(put.await) });
     }
@@ -322,11 +326,11 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), wait).await.expect("it comes about");
+        tokio::time::timeout(Duration::from_secs(60), wait).await.expect("the condition holds within 60 s");
     }
 
     #[tokio::test]
-    async fn a_mirror_that_is_removed_ends_what_it_is_at() {
+    async fn removing_a_mirror_cancels_its_run() {
         let folder = tempfile::tempdir().unwrap();
         let config = p2p::mesh::Config {
             dir: folder.path().join("mesh"),
@@ -345,7 +349,7 @@ mod tests {
         let (inputs, mut asked) = tokio::sync::mpsc::channel(16);
         tokio::spawn(async move {
             while let Some(input) = asked.recv().await {
-                if let Input::Look(look) = input {
+                if let Input::Query(look) = input {
                     look(&core, clock.now());
                 }
             }
@@ -364,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_counts_from_when_it_changed_here() {
+    fn state_rows_are_timestamped_when_they_change() {
         let state = |ended_ms| State { policy_id: "p".to_owned(), ended_ms, ..State::default() };
         let (mut seen, key) = (BTreeMap::new(), ("a".to_owned(), "p".to_owned()));
         note_changes(&mut seen, vec![("a".to_owned(), state(1))], 10);

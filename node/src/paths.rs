@@ -1,6 +1,8 @@
-//! Probes the paths over the overlay with ICMP echo, which the kernels of the other hosts answer without any process. In: the
-//! nodes that the data path leads to. Out: [`Event::Path`] for the core, and notes in the journal when a path breaks or heals.
-//! [`Prober`] decides; this module has the socket.
+//! Probes the overlay path to each peer with ICMP echo, which the peer's kernel answers even if its
+//! node process is stopped.
+//!
+//! Results go to the scheduler as [`Event::Path`], and to the journal when a path breaks or
+//! recovers. [`Prober`] holds the logic, and this module owns the socket.
 
 use super::journal::{self, Subject};
 use super::streams::watched;
@@ -12,7 +14,7 @@ use rustix::net::{
 };
 use scheduler::core::{Core, Event};
 use scheduler::model::{Ms, NodeId, NodeLiveness, Path};
-use scheduler::port::Way;
+use scheduler::port::PeerRoute;
 use scheduler::route::probe::{Probe, Prober, Target, Watch};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -23,15 +25,15 @@ use tokio::sync::watch;
 
 /// The largest packet that containers send over the overlay: 1,500 bytes less what vxlan adds.
 pub(crate) const PACKET_BYTES: usize = 1_450;
-/// A small request holds no data beyond its header.
+/// Size of a small probe: just the IPv4 and ICMP headers.
 const SMALL_BYTES: usize = 28;
-/// Header of IPv4 without options, header of an echo request.
+/// Sizes of an IPv4 header without options and of an ICMP echo header.
 const IP_BYTES: usize = 20;
 const ECHO_BYTES: usize = 8;
 const ECHO_REPLY: u8 = 0;
 const ECHO_REQUEST: u8 = 8;
-/// Maximum number of packets read before the prober is polled again. More than all nodes of a large
-/// mesh answer at once.
+/// Maximum number of packets read between two polls of the prober. Enough for a reply from every
+/// node of a large mesh.
 const READ_MAX: usize = 4_096;
 /// Pause before the socket is opened again after a failure.
 const OPEN_AGAIN_MS: Ms = 5_000;
@@ -48,7 +50,7 @@ pub(crate) struct Targets {
 }
 
 /// Returns the nodes in the data path, with the addresses to probe.
-pub(super) fn targets(core: &Core, own: Ipv4Net, peers: &BTreeMap<Ipv4Net, Way>) -> Targets {
+pub(super) fn targets(core: &Core, own: Ipv4Net, peers: &BTreeMap<Ipv4Net, PeerRoute>) -> Targets {
     let mut containers: BTreeMap<&NodeId, Option<Ipv4Addr>> = BTreeMap::new();
     for row in core.instances().filter(|row| row.works()) {
         let address = row.addresses.iter().find_map(|address| match address {
@@ -60,7 +62,7 @@ pub(super) fn targets(core: &Core, own: Ipv4Net, peers: &BTreeMap<Ipv4Net, Way>)
     }
     let nodes = core.nodes().filter_map(|node| {
         let subnet = node.facts.overlay.as_ref()?.subnet;
-        let way = peers.get(&subnet)?;
+        let peer_route = peers.get(&subnet)?;
         let container = containers.get(&node.id);
         let watch = match node.liveness {
             _ if container.is_none() => Watch::Seldom,
@@ -68,7 +70,7 @@ pub(super) fn targets(core: &Core, own: Ipv4Net, peers: &BTreeMap<Ipv4Net, Way>)
             _ => Watch::Away,
         };
         let container = container.copied().flatten().filter(|address| subnet.contains(address));
-        Some((node.id.clone(), Target { device: subnet.network(), container, underlay: way.remote, watch }))
+        Some((node.id.clone(), Target { device: subnet.network(), container, underlay: peer_route.remote, watch }))
     });
     Targets { own: Some(own.network()), nodes: nodes.collect() }
 }
@@ -144,7 +146,7 @@ pub(crate) async fn follow(mut context: Context) {
     }
 }
 
-/// Notes that a path broke or healed.
+/// Writes a journal entry if a path broke or recovered.
 fn note(node: &NodeId, target: &Target, before: Option<Path>, path: Path) {
     match path.trouble() {
         Some(trouble) => {
@@ -166,7 +168,7 @@ fn note(node: &NodeId, target: &Target, before: Option<Path>, path: Path) {
 enum Heard {
     /// The answer to a request of this socket: its sender and number.
     Answer(Ipv4Addr, u16),
-    /// Another node's own request.
+    /// A probe sent by another node.
     Request(Ipv4Addr),
 }
 
@@ -253,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_and_answers_are_those_of_icmp() {
+    fn icmp_echo_packets_are_built_and_parsed() {
         let packet = request(7, 9, PACKET_BYTES);
         assert_eq!((packet.len(), checksum(&packet)), (PACKET_BYTES - IP_BYTES, 0));
         assert_eq!(request(7, 9, SMALL_BYTES).len(), ECHO_BYTES);
@@ -264,10 +266,10 @@ mod tests {
         };
         let peer = Ipv4Addr::new(10, 208, 1, 0);
         assert_eq!(heard(&arrived(ECHO_REPLY), 7), Some(Heard::Answer(peer, 9)));
-        assert_eq!(heard(&arrived(ECHO_REPLY), 8), None, "another program's");
+        assert_eq!(heard(&arrived(ECHO_REPLY), 8), None, "a reply to another program is ignored");
         assert_eq!(heard(&arrived(ECHO_REQUEST), 8), Some(Heard::Request(peer)));
         let whole = arrived(ECHO_REPLY);
-        assert!((0..whole.len()).all(|length| heard(&whole[..length], 7).is_none()), "torn ones");
+        assert!((0..whole.len()).all(|length| heard(&whole[..length], 7).is_none()), "truncated packets are ignored");
         assert_eq!(heard(&[0xff; 28], 7), None);
     }
 }

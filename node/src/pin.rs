@@ -1,6 +1,7 @@
-//! What a tag means now, so that every instance of a service runs the same bytes. In: an image's name as a person wrote it. Out:
-//! the name with the digest that its registry tells, else the one this node's store or the others' have under it; or the name
-//! as it was and a warning. Nothing is fetched.
+//! Resolves an image tag to a digest, so that all instances of a service run the same image.
+//!
+//! Asks the registry first, then the local store, then the peers. If all fail, the name is returned
+//! unchanged with a warning. No layers are fetched.
 
 use super::error::HostError;
 use super::port::Images;
@@ -13,22 +14,23 @@ use std::sync::Arc;
 use std::time::Duration;
 use thiserror::Error;
 
-/// How long a registry may take to say it: a person waits for the answer.
+/// Timeout for the registry to resolve a tag. It is short because a user is waiting.
 const REGISTRY_WITHIN: Duration = Duration::from_secs(4);
-/// The registry of names that were never meant for one.
+/// The registry name that marks an image as local to the mesh.
 const NO_REGISTRY: &str = "localhost";
 
-/// An image's name with what its tag means now.
+/// An image name pinned to its current digest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PinView {
-    /// `NAME:TAG@DIGEST`, or the name as it was asked for when nobody could say what its tag means.
+    /// `NAME:TAG@DIGEST`, or the original name if the tag could not be resolved.
     pub image: String,
     /// Reason for a missing digest.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub warning: Option<String>,
 }
 
-/// Returns the name with its digest. One that has a digest already, or is none, comes back as it is.
+/// Pins an image name to its digest. A name that is invalid or already pinned is returned
+/// unchanged.
 pub(crate) async fn pin(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> PinView {
     let Ok(reference) = image.parse::<Reference>() else { return kept(image, None) };
     if reference.digest().is_some() {
@@ -44,7 +46,7 @@ pub(crate) async fn pin(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> P
     }
 }
 
-/// Says whether an image can come from this mesh only.
+/// Returns true for `localhost/` images, which can only come from the mesh.
 pub(crate) fn names_no_registry(image: &str) -> bool {
     image.parse::<Reference>().is_ok_and(|reference| reference.registry() == NO_REGISTRY)
 }
@@ -53,7 +55,7 @@ fn pinned(reference: &Reference, digest: Digest) -> PinView {
     PinView { image: reference.with_digest(digest).familiar(), warning: None }
 }
 
-/// Docker's warning, with the reason.
+/// Returns the unpinned name, with docker's warning if there is a reason `why`.
 fn kept(image: &str, why: Option<&str>) -> PinView {
     let warning = why.map(|why| {
         format!(
@@ -64,7 +66,7 @@ fn kept(image: &str, why: Option<&str>) -> PinView {
     PinView { image: image.to_owned(), warning }
 }
 
-/// Failure to learn from a registry what a tag means.
+/// An error from resolving a tag at its registry.
 #[derive(Debug, Error)]
 enum TagError {
     /// The image can come from this mesh only.
@@ -87,7 +89,7 @@ async fn registry(images: &Arc<dyn Images>, reference: &Reference, image: &str) 
     Ok(asked.map_err(|_| TagError::Late)??)
 }
 
-/// What this node's store has under the name, else what most of the others have.
+/// Returns the image's digest from the local store, or else the digest that most peers have.
 async fn held(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> Option<Digest> {
     let (own, name) = (Arc::clone(images), image.to_owned());
     let here = tokio::task::spawn_blocking(move || own.holds(&name)).await.ok().flatten();
@@ -108,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pinned_name_keeps_its_tag_and_one_that_cannot_be_says_why() {
+    fn pinned_name_keeps_its_tag_and_unpinned_name_has_a_warning() {
         let digest = Digest::sha256(b"x");
         let shown = |name: &str| pinned(&name.parse().unwrap(), digest).image;
         assert_eq!(shown("localhost/mesh:1"), format!("localhost/mesh:1@{digest}"));
@@ -120,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_descriptor_tells_its_digest() {
+    fn digest_is_read_from_a_descriptor() {
         let digest = Digest::sha256(b"x");
         assert_eq!(digest_of(&format!(r#"{{"mediaType":"a/b","digest":"{digest}","size":1}}"#)), Some(digest));
         assert_eq!(digest_of("{"), None);

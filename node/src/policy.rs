@@ -1,30 +1,31 @@
-//! What operators say about a node lies in two rows, so that a drain and a label given at the same moment do not meet: `NODE` has
-//! the availability, `NODE/labels` the labels. In: both rows. Out: one [`NodePolicy`]. Builds that know the first row alone find,
-//! and write, labels there too; they count while there is no second.
+//! Reads a [`NodePolicy`] from its two rows: `NODE` for availability and `NODE/labels` for labels.
+//!
+//! Separate rows keep a drain from conflicting with a concurrent label change. Older builds store
+//! labels in the first row, and those apply until the second row exists.
 
 use p2p::Mesh;
 use p2p::table::{Key, Row, Table};
 use scheduler::model::{NodeId, NodePolicy};
 
-/// Ends the id of the row with a node's labels.
+/// The key suffix of a node's labels row.
 const LABELS: &str = "/labels";
 
-/// The row with a node's availability.
+/// Returns the key of a node's availability row.
 pub(crate) fn availability_key(node: &str) -> Key {
     Key::global(Table::NODE_POLICY, node)
 }
 
-/// The row with a node's labels.
+/// Returns the key of a node's labels row.
 pub(crate) fn labels_key(node: &str) -> Key {
     Key::global(Table::NODE_POLICY, format!("{node}{LABELS}"))
 }
 
-/// Which node a row is about, and whether it has its labels.
+/// Splits a row id into the node id and a flag that is true for the labels row.
 pub(crate) fn subject(id: &str) -> (&str, bool) {
     id.strip_suffix(LABELS).map_or((id, false), |node| (node, true))
 }
 
-/// Joins what both rows say; nothing when there is neither.
+/// Merges the two policy rows. Returns `None` if both are missing.
 pub(crate) fn joined(availability: Option<NodePolicy>, labels: Option<NodePolicy>) -> Option<NodePolicy> {
     match (availability, labels) {
         (Some(first), Some(second)) => {
@@ -34,7 +35,8 @@ pub(crate) fn joined(availability: Option<NodePolicy>, labels: Option<NodePolicy
     }
 }
 
-/// What stands about the node of a row; a row that cannot be read is quarantined and counts as none.
+/// Reads a node's merged policy, given the id of either row. An unreadable row is quarantined and
+/// treated as missing.
 pub(crate) async fn read(mesh: &Mesh, id: &str) -> (NodeId, Option<NodePolicy>) {
     let node = subject(id).0;
     let mut said = [None, None];
@@ -59,7 +61,7 @@ mod tests {
     use scheduler::model::Availability;
 
     #[test]
-    fn labels_of_their_own_row_count_and_without_one_those_of_an_older_build() {
+    fn labels_row_overrides_labels_from_an_older_build() {
         let policy = |text: &str| serde_json::from_str::<NodePolicy>(text).ok();
         let old = || policy(r#"{"v":1,"availability":"drain","labels":{"rack":"1"},"orbit":7}"#);
         let both = joined(old(), policy(r#"{"v":1,"labels":{"rack":"2"}}"#)).unwrap();

@@ -1,6 +1,8 @@
-//! Requests of the node to its host, by noun: [`Images`], [`Containers`], [`Volumes`] and
-//! [`Network`], all of them in [`Engine`]. The files in `containers/` implement them over the real
-//! engine, `idle.rs` for tests. Every call may block: callers run it on a thread of its own.
+//! The traits through which the node uses its host: [`Images`], [`Containers`], [`Volumes`] and
+//! [`Network`], combined in [`Engine`].
+//!
+//! `containers/` implements them with the real engine, and `idle.rs` with a fake for tests. Every
+//! method may block, so call them on a blocking thread.
 
 use crate::error::{HostError, StartError};
 use container::{LogConfig, Mount};
@@ -10,7 +12,7 @@ use oci::Digest;
 use scheduler::exec::Ask;
 use scheduler::mirror::{Policy, Report};
 use scheduler::model::VolumeFacts;
-use scheduler::port::{InstanceConfig, LogPart, LogWish, Observed, Stock, Traffic, VolumeSeen};
+use scheduler::port::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, Traffic, VolumeSeen};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
@@ -19,8 +21,9 @@ use std::os::unix::net::UnixStream;
 
 /// The engine of this host.
 pub trait Engine: Images + Containers + Volumes + Network {
-    /// Returns what this host has; `None` when that is not known. Cheap: called every few seconds.
-    fn stock(&self) -> Option<Stock>;
+    /// Returns the host's images, networks, volumes and addresses, or `None` on error. Must be
+    /// cheap, because it is called every few seconds.
+    fn inventory(&self) -> Option<Inventory>;
 }
 
 /// The images of this host.
@@ -36,11 +39,11 @@ pub trait Images: Send + Sync + 'static {
     fn holds(&self, image: &str) -> Option<String>;
     /// Returns a part of a blob, at most `bytes` long.
     fn blob(&self, digest: &str, offset: u64, bytes: u64) -> Result<Vec<u8>, HostError>;
-    /// Fetches the image that the descriptor `target` (JSON) names by `read`, verifies it and names
-    /// it `image`. What has arrived before a failure stays for the next attempt.
+    /// Fetches the image with descriptor `target` (JSON) using `read`, verifies it and tags it as
+    /// `image`. Data received before a failure is kept for the next attempt.
     fn fetch(&self, image: &str, target: &str, read: ReadPart<'_>) -> Result<(), HostError>;
-    /// Makes the tags of one repository equal to those of another, once. Gives up soon after
-    /// `unwanted` returns true. What has arrived before a failure is not sent again.
+    /// Runs a mirror policy once, stopping soon after `unwanted` returns true. Blobs copied by an
+    /// earlier attempt are not sent again.
     fn mirror(&self, policy: &Policy, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<Report, HostError>;
 }
 
@@ -58,8 +61,8 @@ pub trait Containers: Send + Sync + 'static {
     /// instance id, container id and state.
     fn list(&self, node: &str) -> Result<Vec<(String, String, Observed)>, HostError>;
     /// Returns a section of a container's log.
-    fn logs(&self, container: &str, wish: &LogWish) -> Result<LogPart, HostError>;
-    /// Starts one more process in a running container.
+    fn logs(&self, container: &str, log_query: &LogQuery) -> Result<LogPart, HostError>;
+    /// Starts an additional process in a running container.
     fn exec(&self, container: &str, ask: &Ask) -> Result<Running, HostError>;
 }
 
@@ -76,16 +79,15 @@ pub trait Volumes: Send + Sync + 'static {
     fn volumes(&self) -> Result<Vec<VolumeSeen>, HostError>;
     /// Returns whether this host has a volume.
     fn has_volume(&self, volume: &str) -> Result<bool, HostError>;
-    /// Removes a volume that no container has. Succeeds if the volume does not exist.
+    /// Removes a volume that no container uses. Succeeds if the volume does not exist.
     fn remove_volume(&self, volume: &str) -> Result<(), HostError>;
     /// Keeps containers from starting with a volume whose content moves to the node `to`; `None`
     /// lets them start again. Returns whether a container still runs with the volume.
     fn hold_volume(&self, volume: &str, to: Option<&str>) -> Result<bool, HostError>;
     /// Returns the volumes that [`Self::hold_volume`] holds, with the nodes they move to.
     fn held_volumes(&self) -> Result<BTreeMap<String, String>, HostError>;
-    /// Puts aside a volume that a copy from another node has made and that no container has used
-    /// since: removes it if the copy has the id `copy`, or renames it if no id is given and the
-    /// copy was a move.
+    /// Discards a volume that was copied from another node and never used. With a `copy` id,
+    /// removes it if that copy created it. Without one, renames it if a move created it.
     fn discard_arrival(&self, volume: &str, copy: Option<&str>) -> Result<(), HostError>;
     /// Renames the old copy that stays on this host after a move, and returns the new name.
     fn retire_volume(&self, volume: &str, to: &str) -> Result<String, HostError>;
@@ -125,9 +127,9 @@ pub trait Network: Send + Sync + 'static {
     /// Keeps the network's resolver running, also before the first container. Cheap: called every
     /// few seconds.
     fn tend(&self) -> Result<(), HostError>;
-    /// Lets the resolver end with the last container: the node's process ends.
+    /// Lets the resolver exit with the last container. Called when the node process stops.
     fn rest(&self);
-    /// Removes the network, its routes and its ports: the node leaves the mesh.
+    /// Removes the network, its routes and its ports. Called when the node leaves the mesh.
     fn unroute(&self) -> Result<(), HostError>;
 }
 
@@ -143,10 +145,9 @@ pub struct Running {
     pub output: Option<OwnedFd>,
     /// Stderr of the process; absent with a terminal.
     pub errors: Option<OwnedFd>,
-    /// Waits for the end of the process and returns its exit code.
+    /// Waits for the process to exit and returns its exit code.
     pub wait: Box<dyn FnOnce() -> i32 + Send>,
-    /// Ends the command that runs the process, and with it the process: by SIGTERM first, by
-    /// SIGKILL when called again.
+    /// Terminates the process: sends SIGTERM on the first call and SIGKILL on later calls.
     pub kill: Box<dyn Fn() + Send + Sync>,
     /// Sets the size of the terminal: rows, columns.
     pub resize: Box<dyn Fn(u16, u16) + Send + Sync>,

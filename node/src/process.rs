@@ -1,5 +1,7 @@
-//! The running node: one supervisor owns its tasks, from the mesh to the API. In: options, the engine, a signal to stop. Out: a
-//! node that ends in one order, or dies loudly when a task exits that should live as long as the node.
+//! Starts, supervises and stops the node's tasks.
+//!
+//! Shutdown follows a fixed order. If a long-lived task exits unexpectedly, the node exits with a
+//! fatal error.
 
 use crate::error::HostError;
 use crate::journal::Journal;
@@ -20,19 +22,20 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tracing::{info, warn};
 
-/// Maximum time between the end of the mesh and the API's word that this node has left.
+/// Time to wait, after the mesh stops, for the API to confirm that this node left on purpose.
 const LEFT_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum time until the rows that were decided on stand in the table, when the node ends.
+/// Maximum time to wait at shutdown for queued row writes to reach the table.
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);
-/// Maximum time for which the API waits for the node's own rows and containers. After it the API answers, so that people can see
-/// why the engine cannot list them.
+/// Maximum time to wait for local rows and containers before starting the API anyway, so that users
+/// can diagnose a broken engine.
 const READY_WITHIN: Duration = Duration::from_secs(20);
-/// Maximum time for a node that has just joined to learn the names of the others, and which of them are gone.
+/// Maximum time for a newly joined node to learn the names and liveness of the other members.
 const NAMES_WITHIN: Duration = Duration::from_secs(3);
 
-/// Starts a node and runs it until `stop` resolves or it is told to end by its API. `ready` is called once it serves; it may
-/// start tasks of its own. The API
-/// serves `journal`, whose [layer](Journal::layer) the caller has put into the process's log.
+/// Runs a node until `stop` resolves or an API request shuts it down.
+///
+/// `ready` is called once the node is serving, and may spawn further tasks. The caller must have
+/// installed the [layer](Journal::layer) of `journal` in the tracing subscriber.
 ///
 /// # Errors
 /// [`NodeError`] if the node cannot start, or if one of its tasks exits while the node should run.
@@ -50,7 +53,7 @@ pub async fn run(
     end.map(drop).map_err(NodeError::Task)
 }
 
-/// A node that serves.
+/// A running node.
 struct Process {
     mesh: Mesh,
     me: NodeId,
@@ -59,9 +62,9 @@ struct Process {
     handle: Handle,
     writer: cluster::Writer,
     socket: PathBuf,
-    /// In the order in which they depend on each other: the API comes last.
+    /// The long-lived tasks in dependency order, with the API last.
     tasks: Supervisor,
-    /// Told when a call of the API ends the node.
+    /// Receives a shutdown request from the API.
     ended: oneshot::Receiver<End>,
 }
 
@@ -117,9 +120,11 @@ impl Process {
             settled: false,
         };
         tasks.spawn("scheduler", driver.run(receiver));
-        // Before, the API would show less than there is, and the others would take this node's rows for true.
+        // Wait for local state. Otherwise the API would show incomplete data and peers would trust
+        // stale rows.
         let _ = tokio::time::timeout(READY_WITHIN, is_ready.wait_for(|ready| *ready)).await;
-        // What it found of its containers goes first: with its facts this node says that its rows are true.
+        // Write the instance rows first, because publishing the facts tells peers that those rows
+        // are current.
         writer.settled().await;
         cluster::announce(&mesh, &handle, &me, &facts).await?;
 
@@ -178,7 +183,8 @@ impl Process {
         Ok(Self { mesh, me, clock, port, handle, writer, socket, tasks, ended })
     }
 
-    /// Waits until the node has to end. Returns how, or the task whose exit makes it useless.
+    /// Waits for a shutdown request and returns its kind. Returns an error if a task exits
+    /// unexpectedly.
     async fn wait(&mut self, stop: impl Future<Output = ()>) -> Result<End, Exit> {
         tokio::select! {
             () = stop => Ok(match absence::of_signal().await {
@@ -190,7 +196,8 @@ impl Process {
                 if !self.mesh.has_stopped() {
                     return Err(exit);
                 }
-                // Tasks return once the mesh has ended: because it failed, or because this node leaves, as the API says soon.
+                // Tasks exit when the mesh stops. Either it failed, or this node is leaving and the
+                // API will confirm that shortly.
                 self.mesh.stopped().await?;
                 let end = tokio::time::timeout(LEFT_WITHIN, &mut self.ended).await;
                 end.map_err(|_| exit).map(|end| end.unwrap_or(End::Down))
@@ -198,7 +205,7 @@ impl Process {
         }
     }
 
-    /// Ends all tasks; without `end` after a fatal error.
+    /// Shuts the node down. `end` is `None` after a fatal error.
     async fn end(mut self, end: Option<End>) {
         match end {
             Some(End::Down) => absence::announce(&self.mesh, &self.handle, self.clock, AbsenceKind::Process).await,
@@ -207,12 +214,12 @@ impl Process {
             Some(End::Left) | None => {}
         }
         if end.is_some() {
-            // Rows that the scheduler has decided on reach the table before the tasks end.
+            // Flush the scheduler's queued writes before stopping the tasks.
             let _ = tokio::time::timeout(SETTLE_WITHIN, self.writer.settled()).await;
         }
         self.tasks.stop().await;
         let _ = std::fs::remove_file(&self.socket);
-        // An error means that it had stopped already (the node left).
+        // An error means that the mesh has already stopped because the node left.
         let _ = self.mesh.stop().await;
         let (port, me) = (self.port, self.me);
         if end != Some(End::Left) {
@@ -222,7 +229,7 @@ impl Process {
         let removed = tokio::task::spawn_blocking(move || (clear(&*port, &me), port.unroute())).await;
         if let Ok((cleared, unrouted)) = removed {
             for (what, error) in
-                [("containers of services stay", cleared), ("the network between them stays", unrouted)]
+                [("failed to remove service containers", cleared), ("failed to remove the mesh network", unrouted)]
             {
                 if let Err(error) = error {
                     warn!("{what}: {error}");
@@ -232,8 +239,8 @@ impl Process {
     }
 }
 
-/// Removes the containers of services from a host that has left: nobody else would know whose they were. All are tried; returns
-/// the first failure.
+/// Removes all service containers after this node has left the mesh. Continues after a failure and
+/// returns the first error.
 fn clear(port: &dyn Engine, me: &NodeId) -> Result<(), HostError> {
     let mut done = Ok(());
     for (_, container, _) in port.list(me)? {
@@ -243,22 +250,24 @@ fn clear(port: &dyn Engine, me: &NodeId) -> Result<(), HostError> {
     done
 }
 
-/// Leaves again when a living member has the name of this one, which has just joined: by names operators mean nodes.
+/// Leaves the mesh again if a live member already has this newly joined node's name, because
+/// operators address nodes by name.
 async fn refuse_double(mesh: &Mesh, name: &str) -> Result<(), NodeError> {
     let deadline = Instant::now() + NAMES_WITHIN;
     loop {
         let members = mesh.members().await?;
         let late = Instant::now() > deadline;
-        let elder = cluster::naming::elder(&members);
-        // Who just joined takes everybody for alive until it has heard of those who are not.
-        if elder.is_some_and(|elder| elder.connected || late) {
+        let name_owner = cluster::naming::name_owner(&members);
+        // A new member initially assumes that all others are alive, so wait for a connection or the
+        // deadline.
+        if name_owner.is_some_and(|name_owner| name_owner.connected || late) {
             let actor = p2p::mesh::Actor { who: "the node".to_owned(), from: "its own start".to_owned() };
             mesh.leave(actor).await?;
             return Err(NodeError::NameTaken { name: name.to_owned() });
         }
         let mut others = members.iter().filter(|member| !member.is_self).peekable();
         let is_known = |member: &p2p::membership::Member| !member.name.is_empty() && member.joined_ms > 0;
-        if late || (elder.is_none() && others.peek().is_some() && others.all(is_known)) {
+        if late || (name_owner.is_none() && others.peek().is_some() && others.all(is_known)) {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -271,7 +280,7 @@ mod tests {
     use crate::idle::Idle;
     use p2p::table::{Key, Table};
     use scheduler::model::NodeFacts;
-    use scheduler::port::Stock;
+    use scheduler::port::Inventory;
 
     fn options(folder: &std::path::Path) -> Options {
         let mesh = p2p::mesh::Config {
@@ -289,7 +298,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_ends_when_any_of_its_tasks_does_and_names_it() {
+    async fn node_exits_with_the_name_of_a_failed_task() {
         let mut names = vec!["scheduler".to_owned()];
         let mut at = 0;
         while at < names.len() {
@@ -307,13 +316,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_host_without_a_network_between_containers_still_tells_its_images() {
+    async fn host_without_an_overlay_still_publishes_its_images() {
         let folder = tempfile::tempdir().unwrap();
         let engine = Arc::new(Idle::default());
         let port: Arc<dyn Engine> = Arc::<Idle>::clone(&engine);
         let process = Process::start(options(folder.path()), port, journal()).await.unwrap();
-        let pulled = Stock { images: vec!["sha256:0123".to_owned()], ..Stock::default() };
-        *engine.stock.lock().unwrap() = Some(pulled);
+        let pulled = Inventory { images: vec!["sha256:0123".to_owned()], ..Inventory::default() };
+        *engine.inventory.lock().unwrap() = Some(pulled);
         let key = Key::owned(Table::NODE_FACTS, process.mesh.id(), "");
         let tells = async || {
             let row = process.mesh.get(key.clone()).await.unwrap().unwrap();
@@ -329,7 +338,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_is_told_to_end() {
+    async fn node_exits_on_the_stop_signal() {
         let folder = tempfile::tempdir().unwrap();
         run(options(folder.path()), Arc::new(Idle::default()), journal(), async {}, |_, _| {}).await.unwrap();
     }

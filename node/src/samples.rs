@@ -1,4 +1,4 @@
-//! Rows for the unit tests of this crate, read from the form in which they travel.
+//! Sample rows for this crate's unit tests, parsed from their JSON form.
 
 use scheduler::model::{InstanceRow, Phase, ServiceRow, Slot};
 use serde_json::json;

@@ -1,9 +1,11 @@
-//! What a site has free, told to the others: what single hosts have stays within their site ([`super::means`]). In: the means of the
-//! site's hosts. Out: one [`Summary`] row a site, written by its first living member and held in memory everywhere; nothing in a
-//! mesh of one site.
+//! Publishes each site's total and free resources to the other sites.
+//!
+//! Per-host measurements ([`super::means`]) stay within a site. The site's live member with the
+//! lowest id adds them up into one in-memory [`Summary`] row. A mesh with a single site publishes
+//! no summary.
 
 use super::journal::{self, Subject};
-use super::means::{self, CPU_STEP, Means, STEP, thousandths};
+use super::means::{self, CPU_STEP, HostCapacity, STEP, thousandths};
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member, Role};
 use p2p::table::{Body, Key, Table};
@@ -12,50 +14,51 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How often the site is added up, and the shortest time between two rows.
+/// Interval at which the site's summary is recomputed.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// What the hosts of a site have and have free: the body of a row of [`Table::SITE_SUMMARY`].
+/// The total and free resources of a site's hosts, stored in [`Table::SITE_SUMMARY`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SiteCapacity")]
 pub struct Summary {
     /// Format version, 1.
     pub v: u32,
-    /// The site.
+    /// The site's name.
     pub site: String,
-    /// Hosts that are added up; none in what a node has said that does not speak for its site any more.
+    /// Number of hosts included. 0 withdraws the summary of a node that no longer reports for its
+    /// site.
     #[serde(default)]
     pub nodes: usize,
-    /// Their processors.
+    /// Total number of CPUs.
     #[serde(default)]
     pub cpus: u64,
-    /// How busy those are, in thousandths of all.
+    /// Average CPU utilization, in thousandths.
     #[serde(default)]
     pub cpu_busy: u64,
-    /// Their memory, in bytes.
+    /// Total memory, in bytes.
     #[serde(default)]
     pub memory_bytes: u64,
-    /// Of it, what programs can still get.
+    /// Total available memory, in bytes.
     #[serde(default)]
     pub memory_free_bytes: u64,
-    /// The same on the host that has most of it: what one program can get.
+    /// The most memory available on any single host, in bytes.
     #[serde(default)]
     pub memory_free_most_bytes: u64,
-    /// The file systems of their data folders, in bytes.
+    /// Total size of the file systems that hold the data directories, in bytes.
     #[serde(default)]
     pub disk_bytes: u64,
-    /// Of them, what is free.
+    /// Total free disk space, in bytes.
     #[serde(default)]
     pub disk_free_bytes: u64,
-    /// Fields of a newer version, kept as they came.
+    /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
 }
 
 impl Summary {
-    /// Adds up what hosts of `site` have told.
+    /// Adds up the measurements of a site's hosts.
     #[must_use]
-    pub fn of<'a>(site: &str, hosts: impl Iterator<Item = &'a Means>) -> Self {
+    pub fn of<'a>(site: &str, hosts: impl Iterator<Item = &'a HostCapacity>) -> Self {
         let mut sum = Self { v: 1, site: site.to_owned(), ..Self::default() };
         let mut busy = 0u64;
         for host in hosts {
@@ -73,9 +76,10 @@ impl Summary {
         sum
     }
 
-    /// Whether something moved past the thresholds that hold for single hosts.
+    /// Returns true if this summary differs enough from the published one, `told`, to replace it.
+    /// The thresholds are those for single hosts.
     #[must_use]
-    pub fn worth_telling(&self, told: &Self) -> bool {
+    pub fn should_publish(&self, told: &Self) -> bool {
         let size = |of: &Self| (of.nodes, of.cpus, of.memory_bytes, of.disk_bytes);
         let moved = |now: u64, then: u64, all: u64| thousandths(now.abs_diff(then), all) > STEP;
         size(self) != size(told)
@@ -86,27 +90,33 @@ impl Summary {
     }
 }
 
-/// Who speaks for a site: the first of its living members that may write.
-fn speaker<'a>(members: &'a [Member], site: &str) -> Option<&'a Member> {
+/// Returns the member that reports for a site: the live member with write access and the lowest id.
+fn reporter<'a>(members: &'a [Member], site: &str) -> Option<&'a Member> {
     members
         .iter()
         .filter(|member| member.site == site && member.liveness == Liveness::Alive && member.role >= Role::Member)
         .min_by_key(|member| member.id)
 }
 
-/// What this node has to say of its site now, after what it has `told`; `None` for nothing new.
-fn due(members: &[Member], site: &str, means: &BTreeMap<String, Means>, told: Option<&Summary>) -> Option<Summary> {
+/// Returns the summary that this node should publish now, if any. `told` is the last one it
+/// published.
+fn due(
+    members: &[Member],
+    site: &str,
+    means: &BTreeMap<String, HostCapacity>,
+    told: Option<&Summary>,
+) -> Option<Summary> {
     let sites: BTreeSet<&str> = members.iter().map(|member| member.site.as_str()).collect();
-    let speaks = sites.len() > 1 && speaker(members, site).is_some_and(|member| member.is_self);
+    let speaks = sites.len() > 1 && reporter(members, site).is_some_and(|member| member.is_self);
     let hosts = means.values().filter(|_| speaks);
     let now = Summary::of(site, hosts);
     match told {
-        Some(told) => now.worth_telling(told).then_some(now),
+        Some(told) => now.should_publish(told).then_some(now),
         None => (now.nodes > 0).then_some(now),
     }
 }
 
-/// Speaks for this node's site, when that falls to it, for as long as the node runs.
+/// Publishes the site's summary whenever this node is responsible for it, until the node stops.
 pub(crate) async fn follow(mesh: Mesh, site: String) {
     let key = Key::owned(Table::SITE_SUMMARY, mesh.id(), "");
     let mut told: Option<Summary> = None;
@@ -114,36 +124,39 @@ pub(crate) async fn follow(mesh: Mesh, site: String) {
         tokio::time::sleep(LOOK_EVERY).await;
         let (Ok(members), Ok(means)) = (mesh.members().await, means::of_all(&mesh).await) else { return };
         let Some(now) = due(&members, &site, &means, told.as_ref()) else { continue };
-        let body = Body::json(&now).expect("plain data has a JSON form");
+        let body = Body::json(&now).expect("the value serializes to JSON");
         match mesh.put(key.clone(), body).await {
             Ok(_) => told = Some(now),
-            Err(error) => {
-                journal::fault("site", Subject::Site(&site), &format!("what the site has free was not told: {error}"))
-            }
+            Err(error) => journal::fault(
+                "site",
+                Subject::Site(&site),
+                &format!("failed to publish the site's free resources: {error}"),
+            ),
         }
     }
 }
 
-/// A site with how it is.
+/// A site and its current status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SiteView {
-    /// Its name.
+    /// The site's name.
     pub name: String,
-    /// Whether the node that was asked stands there.
+    /// True if the responding node belongs to this site.
     pub is_own: bool,
-    /// Its members.
+    /// Number of members.
     pub members: usize,
-    /// Those that answer.
+    /// Number of live members.
     pub alive: usize,
-    /// The median of the round trips to its members that were measured from here, in µs.
+    /// Median round-trip time from the responding node to the site's members, in µs.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub rtt_us: Option<u64>,
-    /// What its hosts have and have free.
+    /// The total and free resources of the site's hosts.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub summary: Option<Summary>,
 }
 
-/// Joins members and summaries to sites, in the order of names. `own` is what this node knows of its own site.
+/// Builds one view per site, sorted by name. `own` is the locally computed summary of this node's
+/// site.
 fn views(members: &[Member], own: Summary, told: &[(p2p::NodeId, Summary)]) -> Vec<SiteView> {
     let mut sites: BTreeMap<&str, SiteView> = BTreeMap::new();
     for member in members {
@@ -164,16 +177,16 @@ fn views(members: &[Member], own: Summary, told: &[(p2p::NodeId, Summary)]) -> V
         let mut trips: Vec<u64> = of_site.filter_map(|member| member.rtt_us).collect();
         trips.sort_unstable();
         site.rtt_us = trips.get(trips.len() / 2).copied();
-        // Whoever speaks for it now counts, else whoever did before.
-        let speaker = speaker(members, name).map(|member| member.id);
+        // Prefer the summary from the site's current reporter over one from a former reporter.
+        let reporter = reporter(members, name).map(|member| member.id);
         let said = told.iter().filter(|(_, summary)| summary.site == *name && summary.nodes > 0);
-        let said = said.max_by_key(|(node, _)| Some(*node) == speaker).map(|(_, summary)| summary.clone());
+        let said = said.max_by_key(|(node, _)| Some(*node) == reporter).map(|(_, summary)| summary.clone());
         site.summary = if site.is_own { Some(own.clone()).filter(|own| own.nodes > 0) } else { said };
     }
     sites.into_values().collect()
 }
 
-/// Every site of the mesh.
+/// Returns all sites of the mesh.
 pub(crate) async fn all(mesh: &Mesh) -> Result<Vec<SiteView>, p2p::mesh::Error> {
     let members = mesh.members().await?;
     let site = members.iter().find(|member| member.is_self).map(|me| me.site.clone()).unwrap_or_default();
@@ -199,30 +212,37 @@ mod tests {
         .unwrap()
     }
 
-    fn host(free: u64, busy: u64) -> Means {
-        Means { v: 1, cpus: 2, cpu_busy: busy, memory_bytes: 10 * GB, memory_free_bytes: free * GB, ..Means::default() }
+    fn host(free: u64, busy: u64) -> HostCapacity {
+        HostCapacity {
+            v: 1,
+            cpus: 2,
+            cpu_busy: busy,
+            memory_bytes: 10 * GB,
+            memory_free_bytes: free * GB,
+            ..HostCapacity::default()
+        }
     }
 
     #[test]
-    fn the_first_living_member_speaks_for_its_site_and_only_to_other_sites() {
+    fn lowest_live_member_publishes_the_summary_only_if_other_sites_exist() {
         let means = BTreeMap::from([("a".to_owned(), host(4, 100)), ("b".to_owned(), host(6, 300))]);
         let mut members = vec![member(1, "here", None), member(2, "here", None)];
-        assert_eq!(due(&members, "here", &means, None), None, "nobody is there to hear it");
+        assert_eq!(due(&members, "here", &means, None), None, "there is no other site");
         members.push(member(3, "far", None));
         let told = due(&members, "here", &means, None).unwrap();
         assert_eq!((told.nodes, told.cpus, told.cpu_busy), (2, 4, 200));
         assert_eq!((told.memory_free_bytes, told.memory_free_most_bytes), (10 * GB, 6 * GB));
-        assert_eq!(due(&members, "here", &means, Some(&told)), None, "nothing moved");
+        assert_eq!(due(&members, "here", &means, Some(&told)), None, "nothing changed");
         let fuller = BTreeMap::from([("a".to_owned(), host(4, 100)), ("b".to_owned(), host(4, 300))]);
         assert!(due(&members, "here", &fuller, Some(&told)).is_some());
         members.insert(0, member(0, "here", None));
         let taken_back = due(&members, "here", &means, Some(&told)).unwrap();
-        assert_eq!(taken_back.nodes, 0, "another speaks now");
+        assert_eq!(taken_back.nodes, 0, "another member reports now");
         assert_eq!(due(&members, "here", &means, Some(&taken_back)), None);
     }
 
     #[test]
-    fn a_site_is_shown_by_its_speakers_word_and_its_median_distance() {
+    fn site_view_uses_the_current_reporter_and_median_rtt() {
         let members = [
             member(1, "here", None),
             member(4, "far", Some(9_000)),

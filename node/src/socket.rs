@@ -1,5 +1,5 @@
-//! The API's unix socket. Paths longer than a socket address (108 bytes) work: the folder is opened and named through
-//! `/proc/self/fd`.
+//! The API's unix socket. Paths longer than a socket address (108 bytes) work: the folder is opened
+//! and named through `/proc/self/fd`.
 
 use super::NodeError;
 use std::fs::File;
@@ -9,7 +9,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
-/// The longest path that goes into a socket address as it is.
+/// The longest path that is used directly as a socket address.
 const DIRECT_BYTES_MAX: usize = 100;
 
 /// Connects to a node's socket.
@@ -18,7 +18,8 @@ pub fn connect(path: &Path) -> io::Result<UnixStream> {
     UnixStream::connect(short)
 }
 
-/// Opens the socket for the owner alone. A socket file without a listener is replaced; one with a listener is an error.
+/// Binds the socket with owner-only permissions. Replaces a stale socket file, and fails if another
+/// node is listening on it.
 pub fn listen(path: &Path) -> Result<UnixListener, NodeError> {
     let fail = |source| NodeError::Socket { path: path.to_owned(), source };
     if let Some(folder) = path.parent() {
@@ -37,7 +38,8 @@ pub fn listen(path: &Path) -> Result<UnixListener, NodeError> {
     Ok(listener)
 }
 
-/// Returns a short name of the path and the folder that must stay open while it is used.
+/// Returns an equivalent path that fits in a socket address, and the directory handle that must
+/// stay open while it is used.
 fn shorten(path: &Path) -> io::Result<(Option<File>, PathBuf)> {
     if path.as_os_str().len() <= DIRECT_BYTES_MAX {
         return Ok((None, path.to_owned()));

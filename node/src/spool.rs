@@ -1,5 +1,7 @@
-//! Lines that a thread of its own writes, into a file with a limit. In: lines. Never makes whoever logs wait for a disk or a
-//! pipe: the node has to answer its peers meanwhile, also when its disk is full.
+//! Non-blocking log output: a queue drained by a background thread, and a size-limited file.
+//!
+//! Logging never waits for a disk or pipe, so the node keeps answering its peers even when its disk
+//! is slow or full.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -10,20 +12,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-/// Lines that may wait: a burst such as the start of a node among a thousand members. More are lost and counted.
+/// Queue capacity, sized for bursts such as joining a mesh of a thousand members. Excess lines are
+/// dropped and counted.
 const LINES_MAX: usize = 4_096;
-/// Maximum time for which the end of a process waits for its last lines.
+/// Timeout of [`Spool::flush`].
 const FLUSH_WITHIN: Duration = Duration::from_secs(2);
 
-/// Pause before a full queue is looked at again, at the end of a process.
-const ROOM_EVERY: Duration = Duration::from_millis(5);
+/// Retry interval of [`Spool::flush`] while the queue is full.
+const FLUSH_RETRY: Duration = Duration::from_millis(5);
 
 enum Job {
     Line(String),
     Flush(SyncSender<()>),
 }
 
-/// A queue of lines with the thread that writes them. The thread sleeps while there are none.
+/// A queue of lines that a background thread writes.
 #[derive(Debug, Clone)]
 pub struct Spool {
     jobs: SyncSender<Job>,
@@ -31,10 +34,11 @@ pub struct Spool {
 }
 
 impl Spool {
-    /// Starts the thread. It calls `write` for each line, with the number of lines that were lost before it.
+    /// Starts the thread. It calls `write` for each line, with the number of lines that were lost
+    /// before it.
     ///
     /// # Errors
-    /// The system has no thread left.
+    /// Fails if the thread cannot be spawned.
     pub fn start(name: &str, mut write: impl FnMut(&str, u64) + Send + 'static) -> io::Result<Self> {
         let (jobs, inbox) = sync_channel::<Job>(LINES_MAX);
         let lost = Arc::new(AtomicU64::new(0));
@@ -50,25 +54,25 @@ impl Spool {
         Ok(Self { jobs, lost })
     }
 
-    /// Queues a line. Never waits: without room the line is lost.
+    /// Queues a line without blocking. The line is dropped if the queue is full.
     pub fn line(&self, line: String) {
         if self.jobs.try_send(Job::Line(line)).is_err() {
             self.lost.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Waits until the lines queued so far are written, for a moment at most.
+    /// Waits up to two seconds for the queued lines to be written.
     pub fn flush(&self) {
         let (done, written) = sync_channel(1);
         let until = Instant::now() + FLUSH_WITHIN;
         while self.jobs.try_send(Job::Flush(done.clone())).is_err() && Instant::now() < until {
-            std::thread::sleep(ROOM_EVERY);
+            std::thread::sleep(FLUSH_RETRY);
         }
         let _ = written.recv_timeout(until.saturating_duration_since(Instant::now()));
     }
 }
 
-/// A file of lines that never takes more than twice its limit: a full one becomes `PATH.1`, in place of the one before.
+/// A log file that is rotated to `PATH.1` when full, so it uses at most twice its size limit.
 #[derive(Debug)]
 pub struct BoundedFile {
     path: PathBuf,
@@ -77,13 +81,13 @@ pub struct BoundedFile {
 }
 
 impl BoundedFile {
-    /// Describes the file; the first line opens it.
+    /// Creates the writer. The file is opened on the first write.
     #[must_use]
     pub fn new(path: &Path, bytes_max: u64) -> Self {
         Self { path: path.to_owned(), bytes_max, file: None }
     }
 
-    /// Returns the path of the full file before this one.
+    /// Returns the path of the rotated file, `PATH.1`.
     #[must_use]
     pub fn former(path: &Path) -> PathBuf {
         let mut name = path.as_os_str().to_owned();
@@ -91,10 +95,11 @@ impl BoundedFile {
         name.into()
     }
 
-    /// Appends a line. Returns the file if it was opened for it.
+    /// Appends a line. Returns the file if this call opened or rotated it.
     ///
     /// # Errors
-    /// The disk is full or the folder is gone. The file then holds no part of the line, and the next line tries again.
+    /// Fails on I/O errors such as a full disk. No partial line is left behind, and the next call
+    /// tries again.
     pub fn write(&mut self, line: &str) -> io::Result<Option<&File>> {
         let size = self.file.as_ref().map(File::metadata).transpose()?.map(|data| data.len());
         if size.is_some_and(|size| size + line.len() as u64 >= self.bytes_max) {
@@ -121,7 +126,7 @@ impl BoundedFile {
     }
 }
 
-/// Opens a log for its owner alone, to append.
+/// Opens a log file for appending, creating it with owner-only permissions.
 fn open(path: &Path) -> io::Result<File> {
     File::options().create(true).read(true).append(true).mode(0o600).open(path)
 }
@@ -144,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_takes_nothing_costs_lines_and_no_more() {
+    fn write_error_loses_only_that_line() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("gone/log");
         let mut file = BoundedFile::new(&path, 100);
@@ -152,12 +157,12 @@ mod tests {
         std::fs::create_dir(folder.path().join("gone")).unwrap();
         assert!(file.write("kept").unwrap().is_some(), "opened anew");
         assert!(file.write("kept").unwrap().is_none());
-        // Every write to this device fails for want of room.
+        // Every write to `/dev/full` fails with `ENOSPC`.
         assert!(BoundedFile::new(Path::new("/dev/full"), u64::MAX).write("lost").is_err());
     }
 
     #[test]
-    fn a_writer_that_hangs_holds_up_nobody() {
+    fn stalled_writer_does_not_block_callers() {
         let (go, wait) = sync_channel::<()>(0);
         let (tell, told) = sync_channel(LINES_MAX + 10);
         let spool = Spool::start("test", move |line, lost| {

@@ -1,4 +1,4 @@
-//! Streams of other crates in tokio's terms: those of peers, and descriptors that do not block.
+//! Adapts peer streams and non-blocking file descriptors to tokio's I/O interfaces.
 
 use std::fs::File;
 use std::io;
@@ -8,11 +8,8 @@ use std::task::{Context, Poll, ready};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Tells when a descriptor can be read or written.
-#[expect(
-    deprecated,
-    reason = "the file is owned by what watches it and never replaced, which is all that its successor asks for"
-)]
+/// Registers a non-blocking descriptor with tokio for readiness events.
+#[expect(deprecated, reason = "the AsyncFd owns the file and never replaces it, as the new API requires")]
 pub(crate) fn watched(stream: OwnedFd) -> io::Result<AsyncFd<File>> {
     AsyncFd::new(File::from(stream))
 }

@@ -1,5 +1,4 @@
-//! The addresses of containers of the mesh. In: a mesh, a node. Out: the subnets that the node may
-//! claim, and whether an address is one of the mesh's. Pure.
+//! The address plan of the overlay network: the subnets that a node may claim for its containers.
 
 use ipnet::{Ipv4Net, Ipv6Net};
 use std::collections::BTreeSet;
@@ -10,19 +9,19 @@ const BASE: Ipv4Addr = Ipv4Addr::new(10, 208, 0, 0);
 /// Number of /24 subnets of that /12 that nodes choose from. The last 256 of the 4096 are
 /// [`NETWORK`](scheduler::route::endpoint::NETWORK).
 const SLOTS: u64 = 4096 - 256;
-/// Subnets a node tries, each at a place of its own: thirty-two taken ones in a row mean a mesh of
-/// thousands.
+/// Number of pseudo-random subnets that a node tries. All of them being taken would require
+/// thousands of nodes.
 const CANDIDATES: u64 = 32;
 
-/// Says whether an address belongs to the network between containers.
+/// Returns true if an address belongs to the overlay network.
 #[must_use]
 pub(crate) fn is_ours(address: Ipv4Addr) -> bool {
     Ipv4Net::new(BASE, 12).expect("12 is a prefix length").contains(&address)
 }
 
-/// Returns the IPv6 subnet that goes with a node's IPv4 one: unique local addresses of the mesh
-/// (RFC 4193: `fd` and 40 bits of its id), numbered by the node's slot. Nobody claims it and nobody
-/// has to be told.
+/// Derives a node's IPv6 subnet from its IPv4 subnet, so that it needs no separate claim. The
+/// prefix is unique local (RFC 4193): `fd`, 40 bits hashed from the mesh id, and the index of the
+/// IPv4 subnet.
 #[must_use]
 pub(crate) fn subnet6(cluster: &str, subnet: Ipv4Net) -> Ipv6Net {
     let mesh = scheduler::random::mix("ula", cluster) & 0xff_ffff_ffff;
@@ -31,7 +30,7 @@ pub(crate) fn subnet6(cluster: &str, subnet: Ipv4Net) -> Ipv6Net {
     Ipv6Net::new(Ipv6Addr::from(u128::from(prefix) << 64), 64).expect("64 is a prefix length of IPv6")
 }
 
-/// Returns the subnets a node may claim, best first, without those of others.
+/// Returns the subnets that a node may claim, in order of preference, excluding those in `taken`.
 pub(crate) fn candidates(me: &str, taken: &BTreeSet<Ipv4Net>) -> Vec<Ipv4Net> {
     let at = |number: u64| {
         let slot = scheduler::random::mix(me, &number.to_string()) % SLOTS;
@@ -62,7 +61,7 @@ mod tests {
     use scheduler::route::endpoint;
 
     #[test]
-    fn candidates_are_distinct_slots_of_one_twelve_without_those_taken() {
+    fn candidates_are_in_the_mesh_range_and_skip_taken_subnets() {
         let all = candidates("node", &BTreeSet::new());
         assert!(all.iter().all(|subnet| is_ours(subnet.network()) && subnet.prefix_len() == 24));
         assert!(all.iter().all(|subnet| !endpoint::NETWORK.contains(subnet)), "services have their addresses there");

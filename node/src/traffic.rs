@@ -1,13 +1,16 @@
-//! The data path of this node: subnet, ways to the others, published ports, names. In: what the
-//! core knows. Out: calls of [`Network::route`](super::port::Network::route) when, and only when,
-//! the answer changed. Left in place when the node's process ends: traffic outlives the agent.
+//! Maintains this node's data path: its subnet, routes to other nodes, published ports and DNS
+//! names.
+//!
+//! Derives the desired state from the scheduler and calls
+//! [`Network::route`](super::port::Network::route) only when it changes. The kernel state stays in
+//! place when the node process exits, so traffic keeps flowing.
 
 use super::containers::listening::{self, Held};
 use super::journal::{self, Subject};
 use super::paths::{self, Targets};
 use super::port::Engine;
 use super::subnets::{candidates, is_of_mesh, is_ours, mesh6, subnet6};
-use super::ways::{self, Ways, is_local, toward};
+use super::tunnels::{self, Tunnels, is_local, toward};
 use super::{Clock, Handle, Options, blocking, cluster};
 use container::Protocol;
 use ipnet::Ipv4Net;
@@ -15,7 +18,7 @@ use p2p::Mesh;
 use p2p::table::Table;
 use scheduler::core::Core;
 use scheduler::model::{InstanceRow, Node, NodeFacts, NodeId, NodeLiveness, OverlayFacts, ServiceRow, short_digest};
-use scheduler::port::{Stock, Traffic, Way};
+use scheduler::port::{Inventory, PeerRoute, Traffic};
 use scheduler::route::endpoint::{self, Endpoint};
 use scheduler::route::{names, table};
 use scheduler::service::{Port, PortMode};
@@ -25,12 +28,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// Changes within this time are one change: a burst of rows costs one transaction of the kernel's.
+/// Debounce delay, so that a burst of row changes causes only one kernel transaction.
 const SETTLE: Duration = Duration::from_millis(10);
-/// How often everything is looked at again although nothing changed.
+/// Interval at which the host's state and the data path are rechecked without any event.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// Says whether a claim is one that this host may act on: one of the mesh's own subnets, reached at one host's address.
+/// Returns true if a claim is valid: a /24 in the mesh's range, with a unicast host address outside
+/// that range.
 fn is_sound(claim: &OverlayFacts) -> bool {
     let OverlayFacts { subnet, underlay, .. } = claim;
     let whole = subnet.prefix_len() == 24 && subnet.addr() == subnet.network() && is_ours(subnet.network());
@@ -38,7 +42,7 @@ fn is_sound(claim: &OverlayFacts) -> bool {
     whole && one && !underlay.is_loopback() && !is_ours(*underlay)
 }
 
-/// Returns whose claim of each subnet stands: the oldest, ties by id.
+/// Returns the winning claim for each subnet: the oldest, with ties broken by node id.
 fn holders<'a>(
     claims: impl Iterator<Item = (&'a NodeId, &'a OverlayFacts)>,
 ) -> BTreeMap<Ipv4Net, (&'a NodeId, &'a OverlayFacts)> {
@@ -52,11 +56,11 @@ fn holders<'a>(
     holders
 }
 
-/// Derives the desired data path from the core's state. Leaves out nodes of the overlay that have
-/// no way, and their containers. Pure.
-fn wanted(core: &Core, me: &NodeId, own: &OverlayFacts, cluster: &str, ways: &Ways) -> Traffic {
+/// Derives the desired data path from the scheduler's state. Omits overlay nodes to which this host
+/// has no route, and their containers.
+fn wanted(core: &Core, me: &NodeId, own: &OverlayFacts, cluster: &str, tunnels: &Tunnels) -> Traffic {
     let vni = u32::try_from(scheduler::random::mix("vni", cluster) & 0xff_fffe).unwrap_or(0) | 1;
-    let is_reached = |node: &&Node| node.id == *me || node.facts.overlay.is_none() || ways.contains_key(&node.id);
+    let is_reached = |node: &&Node| node.id == *me || node.facts.overlay.is_none() || tunnels.contains_key(&node.id);
     let nodes: BTreeMap<NodeId, &Node> = core.nodes().filter(is_reached).map(|node| (node.id.clone(), node)).collect();
     let routes = table::build(core.services().map(|(row, _)| row), core.instances(), &nodes);
     let others = nodes.values().filter(|node| node.id != *me && node.liveness != NodeLiveness::Left);
@@ -65,13 +69,18 @@ fn wanted(core: &Core, me: &NodeId, own: &OverlayFacts, cluster: &str, ways: &Wa
         others.filter_map(|node| Some((&node.id, node.facts.overlay.as_ref().filter(|claim| is_sound(claim))?)));
     let mut held = holders(claims.chain(std::iter::once((me, own))));
     held.retain(|_, (node, _)| *node != me);
-    let reached = held.iter().filter_map(|(subnet, (node, _))| Some((*subnet, ways.get(*node)?)));
-    let peers: BTreeMap<Ipv4Net, Way> = reached
-        .map(|(subnet, way)| (subnet, Way { subnet6: subnet6(cluster, subnet), remote: way.remote, local: way.local }))
+    let reached = held.iter().filter_map(|(subnet, (node, _))| Some((*subnet, tunnels.get(*node)?)));
+    let peers: BTreeMap<Ipv4Net, PeerRoute> = reached
+        .map(|(subnet, peer_route)| {
+            (
+                subnet,
+                PeerRoute { subnet6: subnet6(cluster, subnet), remote: peer_route.remote, local: peer_route.local },
+            )
+        })
         .collect();
     let mut members =
         members(held.iter().map(|(subnet, (node, claim))| (*subnet, claim.underlay, &nodes[*node].facts)));
-    members.extend(peers.iter().map(|(subnet, way)| (IpAddr::V4(way.remote), *subnet)));
+    members.extend(peers.iter().map(|(subnet, peer_route)| (IpAddr::V4(peer_route.remote), *subnet)));
     let mesh6 = mesh6(cluster);
     let reachable = |address: &IpAddr| is_of_mesh(address, mesh6);
     let ports = routes
@@ -116,9 +125,8 @@ pub(crate) fn endpoints(core: &Core, routes: &table::RouteTable, cluster: &str) 
     endpoint::all(rows, routes, &subnets(core), mesh6, |address| is_of_mesh(address, mesh6))
 }
 
-/// Returns the addresses of the other nodes' hosts, each with the subnet of the node's containers.
-/// If several hosts have an address, such as that of a bridge for virtual machines, the address
-/// counts for the node that is reached there, if any.
+/// Maps each address of the other hosts to that node's container subnet. If several hosts share an
+/// address (a VM bridge, for example), the node that uses it as its underlay address wins.
 fn members<'a>(nodes: impl Iterator<Item = (Ipv4Net, Ipv4Addr, &'a NodeFacts)> + Clone) -> BTreeMap<IpAddr, Ipv4Net> {
     let is_one_hosts = |address: &IpAddr| match address {
         IpAddr::V4(address) => !is_ours(*address) && !address.is_broadcast(),
@@ -152,7 +160,8 @@ fn published<'a>(
     .collect()
 }
 
-/// Whatever says which address of this host the others reach.
+/// Determines the address at which peers reach this host. Prefers a configured address, then the
+/// source address of a route to a peer, then the membership's record.
 async fn underlay(mesh: &Mesh, options: &Options) -> Option<Ipv4Addr> {
     let good = |address: Ipv4Addr| {
         (!address.is_loopback() && !address.is_unspecified() && !is_ours(address)).then_some(address)
@@ -164,13 +173,13 @@ async fn underlay(mesh: &Mesh, options: &Options) -> Option<Ipv4Addr> {
     }
     let members = mesh.members().await.ok()?;
     let of_peers = members.iter().filter(|member| !member.is_self).flat_map(|member| member.addresses.clone());
-    // Also those that are told by name.
+    // Resolve addresses that are given as host names.
     let of_peers = p2p::mesh::sockets(&of_peers.collect::<Vec<_>>()).await;
     let of_peers = of_peers.iter().filter_map(|socket| match socket.ip() {
         IpAddr::V4(address) => good(address),
         IpAddr::V6(_) => None,
     });
-    // Bridges of container engines have the same address on every host: such a peer's address is this host's own.
+    // Skip peer addresses that this host also has, such as those of container bridges.
     if let Some(address) = of_peers.filter(|peer| !is_local(*peer)).find_map(|peer| good(toward(peer)?)) {
         return Some(address);
     }
@@ -183,8 +192,8 @@ fn dotted(text: &str) -> Option<Ipv4Addr> {
     text.strip_prefix("/ip4/")?.split('/').next()?.parse().ok()
 }
 
-/// Claims this node's subnet and adds it to its facts. A host that can have no such network goes without: its containers then
-/// have the host's default network, and the journal says why.
+/// Claims a subnet for this node and adds it to `facts`. On failure, logs the reason, and
+/// containers use the host's default network instead.
 pub(crate) async fn claim(mesh: &Mesh, options: &Options, port: &Arc<dyn Engine>, me: &NodeId, facts: &mut NodeFacts) {
     let mut taken = BTreeSet::new();
     for row in mesh.rows_with(Table::NODE_FACTS, "", true).await.unwrap_or_default() {
@@ -197,13 +206,13 @@ pub(crate) async fn claim(mesh: &Mesh, options: &Options, port: &Arc<dyn Engine>
     }
     let cluster = mesh.cluster().to_string();
     let with6 = |subnet: Ipv4Net| (subnet, subnet6(&cluster, subnet));
-    if let Some(stock) = stock(port).await {
-        let _ = take_stock(facts, stock);
+    if let Some(inventory) = inventory(port).await {
+        let _ = apply_inventory(facts, inventory);
     }
     let (port, candidates) = (Arc::clone(port), candidates(me, &taken).into_iter().map(with6).collect::<Vec<_>>());
     match blocking(move || port.claim(&candidates)).await {
         Ok(Some((subnet, since_ms))) => {
-            // Alone and without an address nobody sends anything; the address follows as soon as there is a peer.
+            // Use loopback if no address is known yet. It is replaced once there is a peer.
             let underlay = underlay(mesh, options).await.unwrap_or(Ipv4Addr::LOCALHOST);
             facts.overlay = Some(OverlayFacts { subnet, underlay, since_ms });
         }
@@ -212,7 +221,7 @@ pub(crate) async fn claim(mesh: &Mesh, options: &Options, port: &Arc<dyn Engine>
     }
 }
 
-/// Images that a node tells of: a row of some kilobytes.
+/// Maximum number of images in a node's facts, which keeps the row to a few kilobytes.
 const IMAGES_MAX: usize = 512;
 /// Maximum number of volumes in a node's facts.
 const VOLUMES_MAX: usize = 512;
@@ -221,20 +230,21 @@ const VOLUMES_MAX: usize = 512;
 const ADDRESSES_MAX: usize = 64;
 
 /// Returns the engine's list of images, networks, volumes and addresses of this host.
-async fn stock(port: &Arc<dyn Engine>) -> Option<Stock> {
+async fn inventory(port: &Arc<dyn Engine>) -> Option<Inventory> {
     let port = Arc::clone(port);
-    tokio::task::spawn_blocking(move || port.stock()).await.ok()?
+    tokio::task::spawn_blocking(move || port.inventory()).await.ok()?
 }
 
 /// Updates a node's facts from the engine's lists. Returns whether the facts changed.
-fn take_stock(facts: &mut NodeFacts, stock: Stock) -> bool {
-    let images: BTreeSet<String> = stock.images.iter().map(|digest| short_digest(digest)).take(IMAGES_MAX).collect();
-    let networks = Some(stock.networks.into_iter().collect());
+fn apply_inventory(facts: &mut NodeFacts, inventory: Inventory) -> bool {
+    let images: BTreeSet<String> =
+        inventory.images.iter().map(|digest| short_digest(digest)).take(IMAGES_MAX).collect();
+    let networks = Some(inventory.networks.into_iter().collect());
     // Keep earlier measurements: nobody writes to a volume that services wait for.
     let known = |name: &String| facts.volumes.as_ref().and_then(|known| known.get(name)).cloned().unwrap_or_default();
-    let volumes = stock.volumes.into_iter().take(VOLUMES_MAX).map(|name| (name.clone(), known(&name)));
+    let volumes = inventory.volumes.into_iter().take(VOLUMES_MAX).map(|name| (name.clone(), known(&name)));
     let volumes = Some(volumes.collect());
-    let addresses: BTreeSet<IpAddr> = stock.addresses.into_iter().take(ADDRESSES_MAX).collect();
+    let addresses: BTreeSet<IpAddr> = inventory.addresses.into_iter().take(ADDRESSES_MAX).collect();
     let mut changed = facts.images != images || facts.networks != networks;
     changed |= facts.volumes != volumes || facts.host_addresses != addresses;
     (facts.images, facts.networks) = (images, networks);
@@ -242,8 +252,8 @@ fn take_stock(facts: &mut NodeFacts, stock: Stock) -> bool {
     changed
 }
 
-/// Measures this node's copies of volumes that keep services waiting because several nodes have
-/// them. People choose a copy by size and last change. Returns whether this node's facts changed.
+/// Measures the local copy of each volume that exists on several nodes without a home, so that an
+/// operator can choose between them. Returns true if this node's facts changed.
 async fn measure_disputed(context: &mut Context) -> bool {
     let disputed = context.handle.look(|core, _| core.disputed()).await.unwrap_or_default();
     let mut changed = false;
@@ -275,15 +285,14 @@ pub(crate) struct Context {
     pub(crate) targets: watch::Sender<Targets>,
 }
 
-/// Keeps this node's facts true and the data path as the rows want it, for as long as the node
-/// runs. A host without a network between containers has no data path.
+/// Keeps this node's facts and data path up to date while the node runs. A host without an overlay
+/// network has no data path.
 pub(crate) async fn follow(mut context: Context) {
     let mut data_path = DataPath { is_due: true, ..DataPath::default() };
     let options = Arc::new(context.options.clone());
-    let begin_look = |context: &Context| {
-        Box::pin(look_around(Arc::clone(&context.port), context.mesh.clone(), Arc::clone(&options)))
-    };
-    let mut look_around = begin_look(&context);
+    let begin_poll =
+        |context: &Context| Box::pin(poll_host(Arc::clone(&context.port), context.mesh.clone(), Arc::clone(&options)));
+    let mut poll_host = begin_poll(&context);
     loop {
         let own = context.facts.overlay;
         match own {
@@ -295,14 +304,14 @@ pub(crate) async fn follow(mut context: Context) {
         }
         tokio::select! {
             () = context.changed.notified(), if own.is_some() => tokio::time::sleep(SETTLE).await,
-            around = &mut look_around => {
+            host_state = &mut poll_host => {
                 data_path.is_due = true;
-                let Around { unanswered, stock, underlay } = around;
-                say_unanswered(&context, unanswered, &mut data_path.said);
-                let moved = refresh(&mut context, stock, underlay).await;
-                look_around = begin_look(&context);
+                let HostState { unanswered, inventory, underlay } = host_state;
+                report_resolver_error(&context, unanswered, &mut data_path.said);
+                let moved = refresh(&mut context, inventory, underlay).await;
+                poll_host = begin_poll(&context);
                 if moved {
-                    // Everything there was went with the old subnet.
+                    // Removing the old subnet also removed all applied state.
                     data_path.applied = None;
                 }
             }
@@ -310,29 +319,29 @@ pub(crate) async fn follow(mut context: Context) {
     }
 }
 
-/// The data path as far as this process has made it.
+/// The data path state that this process has applied.
 #[derive(Default)]
 struct DataPath {
     applied: Option<Traffic>,
-    /// The last fault in the log, which is not repeated.
+    /// The last logged error, kept to avoid repeating it.
     said: String,
     /// Published ports that programs of this host listen on.
     held: Vec<Held>,
-    ways: Ways,
-    /// True if the ways have to be reviewed although nothing seems to have changed.
+    tunnels: Tunnels,
+    /// True if the periodic review of the tunnel addresses is due.
     is_due: bool,
 }
 
 impl DataPath {
-    /// Makes the data path as the rows want it. Returns `None` if the node ends.
+    /// Applies the desired data path. Returns `None` if the node is shutting down.
     async fn update(&mut self, context: &Context, own: OverlayFacts) -> Option<()> {
         let me = context.me.clone();
-        let seen = context.handle.look(move |core, _| ways::seen(core, &me)).await?;
-        if std::mem::take(&mut self.is_due) || ways::is_stale(&self.ways, &seen) {
+        let seen = context.handle.look(move |core, _| tunnels::seen(core, &me)).await?;
+        if std::mem::take(&mut self.is_due) || tunnels::is_stale(&self.tunnels, &seen) {
             let remotes = context.mesh.remotes().await.unwrap_or_default();
-            self.ways = ways::review(&self.ways, &seen, &remotes, own.underlay, context.clock.now());
+            self.tunnels = tunnels::review(&self.tunnels, &seen, &remotes, own.underlay, context.clock.now());
         }
-        let (me, of, known) = (context.me.clone(), context.mesh.cluster().to_string(), self.ways.clone());
+        let (me, of, known) = (context.me.clone(), context.mesh.cluster().to_string(), self.tunnels.clone());
         let look = move |core: &Core, _| {
             let traffic = core.settled().then(|| wanted(core, &me, &own, &of, &known))?;
             let targets = paths::targets(core, own.subnet, &traffic.peers);
@@ -341,9 +350,10 @@ impl DataPath {
         let (mut next, targets) = context.handle.look(look).await?.unzip();
         if let Some(next) = &mut next {
             let had = self.applied.as_ref().map(|applied| applied.ports.keys().copied().collect()).unwrap_or_default();
-            leave(context, next, &had, &mut self.held).await;
+            skip_held_ports(context, next, &had, &mut self.held).await;
         }
-        // What an earlier process of this node left stays until this one knows as much.
+        // `next` is `None` until the scheduler has settled, which keeps the previous process's data
+        // path in place.
         if let Some(next) = next.filter(|next| self.applied.as_ref() != Some(next)) {
             self.apply(context, next).await;
         }
@@ -360,7 +370,7 @@ impl DataPath {
                 sweep(context);
                 self.said.clear();
                 if self.applied.replace(next).is_none() {
-                    say_unanswered(context, tend(&context.port).await, &mut self.said);
+                    report_resolver_error(context, tend(&context.port).await, &mut self.said);
                 }
             }
             Err(error) => {
@@ -381,15 +391,15 @@ fn sweep(context: &Context) {
     let (port, me) = (Arc::clone(&context.port), context.me.clone());
     context.handle.tasks.spawn("connection sweep", async move {
         if let Err(error) = blocking(move || port.sweep()).await {
-            let fault = format!("connections to containers that are gone were not ended: {error}");
+            let fault = format!("failed to close connections to removed containers: {error}");
             journal::fault("traffic", Subject::Node(&me), &fault);
         }
     });
 }
 
-/// Leaves published ports that are new here to programs of this host that listen on them: whoever publishes port 22 shall not lock
-/// everybody out. A port that a service `had` before stays its own.
-async fn leave(context: &Context, next: &mut Traffic, had: &BTreeSet<(u16, Protocol)>, held: &mut Vec<Held>) {
+/// Removes newly published ports from `next` if a host process listens on them, so that publishing
+/// port 22 cannot lock out SSH. Ports in `had` stay with their service.
+async fn skip_held_ports(context: &Context, next: &mut Traffic, had: &BTreeSet<(u16, Protocol)>, held: &mut Vec<Held>) {
     let new: Vec<(u16, Protocol)> = next.ports.keys().filter(|port| !had.contains(port)).copied().collect();
     let known = held.clone();
     let found = match new.is_empty() {
@@ -401,47 +411,47 @@ async fn leave(context: &Context, next: &mut Traffic, had: &BTreeSet<(u16, Proto
         next.holders.remove(&(port.port, port.protocol));
     }
     for port in found.iter().filter(|port| !held.contains(port)) {
-        let text = format!("{port} of this host, which keeps it: no service answers there through this node");
+        let text = format!("{port} on this host, so this node does not forward it to the service");
         journal::fault("port", Subject::Node(&context.me), &text);
     }
     *held = found;
 }
 
-/// The result of [`look_around`].
-struct Around {
-    /// The reason why this node's resolver does not answer names; `None` if it does.
+/// The result of [`poll_host`].
+struct HostState {
+    /// The error message if this node's DNS resolver could not be started.
     unanswered: Option<String>,
-    stock: Option<Stock>,
+    inventory: Option<Inventory>,
     underlay: Option<Ipv4Addr>,
 }
 
-/// After a pause, reads everything that changes without notifying this process. Runs concurrently
-/// with changes of the data path: on a busy host reading takes seconds, and connections must not go
-/// to a container that has stopped meanwhile.
-async fn look_around(port: Arc<dyn Engine>, mesh: Mesh, options: Arc<Options>) -> Around {
+/// Sleeps, then polls the host state for which there are no change notifications. This runs
+/// concurrently with data path updates, because it can take seconds on a busy host and must not
+/// delay route changes.
+async fn poll_host(port: Arc<dyn Engine>, mesh: Mesh, options: Arc<Options>) -> HostState {
     tokio::time::sleep(LOOK_EVERY).await;
     let unanswered = tend(&port).await;
-    Around { unanswered, stock: stock(&port).await, underlay: underlay(&mesh, &options).await }
+    HostState { unanswered, inventory: inventory(&port).await, underlay: underlay(&mesh, &options).await }
 }
 
 /// Keeps this node's resolver running. Returns a message if the resolver could not be started.
 async fn tend(port: &Arc<dyn Engine>) -> Option<String> {
     let port = Arc::clone(port);
     let error = blocking(move || port.tend()).await.err()?;
-    Some(format!("this node answers no names: its resolver could not be started: {error}"))
+    Some(format!("this node's DNS resolver could not be started: {error}"))
 }
 
-fn say_unanswered(context: &Context, text: Option<String>, said: &mut String) {
+fn report_resolver_error(context: &Context, text: Option<String>, said: &mut String) {
     if let Some(text) = text.filter(|text| text != said) {
         journal::fault("traffic", Subject::Node(&context.me), &text);
         *said = text;
     }
 }
 
-/// Updates this node's facts from the engine, follows a change of this host's address, and gives
-/// way to an older claim of the same subnet. Returns whether this node has another subnet now.
-async fn refresh(context: &mut Context, stock: Option<Stock>, underlay: Option<Ipv4Addr>) -> bool {
-    let mut changed = stock.is_some_and(|stock| take_stock(&mut context.facts, stock));
+/// Updates this node's facts and underlay address, and changes subnet if another node has an older
+/// claim. Returns true if the subnet changed.
+async fn refresh(context: &mut Context, inventory: Option<Inventory>, underlay: Option<Ipv4Addr>) -> bool {
+    let mut changed = inventory.is_some_and(|inventory| apply_inventory(&mut context.facts, inventory));
     changed |= measure_disputed(context).await;
     let mut moved = false;
     if let Some(own) = context.facts.overlay {
@@ -449,17 +459,16 @@ async fn refresh(context: &mut Context, stock: Option<Stock>, underlay: Option<I
             context.facts.overlay = Some(OverlayFacts { underlay: address, ..own });
             changed = true;
         }
-        moved = give_way(context, own).await;
+        moved = resolve_subnet_conflict(context, own).await;
     }
     if changed || moved {
-        tell_facts(context);
+        publish_facts(context);
     }
     moved
 }
 
-/// Claims another subnet if an older claim of this node's own stands. Returns whether this node has
-/// another subnet now.
-async fn give_way(context: &mut Context, own: OverlayFacts) -> bool {
+/// Claims a new subnet if another node has an older claim to the current one. Returns true if so.
+async fn resolve_subnet_conflict(context: &mut Context, own: OverlayFacts) -> bool {
     let me = context.me.clone();
     let look = move |core: &Core, _| {
         core.nodes()
@@ -473,7 +482,8 @@ async fn give_way(context: &mut Context, own: OverlayFacts) -> bool {
     }
     let port = Arc::clone(&context.port);
     if blocking(move || port.unroute()).await.is_err() {
-        let text = format!("{} is an older node's: drain this node, so that it can take another", own.subnet);
+        let text =
+            format!("subnet {} was claimed first by another node: drain this node so that it can switch", own.subnet);
         journal::fault("traffic", Subject::Node(&context.me), &text);
         return false;
     }
@@ -483,7 +493,7 @@ async fn give_way(context: &mut Context, own: OverlayFacts) -> bool {
 }
 
 /// Writes this node's facts into the table, without waiting until two peers have them.
-fn tell_facts(context: &Context) {
+fn publish_facts(context: &Context) {
     let (mesh, me, told) = (context.mesh.clone(), context.me.clone(), context.facts.clone());
     context.handle.tasks.spawn("facts", async move {
         let change = |facts: &mut NodeFacts| {
@@ -531,13 +541,14 @@ mod tests {
         let underlay = |last| Ipv4Addr::new(192, 0, 2, last);
         let found = members([(two, underlay(2), &second), (one, underlay(1), &first)].into_iter());
         let named: Vec<(String, Ipv4Net)> = found.iter().map(|(address, net)| (address.to_string(), *net)).collect();
-        // 192.0.2.2 is where the second node is reached, whatever the first says.
+        // 192.0.2.2 is the second node's underlay address, which wins over the first node's
+        // listing.
         let expected = [("192.0.2.1", one), ("192.0.2.2", two), ("2001:db8::1", one)];
         assert_eq!(named, expected.map(|(address, net)| (address.to_owned(), net)));
     }
 
     #[test]
-    fn the_older_claim_of_a_subnet_stands() {
+    fn the_older_claim_of_a_subnet_wins() {
         let claim = |since_ms| OverlayFacts {
             subnet: "10.208.7.0/24".parse().unwrap(),
             underlay: Ipv4Addr::new(192, 0, 2, 1),

@@ -1,5 +1,5 @@
-//! Lists the volumes of all nodes and copies them between nodes. In: calls of peers and of this
-//! node's API. Out: lists, and volumes that appear whole on their new node.
+//! Lists the volumes of all nodes and copies them between nodes, on request from peers or the local
+//! API. A copy appears atomically on its target.
 
 mod error;
 pub(crate) mod homes;
@@ -38,8 +38,8 @@ pub const CALLS: &str = "/shoal/volumes/1";
 /// Maximum number of transfers that this node serves at a time. Each occupies a thread and the
 /// disk.
 const TALKS_MAX: usize = 8;
-/// Maximum number of copies remembered: running ones, and those that ended within `OUTCOME_KEPT`.
-/// At this limit the copy that ended first is forgotten; 64 running copies refuse another one.
+/// Maximum number of tracked copies, running or recently finished. At the limit the oldest finished
+/// copy is dropped, or the new copy is refused if all are running.
 const COPIES_MAX: usize = 64;
 /// Time for which the outcome of a copy is remembered, for callers that lost their connection.
 const OUTCOME_KEPT: Duration = Duration::from_secs(600);
@@ -54,13 +54,10 @@ const DRAIN_WITHIN: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Ask {
-    /// List your volumes.
+    /// List the node's volumes.
     List,
-    /// Remove a volume that no container has.
-    Remove {
-        /// The volume.
-        volume: String,
-    },
+    /// Remove a volume that no container uses.
+    Remove { volume: String },
     /// Start to copy a volume to another node, unless this copy is known. The answer is its
     /// [`CopyState`].
     Copy(Copy),
@@ -68,12 +65,11 @@ enum Ask {
     Copies,
     /// Remove a volume that the copy with this id has made, unless a container has used it.
     Discard {
-        /// The volume.
         volume: String,
         /// The id of the copy.
         copy: String,
     },
-    /// Open a port for one connection.
+    /// Open a TCP port for a single volume transfer.
     Listen,
 }
 
@@ -98,7 +94,7 @@ pub(crate) struct Copy {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "VolumeCopy")]
 pub struct CopyState {
-    /// The volume.
+    /// The name of the source volume.
     pub volume: String,
     /// The id of the node that gets the copy.
     pub to: NodeId,
@@ -121,7 +117,7 @@ struct Entry {
     /// Start time. Distinguishes this copy from an earlier one with the same id that was given up.
     begun: Instant,
     since: Instant,
-    /// Ends the copy.
+    /// The handle that cancels the copy.
     task: Option<AbortHandle>,
 }
 
@@ -137,7 +133,7 @@ pub(crate) struct Copies {
 impl Copies {
     /// Starts a copy unless its id is known, and returns its progress.
     fn ask(self: &Arc<Self>, volumes: &Volumes, copy: Copy) -> Result<CopyState, VolumeError> {
-        let mut copies = self.entries.lock().expect("no holder panics");
+        let mut copies = self.entries.lock().expect("the lock is not poisoned");
         if let Some(entry) = copies.get(&copy.id) {
             return Ok(entry.state.clone());
         }
@@ -173,13 +169,13 @@ impl Copies {
             let problem = problem.map(|error| error.to_string());
             copies.change(&copy.id, begun, |state| (state.ended, state.problem) = (true, problem));
         });
-        if let Some(entry) = self.entries.lock().expect("no holder panics").get_mut(&id) {
+        if let Some(entry) = self.entries.lock().expect("the lock is not poisoned").get_mut(&id) {
             entry.task = Some(task);
         }
         Ok(state)
     }
 
-    /// Sends a volume while no container starts with it.
+    /// Sends a volume while preventing containers from starting with it.
     async fn send_held(
         &self,
         mesh: &Mesh,
@@ -215,7 +211,7 @@ impl Copies {
         Ok(())
     }
 
-    /// Counts one copy less. After the last one containers may start with the volume again.
+    /// Decrements a volume's reader count. At zero, containers may start with the volume again.
     async fn end_reading(&self, port: &Arc<dyn port::Volumes>, volume: &str) -> Result<(), HostError> {
         let mut readers = self.readers.lock().await;
         let left = readers.get(volume).map_or(0, |count| count - 1);
@@ -233,25 +229,25 @@ impl Copies {
     }
 
     fn change(&self, id: &str, begun: Instant, change: impl FnOnce(&mut CopyState)) {
-        let mut copies = self.entries.lock().expect("no holder panics");
+        let mut copies = self.entries.lock().expect("the lock is not poisoned");
         if let Some(entry) = copies.get_mut(id).filter(|entry| entry.begun == begun) {
             change(&mut entry.state);
             entry.since = Instant::now();
         }
     }
 
-    /// Stores the state of a copy that has not begun, with what it waits for.
+    /// Records a copy that has not started, so that listings show why it is waiting.
     fn waits(&self, id: &str, state: CopyState) {
         let now = Instant::now();
         self.entries
             .lock()
-            .expect("no holder panics")
+            .expect("the lock is not poisoned")
             .insert(id.to_owned(), Entry { state, begun: now, since: now, task: None });
     }
 
-    /// Forgets a copy, and ends it if it is under way.
+    /// Forgets a copy, and cancels it if it is running.
     fn forget(&self, id: &str) {
-        let entry = self.entries.lock().expect("no holder panics").remove(id);
+        let entry = self.entries.lock().expect("the lock is not poisoned").remove(id);
         if let Some(task) = entry.and_then(|entry| entry.task) {
             task.abort();
         }
@@ -262,7 +258,7 @@ impl Copies {
         let is_over =
             |(id, entry): &(&String, &Entry)| id.starts_with(moves::MOVE) && !moving.contains(&entry.state.volume);
         let over: Vec<(String, CopyState)> = {
-            let entries = self.entries.lock().expect("no holder panics");
+            let entries = self.entries.lock().expect("the lock is not poisoned");
             entries.iter().filter(is_over).map(|(id, entry)| (id.clone(), entry.state.clone())).collect()
         };
         over.iter().for_each(|(id, _)| self.forget(id));
@@ -270,7 +266,7 @@ impl Copies {
     }
 
     fn all(&self) -> Vec<CopyState> {
-        self.entries.lock().expect("no holder panics").values().map(|entry| entry.state.clone()).collect()
+        self.entries.lock().expect("the lock is not poisoned").values().map(|entry| entry.state.clone()).collect()
     }
 }
 
@@ -297,7 +293,8 @@ async fn send(
     Ok(())
 }
 
-/// Start of the mark of a volume that is copied. The mark of a volume that moves is the target's name, which has no blank.
+/// The prefix that marks a volume as held for a copy. A move is marked with the target node's name
+/// instead, which cannot contain a space.
 const COPIED_TO: &str = "volume ";
 
 /// Keeps containers from starting with a volume, and returns whether a container still runs with
@@ -318,7 +315,7 @@ async fn with_thread<T: Send + 'static>(
         Ok::<_, std::io::Error>((tokio::net::UnixStream::from_std(near)?, far))
     };
     let (mut near, far) = pair().map_err(HostError::of)?;
-    // Dropped with this future: the thread then finds its stream closed.
+    // Dropping this future aborts the relay task, which closes the thread's stream.
     let mut carried = tokio::task::JoinSet::new();
     carried.spawn(async move { tokio::io::copy_bidirectional(&mut stream, &mut near).await });
     let done = tokio::task::spawn_blocking(move || work(far)).await;
@@ -395,7 +392,7 @@ impl Volumes {
             Ask::List => serde_json::to_vec(&blocking(move || port.volumes()).await?),
             Ask::Remove { volume } => serde_json::to_vec(&blocking(move || port.remove_volume(&volume)).await?),
             Ask::Discard { volume, copy } => {
-                // The volume may have moved here again since that was sent.
+                // The volume may have moved here again since the request was sent.
                 let rows = self.mesh.rows_with(Table::VOLUME_HOME, &format!("{volume}/"), true).await?;
                 if homes::is_named(rows, &volume, &self.mesh.id().to_string()) {
                     return Err(VolumeError::Needed { volume });
@@ -417,7 +414,7 @@ impl Volumes {
         Ok(calls::call(&self.mesh, peer, CALLS, &ask).await?)
     }
 
-    /// Connects a command line's stream to the node with the volume.
+    /// Connects an API client's stream to the node that has the volume.
     pub(crate) async fn pass(&self, mut client: impl Stream + 'static, node: &NodeId) {
         if *node == self.mesh.id().to_string() {
             return take(Arc::clone(&self.port), Arc::new(Semaphore::new(1)), client).await;
@@ -429,8 +426,8 @@ impl Volumes {
         match opened {
             Ok(mut stream) => drop(tokio::io::copy_bidirectional(&mut client, &mut stream).await),
             Err(reason) => {
-                let failed = talk::Word::Failed(format!("failed to reach the volume's node: {reason}"));
-                let tell = move |stream: UnixStream| talk::Talk::new(stream).say(&failed);
+                let failed = talk::Control::Failed(format!("failed to reach the volume's node: {reason}"));
+                let tell = move |stream: UnixStream| talk::Transfer::new(stream).say(&failed);
                 let _ = with_thread(client, tell).await;
             }
         }
@@ -451,7 +448,7 @@ impl Volumes {
         self.ask(node, Ask::Remove { volume: volume.to_owned() }).await
     }
 
-    /// Removes what a copy that was given up has made on a node.
+    /// Removes the volume that a cancelled copy created on a node.
     async fn discard(&self, node: &NodeId, volume: String, copy: String) -> Result<(), VolumeError> {
         self.ask(node, Ask::Discard { volume, copy }).await
     }

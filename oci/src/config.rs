@@ -1,7 +1,7 @@
-//! Image configs: what an image says about itself, OCI's fields and docker's.
+//! Image configurations, with both OCI and docker fields.
 //!
-//! In: the config blob. Out: [`ImageConfig`], unknown fields kept, and the chain ids of its layers.
-//! `container::conversion` makes a runtime specification of it.
+//! [`ImageConfig`] parses a config blob, preserves unknown fields and computes the chain ids of its
+//! layers.
 
 use crate::descriptor::null_is_default;
 use crate::digest::Digest;
@@ -10,16 +10,17 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
-/// The largest config that is read, in bytes. Real ones stay under 100 KiB; the bound is a registry's for manifests.
+/// Maximum size of a config blob in bytes, equal to the limit for manifests. Real configs are under
+/// 100 KiB.
 pub const CONFIG_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// An image config. image-spec config.md, and docker's image-spec v1.2 for the rest.
+/// An image configuration, as defined by image-spec config.md and extended by docker's image-spec
+/// v1.2.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ImageConfig {
-    /// When the image was made, RFC 3339.
+    /// Creation time in RFC 3339 format.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created: Option<String>,
-    /// Who made it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub author: Option<String>,
     /// The architecture it was built for.
@@ -42,20 +43,20 @@ pub struct ImageConfig {
     /// The variant of the architecture.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub variant: Option<String>,
-    /// How to run it.
+    /// Default settings for containers that run this image.
     #[serde(default, deserialize_with = "null_is_default")]
     pub config: ExecutionConfig,
-    /// What it is made of.
+    /// The image's layers.
     pub rootfs: RootFs,
-    /// How it was made, oldest first.
+    /// Build steps, oldest first.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Vec::is_empty")]
     pub history: Vec<History>,
-    /// Fields that this version does not know; kept.
+    /// Unknown fields, preserved on serialization.
     #[serde(flatten)]
     pub extra: Map<String, Value>,
 }
 
-/// How to run an image. Field names in JSON are docker's, with capitals.
+/// Default settings for running an image. JSON field names use docker's PascalCase.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ExecutionConfig {
@@ -65,13 +66,13 @@ pub struct ExecutionConfig {
     /// Ports as `80/tcp`; the values are empty objects.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "BTreeMap::is_empty")]
     pub exposed_ports: BTreeMap<String, Value>,
-    /// `NAME=value`.
+    /// Environment variables as `NAME=value`.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Vec::is_empty")]
     pub env: Vec<String>,
-    /// The command's first words.
+    /// The program to run and its leading arguments.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub entrypoint: Option<Vec<String>>,
-    /// The command's other words.
+    /// The default command, appended to the entrypoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cmd: Option<Vec<String>>,
     /// Paths that are volumes; the values are empty objects.
@@ -80,22 +81,21 @@ pub struct ExecutionConfig {
     /// The working directory; empty means `/`.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "String::is_empty")]
     pub working_dir: String,
-    /// Labels.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// The signal that stops it: `SIGTERM`, `15`.
+    /// The stop signal, such as `SIGTERM` or `15`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<String>,
-    /// The check of its health (docker).
+    /// The health check (docker extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub healthcheck: Option<Healthcheck>,
-    /// The shell of the shell forms (docker).
+    /// The shell for shell-form commands (docker extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shell: Option<Vec<String>>,
-    /// Instructions for builds on top of it (docker).
+    /// `ONBUILD` instructions, run when this image is used as a base (docker extension).
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Vec::is_empty")]
     pub on_build: Vec<String>,
-    /// Fields that this version does not know; kept.
+    /// Unknown fields, preserved on serialization.
     #[serde(flatten)]
     pub extra: Map<String, Value>,
 }
@@ -110,10 +110,10 @@ pub struct Healthcheck {
     /// Time between checks.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub interval: i64,
-    /// Time after which one check has failed.
+    /// Timeout of a single check.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub timeout: i64,
-    /// Time in which failures do not count.
+    /// Grace period after startup in which failures do not count.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub start_period: i64,
     /// Time between checks during the start period.
@@ -122,12 +122,12 @@ pub struct Healthcheck {
     /// Failures in a row that make it unhealthy.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub retries: i64,
-    /// Fields that this version does not know; kept.
+    /// Unknown fields, preserved on serialization.
     #[serde(flatten)]
     pub extra: Map<String, Value>,
 }
 
-/// The layers of an image by the digests of their plain tars.
+/// An image's layers, identified by the digests of their uncompressed tar archives.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RootFs {
     /// Always `layers`.
@@ -136,7 +136,7 @@ pub struct RootFs {
     /// The digests, base first.
     #[serde(default, deserialize_with = "null_is_default")]
     pub diff_ids: Vec<Digest>,
-    /// Fields that this version does not know; kept.
+    /// Unknown fields, preserved on serialization.
     #[serde(flatten)]
     pub extra: Map<String, Value>,
 }
@@ -147,25 +147,23 @@ impl Default for RootFs {
     }
 }
 
-/// One step of how an image was made.
+/// One step of an image's build history.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct History {
-    /// When, RFC 3339.
+    /// Creation time in RFC 3339 format.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created: Option<String>,
-    /// Who.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub author: Option<String>,
-    /// By which command.
+    /// The command that this step ran.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_by: Option<String>,
-    /// A remark.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub comment: Option<String>,
-    /// Whether the step made no layer.
+    /// True if the step created no layer.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub empty_layer: bool,
-    /// Fields that this version does not know; kept.
+    /// Unknown fields, preserved on serialization.
     #[serde(flatten)]
     pub extra: Map<String, Value>,
 }
@@ -176,7 +174,7 @@ impl ImageConfig {
         serde_json::from_slice(raw)
     }
 
-    /// What the image was built for; `linux` on the host's architecture where it does not say.
+    /// Returns the image's platform, defaulting to `linux` on the host's architecture.
     #[must_use]
     pub fn platform(&self) -> Platform {
         let host = Platform::base();
@@ -187,14 +185,16 @@ impl ImageConfig {
         platform
     }
 
-    /// The chain ids of the layers, base first: each names a layer together with everything below it.
+    /// Returns the layers' chain ids, base first. Each identifies a layer together with all layers
+    /// below it.
     #[must_use]
     pub fn chain_ids(&self) -> Vec<Digest> {
         chain_ids(&self.rootfs.diff_ids)
     }
 }
 
-/// The chain ids of a stack of layers, base first. image-spec config.md "Layer ChainID".
+/// Computes the chain ids of a stack of layers, base first. See "Layer ChainID" in image-spec
+/// config.md.
 #[must_use]
 pub fn chain_ids(diff_ids: &[Digest]) -> Vec<Digest> {
     let mut chain: Vec<Digest> = Vec::with_capacity(diff_ids.len());
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_config_without_layers_or_with_bad_ones_is_told_apart() {
+    fn rootfs_is_required_and_validated_but_may_be_empty() {
         assert!(ImageConfig::parse(br#"{"architecture":"amd64","os":"linux"}"#).is_err());
         assert!(ImageConfig::parse(br#"{"rootfs":{"diff_ids":["../x"]}}"#).is_err());
         let empty = ImageConfig::parse(br#"{"rootfs":{"type":"layers","diff_ids":null},"config":null}"#).unwrap();

@@ -1,6 +1,7 @@
-//! A container's name on one host: it becomes a directory name, a cgroup name and a label, so it is checked once, here.
+//! Validated container ids.
 //!
-//! In: text from a command line or a state file. Out: a name that is safe as one path component.
+//! An id is used as a directory name, a cgroup name and a label, so it must be safe as a single
+//! path component.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,28 +13,24 @@ pub const ID_LEN_MAX: usize = 1024;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ContainerId(String);
 
-/// Why a text is no container id.
+/// An error parsing a container id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ContainerIdError {
-    /// Nothing was given.
     #[error("invalid container ID format: the id is empty")]
     Empty,
     /// Longer than [`ID_LEN_MAX`].
     #[error("invalid container ID format: {len} characters, at most {ID_LEN_MAX} are allowed")]
     TooLong {
-        /// Its length in bytes.
+        /// Length of the id in bytes.
         len: usize,
     },
-    /// A character outside the allowed set, or a name that means a directory.
+    /// The id contains a forbidden character, or is `.` or `..`.
     #[error("invalid container ID format: {id:?} (allowed: letters, digits, '_', '+', '-', '.'; not \".\" or \"..\")")]
-    Malformed {
-        /// What was given.
-        id: String,
-    },
+    Malformed { id: String },
 }
 
 impl ContainerId {
-    /// The id as text.
+    /// Returns the id as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }

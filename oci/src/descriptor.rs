@@ -1,6 +1,7 @@
-//! Descriptors: a digest, a size and a media type that together point at content.
+//! OCI content descriptors.
 //!
-//! In: the JSON of manifests and indexes. Out: [`Descriptor`]. Whether the content is what it says is for the store to check.
+//! A [`Descriptor`] refers to content by digest, size and media type. The image store verifies the
+//! content against it.
 
 use crate::digest::Digest;
 use crate::platform::Platform;
@@ -11,39 +12,39 @@ use std::collections::BTreeMap;
 /// The annotation that holds a name in the `index.json` of an image layout.
 pub const ANNOTATION_REF_NAME: &str = "org.opencontainers.image.ref.name";
 
-/// Points at content. image-spec descriptor.md.
+/// A reference to content, as defined by image-spec descriptor.md.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Descriptor {
-    /// What the content is. Empty only in broken documents; [`crate::manifest`] refuses those.
+    /// The content's media type. [`crate::manifest`] rejects documents in which it is empty.
     #[serde(default)]
     pub media_type: String,
     /// The digest of the content.
     pub digest: Digest,
     /// The size of the content in bytes.
     pub size: u64,
-    /// Where the content may also be had (foreign layers). Untrusted: never sent credentials.
+    /// Alternative download URLs, for foreign layers. They are untrusted and never receive
+    /// credentials.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Vec::is_empty")]
     pub urls: Vec<String>,
-    /// Annotations.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
     /// The content itself in base64, when it is small.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data: Option<String>,
-    /// The kind of artifact behind a manifest.
+    /// The artifact type of the referenced manifest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub artifact_type: Option<String>,
-    /// What a manifest in an index was built for.
+    /// The platform of a manifest in an index.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub platform: Option<Platform>,
-    /// Fields that this version does not know; kept.
+    /// Unknown fields, preserved on serialization.
     #[serde(flatten)]
     pub extra: Map<String, Value>,
 }
 
 impl Descriptor {
-    /// A descriptor with nothing optional.
+    /// Creates a descriptor with only the required fields.
     #[must_use]
     pub fn new(media_type: impl Into<String>, digest: Digest, size: u64) -> Self {
         Self {
@@ -59,13 +60,13 @@ impl Descriptor {
         }
     }
 
-    /// Describes `bytes`.
+    /// Creates a descriptor for `bytes`, with a sha256 digest.
     #[must_use]
     pub fn of(media_type: impl Into<String>, bytes: &[u8]) -> Self {
         Self::new(media_type, Digest::sha256(bytes), bytes.len() as u64)
     }
 
-    /// The name in an image layout's index, when it has one.
+    /// Returns the reference name annotation used in an image layout's index.
     #[must_use]
     pub fn ref_name(&self) -> Option<&str> {
         self.annotations.get(ANNOTATION_REF_NAME).map(String::as_str)

@@ -1,7 +1,7 @@
 //! Content digests: `sha256:…` and `sha512:…`, parsed strictly, computed incrementally.
 //!
-//! In: text from documents and bytes to hash. Out: a [`Digest`] that is always of a registered algorithm, in lower-case
-//! hex of the right length, and therefore safe to use as a file name. Never reads a file.
+//! A [`Digest`] always has a supported algorithm and lowercase hex of the right length, so it is
+//! safe to use in file names.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::Digest as _;
@@ -9,12 +9,11 @@ use std::fmt;
 use std::io;
 use std::str::FromStr;
 
-/// The algorithms that image-spec registers and every registry may use.
+/// A digest algorithm registered in image-spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Algorithm {
-    /// `sha256`, the canonical one.
+    /// The canonical algorithm.
     Sha256,
-    /// `sha512`.
     Sha512,
 }
 
@@ -22,7 +21,7 @@ impl Algorithm {
     /// Every algorithm, the canonical one first.
     pub const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
 
-    /// The name in a digest: `sha256`.
+    /// Returns the name used in digests, such as `sha256`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -31,7 +30,7 @@ impl Algorithm {
         }
     }
 
-    /// The length of the hash in bytes.
+    /// Returns the hash length in bytes.
     #[must_use]
     pub fn bytes(self) -> usize {
         match self {
@@ -40,20 +39,20 @@ impl Algorithm {
         }
     }
 
-    /// The algorithm with this name.
+    /// Looks up an algorithm by name.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|algorithm| algorithm.name() == name)
     }
 }
 
-/// Why a text is not a digest.
+/// An error parsing a digest.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DigestError {
-    /// No `algorithm:hex`.
+    /// The input is not of the form `algorithm:hex`.
     #[error("\"{text}\" is not a digest: write ALGORITHM:HEX, such as sha256:e3b0c442…")]
     Form {
-        /// What was written, shortened.
+        /// The input, truncated if long.
         text: String,
     },
     /// A well-formed algorithm that is not registered.
@@ -65,16 +64,17 @@ pub enum DigestError {
     /// The wrong length, or not lower-case hex.
     #[error("\"{text}\" is not a {algorithm} digest: {want} lower-case hex digits must follow the colon")]
     Hex {
-        /// What was written, shortened.
+        /// The input, truncated if long.
         text: String,
         /// The algorithm before the colon.
         algorithm: &'static str,
-        /// The number of hex digits it needs.
+        /// The expected number of hex digits.
         want: usize,
     },
 }
 
-/// A content digest. Its text form holds no character that means anything to a file system or a URL, except the colon.
+/// A content digest. Apart from the colon, its text form is alphanumeric and safe in paths and
+/// URLs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Digest {
     algorithm: Algorithm,
@@ -83,13 +83,13 @@ pub struct Digest {
 }
 
 impl Digest {
-    /// The sha256 digest of `bytes`.
+    /// Computes the sha256 digest of `bytes`.
     #[must_use]
     pub fn sha256(bytes: &[u8]) -> Self {
         Self::of(Algorithm::Sha256, bytes)
     }
 
-    /// The digest of `bytes` under `algorithm`.
+    /// Computes the digest of `bytes` with `algorithm`.
     #[must_use]
     pub fn of(algorithm: Algorithm, bytes: &[u8]) -> Self {
         let mut hasher = Hasher::new(algorithm);
@@ -97,31 +97,31 @@ impl Digest {
         hasher.finish()
     }
 
-    /// The algorithm.
+    /// Returns the hash algorithm.
     #[must_use]
     pub fn algorithm(&self) -> Algorithm {
         self.algorithm
     }
 
-    /// The hash itself, as long as the algorithm says.
+    /// Returns the raw hash bytes.
     #[must_use]
     pub fn hash(&self) -> &[u8] {
         &self.hash[..self.algorithm.bytes()]
     }
 
-    /// The hash in lower-case hex, without the algorithm.
+    /// Returns the hash in lowercase hex, without the algorithm.
     #[must_use]
     pub fn hex(&self) -> String {
         hex::encode(self.hash())
     }
 
-    /// The first twelve hex digits: what `docker images` prints as an id.
+    /// Returns the first twelve hex digits, as `docker images` prints ids.
     #[must_use]
     pub fn short(&self) -> String {
         hex::encode(&self.hash[..6])
     }
 
-    /// Whether `bytes` are what this digest names.
+    /// Returns true if `bytes` hash to this digest.
     #[must_use]
     pub fn matches(&self, bytes: &[u8]) -> bool {
         Self::of(self.algorithm, bytes) == *self
@@ -143,7 +143,8 @@ impl fmt::Debug for Digest {
 impl FromStr for Digest {
     type Err = DigestError;
 
-    //= image-spec descriptor.md "Digests": `algorithm ":" encoded`, sha256 and sha512 in lower-case hex.
+    //= image-spec descriptor.md "Digests": `algorithm ":" encoded`, sha256 and sha512 in lower-case
+    //= hex.
     fn from_str(text: &str) -> Result<Self, DigestError> {
         let Some((name, hex)) = text.split_once(':') else {
             return Err(DigestError::Form { text: shorten(text) });
@@ -179,7 +180,7 @@ impl<'de> Deserialize<'de> for Digest {
     }
 }
 
-/// Computes a digest from pieces. Also an [`io::Write`], so that it can stand at the end of a copy.
+/// An incremental hasher. Implements [`io::Write`], so it can be the target of `io::copy`.
 #[derive(Clone)]
 pub struct Hasher(State);
 
@@ -190,7 +191,7 @@ enum State {
 }
 
 impl Hasher {
-    /// A hasher that has seen nothing.
+    /// Creates a hasher for `algorithm`.
     #[must_use]
     pub fn new(algorithm: Algorithm) -> Self {
         Self(match algorithm {
@@ -199,7 +200,7 @@ impl Hasher {
         })
     }
 
-    /// Takes the next bytes.
+    /// Adds `bytes` to the hash.
     pub fn update(&mut self, bytes: &[u8]) {
         match &mut self.0 {
             State::Sha256(state) => state.update(bytes),
@@ -207,7 +208,7 @@ impl Hasher {
         }
     }
 
-    /// The digest of everything seen.
+    /// Returns the digest of all bytes added.
     #[must_use]
     pub fn finish(self) -> Digest {
         let mut hash = [0; 64];
@@ -245,13 +246,14 @@ impl io::Write for Hasher {
     }
 }
 
-/// Whether `name` follows the spec's grammar of algorithms: components of `[a-z0-9]+` joined by one of `+._-`.
+/// Returns true if `name` matches the spec's algorithm grammar: `[a-z0-9]+` components joined by
+/// one of `+._-`.
 fn is_algorithm_grammar(name: &str) -> bool {
     name.split(['+', '.', '_', '-'])
         .all(|part| !part.is_empty() && part.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit()))
 }
 
-/// At most 80 characters of `text`, for messages.
+/// Truncates `text` to 80 characters for error messages.
 fn shorten(text: &str) -> String {
     match text.char_indices().nth(80) {
         Some((end, _)) => format!("{}…", &text[..end]),
@@ -267,7 +269,7 @@ mod tests {
     const EMPTY: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
     #[test]
-    fn the_digest_of_nothing_is_the_known_one() {
+    fn digest_of_empty_input_matches_known_value() {
         assert_eq!(Digest::sha256(b"").to_string(), EMPTY);
         assert!(Digest::of(Algorithm::Sha512, b"").to_string().starts_with("sha512:cf83e1357eefb8bdf1542850d66d8007"));
         assert_eq!(EMPTY.parse::<Digest>().unwrap().short(), "e3b0c44298fc");
@@ -284,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_be_a_path_is_refused() {
+    fn malformed_and_path_like_digests_are_rejected() {
         for text in [
             "",
             "sha256",
@@ -307,7 +309,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_and_the_whole_give_one_digest(bytes in proptest::collection::vec(any::<u8>(), 0..500), cut in 0usize..500) {
+        fn incremental_and_one_shot_digests_match(bytes in proptest::collection::vec(any::<u8>(), 0..500), cut in 0usize..500) {
             for algorithm in Algorithm::ALL {
                 let cut = cut.min(bytes.len());
                 let mut hasher = Hasher::new(algorithm);

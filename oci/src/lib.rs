@@ -1,7 +1,7 @@
-//! The vocabulary of the OCI specifications, and quantities: parsed once, pure, without any I/O.
+//! Types and parsers for the OCI specifications, and for quantities such as sizes and durations.
 //!
-//! In: text and bytes from images, registries, bundles and users. Out: types that state what they prove.
-//! This crate never reads a file, a clock or the network.
+//! Input from images, registries, bundles and users is parsed into validated types. This crate
+//! never accesses files, clocks or the network.
 
 #[cfg(feature = "image")]
 pub mod config;

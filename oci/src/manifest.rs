@@ -1,7 +1,7 @@
-//! Manifests and indexes, OCI's and docker's schema 2, as typed views next to their raw bytes.
+//! OCI and docker schema 2 manifests and indexes.
 //!
-//! In: bytes and the media type that someone declared for them. Out: a [`Manifest`] that is one thing and not two. The
-//! bytes are never re-encoded: what is pushed or saved is what came in, so digests stay.
+//! A [`Manifest`] holds a parsed document together with its original bytes, so pushing or saving it
+//! never changes its digest. Documents of ambiguous type are rejected.
 
 use crate::descriptor::{Descriptor, null_is_default};
 use crate::digest::{Algorithm, Digest};
@@ -9,10 +9,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
-/// The largest manifest or index that is read, in bytes: distribution-spec's minimum that registries accept.
+/// Maximum size of a manifest or index in bytes. distribution-spec expects registries to accept at
+/// least this size.
 pub const MANIFEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Media types by their specification's names.
+/// Media type constants.
 pub mod media {
     /// OCI image manifest.
     pub const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
@@ -46,30 +47,30 @@ pub mod media {
     pub const DOCKER_LAYER: &str = "application/vnd.docker.image.rootfs.diff.tar";
     /// Docker layer, zstd.
     pub const DOCKER_LAYER_ZSTD: &str = "application/vnd.docker.image.rootfs.diff.tar.zstd";
-    /// Docker layer that lives elsewhere.
+    /// Docker foreign layer (hosted outside the registry), gzip.
     pub const DOCKER_LAYER_FOREIGN_GZIP: &str = "application/vnd.docker.image.rootfs.foreign.diff.tar.gzip";
-    /// Docker layer that lives elsewhere, plain.
+    /// Docker foreign layer (hosted outside the registry), plain tar.
     pub const DOCKER_LAYER_FOREIGN: &str = "application/vnd.docker.image.rootfs.foreign.diff.tar";
 
-    /// Whether this type is a manifest of one image or artifact.
+    /// Returns true for the manifest of a single image or artifact.
     #[must_use]
     pub fn is_manifest(media_type: &str) -> bool {
         matches!(media_type, OCI_MANIFEST | DOCKER_MANIFEST)
     }
 
-    /// Whether this type is an index or a manifest list.
+    /// Returns true for an index or a manifest list.
     #[must_use]
     pub fn is_index(media_type: &str) -> bool {
         matches!(media_type, OCI_INDEX | DOCKER_LIST)
     }
 
-    /// Whether a registry has this type among its manifests; everything else that an index names is a blob.
+    /// Returns true for types that registries serve as manifests rather than as blobs.
     #[must_use]
     pub fn is_document(media_type: &str) -> bool {
         is_manifest(media_type) || is_index(media_type)
     }
 
-    /// Whether this type is a file-system layer that this program can unpack.
+    /// Returns true for file system layers that shoal can unpack.
     #[must_use]
     pub fn is_layer(media_type: &str) -> bool {
         matches!(
@@ -78,7 +79,8 @@ pub mod media {
         ) || is_foreign_layer(media_type)
     }
 
-    /// Whether this type is a layer that may have to be fetched from its own URLs and need not be pushed.
+    /// Returns true for foreign layers, which may be hosted at their own URLs and need not be
+    /// pushed.
     #[must_use]
     pub fn is_foreign_layer(media_type: &str) -> bool {
         matches!(
@@ -91,113 +93,86 @@ pub mod media {
         )
     }
 
-    /// Whether this type is an image config.
+    /// Returns true for an image config.
     #[must_use]
     pub fn is_image_config(media_type: &str) -> bool {
         matches!(media_type, OCI_CONFIG | DOCKER_CONFIG)
     }
 }
 
-/// Why bytes are not a manifest.
+/// An error parsing a manifest or index.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
     /// Larger than [`MANIFEST_BYTES_MAX`].
     #[error("manifest has {bytes} bytes, more than the {MANIFEST_BYTES_MAX} that are accepted")]
-    TooLarge {
-        /// Its size.
-        bytes: u64,
-    },
-    /// Not JSON, or not of the shape its type demands.
+    TooLarge { bytes: u64 },
+    /// The document is not valid JSON or does not match its schema.
     #[error("manifest {digest} is not valid")]
-    Json {
-        /// The digest of the bytes.
-        digest: Digest,
-        /// What the JSON reader says.
-        source: serde_json::Error,
-    },
-    /// Another schema.
+    Json { digest: Digest, source: serde_json::Error },
+    /// The schema version is unsupported.
     #[error(
         "manifest {digest} has schemaVersion {version}: only 2 is supported (docker schema 1 images must be re-pushed by a current tool)"
     )]
-    Schema {
-        /// The digest of the bytes.
-        digest: Digest,
-        /// What it says.
-        version: String,
-    },
-    /// Declared as one type, calls itself another.
+    Schema { digest: Digest, version: String },
+    /// The declared media type differs from the one in the document.
     #[error("manifest {digest} was declared as {declared} but says it is {embedded}")]
     TypeMismatch {
-        /// The digest of the bytes.
         digest: Digest,
-        /// The type from the outside (a header or a descriptor).
+        /// The type from an HTTP header or a descriptor.
         declared: String,
         /// The type in the document.
         embedded: String,
     },
-    /// Could be read as a manifest and as an index.
-    #[error("manifest {digest} has both \"{first}\" and \"{second}\": it could be read in two ways and is refused")]
-    Ambiguous {
-        /// The digest of the bytes.
-        digest: Digest,
-        /// One telling field.
-        first: &'static str,
-        /// The other.
-        second: &'static str,
-    },
+    /// The document has fields of two different document types.
+    #[error("manifest {digest} has both \"{first}\" and \"{second}\": its type is ambiguous")]
+    Ambiguous { digest: Digest, first: &'static str, second: &'static str },
     /// A type that is neither manifest nor index.
     #[error("manifest {digest} has the media type \"{media_type}\", which is neither an image manifest nor an index")]
-    UnknownType {
-        /// The digest of the bytes.
-        digest: Digest,
-        /// The type.
-        media_type: String,
-    },
+    UnknownType { digest: Digest, media_type: String },
     /// A descriptor in it has no media type.
     #[error("manifest {digest} has a descriptor without mediaType ({child})")]
     UntypedChild {
-        /// The digest of the bytes.
         digest: Digest,
         /// The digest in the descriptor.
         child: String,
     },
 }
 
-/// One image (or artifact): a config and layers. image-spec manifest.md; docker's schema 2 has the same shape.
+/// One image (or artifact): a config and layers. image-spec manifest.md; docker's schema 2 has the
+/// same shape.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageManifest {
     /// Always 2.
     pub schema_version: u32,
-    /// What the document calls itself.
+    /// The media type embedded in the document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub media_type: Option<String>,
     /// The kind of artifact, when it is not an image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub artifact_type: Option<String>,
-    /// The config.
     pub config: Descriptor,
     /// The layers, base first.
     #[serde(deserialize_with = "null_is_default")]
     pub layers: Vec<Descriptor>,
-    /// The manifest this one says something about.
+    /// The manifest that this one refers to, such as the image that a signature covers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<Descriptor>,
-    /// Annotations.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
-    /// Fields that this version does not know; kept.
+    /// Unknown fields, preserved on serialization.
     #[serde(flatten)]
     pub extra: Map<String, Value>,
 }
 
-/// Several manifests, one a platform. image-spec image-index.md; docker's manifest list has the same shape.
+/// A list of manifests, usually one per platform. See image-spec image-index.md; docker's manifest
+/// list has the same structure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageIndex {
     /// Always 2.
     pub schema_version: u32,
-    /// What the document calls itself.
+    /// The media type embedded in the document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub media_type: Option<String>,
     /// The kind of artifact.
@@ -206,19 +181,18 @@ pub struct ImageIndex {
     /// The manifests, in the publisher's order of preference.
     #[serde(deserialize_with = "null_is_default")]
     pub manifests: Vec<Descriptor>,
-    /// The manifest this index says something about.
+    /// The manifest that this index refers to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<Descriptor>,
-    /// Annotations.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
-    /// Fields that this version does not know; kept.
+    /// Unknown fields, preserved on serialization.
     #[serde(flatten)]
     pub extra: Map<String, Value>,
 }
 
 impl ImageIndex {
-    /// An index that holds `manifests` and nothing else.
+    /// Creates an OCI index of `manifests`.
     #[must_use]
     pub fn new(manifests: Vec<Descriptor>) -> Self {
         Self {
@@ -232,8 +206,8 @@ impl ImageIndex {
         }
     }
 
-    /// The manifest that fits `platform` best. Entries that are no image manifest or index are passed over, and so are
-    /// attestations (platform `unknown/unknown`).
+    /// Returns the entry that best matches `platform`. Skips attestations (platform
+    /// `unknown/unknown`) and entries that are neither manifests nor indexes.
     #[must_use]
     pub fn select(&self, platform: &crate::Platform) -> Option<&Descriptor> {
         let candidates: Vec<&Descriptor> =
@@ -243,7 +217,7 @@ impl ImageIndex {
 }
 
 impl ImageManifest {
-    /// A manifest of an image with nothing optional.
+    /// Creates an image manifest from a config and layers.
     #[must_use]
     pub fn new(config: Descriptor, layers: Vec<Descriptor>) -> Self {
         let docker = config.media_type == media::DOCKER_CONFIG;
@@ -259,19 +233,19 @@ impl ImageManifest {
         }
     }
 
-    /// Whether this is a file-system image, as opposed to some other artifact.
+    /// Returns true if this is a container image rather than another artifact.
     #[must_use]
     pub fn is_image(&self) -> bool {
         media::is_image_config(&self.config.media_type)
     }
 }
 
-/// What a document is.
+/// A parsed manifest or index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Document {
     /// One image or artifact.
     Manifest(Box<ImageManifest>),
-    /// Several.
+    /// A list of manifests.
     Index(Box<ImageIndex>),
 }
 
@@ -285,12 +259,13 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    /// Reads `raw`. `declared` is the type that a header or descriptor gave, if any; it must agree with the document.
+    /// Reads `raw`. `declared` is the type that a header or descriptor gave, if any; it must agree
+    /// with the document.
     pub fn parse(raw: Vec<u8>, declared: Option<&str>) -> Result<Self, ManifestError> {
         Self::parse_with(raw, declared, Algorithm::Sha256)
     }
 
-    /// Like [`Self::parse`], identified by another algorithm's digest.
+    /// Like [`Self::parse`], but computes the digest with `algorithm`.
     pub fn parse_with(raw: Vec<u8>, declared: Option<&str>, algorithm: Algorithm) -> Result<Self, ManifestError> {
         if raw.len() as u64 > MANIFEST_BYTES_MAX {
             return Err(ManifestError::TooLarge { bytes: raw.len() as u64 });
@@ -334,31 +309,31 @@ impl Manifest {
         }
     }
 
-    /// The bytes as they came in.
+    /// Returns the original bytes.
     #[must_use]
     pub fn raw(&self) -> &[u8] {
         &self.raw
     }
 
-    /// The digest of the bytes.
+    /// Returns the digest of the original bytes.
     #[must_use]
     pub fn digest(&self) -> &Digest {
         &self.digest
     }
 
-    /// The media type.
+    /// Returns the media type.
     #[must_use]
     pub fn media_type(&self) -> &str {
         &self.media_type
     }
 
-    /// The typed view.
+    /// Returns the parsed document.
     #[must_use]
     pub fn document(&self) -> &Document {
         &self.document
     }
 
-    /// The image manifest, unless it is an index.
+    /// Returns the image manifest, or `None` for an index.
     #[must_use]
     pub fn image(&self) -> Option<&ImageManifest> {
         match &self.document {
@@ -367,7 +342,7 @@ impl Manifest {
         }
     }
 
-    /// The index, unless it is an image manifest.
+    /// Returns the index, or `None` for an image manifest.
     #[must_use]
     pub fn index(&self) -> Option<&ImageIndex> {
         match &self.document {
@@ -376,7 +351,7 @@ impl Manifest {
         }
     }
 
-    /// The manifest or index that this one refers to as its subject.
+    /// Returns the document's `subject` descriptor.
     #[must_use]
     pub fn subject(&self) -> Option<&Descriptor> {
         match &self.document {
@@ -385,7 +360,8 @@ impl Manifest {
         }
     }
 
-    /// The kind of artifact as distribution-spec's referrers API reports it: `artifactType`, else the config's media type.
+    /// Returns the artifact type as the referrers API reports it: `artifactType`, or else the
+    /// config's media type.
     #[must_use]
     pub fn artifact_type(&self) -> Option<&str> {
         match &self.document {
@@ -396,7 +372,7 @@ impl Manifest {
         }
     }
 
-    /// Annotations of the document.
+    /// Returns the document's annotations.
     #[must_use]
     pub fn annotations(&self) -> &BTreeMap<String, String> {
         match &self.document {
@@ -405,7 +381,7 @@ impl Manifest {
         }
     }
 
-    /// Everything this document needs: config then layers, or the manifests of an index. Not the subject.
+    /// Returns a manifest's config and layers, or an index's manifests. Excludes the subject.
     pub fn children(&self) -> impl Iterator<Item = &Descriptor> {
         let (config, rest) = match &self.document {
             Document::Manifest(manifest) => (Some(&manifest.config), &manifest.layers),
@@ -414,14 +390,14 @@ impl Manifest {
         config.into_iter().chain(rest)
     }
 
-    /// A descriptor of this document.
+    /// Returns a descriptor for this document.
     #[must_use]
     pub fn descriptor(&self) -> Descriptor {
         Descriptor::new(self.media_type.clone(), self.digest, self.raw.len() as u64)
     }
 }
 
-/// The fields that tell what a document is.
+/// The fields used to detect a document's type.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Shape {
@@ -436,7 +412,8 @@ struct Shape {
 }
 
 impl Shape {
-    /// Refuses documents that two readers could take for two things (CVE-2021-41190).
+    /// Rejects documents that different clients could interpret as different types
+    /// (CVE-2021-41190).
     fn refuse_two_readings(&self, digest: Digest) -> Result<(), ManifestError> {
         let pairs = [
             ("manifests", &self.manifests, "config", &self.config),
@@ -465,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_keeps_its_bytes_and_shows_its_parts() {
+    fn manifest_preserves_bytes_and_exposes_children() {
         let raw = manifest(r#""mediaType":"application/vnd.oci.image.manifest.v1+json", "unknown": [1],"#);
         let parsed = Manifest::parse(raw.clone(), Some(media::OCI_MANIFEST)).unwrap();
         assert_eq!(parsed.raw(), raw);
@@ -477,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn documents_without_media_type_are_told_by_their_shape() {
+    fn missing_media_type_is_inferred_from_fields() {
         assert_eq!(Manifest::parse(manifest(""), None).unwrap().media_type(), media::OCI_MANIFEST);
         assert_eq!(Manifest::parse(manifest(""), Some("application/json")).unwrap().media_type(), media::OCI_MANIFEST);
         let index = br#"{"schemaVersion":2,"manifests":null}"#.to_vec();
@@ -537,7 +514,7 @@ mod tests {
     proptest::proptest! {
         #![proptest_config(proptest::prelude::ProptestConfig::with_cases(512))]
         #[test]
-        fn damaged_documents_are_one_thing_or_refused(
+        fn corrupted_documents_parse_unambiguously_or_fail(
             which in 0usize..2,
             damage in proptest::collection::vec(
                 (proptest::prelude::any::<proptest::sample::Index>(), proptest::sample::select(b"{}[]\",:019aAs-/ nul\\".to_vec())), 0..6),

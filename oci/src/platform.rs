@@ -1,25 +1,24 @@
-//! Platforms: what an image was built for, what a host or a user asks for, and which candidate fits best.
+//! Parses, normalises and matches image platforms such as `linux/arm64/v8`.
 //!
-//! In: `linux/arm64/v8`, the `platform` object of an index. Out: a normalised [`Platform`] and a rank. Asks the processor
-//! for its level, and never the operating system.
+//! The host's [`Platform`] comes from the build target and CPU feature detection, without system
+//! calls.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::fmt;
 use std::str::FromStr;
 
-/// Why a text is not a platform.
+/// An error parsing a platform.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("\"{text}\" is not a platform: write OS/ARCH[/VARIANT], such as linux/amd64 or linux/arm/v7")]
 pub struct PlatformError {
-    /// What was written.
     text: String,
 }
 
 /// An operating system and a processor architecture.
 ///
-/// image-spec image-index.md "platform". Text that was parsed is normalised (`x86_64` → `amd64`); JSON is kept as it is
-/// and normalised when it is compared.
+/// See "platform" in image-spec image-index.md. Parsing a string normalises it (`x86_64` becomes
+/// `amd64`). Values from JSON are stored unchanged and normalised for comparison.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Platform {
     /// Go's name of the architecture: `amd64`, `arm64`.
@@ -35,13 +34,13 @@ pub struct Platform {
     /// The variant of the processor: `v7`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub variant: Option<String>,
-    /// Fields that this version does not know; kept.
+    /// Unknown fields, preserved on serialization.
     #[serde(flatten)]
     pub extra: Map<String, Value>,
 }
 
 impl Platform {
-    /// A platform from its names, normalised.
+    /// Creates a platform with normalised names.
     #[must_use]
     pub fn new(os: &str, architecture: &str, variant: Option<&str>) -> Self {
         let (architecture, variant) = normalise(architecture, variant.unwrap_or_default());
@@ -55,19 +54,20 @@ impl Platform {
         }
     }
 
-    /// The platform this program runs on, with the highest variant that the processor has.
+    /// Returns the host's platform, with the highest variant that the CPU supports.
     #[must_use]
     pub fn host() -> Self {
         Self::new("linux", std::env::consts::ARCH, processor_level())
     }
 
-    /// The platform this program was built for: every processor of the host's architecture has it.
+    /// Returns the baseline platform of the host's architecture.
     #[must_use]
     pub fn base() -> Self {
         Self::new("linux", std::env::consts::ARCH, None)
     }
 
-    /// The older platform whose programs a processor of this one may run too: `386` for `amd64`, `arm` for `arm64`.
+    /// Returns the 32-bit platform that this one may also run: `386` for `amd64`, `arm` for
+    /// `arm64`.
     #[must_use]
     pub fn narrower(&self) -> Option<Self> {
         match self.architecture.as_str() {
@@ -77,10 +77,11 @@ impl Platform {
         }
     }
 
-    /// How well `candidate` serves someone who wants `self`: lower is better, 0 is exact, `None` means it does not run.
+    /// Ranks `candidate` for running on `self`: 0 is an exact match, higher is worse, and `None` is
+    /// incompatible.
     ///
-    /// Within an architecture an older variant runs on a newer processor: arm v7 takes v7, v6, v5; amd64 v3 takes v3, v2,
-    /// v1. What names no variant means the architecture's base line (arm v7, arm64 v8, amd64 v1).
+    /// Older variants run on newer CPUs: arm v7 accepts v7, v6 and v5; amd64 v3 accepts v3, v2 and
+    /// v1. A missing variant means the baseline (arm v7, arm64 v8, amd64 v1).
     #[must_use]
     pub fn rank(&self, candidate: &Self) -> Option<u32> {
         let (wanted_arch, wanted_variant) = normalise(&self.architecture, self.variant.as_deref().unwrap_or_default());
@@ -100,7 +101,8 @@ impl Platform {
         }
     }
 
-    /// The index of the best of `candidates`; the first among equals. Entries without a platform fit last.
+    /// Returns the index of the best candidate, preferring the first on a tie. Entries without a
+    /// platform rank last.
     pub fn best<'a>(&self, candidates: impl IntoIterator<Item = Option<&'a Self>>) -> Option<usize> {
         candidates
             .into_iter()
@@ -127,7 +129,8 @@ impl fmt::Display for Platform {
 impl FromStr for Platform {
     type Err = PlatformError;
 
-    /// Parses `OS/ARCH[/VARIANT]`, `ARCH` (of the host's system) or `OS` (on the host's architecture).
+    /// Parses `OS/ARCH[/VARIANT]`, `ARCH` (of the host's system) or `OS` (on the host's
+    /// architecture).
     fn from_str(text: &str) -> Result<Self, PlatformError> {
         let refused = || PlatformError { text: text.chars().take(80).collect() };
         let parts: Vec<&str> = text.split('/').collect();
@@ -148,7 +151,7 @@ impl FromStr for Platform {
     }
 }
 
-/// The level of the x86-64 psABI that this processor has; the first one goes without a name.
+/// Returns the CPU's x86-64 psABI level, or `None` for the baseline v1.
 #[cfg(target_arch = "x86_64")]
 fn processor_level() -> Option<&'static str> {
     use std::arch::is_x86_feature_detected as has;
@@ -171,12 +174,12 @@ fn processor_level() -> Option<&'static str> {
     None
 }
 
-/// The systems that a single word may name.
+/// Returns true if `word` is a known operating system.
 fn is_os(word: &str) -> bool {
     matches!(normalise_os(word).as_str(), "linux" | "windows" | "darwin" | "freebsd" | "netbsd" | "openbsd" | "solaris")
 }
 
-/// The architectures that a single word may name.
+/// Returns true if `word` is a known architecture.
 fn is_architecture(word: &str) -> bool {
     let (architecture, _) = normalise(word, "");
     matches!(
@@ -203,7 +206,7 @@ fn normalise_os(os: &str) -> String {
     if os == "macos" { "darwin".into() } else { os }
 }
 
-/// Go's names for architecture and variant, without variants that say no more than the architecture.
+/// Converts an architecture and variant to Go's names, dropping redundant variants.
 fn normalise(architecture: &str, variant: &str) -> (String, String) {
     let architecture = architecture.to_ascii_lowercase();
     let variant = variant.to_ascii_lowercase();
@@ -225,7 +228,8 @@ fn normalise(architecture: &str, variant: &str) -> (String, String) {
     (architecture.to_owned(), variant.to_owned())
 }
 
-/// The place of a variant on its architecture's ladder; `None` where there is no ladder.
+/// Returns a variant as a comparable number, or `None` if the architecture's variants are not
+/// ordered.
 fn level(architecture: &str, variant: &str) -> Option<u32> {
     let base = match architecture {
         "amd64" => "v1",
@@ -252,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_come_out_under_one_name() {
+    fn aliases_are_normalised() {
         for (text, shown) in [
             ("linux/amd64", "linux/amd64"),
             ("linux/x86_64", "linux/amd64"),

@@ -1,5 +1,5 @@
-//! Bytes, durations and CPUs: read as people write them (`512m`, `1m30s`, `0.25`), and printed as
-//! docker prints them.
+//! Parses sizes, durations and CPU counts (`512m`, `1m30s`, `0.25`) and formats them as docker
+//! does.
 //!
 //! Two rules hold for every parser. A fraction of the smallest unit is dropped, as docker does, but
 //! an amount above zero never becomes zero, which would mean "no limit". A number that does not fit
@@ -13,10 +13,10 @@ pub const CPU_NANOS: u64 = 1_000_000_000;
 const SECOND_NANOS: u64 = 1_000_000_000;
 const MILLI_NANOS: u128 = 1_000_000;
 
-/// Most digits after a decimal point; more than any unit can tell apart.
+/// Maximum number of fractional digits that are parsed. Further digits are ignored.
 const FRACTION_DIGITS_MAX: usize = 18;
 
-/// An error for a text that is not the expected quantity. The caller adds the text and its place.
+/// An error parsing a quantity. The caller adds the input and its location to the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum QuantityError {
     /// The text is not a size.
@@ -50,7 +50,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, QuantityError> {
     scaled(number, 1 << shift).and_then(|bytes| bytes.try_into().ok()).ok_or(QuantityError::Bytes)
 }
 
-/// Reads a limit in the form of the runtime specification: bytes, or `-1` for none.
+/// Parses a runtime-spec limit: a size in bytes, or `-1` for unlimited.
 pub fn parse_limit(text: &str) -> Result<i64, QuantityError> {
     if text.trim() == "-1" {
         return Ok(-1);
@@ -74,34 +74,36 @@ pub fn parse_cpus(text: &str) -> Result<u64, QuantityError> {
     scaled(text.trim(), CPU_NANOS).and_then(|nanos| nanos.try_into().ok()).ok_or(QuantityError::Cpus)
 }
 
-/// Prints the size of one thing in powers of 1000 with three digits (`1.24MB`), as docker's `images`
-/// and `ps -s` do.
+/// Formats a size in powers of 1000 with three significant digits (`1.24MB`), like docker's
+/// `images` and `ps -s`.
 #[must_use]
 pub fn show_size(bytes: u64) -> String {
     with_unit(bytes, 1000.0, DECIMAL, 3)
 }
 
-/// Prints a sum of sizes in powers of 1000 with four digits (`1.235GB`), as docker's `system df` and
-/// `prune` do.
+/// Formats a total size in powers of 1000 with four significant digits (`1.235GB`), like docker's
+/// `system df` and `prune`.
 #[must_use]
 pub fn show_total(bytes: u64) -> String {
     with_unit(bytes, 1000.0, DECIMAL, 4)
 }
 
-/// Prints memory in powers of 1024 with four digits (`1.5GiB`), as docker's `stats` and `info` do.
+/// Formats a memory size in powers of 1024 with four significant digits (`1.5GiB`), like docker's
+/// `stats` and `info`.
 #[must_use]
 pub fn show_memory(bytes: u64) -> String {
     with_unit(bytes, 1024.0, BINARY, 4)
 }
 
-/// Prints billionths of a CPU as a decimal number without trailing zeros: `0.25`.
+/// Formats billionths of a CPU as a decimal number without trailing zeros: `0.25`.
 #[must_use]
 pub fn show_cpus(nanos: u64) -> String {
     let text = format!("{}.{:09}", nanos / CPU_NANOS, nanos % CPU_NANOS);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// Prints an exact duration that [`parse_duration_nanos`] reads back: `1m30s`, `500ms`, `100us`.
+/// Formats a duration exactly, in a form that [`parse_duration_nanos`] accepts: `1m30s`, `500ms`,
+/// `100us`.
 #[must_use]
 pub fn show_duration(time: Duration) -> String {
     let nanos = time.subsec_nanos();
@@ -118,7 +120,7 @@ pub fn show_duration(time: Duration) -> String {
     }
 }
 
-/// Prints roughly how long something has lasted, in docker's words: `5 seconds`, `About a minute`.
+/// Formats an approximate duration as docker does: `5 seconds`, `About a minute`.
 #[must_use]
 pub fn show_age(time: Duration) -> String {
     let seconds = time.as_secs();
@@ -138,7 +140,7 @@ pub fn show_age(time: Duration) -> String {
     }
 }
 
-/// Prints roughly how long ago something was: `5 seconds ago`.
+/// Formats an approximate time in the past: `5 seconds ago`.
 #[must_use]
 pub fn show_ago(time: Duration) -> String {
     format!("{} ago", show_age(time))
@@ -147,7 +149,7 @@ pub fn show_ago(time: Duration) -> String {
 const DECIMAL: &[&str] = &["B", "kB", "MB", "GB", "TB", "PB"];
 const BINARY: &[&str] = &["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
 
-/// Prints `bytes` in the largest unit that it reaches, rounded to `digits` digits.
+/// Formats `bytes` in the largest suitable unit, with `digits` significant digits.
 fn with_unit(bytes: u64, base: f64, units: &[&str], digits: usize) -> String {
     let (mut value, mut unit) = (bytes as f64, 0);
     while value >= base && unit + 1 < units.len() {
@@ -286,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_above_zero_becomes_zero() {
+    fn positive_values_never_round_to_zero() {
         assert_eq!(parse_duration_ms("100us"), Ok(1));
         assert_eq!(parse_duration_ms("1500us"), Ok(1));
         assert_eq!(parse_duration_nanos("0.1ns"), Ok(1));
@@ -336,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn ages_are_dockers_words() {
+    fn ages_are_formatted_like_docker() {
         for (seconds, text) in [
             (0, "Less than a second"),
             (1, "1 second"),

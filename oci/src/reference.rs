@@ -1,32 +1,30 @@
-//! Image references: what users type becomes a fully qualified name.
+//! Parses image references such as `alpine`, `ghcr.io/a/b:1` and `[::1]:5000/x@sha256:…`.
 //!
-//! In: `alpine`, `ghcr.io/a/b:1`, `[::1]:5000/x@sha256:…`. Out: a [`Reference`] with registry, repository, tag and digest,
-//! normalised as docker does (`docker.io/library/alpine:latest`). Never looks anything up.
+//! A [`Reference`] is fully qualified by docker's rules, so `alpine` becomes
+//! `docker.io/library/alpine:latest`.
 
 use crate::digest::{Digest, DigestError};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
 
-/// The registry of names that name none.
+/// The registry used when a reference does not specify one.
 pub const DEFAULT_REGISTRY: &str = "docker.io";
-/// The tag of names that have neither tag nor digest.
+/// The tag used when a reference has neither a tag nor a digest.
 pub const DEFAULT_TAG: &str = "latest";
 /// The longest registry + repository, in bytes (distribution's grammar).
 const NAME_BYTES_MAX: usize = 255;
 /// The longest tag, in bytes (distribution-spec).
 const TAG_BYTES_MAX: usize = 128;
 
-/// Why a text is not an image reference.
+/// An error parsing an image reference.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReferenceError {
-    /// Nothing was written.
     #[error("image reference is empty: write NAME[:TAG][@DIGEST]")]
     Empty,
     /// The registry part is not a host with an optional port.
     #[error("\"{registry}\" in image reference \"{text}\" is not a registry: write HOST[:PORT]")]
     Registry {
-        /// The whole text.
         text: String,
         /// The part that was taken as the registry.
         registry: String,
@@ -34,49 +32,38 @@ pub enum ReferenceError {
     /// The repository holds upper-case letters.
     #[error("repository \"{repository}\" in image reference \"{text}\" must be lower case")]
     UpperCase {
-        /// The whole text.
         text: String,
         /// The repository part.
         repository: String,
     },
-    /// The repository is outside the grammar.
+    /// The repository name is invalid.
     #[error(
         "repository \"{repository}\" in image reference \"{text}\" is not valid: lower-case letters and digits, joined by one of . _ __ - and separated by /"
     )]
     Repository {
-        /// The whole text.
         text: String,
         /// The repository part.
         repository: String,
     },
-    /// The tag is outside the grammar.
+    /// The tag is invalid.
     #[error(
-        "tag \"{tag}\" in image reference \"{text}\" is not valid: at most 128 letters, digits, _ . - and not . or - first"
+        "tag \"{tag}\" in image reference \"{text}\" is not valid: at most 128 letters, digits, _ . - and must not start with . or -"
     )]
     Tag {
-        /// The whole text.
         text: String,
         /// The tag part.
         tag: String,
     },
-    /// The digest is not a digest.
+    /// The digest is invalid.
     #[error("image reference \"{text}\"")]
-    Digest {
-        /// The whole text.
-        text: String,
-        /// What is wrong with it.
-        source: DigestError,
-    },
+    Digest { text: String, source: DigestError },
     /// The name would be mistaken for an image id.
     #[error("image reference \"{text}\" is an image id and not a name")]
-    Identifier {
-        /// The whole text.
-        text: String,
-    },
+    Identifier { text: String },
     /// Registry and repository are longer than registries accept.
-    #[error("image reference \"{text}…\" is too long: registry and repository may have 255 bytes")]
+    #[error("image reference \"{text}…\" is too long: registry and repository are limited to 255 bytes")]
     TooLong {
-        /// The first bytes of the text.
+        /// The input, truncated.
         text: String,
     },
 }
@@ -91,7 +78,7 @@ pub struct Reference {
 }
 
 impl Reference {
-    /// A reference from its parts; the same checks as parsing, and no familiar names.
+    /// Creates a reference from its parts. Validates them, but does not expand short names.
     pub fn from_parts(
         registry: &str,
         repository: &str,
@@ -118,37 +105,38 @@ impl Reference {
         Ok(Self { registry: registry.to_owned(), repository: repository.to_owned(), tag, digest })
     }
 
-    /// The registry: a host with an optional port, such as `docker.io` or `[::1]:5000`.
+    /// Returns the registry host and optional port, such as `docker.io` or `[::1]:5000`.
     #[must_use]
     pub fn registry(&self) -> &str {
         &self.registry
     }
 
-    /// The repository within the registry: `library/alpine`.
+    /// Returns the repository, such as `library/alpine`.
     #[must_use]
     pub fn repository(&self) -> &str {
         &self.repository
     }
 
-    /// Registry and repository: `docker.io/library/alpine`.
+    /// Returns the registry and repository, such as `docker.io/library/alpine`.
     #[must_use]
     pub fn name(&self) -> String {
         format!("{}/{}", self.registry, self.repository)
     }
 
-    /// The tag; present whenever there is no digest.
+    /// Returns the tag, which is always present if there is no digest.
     #[must_use]
     pub fn tag(&self) -> Option<&str> {
         self.tag.as_deref()
     }
 
-    /// The digest that pins the content.
+    /// Returns the digest, if the reference is pinned.
     #[must_use]
     pub fn digest(&self) -> Option<&Digest> {
         self.digest.as_ref()
     }
 
-    /// What the distribution API takes as `<reference>`: the digest when there is one, else the tag.
+    /// Returns the `<reference>` for the distribution API: the digest if there is one, otherwise
+    /// the tag.
     #[must_use]
     pub fn identifier(&self) -> String {
         match (&self.digest, &self.tag) {
@@ -158,46 +146,47 @@ impl Reference {
         }
     }
 
-    /// The same repository with another tag and no digest.
+    /// Returns a copy with the given tag and no digest.
     pub fn with_tag(&self, tag: &str) -> Result<Self, ReferenceError> {
         Self::from_parts(&self.registry, &self.repository, Some(tag), None)
     }
 
-    /// The same name pinned to `digest`; the tag stays.
+    /// Returns a copy pinned to `digest`, keeping the tag.
     #[must_use]
     pub fn with_digest(&self, digest: Digest) -> Self {
         Self { digest: Some(digest), ..self.clone() }
     }
 
-    /// The same name without its tag, pinned to `digest`: how docker prints a repo digest.
+    /// Returns a copy pinned to `digest` and without a tag, like docker's repo digests.
     #[must_use]
     pub fn pinned(&self, digest: Digest) -> Self {
         Self { digest: Some(digest), tag: None, ..self.clone() }
     }
 
-    /// The same name without its digest; the tag is `latest` when there was none.
+    /// Returns a copy without the digest. The tag defaults to `latest`.
     #[must_use]
     pub fn without_digest(&self) -> Self {
         let tag = self.tag.clone().or_else(|| Some(DEFAULT_TAG.to_owned()));
         Self { digest: None, tag, ..self.clone() }
     }
 
-    /// Registry and repository as docker shows them: `alpine`, `user/x`, `ghcr.io/a/b`.
+    /// Returns the short name that docker displays: `alpine`, `user/x`, `ghcr.io/a/b`.
     #[must_use]
     pub fn familiar_name(&self) -> String {
         if self.registry != DEFAULT_REGISTRY {
             return self.name();
         }
         match self.repository.strip_prefix("library/") {
-            // A single component stays unambiguous; more than one would read as another repository.
+            // Strip `library/` only before a single component: `library/a/b` and `a/b` are
+            // different repositories.
             Some(rest) if !rest.contains('/') => rest.to_owned(),
-            // `docker.io/foo.bar/x` must not come back as the registry foo.bar.
+            // Keep `docker.io/foo.bar/x` in full, or `foo.bar` would be parsed as the registry.
             _ if names_registry(&self.repository) => self.name(),
             _ => self.repository.clone(),
         }
     }
 
-    /// The whole reference as docker shows it: `alpine:latest`.
+    /// Returns the short reference that docker displays, such as `alpine:latest`.
     #[must_use]
     pub fn familiar(&self) -> String {
         let mut text = self.familiar_name();
@@ -290,13 +279,14 @@ impl<'de> Deserialize<'de> for Reference {
     }
 }
 
-/// Whether `text` itself names a registry (`ghcr.io/a/b`, `localhost/x`), as opposed to one assumed for it.
+/// Returns true if `text` starts with an explicit registry, as in `ghcr.io/a/b` or `localhost/x`.
 #[must_use]
 pub fn names_registry(text: &str) -> bool {
     text.split_once('/').is_some_and(|(first, _)| is_registry_component(first))
 }
 
-/// Whether `text` is a registry: a host name, an IPv4 address or a bracketed IPv6 address, with an optional port.
+/// Returns true if `text` is a host name, an IPv4 address or a bracketed IPv6 address, with an
+/// optional port.
 #[must_use]
 pub fn is_registry(text: &str) -> bool {
     let (host, port) = match text.strip_prefix('[') {
@@ -325,7 +315,7 @@ pub fn is_registry(text: &str) -> bool {
     host_is_valid && port.is_none_or(|port| !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit()))
 }
 
-/// Whether `text` is a repository name: distribution-spec's `<name>`.
+/// Returns true if `text` is a valid repository name (`<name>` in distribution-spec).
 #[must_use]
 pub fn is_repository(text: &str) -> bool {
     //= distribution-spec spec.md "Pulling manifests"
@@ -333,7 +323,7 @@ pub fn is_repository(text: &str) -> bool {
     text.len() <= NAME_BYTES_MAX && text.split('/').all(is_repository_component)
 }
 
-/// Whether `text` is a tag: distribution-spec's `<reference>` as a tag.
+/// Returns true if `text` is a valid tag according to distribution-spec.
 #[must_use]
 pub fn is_tag(text: &str) -> bool {
     //= distribution-spec spec.md "Pulling manifests"
@@ -351,7 +341,7 @@ fn is_repository_component(component: &str) -> bool {
     if !alphanumeric(first) || !alphanumeric(last) {
         return false;
     }
-    // Between two alphanumeric runs stands one of: ".", "_", "__", "-"+.
+    // Valid separators between alphanumeric runs are ".", "_", "__" and any number of "-".
     let mut rest = bytes;
     while let Some(start) = rest.iter().position(|b| !alphanumeric(b)) {
         rest = &rest[start..];
@@ -382,7 +372,7 @@ fn is_repository_ignoring_case(repository: &str) -> bool {
     repository.to_ascii_lowercase().split('/').all(is_repository_component)
 }
 
-/// Docker's rule: the first component is a registry when it could not be a repository's.
+/// Returns true if docker would treat this first path component as a registry.
 fn is_registry_component(first: &str) -> bool {
     first.contains(['.', ':']) || first == "localhost" || first.bytes().any(|b| b.is_ascii_uppercase())
 }
@@ -429,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_needs_no_tag_and_keeps_one() {
+    fn tag_is_optional_with_a_digest() {
         let pinned: Reference = format!("alpine@{DIGEST}").parse().unwrap();
         assert_eq!(pinned.tag(), None);
         assert_eq!(pinned.to_string(), format!("docker.io/library/alpine@{DIGEST}"));
@@ -442,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_outside_the_grammar_is_refused() {
+    fn invalid_references_are_rejected() {
         let long = format!("a/{}", "b".repeat(250));
         let long_tag = format!("a:{}", "b".repeat(129));
         for text in [
@@ -488,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_without_registry_is_known_as_such() {
+    fn detects_an_explicit_registry() {
         assert!(!names_registry("alpine"));
         assert!(!names_registry("user/app:1"));
         assert!(names_registry("localhost/x"));

@@ -1,9 +1,9 @@
 //! The runtime specification 1.3: `config.json` and the state document, as plain data.
 //!
-//! In: JSON text. Out: [`Spec`], and JSON again. Every field of the Linux platform is here; names are the specification's
-//! in snake case. Enumerations (capabilities, namespaces, seccomp actions, …) stay strings, because what an unknown
-//! word means (an error, a warning, nothing) is the runtime's decision and differs by field. Unknown properties are
-//! ignored, as runtime-spec config.md "Extensibility" demands. Nothing is checked here beyond types.
+//! [`Spec`] has every field of the Linux platform, under the specification's names in snake case.
+//! Enumerations such as capabilities, namespaces and seccomp actions are strings, because the
+//! runtime decides per field how to treat unknown values. Unknown properties are ignored, as
+//! "Extensibility" in runtime-spec config.md requires. Only types are validated here.
 
 mod document;
 mod hooks;
@@ -49,24 +49,24 @@ document! {
         pub hostname: Option<String>,
         /// The NIS domain name inside the container.
         pub domainname: Option<String>,
-        /// Mounts beyond the root, in the order they are made.
+        /// Additional mounts, applied in order.
         pub mounts: Vec<Mount>,
         /// Programs to run at points of the life cycle.
         pub hooks: Option<Hooks>,
-        /// Free text for the container.
+        /// Arbitrary metadata.
         pub annotations: BTreeMap<String, String>,
-        /// The Linux part.
+        /// Linux-specific settings.
         pub linux: Option<Linux>,
     }
 }
 
-/// Why a `config.json` (or a `process.json`) could not be read.
+/// An error parsing a `config.json` or `process.json`.
 #[derive(Debug, thiserror::Error)]
 #[error("{place}: {cause}")]
 pub struct ParseError {
-    /// The field at which reading stopped, as `linux.resources.memory.limit` or `mounts[2].options`.
+    /// Path of the invalid field, such as `linux.resources.memory.limit` or `mounts[2].options`.
     pub place: String,
-    /// What was wrong there, with line and column.
+    /// The underlying error, with line and column.
     pub cause: serde_json::Error,
 }
 

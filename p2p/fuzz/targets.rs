@@ -1,7 +1,8 @@
-//! What is fuzzed: bytes of a hostile peer or stranger, as far as they are read without a socket.
+//! Fuzz targets for the code that parses and handles input from untrusted peers.
 //!
-//! In: any bytes. Out: a class of outcome, by which a driver without coverage knows something new when it sees it. A target
-//! panics when an invariant is broken, and never else.
+//! Each target takes arbitrary bytes and returns a string that classifies the outcome. The driver
+//! has no coverage data and uses this string to recognise new behaviour. A target panics only when
+//! an invariant is broken.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -18,7 +19,7 @@ use p2p::wire::{self, Admission, FRAME_MAX, Hello, Message};
 /// A fuzz target.
 pub(crate) type Target = fn(&[u8]) -> String;
 
-/// Every target by its name, which is also the name of its corpus.
+/// All targets by name. Each has a corpus directory of the same name.
 pub(crate) const TARGETS: [(&str, Target); 9] = [
     ("frame", frame),
     ("message", message),
@@ -32,7 +33,7 @@ pub(crate) const TARGETS: [(&str, Target); 9] = [
 ];
 
 const ROOT: [u8; 32] = [9; 32];
-const WALL_MS: u64 = 1_800_000_000_000;
+const UNIX_MS: u64 = 1_800_000_000_000;
 
 fn accept_all(_: &[u8; 32], _: &[u8], _: &[u8; 64]) -> bool {
     true
@@ -45,13 +46,14 @@ fn chain(key: u8, role: Role) -> Vec<Vec<u8>> {
         issuer: ROOT,
         role,
         token: 0,
-        issued_ms: WALL_MS,
+        issued_ms: UNIX_MS,
         signature: [0; 64],
     };
     vec![certificate.to_bytes()]
 }
 
-/// A node that has a peer of that role, the same every time; every signature counts as right, so that what is behind it is reached.
+/// Returns a cached node linked to a peer with `role`. The node accepts every signature, so that
+/// the fuzzer reaches the code after the signature checks.
 fn linked(role: Role) -> &'static (Node, NodeId) {
     static NODES: [OnceLock<(Node, NodeId)>; 2] = [OnceLock::new(), OnceLock::new()];
     NODES[usize::from(role == Role::Reader)].get_or_init(|| {
@@ -71,7 +73,7 @@ fn linked(role: Role) -> &'static (Node, NodeId) {
         let cluster = ClusterId::of_root(&ROOT);
         let setup =
             Setup { id: me, cluster, chain: chain(1, Role::Member), facts, epoch: 1, verify: accept_all, seed: 1 };
-        let now = Now { ms: 1_000, wall_ms: WALL_MS };
+        let now = Now { ms: 1_000, unix_ms: UNIX_MS };
         let mut node = Node::new(setup, [], now);
         node.handle(now, Input::Connected(peer));
         let hello =
@@ -83,7 +85,7 @@ fn linked(role: Role) -> &'static (Node, NodeId) {
     })
 }
 
-/// Frames of a stream one after the other: a length is refused before it is allocated, and what was framed reads back.
+/// Fuzzes framing: oversized lengths are rejected before allocation, and frames round-trip.
 pub(crate) fn frame(bytes: &[u8]) -> String {
     match wire::frame_length(bytes, FRAME_MAX) {
         Err(error) => class("refused", &error.to_string()),
@@ -98,24 +100,24 @@ pub(crate) fn frame(bytes: &[u8]) -> String {
     }
 }
 
-/// One message: what was understood is understood again in the same way.
+/// Fuzzes message decoding: every decoded message must round-trip.
 pub(crate) fn message(bytes: &[u8]) -> String {
     match Message::decode(bytes) {
         Err(error) => class("refused", &error.to_string()),
         Ok(message) => {
             let again = message.encode();
-            assert_eq!(Message::decode(&again).as_ref(), Ok(&message), "reads differently the second time");
+            assert_eq!(Message::decode(&again).as_ref(), Ok(&message), "round trip changed the value");
             format!("kind {} of {:b} bytes", again[0], again.len().next_power_of_two())
         }
     }
 }
 
-/// A whole conversation: the frames of a linked peer reach a node, which answers in frames that fit and stays what it is.
+/// Feeds a node a sequence of frames from a linked member and checks the node's outputs.
 pub(crate) fn peer(bytes: &[u8]) -> String {
     converse(Role::Member, bytes)
 }
 
-/// The same with a peer that may only read, and is not trusted.
+/// Feeds a node a sequence of frames from an untrusted peer with the reader role.
 pub(crate) fn reader(bytes: &[u8]) -> String {
     converse(Role::Reader, bytes)
 }
@@ -128,7 +130,7 @@ fn converse(role: Role, bytes: &[u8]) -> String {
         let Some(content) = rest.get(head..head + length) else { break };
         rest = &rest[head + length..];
         ms += 300;
-        let now = Now { ms, wall_ms: WALL_MS + ms };
+        let now = Now { ms, unix_ms: UNIX_MS + ms };
         let input = match Message::decode(content) {
             Ok(message) => {
                 heard.push(char::from(b'a' + content[0] % 26));
@@ -141,18 +143,18 @@ fn converse(role: Role, bytes: &[u8]) -> String {
         while let Some(output) = node.poll_output() {
             match output {
                 Output::Send(_, message) => {
-                    assert!(message.encode().len() <= FRAME_MAX, "an answer that fits no frame");
+                    assert!(message.encode().len() <= FRAME_MAX, "reply exceeds the frame limit");
                     heard.push(char::from(b'A' + message.encode()[0] % 26));
                 }
                 Output::Store(batch, rows) => {
                     for packed in rows.iter().filter_map(|(_, packed)| packed.as_ref()) {
-                        assert!(codec::decode(packed).is_ok(), "what is stored can be read");
+                        assert!(codec::decode(packed).is_ok(), "a stored row must decode");
                     }
                     node.handle(now, Input::Durable(batch));
                 }
                 Output::Changed(row) => {
                     if let Version::Owned { owner, .. } = row.version {
-                        assert_eq!(row.key.owner(), Some(owner), "a row under a foreign owner stands");
+                        assert_eq!(row.key.owner(), Some(owner), "accepted a row with the wrong owner");
                     }
                 }
                 _ => {}
@@ -166,28 +168,28 @@ fn converse(role: Role, bytes: &[u8]) -> String {
     heard
 }
 
-/// A packed row: refused, or merged by a table that can read it again; then it stands or something newer does.
+/// Fuzzes row decoding and merging: rows must round-trip, and merging must be idempotent.
 pub(crate) fn row(bytes: &[u8]) -> String {
     let row = match codec::decode(bytes) {
         Ok(row) => row,
         Err(error) => return class("refused", &error.to_string()),
     };
     let again = codec::encode(&row);
-    assert_eq!(codec::decode(&again).as_ref(), Ok(&row), "reads differently the second time");
+    assert_eq!(codec::decode(&again).as_ref(), Ok(&row), "round trip changed the value");
     let mut replica = Replica::new(NodeId(1), "s".into(), 1);
     match replica.merge(&again) {
         Err(refusal) => class("unmerged", &refusal.to_string()),
         Ok(stand) => {
             for row in &stand {
-                assert_eq!(replica.rows().get(&row.key).as_ref(), Some(row), "what stands is held");
+                assert_eq!(replica.rows().get(&row.key).as_ref(), Some(row), "a merged row must be in the table");
             }
-            assert!(replica.merge(&again).is_ok_and(|stand| stand.is_empty()), "twice is once");
+            assert!(replica.merge(&again).is_ok_and(|stand| stand.is_empty()), "merging must be idempotent");
             format!("merged {} {} {:b}", row.key.table, row.deleted, row.body.0.len().next_power_of_two())
         }
     }
 }
 
-/// Certificates, chains of them, revocations.
+/// Fuzzes the parsing of certificates, certificate chains and revocations.
 pub(crate) fn certificate(bytes: &[u8]) -> String {
     let mut outcome = String::new();
     if let Ok(certificate) = Certificate::from_bytes(bytes) {
@@ -213,12 +215,12 @@ pub(crate) fn certificate(bytes: &[u8]) -> String {
         }
 }
 
-/// What a stranger says to be let in.
+/// Fuzzes the messages of the admission protocol.
 pub(crate) fn admission(bytes: &[u8]) -> String {
     match Admission::decode(bytes) {
         Err(error) => class("refused", &error.to_string()),
         Ok(words) => {
-            assert_eq!(Admission::decode(&words.encode()).as_ref(), Ok(&words), "reads differently the second time");
+            assert_eq!(Admission::decode(&words.encode()).as_ref(), Ok(&words), "round trip changed the value");
             match words {
                 Admission::Offer { chain, .. } | Admission::Granted(chain) => format!("chain of {}", chain.len()),
                 other => format!("{other:?}").chars().take(4).collect(),
@@ -227,18 +229,18 @@ pub(crate) fn admission(bytes: &[u8]) -> String {
     }
 }
 
-/// A token as people paste it.
+/// Fuzzes the text form of a join token.
 pub(crate) fn token(bytes: &[u8]) -> String {
     match Token::from_text(&String::from_utf8_lossy(bytes)) {
         Err(error) => class("refused", &error.to_string()),
         Ok(token) => {
-            assert_eq!(Token::from_text(&token.to_text()).as_ref(), Ok(&token), "reads differently the second time");
+            assert_eq!(Token::from_text(&token.to_text()).as_ref(), Ok(&token), "round trip changed the value");
             format!("{:?} {} addresses", token.role, token.addresses.len())
         }
     }
 }
 
-/// Bodies of the mesh's own tables: verdicts, facts, tokens, days of tombstones.
+/// Fuzzes the row bodies of the internal tables: verdicts, facts, tokens and tombstone summaries.
 pub(crate) fn body(bytes: &[u8]) -> String {
     let mut outcome = String::new();
     if let Some((verdict, of)) = read_watch(bytes) {
@@ -251,7 +253,7 @@ pub(crate) fn body(bytes: &[u8]) -> String {
         outcome += &format!("facts with {} addresses ", facts.addresses.len().min(9));
     }
     if let Ok(row) = serde_json::from_slice::<TokenRow>(bytes) {
-        outcome += &format!("token {:?} ", row.check(WALL_MS).err());
+        outcome += &format!("token {:?} ", row.check(UNIX_MS).err());
     }
     let days = tombstone::published(bytes);
     assert!(days.len() <= tombstone::DAYS_MAX);
@@ -260,7 +262,7 @@ pub(crate) fn body(bytes: &[u8]) -> String {
     format!("{outcome}{} days", days.len().min(9))
 }
 
-/// The words of an outcome without what is quoted or counted in it.
+/// Classifies an error message by stripping its quoted text and digits.
 fn class(stage: &str, words: &str) -> String {
     let mut class = format!("{stage}: ");
     let mut quoted = false;

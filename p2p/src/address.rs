@@ -1,4 +1,4 @@
-//! Addresses as people write them and as libp2p wants them. In: `HOST:PORT`, `[V6]:PORT`, multiaddresses. Out: multiaddresses.
+//! Converts between user-written addresses (`HOST:PORT`, `[V6]:PORT`) and libp2p multiaddresses.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -6,26 +6,18 @@ use std::net::{IpAddr, SocketAddr};
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 
-/// A text that is not an address.
+/// An error from parsing an address.
 #[derive(Debug, thiserror::Error)]
 pub enum AddressError {
-    /// It begins like a multiaddress and is none.
+    /// The text starts with `/` but is not a valid multiaddress.
     #[error("address {text:?}: {source}")]
-    Multiaddress {
-        /// The text.
-        text: String,
-        /// Error of the parser.
-        source: libp2p::multiaddr::Error,
-    },
-    /// It has none of the forms.
-    #[error("address {text:?}: write HOST:PORT, [IPV6]:PORT or a multiaddress")]
-    Form {
-        /// The text.
-        text: String,
-    },
+    Multiaddress { text: String, source: libp2p::multiaddr::Error },
+    /// The text matches none of the supported address forms.
+    #[error("address {text:?}: expected HOST:PORT, [IPV6]:PORT or a multiaddress")]
+    Form { text: String },
 }
 
-/// Reads one address. A host name becomes `/dns/NAME/tcp/PORT` and is resolved when it is dialled.
+/// Parses an address. A host name becomes `/dns/NAME/tcp/PORT` and is resolved when dialled.
 pub fn parse(text: &str) -> Result<Multiaddr, AddressError> {
     if text.starts_with('/') {
         return text.parse().map_err(|source| AddressError::Multiaddress { text: text.to_owned(), source });
@@ -43,13 +35,13 @@ pub fn parse(text: &str) -> Result<Multiaddr, AddressError> {
     Ok(Multiaddr::empty().with(Protocol::Dns(host.into())).with(Protocol::Tcp(port)))
 }
 
-/// Whether an address leads through a relay.
+/// Returns `true` if the address goes through a relay.
 #[must_use]
 pub fn is_circuit(address: &Multiaddr) -> bool {
     address.iter().any(|part| matches!(part, Protocol::P2pCircuit))
 }
 
-/// Whether an address means this host alone.
+/// Returns `true` for loopback and IPv6 link-local addresses.
 #[must_use]
 pub fn is_local(address: &Multiaddr) -> bool {
     match address.iter().next() {
@@ -59,7 +51,7 @@ pub fn is_local(address: &Multiaddr) -> bool {
     }
 }
 
-/// The socket a plain address leads to; `None` when it leads through a relay, or to a name.
+/// Returns the IP address and TCP port, or `None` for relayed and DNS addresses.
 #[must_use]
 pub fn socket(address: &Multiaddr) -> Option<SocketAddr> {
     if is_circuit(address) {
@@ -77,18 +69,18 @@ pub fn socket(address: &Multiaddr) -> Option<SocketAddr> {
     }
 }
 
-/// An address as people write it: `HOST:PORT` where it is one.
+/// Formats an address as `IP:PORT` if possible, and as a multiaddress otherwise.
 #[must_use]
 pub fn shown(address: &Multiaddr) -> String {
     socket(address).map_or_else(|| address.to_string(), |socket| socket.to_string())
 }
 
-/// The plain address of a socket.
+/// Converts a socket address to a TCP multiaddress.
 pub(crate) fn from_socket(socket: SocketAddr) -> Multiaddr {
     Multiaddr::from(socket.ip()).with(Protocol::Tcp(socket.port()))
 }
 
-/// Multiaddresses of these texts with host names resolved; what cannot be read or resolved is left out.
+/// Parses addresses and resolves their host names, skipping any that fail.
 pub async fn resolve(texts: &[String]) -> Vec<Multiaddr> {
     let mut found = Vec::new();
     for text in texts {
@@ -114,19 +106,20 @@ pub async fn resolve(texts: &[String]) -> Vec<Multiaddr> {
     found
 }
 
-/// IPv4 networks of this host's own bridges: the same addresses lie behind them on every host, so that nobody is found there.
+/// The IPv4 subnets of this host's bridge interfaces. Hosts tend to reuse these subnets, so peers
+/// usually cannot reach this node at an address in them.
 #[derive(Debug, Clone, Default)]
 pub struct Bridges(Vec<(u32, u32)>);
 
 impl Bridges {
-    /// Those of this network namespace.
+    /// Reads the bridge subnets of the current network namespace.
     #[must_use]
     pub fn here() -> Self {
         let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
         Self::read(&routes, |link| std::path::Path::new("/sys/class/net").join(link).join("bridge").exists())
     }
 
-    /// Reads the networks that lie on bridges out of `/proc/net/route`, whose numbers have the order of bytes of this machine.
+    /// Parses the bridge subnets from `/proc/net/route`, which prints addresses in host byte order.
     fn read(routes: &str, is_bridge: impl Fn(&str) -> bool) -> Self {
         let network = |line: &str| {
             let words: Vec<&str> = line.split_whitespace().collect();
@@ -146,11 +139,13 @@ impl Bridges {
     }
 }
 
-/// Addresses a node tells others.
+/// Maximum number of automatically detected addresses that a node advertises.
 const TOLD_MAX: usize = 8;
 
-/// What a node tells others to dial: what it was told to advertise, else where it listens; behind that the relays that lead to
-/// it, its own bridges, and loopback last.
+/// Returns the addresses that peers should dial, best first.
+///
+/// If `advertise` is set, its entries are followed by the relay addresses. Otherwise the order is:
+/// regular listen addresses, relays, bridge addresses, loopback.
 #[must_use]
 pub fn told(advertise: &[String], listening: &BTreeSet<Multiaddr>, bridges: &Bridges) -> Vec<String> {
     let (relayed, mut found): (Vec<&Multiaddr>, Vec<&Multiaddr>) = listening.iter().partition(|at| is_circuit(at));
@@ -169,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_as_people_write_them() {
+    fn parses_host_port_and_multiaddresses() {
         assert_eq!(parse("10.0.0.1:4700").unwrap().to_string(), "/ip4/10.0.0.1/tcp/4700");
         assert_eq!(parse("[::]:4700").unwrap().to_string(), "/ip6/::/tcp/4700");
         assert_eq!(shown(&parse("[::1]:4700").unwrap()), "[::1]:4700");
@@ -182,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_is_told_last_and_advertised_addresses_alone() {
+    fn loopback_is_advertised_last_and_configured_addresses_replace_detected_ones() {
         let listening = ["/ip4/127.0.0.1/tcp/1", "/ip4/192.0.2.1/tcp/1"].iter().map(|a| a.parse().unwrap()).collect();
         let none = Bridges::default();
         assert_eq!(told(&[], &listening, &none), ["/ip4/192.0.2.1/tcp/1", "/ip4/127.0.0.1/tcp/1"]);
@@ -196,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hosts_own_bridges_are_told_behind_its_links() {
+    fn bridge_addresses_are_advertised_after_other_interfaces() {
         let routes = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\n\
             eth0\t00000000\t0101A8C0\t0003\t0\t0\t0\t00000000\n\
             eth0\t0001A8C0\t00000000\t0001\t0\t0\t0\t00FFFFFF\n\

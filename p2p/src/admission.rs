@@ -1,9 +1,10 @@
-//! Who may be in: certificates chained to the cluster's root, revocations, tokens, and the proof of a token's secret.
-//! In: keys, bytes of peers, times and random numbers as arguments. Out: verdicts and bytes to send. Never draws randomness.
+//! Cluster admission: certificate chains, revocations, join tokens and token proofs.
 //!
-//! The proof is a signature, by a key that only the token's secret makes, over both nonces and **both public keys that the
-//! Noise handshake authenticated**, so a
-//! proof relayed by somebody in between is worth nothing: its connection has another key. The secret is never sent.
+//! Callers pass in the time and any random values, so this module is deterministic.
+//!
+//! A joining node never sends the token's secret. It derives a key from the secret and signs both
+//! nonces and **both public keys authenticated by the Noise handshake**. A man in the middle cannot
+//! reuse this proof, because its own connection has a different key.
 
 use libp2p::identity::ed25519;
 use schemars::JsonSchema;
@@ -13,113 +14,94 @@ use crate::id::{ClusterId, NodeId};
 use crate::membership::Role;
 use crate::table::codec::Reader;
 
-/// Longest chain from a node to the root: more means that every admission was made by the newest node.
+/// Maximum length of a certificate chain. A node's chain is one longer than its admitter's.
 pub const CHAIN_MAX: usize = 64;
-/// Bytes of a certificate. Format `certificate/1`.
+/// Size of an encoded certificate in bytes (format `certificate/1`).
 pub const CERTIFICATE_LEN: usize = 1 + 16 + 32 + 32 + 1 + 8 + 8 + 64;
-/// Bytes of a revocation. Format `revocation/1`.
+/// Size of an encoded revocation in bytes (format `revocation/1`).
 pub const REVOCATION_LEN: usize = 1 + 16 + 8 + 32 + 1 + 8 + 64;
-/// Most addresses a token carries.
+/// Maximum number of addresses in a token.
 pub const TOKEN_ADDRESSES_MAX: usize = 8;
 const FORMAT: u8 = 1;
 const TOKEN_HEAD: &str = "shoal1";
 
-/// Checks an Ed25519 signature: (public key, message, signature). An argument, so that a simulation of a thousand nodes
-/// need not do a million curve multiplications.
+/// A function that verifies an Ed25519 signature, given public key, message and signature. Large
+/// simulations substitute a cheap one.
 pub type Verify = fn(&[u8; 32], &[u8], &[u8; 64]) -> bool;
 
-/// The real check.
+/// Verifies an Ed25519 signature. This is the [`Verify`] used in production.
 #[must_use]
 pub fn verify_ed25519(key: &[u8; 32], message: &[u8], signature: &[u8; 64]) -> bool {
     ed25519::PublicKey::try_from_bytes(key).is_ok_and(|key| key.verify(message, signature))
 }
 
-/// Why somebody is not let in.
+/// The reason a node was denied admission.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdmissionError {
-    /// Bytes that are no certificate, revocation or token.
-    #[error("read a {0}: it is malformed")]
+    /// A certificate, revocation or token could not be parsed.
+    #[error("the {0} is malformed")]
     Malformed(&'static str),
-    /// A certificate of another cluster.
+    /// The certificate belongs to another cluster.
     #[error("it belongs to cluster {theirs}, this is {ours}")]
-    ForeignCluster {
-        /// Theirs.
-        theirs: ClusterId,
-        /// Ours.
-        ours: ClusterId,
-    },
-    /// A chain that does not lead to the root.
+    ForeignCluster { theirs: ClusterId, ours: ClusterId },
+    /// The certificate chain does not verify up to the cluster's root key.
     #[error("the certificate of {subject} does not lead to the cluster's root: {reason}")]
-    Chain {
-        /// Whose.
-        subject: NodeId,
-        /// Where it breaks.
-        reason: &'static str,
-    },
-    /// A certificate shown by somebody whose key it is not for.
+    Chain { subject: NodeId, reason: &'static str },
+    /// The peer presented a certificate issued for a different key.
     #[error("the certificate is for {subject}, the connection is from {peer}")]
-    NotYours {
-        /// Whom it is for.
-        subject: NodeId,
-        /// Who showed it.
-        peer: NodeId,
-    },
+    NotYours { subject: NodeId, peer: NodeId },
     /// The node was evicted or left.
     #[error("node {0} was evicted or left; it needs a new identity and a new token")]
     Revoked(NodeId),
-    /// A certificate signed by a node that was evicted, which no member holds.
-    #[error("the certificate of {subject} is by {issuer}, which was evicted or left; join again through another node")]
-    IssuerRevoked {
-        /// Whose certificate.
-        subject: NodeId,
-        /// Who signed it.
-        issuer: NodeId,
-    },
-    /// The token has expired.
-    #[error("the token has expired; make a new one with `shoal mesh token create`")]
+    /// The certificate's issuer was evicted or left, and no existing member holds this certificate.
+    #[error(
+        "the certificate of {subject} was issued by {issuer}, which was evicted or left; join again through another node"
+    )]
+    IssuerRevoked { subject: NodeId, issuer: NodeId },
+    #[error("the token has expired; create a new one with `shoal mesh token create`")]
     Expired,
-    /// The token was used as often as it may be.
-    #[error("the token was already used; make a new one with `shoal mesh token create`")]
+    /// The token has reached its use limit.
+    #[error("the token was already used; create a new one with `shoal mesh token create`")]
     Spent,
-    /// The token was revoked, or no member has heard of it.
-    #[error("the token is not known or was revoked; make a new one with `shoal mesh token create`")]
+    /// The admitting node has no record of the token.
+    #[error("the token is not known or was revoked; create a new one with `shoal mesh token create`")]
     UnknownToken,
-    /// Somebody revoked it.
-    #[error("the token was revoked; make a new one with `shoal mesh token create`")]
+    #[error("the token was revoked; create a new one with `shoal mesh token create`")]
     RevokedToken,
-    /// The proof is wrong.
+    /// The joining node failed to prove that it knows the token's secret.
     #[error("the token's secret is wrong")]
     WrongSecret,
-    /// A living member has the name that the joining node wants.
+    /// A live member already has the name that the joining node requested.
     #[error("a living node of the mesh is called {0} already; choose another: shoal mesh up --name NAME --join TOKEN")]
     NameTaken(String),
-    /// The certifying node may not admit.
+    /// The contacted node's role does not allow it to admit nodes.
     #[error("node {0} may not admit others")]
     MayNotAdmit(NodeId),
-    /// The certifying node may admit, but to less.
-    #[error("node {0} may not admit others as {1}; an operator's node has to be up")]
+    /// The token grants a higher role than the contacted node has.
+    #[error("node {0} may not admit others as {1}; retry when an operator node is reachable")]
     RoleAbove(NodeId, Role),
-    /// Somebody made the token through a node that was evicted since.
-    #[error("the token was made by node {0}, which was evicted since; make a new one with `shoal mesh token create`")]
+    /// The node that created the token has since been evicted.
+    #[error(
+        "the token was created by node {0}, which was evicted since; create a new one with `shoal mesh token create`"
+    )]
     TokenOfEvicted(NodeId),
 }
 
-/// That `subject` is a member, said by `issuer`. It does not expire.
+/// A statement, signed by `issuer`, that `subject` is a cluster member. It does not expire.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// Of which cluster.
     pub cluster: ClusterId,
     /// The member's public key.
     pub subject: [u8; 32],
-    /// The public key that signed: the root's, or a member's that may admit.
+    /// The signer's public key: either the root key or the key of the admitting member.
     pub issuer: [u8; 32],
-    /// What the member may do.
+    /// The role granted to the member.
     pub role: Role,
-    /// The token it came in by; 0 for the first node.
+    /// The id of the token that the member joined with; 0 for the first node.
     pub token: u64,
-    /// When, by the issuer's clock.
+    /// Issue time in Unix milliseconds, by the issuer's clock.
     pub issued_ms: u64,
-    /// The issuer's signature over everything above.
+    /// The issuer's signature over all other fields.
     pub signature: [u8; 64],
 }
 
@@ -168,7 +150,7 @@ impl Certificate {
         out
     }
 
-    /// The certificate as bytes.
+    /// Encodes the certificate.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = self.signed_part();
@@ -176,7 +158,7 @@ impl Certificate {
         out
     }
 
-    /// Reads a certificate; its signature is not checked yet.
+    /// Parses a certificate without verifying its signature.
     ///
     /// # Errors
     /// [`AdmissionError::Malformed`].
@@ -199,28 +181,30 @@ impl Certificate {
         read().ok_or(AdmissionError::Malformed("certificate"))
     }
 
-    /// Whom it is for.
+    /// Returns the node id of the certificate's subject.
     #[must_use]
     pub fn node(&self) -> NodeId {
         NodeId::of_key(&self.subject)
     }
 
-    /// Whether the issuer's signature holds.
+    /// Returns `true` if the issuer's signature is valid.
     #[must_use]
     pub fn is_signed(&self, verify: Verify) -> bool {
         verify(&self.issuer, &self.signed_part(), &self.signature)
     }
 
-    /// Whether the holder of this certificate may have issued the other one: it is the key that signed it, it may admit, and
-    /// it gave no more than it has.
+    /// Returns `true` if this certificate's subject is the issuer of `other`, is allowed to admit
+    /// nodes, and has at least the role that `other` grants.
     #[must_use]
     pub fn may_issue(&self, other: &Self) -> bool {
         self.subject == other.issuer && self.role >= Role::Member && self.role >= other.role
     }
 }
 
-/// Checks a chain, leaf first: each certificate is signed by the next one's subject, which may admit, and the last by the
-/// key whose hash is the cluster's id. Returns the leaf.
+/// Verifies a certificate chain (leaf first) and returns the leaf.
+///
+/// Each certificate must be signed by the subject of the next one, which must be allowed to issue
+/// it. The last must be signed by the cluster's root key.
 ///
 /// # Errors
 /// See [`AdmissionError`].
@@ -228,7 +212,7 @@ pub fn check_chain(chain: &[Certificate], cluster: ClusterId, verify: Verify) ->
     let leaf = chain.first().ok_or(AdmissionError::Malformed("chain"))?;
     let broken = |reason| AdmissionError::Chain { subject: leaf.node(), reason };
     if chain.len() > CHAIN_MAX {
-        return Err(broken("it is too long; let an older node admit"));
+        return Err(broken("the chain is too long; use an older node to join"));
     }
     for (at, certificate) in chain.iter().enumerate() {
         if certificate.cluster != cluster {
@@ -239,10 +223,10 @@ pub fn check_chain(chain: &[Certificate], cluster: ClusterId, verify: Verify) ->
         }
         match chain.get(at + 1) {
             Some(next) if next.subject != certificate.issuer => return Err(broken("a link is missing")),
-            Some(next) if !next.may_issue(certificate) => return Err(broken("an issuer may not admit")),
+            Some(next) if !next.may_issue(certificate) => return Err(broken("an issuer lacks the required role")),
             Some(_) => {}
             None if ClusterId::of_root(&certificate.issuer) != cluster => {
-                return Err(broken("its end is not the root"));
+                return Err(broken("the last certificate is not signed by the root"));
             }
             None => {}
         }
@@ -250,18 +234,18 @@ pub fn check_chain(chain: &[Certificate], cluster: ClusterId, verify: Verify) ->
     Ok(leaf)
 }
 
-/// That `subject` is out for ever.
+/// A signed statement that permanently removes `subject` from the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Revocation {
-    /// Of which cluster.
     pub cluster: ClusterId,
-    /// Who is out.
+    /// The removed node.
     pub subject: NodeId,
-    /// The public key that says so: a member's that may admit, or the subject's own.
+    /// The signer's public key: that of a member allowed to admit nodes, or the subject's own.
     pub issuer: [u8; 32],
-    /// Whether the subject left by itself, or was away for too long: what it made stays good.
+    /// `true` if the node left voluntarily or was absent too long, as opposed to being evicted. The
+    /// tokens it created then remain valid.
     pub left: bool,
-    /// When, by the issuer's clock.
+    /// Revocation time in Unix milliseconds, by the issuer's clock.
     pub at_ms: u64,
     /// The issuer's signature.
     pub signature: [u8; 64],
@@ -288,7 +272,7 @@ impl Revocation {
         out
     }
 
-    /// The revocation as bytes.
+    /// Encodes the revocation.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = self.signed_part();
@@ -296,7 +280,7 @@ impl Revocation {
         out
     }
 
-    /// Reads a revocation; its signature is not checked yet.
+    /// Parses a revocation without verifying its signature.
     ///
     /// # Errors
     /// [`AdmissionError::Malformed`].
@@ -318,34 +302,33 @@ impl Revocation {
         read().ok_or(AdmissionError::Malformed("revocation"))
     }
 
-    /// Whether the signature holds.
+    /// Returns `true` if the issuer's signature is valid.
     #[must_use]
     pub fn is_signed(&self, verify: Verify) -> bool {
         verify(&self.issuer, &self.signed_part(), &self.signature)
     }
 }
 
-/// What lets a machine in: shown once, as text. Format `token/1`.
+/// A join token (format `token/1`). It is printed once, when it is created.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     /// BLAKE3 hash of the root's public key; its first half is the cluster's id.
     pub root_hash: [u8; 32],
-    /// Which token.
     pub id: u64,
-    /// What the joiner proves to know.
+    /// The secret that the joining node must prove it knows.
     pub secret: [u8; 16],
-    /// When it stops working (ms since 1970); 0 for never.
+    /// Expiry time in Unix milliseconds; 0 means never.
     pub expires_ms: u64,
-    /// How often it works; 0 without limit.
+    /// Maximum number of uses; 0 means unlimited.
     pub uses: u32,
-    /// What the joiner may do.
+    /// The role granted to the joining node.
     pub role: Role,
-    /// Where members listen, as multiaddresses.
+    /// Multiaddresses of members to contact.
     pub addresses: Vec<String>,
 }
 
 impl std::fmt::Debug for Token {
-    /// Leaves out the secret, which lets any machine in.
+    /// Omits the secret, because anyone who sees it could join the cluster.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { root_hash, id, secret: _, expires_ms, uses, role, addresses } = self;
         f.debug_struct("Token")
@@ -360,13 +343,13 @@ impl std::fmt::Debug for Token {
 }
 
 impl Token {
-    /// The cluster it is for.
+    /// Returns the id of the cluster that this token joins.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         ClusterId(u128::from_be_bytes(self.root_hash[..16].try_into().expect("sixteen of 32 bytes")))
     }
 
-    /// The token as text: `shoal1`, then hex with a check sum.
+    /// Encodes the token as `shoal1` followed by the hex payload and checksum.
     #[must_use]
     pub fn to_text(&self) -> String {
         let mut bytes = postcard::to_allocvec(self).expect("a token is plain data");
@@ -375,7 +358,7 @@ impl Token {
         format!("{TOKEN_HEAD}{}", hex::encode(bytes))
     }
 
-    /// Reads a token, with an optional `@HOST:PORT` that is put in front of its addresses.
+    /// Parses a token. An optional `@HOST:PORT` suffix becomes the first address to contact.
     ///
     /// # Errors
     /// [`AdmissionError::Malformed`].
@@ -400,7 +383,8 @@ impl Token {
     }
 }
 
-/// The key that a token's secret makes. Members keep its public half: that checks a proof and admits nobody.
+/// Derives a key pair from a token's secret. Members store only the public key, which can verify a
+/// proof but not create one.
 #[must_use]
 pub fn token_key(secret: &[u8; 16]) -> ed25519::Keypair {
     let seed = blake3::derive_key("shoal 2026 admission token key", secret);
@@ -408,20 +392,18 @@ pub fn token_key(secret: &[u8; 16]) -> ed25519::Keypair {
     ed25519::Keypair::from(secret)
 }
 
-/// What is proved: that the holder of `joiner`'s key knows the secret, to the holder of `admitter`'s key, now.
+/// The data that a joining node signs to prove it knows a token's secret. The keys bind the proof
+/// to one pair of nodes, and the nonces prevent replay.
 #[derive(Debug, Clone, Copy)]
 pub struct Challenge {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The token.
+    /// The token's id.
     pub token: u64,
-    /// The key the admitter's end of the Noise handshake saw.
+    /// The joining node's public key, as authenticated by the Noise handshake.
     pub joiner: [u8; 32],
-    /// The key the joiner's end of the Noise handshake saw.
+    /// The admitting node's public key, as authenticated by the Noise handshake.
     pub admitter: [u8; 32],
-    /// The joiner's random number.
     pub joiner_nonce: [u8; 16],
-    /// The admitter's random number.
     pub admitter_nonce: [u8; 16],
 }
 
@@ -434,21 +416,24 @@ impl Challenge {
         *hasher.finalize().as_bytes()
     }
 
-    /// The proof by the key of a token's secret.
+    /// Signs the challenge with the key from [`token_key`].
     #[must_use]
     pub fn proof(&self, key: &ed25519::Keypair) -> Vec<u8> {
         key.sign(&self.signed())
     }
 
-    /// Whether a proof is right, by the public key in the token's row.
+    /// Verifies `proof` against the public key stored in the token's row.
     #[must_use]
     pub fn is_proof(&self, public: &[u8; 32], proof: &[u8]) -> bool {
         proof.try_into().is_ok_and(|proof: &[u8; 64]| verify_ed25519(public, &self.signed(), proof))
     }
 }
 
-/// Whether another member may admit although this one refused with these words: it may only read itself, was evicted, or has not
-/// heard of the token yet. What is spent, expired or revoked is so for all, also for those who have not heard of it.
+/// Returns `true` if a rejection is specific to the member that sent it, so that trying another
+/// member may succeed.
+///
+/// That member may be a reader, be evicted, or not have received the token yet. A spent, expired or
+/// revoked token is final. The matched phrases travel between nodes and must not change.
 #[must_use]
 pub fn is_of_one_member(refusal: &str) -> bool {
     ["may not admit others", "admits nobody any more", "is not known or was", "is too long; join through"]
@@ -456,36 +441,37 @@ pub fn is_of_one_member(refusal: &str) -> bool {
         .any(|words| refusal.contains(words))
 }
 
-/// Behind a token's id: the key of the row that revokes it. It has the form of the token's own.
+/// Suffix appended to a token's id to form the key of its revocation row. That row's body is also a
+/// [`TokenRow`].
 pub const REVOKED_SUFFIX: &str = ".revoked";
 
-/// A token as the row of the table `token` keeps it.
+/// A join token as stored in the `token` table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TokenRow {
-    /// What the joiner may do.
+    /// The role granted to the joining node.
     pub role: Role,
-    /// When it stops working; 0 for never.
+    /// Expiry time in Unix milliseconds; 0 means never.
     pub expires_ms: u64,
-    /// How often it works; 0 without limit.
+    /// Maximum number of uses; 0 means unlimited.
     pub uses: u32,
-    /// How often it has worked.
+    /// Number of times the token has been used.
     pub used: u32,
-    /// Whether it was revoked.
+    /// True if the token was revoked.
     pub revoked: bool,
-    /// Who made it.
+    /// The node that created the token.
     pub issuer: NodeId,
-    /// The public half of [`token_key`], as hex.
+    /// The public key from [`token_key`], as hex.
     pub key: String,
-    /// Fields of newer builds.
+    /// Unknown fields written by newer versions, preserved on rewrite.
     #[serde(flatten)]
     pub other: serde_json::Map<String, serde_json::Value>,
 }
 
 impl TokenRow {
-    /// Whether the token still works.
+    /// Checks that the token is still usable.
     ///
     /// # Errors
-    /// Which of its ends it has reached.
+    /// Fails if the token is revoked, expired or used up.
     pub fn check(&self, now_ms: u64) -> Result<(), AdmissionError> {
         if self.revoked {
             Err(AdmissionError::RevokedToken)
@@ -504,7 +490,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_ends_a_token_ends_it_for_all_and_what_ails_one_member_does_not() {
+    fn only_member_specific_rejections_allow_trying_another_member() {
         for (error, of_one) in [
             (AdmissionError::UnknownToken, true),
             (AdmissionError::MayNotAdmit(NodeId(1)), true),
@@ -532,7 +518,7 @@ mod tests {
         assert_eq!(Certificate::from_bytes(&two.to_bytes()).unwrap(), two);
         let chain = [two.clone(), one.clone()];
         assert_eq!(check_chain(&chain, cluster, verify_ed25519).unwrap(), &two);
-        assert!(check_chain(&chain[..1], cluster, verify_ed25519).is_err(), "the end is missing");
+        assert!(check_chain(&chain[..1], cluster, verify_ed25519).is_err(), "the root-signed certificate is missing");
         assert!(check_chain(&[], cluster, verify_ed25519).is_err());
         let other = ClusterId::of_root(&key(9).public().to_bytes());
         assert!(matches!(check_chain(&chain, other, verify_ed25519), Err(AdmissionError::ForeignCluster { .. })));
@@ -547,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_is_worth_nothing_on_another_connection() {
+    fn a_proof_is_invalid_on_another_connection() {
         let challenge = Challenge {
             cluster: ClusterId(1),
             token: 2,
@@ -562,14 +548,14 @@ mod tests {
         assert!(!challenge.is_proof(&token_key(&[8; 16]).public().to_bytes(), &proof));
         assert!(!Challenge { admitter: [9; 32], ..challenge }.is_proof(&public, &proof), "relayed by another key");
         assert!(!Challenge { admitter_nonce: [0; 16], ..challenge }.is_proof(&public, &proof), "replayed");
-        // Whoever reads the row holds the public half, and can prove nothing with it.
+        // The public key stored in the row must not be enough to forge a proof.
         let seed = ed25519::SecretKey::try_from_bytes(public).unwrap();
         let forged = challenge.proof(&ed25519::Keypair::from(seed));
         assert!(!challenge.is_proof(&public, &forged) && !challenge.is_proof(&public, &public));
     }
 
     #[test]
-    fn a_token_reads_back_and_a_mistyped_one_does_not() {
+    fn a_token_round_trips_and_a_typo_is_detected() {
         let token = Token {
             root_hash: [1; 32],
             id: 2,
@@ -609,7 +595,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_ends_by_time_by_use_and_by_word() {
+    fn expired_spent_and_revoked_tokens_are_rejected() {
         let row = TokenRow {
             role: Role::Member,
             expires_ms: 100,
@@ -638,7 +624,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_bytes_and_no_text_panic(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..200), text in ".{0,80}") {
+        fn parsing_arbitrary_input_never_panics(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..200), text in ".{0,80}") {
             let _ = (Certificate::from_bytes(&bytes), Revocation::from_bytes(&bytes));
             for length in [CERTIFICATE_LEN, REVOCATION_LEN] {
                 let mut sized = bytes.clone();

@@ -1,13 +1,13 @@
-//! Backup documents: every live shared row as JSON. In: packed rows or a document. Out: a document or rows.
+//! Encodes and parses backups. A backup is a JSON document with the live shared rows.
 
 use crate::error::Error;
 use crate::id::ClusterId;
 use crate::table::row::Version;
 use crate::table::{Row, Table, codec};
 
-/// Format of a backup document.
+/// Format version of a backup document.
 pub(crate) const BACKUP_FORMAT: u32 = 1;
-/// Tables a backup leaves out: they belong to this cluster's members, not to its users.
+/// Tables excluded from backups, because they hold cluster-specific state and not user data.
 pub(crate) const NOT_BACKED_UP: [Table; 5] =
     [Table::CERTIFICATE, Table::REVOKED, Table::TOKEN, Table::CONFLICT, Table::API_TOKEN];
 #[derive(serde::Serialize, serde::Deserialize)]
@@ -21,13 +21,13 @@ pub(crate) fn refused(reason: impl Into<String>) -> Error {
     Error::Refused { key: "backup".into(), reason: reason.into() }
 }
 
-/// The document of packed rows.
+/// Builds a backup document from encoded rows.
 pub(crate) fn document(cluster: ClusterId, rows: &[Vec<u8>]) -> Vec<u8> {
     let backup = Backup { format: BACKUP_FORMAT, cluster, rows: rows.iter().map(hex::encode).collect() };
     serde_json::to_vec(&backup).expect("plain data with text keys")
 }
 
-/// The rows of a document. All are read before the first is written: half a restore helps nobody.
+/// Parses and validates all rows of a backup, so that a bad one cannot cause a partial restore.
 pub(crate) fn read(document: &[u8]) -> Result<Vec<Row>, Error> {
     let backup: Backup = serde_json::from_slice(document).map_err(|error| refused(format!("not a backup: {error}")))?;
     if backup.format != BACKUP_FORMAT {
@@ -36,9 +36,9 @@ pub(crate) fn read(document: &[u8]) -> Result<Vec<Row>, Error> {
     let mut rows = Vec::with_capacity(backup.rows.len());
     for text in &backup.rows {
         let row = hex::decode(text).ok().and_then(|bytes| codec::decode(&bytes).ok());
-        let row = row.ok_or_else(|| refused("a row of it cannot be read"))?;
+        let row = row.ok_or_else(|| refused("the backup contains a malformed row"))?;
         if row.deleted || matches!(row.version, Version::Owned { .. }) || NOT_BACKED_UP.contains(&row.key.table) {
-            return Err(refused(format!("{} does not belong into a backup", row.key)));
+            return Err(refused(format!("{} does not belong in a backup", row.key)));
         }
         rows.push(row);
     }
@@ -52,7 +52,7 @@ mod tests {
     use crate::table::{Body, Key};
 
     #[test]
-    fn a_document_reads_back_and_what_does_not_belong_into_one_is_refused() {
+    fn a_backup_round_trips_and_invalid_backups_are_rejected() {
         let row = |key: Key, deleted| Row {
             key,
             version: Version::Shared { generation: 1, time_ms: 1, writer: NodeId(1), id: 2, ancestors: Vec::new() },

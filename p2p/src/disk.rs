@@ -1,5 +1,4 @@
-//! The mesh's folder: identity, cluster, table. In: what to keep. Out: what was kept. The only place of the crate that
-//! touches files.
+//! The mesh's state directory, which holds the node's key, its membership file and the table.
 
 pub mod store;
 
@@ -13,18 +12,17 @@ use serde::{Deserialize, Serialize};
 use crate::error::Error;
 use crate::id::{ClusterId, NodeId};
 
-/// Format of [`ClusterFile`].
+/// Format version of [`ClusterFile`].
 pub const CLUSTER_FORMAT: u32 = 1;
 const IDENTITY_HEAD: &str = "shoal-identity/1";
-/// Both small files are bounded before they are read.
+/// Maximum size in bytes of `identity.key` and `cluster.json`, checked before reading.
 const FILE_MAX: u64 = 256 * 1024;
 
-/// What a node remembers of its membership: `cluster.json`.
+/// The contents of `cluster.json`, which records this node's cluster membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterFile {
-    /// [`CLUSTER_FORMAT`].
+    /// Format version; see [`CLUSTER_FORMAT`].
     pub format: u32,
-    /// The cluster.
     pub cluster: ClusterId,
     /// BLAKE3 hash of the root's public key, as hex.
     pub root_hash: String,
@@ -32,15 +30,16 @@ pub struct ClusterFile {
     pub chain: Vec<String>,
     /// Addresses to try when no member can be reached.
     pub bootstrap: Vec<String>,
-    /// For how long members had been down when this node ended, in ms of its own running time.
+    /// Downtime of each absent member as of this node's last shutdown, in milliseconds. Only time
+    /// during which this node was running counts.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub away: BTreeMap<NodeId, u64>,
-    /// Fields of newer builds.
+    /// Unknown fields written by newer versions, preserved on rewrite.
     #[serde(flatten)]
     pub other: serde_json::Map<String, serde_json::Value>,
 }
 
-/// The folder of one node.
+/// The state directory of one node.
 #[derive(Debug, Clone)]
 pub struct Folder {
     dir: PathBuf,
@@ -51,7 +50,7 @@ fn failed(step: &'static str, path: &Path, error: impl std::fmt::Display) -> Err
 }
 
 impl Folder {
-    /// Opens the folder, making it (0700) when it is not there.
+    /// Opens the directory, creating it with mode 0700 if needed.
     ///
     /// # Errors
     /// [`Error::Disk`].
@@ -61,11 +60,11 @@ impl Folder {
             .recursive(true)
             .mode(0o700)
             .create(dir)
-            .map_err(|error| failed("make folder", dir, error))?;
+            .map_err(|error| failed("create directory", dir, error))?;
         Ok(Self { dir: dir.to_owned() })
     }
 
-    /// Where the table is kept.
+    /// Returns the path of the table's database file.
     #[must_use]
     pub fn table(&self) -> PathBuf {
         self.dir.join("table.redb")
@@ -82,16 +81,18 @@ impl Folder {
         std::fs::read_to_string(&path).map(Some).map_err(|error| failed("read", &path, error))
     }
 
-    /// Replaces a file that only its owner may read. A power cut leaves the old file or the new one.
+    /// Atomically and durably replaces a file, making it readable only by its owner.
     fn write(&self, name: &str, text: &str) -> Result<(), Error> {
         let path = self.dir.join(name);
         replace_private(&path, text.as_bytes(), Durable::Named).map_err(|error| failed("write", &path, error))
     }
 
-    /// This node's key, made from `fresh` at the first start and kept readable for its owner only.
+    /// Loads this node's key. On first start, generates it with `fresh` and stores it with mode
+    /// 0600.
     ///
     /// # Errors
-    /// [`Error::Disk`], also when the file is no key or others may read it.
+    /// Returns [`Error::Disk`] on I/O errors, or if the file is invalid or accessible to other
+    /// users.
     pub fn identity(&self, fresh: impl FnOnce() -> ed25519::Keypair) -> Result<ed25519::Keypair, Error> {
         use std::os::unix::fs::PermissionsExt as _;
         let path = self.dir.join("identity.key");
@@ -104,7 +105,7 @@ impl Folder {
                     format!("others may read it (mode {:o}); run: chmod 600", mode & 0o777),
                 ));
             }
-            let bad = || failed("read", &path, "it is no identity of this program; move it away to get a new one");
+            let bad = || failed("read", &path, "not a valid identity key; move the file away to generate a new key");
             let hex = text.strip_prefix(IDENTITY_HEAD).ok_or_else(bad)?.trim();
             let bytes: [u8; 32] = hex::decode(hex).ok().and_then(|bytes| bytes.try_into().ok()).ok_or_else(bad)?;
             let secret = ed25519::SecretKey::try_from_bytes(bytes).map_err(|_| bad())?;
@@ -115,7 +116,7 @@ impl Folder {
         Ok(pair)
     }
 
-    /// The membership, if there is one.
+    /// Reads `cluster.json`, or returns `None` if it does not exist.
     ///
     /// # Errors
     /// [`Error::Disk`].
@@ -129,7 +130,7 @@ impl Folder {
         Ok(Some(file))
     }
 
-    /// Keeps the membership.
+    /// Writes `cluster.json`.
     ///
     /// # Errors
     /// [`Error::Disk`].
@@ -137,14 +138,14 @@ impl Folder {
         self.write("cluster.json", &serde_json::to_string_pretty(file).expect("plain data with text keys"))
     }
 
-    /// Whether a node has the table open, whichever socket it answers on: redb locks the file.
+    /// Returns `true` if a running node holds redb's lock on the table file.
     #[must_use]
     pub fn is_in_use(&self) -> bool {
         let table = std::fs::File::open(self.table());
         table.is_ok_and(|table| matches!(table.try_lock(), Err(std::fs::TryLockError::WouldBlock)))
     }
 
-    /// Forgets the membership, the table and the identity: the next start is a new node.
+    /// Deletes the membership file, the table and the key. The next start creates a new node.
     ///
     /// # Errors
     /// [`Error::Disk`].
@@ -172,7 +173,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let folder = Folder::open(&dir.path().join("mesh")).unwrap();
         let first = folder.identity(ed25519::Keypair::generate).unwrap();
-        let again = folder.identity(|| panic!("it is there")).unwrap();
+        let again = folder.identity(|| panic!("the key already exists")).unwrap();
         assert_eq!(first.public().to_bytes(), again.public().to_bytes());
         let path = dir.path().join("mesh/identity.key");
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
@@ -181,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_membership_of_a_newer_build_keeps_its_fields_and_a_newer_format_is_refused() {
+    fn cluster_file_keeps_unknown_fields_and_rejects_a_newer_format() {
         let dir = tempfile::tempdir().unwrap();
         let folder = Folder::open(dir.path()).unwrap();
         assert_eq!(folder.cluster().unwrap(), None);

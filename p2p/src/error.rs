@@ -5,63 +5,41 @@ use crate::id::NodeId;
 /// Failure of a request to the mesh.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The task has ended: the node is shutting down.
+    /// The mesh task has exited because the node is shutting down.
     #[error("the mesh of this node has stopped")]
     Stopped,
     /// The key, the body or the table is not acceptable.
     #[error("write {key}: {reason}")]
-    Refused {
-        /// Key of the row.
-        key: String,
-        /// Cause.
-        reason: String,
-    },
+    Refused { key: String, reason: String },
     /// The row changed after the caller had read it.
-    #[error("write {key}: somebody changed it meanwhile; look again and repeat")]
-    Changed {
-        /// Key of the row.
-        key: String,
-    },
+    #[error("write {key}: it was changed concurrently; read it again and retry")]
+    Changed { key: String },
     /// The node is not known or not a member.
     #[error("node {node}: {reason}")]
     Node {
         /// Name or id of the node.
         node: String,
-        /// Cause.
         reason: String,
     },
     /// A peer could not be called, or did not answer.
     #[error("call {protocol} at {peer}: {reason}")]
-    Call {
-        /// Whom.
-        peer: NodeId,
-        /// Name of the protocol.
-        protocol: String,
-        /// Cause.
-        reason: String,
-    },
-    /// A peer answered that it does not do what it was asked to.
+    Call { peer: NodeId, protocol: String, reason: String },
+    /// The peer received the request and rejected it.
     #[error("call {protocol} at {peer}: {reason}")]
     Declined {
-        /// Whom.
         peer: NodeId,
-        /// Name of the protocol.
         protocol: String,
-        /// The peer's words.
+        /// The peer's error message.
         reason: String,
     },
-    /// A token could not be made, read or used.
+    /// A token could not be created, parsed or used.
     #[error("token: {reason}")]
-    Token {
-        /// Cause, and advice.
-        reason: String,
-    },
+    Token { reason: String },
     /// A file of the mesh could not be read or written.
     #[error("{step} {path}: {reason}")]
     Disk {
         /// Step that failed.
         step: &'static str,
-        /// On which file.
         path: String,
         /// Error of the operating system.
         reason: String,
@@ -74,16 +52,16 @@ pub enum Error {
     NoConflict(String),
 }
 
-/// Answer of a protocol's handler to a caller whose request it does not carry out. Every error
-/// converts into it, so that handlers use `?`.
+/// The error that a protocol handler returns to reject a request. Any error converts into it, so
+/// handlers can use `?`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// Words for the caller.
+    /// The error message sent to the caller.
     pub reason: String,
 }
 
 impl Refusal {
-    /// Refuses with these words.
+    /// Creates a refusal with the given message.
     pub fn new(reason: impl Into<String>) -> Self {
         Self { reason: reason.into() }
     }

@@ -1,4 +1,4 @@
-//! Names of nodes and clusters. In: public keys. Out: short ids. Never touches a key's secret half.
+//! Node and cluster ids, derived from public keys.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -7,30 +7,32 @@ use std::str::FromStr;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A node of the mesh: the first eight bytes of the BLAKE3 hash of its Ed25519 public key, shown as 16 hex digits.
+/// A node id: the first eight bytes of the BLAKE3 hash of the node's Ed25519 public key, shown as
+/// 16 hex digits.
 ///
 /// The full key is in the node's certificate; admission refuses a second key with the same id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct NodeId(pub u64);
 
-/// A cluster: the first sixteen bytes of the BLAKE3 hash of its root public key, shown as 32 hex digits.
+/// A cluster id: the first sixteen bytes of the BLAKE3 hash of the root public key, shown as 32 hex
+/// digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ClusterId(pub u128);
 
-/// Text that is not an id: not hex, or of the wrong length.
+/// An error from parsing an id that is not hex or has the wrong length.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("read {what} {text:?}: it must be {digits} hex digits")]
+#[error("invalid {what} {text:?}: it must be {digits} hex digits")]
 pub struct IdError {
-    /// What was being read.
+    /// The kind of id: "node id" or "cluster id".
     pub what: &'static str,
-    /// The text as given, cut at 64 characters.
+    /// The input, truncated to 64 characters.
     pub text: String,
-    /// How many digits it must have.
+    /// The expected number of hex digits.
     pub digits: usize,
 }
 
 impl NodeId {
-    /// The id of the node that holds this Ed25519 public key.
+    /// Derives the node id from an Ed25519 public key.
     #[must_use]
     pub fn of_key(public: &[u8; 32]) -> Self {
         let hash = blake3::hash(public);
@@ -39,7 +41,7 @@ impl NodeId {
 }
 
 impl ClusterId {
-    /// The id of the cluster whose root has this Ed25519 public key.
+    /// Derives the cluster id from the root's Ed25519 public key.
     #[must_use]
     pub fn of_root(public: &[u8; 32]) -> Self {
         let hash = blake3::hash(public);
@@ -160,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_reads_back_from_its_text_and_nothing_else_does() {
+    fn ids_round_trip_and_invalid_text_is_rejected() {
         let id = NodeId::of_key(&[7; 32]);
         assert_eq!(id.to_string().parse::<NodeId>().unwrap(), id);
         for bad in ["", "xyz", "+123456789abcdef", "0123456789abcdef0", "0123456789abcdeé"] {

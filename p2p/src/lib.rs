@@ -1,7 +1,8 @@
-//! Peers: identity, admission, membership, replicated table, content exchange.
+//! The peer-to-peer layer: identity, admission, membership, a replicated table and peer calls.
 //!
-//! Pure cores (`table`, `membership`, `broadcast`, `sync`, `admission`, `node`) take time, seeds and ids as arguments
-//! and answer with outputs; `mesh`, `swarm` and `disk` are the only places that touch sockets, clocks and files.
+//! The modules `table`, `membership`, `sync`, `admission` and `node` do no I/O. They take the time
+//! and random seeds as arguments and return outputs. `mesh`, `swarm` and `disk` connect them to
+//! sockets, clocks and files.
 
 pub mod address;
 pub mod admission;

@@ -1,4 +1,5 @@
-//! Who is in the cluster and who answers. In: heartbeats, verdict rows, time. Out: members with their liveness.
+//! Cluster membership and failure detection. A member's liveness is derived from the verdicts of
+//! the nodes that monitor its heartbeats (its observers).
 
 pub mod ring;
 pub mod view;
@@ -8,17 +9,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
 
-/// What this node believes of a member.
+/// The liveness of a member, as seen by this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Liveness {
-    /// It answers its observers.
+    /// The member responds to the nodes that monitor it (its observers).
     Alive,
-    /// At least one observer misses it: route no new traffic to it.
+    /// At least one observer cannot reach the member. It should get no new traffic.
     Suspect,
-    /// Three of its four observers (or all live ones) miss it: replace it after `lost_after`.
+    /// Three of the member's four observers, or all live ones, cannot reach it. Its instances are
+    /// replaced after `lost_after`.
     Down,
-    /// It left or was evicted and will not come back under this key.
+    /// The member left or was evicted and cannot rejoin with the same key.
     Left,
 }
 
@@ -33,13 +35,13 @@ impl std::fmt::Display for Liveness {
     }
 }
 
-/// What a node may do, written into its certificate.
+/// A node's permissions, recorded in its certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Reads the table, writes no shared row, admits nobody.
+    /// May read the table, but not write shared rows or admit nodes.
     Reader,
-    /// Writes, places, admits, evicts and revokes.
+    /// May write rows, place replicas, admit and evict nodes, and revoke tokens.
     #[default]
     Member,
     /// A member that may also admit operators.
@@ -59,40 +61,42 @@ impl std::fmt::Display for Role {
 /// One member as this node sees it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Member {
-    /// Its id.
+    /// The node id.
     pub id: NodeId,
-    /// Its name, unique by convention, not by force.
+    /// The node name. Uniqueness is not guaranteed.
     pub name: String,
-    /// Whether it took that name lately.
+    /// True if the member started using this name recently.
     #[serde(default)]
     pub name_is_new: bool,
-    /// Its site.
+    /// The site that the member belongs to.
     pub site: String,
-    /// What it may do.
+    /// The member's permissions.
     pub role: Role,
-    /// What is believed of it here.
+    /// The member's liveness as seen by this node.
     pub liveness: Liveness,
-    /// Where it listens, as multiaddresses, the best first.
+    /// The member's multiaddresses, best first.
     pub addresses: Vec<String>,
-    /// Labels it was started with; operators' labels are rows of `node-policy`.
+    /// Labels that the member was started with. Labels set by operators are in the `node-policy`
+    /// table.
     pub labels: std::collections::BTreeMap<String, String>,
-    /// Counts its starts.
+    /// A counter that increases each time the member starts.
     pub epoch: u64,
-    /// The version of the program it runs.
+    /// The member's shoal version.
     pub version: String,
-    /// The feature level it speaks.
+    /// The protocol feature level that the member supports.
     pub feature_level: u16,
-    /// When it was admitted (ms since 1970 by the clock of whoever admitted it); 0 while its certificate is not known.
+    /// Admission time in Unix milliseconds, by the admitting node's clock; 0 until the member's
+    /// certificate is known.
     #[serde(default)]
     pub joined_ms: u64,
-    /// Whether this is the node that was asked.
+    /// True if this entry describes the local node.
     pub is_self: bool,
-    /// Whether a connection stands right now.
+    /// True if this node is currently connected to the member.
     pub connected: bool,
-    /// Round trip in microseconds, when measured from here.
+    /// Round-trip time from this node in microseconds, if measured.
     pub rtt_us: Option<u64>,
-    /// Its wall clock minus ours in ms, when measured from here.
+    /// The member's system clock minus this node's in milliseconds, if measured.
     pub clock_offset_ms: Option<i64>,
-    /// Since when (ms since 1970 by this node's clock) the liveness is what it is.
+    /// Time of the last liveness change in Unix milliseconds, by this node's clock.
     pub since_ms: u64,
 }

@@ -1,5 +1,7 @@
-//! The handle to the mesh: what the rest of a node calls. In: plain requests. Out: plain answers, through one bounded
-//! channel to the task that owns all state. Dropping a future of any method is safe: the request may still be carried out.
+//! [`Mesh`], the handle through which the rest of a node uses the mesh.
+//!
+//! Requests go over a bounded channel to the task that owns all state. Dropping a method's future
+//! is safe, but the request may still be carried out.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -20,25 +22,25 @@ use crate::membership::{Liveness, Member, Role};
 use crate::supervisor::Exit;
 use crate::table::{Body, Key, Row, Table};
 
-/// The sockets that addresses of members lead to, names resolved; ways through relays are left out.
+/// Resolves member addresses to socket addresses, skipping relayed ones.
 pub async fn sockets(addresses: &[String]) -> Vec<std::net::SocketAddr> {
     crate::address::resolve(addresses).await.iter().filter_map(crate::address::socket).collect()
 }
 
-/// Requests that wait for the task; more make callers wait, which is the backpressure.
+/// Capacity of the mesh task's request queue. Callers wait while it is full.
 pub const COMMANDS_MAX: usize = 256;
-/// Changes a watcher may lag behind before it is told [`Change::Lagged`] and must read the table anew.
+/// Maximum number of changes queued for a watcher. A slower watcher gets [`Change::Lagged`].
 pub const WATCH_LAG_MAX: usize = 4096;
-/// Largest request or answer of [`Mesh::call`] in bytes; bulk goes through [`Mesh::open`].
+/// Maximum size in bytes of a [`Mesh::call`] request or response. Use [`Mesh::open`] for more.
 pub const CALL_MAX: usize = 4 * 1024 * 1024;
 
-/// What the node should be when it starts.
+/// Selects whether a starting node creates, resumes or joins a cluster.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub enum Intent {
-    /// Carry on with what is on disk; make a new cluster when there is nothing.
+    /// Resume from the state on disk, or create a cluster if there is none.
     #[default]
     ResumeOrCreate,
-    /// Carry on with what is on disk; an error when there is nothing.
+    /// Resume from the state on disk, or fail if there is none.
     Resume,
     /// Join with this token (`shoal1…`, optionally `@HOST:PORT`). A node that is already a member
     /// of the token's cluster keeps its membership, and also looks for the others at the token's
@@ -47,7 +49,7 @@ pub enum Intent {
 }
 
 impl std::fmt::Debug for Intent {
-    /// Leaves out the token, which lets any machine in.
+    /// Omits the token, because anyone who sees it could join the cluster.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::ResumeOrCreate => "ResumeOrCreate",
@@ -57,171 +59,171 @@ impl std::fmt::Debug for Intent {
     }
 }
 
-/// How to start.
+/// Settings for starting the mesh.
 #[derive(Debug, Clone, Default)]
 pub struct Config {
-    /// The folder that is this node's alone: identity, membership, table.
+    /// The directory for this node's key, membership file and table. It must not be shared.
     pub dir: PathBuf,
-    /// Its name; the host's name if empty is the caller's choice to fill in.
+    /// The node name. Defaulting to the host name is up to the caller.
     pub name: String,
-    /// Its site; `default` if empty.
+    /// The node's site; `default` if empty.
     pub site: String,
-    /// Labels it starts with.
+    /// The node's initial labels.
     pub labels: BTreeMap<String, String>,
-    /// Where to listen: `HOST:PORT` or multiaddresses; default `0.0.0.0:4700`. Port 0 picks one.
+    /// Listen addresses, as `HOST:PORT` or multiaddresses. Defaults to `0.0.0.0:4700`. Port 0 picks
+    /// a free port.
     pub listen: Vec<String>,
-    /// What to tell others to dial, when that differs from where it listens.
+    /// Addresses that peers should dial, if different from the listen addresses.
     pub advertise: Vec<String>,
-    /// Evicts members that have been down for so long without a break; nobody when absent.
+    /// Evict members that have been down continuously for this long. `None` disables this.
     pub forget_after: Option<std::time::Duration>,
-    /// What to do about the cluster.
     pub intent: Intent,
     /// The program's version, shown to others.
     pub version: String,
 }
 
-/// The answer to a write.
+/// The result of a successful write.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Written {
-    /// The row as it now stands.
+    /// The row as written.
     pub row: Row,
-    /// How safe it is.
     pub durability: Durability,
 }
 
-/// One thing a watcher of a table learns.
+/// A notification sent to the watchers of a table.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Change {
     /// A row was written or replaced; deleted rows come as tombstones.
     Row(Row),
-    /// An evicted node's row or an expired tombstone is gone without a successor.
+    /// A row was removed without a tombstone: its owner was evicted, or it was an expired
+    /// tombstone.
     Gone(Key),
-    /// The watcher was too slow and missed some: read the table anew.
+    /// The watcher fell behind and missed changes. It must read the table again.
     Lagged,
 }
 
-/// A change of what is believed about a member.
+/// A change in a member's liveness.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct MemberChange {
-    /// Who.
     pub id: NodeId,
-    /// What is believed now.
+    /// The new liveness.
     pub liveness: Liveness,
-    /// How often it had started by then.
+    /// The member's epoch (start counter) at the time of the change.
     pub epoch: u64,
     /// Milliseconds since 1970 by this node's clock.
     pub at_ms: u64,
 }
 
-/// A wish for an admission token.
+/// Options for creating a join token.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TokenWish {
-    /// What the joiner may do.
+pub struct TokenOptions {
+    /// The role granted to the joining node.
     pub role: Role,
-    /// How long it works, in ms from now; `None` for ever.
+    /// Lifetime in milliseconds; `None` means no expiry.
     pub ttl_ms: Option<u64>,
-    /// How often it works; `None` without limit.
+    /// Maximum number of uses; `None` means unlimited.
     pub uses: Option<u32>,
 }
 
-/// Who asked for a mutation, for the audit rows.
+/// The originator of a change, as recorded in the audit log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Default)]
 pub struct Actor {
-    /// Who: a user's name, a certificate's id.
+    /// A user name or certificate id.
     pub who: String,
-    /// From where: `unix`, an address.
+    /// The request's origin: `unix` or a network address.
     pub from: String,
 }
 
-/// What `mesh status` shows.
+/// The state of this node's mesh, as shown by `mesh status`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Status {
-    /// This node.
+    /// This node's id.
     pub id: NodeId,
-    /// Its name as addresses through a relay need it: `/p2p/PEER/p2p-circuit`.
+    /// This node's libp2p peer id, as used in relay addresses (`/p2p/PEER/p2p-circuit`).
     #[serde(default)]
     pub peer: String,
-    /// Its name.
+    /// This node's name.
     pub name: String,
-    /// Its site.
+    /// This node's site.
     pub site: String,
-    /// Its cluster.
+    /// The cluster id.
     pub cluster: ClusterId,
-    /// How often it has started.
+    /// A counter that increases each time this node starts.
     pub epoch: u64,
-    /// Where it listens.
+    /// The addresses that this node listens on.
     pub listening: Vec<String>,
-    /// What it tells others to dial.
+    /// The addresses advertised to peers.
     pub addresses: Vec<String>,
-    /// Members by liveness: alive, suspect, down.
+    /// Number of members that are alive.
     pub alive: usize,
-    /// Suspected members.
+    /// Number of members that are suspect.
     pub suspect: usize,
-    /// Members that are down.
+    /// Number of members that are down.
     pub down: usize,
-    /// Standing connections to members.
+    /// Number of open connections to members.
     pub connections: usize,
-    /// Rows held, tombstones included.
+    /// Number of rows, including tombstones.
     pub rows: usize,
-    /// Tombstones among them.
+    /// Number of tombstones.
     pub tombstones: usize,
     /// Digest of every row that takes part in repair: equal on converged nodes.
     pub root: String,
     /// The lowest feature level of the members.
     pub feature_level: u16,
-    /// Rows that cannot be understood, with the reason, at most a few hundred.
+    /// Keys of rows that could not be parsed, each with the reason. Limited to a few hundred.
     pub quarantined: Vec<(String, String)>,
-    /// What an operator should look at, newest last.
+    /// Conditions that need an operator's attention, newest last.
     pub alarms: Vec<Alarm>,
-    /// Why this node takes no part any more: it was evicted, or its key runs elsewhere too.
+    /// The reason this node stopped participating: it was evicted, or another machine uses its key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expelled: Option<String>,
     /// Counters by name, for metrics.
     pub counters: BTreeMap<String, u64>,
 }
 
-/// A concurrent writing that lost, as `mesh conflicts` shows it.
+/// A write that lost against a concurrent write, as shown by `mesh conflicts`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Conflict {
-    /// The id to show or resolve it by.
+    /// The id used to inspect or resolve the conflict.
     pub id: String,
-    /// The row it is about.
+    /// The key of the affected row.
     pub key: Key,
-    /// What lost.
+    /// The losing row.
     pub lost: Row,
-    /// What stands now, if the key still has a row.
+    /// The current row, if the key still has one.
     pub stands: Option<Row>,
 }
 
-/// How a conflict ends.
+/// A way to resolve a conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resolve {
-    /// What stands was right: forget the loser.
+    /// Keep the current row and discard the losing one.
     KeepCurrent,
-    /// The loser was right: write it over what stands.
+    /// Overwrite the current row with the losing one.
     TakeLost,
 }
 
-/// Answers calls of peers on one protocol. Takes the caller's id and request.
+/// A handler for peer calls on one protocol. It receives the caller's id and the request.
 pub type Handler =
     Arc<dyn Fn(NodeId, Vec<u8>) -> Pin<Box<dyn Future<Output = Result<Vec<u8>, Refusal>> + Send>> + Send + Sync>;
 
-/// A handle to the mesh of this node; clones share it. The task ends when the last handle is dropped or at [`Mesh::stop`].
+/// A cloneable handle to this node's mesh task. The task exits on [`Mesh::stop`] or when the last
+/// handle is dropped.
 #[derive(Debug, Clone)]
 pub struct Mesh {
     pub(crate) commands: mpsc::Sender<Command>,
     pub(crate) id: NodeId,
     pub(crate) cluster: ClusterId,
     pub(crate) joined: bool,
-    /// The mesh's end, once it has ended.
+    /// The mesh's exit result; `None` while it is running.
     pub(crate) ended: watch::Receiver<Option<Result<(), Exit>>>,
 }
 
-/// What the handle asks of the task.
+/// A request from a [`Mesh`] handle to the mesh task.
 pub(crate) enum Command {
     Put(Key, Option<Body>, Option<Actor>, oneshot::Sender<Result<Written, Error>>),
     PutIf(Key, Body, Option<Actor>, Check, oneshot::Sender<Result<Written, Error>>),
-    /// The number is the wall-clock time in milliseconds that the row's version claims.
+    /// The `u64` is the timestamp, in Unix milliseconds, to put in the row's version.
     DatedIf(Key, Body, u64, Check, oneshot::Sender<Result<Written, Error>>),
     Settle(Key, Body, Option<String>, Check, oneshot::Sender<Result<Written, Error>>),
     Get(Key, oneshot::Sender<Option<Row>>),
@@ -234,7 +236,7 @@ pub(crate) enum Command {
     Call(NodeId, String, Vec<u8>, oneshot::Sender<Result<Vec<u8>, Error>>),
     Open(NodeId, String, oneshot::Sender<Result<libp2p::Stream, Error>>),
     Serve(String, Serve, oneshot::Sender<Result<(), Error>>),
-    TokenCreate(TokenWish, Actor, oneshot::Sender<Result<String, Error>>),
+    TokenCreate(TokenOptions, Actor, oneshot::Sender<Result<String, Error>>),
     TokenRevoke(String, Actor, oneshot::Sender<Result<(), Error>>),
     Evict(NodeId, Actor, oneshot::Sender<Result<(), Error>>),
     Leave(Actor, oneshot::Sender<Result<(), Error>>),
@@ -248,10 +250,10 @@ pub(crate) enum Command {
     Stop(oneshot::Sender<()>),
 }
 
-/// Says whether what a writer decided on still stands, from rows that it looks up.
+/// The precondition of a conditional write. It receives a function for looking up rows.
 pub(crate) type Check = Box<dyn FnOnce(&dyn Fn(&Key) -> Option<Row>) -> bool + Send>;
 
-/// How a protocol is answered.
+/// The receiver of a protocol's incoming requests: a call handler or a channel of raw streams.
 pub(crate) enum Serve {
     Calls(Handler),
     Streams(mpsc::Sender<(NodeId, libp2p::Stream)>),
@@ -264,25 +266,25 @@ impl std::fmt::Debug for Command {
 }
 
 impl Mesh {
-    /// This node's id.
+    /// Returns this node's id.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.id
     }
 
-    /// This node's cluster.
+    /// Returns the cluster id.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// Whether this start has made it a member, rather than carried on as one.
+    /// Returns `true` if this node joined the cluster during this start, as opposed to resuming.
     #[must_use]
     pub fn joined(&self) -> bool {
         self.joined
     }
 
-    /// Returns `true` if the mesh's task has ended: every further request fails with [`Error::Stopped`].
+    /// Returns `true` if the mesh task has exited. Requests then fail with [`Error::Stopped`].
     #[must_use]
     pub fn has_stopped(&self) -> bool {
         self.commands.is_closed()
@@ -291,10 +293,10 @@ impl Mesh {
     /// Waits until the mesh has stopped.
     ///
     /// # Errors
-    /// The task whose exit ended the mesh, if nobody asked it to stop.
+    /// If the mesh stopped unexpectedly, returns the task exit that caused it.
     pub async fn stopped(&self) -> Result<(), Exit> {
         let mut ended = self.ended.clone();
-        // An error means that the runtime shuts down.
+        // The channel closes only when the runtime is shutting down.
         ended.wait_for(Option::is_some).await.map_or(Ok(()), |ended| ended.clone().unwrap_or(Ok(())))
     }
 
@@ -304,22 +306,27 @@ impl Mesh {
         wait.await.map_err(|_| Error::Stopped)
     }
 
-    /// Writes a row whole. Owned tables take only this node's own keys. Returns when it is on this disk and at two peers,
-    /// or on this disk alone when peers do not answer in time ([`Durability::Local`]): never before it is durable here. Hot tables return at once.
+    /// Writes or replaces a row. In owned tables, the key must belong to this node.
+    ///
+    /// Returns once the row is stored on the local disk and by two peers. If peers do not confirm
+    /// in time, the result is [`Durability::Local`]. Writes to hot (memory-only) tables return
+    /// immediately.
     ///
     /// # Errors
-    /// [`Error::Refused`] for a foreign owner, an oversize key or body, a table the cluster's feature level does not allow;
-    /// [`Error::Disk`] when this node's disk takes no more.
+    /// Returns [`Error::Refused`] if another node owns the key, the key or body is too large, or
+    /// the cluster's feature level does not allow the table. Returns [`Error::Disk`] if the local
+    /// disk fails.
     pub async fn put(&self, key: Key, body: impl Into<Body>) -> Result<Written, Error> {
         let body = body.into();
         self.ask(|answer| Command::Put(key, Some(body), None, answer)).await?
     }
 
-    /// As [`Mesh::put`], or a deletion, in two steps: returns once the write has its place among this node's writes, with what
-    /// waits for its outcome. Two writes of one caller keep their order so, however busy the node is.
+    /// Queues a write (a deletion if `body` is `None`) and returns a future for its result. Unlike
+    /// [`Mesh::put`], this lets a caller order several writes without waiting for each to complete.
     ///
     /// # Errors
-    /// [`Error::Stopped`]; all others come with the outcome.
+    /// Returns [`Error::Stopped`] if the mesh has stopped. The returned future reports other
+    /// errors.
     pub async fn begin(
         &self,
         key: Key,
@@ -330,7 +337,7 @@ impl Mesh {
         Ok(async move { wait.await.map_err(|_| Error::Stopped)? })
     }
 
-    /// As [`Mesh::put`], and leaves an audit row that names `actor`.
+    /// Like [`Mesh::put`], but also writes an audit row that names `actor`.
     ///
     /// # Errors
     /// As [`Mesh::put`].
@@ -339,11 +346,13 @@ impl Mesh {
         self.ask(|answer| Command::Put(key, Some(body), Some(actor), answer)).await?
     }
 
-    /// As [`Mesh::put`], unless `check` says that what the writer decided on no longer stands. Nothing is written between the
-    /// check, which may look rows up, and this write; `check` must be short. With an actor it leaves an audit row.
+    /// Like [`Mesh::put`], but writes only if `check` returns `true`.
+    ///
+    /// The check and the write are atomic on this node. `check` can look up rows and must be fast.
+    /// If `actor` is set, an audit row is written too.
     ///
     /// # Errors
-    /// [`Error::Changed`] when `check` says no; else as [`Mesh::put`].
+    /// Returns [`Error::Changed`] if `check` fails, and otherwise the errors of [`Mesh::put`].
     pub async fn put_if(
         &self,
         actor: Option<Actor>,
@@ -355,8 +364,8 @@ impl Mesh {
         self.ask(|answer| Command::PutIf(key, body, actor, Box::new(check), answer)).await?
     }
 
-    /// As [`Mesh::put_if`], for what a node writes of itself into a row of operators: whatever else is written or deleted at the
-    /// same time stands over it, whoever's clock is ahead.
+    /// Like [`Mesh::put_if`], but the write loses against concurrent writes and deletions
+    /// regardless of clock skew. Use it for automatic updates to rows that operators also edit.
     ///
     /// # Errors
     /// As [`Mesh::put_if`].
@@ -371,7 +380,7 @@ impl Mesh {
     }
 
     /// Writes a row as [`Mesh::put_if`] does, but the first claim wins: of two nodes that write
-    /// without knowing of each other, the one with the earlier `wall_ms` keeps the row. A
+    /// without knowing of each other, the one with the earlier `unix_ms` keeps the row. A
     /// concurrent write of an operator wins over both.
     ///
     /// # Errors
@@ -380,10 +389,10 @@ impl Mesh {
         &self,
         key: Key,
         body: impl Into<Body>,
-        wall_ms: u64,
+        unix_ms: u64,
         check: impl FnOnce(&dyn Fn(&Key) -> Option<Row>) -> bool + Send + 'static,
     ) -> Result<Written, Error> {
-        let (body, claimed) = (body.into(), crate::table::earlier_first(wall_ms));
+        let (body, claimed) = (body.into(), crate::table::earlier_first(unix_ms));
         self.ask(|answer| Command::DatedIf(key, body, claimed, Box::new(check), answer)).await?
     }
 
@@ -413,7 +422,7 @@ impl Mesh {
         self.ask(|answer| Command::Put(key, None, actor, answer)).await?
     }
 
-    /// The live row under `key`, if there is one.
+    /// Returns the row for `key`, unless it is missing or deleted.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -421,7 +430,7 @@ impl Mesh {
         self.ask(|answer| Command::Get(key, answer)).await
     }
 
-    /// All live rows of a table in the order of their keys. Owned rows of nodes that are down are left out.
+    /// Returns a table's live rows in key order, except those owned by nodes that are down.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -429,8 +438,8 @@ impl Mesh {
         self.ask(|answer| Command::Rows(table, String::new(), false, answer)).await
     }
 
-    /// Live rows of a table whose id starts with `prefix`, in the order of their keys; with `include_down` also the owned
-    /// rows of nodes that are down.
+    /// Returns a table's live rows whose id starts with `prefix`, in key order. Rows owned by nodes
+    /// that are down are included only with `include_down`.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -438,7 +447,7 @@ impl Mesh {
         self.ask(|answer| Command::Rows(table, prefix.to_owned(), include_down, answer)).await
     }
 
-    /// Changes of a table from now on, at most [`WATCH_LAG_MAX`] behind.
+    /// Subscribes to changes of a table. Up to [`WATCH_LAG_MAX`] changes are buffered.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -446,7 +455,7 @@ impl Mesh {
         self.ask(|answer| Command::Watch(table, answer)).await
     }
 
-    /// Changes of liveness from now on.
+    /// Subscribes to liveness changes of members.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -454,7 +463,7 @@ impl Mesh {
         self.ask(Command::WatchMembers).await
     }
 
-    /// Every member that was not evicted, this node among them, in the order of their ids.
+    /// Returns all members, including this node, sorted by id.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -472,7 +481,7 @@ impl Mesh {
         self.ask(Command::Remotes).await
     }
 
-    /// What a node may do by its certificate; no more than read while that is not known.
+    /// Returns a node's role, or [`Role::Reader`] if its certificate is not known yet.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -480,9 +489,11 @@ impl Mesh {
         self.ask(|answer| Command::Role(node, answer)).await
     }
 
-    /// Sends `bytes` to `peer` and returns its handler's answer; connects first when no connection
-    /// stands. Ten seconds. It is sent again when the link breaks before the answer: a handler may
-    /// see one request twice. Dropping the future gives the call up.
+    /// Sends `bytes` to `peer`, connecting if needed, and returns the response. Times out after ten
+    /// seconds.
+    ///
+    /// The request is resent if the link breaks before the response, so a handler may see it twice.
+    /// Dropping the future cancels the call.
     ///
     /// # Errors
     /// [`Error::Call`] when the peer is unknown, unreachable, does not serve the protocol or is too
@@ -491,7 +502,8 @@ impl Mesh {
         self.ask(|answer| Command::Call(peer, protocol.to_owned(), bytes, answer)).await?
     }
 
-    /// Answers calls of members on `protocol` (`/shoal/NAME/VERSION`) with `handler`, many at once up to a bound.
+    /// Registers `handler` for calls on `protocol` (`/shoal/NAME/VERSION`). A bounded number of
+    /// calls run concurrently.
     ///
     /// # Errors
     /// [`Error::Start`] when the protocol is served already.
@@ -499,7 +511,7 @@ impl Mesh {
         self.ask(|answer| Command::Serve(protocol.to_owned(), Serve::Calls(handler), answer)).await?
     }
 
-    /// Opens a raw stream of `protocol` to `peer`, for bulk.
+    /// Opens a raw stream of `protocol` to `peer`, for bulk transfers.
     ///
     /// # Errors
     /// As [`Mesh::call`].
@@ -507,7 +519,7 @@ impl Mesh {
         self.ask(|answer| Command::Open(peer, protocol.to_owned(), answer)).await?
     }
 
-    /// Raw streams of `protocol` that members open here.
+    /// Returns a channel of the raw `protocol` streams that members open to this node.
     ///
     /// # Errors
     /// As [`Mesh::serve`].
@@ -517,12 +529,12 @@ impl Mesh {
         Ok(receiver)
     }
 
-    /// Makes an admission token and returns its text, the only place its secret is shown.
+    /// Creates a join token and returns its text. The secret cannot be retrieved later.
     ///
     /// # Errors
-    /// [`Error::Token`] when this node's role does not admit.
-    pub async fn token_create(&self, wish: TokenWish, actor: Actor) -> Result<String, Error> {
-        self.ask(|answer| Command::TokenCreate(wish, actor, answer)).await?
+    /// Returns [`Error::Token`] if this node's role does not allow admitting nodes.
+    pub async fn token_create(&self, options: TokenOptions, actor: Actor) -> Result<String, Error> {
+        self.ask(|answer| Command::TokenCreate(options, actor, answer)).await?
     }
 
     /// Revokes a token by its id (rows of [`Table::TOKEN`] list them).
@@ -533,15 +545,16 @@ impl Mesh {
         self.ask(|answer| Command::TokenRevoke(id.to_owned(), actor, answer)).await?
     }
 
-    /// Evicts a node for ever: its rows are forgotten and every connected node drops it within seconds.
+    /// Permanently evicts a node. Its rows are removed, and peers disconnect it within seconds.
     ///
     /// # Errors
-    /// [`Error::Node`] when it is no member or this node's role does not allow it.
+    /// Returns [`Error::Node`] if the node is not a member or this node's role forbids evicting.
     pub async fn evict(&self, node: NodeId, actor: Actor) -> Result<(), Error> {
         self.ask(|answer| Command::Evict(node, actor, answer)).await?
     }
 
-    /// Leaves the cluster: tells the others, forgets the membership on disk (the identity stays) and stops.
+    /// Leaves the cluster: notifies the other members, deletes this node's membership file, table
+    /// and key, and stops.
     ///
     /// # Errors
     /// [`Error::Disk`].
@@ -549,7 +562,7 @@ impl Mesh {
         self.ask(|answer| Command::Leave(actor, answer)).await?
     }
 
-    /// What `mesh status` shows.
+    /// Returns the data shown by `mesh status`.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -557,7 +570,7 @@ impl Mesh {
         self.ask(Command::Status).await
     }
 
-    /// Concurrent writings that lost and were not resolved.
+    /// Returns the unresolved conflicts between concurrent writes.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -565,7 +578,7 @@ impl Mesh {
         self.ask(Command::Conflicts).await
     }
 
-    /// Ends a conflict.
+    /// Resolves a conflict by keeping either the current or the losing row.
     ///
     /// # Errors
     /// [`Error::NoConflict`].
@@ -573,7 +586,7 @@ impl Mesh {
         self.ask(|answer| Command::ResolveConflict(id.to_owned(), how, actor, answer)).await?
     }
 
-    /// Names a row whose body its reader cannot understand, so that `mesh status` shows it.
+    /// Reports a row whose body cannot be parsed, so that `mesh status` lists it.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -581,7 +594,7 @@ impl Mesh {
         self.commands.send(Command::Quarantine(key, reason.into())).await.map_err(|_| Error::Stopped)
     }
 
-    /// Gives this node another name, until it starts again; `why` becomes an alarm of it.
+    /// Renames this node until its next start and raises an alarm with the text `why`.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -589,7 +602,7 @@ impl Mesh {
         self.commands.send(Command::Rename(name.into(), why.into())).await.map_err(|_| Error::Stopped)
     }
 
-    /// Every live shared row as one document, for `mesh backup`.
+    /// Returns a backup document of the live shared rows, for `mesh backup`.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -598,8 +611,9 @@ impl Mesh {
         tokio::task::spawn_blocking(move || crate::backup::document(cluster, &rows)).await.map_err(|_| Error::Stopped)
     }
 
-    /// Writes the rows of a backup into the live cluster as edits; returns how many rows it wrote. Everything is read before
-    /// the first row is written; the node goes on with all else meanwhile.
+    /// Applies a backup to the running cluster as ordinary writes and returns the number of rows
+    /// written. The whole document is validated first. The node keeps serving other requests
+    /// meanwhile.
     ///
     /// # Errors
     /// [`Error::Refused`] when the document is not a backup.

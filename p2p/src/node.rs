@@ -1,13 +1,14 @@
-//! The core of a node: table, membership, broadcast and repair put together. In: messages of peers, local writes, time,
-//! "it is on disk". Out: messages, dials, rows to store, changes. Reads no clock, draws no randomness, opens nothing: the
-//! swarm and the simulator drive this same type.
+//! The node state machine, which combines the table, membership, broadcast and repair.
+//!
+//! [`Node`] consumes [`Input`]s and emits [`Output`]s. It is deterministic and does no I/O, so the
+//! real network task and the simulator drive the same code.
 
-pub mod dice;
 pub mod event;
 pub mod gossip;
 mod keep;
 pub mod links;
-mod look;
+mod query;
+pub mod rng;
 pub mod rules;
 pub mod write;
 
@@ -23,44 +24,50 @@ use crate::wire::Message;
 use links::Link;
 use write::Pending;
 
-pub use dice::Dice;
 pub use event::{Input, Now, Output, Setup};
+pub use rng::Rng;
 pub use write::{ACK_MS, AUDIT_MAX, OWED_MAX};
 
-/// How often a node checks its root with one of its links.
+/// Average interval at which a node compares its table digest with one linked peer.
 pub const REPAIR_MS: u64 = 2_000;
-/// How long pushed rows are collected into one batch.
+/// Time for which outgoing rows are collected into one batch.
 pub const BATCH_MS: u64 = 10;
-/// How soon after repair brought something the other links are checked. Doubles up to [`REPAIR_MS`] for as long as it goes on
-/// bringing something: when half a cluster is cut off, thousands of rows are on their way by themselves.
+/// Delay before comparing with further peers after repair delivered new rows (a "ripple").
+///
+/// It doubles up to [`REPAIR_MS`] while repair keeps finding rows, because in a large partition
+/// thousands of rows are already in transit by broadcast.
 pub const RIPPLE_MS: u64 = 50;
-/// A node compares its rows this often with others that differ, [`COMPARES`] of them at once: more would all bring the same.
-/// Whoever is turned away is asked itself a moment later.
+/// Rate limit for table comparisons: one per this interval, in bursts of up to [`COMPARES`]. More
+/// would only fetch the same rows. A skipped comparison schedules another repair round.
 pub const COMPARE_MS: u64 = 200;
-/// See [`COMPARE_MS`].
+/// Burst size of the [`COMPARE_MS`] rate limit.
 pub const COMPARES: u64 = 2;
-/// How often a node publishes its hot rows again, for those who missed them.
+/// Interval at which a node rebroadcasts its hot (memory-only) rows for peers that missed them.
 pub const HOT_REPUBLISH_MS: u64 = 30_000;
-/// How often closed days of tombstones are looked at.
+/// Interval between tombstone garbage collection runs.
 pub const TOMBSTONES_MS: u64 = 10_000;
-/// How long an evicted peer is given to hear of it before its connection is closed.
+/// Delay before disconnecting an evicted peer, so that it can receive its revocation.
 pub const PARTING_MS: u64 = 500;
-/// How many starts a peer may believe this node to be ahead of what its own disk says: a restored disk is behind by a few.
+/// Maximum amount by which a peer's record of this node's epoch may exceed the local one. A small
+/// gap is normal after restoring a disk.
 pub const EPOCH_STEP_MAX: u64 = 1 << 20;
-/// Alarms kept; the oldest of the most frequent kind goes first.
+/// Maximum number of stored alarms. The oldest alarm of the most frequent kind is dropped first.
 pub const ALARMS_MAX: usize = 64;
-/// A peer's clock this far away is worth an alarm.
+/// Clock skew to a peer above which an alarm is raised.
 pub const CLOCK_ALARM_MS: i64 = 10_000;
-/// Foreign epoch reports within [`CLONE_WINDOW_MS`] that mean that this key runs elsewhere too: one is a restored disk.
+/// Number of forced epoch increases within [`CLONE_WINDOW_MS`] after which a node concludes that
+/// another machine uses its key. A restored disk causes only one.
 pub const CLONE_BUMPS: usize = 3;
-/// See [`CLONE_BUMPS`].
+/// Time window in which [`CLONE_BUMPS`] is counted.
 pub const CLONE_WINDOW_MS: u64 = 60_000;
-/// For how long a node has no link to anybody before it says so: a start and a short outage pass it by.
+/// Time without any link before a node raises the `alone` alarm. It is long enough to ignore
+/// startup and short outages.
 pub const ALONE_MS: u64 = 10_000;
-/// For how long a name is new: until then whoever had it before has been heard of, and has been given way to.
+/// Time for which a node's name counts as new. It suffices to discover an existing node of that
+/// name and pick another.
 pub const NAME_NEW_MS: u64 = 12_000;
 
-/// One node.
+/// The state machine of one mesh node.
 #[derive(Debug, Clone)]
 pub struct Node {
     setup: Setup,
@@ -72,15 +79,15 @@ pub struct Node {
     recent: VecDeque<(u64, Position)>,
     changes: u64,
     roles: BTreeMap<NodeId, Role>,
-    /// Who was the first here to be called so, by the name's hash.
+    /// Maps the hash of a name to the first node seen using it.
     names: BTreeMap<u64, NodeId>,
-    /// When this node took its name, or was last without any link to others.
+    /// The time at which this node took its name or, if later, last had no links.
     named_ms: u64,
     published: BTreeMap<NodeId, Vec<ClosedDay>>,
     dropped: BTreeMap<u32, (u64, u64)>,
-    /// Whom deletions have been waiting for, as was said last.
+    /// The members named in the last alarm about blocked tombstone collection.
     blockers: String,
-    dice: Dice,
+    rng: Rng,
     out: VecDeque<Output>,
     unsaved: BTreeMap<Position, Option<Vec<u8>>>,
     batch: u64,
@@ -90,31 +97,31 @@ pub struct Node {
     next_ack: u64,
     owed: VecDeque<(u64, NodeId, u64)>,
     early: BTreeMap<NodeId, Vec<(NodeId, Vec<u8>)>>,
-    /// How many rows `early` holds.
+    /// Total number of rows in `early`.
     early_rows: usize,
     certified: Vec<NodeId>,
     closing: Option<(u64, Vec<(u32, rows::Sum)>)>,
     beat_at: u64,
     repair_at: u64,
     ripple_at: Option<u64>,
-    /// How long the next ripple waits.
+    /// Current delay before a follow-up repair round; see [`RIPPLE_MS`].
     ripple_wait: u64,
-    /// When the comparisons that were begun will count as over.
+    /// The time at which the [`COMPARE_MS`] rate limit is fully replenished.
     compare_at: u64,
     hot_at: u64,
     tombstones_at: u64,
     refute: bool,
-    /// Peers that were evicted and are told so, until when.
+    /// Evicted peers that were sent their revocation, with the time to disconnect them.
     parting: BTreeMap<NodeId, u64>,
     bumps: VecDeque<u64>,
-    /// Peers that are kept out: until when, and what they are told.
+    /// Temporarily banned peers, with the ban's expiry time and reason.
     barred: BTreeMap<NodeId, (u64, &'static str)>,
     expelled: bool,
-    /// Since when there is no link, and whether that was said.
+    /// Set while there are no links: the start time, and whether the alarm was raised.
     alone: Option<(u64, bool)>,
-    /// When a connection was made last.
+    /// Time of the most recent new connection.
     met_ms: u64,
-    /// Verdicts of this node that were over at the last look.
+    /// This node's verdict rows that were obsolete at the previous cleanup.
     over: Vec<Row>,
     alarms: VecDeque<Alarm>,
     counters: BTreeMap<&'static str, u64>,
@@ -122,7 +129,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// A node with the rows of its disk. Rows that cannot be read are alarms, never a refusal to start.
+    /// Creates a node from the rows stored on its disk. Unreadable rows only raise an alarm.
     pub fn new(setup: Setup, disk: impl IntoIterator<Item = Vec<u8>>, now: Now) -> Self {
         let mut replica = Replica::new(setup.id, setup.facts.site.clone(), setup.epoch);
         let view = View::new(setup.id, setup.facts.site.clone());
@@ -130,7 +137,7 @@ impl Node {
         for packed in disk {
             unread += u64::from(replica.load(&packed).is_err());
         }
-        let dice = Dice(setup.seed ^ setup.id.0);
+        let rng = Rng(setup.seed ^ setup.id.0);
         let mut node = Self {
             replica,
             view,
@@ -145,7 +152,7 @@ impl Node {
             published: BTreeMap::new(),
             dropped: BTreeMap::new(),
             blockers: String::new(),
-            dice,
+            rng,
             out: VecDeque::new(),
             unsaved: BTreeMap::new(),
             batch: 0,
@@ -183,7 +190,7 @@ impl Node {
         {
             node.roles.insert(certificate.node(), certificate.role);
         }
-        // Revocations first, certificates next: rows of evicted nodes must not come alive in between.
+        // Apply revocations first, so that evicted nodes never appear as members.
         for table in [Table::REVOKED, Table::CERTIFICATE, Table::NODE, Table::WATCH, Table::TOMBSTONES] {
             let rows: Vec<Row> = node.replica.rows().table(table).map(|(_, head)| head.to_row()).collect();
             for row in rows {
@@ -192,12 +199,16 @@ impl Node {
         }
         node.audits = node.next_audit();
         if unread > 0 {
-            node.alarm(now, "store", format!("{unread} rows on this disk cannot be read; peers bring them back"));
+            node.alarm(
+                now,
+                "store",
+                format!("{unread} rows on this disk cannot be read; they will be fetched from peers"),
+            );
         }
         node.out.retain(|output| matches!(output, Output::Alarm(_) | Output::Expelled(_) | Output::Epoch(_)));
         node.introduce(now);
-        node.dice.0 ^= now.ms;
-        node.repair_at = now.ms + node.dice.below(REPAIR_MS);
+        node.rng.0 ^= now.ms;
+        node.repair_at = now.ms + node.rng.below(REPAIR_MS);
         node.flush_store();
         node
     }
@@ -205,12 +216,13 @@ impl Node {
     /// Writes this node's certificates and its node row.
     fn introduce(&mut self, now: Now) {
         let chain = self.setup.chain.clone();
-        // The root's first: whoever receives them knows each issuer before what it signed.
+        // Start at the root, so that peers receive each issuer before the certificates it signed.
         for bytes in chain.into_iter().rev() {
             let Ok(certificate) = crate::admission::Certificate::from_bytes(&bytes) else { continue };
             let key = Key::global(Table::CERTIFICATE, certificate.node().to_string());
             let held = self.replica.rows().get(&key);
-            // A reader puts nothing in the place of what others hold: nobody would take it from it.
+            // A reader must not replace an existing certificate row, because peers would reject
+            // that.
             let may = held.is_none() || self.role(self.setup.id) > Role::Reader;
             if may && held.is_none_or(|row| row.body.0 != bytes) {
                 let _ = self.put(now, key, Some(Body(bytes)));
@@ -228,7 +240,7 @@ impl Node {
         }
     }
 
-    /// Gives this node another name.
+    /// Renames this node and raises an alarm with the text `why`.
     pub fn rename(&mut self, now: Now, name: &str, why: &str) {
         name.clone_into(&mut self.setup.facts.name);
         (self.setup.facts.name_is_new, self.named_ms) = (true, now.ms);
@@ -237,7 +249,7 @@ impl Node {
         self.flush_store();
     }
 
-    /// Tells that this node's name is its own by now.
+    /// Clears `name_is_new` once this node has been connected under its name for [`NAME_NEW_MS`].
     fn settle_name(&mut self, now: Now) {
         if self.alone.is_some() {
             self.named_ms = now.ms;
@@ -248,12 +260,13 @@ impl Node {
         }
     }
 
-    /// Says when this node has been without any link for a while, and takes it back once it has one.
-    fn look_around(&mut self, now: Now) {
+    /// Raises the `alone` alarm after [`ALONE_MS`] without links, and clears it when one is back.
+    fn check_isolation(&mut self, now: Now) {
         let others = self.view.peers().len().saturating_sub(1);
         if others == 0 || self.links.values().any(|link| link.admitted) {
             if let Some((_, said)) = self.alone.take() {
-                // Nobody was reached from here: that says nothing of any one of them.
+                // This node was isolated, so its failed dials are no evidence about individual
+                // peers.
                 self.tries.values_mut().for_each(|tried| tried.begin_anew(now.ms));
                 if said {
                     self.alarms.retain(|alarm| alarm.kind != "alone");
@@ -265,18 +278,18 @@ impl Node {
         if !said && now.ms >= since + ALONE_MS {
             self.alone = Some((since, true));
             let why = if self.met_ms >= since {
-                "is linked with this node, though some answer and close the connection at once: its key is in use on another machine too, or it was evicted; `shoal mesh status` on one of them says which"
+                "is linked with this node, though some answer and close the connection at once: its key is in use on another machine too, or it was evicted; `shoal mesh status` on one of them shows which"
             } else {
-                "can be reached: this host's network is down, or they are; look at it with `shoal mesh doctor`"
+                "can be reached: this host's network is down, or they are; run `shoal mesh doctor`"
             };
             let text = format!(
-                "none of the {others} other members {why}; what is written meanwhile stays here until one is back"
+                "none of the {others} other members {why}; writes stay on this node until a member is reachable"
             );
             self.alarm(now, "alone", text);
         }
     }
 
-    /// The slot of the ring of audit rows that is behind the newest.
+    /// Returns the slot after the newest entry in this node's ring buffer of audit rows.
     fn next_audit(&self) -> u64 {
         let order = |row: &Row| match row.version {
             Version::Owned { epoch, seq, .. } => (epoch, seq),
@@ -286,7 +299,7 @@ impl Node {
         newest.and_then(|row| row.key.rest().parse::<u64>().ok()).map_or(0, |slot| slot + 1)
     }
 
-    /// Names a row as not understood.
+    /// Marks a row as unparsable and raises an alarm.
     pub fn quarantine(&mut self, now: Now, key: Key, reason: String) {
         self.alarm(
             now,
@@ -296,16 +309,16 @@ impl Node {
         self.replica.quarantine(key, reason);
     }
 
-    /// The next thing to do.
+    /// Returns the next action for the driver to perform.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
 
-    /// When to call [`Node::handle`] with [`Input::Tick`] at the latest.
+    /// Returns the deadline for the next call of [`Node::handle`] with [`Input::Tick`].
     #[must_use]
     pub fn poll_timeout(&self) -> u64 {
         let flush = self.links.values().filter_map(|link| link.flush_at).min();
-        // What is not on this disk yet waits for that, however late it gets.
+        // A write cannot time out until it is stored on the local disk.
         let write = self.writes.values().filter(|pending| pending.stored).map(|pending| pending.until_ms).min();
         let parting = self.parting.values().min().copied();
         [
@@ -323,7 +336,7 @@ impl Node {
         .unwrap_or(0)
     }
 
-    /// Takes in what happened.
+    /// Processes one input. Collect the resulting actions with [`Node::poll_output`].
     pub fn handle(&mut self, now: Now, input: Input) {
         if self.expelled {
             return;
@@ -352,7 +365,7 @@ impl Node {
                 }
             }
         }
-        // Rows written right after a member came must already travel to it.
+        // Update the rings now, so that the next broadcast includes a member that just joined.
         if self.view.refresh(now.ms) {
             if !self.view.is_crowded() {
                 self.reconsider(now);
@@ -392,7 +405,7 @@ impl Node {
             self.repair_at = self.next_repair(now);
             let linked: Vec<NodeId> = self.linked().collect();
             if !linked.is_empty() {
-                let peer = linked[self.dice.index(linked.len())];
+                let peer = linked[self.rng.index(linked.len())];
                 self.send_root(peer);
             }
         }
@@ -402,7 +415,7 @@ impl Node {
             self.ripple();
         }
         self.part(now);
-        self.look_around(now);
+        self.check_isolation(now);
         if now.ms >= self.hot_at {
             self.hot_at = now.ms + HOT_REPUBLISH_MS;
             self.republish_hot(now);
@@ -415,34 +428,35 @@ impl Node {
         }
     }
 
-    /// When to check the root next.
+    /// Returns the time of the next repair round, with jitter.
     fn next_repair(&mut self, now: Now) -> u64 {
-        now.ms + REPAIR_MS * 3 / 4 + self.dice.below(REPAIR_MS / 2)
+        now.ms + REPAIR_MS * 3 / 4 + self.rng.below(REPAIR_MS / 2)
     }
 
     /// Writes a verdict about a subject.
     fn say(&mut self, now: Now, subject: NodeId, verdict: Verdict, of: (u64, u64)) {
         let key = Key::owned(Table::WATCH, self.setup.id, &subject.to_string());
-        // What is taken back goes: nobody has to be told a second time that it is over.
+        // Withdraw a verdict by deleting its row, so that no later cleanup write is needed.
         let body = (verdict > Verdict::Fine).then(|| crate::membership::view::watch_body(verdict, of));
         let _ = self.put(now, key, body);
         self.count("verdicts", 1);
     }
 
     fn reconsider(&mut self, now: Now) {
-        for turned in self.view.reconsider(now.wall_ms) {
+        for turned in self.view.reconsider(now.unix_ms) {
             self.turned(now, turned);
         }
     }
 
     fn alarm(&mut self, now: Now, kind: &str, text: String) {
-        // The same alarm again tells nothing new within a minute.
-        if self.alarms.iter().rev().any(|old| old.kind == kind && old.text == text && old.at_ms + 60_000 > now.wall_ms)
+        // Suppress identical alarms for a minute.
+        if self.alarms.iter().rev().any(|old| old.kind == kind && old.text == text && old.at_ms + 60_000 > now.unix_ms)
         {
             return;
         }
         if self.alarms.len() >= ALARMS_MAX {
-            // What comes in ever new words gives way to itself first: strangers bring as many refusals as they like.
+            // Drop the oldest alarm of the most frequent kind. Otherwise outsiders could push out
+            // all other alarms by triggering admission failures.
             let alike = |alarm: &Alarm| self.alarms.iter().filter(|other| other.kind == alarm.kind).count();
             let most = self.alarms.iter().map(alike).max();
             let oldest = self.alarms.iter().position(|alarm| Some(alike(alarm)) == most);
@@ -450,7 +464,7 @@ impl Node {
                 self.alarms.remove(at);
             }
         }
-        let alarm = Alarm { at_ms: now.wall_ms, kind: kind.to_owned(), text };
+        let alarm = Alarm { at_ms: now.unix_ms, kind: kind.to_owned(), text };
         self.alarms.push_back(alarm.clone());
         self.out.push_back(Output::Alarm(alarm));
         self.count("alarms", 1);

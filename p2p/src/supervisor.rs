@@ -1,6 +1,7 @@
-//! The tasks of a process in one place. In: named futures. Out: the name of the first long-lived
-//! task that exits, and why; an end of all tasks in one order. Never restarts a task: its owner
-//! dies loudly instead.
+//! Supervises the tasks of a process.
+//!
+//! A [`Supervisor`] reports the first long-lived task that exits and shuts tasks down in a fixed
+//! order. It never restarts a task; its owner is expected to exit with an error.
 
 use std::any::Any;
 use std::fmt;
@@ -13,8 +14,7 @@ use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tracing::error;
 
-/// Maximum time for one aborted task to end. An aborted task ends at its next `await`; only one that blocks its thread
-/// takes longer, and must not keep the process from ending.
+/// Maximum wait for an aborted task to exit. A task that blocks its thread must not hang shutdown.
 const ABORT_WITHIN: Duration = Duration::from_secs(2);
 
 /// The exit of a task that should have lived as long as its process.
@@ -33,7 +33,7 @@ impl fmt::Display for Exit {
 }
 
 impl Exit {
-    /// Describes the end of a task that was joined.
+    /// Builds an `Exit` from a task's join result.
     pub(crate) fn of(task: &str, done: Result<(), JoinError>) -> Self {
         let reason = match done {
             Ok(()) => "it returned".to_owned(),
@@ -53,7 +53,7 @@ pub(crate) fn message(panic: &(dyn Any + Send)) -> &str {
 #[derive(Debug)]
 struct Task {
     name: String,
-    /// Returning is no failure.
+    /// If `true`, returning normally is not a failure.
     may_return: bool,
     handle: AbortHandle,
 }
@@ -94,7 +94,7 @@ impl Supervisor {
         self.tasks.iter().map(|task| task.name.as_str())
     }
 
-    /// Waits until a task exits that should not. Dropping the future loses nothing.
+    /// Waits until a task exits unexpectedly. This method is cancel safe.
     pub async fn exited(&mut self) -> Exit {
         while let Some(done) = self.running.join_next_with_id().await {
             let id = done.as_ref().map_or_else(JoinError::id, |(id, ())| *id);
@@ -113,8 +113,8 @@ impl Supervisor {
         self.tasks.iter().filter(|task| task.name == name).for_each(|task| task.handle.abort());
     }
 
-    /// Ends all tasks, the last spawned first. Each has ended before the next is aborted. Those of
-    /// the [`Spawner`] end last: the others start them and wait for some.
+    /// Aborts all tasks one at a time, in reverse spawn order. The [`Spawner`]'s tasks are aborted
+    /// last, because the others may be waiting for them.
     pub async fn stop(&mut self) {
         while let Some(task) = self.tasks.pop() {
             task.handle.abort();
@@ -133,9 +133,9 @@ impl Drop for Supervisor {
     }
 }
 
-/// Spawns tasks that end by themselves, such as one answer or one write. Clones share the tasks.
-/// The [`Supervisor`] owns them and ends them with its own. Callers bound how many of theirs run at
-/// a time.
+/// A cloneable handle for spawning short-lived tasks, such as one request or one write.
+///
+/// The tasks are aborted when the [`Supervisor`] stops. Callers must limit their own concurrency.
 #[derive(Debug, Clone, Default)]
 pub struct Spawner(Arc<Mutex<OnDemand>>);
 
@@ -174,7 +174,7 @@ impl Spawner {
         receiver
     }
 
-    /// Aborts all tasks, and those that are spawned from now on. Returns what is still running.
+    /// Aborts all current and future tasks. Returns the set of tasks that remain to be joined.
     fn close(&self) -> JoinSet<()> {
         let mut tasks = self.lock();
         tasks.is_closed = true;
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tasks_on_demand_end_with_their_supervisor_and_a_panic_ends_one_alone() {
+    async fn spawner_tasks_stop_with_the_supervisor_and_panics_are_isolated() {
         let mut tasks = Supervisor::default();
         let spawner = tasks.spawner();
         assert!(spawner.run("panics", async { panic!("for a test") }).await.is_err());
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_spawned_ends_first() {
+    async fn tasks_stop_in_reverse_spawn_order() {
         struct Last(&'static str, Arc<Mutex<Vec<&'static str>>>);
         impl Drop for Last {
             fn drop(&mut self) {

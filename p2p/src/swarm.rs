@@ -1,5 +1,7 @@
-//! The shell: one task that owns the libp2p swarm, the node core and the store. In: commands of the handle, swarm events,
-//! messages of peers, "it is durable". Out: bytes on connections, answers to the handle.
+//! The mesh task, which owns the libp2p swarm, the node state machine and the store.
+//!
+//! It feeds commands, network events and disk progress into the state machine and performs the
+//! resulting I/O.
 
 pub(crate) mod absent;
 pub mod admit;
@@ -7,11 +9,11 @@ pub(crate) mod backup;
 pub mod behaviour;
 pub mod calls;
 pub mod commands;
-pub(crate) mod doors;
 pub mod lanes;
 pub(crate) mod relays;
 pub mod start;
 pub mod strangers;
+pub(crate) mod stream_limits;
 pub mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,24 +40,24 @@ use crate::supervisor::{Exit, Supervisor};
 use crate::table::{Class, Row, Sum, Table};
 use crate::wire::Message;
 use behaviour::{Behaviour, BehaviourEvent};
-use doors::{Admitted, Door};
+use stream_limits::{Admitted, StreamLimiter};
 
-/// Things that may wait for the task from its own helpers; readers of peers wait when it is full.
+/// Capacity of the mesh task's event and message queues. Stream readers wait while one is full.
 pub const EVENTS_MAX: usize = 2_048;
-/// Heartbeats and hellos that may wait for the task; they overtake everything in the other queue.
+/// Capacity of the high-priority queue for heartbeats and hellos.
 pub const BEATS_MAX: usize = 1_024;
-/// How often a table on disk that has failed is tried again.
+/// Interval between attempts to reopen a failed store.
 const STORE_AGAIN: Duration = Duration::from_secs(2);
-/// How often a node without any link tries the addresses it remembers.
+/// Interval at which a node without links dials its bootstrap addresses.
 const BOOTSTRAP_EVERY: Duration = Duration::from_secs(2);
-/// A connection that nothing came on for so long is not worth keeping beside a new one of the same peer.
+/// When a peer reconnects, its old connection is dropped if it has been silent this long.
 const STALE_MS: u64 = 2_000;
-/// Addresses of other members kept for a start at which nobody is where it was.
+/// Maximum number of member addresses saved for finding the cluster after a restart.
 const BOOTSTRAP_MAX: usize = 64;
-/// How often a node that runs keeps what its next start is to know: one that is killed loses no more.
+/// Interval at which bootstrap addresses and member downtimes are saved, in case of a crash.
 const REMEMBER_EVERY: Duration = Duration::from_secs(3_600);
 
-/// What the helpers tell the task.
+/// A message from a helper task to the mesh task.
 #[derive(Debug)]
 pub(crate) enum Event {
     Bad(NodeId, String),
@@ -66,7 +68,7 @@ pub(crate) enum Event {
     Dial(DialOpts),
 }
 
-/// How far the disk is. Told by the store's thread, which never waits for the task: only the latest counts.
+/// The store's latest progress. It is sent over a watch channel, so the store thread never blocks.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Progress {
     durable: u64,
@@ -75,7 +77,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Takes in what the store tells.
+    /// Updates the progress from a store notification.
     pub(crate) fn told(progress: &latest::Sender<Self>, it: Told) {
         progress.send_modify(|progress| match it {
             Told::Batch(upto) => progress.durable = progress.durable.max(upto),
@@ -85,7 +87,7 @@ impl Progress {
     }
 }
 
-/// Where the task's inputs come from.
+/// The receiving ends of the mesh task's channels.
 #[derive(Debug)]
 pub(crate) struct Inbox {
     pub(crate) events: mpsc::Receiver<Event>,
@@ -94,7 +96,7 @@ pub(crate) struct Inbox {
     pub(crate) progress: latest::Receiver<Progress>,
 }
 
-/// The node a peer id stands for; `None` when its key is not Ed25519.
+/// Returns the node id and public key of a libp2p peer, or `None` if its key is not Ed25519.
 #[must_use]
 pub fn node_of(peer: &PeerId) -> Option<(NodeId, [u8; 32])> {
     let bytes = peer.to_bytes();
@@ -102,28 +104,28 @@ pub fn node_of(peer: &PeerId) -> Option<(NodeId, [u8; 32])> {
     Some((NodeId::of_key(&key), key))
 }
 
-/// The peer id of a public key.
+/// Returns the libp2p peer id of an Ed25519 public key.
 #[must_use]
 pub fn peer_of(key: &[u8; 32]) -> Option<PeerId> {
     let key = ed25519::PublicKey::try_from_bytes(key).ok()?;
     Some(PeerId::from_public_key(&PublicKey::from(key)))
 }
 
-/// Rows that wait for the store, the latest of each position; `None` deletes.
+/// Rows waiting to be stored, keeping only the latest per position. `None` deletes the row.
 type Backlog = BTreeMap<crate::table::Position, Option<Vec<u8>>>;
 
-/// Everything the task owns.
+/// The state of the mesh task.
 pub(crate) struct Task {
     pub(crate) swarm: Swarm<Behaviour>,
     pub(crate) control: libp2p_stream::Control,
     pub(crate) node: Node,
     pub(crate) store: Option<Store>,
     pub(crate) progress: latest::Sender<Progress>,
-    /// Why the table on disk takes nothing, and when it is tried again.
+    /// Set while the store is failing: the error, and the time of the next attempt to reopen it.
     pub(crate) broken: Option<(String, Option<Instant>)>,
-    /// What did not fit into the store's queue, rows by position.
+    /// Rows that did not fit into the store's queue, with their highest batch number.
     pub(crate) backlog: Option<(u64, Backlog)>,
-    /// The epoch nothing may be sent before: whether it is handed over, and which.
+    /// An epoch that must be durable before anything more is sent, as (queued in the store, epoch).
     pub(crate) epoch_awaited: Option<(bool, u64)>,
     pub(crate) folder: Folder,
     pub(crate) cluster: ClusterFile,
@@ -131,14 +133,14 @@ pub(crate) struct Task {
     pub(crate) clock: Clock,
     pub(crate) peers: BTreeMap<NodeId, PeerId>,
     pub(crate) lanes: lanes::Lanes,
-    /// The doors of the lanes, to send out who holds streams of a connection that ended.
-    pub(crate) doors: Vec<Arc<Door>>,
+    /// The stream limiter of each lane, used to stop stream readers when a peer disconnects.
+    pub(crate) limiters: Vec<Arc<StreamLimiter>>,
     /// Connections of each peer that this node has not hung up, with the peer's remote address;
     /// `None` behind a relay. A peer may reconnect before its old connection has closed.
     pub(crate) connections: BTreeMap<NodeId, BTreeMap<ConnectionId, Option<IpAddr>>>,
     pub(crate) events: mpsc::Sender<Event>,
     pub(crate) admitted: Admitted,
-    /// The sum of the certificates that `admitted` was last told about.
+    /// The digest of the certificate table when `admitted` was last updated.
     pub(crate) certified: Sum,
     pub(crate) writes: BTreeMap<u64, (Row, oneshot::Sender<Result<Written, Error>>)>,
     pub(crate) watchers: watch::Watchers,
@@ -151,13 +153,13 @@ pub(crate) struct Task {
     pub(crate) absent: absent::Absent,
     pub(crate) remembered_at: Instant,
     pub(crate) restores: backup::Restores,
-    /// Holes punched, and tries that came to nothing.
+    /// Counts of successful and failed hole-punching attempts.
     pub(crate) holes: [u64; 2],
     /// The tasks that accept streams of peers.
     pub(crate) acceptors: Supervisor,
 }
 
-/// The two clocks, from one start.
+/// The source of [`Now`] values, with monotonic time measured from its creation.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clock {
     start: Instant,
@@ -169,10 +171,10 @@ impl Clock {
     }
 
     pub(crate) fn now(&self) -> Now {
-        let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         // Starts above zero, so that "never" can be zero.
-        Now { ms: ms(self.start.elapsed()) + 1_000, wall_ms: ms(wall) }
+        Now { ms: ms(self.start.elapsed()) + 1_000, unix_ms: ms(since_epoch) }
     }
 
     fn at(&self, ms: u64) -> tokio::time::Instant {
@@ -181,15 +183,15 @@ impl Clock {
 }
 
 impl Task {
-    /// Runs until told to stop, until the last handle is gone, or until a task exits without which this node would be deaf.
+    /// Runs until a stop request arrives, the last handle is dropped, or an acceptor task fails.
     pub(crate) async fn run(mut self, mut commands: mpsc::Receiver<Command>, mut inbox: Inbox) -> Result<(), Exit> {
         loop {
             self.act();
             let now = self.clock.now().ms;
-            // A core that was expelled is due for nothing any more.
+            // An expelled node no longer advances its timers, so using them would busy-loop.
             let due = if self.expelled.is_some() { now + 1_000 } else { self.node.poll_timeout().max(now) };
             let wake = self.clock.at(due);
-            // What is due, what is durable and who lives come first; bulk waits.
+            // Timers, disk progress and heartbeats take priority over bulk traffic.
             tokio::select! {
                 biased;
                 () = tokio::time::sleep_until(wake) => {
@@ -248,7 +250,8 @@ impl Task {
         self.node.handle(now, Input::Message(peer, message));
     }
 
-    /// Lets the store commit what was handed over, beside the task: it waits for the disk.
+    /// Flushes pending rows and closes the store. Closing waits for the disk, so it runs on a
+    /// blocking thread.
     pub(crate) async fn close_store(&mut self) {
         if let (Some(store), Some((number, rows))) = (&self.store, self.backlog.take()) {
             let mut rest: Option<Batch> = Some(rows.into_iter().collect());
@@ -263,13 +266,13 @@ impl Task {
         let _ = tokio::task::spawn_blocking(move || drop(store)).await;
     }
 
-    /// Commits what was handed over and remembers where others are.
+    /// Flushes the store and saves the bootstrap addresses.
     async fn close(&mut self) {
         self.close_store().await;
         self.remember();
     }
 
-    /// Keeps where others are, and who has been away for how long.
+    /// Saves member addresses and downtimes to `cluster.json`.
     fn remember(&mut self) {
         self.remembered_at = Instant::now();
         let mut known: Vec<String> = self.cluster.bootstrap.clone();
@@ -282,12 +285,12 @@ impl Task {
         let away = self.absent.away(self.remembered_at);
         if known != self.cluster.bootstrap || away != self.cluster.away {
             (self.cluster.bootstrap, self.cluster.away) = (known, away);
-            // Only a shortcut for the next start, which has the node rows as well.
+            // Best effort: the next start also finds addresses in the node rows.
             let _ = self.folder.keep_cluster(&self.cluster);
         }
     }
 
-    /// Hands rows to the store, or keeps them until it has room.
+    /// Queues rows in the store, or in the backlog if the store's queue is full.
     fn keep(&mut self, number: u64, rows: Batch) {
         let Some(store) = &self.store else { return };
         if let Some((upto, backlog)) = &mut self.backlog {
@@ -298,13 +301,13 @@ impl Task {
         match store.put(number, rows) {
             Ok(None) => {}
             Ok(Some(rows)) => self.backlog = Some((number, rows.into_iter().collect())),
-            // The store's thread has said why.
+            // The store thread has already reported the cause.
             Err(StoreError::Stopped) => {}
             Err(error) => self.watchers.alarm(&error.to_string()),
         }
     }
 
-    /// The store got further, or failed.
+    /// Handles a progress or failure report from the store.
     pub(crate) fn stored(&mut self, progress: &Progress) {
         let now = self.clock.now();
         if let Some(why) = &progress.failed
@@ -326,19 +329,19 @@ impl Task {
 
     fn keep_epoch(&mut self, epoch: u64) {
         let handed = self.store.as_ref().and_then(|store| store.try_keep_epoch(epoch).ok());
-        // Without a disk there is nothing to wait for; the alarm of the store stands.
+        // If the store has failed, do not wait for it. That failure has its own alarm.
         self.epoch_awaited = handed.map(|handed| (handed, epoch));
     }
 
-    /// Nothing becomes durable any more: whoever waits is told, new writes are refused, and the disk is tried again.
+    /// Handles a store failure: fails pending writes, rejects new ones and schedules a retry.
     fn store_failed(&mut self, why: String) {
-        let reason = format!("{why}; the node goes on without a disk and takes no writes until there is room again");
+        let reason = format!("{why}; the node keeps running but rejects writes until its disk is writable again");
         self.watchers.alarm(&reason);
         for (_, (row, done)) in std::mem::take(&mut self.writes) {
             let error = Error::Disk {
-                step: "keep",
+                step: "store",
                 path: row.key.to_string(),
-                reason: format!("{why}; it is not durable here, peers may have it: look again before it is repeated"),
+                reason: format!("{why}; the write is not durable here, but peers may have it: check before retrying"),
             };
             let _ = done.send(Err(error));
         }
@@ -349,7 +352,7 @@ impl Task {
         self.node.handle(self.clock.now(), Input::StoreFailed);
     }
 
-    /// Opens a failed store anew when its time has come.
+    /// Reopens a failed store once the retry delay has passed.
     fn try_store(&mut self) {
         let Some((_, at)) = &mut self.broken else { return };
         if at.is_none_or(|at| Instant::now() < at) {
@@ -360,7 +363,7 @@ impl Task {
         let (path, events, progress) = (self.folder.table(), self.events.clone(), self.progress.clone());
         tokio::task::spawn_blocking(move || {
             let opened = Store::open(&path, move |it| Progress::told(&progress, it)).map_err(|error| error.to_string());
-            // The task may be gone already: then nobody waits.
+            // Sending fails only if the mesh task has already exited.
             let _ = events.blocking_send(Event::StoreOpened(opened));
         });
     }
@@ -368,10 +371,10 @@ impl Task {
     fn store_opened(&mut self, opened: Result<(Store, Found), String>) {
         match opened {
             Ok((store, found)) => {
-                info!("the table on disk takes writes again");
+                info!("the table on disk is writable again");
                 self.store = Some(store);
                 self.broken = None;
-                self.watchers.calm();
+                self.watchers.clear_store_alarms();
                 self.node.store_again(&found.positions);
                 self.keep_epoch(self.node.replica().epoch().max(found.epoch));
             }
@@ -379,9 +382,10 @@ impl Task {
         }
     }
 
-    /// Does what the core wants done.
+    /// Performs the pending outputs of the node state machine.
     pub(crate) fn act(&mut self) {
-        // A later epoch is on disk before anything is sent under it.
+        // Pause until a new epoch is durable, so that no message uses an epoch that a crash could
+        // lose.
         while self.epoch_awaited.is_none()
             && let Some(output) = self.node.poll_output()
         {
@@ -403,7 +407,7 @@ impl Task {
                     debug!(peer = %node, "member is {liveness}");
                     self.absent.turned(node, liveness, Instant::now());
                     let epoch = self.node.epoch_of_member(node);
-                    self.watchers.turned(node, liveness, epoch, self.clock.now().wall_ms);
+                    self.watchers.turned(node, liveness, epoch, self.clock.now().unix_ms);
                 }
                 Output::Acked(write, durability) => {
                     if let Some((row, done)) = self.writes.remove(&write) {
@@ -412,13 +416,13 @@ impl Task {
                 }
                 Output::Alarm(alarm) => warn!(kind = alarm.kind, "{}", alarm.text),
                 Output::Expelled(why) => {
-                    error!("this node takes no part any more: {why}");
+                    error!("this node no longer participates in the mesh: {why}");
                     self.expelled = Some(why);
                     let peers: Vec<PeerId> = self.swarm.connected_peers().copied().collect();
                     for peer in peers {
                         let _ = self.swarm.disconnect_peer_id(peer);
                     }
-                    // Nobody will confirm any more.
+                    // No peer will acknowledge the pending writes now.
                     for (_, (row, done)) in std::mem::take(&mut self.writes) {
                         let _ = done.send(Ok(Written { row, durability: Durability::Local }));
                     }
@@ -427,9 +431,9 @@ impl Task {
         }
         let linked: BTreeMap<NodeId, Role> = self.node.linked().map(|node| (node, self.node.role(node))).collect();
         let certified = self.node.replica().rows().sum(Class::of(Table::CERTIFICATE, false));
-        let told = self.admitted.read().expect("nobody panics while holding it").linked == linked;
+        let told = self.admitted.read().expect("the lock is not poisoned").linked == linked;
         if !told || certified != self.certified {
-            let mut standing = self.admitted.write().expect("nobody panics while holding it");
+            let mut standing = self.admitted.write().expect("the lock is not poisoned");
             standing.linked = linked;
             standing.certified = self.node.certified().collect();
             self.certified = certified;
@@ -450,12 +454,13 @@ impl Task {
         let Some(peer) = self.peer_id(node) else { return };
         let addresses: Vec<String> = addresses.to_vec();
         let events = self.events.clone();
-        // One that is only closing is no connection.
+        // libp2p still counts a closing connection as connected, so rely on our own connection
+        // list.
         let condition = match self.connections.contains_key(&node) {
             true => PeerCondition::DisconnectedAndNotDialing,
             false => PeerCondition::NotDialing,
         };
-        // Names are resolved outside the task; numbers need no waiting.
+        // Resolve host names in a separate task, so that DNS cannot block the mesh task.
         tokio::spawn(async move {
             let addresses = address::resolve(&addresses).await;
             let options = DialOpts::peer_id(peer).condition(condition).addresses(addresses);
@@ -471,7 +476,7 @@ impl Task {
         self.bootstrap_at = now + BOOTSTRAP_EVERY;
         self.look_for_relays();
         for circuit in self.circuits.waiting() {
-            // A relay that is not there now is asked again.
+            // If the relay is unavailable, the next round retries.
             circuit.listener = self.swarm.listen_on(circuit.address.clone()).ok();
         }
         if self.node.linked().next().is_some() {
@@ -489,7 +494,7 @@ impl Task {
         });
     }
 
-    /// Finds members that lead others here, for as long as somebody does not get here without.
+    /// Picks members to use as relays while some member cannot connect directly.
     fn look_for_relays(&mut self) {
         let (node, peers) = (&self.node, &self.peers);
         for listener in self.circuits.need(node.is_unreached(self.clock.now()), Instant::now()) {
@@ -500,11 +505,11 @@ impl Task {
             .look(node.id(), &self.listening, Instant::now(), |peer| peers.get(&peer).copied().filter(|_| may(peer)));
     }
 
-    /// Evicts whom the operator wants forgotten after so long.
+    /// Evicts members that have been down for longer than `forget_after`.
     fn forget_absent(&mut self) {
         for node in self.absent.due(Instant::now(), self.node.view().peers().len()) {
             let actor = Actor { who: "forget-after".to_owned(), from: "this node".to_owned() };
-            // One that may only read does not evict, and others do it.
+            // This fails on a node with the reader role; another member will do the eviction.
             let _ = self.evict(node, true, &actor);
         }
     }
@@ -549,7 +554,8 @@ impl Task {
                     return;
                 };
                 if self.connections.contains_key(&node) && self.node.silent_for(now, node) > STALE_MS {
-                    // It comes again while its former connection still counts, which has been dead without a word.
+                    // The peer reconnected while its old connection is silent and presumably dead.
+                    // Drop the old one.
                     for old in self.connections.remove(&node).unwrap_or_default().into_keys() {
                         let _ = self.swarm.close_connection(old);
                     }
@@ -567,7 +573,7 @@ impl Task {
             }
             SwarmEvent::ConnectionClosed { peer_id, connection_id, .. } => {
                 let Some((node, _)) = node_of(&peer_id) else { return };
-                // One that was hung up ended then, however long its last bytes took.
+                // Connections that this node closed itself were already removed.
                 let Some(connections) = self.connections.get_mut(&node) else { return };
                 if connections.remove(&connection_id).is_some() && connections.is_empty() {
                     self.connections.remove(&node);
@@ -600,14 +606,14 @@ impl Task {
         }
     }
 
-    /// The last connection of a peer is gone: nothing of it is read or sent any more.
+    /// Cleans up streams and relay state after a peer's last connection closed.
     fn parted(&mut self, node: NodeId) {
         debug!(peer = %node, "disconnected");
         self.lanes.close(node);
         self.circuits.parted(node);
         self.peers.remove(&node);
-        for door in &self.doors {
-            door.clear(node);
+        for limiter in &self.limiters {
+            limiter.clear(node);
         }
     }
 
@@ -616,7 +622,7 @@ impl Task {
             self.holes[usize::from(!done)] += 1;
             return;
         }
-        // What identify says of a member helps dcutr; the addresses we dial come from signed-in members' node rows.
+        // Addresses from identify help hole punching. Regular dials use the members' node rows.
         if let BehaviourEvent::Identify(event) = event
             && let libp2p::identify::Event::Received { peer_id, info, .. } = *event
             && node_of(&peer_id).is_some_and(|(node, _)| self.node.is_linked(node))
@@ -627,7 +633,7 @@ impl Task {
         }
     }
 
-    /// What this node tells those it relays for: where others find it.
+    /// Registers an external address, which the relay server passes on to its clients.
     pub(crate) fn tell_relayed(&mut self, address: &Multiaddr) {
         if !address::is_circuit(address) && !address::is_local(address) {
             self.swarm.add_external_address(address.clone());
@@ -641,15 +647,14 @@ impl Task {
     }
 }
 
-/// Whether every host that was dialled answered that nobody listens there. A relay that leads nowhere any more says nothing
-/// against it.
+/// Returns `true` if every direct address refused the connection. Relay failures are ignored.
 pub(crate) fn nobody_listens(error: &DialError) -> bool {
     let DialError::Transport(errors) = error else { return false };
     let mut own = errors.iter().filter(|(address, _)| !address::is_circuit(address)).peekable();
     own.peek().is_some() && own.all(|(_, error)| is_refused(error))
 }
 
-/// What wakes the task beside what is urgent.
+/// A normal-priority event for the mesh task.
 enum Woken {
     Swarm(SwarmEvent<BehaviourEvent>),
     Message(NodeId, Message),
@@ -657,13 +662,13 @@ enum Woken {
     Command(Command),
     /// The next rows of a restore are due.
     Restore,
-    /// Every handle is gone.
+    /// All `Mesh` handles were dropped.
     Alone,
-    /// A task exited that accepts streams of peers.
+    /// One of the tasks that accept incoming streams exited.
     Exit(Exit),
 }
 
-/// Waits for whichever comes next; each has its turn. Dropping it loses nothing.
+/// Waits for the next normal-priority event, polling all sources fairly. This is cancel safe.
 async fn next(
     swarm: &mut Swarm<Behaviour>,
     commands: &mut mpsc::Receiver<Command>,

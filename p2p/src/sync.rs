@@ -1,6 +1,8 @@
-//! Repair: range-based set reconciliation between two nodes, a root check first.
-//! In: the rows of one side and what the other says. Out: what to answer. Keeps no state between messages, so that a lost
-//! connection loses nothing; the sum, not the order of messages, says when both are equal.
+//! Repair: range-based set reconciliation between two nodes.
+//!
+//! The nodes compare a digest ("sum") of all rows, then of each table, then of ever smaller key
+//! ranges ("spans"), and finally exchange the rows that differ. No state is kept between messages,
+//! so a lost connection does no harm.
 
 use std::collections::BTreeMap;
 
@@ -8,22 +10,23 @@ use crate::table::codec;
 use crate::table::rows::{Class, Position, Rows, Sum};
 use crate::wire::{BATCH_MAX, Claim, FRAME_MAX, Message, Span, WireSum};
 
-/// A span with at most this many rows is listed, not split: a listing of it (12 bytes a row) costs about what another
-/// round of sixteen sums would.
+/// A span with at most this many rows is listed instead of split. At 12 bytes per row, the list
+/// costs about as much as another round of sixteen digests.
 const LIST_MAX: usize = 24;
-/// A span is split so that a part has about this many rows.
+/// Target number of rows per part when splitting a span.
 const PART_ROWS: u32 = 8;
-/// Rows a listing names at most, when the other side has next to nothing there: beyond it sums cost less.
+/// Maximum number of rows listed for a span in which the peer has almost none. Above this, digests
+/// are cheaper.
 const LISTED_MAX: usize = 512;
-/// Claims one message of the other side makes us answer with at most: about 400 KiB; the next round goes on.
+/// Limit on claims sent in reply to one message (about 400 KiB). The next round covers the rest.
 pub const CLAIMS_MAX: usize = 16_384;
-/// Classes of the other side that are looked at: tables of newer builds in both scopes included.
+/// Maximum number of classes read from a peer's message: every possible table in both scopes.
 const CLASSES_MAX: usize = 2 * codec::TABLES_MAX as usize;
-/// Rows one message of the other side makes us walk over at most: a few milliseconds. An honest message is far below it.
+/// Limit on rows scanned for one message (a few milliseconds). Honest peers stay far below it.
 pub const WALK_MAX: usize = 500_000;
-/// Parts a span is split into at most, in bits: 1,024 parts of about 25 bytes.
+/// Base-2 logarithm of the maximum number of parts per split: 1,024 parts of about 25 bytes.
 const SPLIT_BITS_MAX: u8 = 10;
-/// Bytes of rows one message of the other side makes us send at most; the next round brings the rest.
+/// Limit on row bytes sent in reply to one message. The next round sends the rest.
 pub const ANSWER_MAX: usize = 4 * 1024 * 1024;
 
 impl From<Sum> for WireSum {
@@ -32,14 +35,15 @@ impl From<Sum> for WireSum {
     }
 }
 
-/// The first message: the sums of everything.
+/// Returns the first message of a repair round, which holds the digests of all rows.
 #[must_use]
 pub fn root(rows: &Rows) -> Message {
     let (global, site) = rows.root();
     Message::Root(global.into(), site.into())
 }
 
-/// Answers a root: nothing when equal, else the sums of all classes. `same_site` lets rows of the site take part.
+/// Handles a peer's root digests. Returns `None` if they match ours, and the per-class digests
+/// otherwise. Site-scoped rows count only if `same_site` is set.
 #[must_use]
 pub fn on_root(rows: &Rows, global: WireSum, site: WireSum, same_site: bool) -> Option<Message> {
     let (my_global, my_site) = rows.root();
@@ -53,7 +57,7 @@ fn classes(rows: &Rows, same_site: bool) -> impl Iterator<Item = (Class, Sum)> +
     rows.sums().filter(move |(class, _)| same_site || !class.sited())
 }
 
-/// Answers the sums of all classes with claims on those that differ.
+/// Handles a peer's per-class digests and returns claims for the classes that differ.
 #[must_use]
 pub fn on_sums(rows: &Rows, theirs: &[(u16, WireSum)], same_site: bool) -> Vec<Message> {
     let theirs: BTreeMap<u16, WireSum> = theirs.iter().take(CLASSES_MAX).copied().collect();
@@ -75,7 +79,7 @@ pub fn on_sums(rows: &Rows, theirs: &[(u16, WireSum)], same_site: bool) -> Vec<M
     spans(claims)
 }
 
-/// Positions a span covers, both ends included; `None` for a malformed one.
+/// Returns the inclusive position range of a span, or `None` if the span is malformed.
 fn bounds(span: Span) -> Option<(Position, Position)> {
     if span.bits > 64 {
         return None;
@@ -90,18 +94,18 @@ fn short(position: Position) -> u64 {
     u64::try_from((position >> 48) & u128::from(u64::MAX)).expect("64 bits are left")
 }
 
-/// The half of a fingerprint that listings carry.
+/// Truncates a fingerprint to the 32 bits used in row lists.
 fn half(print: u64) -> u32 {
     u32::try_from(print & u64::from(u32::MAX)).expect("32 bits are left")
 }
 
-/// Says what we have of a span: its rows when they are few on either side, else the sums of its parts.
+/// Describes our rows in a span: as a list if either side has few, else as digests of its parts.
 fn claim(rows: &Rows, span: Span, their_count: u32, out: &mut Vec<(Span, Claim)>) {
     let Some((first, last)) = bounds(span) else { return };
     let mut items: Vec<(Position, u64)> = rows.range(first, last).collect();
     let few = their_count as usize <= LIST_MAX / 4 && items.len() <= LISTED_MAX;
     if items.len() <= LIST_MAX || few || span.bits > 52 {
-        // Keys so alike that a part cannot be split further are listed as far as a listing goes.
+        // A span that cannot be split further may still have too many rows, so cap the list.
         items.truncate(LISTED_MAX);
         let list = items.iter().map(|(at, print)| (short(*at), half(*print))).collect();
         out.push((span, Claim::Items(list)));
@@ -145,7 +149,8 @@ fn spans(claims: Vec<(Span, Claim)>) -> Vec<Message> {
     messages
 }
 
-/// Answers claims: finer claims where sums differ, rows and wants where lists do.
+/// Handles a peer's claims. A differing digest yields finer claims; a differing list yields rows
+/// and row requests.
 #[must_use]
 pub fn on_spans(rows: &Rows, theirs: &[(Span, Claim)], same_site: bool) -> Vec<Message> {
     let (mut claims, mut send, mut want) = (Vec::new(), Vec::new(), Vec::new());
@@ -196,7 +201,7 @@ pub fn on_spans(rows: &Rows, theirs: &[(Span, Claim)], same_site: bool) -> Vec<M
     messages
 }
 
-/// Answers wants with rows.
+/// Returns the rows that a peer requested.
 #[must_use]
 pub fn on_want(rows: &Rows, wants: &[(u16, u64)], same_site: bool) -> Vec<Message> {
     let found = wants.iter().filter(|(class, _)| same_site || !Class(*class).sited()).flat_map(|(class, hash)| {
@@ -235,7 +240,7 @@ mod tests {
     use crate::id::NodeId;
     use crate::table::{Body, Key, Replica, Table, codec};
 
-    /// Runs repair between two copies until nobody has anything to say; returns (bytes, half round trips).
+    /// Runs one repair round to completion. Returns (bytes sent, half round trips).
     fn run(a: &mut Replica, b: &mut Replica) -> (usize, usize) {
         let (mut bytes, mut hops) = (0, 0);
         let mut to_b = vec![root(a.rows())];
@@ -298,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_with_changes_on_both_sides_heals_in_few_rounds() {
+    fn changes_on_both_sides_reconcile_in_few_rounds() {
         let (mut a, mut b) = (filled(1, 20_000), filled(1, 20_000));
         let mut changed = 0;
         for n in 0..200u64 {
@@ -312,12 +317,13 @@ mod tests {
         let (bytes, hops) = run(&mut a, &mut b);
         assert_eq!(a.rows().root(), b.rows().root());
         assert!(hops <= 8, "{hops} half round trips");
-        // Scattered changes are the worst case of ranges; the recent changes a node remembers per peer spare it (see `node`).
+        // Scattered changes are the worst case for range reconciliation. Real nodes avoid it by
+        // first sending their recent changes (see `node`).
         assert!(bytes < changed * 8, "{bytes} bytes for {changed} changed");
     }
 
     #[test]
-    fn a_node_with_next_to_nothing_catches_up_in_frames_that_fit() {
+    fn an_almost_empty_node_catches_up_within_the_frame_limit() {
         let (mut a, mut b) = (filled(1, 30_000), filled(1, 0));
         b.write(Key::global(Table::KV, "own"), Some(Body(vec![1])), 2, 90_000, 1).unwrap();
         for message in on_sums(a.rows(), &sums_of(b.rows()), true) {
@@ -336,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_message_costs_is_bounded_whatever_it_claims() {
+    fn the_cost_of_one_message_is_bounded() {
         let a = filled(1, 20_000);
         let class = Class::of(Table::KV, false).0;
         let whole = Span { class, bits: 0, prefix: 0 };

@@ -1,5 +1,7 @@
-//! The replicated table: owned rows and shared rows, whole-row replacement only.
-//! In: local writes and rows of peers. Out: what changed, what to keep, what to send. Never touches a clock, a disk or a socket.
+//! The replicated table.
+//!
+//! An owned row has a single writer; a shared row may be written by any member. Rows are always
+//! replaced whole. This module does no I/O.
 
 pub mod codec;
 pub mod replica;
@@ -16,9 +18,9 @@ pub use rows::{Class, Position, Rows, Sum};
 /// `COUNTDOWN_MS - now` is always in the past.
 const COUNTDOWN_MS: u64 = 3_500_000_000_000;
 
-/// Maps a wall-clock time to a claimed time that gets smaller as `wall_ms` grows. Of two concurrent
-/// versions with such times, the earlier one wins.
+/// Inverts a Unix timestamp in milliseconds, so that the earlier of two concurrent writes wins
+/// instead of the later one.
 #[must_use]
-pub fn earlier_first(wall_ms: u64) -> u64 {
-    COUNTDOWN_MS.saturating_sub(wall_ms)
+pub fn earlier_first(unix_ms: u64) -> u64 {
+    COUNTDOWN_MS.saturating_sub(unix_ms)
 }

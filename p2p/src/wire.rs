@@ -1,8 +1,7 @@
-//! Every message between nodes and every protocol name. In: messages. Out: frames, and back. Nothing else of the crate
-//! knows what the bytes look like.
+//! The wire format and protocol names of the messages between nodes.
 //!
-//! A frame is `length (LEB128) · kind · body`; the body is postcard, rows are `row/1`. A kind that is not known is skipped;
-//! bytes behind a known body are fields of a newer build and are ignored.
+//! A frame is `length (LEB128) · kind · body`. Bodies use postcard and rows use `row/1`. Unknown
+//! kinds and trailing bytes are ignored, so that newer builds can extend the protocol.
 
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -11,25 +10,25 @@ use crate::id::{ClusterId, NodeId};
 use crate::table::codec::{Reader, put_varint};
 use crate::table::row::BODY_MAX;
 
-/// Hello and heartbeats.
+/// The protocol for hellos and heartbeats.
 pub const MEMBER: &str = "/shoal/member/1";
-/// Pushed rows.
+/// The protocol for broadcasting rows.
 pub const GOSSIP: &str = "/shoal/gossip/1";
-/// Reconciliation.
+/// The protocol for reconciling two nodes' tables.
 pub const REPAIR: &str = "/shoal/repair/1";
-/// Admission: the only protocol an unknown peer is answered on.
+/// The protocol for joining a cluster. It is the only one served to non-members.
 pub const ADMIT: &str = "/shoal/admit/2";
 
-/// Largest frame: one row with the largest body and its key, or a full batch.
+/// Maximum frame size in bytes. It fits one row of maximum size, or a full batch.
 pub const FRAME_MAX: usize = BODY_MAX + 4096;
 /// Rows are batched up to this many bytes; a single larger row travels alone.
 pub const BATCH_MAX: usize = 16 * 1024;
 
-/// The least bytes of a packed row or of a certificate. What is shorter is none: a frame full of empty ones would take a
-/// hundred times its size in memory.
+/// Minimum size in bytes of an encoded row or certificate. Without it, a frame full of empty
+/// entries would decode to many times its size in memory.
 const PACKED_MIN: usize = 12;
 
-/// Packed rows, none shorter than [`PACKED_MIN`], so that what is read takes a few times the frame at most.
+/// A list of encoded rows that enforces [`PACKED_MIN`] during deserialisation.
 #[derive(Deserialize)]
 struct Packed(#[serde(deserialize_with = "packed")] Vec<Vec<u8>>);
 
@@ -55,14 +54,14 @@ fn packed<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Vec<u8>>, D::Error> 
     from.deserialize_seq(List)
 }
 
-/// Which of the standing streams a message takes, so that heartbeats never queue behind rows.
+/// A traffic class. Each has its own stream, so that heartbeats never queue behind rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// [`MEMBER`].
+    /// Hellos and heartbeats, on [`MEMBER`].
     Member,
-    /// [`GOSSIP`].
+    /// Row broadcasts, on [`GOSSIP`].
     Gossip,
-    /// [`REPAIR`].
+    /// Table reconciliation, on [`REPAIR`].
     Repair,
 }
 
@@ -70,7 +69,7 @@ pub enum Lane {
 pub const LANES: [Lane; 3] = [Lane::Member, Lane::Gossip, Lane::Repair];
 
 impl Lane {
-    /// Its protocol name.
+    /// Returns the lane's protocol name.
     #[must_use]
     pub fn protocol(self) -> &'static str {
         match self {
@@ -81,15 +80,14 @@ impl Lane {
     }
 }
 
-/// The first thing both ends say on a connection.
+/// The first message that each side sends on a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The sender's certificates, its own first, up to the one the root signed.
+    /// The sender's certificate chain, leaf first.
     #[serde(deserialize_with = "packed")]
     pub chain: Vec<Vec<u8>>,
-    /// Random name of this start of the process.
+    /// A random id generated at each start of the sender's process.
     pub instance: u64,
     /// The sender's epoch.
     pub epoch: u64,
@@ -97,99 +95,100 @@ pub struct Hello {
     pub your_epoch: u64,
     /// The sender's site.
     pub site: String,
-    /// The feature level the sender speaks.
+    /// The feature level that the sender supports.
     pub level: u16,
 }
 
-/// A heartbeat that measures; the others are [`Message::Alive`]. Times are for round trip and clock offset: each end echoes the other's last.
+/// A heartbeat with timestamps for measuring round-trip time and clock offset. Most heartbeats use
+/// the smaller [`Message::Alive`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Beat {
-    /// Low half of the sender's instance.
+    /// The low 32 bits of the sender's instance id.
     pub instance: u32,
     /// The sender's epoch.
     pub epoch: u64,
-    /// The sequence of the sender's node row.
+    /// The sequence number of the sender's node row.
     pub seq: u64,
-    /// The sender's wall clock in ms; 0 when it does not measure this time.
+    /// The sender's system time in Unix milliseconds, or 0 if it is not measuring.
     pub sent_ms: u64,
     /// The receiver's last `sent_ms`; 0 for none.
     pub echo_ms: u64,
-    /// How long the sender held it, in ms.
+    /// Milliseconds between receiving the echoed timestamp and sending this heartbeat.
     pub held_ms: u64,
 }
 
-/// The sum of a set of rows.
+/// The digest of a set of rows, as sent to peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct WireSum {
-    /// How many rows.
     pub count: u32,
-    /// Sum of their fingerprints.
+    /// Wrapping sum of the rows' fingerprints.
     pub print: u64,
 }
 
-/// A part of a class: the keys whose hash starts with the upper `bits` bits of `prefix`.
+/// A key range within one table: all keys whose hash starts with the top `bits` bits of `prefix`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     /// Scope bit and table.
     pub class: u16,
-    /// How many bits of the prefix count, at most 64.
+    /// The prefix length in bits, at most 64.
     pub bits: u8,
     /// The prefix, in the upper bits.
     pub prefix: u64,
 }
 
-/// What a node says of a span.
+/// A description of the rows that the sender has in a [`Span`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Claim {
-    /// The sum of its rows there.
+    /// A digest of the rows.
     Sum(WireSum),
-    /// Its rows there: (upper half of the key's hash, lower half of the fingerprint).
+    /// One entry per row: (top 64 bits of the key's hash, low 32 bits of the fingerprint).
     Items(Vec<(u64, u32)>),
 }
 
-/// What nodes say to each other.
+/// A message between linked nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
     /// See [`Hello`].
     Hello(Hello),
     /// See [`Beat`].
     Beat(Beat),
-    /// "Send me a heartbeat."
+    /// A request for an immediate heartbeat.
     Ask,
-    /// Rows that travel a tree. The receiver passes them on to the nodes of its ring between itself and `until`.
+    /// A broadcast of rows. The receiver forwards them to the nodes between itself and `until` on
+    /// its ring.
     Push {
-        /// Where the receiver's part of the ring ends (not included).
+        /// The exclusive end of the ring segment that the receiver must cover.
         until: NodeId,
-        /// When not 0: tell the sender when these rows are on disk.
+        /// If nonzero, the receiver replies with `Stored(ack)` once the rows are on its disk.
         ack: u64,
-        /// Packed rows.
+        /// Encoded rows.
         rows: Vec<Vec<u8>>,
     },
     /// The rows pushed with this `ack` are on the sender's disk.
     Stored(u64),
-    /// The sums of all rows: everywhere, within the site.
+    /// Starts a repair round with the digests of all global rows and all site-scoped rows.
     Root(WireSum, WireSum),
-    /// The sums of all classes.
+    /// One digest per class (table and scope).
     Sums(Vec<(u16, WireSum)>),
-    /// Claims on spans.
+    /// Descriptions of the sender's rows in key ranges that may differ.
     Spans(Vec<(Span, Claim)>),
-    /// Rows the receiver lacks or has otherwise.
+    /// Rows that the receiver lacks or has in a different version.
     Rows(Vec<Vec<u8>>),
-    /// Rows the sender lacks: class and upper half of the key's hash.
+    /// A request for rows, each given by its class and the top 64 bits of its key's hash.
     Want(Vec<(u16, u64)>),
-    /// "I live": a heartbeat that measures nothing. A build that does not know it hears it like any other message.
+    /// A heartbeat without timestamps. Older builds treat it as unknown, which also counts as one.
     Alive,
-    /// A kind of a newer build.
+    /// A message kind that this build does not know.
     Unknown(u8),
 }
 
-/// Largest admission message: a chain of the greatest length.
+/// Maximum size in bytes of an admission message. It fits the longest certificate chain.
 pub const ADMIT_MAX: usize = 16 * 1024;
 
-/// What a stranger and a member say to each other on [`ADMIT`], in this order.
+/// The messages of the [`ADMIT`] protocol, in the order in which they are sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Admission {
-    /// The stranger: with which token it wants in.
+    /// The joining node requests admission with a token.
     Ask {
         /// The cluster the token is for.
         cluster: ClusterId,
@@ -197,32 +196,32 @@ pub enum Admission {
         token: u64,
         /// A random number.
         nonce: [u8; 16],
-        /// What the stranger wants to be called; empty when it does not say.
+        /// The requested node name; empty if none was sent.
         name: String,
     },
-    /// The member: who it is.
+    /// The member identifies itself and sends its nonce.
     Offer {
-        /// Its certificates, its own first.
+        /// The member's certificate chain, leaf first.
         chain: Vec<Vec<u8>>,
         /// A random number.
         nonce: [u8; 16],
     },
-    /// The stranger: that it knows the token's secret (a signature).
+    /// The joining node's signature, which proves that it knows the token's secret.
     Proof(Vec<u8>),
-    /// The member: the stranger's certificates, its own first.
+    /// The member returns the new node's certificate chain, leaf first.
     Granted(Vec<Vec<u8>>),
-    /// The member: why not.
+    /// The member rejects the request with this reason.
     Refused(String),
 }
 
 impl Admission {
-    /// The frame's content.
+    /// Encodes the message, without a length prefix.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         postcard::to_allocvec(self).expect("messages are plain data")
     }
 
-    /// Reads a frame's content.
+    /// Decodes a message from a frame's content.
     ///
     /// # Errors
     /// See [`WireError`].
@@ -230,21 +229,22 @@ impl Admission {
         if frame.len() > ADMIT_MAX {
             return Err(WireError::Oversize(frame.len() as u64));
         }
-        // An older stranger's question ends before its name: there the byte behind it makes an empty one.
+        // Older builds send `Ask` without a name. The appended zero byte then decodes as an empty
+        // name.
         postcard::from_bytes(&[frame, &[0]].concat()).map_err(|_| WireError::Malformed(0))
     }
 }
 
-/// Why a frame cannot be read.
+/// An error from decoding a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// Longer than [`FRAME_MAX`].
+    /// The frame exceeds its size limit, usually [`FRAME_MAX`].
     #[error("a frame of {0} bytes, at most {FRAME_MAX} are allowed")]
     Oversize(u64),
-    /// Not what its kind says.
+    /// The body is invalid for this message kind.
     #[error("a malformed message of kind {0}")]
     Malformed(u8),
-    /// No kind.
+    /// The frame has no bytes.
     #[error("an empty frame")]
     Empty,
 }
@@ -267,7 +267,7 @@ impl Message {
         }
     }
 
-    /// Which standing stream it takes.
+    /// Returns the lane on which this message is sent.
     #[must_use]
     pub fn lane(&self) -> Lane {
         match self {
@@ -277,7 +277,7 @@ impl Message {
         }
     }
 
-    /// The frame's content: kind and body.
+    /// Encodes the message's kind and body, without a length prefix.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let with = |out: Vec<u8>, value: Result<Vec<u8>, postcard::Error>| {
@@ -300,7 +300,7 @@ impl Message {
         }
     }
 
-    /// Reads a frame's content.
+    /// Decodes a message from a frame's content.
     ///
     /// # Errors
     /// See [`WireError`].
@@ -334,14 +334,14 @@ impl Message {
         })
     }
 
-    /// How many bytes the frame takes on a stream, length included.
+    /// Returns the encoded size in bytes, including the length prefix.
     #[must_use]
     pub fn framed_len(&self) -> usize {
         let packed = |rows: &[Vec<u8>]| {
             varint_len(rows.len()) + rows.iter().map(|row| varint_len(row.len()) + row.len()).sum::<usize>()
         };
         let content = match self {
-            // The large ones are not written just to be measured.
+            // Compute the size of large messages without encoding them.
             Self::Push { ack, rows, .. } => {
                 1 + 8 + varint_len(usize::try_from(*ack).unwrap_or(usize::MAX)) + packed(rows)
             }
@@ -352,7 +352,7 @@ impl Message {
     }
 }
 
-/// How many bytes an integer takes as LEB128.
+/// Returns the size in bytes of `value` encoded as LEB128.
 fn varint_len(value: usize) -> usize {
     (usize::BITS - value.leading_zeros()).div_ceil(7).max(1) as usize
 }
@@ -366,10 +366,11 @@ pub fn frame(content: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The length a frame's first bytes announce and how many bytes said so; `None` while more bytes are needed.
+/// Parses a frame's length prefix. Returns (content length, prefix length), or `None` if more bytes
+/// are needed.
 ///
 /// # Errors
-/// [`WireError::Oversize`] before anything of that size is allocated.
+/// Returns [`WireError::Oversize`] if the length exceeds `most`.
 pub fn frame_length(bytes: &[u8], most: usize) -> Result<Option<(usize, usize)>, WireError> {
     let mut reader = Reader::new(bytes);
     match reader.varint() {
@@ -412,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn every_message_reads_back_and_fields_of_a_newer_build_do_no_harm() {
+    fn messages_round_trip_and_trailing_bytes_are_ignored() {
         for message in samples() {
             let mut bytes = message.encode();
             assert_eq!(Message::decode(&bytes).unwrap(), message);
@@ -454,14 +455,14 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_bytes_panic(kind in 0u8..12, body in proptest::collection::vec(proptest::num::u8::ANY, 0..100)) {
+        fn decoding_arbitrary_bytes_never_panics(kind in 0u8..12, body in proptest::collection::vec(proptest::num::u8::ANY, 0..100)) {
             let mut bytes = vec![kind];
             bytes.extend_from_slice(&body);
             let _ = Message::decode(&bytes);
         }
 
         #[test]
-        fn cut_messages_are_refused_or_shorter(at in 0usize..11, cut in 0usize..400) {
+        fn decoding_truncated_messages_never_panics(at in 0usize..11, cut in 0usize..400) {
             let bytes = samples()[at].encode();
             let _ = Message::decode(&bytes[..cut.min(bytes.len())]);
         }

@@ -1,7 +1,8 @@
-//! What is fuzzed: bytes of a hostile bundle, as far as they are read without touching the host.
+//! Fuzz targets for the code that parses an untrusted bundle without touching the host.
 //!
-//! In: any bytes. Out: a class of outcome (the words of the refusal without its numbers and names), by which a driver
-//! without coverage knows something new when it sees it. A target panics when an invariant is broken, and never else.
+//! Each target takes arbitrary bytes and returns an outcome class, such as the error message
+//! without numbers and names. A driver without coverage data uses the class to recognize new
+//! behaviour. A target panics only if an invariant is violated.
 
 use std::path::Path;
 
@@ -14,18 +15,19 @@ use runtime::plan::{Options, Step, mount_options, plan};
 /// A fuzz target.
 pub(crate) type Target = fn(&[u8]) -> String;
 
-/// Every target by its name, which is also the name of its corpus.
+/// All targets by name. The name is also that of the target's corpus directory.
 pub(crate) const TARGETS: [(&str, Target); 3] = [("config", config), ("mount_options", options), ("seccomp", seccomp)];
 
-/// `config.json`, from bytes to plan: an error in words, or a plan whose paths stay inside and that can be printed.
+/// Parses and plans a `config.json`. A resulting plan must serialize, and its mount destinations
+/// must stay inside the rootfs.
 pub(crate) fn config(bytes: &[u8]) -> String {
     let spec = match Spec::parse(bytes) {
         Ok(spec) => spec,
         Err(error) => return class("parse", &error.to_string()),
     };
-    // What was understood survives being written and read again.
+    // A parsed spec must survive a serialization round trip.
     let text = serde_json::to_vec(&spec).expect("a document that was read can be written");
-    assert!(Spec::parse(&text).is_ok_and(|again| again == spec), "reads differently the second time");
+    assert!(Spec::parse(&text).is_ok_and(|again| again == spec), "the spec changed in a round trip");
     let id = "fuzz".parse().expect("a name");
     let container = match Container::accept(id, Path::new("/bundle"), spec) {
         Ok(container) => container,
@@ -48,17 +50,21 @@ pub(crate) fn config(bytes: &[u8]) -> String {
     }
 }
 
-/// Options of a mount, separated by commas: a word of a table is never handed to a file system.
+/// Parses comma-separated mount options. Options that the runtime handles itself must not be passed
+/// to the file system.
 pub(crate) fn options(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let read = mount_options::read(text.split(','));
     let known = mount_options::known();
     for (key, value) in &read.filesystem {
         let word = value.as_ref().map_or_else(|| key.clone(), |value| format!("{key}={value}"));
-        assert!(value.is_some() || !known.contains(&word) || is_filesystem_word(&word), "{word} is in a table");
+        assert!(
+            value.is_some() || !known.contains(&word) || is_filesystem_word(&word),
+            "{word} must not reach the file system"
+        );
     }
     let again = mount_options::read(text.split(','));
-    assert!(again == read, "reads differently the second time");
+    assert!(again == read, "parsing is not deterministic");
     format!(
         "bind {:?} copy {} idmap {:?} attr {:?} {:?} propagation {} other {}",
         read.bind,
@@ -71,12 +77,13 @@ pub(crate) fn options(bytes: &[u8]) -> String {
     )
 }
 
-/// Words of the tables that are meant for the file system.
+/// Returns `true` if the option is meant to be passed to the file system.
 fn is_filesystem_word(word: &str) -> bool {
     mount_options::read([word]).filesystem.len() == 1
 }
 
-/// A seccomp profile: refused in words, or a program that the kernel's checker takes.
+/// Compiles a seccomp profile. The result must be an error or a program that the kernel would
+/// accept.
 pub(crate) fn seccomp(bytes: &[u8]) -> String {
     let profile: LinuxSeccomp = match serde_json::from_slice(bytes) {
         Ok(profile) => profile,
@@ -92,7 +99,8 @@ pub(crate) fn seccomp(bytes: &[u8]) -> String {
     }
 }
 
-/// What the kernel wants of a program: not empty, not too long, jumps forward and inside, a return at the end.
+/// Asserts the kernel's rules for a BPF program: 1 to 4096 instructions, all jumps within bounds,
+/// and a final return.
 fn check_program(program: &[libc::sock_filter]) {
     const CLASS: u16 = 7;
     const JUMP: u16 = 5;
@@ -111,10 +119,10 @@ fn check_program(program: &[libc::sock_filter]) {
             far(instruction.jf.into());
         }
     }
-    assert_eq!(program.last().map(|last| last.code & CLASS), Some(RETURN), "falls off the end");
+    assert_eq!(program.last().map(|last| last.code & CLASS), Some(RETURN), "the last instruction is not a return");
 }
 
-/// The words of an outcome without what is quoted or counted in it.
+/// Returns the outcome class of a message by stripping digits and quoted text.
 fn class(stage: &str, words: &str) -> String {
     let mut class = format!("{stage}: ");
     let mut quoted = false;

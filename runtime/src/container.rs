@@ -1,6 +1,6 @@
-//! An accepted container: a bundle whose `config.json` has passed every check that needs no look at the host.
+//! Host-independent validation of a bundle's `config.json`.
 //!
-//! In: id, bundle path, [`Spec`]. Out: [`Container`], or the refusal that names the field.
+//! Turns a [`Spec`] into a [`Container`], or returns an error that names the invalid field.
 
 use std::path::{Path, PathBuf};
 
@@ -10,23 +10,21 @@ use oci::spec::Spec;
 use crate::error::{Error, Result};
 use crate::namespaces::{Kind, Namespaces};
 
-/// An accepted container.
+/// A container configuration that passed all host-independent checks.
 #[derive(Debug, Clone)]
 pub struct Container {
-    /// Its name.
     pub id: ContainerId,
-    /// The absolute path of its bundle.
+    /// Absolute path of the bundle.
     pub bundle: PathBuf,
-    /// The absolute path of its root file system.
+    /// Absolute path of the root file system.
     pub rootfs: PathBuf,
-    /// The configuration as it was read.
+    /// The unmodified contents of `config.json`.
     pub spec: Spec,
-    /// Its namespaces.
     pub namespaces: Namespaces,
 }
 
 impl Container {
-    /// Checks `spec` for the bundle in the absolute directory `bundle`.
+    /// Validates `spec`. `bundle` must be the absolute path of the bundle directory.
     pub fn accept(id: ContainerId, bundle: &Path, spec: Spec) -> Result<Self> {
         check_version(&spec.oci_version)?;
         let root = spec.root.as_ref().map(|root| root.path.as_str()).unwrap_or_default();
@@ -34,7 +32,7 @@ impl Container {
             return Err(Error::refusal("root.path", "root must be specified"));
         }
         if root.contains('\0') {
-            return Err(Error::refusal("root.path", "has a NUL character inside"));
+            return Err(Error::refusal("root.path", "contains a NUL character"));
         }
         let linux = spec.linux.clone().unwrap_or_default();
         let namespaces = Namespaces::accept(&spec)?;
@@ -56,7 +54,10 @@ impl Container {
         for (name, device) in &linux.net_devices {
             let inside = device.name.as_deref().filter(|name| !name.is_empty()).unwrap_or(name);
             if !is_interface_name(name) || !is_interface_name(inside) {
-                return Err(Error::refusal(format!("linux.netDevices[{name:?}]"), "is no name of a network interface"));
+                return Err(Error::refusal(
+                    format!("linux.netDevices[{name:?}]"),
+                    "is not a valid network interface name",
+                ));
             }
         }
         let rootfs = bundle.join(root);
@@ -84,7 +85,7 @@ fn check_version(version: &str) -> Result<()> {
     match (well_formed, parts[0]) {
         (true, "1") => Ok(()),
         (true, _) => Err(Error::refusal("ociVersion", format!("unsupported version {version:?}, 1.x is supported"))),
-        (false, _) => Err(Error::refusal("ociVersion", format!("{version:?} is no semantic version"))),
+        (false, _) => Err(Error::refusal("ociVersion", format!("{version:?} is not a semantic version"))),
     }
 }
 
@@ -93,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_the_kernel_refuses_are_refused_here() {
+    fn invalid_interface_names_are_rejected() {
         assert!(is_interface_name("eth0") && is_interface_name("a.b-c"));
         for bad in ["", ".", "..", "a/b", "a b", "a:1", "sixteen-chars-xx"] {
             assert!(!is_interface_name(bad), "{bad}");

@@ -1,89 +1,85 @@
-//! What can go wrong, sorted by who must act: the caller, the host, or nobody because it is a bug.
+//! The runtime's error type.
 //!
-//! In: causes from plans and system calls. Out: one error whose text says step, object and cause, and which can travel
-//! from a stage of the new process to the command that waits for it.
+//! Messages follow runc's `operation object: cause` form, because container engines match on parts
+//! of them. Errors are serializable, so a child process can send one to the command that waits for
+//! it.
 
 use serde::{Deserialize, Serialize};
 
 /// A failed operation of the runtime.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Error {
-    /// The configuration asks for something that cannot be; the caller must change it.
+    /// The configuration is invalid, and the caller must change it.
     #[error("{field}: {reason}")]
     Refusal {
-        /// The field of `config.json`, or the flag.
+        /// The offending `config.json` field or command-line flag.
         field: String,
-        /// Why, and what would be accepted.
+        /// The reason for the rejection, with the accepted values where helpful.
         reason: String,
     },
-    /// The host cannot do what was asked.
+    /// The host lacks a required feature.
     #[error("this host lacks {what}: {hint}")]
     HostLack {
         /// The missing feature.
         what: String,
-        /// What would help.
+        /// A suggested fix.
         hint: String,
     },
-    /// A step failed.
+    /// A system call failed.
     #[error("{operation}: {}", describe(*.errno))]
     Failed {
-        /// The step and its object, as `mount proc on /proc`.
+        /// The operation and its object, such as `mount proc on /proc`.
         operation: String,
-        /// The cause.
         errno: i32,
     },
-    /// The cgroup could not be made, entered, limited or removed.
+    /// A cgroup operation failed.
     #[error("{reason}")]
-    Cgroup {
-        /// What failed.
-        reason: String,
-    },
-    /// The container is not in a state for this operation, or does not exist.
+    Cgroup { reason: String },
+    /// The container does not exist, or its status does not allow the operation.
     #[error("{reason}")]
     State {
-        /// In runc's words, which its callers search for.
+        /// The message, in runc's wording because container engines match on it.
         reason: String,
     },
-    /// The process of the container could not be executed.
+    /// The container's program was not found or is not executable.
     #[error("unable to start container process: exec: {program:?}: {reason}")]
     Exec {
-        /// As the configuration names it.
+        /// The program name from the configuration.
         program: String,
-        /// In runc's words, which its callers search for.
+        /// The cause, in runc's wording because container engines match on it.
         reason: String,
     },
-    /// The kernel refused to execute the program that was found: its interpreter is missing, or it is for another processor.
+    /// The program was found but `execve` failed, for example because its interpreter is missing.
     #[error("unable to start container process: exec {program}: {}", describe(*.errno))]
     Execve {
-        /// As the configuration names it.
+        /// The program name from the configuration.
         program: String,
-        /// The cause.
         errno: i32,
     },
-    /// A hook failed; what it wrote to stderr is in the reason.
+    /// A hook failed.
     #[error("error running {list} hook #{index}: {path}: {reason}")]
     Hook {
-        /// The list of hooks.
+        /// The kind of hook, such as `prestart`.
         list: String,
-        /// Its place in the list, from 0.
+        /// The hook's zero-based index in its list.
         index: usize,
-        /// The program.
+        /// The hook's executable.
         path: String,
-        /// How it ended.
+        /// The cause of the failure, including the hook's stderr.
         reason: String,
     },
-    /// A checkpoint could not be made or restored.
+    /// CRIU failed to create or restore a checkpoint.
     #[error("criu failed: {operation}: {reason}")]
     Checkpoint {
-        /// What was asked of CRIU.
+        /// The requested CRIU operation.
         operation: String,
-        /// CRIU's own words, and where its log is.
+        /// CRIU's error message and the path of its log.
         reason: String,
     },
-    /// Our own invariant does not hold.
+    /// An internal invariant was violated.
     #[error("{what} (this is a bug in shoal-runtime; please report it)")]
     Bug {
-        /// What was found.
+        /// A description of the violation.
         what: String,
     },
 }
@@ -92,17 +88,17 @@ pub enum Error {
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
-    /// A refusal of `field`.
+    /// Creates an error that rejects the value of `field`.
     pub fn refusal(field: impl Into<String>, reason: impl Into<String>) -> Self {
         Self::Refusal { field: field.into(), reason: reason.into() }
     }
 
-    /// A state error.
+    /// Creates an [`Error::State`].
     pub fn state(reason: impl Into<String>) -> Self {
         Self::State { reason: reason.into() }
     }
 
-    /// The errno of a failed step, else 0.
+    /// Returns the errno of an [`Error::Failed`], or 0 for any other variant.
     pub fn errno(&self) -> i32 {
         match self {
             Self::Failed { errno, .. } => *errno,
@@ -111,7 +107,7 @@ impl Error {
     }
 }
 
-/// The cause in the words callers of runc search for (Go's: lower case).
+/// Returns the description of `errno` in Go's lower-case style, which callers of runc match on.
 pub fn describe(errno: i32) -> String {
     let text = nix::errno::Errno::from_raw(errno).desc();
     let mut letters = text.chars();
@@ -124,23 +120,23 @@ pub fn describe(errno: i32) -> String {
     }
 }
 
-/// The same for an error of the standard library, which would add `(os error N)`.
+/// Formats an I/O error like [`describe`], without the `(os error N)` suffix.
 pub fn words(cause: &std::io::Error) -> String {
     cause.raw_os_error().map_or_else(|| cause.to_string(), describe)
 }
 
-/// Names the step a system call belonged to.
+/// Adds the name of the failed operation to a system call error.
 pub trait During<T> {
-    /// Turns a failure into [`Error::Failed`]; `operation` is only built then.
+    /// Converts an error to [`Error::Failed`]. Calls `operation` only on failure.
     fn during<S: Into<String>>(self, operation: impl FnOnce() -> S) -> Result<T>;
 }
 
-/// A failed step; a system call that does not exist is a lack of the host.
+/// Builds the error for a failed system call. `ENOSYS` becomes [`Error::HostLack`].
 fn failed(operation: String, errno: i32) -> Error {
     if errno != nix::libc::ENOSYS {
         return Error::Failed { operation, errno };
     }
-    let hint = "Linux 5.12 or newer is needed, and an outer seccomp filter must not hide its calls".into();
+    let hint = "Linux 5.12 or newer is needed, and an outer seccomp filter must not block the call".into();
     Error::HostLack { what: format!("a system call ({operation})"), hint }
 }
 
@@ -164,5 +160,41 @@ mod tests {
     fn a_failed_step_reads_as_step_object_cause() {
         let failed: Result<()> = Err(nix::Error::EPERM).during(|| "mount proc on /proc");
         assert_eq!(failed.expect_err("failed").to_string(), "mount proc on /proc: operation not permitted");
+    }
+
+    /// podman (`getOCIRuntimeError`) and the docker CLI (`toStatusError`) choose exit code 126 or
+    /// 127 by searching the runtime's error for these texts.
+    #[test]
+    fn errno_texts_keep_runcs_wording() {
+        // Read by podman and docker.
+        insta::assert_snapshot!(describe(libc::ENOENT), @"no such file or directory");
+        insta::assert_snapshot!(describe(libc::EACCES), @"permission denied");
+        // Read by podman.
+        insta::assert_snapshot!(describe(libc::EPERM), @"operation not permitted");
+        // Read by docker.
+        insta::assert_snapshot!(describe(libc::EISDIR), @"is a directory");
+        // Read by containerd (`checkKillError`), which treats the process as already finished.
+        insta::assert_snapshot!(describe(libc::ESRCH), @"no such process");
+    }
+
+    /// podman and docker search for "no such file or directory".
+    #[test]
+    fn execve_errors_keep_runcs_wording() {
+        let error = Error::Execve { program: "/bin/script".into(), errno: libc::ENOENT };
+        insta::assert_snapshot!(
+            error.to_string(),
+            @"unable to start container process: exec /bin/script: no such file or directory"
+        );
+    }
+
+    /// runc's integration tests (`hooks.bats`) search for "error running prestart hook #1:".
+    #[test]
+    fn hook_errors_keep_runcs_wording() {
+        let (list, path) = ("prestart".to_owned(), "/bin/false".to_owned());
+        let error = Error::Hook { list, index: 1, path, reason: "exit status: 1".into() };
+        insta::assert_snapshot!(
+            error.to_string(),
+            @"error running prestart hook #1: /bin/false: exit status: 1"
+        );
     }
 }

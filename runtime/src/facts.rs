@@ -1,4 +1,4 @@
-//! What a plan needs to know about the host. Gathered by [`crate::host::probe`], plain data here.
+//! Host properties that planning depends on. [`crate::host::probe`] collects them.
 
 use serde::Serialize;
 
@@ -7,12 +7,14 @@ use serde::Serialize;
 pub struct HostFacts {
     /// The effective user id.
     pub euid: u32,
-    /// Whether this process is in a user namespace that is not the host's.
+    /// True if this process runs outside the initial user namespace.
     pub in_user_namespace: bool,
-    /// Whether cgroup failures are forgiven and id maps need helpers: no real root here.
+    /// True without real root privileges: cgroup permission errors are tolerated, and id maps need
+    /// helper programs.
     pub rootless: bool,
-    /// The folder of the socket on which the container says that it is ready, if somebody wants to hear it.
+    /// The directory of the container's sd_notify socket, if the caller wants readiness
+    /// notifications.
     pub notify_socket: Option<String>,
-    /// Whether `/proc/kcore` exists.
+    /// True if `/proc/kcore` exists.
     pub has_kcore: bool,
 }

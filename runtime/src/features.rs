@@ -1,4 +1,5 @@
-//! What this runtime can do, from the tables its code uses. runtime-spec features.md
+//! The list of supported features (runtime-spec features.md), built from the tables that the
+//! runtime itself uses.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,7 @@ use serde::Serialize;
 use crate::namespaces;
 use crate::plan::{capabilities, landlock, mount_options, schedule, seccomp};
 
-/// The document `features` prints.
+/// The JSON document printed by the `features` command.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Features {
@@ -79,7 +80,7 @@ struct MountExtensions {
     idmap: Enabled,
 }
 
-/// Everything this build supports, whatever the host offers.
+/// Returns the features of this build, regardless of what the host supports.
 pub fn features() -> Features {
     let (modes, flags) = schedule::memory_words();
     let mut namespaces: Vec<&str> = namespaces::Kind::all().map(namespaces::Kind::word).collect();

@@ -1,4 +1,4 @@
-//! The only place of this crate that touches the world.
+//! All code of this crate that performs I/O or system calls.
 
 pub mod cgroup;
 pub mod cgroup_mount;
@@ -26,12 +26,12 @@ pub mod notify;
 pub mod probe;
 pub mod processes;
 pub mod procfs;
-pub mod room;
+pub mod root_dir;
 pub mod seal;
 pub mod source;
 pub mod stage;
 pub mod start;
 pub mod state;
-#[expect(unsafe_code, reason = "the room of system calls that have no safe wrapper (I2)")]
+#[expect(unsafe_code, reason = "wraps system calls that have no safe wrapper (I2)")]
 pub mod sys;
 pub mod update;

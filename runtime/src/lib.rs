@@ -1,8 +1,9 @@
-//! A bundle becomes a process: namespaces, cgroups, mounts, seccomp, capabilities.
+//! An OCI runtime library: runs a bundle as a process with namespaces, cgroups, mounts, seccomp and
+//! capabilities.
 //!
-//! Facts → plan → apply → observe. In: an accepted [`container::Container`] and [`facts::HostFacts`]. Out: a
-//! [`plan::Plan`] of typed steps (pure), which [`host`] applies through the stages of a new process. Synchronous and
-//! single-threaded: the only program that applies plans is `shoal-runtime`.
+//! A validated [`container::Container`] and [`facts::HostFacts`] are turned into a [`plan::Plan`]
+//! without any I/O. The [`host`] module then applies the plan in a new process. The code is
+//! synchronous and assumes a single thread, so only `shoal-runtime` applies plans.
 
 pub mod container;
 pub mod error;

@@ -1,4 +1,5 @@
-//! Which namespaces a container makes and which it joins. runtime-spec config-linux.md "Namespaces"
+//! The namespaces that a container creates or joins. See runtime-spec config-linux.md,
+//! "Namespaces".
 
 use oci::spec::{Linux, LinuxIdMapping, Spec};
 use serde::Serialize;
@@ -11,11 +12,9 @@ use crate::error::{Error, Result};
 pub enum Kind {
     /// User and group ids.
     User,
-    /// Mounts.
     Mount,
     /// Process ids.
     Pid,
-    /// Network.
     Network,
     /// System V IPC and POSIX message queues.
     Ipc,
@@ -27,7 +26,7 @@ pub enum Kind {
     Time,
 }
 
-/// Kind, word of the specification, `CLONE_NEW…`, name below `/proc/PID/ns`.
+/// One row per kind: (kind, runtime-spec name, `CLONE_NEW*` flag, name in `/proc/PID/ns`).
 const KINDS: [(Kind, &str, u64, &str); 8] = [
     (Kind::User, "user", 0x1000_0000, "user"),
     (Kind::Mount, "mount", 0x0002_0000, "mnt"),
@@ -40,7 +39,7 @@ const KINDS: [(Kind, &str, u64, &str); 8] = [
 ];
 
 impl Kind {
-    /// All kinds, in the order they must be joined.
+    /// Returns all kinds, in the order they must be joined.
     pub fn all() -> impl Iterator<Item = Self> {
         KINDS.iter().map(|row| row.0)
     }
@@ -49,17 +48,17 @@ impl Kind {
         KINDS.iter().find(|row| row.0 == self).expect("every kind has a row")
     }
 
-    /// The word of the specification.
+    /// Returns the name used in `config.json`.
     pub fn word(self) -> &'static str {
         self.row().1
     }
 
-    /// The `CLONE_NEW…` bit.
+    /// Returns the `CLONE_NEW*` flag.
     pub fn flag(self) -> u64 {
         self.row().2
     }
 
-    /// The file below `/proc/PID/ns`.
+    /// Returns the file name in `/proc/PID/ns`.
     pub fn proc_name(self) -> &'static str {
         self.row().3
     }
@@ -72,9 +71,9 @@ impl Kind {
 /// The namespaces of one container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Namespaces {
-    /// New ones.
+    /// The namespaces to create.
     pub create: Vec<Kind>,
-    /// Existing ones, by path, in the order they are joined.
+    /// The namespaces to join, with their paths, in join order.
     pub join: Vec<(Kind, String)>,
     /// User ids of a new user namespace.
     pub uid_mappings: Vec<Range>,
@@ -82,18 +81,18 @@ pub struct Namespaces {
     pub gid_mappings: Vec<Range>,
     /// Lines for `/proc/self/timens_offsets` of a new time namespace.
     pub time_offsets: Vec<String>,
-    /// Kinds among `join` whose path leads to the runtime's own namespace: a fact about the host, filled in by the probe.
+    /// The entries of `join` whose path refers to the runtime's own namespace. Filled in when the
+    /// host is probed.
     pub hosts: Vec<Kind>,
 }
 
 /// One line of an id map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, serde::Deserialize)]
 pub struct Range {
-    /// The first id inside.
+    /// The first id inside the namespace.
     pub inside: u32,
-    /// The first id outside.
+    /// The first id in the parent namespace.
     pub outside: u32,
-    /// How many.
     pub count: u32,
 }
 
@@ -101,10 +100,11 @@ pub struct Range {
 pub const MAP_LINES_MAX: usize = 340;
 
 impl Namespaces {
-    /// Reads the namespaces of a configuration and the mappings that belong to them.
+    /// Validates the namespaces and id mappings of a configuration.
     ///
-    /// A container that needs mounts has a mount namespace, listed or not: on the host they would outlive the container, and
-    /// whoever can write to its root file system could choose where they land.
+    /// A mount namespace is added if the container needs mounts but lists none. Mounts in the
+    /// host's namespace would outlive the container, and anyone who can write to the rootfs could
+    /// redirect them.
     pub fn accept(spec: &Spec) -> Result<Self> {
         let linux = &spec.linux.clone().unwrap_or_default();
         let mut namespaces = Self::default();
@@ -132,28 +132,29 @@ impl Namespaces {
         Ok(namespaces)
     }
 
-    /// Whether the container's namespace of this kind is not simply the runtime's.
+    /// Returns `true` if the container creates or joins a namespace of this kind.
     pub fn has(&self, kind: Kind) -> bool {
         self.creates(kind) || self.joins(kind)
     }
 
-    /// Whether the container has one that is not the host's: what is changed in it changes nothing outside.
+    /// Returns `true` if the container's namespace of this kind differs from the host's.
     pub fn is_own(&self, kind: Kind) -> bool {
         self.has(kind) && !self.hosts.contains(&kind)
     }
 
-    /// Whether a new one is made.
+    /// Returns `true` if the container creates a namespace of this kind.
     pub fn creates(&self, kind: Kind) -> bool {
         self.create.contains(&kind)
     }
 
-    /// Whether an existing one is joined.
+    /// Returns `true` if the container joins an existing namespace of this kind.
     pub fn joins(&self, kind: Kind) -> bool {
         self.join.iter().any(|(other, _)| *other == kind)
     }
 
-    /// Whether a process between the runtime and the container's first is needed: only the owner of a joined user
-    /// namespace may make namespaces that belong to it, and only its child can be the first of a pid namespace.
+    /// Returns `true` if an intermediate process is needed, which is the case when joining a user
+    /// namespace. The other namespaces must be created from inside it, and only a child can become
+    /// pid 1.
     pub fn intermediate(&self) -> bool {
         self.joins(Kind::User)
     }
@@ -168,10 +169,7 @@ impl Namespaces {
         }
         let complete = !self.uid_mappings.is_empty() && !self.gid_mappings.is_empty();
         if self.creates(Kind::User) && !complete {
-            return Err(Error::refusal(
-                "linux.uidMappings",
-                "a new user namespace needs uidMappings and gidMappings: without them nobody exists inside",
-            ));
+            return Err(Error::refusal("linux.uidMappings", "a new user namespace needs uidMappings and gidMappings"));
         }
         Ok(())
     }
@@ -204,7 +202,7 @@ pub fn ranges(field: &str, mappings: &[LinuxIdMapping]) -> Result<Vec<Range>> {
     let range = |(index, mapping): (usize, &LinuxIdMapping)| {
         let fits = |first: u32| first.checked_add(mapping.size).is_some();
         if mapping.size == 0 || !fits(mapping.container_id) || !fits(mapping.host_id) {
-            let reason = "the range is empty or passes the last id (4294967294)";
+            let reason = "the range is empty or exceeds the highest id (4294967294)";
             return Err(Error::refusal(format!("{field}[{index}]"), reason));
         }
         Ok(Range { inside: mapping.container_id, outside: mapping.host_id, count: mapping.size })
@@ -212,7 +210,7 @@ pub fn ranges(field: &str, mappings: &[LinuxIdMapping]) -> Result<Vec<Range>> {
     mappings.iter().enumerate().map(range).collect()
 }
 
-/// The id outside that stands for `inside`, if it is mapped.
+/// Maps an id inside the namespace to the id outside. Returns `None` if it is unmapped.
 pub fn outside(ranges: &[Range], inside: u32) -> Option<u32> {
     ranges.iter().find_map(|range| {
         let offset = inside.checked_sub(range.inside).filter(|offset| *offset < range.count)?;

@@ -1,7 +1,7 @@
-//! What will be done to make a container, decided before anything is touched.
+//! Plans the creation of a container without touching the host.
 //!
-//! In: an accepted container and facts about the host. Out: a [`Plan`]: namespaces, the ordered [`Step`]s inside them,
-//! and the process. Pure: the same input gives the same plan, which `--plan` prints.
+//! A [`Plan`] holds the namespaces, the ordered setup [`Step`]s and the process settings. It
+//! depends only on the container, the host facts and the options. `--plan` prints it.
 
 pub mod capabilities;
 pub mod device_rules;
@@ -25,36 +25,34 @@ use crate::error::{Error, Result};
 use crate::facts::HostFacts;
 use crate::namespaces;
 
-/// One thing the new process does to itself or to its file system, in order, before its own root becomes `/`.
+/// A setup step that the init process performs before executing the container's program.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {
-    /// Sets how mounts of the host and of the new mount namespace see each other.
+    /// Sets the mount propagation between the host and the new mount namespace.
     HostPropagation(mounts::Propagation),
-    /// Makes the root file system a mount of its own.
+    /// Bind-mounts the rootfs on itself, so that it is a mount point.
     Rootfs {
-        /// Its absolute path on the host.
+        /// The absolute path on the host.
         path: String,
     },
-    /// Makes one mount.
+    /// Creates one mount.
     Mount(Box<mounts::Mount>),
-    /// Waits until the parent has moved this process into its cgroup, then takes a new cgroup namespace if planned.
+    /// Waits until the parent has moved this process into its cgroup.
     Cgroup {
-        /// Whether a namespace is made.
+        /// Create a cgroup namespace afterwards.
         namespace: bool,
     },
-    /// Makes one device node.
+    /// Creates one device node.
     Device(devices::Node),
-    /// Makes one symbolic link, unless something is there.
+    /// Creates a symlink at `path` that points to `target`.
     Link {
-        /// Where it points.
         target: String,
-        /// Where it is.
         path: String,
-        /// Whether what is there is replaced.
+        /// Replace an existing file instead of keeping it.
         replace: bool,
     },
-    /// Makes the working directory, unless it is there.
+    /// Creates the working directory if it is missing.
     WorkingDirectory(String),
     /// Sets the host name.
     Hostname(String),
@@ -62,44 +60,43 @@ pub enum Step {
     Domainname(String),
     /// Writes one kernel parameter.
     Sysctl {
-        /// Dots or slashes, as configured.
+        /// The parameter name as configured, separated by dots or slashes.
         key: String,
-        /// The value.
         value: String,
     },
     /// Lets the parent run prestart and createRuntime hooks, then runs createContainer hooks here.
     Hooks,
-    /// Makes the terminal and its `/dev/console`.
+    /// Allocates the terminal and mounts it on `/dev/console`.
     Console,
     /// Makes the mount on a path read-only.
     ReadonlyMount(String),
     /// Makes one path read-only.
     ReadonlyPath(String),
-    /// Hides one path.
+    /// Masks a path, so that the container cannot see its contents.
     MaskedPath(String),
     /// Makes the mount of the root read-only.
     ReadonlyRoot,
-    /// Enters the root.
+    /// Makes the rootfs the process's root directory.
     Enter(Entry),
     /// Sets the propagation of the container's own root.
     RootPropagation(mounts::Propagation),
 }
 
 impl Step {
-    /// The step in a few words, for `--debug`.
+    /// Returns a short description for `--debug` output.
     pub fn describe(&self) -> String {
         match self {
             Self::Mount(mount) => mount.describe(),
             Self::Cgroup { .. } => "wait until the process is in its cgroup".to_owned(),
             Self::Hooks => "run the prestart, createRuntime and createContainer hooks".to_owned(),
-            Self::HostPropagation(_) => "part the mounts from the host's".to_owned(),
+            Self::HostPropagation(_) => "set the mount propagation of /".to_owned(),
             Self::Rootfs { path } => format!("open the root file system {path}"),
-            Self::Device(node) => format!("make the device {}", node.path),
-            Self::Link { path, .. } => format!("make the link {path}"),
-            Self::WorkingDirectory(path) => format!("make the working directory {path}"),
+            Self::Device(node) => format!("create the device {}", node.path),
+            Self::Link { path, .. } => format!("create the link {path}"),
+            Self::WorkingDirectory(path) => format!("create the working directory {path}"),
             Self::Hostname(name) | Self::Domainname(name) => format!("set the name {name}"),
             Self::Sysctl { key, .. } => format!("set the kernel parameter {key}"),
-            Self::Console => "make the terminal".to_owned(),
+            Self::Console => "create the terminal".to_owned(),
             Self::ReadonlyMount(path) | Self::ReadonlyPath(path) => format!("make {path} read-only"),
             Self::MaskedPath(path) => format!("mask {path}"),
             Self::ReadonlyRoot => "make the root file system read-only".to_owned(),
@@ -109,7 +106,7 @@ impl Step {
     }
 }
 
-/// How the root of the new process becomes its file system.
+/// The method used to switch to the container's root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Entry {
@@ -121,20 +118,20 @@ pub enum Entry {
     Chroot,
 }
 
-/// Everything that will happen.
+/// The complete plan for creating a container.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Plan {
-    /// Namespaces to make and to join.
+    /// The namespaces to create and join.
     pub namespaces: namespaces::Namespaces,
-    /// What the new process does, in order.
+    /// The setup steps, in order.
     pub steps: Vec<Step>,
-    /// What it is when it executes its program.
+    /// The settings of the container's process.
     pub process: process::Process,
-    /// What was odd but no error, for the log.
+    /// Non-fatal problems found in the configuration.
     pub warnings: Vec<String>,
 }
 
-/// Where a container finds the folder with its socket of systemd's readiness protocol.
+/// The directory inside the container that holds its sd_notify socket.
 pub const NOTIFY_FOLDER: &str = "/run/notify";
 
 const NOTIFY_ATTR: u64 = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
@@ -148,14 +145,14 @@ pub struct Options {
     pub no_new_keyring: bool,
 }
 
-/// Decides what to do for `container` on a host of these `facts`.
+/// Builds the plan for `container` on the host described by `facts`.
 pub fn plan(container: &Container, facts: &HostFacts, options: Options) -> Result<Plan> {
     let mut warnings = Vec::new();
     let spec = &container.spec;
     let linux = spec.linux.clone().unwrap_or_default();
     let namespaces = container.namespaces.clone();
     if namespaces.creates(namespaces::Kind::Mount) && !linux.namespaces.iter().any(|one| one.kind == "mount") {
-        let text = "the configuration lists no mount namespace: the container has its mounts in one of its own, and the host has none";
+        let text = "the configuration lists no mount namespace: creating one, so the container's mounts are not visible on the host";
         warnings.push(text.to_owned());
     }
     let process = match &spec.process {
@@ -168,7 +165,7 @@ pub fn plan(container: &Container, facts: &HostFacts, options: Options) -> Resul
     Ok(Plan { namespaces, steps, process, warnings })
 }
 
-/// Refuses what would change a namespace of the host that the configuration names by its path.
+/// Rejects settings that would modify a host namespace joined by path.
 fn check_own(container: &Container) -> Result<()> {
     let spec = &container.spec;
     let namespaces = &container.namespaces;
@@ -190,7 +187,7 @@ fn check_own(container: &Container) -> Result<()> {
     Ok(())
 }
 
-/// The steps that make the file system, in the order they are applied.
+/// Appends the setup steps to `steps`, in the order they are applied.
 fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut Vec<Step>) -> Result<()> {
     let spec = &container.spec;
     let linux = spec.linux.clone().unwrap_or_default();
@@ -199,7 +196,10 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
     check_own(container)?;
     let root_propagation = match &linux.rootfs_propagation {
         Some(word) if !word.is_empty() => Some(mounts::Propagation::parse(word).ok_or_else(|| {
-            Error::refusal("linux.rootfsPropagation", format!("{word:?} is none of shared, slave, private, unbindable"))
+            Error::refusal(
+                "linux.rootfsPropagation",
+                format!("{word:?} is not one of shared, slave, private, unbindable"),
+            )
         })?),
         _ => None,
     };
@@ -207,7 +207,7 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
         let default = mounts::Propagation { flag: mounts::PropagationFlag::Slave, recursive: true };
         let mut host = root_propagation.unwrap_or(default);
         if host.flag == mounts::PropagationFlag::Unbindable {
-            // The root file system is bound on itself first; it becomes unbindable in the end.
+            // The rootfs must be bind-mounted first, so a later step makes it unbindable.
             host.flag = mounts::PropagationFlag::Private;
         }
         steps.push(Step::HostPropagation(mounts::Propagation { recursive: true, ..host }));
@@ -220,14 +220,15 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
     for (index, mount) in spec.mounts.iter().enumerate() {
         let mut mount = mounts::compile(index, mount, container)?;
         if facts.rootless && matches!(mount.source, mounts::Source::Cgroup { namespace: false, .. }) {
-            // The container may be in a cgroup of the caller's, who can write to it (CVE-2023-25809).
+            // The container may share a cgroup that the caller can write to, so mount it read-only
+            // (CVE-2023-25809).
             mount.attr.set |= libc::MOUNT_ATTR_RDONLY;
         }
         if mounts::clean(&mount.destination) == "/dev"
             && !mount.is_bind()
             && mount.attr.set & libc::MOUNT_ATTR_RDONLY != 0
         {
-            // Nodes, links and the console are made there first.
+            // Keep /dev writable until the device nodes, symlinks and console exist.
             mount.attr.set &= !libc::MOUNT_ATTR_RDONLY;
             readonly_dev = Some(mount.destination.clone());
         }
@@ -240,7 +241,7 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
     if let Some(path) = facts.notify_socket.as_ref().filter(|_| private) {
         let source = mounts::Source::Bind { path: path.clone(), recursive: false };
         let mut mount = mounts::Mount::plain(spec.mounts.len(), NOTIFY_FOLDER, source);
-        // It may speak there, and change nothing.
+        // A read-only mount still allows sending to the socket.
         mount.attr.set |= libc::MOUNT_ATTR_RDONLY | NOTIFY_ATTR;
         steps.push(Step::Mount(Box::new(mount)));
     }
@@ -260,7 +261,7 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
         sysctl::check(key, namespaces)?;
         steps.push(Step::Sysctl { key: key.clone(), value: value.clone() });
     }
-    // No hook and no filter may run before the process is in its cgroup: this is the last moment.
+    // The process must be in its cgroup before any hook runs or seccomp is installed.
     if !in_cgroup {
         steps.push(Step::Cgroup { namespace: cgroup_namespace });
     }

@@ -1,27 +1,28 @@
-//! An error as members of a JSON log line: phase, operation, path, errno, hint.
+//! Converts an [`Error`] to the structured fields of a JSON log line.
 //!
-//! In: an [`Error`]. Out: [`Report`], whose members and phases are stable: programs may depend on them. Members that
-//! do not apply are left out.
+//! The field names and phases of [`Report`] are a stable interface. Fields that do not apply are
+//! omitted.
 
 use serde::Serialize;
 
 use crate::error::Error;
 
-/// What a program needs to know about an error.
+/// Machine-readable details of an error.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Report {
-    /// `command-line`, `config`, `host`, `setup`, `cgroup`, `state`, `exec`, `hook`, `checkpoint` or `bug`.
+    /// `command-line`, `config`, `host`, `setup`, `cgroup`, `state`, `exec`, `hook`, `checkpoint`
+    /// or `bug`.
     pub phase: &'static str,
-    /// What was being done.
+    /// The operation that failed.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub operation: String,
-    /// The file, or the field of `config.json`, it was done to.
+    /// The affected file or `config.json` field.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub path: String,
-    /// The kernel's answer.
+    /// The errno of the failed system call, or 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub errno: i32,
-    /// What to do next.
+    /// A likely cause or suggested fix.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hint: String,
 }
@@ -32,7 +33,7 @@ fn is_zero(errno: &i32) -> bool {
 }
 
 impl Report {
-    /// A wrong command line.
+    /// Returns the report for an invalid command line.
     pub fn command_line() -> Self {
         Self { phase: "command-line", hint: "see shoal-runtime --help".into(), ..Self::default() }
     }
@@ -77,21 +78,21 @@ impl From<&Error> for Report {
     }
 }
 
-/// The object of a step: the last absolute path its words name.
+/// Returns the last absolute path in an operation's description.
 fn object(operation: &str) -> &str {
     operation.split_ascii_whitespace().rfind(|word| word.starts_with('/')).unwrap_or_default()
 }
 
-/// What usually helps.
+/// Returns a likely cause or fix for an errno.
 fn hint(errno: i32) -> &'static str {
     match errno {
-        libc::EPERM | libc::EACCES => "the user, a capability, a security module or an outer filter forbids it",
-        libc::ENOENT | libc::ENOTDIR => "make what is missing, or correct the path in config.json",
+        libc::EPERM | libc::EACCES => "check the user, capabilities, security modules and any outer seccomp filter",
+        libc::ENOENT | libc::ENOTDIR => "create the missing path, or correct the path in config.json",
         libc::ENOSPC | libc::EDQUOT => "free space, inodes or kernel objects, or raise the limit",
-        libc::EROFS => "it lies on a read-only file system: mount a writable one there",
+        libc::EROFS => "the path is on a read-only file system: mount a writable one there",
         libc::ENOMEM => "raise the memory limit of the container, or free memory",
-        libc::ELOOP => "a symbolic link is in the way, which could lead out of the container",
-        libc::EBUSY => "something still uses it",
+        libc::ELOOP => "the path contains a symbolic link, which could lead out of the container",
+        libc::EBUSY => "the resource is still in use",
         libc::EMFILE | libc::ENFILE => "raise the limit of open files",
         libc::EINVAL => "the kernel does not accept a value of config.json for this step, or is too old for it",
         _ => "",

@@ -1,12 +1,14 @@
-//! The configuration `spec` writes: a shell with a terminal on a read-only root. Pure.
+//! The default configuration written by `spec`: a shell with a terminal on a read-only rootfs.
 
 use oci::spec::{
     Linux, LinuxCapabilities, LinuxDeviceCgroup, LinuxIdMapping, LinuxNamespace, LinuxResources, Mount, OCI_VERSION,
     PosixRlimit, Process, Root, Spec,
 };
 
-/// The template; for a user without privileges with that user's ids. As runc's it has a cgroup namespace only on a host with
-/// cgroup v2 alone: scripts add one elsewhere.
+/// Returns the default configuration, or its rootless variant for the given uid and gid.
+///
+/// Like runc's, it has a cgroup namespace only on pure v2 hosts, because scripts add one themselves
+/// on other hosts.
 pub fn spec(rootless: Option<(u32, u32)>, is_v2: bool) -> Spec {
     let mut spec = rootful();
     if let Some((uid, gid)) = rootless {
@@ -104,7 +106,8 @@ fn mounts() -> Vec<Mount> {
     ]
 }
 
-/// Only the user's own ids exist inside; the host's network is shared, so sysfs is the host's too.
+/// Adapts `spec` for an unprivileged user: maps only that user's ids, shares the host's network and
+/// therefore binds the host's sysfs.
 fn make_rootless(spec: &mut Spec, uid: u32, gid: u32) {
     let linux = spec.linux.get_or_insert_default();
     linux.resources = None;
@@ -118,7 +121,7 @@ fn make_rootless(spec: &mut Spec, uid: u32, gid: u32) {
                 mount.source = Some("/sys".into());
                 mount.options = strings(&["rbind", "nosuid", "noexec", "nodev", "ro"]);
             }
-            // The group of terminals is not mapped.
+            // Drop `gid=5`, because the tty group is not mapped.
             _ => mount.options.retain(|option| !option.starts_with("gid=")),
         }
     }

@@ -1,21 +1,22 @@
-//! Reports the phases of an operation for `--debug`, so that an operator sees at which one a start hangs.
+//! Debug messages for each setup phase, so that `--debug` shows where a start hangs.
 
 use std::fmt;
 use std::rc::Rc;
 
 type Write = dyn Fn(&str);
 
-/// Takes one line a phase; nothing by default.
+/// A sink for phase messages. The default discards them.
 #[derive(Clone, Default)]
 pub struct Trace(Option<Rc<Write>>);
 
 impl Trace {
-    /// Hands each line to `write`. The container's first process has a copy of it until it executes its program.
+    /// Creates a sink that passes each message to `write`. The init process also uses it, until
+    /// `execve`.
     pub fn new(write: impl Fn(&str) + 'static) -> Self {
         Self(Some(Rc::new(write)))
     }
 
-    /// Tells a phase with its object; `line` is only made when somebody listens.
+    /// Emits a message. Calls `line` only if tracing is enabled.
     pub fn say<S: AsRef<str>>(&self, line: impl FnOnce() -> S) {
         if let Some(write) = &self.0 {
             write(line().as_ref());

@@ -1,4 +1,4 @@
-//! Our seccomp compiler against libseccomp: the same verdict for every call and argument of random profiles.
+//! Checks that our seccomp compiler and libseccomp give the same verdicts on random profiles.
 //!
 //! Needs a C compiler and libseccomp's headers (Debian: `gcc libseccomp-dev`); run with
 //! `cargo test -p runtime --features oracle --test seccomp_oracle`.
@@ -15,7 +15,7 @@ use machine::{Call, run};
 use oci::spec::{LinuxSeccomp, LinuxSeccompArg, LinuxSyscall};
 use runtime::plan::seccomp::{self, ACTIONS, Arch, OPERATORS};
 
-/// Profiles a run; each is asked some ten thousand times.
+/// Number of random profiles. Each is tested with several thousand calls.
 const PROFILES: u64 = 12;
 
 const X86: u32 = 0x4000_0003;
@@ -23,9 +23,9 @@ const X86_64: u32 = 0xc000_003e;
 const X32_TOKEN: u32 = 0x4000_003e;
 const X32_BIT: u32 = 0x4000_0000;
 
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, bound: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -46,7 +46,7 @@ fn oracle() -> PathBuf {
     binary
 }
 
-/// The calls x86_64 has, with a few that only 32-bit architectures have.
+/// Returns the system call names from our table, without those too new for libseccomp.
 fn names() -> Vec<String> {
     let text = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/src/plan/seccomp/table.rs")).unwrap();
     let rows = text.lines().filter_map(|line| line.trim().strip_prefix("(\"")?.split_once('"'));
@@ -63,51 +63,51 @@ const VALUES: [u64; 9] = [0, 1, 2, 40, 0x7f02_0000, 0xffff_ffff, 0x1_0000_0001, 
 const ACTION_NAMES: [&str; 6] =
     ["SCMP_ACT_KILL_PROCESS", "SCMP_ACT_TRAP", "SCMP_ACT_ERRNO", "SCMP_ACT_TRACE", "SCMP_ACT_ALLOW", "SCMP_ACT_LOG"];
 
-fn random_profile(dice: &mut Dice, names: &[String]) -> LinuxSeccomp {
+fn random_profile(rng: &mut Rng, names: &[String]) -> LinuxSeccomp {
     let mut profile = LinuxSeccomp {
-        default_action: dice.pick(&["SCMP_ACT_ERRNO", "SCMP_ACT_ALLOW", "SCMP_ACT_KILL", "SCMP_ACT_LOG"]).to_owned(),
+        default_action: rng.pick(&["SCMP_ACT_ERRNO", "SCMP_ACT_ALLOW", "SCMP_ACT_KILL", "SCMP_ACT_LOG"]).to_owned(),
         architectures: vec!["SCMP_ARCH_X86_64".to_owned()],
         ..LinuxSeccomp::default()
     };
     for other in ["SCMP_ARCH_X86", "SCMP_ARCH_X32"] {
-        if dice.below(2) == 0 {
+        if rng.below(2) == 0 {
             profile.architectures.push(other.to_owned());
         }
     }
-    let share = dice.pick(&[2, 4, 20]);
+    let share = rng.pick(&[2, 4, 20]);
     for name in names.iter().filter(|name| *name != "socketcall" && *name != "ipc") {
-        if dice.below(share) != 0 {
+        if rng.below(share) != 0 {
             continue;
         }
-        // One action a call: which of two rules wins that match at once is not defined by anybody.
-        let action = dice.pick(&ACTION_NAMES);
-        let errno_ret = (action == "SCMP_ACT_ERRNO" && dice.below(2) == 0).then_some(13);
+        // Use one action per call, because the precedence of overlapping rules is unspecified.
+        let action = rng.pick(&ACTION_NAMES);
+        let errno_ret = (action == "SCMP_ACT_ERRNO" && rng.below(2) == 0).then_some(13);
         let one = |args| LinuxSyscall { names: vec![name.clone()], action: action.to_owned(), errno_ret, args };
-        // Several rules for a call test the same argument for equality: libseccomp merges rules of other shapes into a
-        // tree in which some of them no longer match.
-        if dice.below(4) == 0 {
-            for value in &VALUES[..=dice.below(3)] {
+        // Multiple rules for one call only test the same argument for equality. With other shapes,
+        // libseccomp's merging makes some rules stop matching.
+        if rng.below(4) == 0 {
+            for value in &VALUES[..=rng.below(3)] {
                 let arg = LinuxSeccompArg { index: 1, value: *value, value_two: 0, op: "SCMP_CMP_EQ".to_owned() };
                 profile.syscalls.push(one(vec![arg]));
             }
         } else {
-            profile.syscalls.push(one(random_args(dice)));
+            profile.syscalls.push(one(random_args(rng)));
         }
     }
     profile
 }
 
-fn random_args(dice: &mut Dice) -> Vec<LinuxSeccompArg> {
-    if dice.below(3) != 0 {
+fn random_args(rng: &mut Rng) -> Vec<LinuxSeccompArg> {
+    if rng.below(3) != 0 {
         return Vec::new();
     }
     let mut indices: Vec<u32> = (0..6).collect();
-    (0..=dice.below(3))
+    (0..=rng.below(3))
         .map(|_| LinuxSeccompArg {
-            index: indices.remove(dice.below(indices.len())),
-            value: dice.pick(&VALUES[1..]),
-            value_two: dice.pick(&VALUES),
-            op: dice.pick(&OPERATORS).0.to_owned(),
+            index: indices.remove(rng.below(indices.len())),
+            value: rng.pick(&VALUES[1..]),
+            value_two: rng.pick(&VALUES),
+            op: rng.pick(&OPERATORS).0.to_owned(),
         })
         .collect()
 }
@@ -148,7 +148,8 @@ fn ask_libseccomp(oracle: &PathBuf, profile: &LinuxSeccomp) -> Vec<sock_filter> 
     output.stdout.chunks_exact(8).map(step).collect()
 }
 
-/// runc's answer for calls that are newer than the profile, which it puts in front of libseccomp's program.
+/// Returns `true` if runc would return ENOSYS for `call` because it is newer than the profile. runc
+/// prepends that check to libseccomp's program.
 fn too_new(profile: &LinuxSeccomp, call: &Call) -> bool {
     if profile.default_action == "SCMP_ACT_ALLOW" || profile.default_action == "SCMP_ACT_LOG" {
         return false;
@@ -209,8 +210,8 @@ fn libseccomp_gives_the_same_verdicts() {
     let (oracle, names) = (oracle(), names());
     let (mut asked, mut differing) = (0u64, Vec::new());
     for seed in 1..=PROFILES {
-        let mut dice = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-        let profile = random_profile(&mut dice, &names);
+        let mut rng = Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+        let profile = random_profile(&mut rng, &names);
         let ours = seccomp::compile(&profile, Arch::X86_64).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         let theirs = ask_libseccomp(&oracle, &profile);
         for arch in [X86, X86_64, 0xc000_00b7] {
@@ -218,12 +219,12 @@ fn libseccomp_gives_the_same_verdicts() {
                 (0..460).chain([600, X32_BIT, X32_BIT + 1, X32_BIT + 300, X32_BIT + 520, X32_BIT + 600, u32::MAX])
             {
                 for _ in 0..3 {
-                    let mut args = [0; 6].map(|_: u64| dice.pick(&VALUES));
+                    let mut args = [0; 6].map(|_: u64| rng.pick(&VALUES));
                     if arch == X86 {
                         args = args.map(|argument| argument & 0xffff_ffff);
                     }
                     if arch == X86 && (number == 102 || number == 117) {
-                        args[0] = u64::try_from(dice.below(26)).unwrap();
+                        args[0] = u64::try_from(rng.below(26)).unwrap();
                     }
                     let call = Call { number, arch, args };
                     let expected = if too_new(&profile, &call) { 0x0005_0026 } else { run(&theirs, &call) };

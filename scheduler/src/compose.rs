@@ -1,5 +1,7 @@
-//! The compose file: text in, specs out, or one error with file, line and column. A key that is not understood is refused,
-//! never ignored. Pure: the file's folder, the environment and the reading of other files are arguments.
+//! Parses a compose file into service specs, or into one error with file, line and column.
+//!
+//! Unknown keys are rejected, never ignored. The module does no I/O: the caller passes in the
+//! file's directory, the environment and a function that reads other files.
 
 mod document;
 mod env_file;
@@ -15,20 +17,20 @@ use std::io;
 use std::path::Path;
 use thiserror::Error;
 
-/// The label of a service that names its stack; docker's, so that tools that look for it find it.
+/// The service label that holds the stack name. It is docker's label, so existing tools find it.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 
-/// What is wrong, and where.
+/// An error in a compose file, with its position.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{file}:{line}:{column}: {reason}")]
 pub struct ComposeError {
-    /// The file, as it was named.
+    /// The file name, as the caller gave it.
     pub file: String,
-    /// The line, from 1.
+    /// The 1-based line number.
     pub line: usize,
-    /// The column, from 1.
+    /// The 1-based column number.
     pub column: usize,
-    /// What is wrong and what is expected.
+    /// A description of the problem.
     pub reason: String,
 }
 
@@ -38,18 +40,19 @@ impl ComposeError {
     }
 }
 
-/// A compose file as understood.
+/// A parsed compose file.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Compose {
     /// The stack's name.
     pub stack: String,
-    /// Its services, ordered by name, named `STACK_SERVICE`.
+    /// The services, named `STACK_SERVICE` and sorted by name.
     pub services: Vec<ServiceSpec>,
-    /// What the user should know, with its place: variables that are set nowhere, what is otherwise here.
+    /// Warnings, each with its position: unset variables, and keys that behave differently in
+    /// shoal.
     pub warnings: Vec<String>,
 }
 
-/// Keys of the Compose specification that are not read, and what there is instead.
+/// Unsupported keys of the Compose specification, each with a hint for the error message.
 const KEYS_ELSEWHERE: [(&str, &str); 13] = [
     ("host_ip", service::EVERY_ADDRESS),
     ("mem_limit", "use deploy.resources.limits.memory"),
@@ -60,13 +63,14 @@ const KEYS_ELSEWHERE: [(&str, &str); 13] = [
     ("container_name", "instances are called STACK_SERVICE.SLOT"),
     ("expose", "every port is open to services of the mesh"),
     ("aliases", "services are found as SERVICE, tasks.SERVICE and SERVICE.STACK.mesh"),
-    ("internal", "the mesh has one network, with a way out"),
+    ("internal", "the mesh has one network, which always allows outbound traffic"),
     ("links", "services of the mesh find each other by name"),
-    ("secrets", "not here yet"),
-    ("configs", "not here yet"),
+    ("secrets", "use a bind mount"),
+    ("configs", "use a bind mount"),
 ];
 
-/// Reads a compose file. `stack` wins over the file's `name`; relative paths begin at `folder`.
+/// Parses a compose file. `stack` overrides the file's `name`, and relative paths are resolved
+/// against `folder`.
 pub fn parse(
     file: &str,
     text: &str,
@@ -93,9 +97,10 @@ pub fn parse(
                 parts.insert(key.text.as_str(), node);
             }
             "networks" => reader.read_networks(key, node)?,
-            // Compose declares it obsolete and without meaning.
+            // The Compose specification declares `version` obsolete.
             "version" => {}
-            // Compose leaves these to others; this one is ours, and has its place in a service.
+            // Other `x-` extensions are ignored, but `x-mesh` is ours and is only valid inside a
+            // service.
             "x-mesh" => return Err(reader.unknown(key, "", &["services"])),
             extension if extension.starts_with("x-") => {}
             _ => return Err(reader.unknown(key, "", &["name", "services", "volumes", "networks"])),
@@ -122,7 +127,7 @@ pub fn parse(
     Ok(Compose { stack: reader.stack, services: specs, warnings })
 }
 
-/// What every part of the reading needs.
+/// State shared by all parsing functions.
 struct Reader<'a> {
     file: &'a str,
     folder: &'a Path,
@@ -132,7 +137,6 @@ struct Reader<'a> {
     /// Declared volumes and their names on the nodes.
     volumes: BTreeMap<String, String>,
     networks: network::Networks,
-    /// What the user should know, each sentence once.
     warnings: RefCell<BTreeSet<String>>,
 }
 
@@ -177,7 +181,7 @@ impl Reader<'_> {
         match &node.value {
             Value::Text(text) => {
                 let unset = |name: &str| {
-                    self.warn(node.place, &format!("variable {name} is not set: it is taken as empty"));
+                    self.warn(node.place, &format!("variable {name} is not set: using an empty string"));
                 };
                 variable::expand(text, self.environment, &unset).map_err(|reason| self.fail(node.place, reason))
             }
@@ -200,7 +204,7 @@ impl Reader<'_> {
 
     fn number<T: std::str::FromStr>(&self, node: &Node) -> Result<T, ComposeError> {
         let text = self.text(node)?;
-        text.parse().map_err(|_| self.fail(node.place, format!("{text:?} is not a number that fits here")))
+        text.parse().map_err(|_| self.fail(node.place, format!("{text:?} is not a number, or is out of range")))
     }
 
     fn boolean(&self, node: &Node) -> Result<bool, ComposeError> {
@@ -211,7 +215,7 @@ impl Reader<'_> {
         }
     }
 
-    /// `KEY: VALUE` or a list of `KEY=VALUE`. A key without a value takes the environment's.
+    /// Parses a `KEY: VALUE` mapping or a list of `KEY=VALUE`. A key without a value yields `None`.
     fn pairs(&self, node: &Node) -> Result<Vec<(String, Option<String>)>, ComposeError> {
         if let Value::List(nodes) = &node.value {
             let pair = |node| {
@@ -256,7 +260,8 @@ impl Reader<'_> {
     }
 }
 
-/// Whether two words differ in one letter (changed, added or missing) or by swapped neighbours.
+/// Returns true if two words differ by at most one letter (changed, added or missing) or by two
+/// adjacent letters being swapped.
 fn near(a: &str, b: &str) -> bool {
     let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
     if a.len().abs_diff(b.len()) > 1 {
@@ -288,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn files_written_for_swarm_are_taken_as_they_are() {
+    fn swarm_files_are_accepted_unchanged() {
         let text = r#"
 name: shop
 services:
@@ -315,7 +320,7 @@ networks:
         let [db, probe, web] = compose.services.as_slice() else { panic!("three services") };
         assert_eq!(web.template.container.env, ["A=file", "B=own"]);
         assert_eq!((web.template.restart.condition, web.template.restart.max_attempts), (OnFailure, 3));
-        assert_eq!(db.template.restart.condition, RestartCondition::None, "deploy's word counts");
+        assert_eq!(db.template.restart.condition, RestartCondition::None, "deploy.restart_policy overrides restart");
         assert_eq!(
             (&probe.template.container.networks[..], web.template.container.networks.len()),
             (&["host".to_owned()][..], 0)
@@ -326,7 +331,7 @@ networks:
         assert_eq!((logging.driver.as_str(), logging.options["max-file"].as_str()), ("json-file", "3"));
         assert!(web.template.container.tty && web.template.container.sysctls["net.core.somaxconn"] == "1024");
         let [order] = &compose.warnings[..] else { panic!("one warning: {:?}", compose.warnings) };
-        assert!(order.contains(":9:5: ") && order.contains("waits for no other"), "{order}");
+        assert!(order.contains(":9:5: ") && order.contains("does not delay the start"), "{order}");
 
         let apart = read(&text.replace("[front, back]", "[front]")).unwrap().warnings;
         assert!(apart.iter().any(|text| text.contains(":18:1: web and db share no network")), "{apart:?}");
@@ -386,7 +391,7 @@ volumes: {data: {}}
     }
 
     #[test]
-    fn extensions_pass_and_variables_that_are_set_nowhere_are_named() {
+    fn extensions_are_ignored_and_unset_variables_warn() {
         let text = "name: a\nx-common: &c {DB: x}\nservices:\n  web: {image: x, x-note: y, environment: *c, command: [\"$NONE\"]}\n";
         let compose = read(text).unwrap();
         assert_eq!(compose.services[0].template.container.env, ["DB=x"]);
@@ -395,7 +400,7 @@ volumes: {data: {}}
     }
 
     #[test]
-    fn what_is_not_understood_is_named_with_its_place() {
+    fn errors_report_line_and_column() {
         let place = |text: &str| {
             let error = read(text).unwrap_err();
             (error.line, error.column, error.reason)
@@ -408,9 +413,9 @@ volumes: {data: {}}
         let text = "name: a\nsecrets: {a: {}}\nservices: {}\n";
         let (line, column, reason) = place(text);
         assert_eq!((line, column), (2, 1));
-        assert!(reason.starts_with("secrets is not supported: not here yet"), "{reason}");
+        assert!(reason.starts_with("secrets is not supported: use a bind mount"), "{reason}");
         let text = "name: a\nservices:\n  web:\n    image: x\n    image: y\n";
-        assert_eq!(place(text), (5, 5, "image stands twice".to_owned()));
+        assert_eq!(place(text), (5, 5, "duplicate key image".to_owned()));
         let text = "name: a\nservices:\n  web:\n    image: x\n    stop_grace_period: 10\n";
         assert_eq!((place(text).0, place(text).1), (5, 24));
         let text = "name: a\nservices:\n  web:\n    image: x\n    x-mesh: {lost_after: 2s, autoscale: {min: 1}}\n";
@@ -418,14 +423,14 @@ volumes: {data: {}}
         let text = "name: a\nservices:\n  web:\n    image: x\n    x-mesh: {umask: 0888}\n";
         assert_eq!(place(text).0, 5);
         let text = "name: a\nservices:\n  web:\n    image: x\n    x-mesh: {partition: single}\n";
-        assert_eq!(place(text), (5, 25, "\"single\" is not there yet; available is".to_owned()));
+        assert_eq!(place(text), (5, 25, "\"single\" is not supported; use available".to_owned()));
         assert_eq!(place("name: a\nx-mesh: {}\nservices: {}\n").0, 2);
         let text = "name: a\nservices:\n  web: {image: x, volumes: ['nope:/data']}\n";
         assert!(place(text).2.contains("nope"), "{}", place(text).2);
     }
 
     #[test]
-    fn bombs_and_nonsense_are_refused() {
+    fn alias_bombs_and_malformed_files_are_rejected() {
         let mut bomb = String::from("name: a\nx0: &x0 [1,1,1,1,1,1,1,1,1,1]\n");
         for level in 1..10 {
             let before = format!("*x{}", level - 1);
@@ -455,16 +460,16 @@ volumes: {data: {}}
         assert_eq!(ports("{name: http, target: 80, published: 8080, app_protocol: http}"), Ok(vec![(8080, 80)]));
         for of_one_address in ["\"127.0.0.1:80:80\"", "\"[::1]:80:80\"", "{target: 80, host_ip: 127.0.0.1}"] {
             let error = ports(of_one_address).unwrap_err();
-            assert!(error.contains("every node answers") && error.contains(":5:"), "{error}");
+            assert!(error.contains("every node listens") && error.contains(":5:"), "{error}");
         }
-        // The environment: a mapping with numbers, booleans and what is set outside, or a list.
+        // Environment: a mapping with numbers, booleans and inherited variables, or a list.
         let environment = |lines: &str| one(&format!("    environment:\n{lines}")).unwrap().template.container.env;
         assert_eq!(
             environment("      A: 1\n      B: true\n      TAG:\n      NONE:\n      C: \"\"\n"),
             ["A=1", "B=true", "TAG=1.4", "C="]
         );
         assert_eq!(environment("      - A=b=c\n      - TAG\n      - NONE\n"), ["A=b=c", "TAG=1.4"]);
-        // Commands and checks: a line, or its words.
+        // Commands and health checks: a string or a list of arguments.
         assert_eq!(one("    command: sh -c 'sleep 1'\n").unwrap().template.container.args, ["sh", "-c", "sleep 1"]);
         let check = |line: &str| {
             one(&format!("    healthcheck: {{test: {line}, timeout: 1m30s, interval: 1.5s, retries: 2}}\n"))
@@ -475,7 +480,7 @@ volumes: {data: {}}
         assert_eq!((shell.timeout, shell.interval), (90_000_000_000, 1_500_000_000));
         assert_eq!(check("[NONE]").unwrap().test, ["NONE"]);
         assert!(check("[curl, -f]").unwrap_err().contains("CMD, CMD-SHELL or NONE"));
-        // Volumes: anonymous, of the stack, of the host beside the file and above it.
+        // Volumes: anonymous, named, and bind mounts relative to the compose file.
         let sources =
             one("    volumes: [/a, \"data:/b:rw\", \"./c:/c:ro\", \"../d:/d\"]\n").unwrap().template.container.mounts;
         let sources: Vec<&str> = sources.iter().map(|mount| mount.source.as_str()).collect();

@@ -1,13 +1,16 @@
 //! Picks the winner among versions of a service that were written concurrently, for example on two
-//! sides of a network partition. In: the current version and those that lost by the table's rule
-//! (more edits win). Out: the version whose writer saw more members alive. Pure.
+//! sides of a network partition.
+//!
+//! The replicated table keeps the version with more edits. This module overrides that choice in
+//! favour of the version whose writer saw more members alive. It does no I/O.
 
 use crate::model::{Edit, Ms, NodeId, ServiceRow};
 
 /// Maximum number of settled edits that a service's row remembers. The oldest are dropped first.
 const SETTLED_MAX: usize = 64;
 
-/// A version of a service that lost to a concurrent one. The table keeps it until somebody acknowledges it.
+/// A version of a service that lost to a concurrent one. The table keeps it until somebody
+/// acknowledges it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LostVersion {
     /// The conflict's id, as `mesh conflicts` shows it.
@@ -109,7 +112,7 @@ mod tests {
     use crate::service::ServiceSpec;
     use std::collections::{BTreeMap, BTreeSet};
 
-    /// Nodes of the mesh.
+    /// Number of nodes in the mesh.
     const MEMBERS: usize = 5;
 
     fn version(image: &str, generation: u64, seen_alive: u32) -> ServiceRow {
@@ -136,13 +139,13 @@ mod tests {
     }
 
     #[test]
-    fn the_version_that_more_members_saw_stands_and_nothing_is_settled_twice() {
+    fn version_whose_writer_saw_more_members_wins_and_is_settled_once() {
         let (deploy, alone) = (version("deploy", 2, 4), version("alone", 3, 1));
         let settled = settle(&alone, [lost("d", &deploy)].iter(), MEMBERS).unwrap();
         let next = settled.row;
         assert_eq!((next.spec.template.container.image.as_str(), settled.lost.as_deref()), ("deploy", Some("d")));
         assert_eq!((next.generation, next.spec.template.force, next.seen_alive), (4, 1, 4));
-        assert_eq!(next.previous.as_deref(), Some(&deploy.spec), "a failed update undoes no deploy");
+        assert_eq!(next.previous.as_deref(), Some(&deploy.spec), "a rollback must keep the winning deploy");
         assert_eq!(settle(&next, [lost("a", &alone), lost("d", &deploy)].iter(), MEMBERS), None);
         // A node that knew neither version needs only the row. A version from a third side is a new
         // conflict.
@@ -154,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn with_equal_numbers_the_tables_winner_stays_and_its_replicas_are_placed_anew() {
+    fn tie_keeps_the_current_version_and_replaces_its_replicas() {
         let (here, there) = (version("here", 2, 2), version("there", 3, 2));
         let settled = settle(&there, [lost("h", &here)].iter(), MEMBERS).unwrap();
         assert_eq!((settled.row.spec.template.container.image.as_str(), settled.lost), ("there", None));
@@ -163,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn two_edits_at_once_on_a_whole_mesh_restart_nothing() {
+    fn concurrent_edits_without_a_partition_restart_nothing() {
         let (here, there) = (version("here", 2, 5), version("there", 3, 5));
         let settled = settle(&there, [lost("h", &here)].iter(), MEMBERS).unwrap();
         assert_eq!((settled.row.spec.clone(), settled.anew), (there.spec, false));
@@ -171,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn conflicts_that_nobody_acknowledges_stay_settled_however_many_there_are() {
+    fn many_unacknowledged_conflicts_stay_settled() {
         let all: Vec<LostVersion> = (0..100).map(|n| lost(&n.to_string(), &version("lost", n, 2))).collect();
         let stands = version("stands", 200, 2);
         let next = settle(&stands, all.iter(), MEMBERS).unwrap().row;
@@ -179,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_older_build_wrote_does_not_say_who_saw_it() {
+    fn edit_by_an_older_build_has_no_alive_count() {
         let mut edited = version("a", 3, 3);
         assert_eq!(edited.alive(), 3);
         // An older build copies `seen_alive` and `signed` unchanged.
@@ -188,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn removals_rows_of_older_builds_and_automatic_ways_back_start_no_contest() {
+    fn removals_old_rows_and_automatic_rollbacks_need_no_settlement() {
         let stands = version("a", 3, 3);
         let removal = LostVersion { row: None, ..lost("r", &stands) };
         assert_eq!(settle(&stands, [removal.clone(), lost("o", &version("old", 2, 0))].iter(), MEMBERS), None);

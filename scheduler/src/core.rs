@@ -1,8 +1,9 @@
-//! One node's share of the scheduler, without the world: events in, actions out, time as an argument.
+//! The scheduler state machine that runs on every node. It does no I/O and reads no clock.
 //!
-//! [`Core::handle`] takes what was seen, [`Core::poll_action`] says what to do, [`Core::poll_timeout`] when to come back
-//! with [`Event::Tick`]. Everything is level-triggered: an event marks services as dirty, and the evaluation looks at rows
-//! only, so a lost, doubled or late event changes nothing in the end.
+//! [`Core::handle`] takes events, [`Core::poll_action`] returns actions to perform, and
+//! [`Core::poll_timeout`] returns the time of the next [`Event::Tick`]. The logic is
+//! level-triggered: an event marks services as dirty, and evaluation depends only on the current
+//! rows. Lost, duplicated or late events therefore do not affect the final state.
 
 mod absence;
 mod brake;
@@ -24,39 +25,36 @@ use crate::model::{
 };
 use crate::place::Used;
 use crate::port::Observed;
-use crate::random::Dice;
+use crate::random::Rng;
 use crate::reconcile::{Standing, standing};
 use crate::service::{Mode, Service};
 use container::Amount;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Nothing is given up because of a node this one has never seen alive before it has listened this long.
+/// Time to wait for the membership to report an unknown node before its instances count as lost.
 const LISTEN_FIRST_MS: u64 = 10_000;
-/// Reservations one node has under way at a time; the answer to a lost one comes after [`RESERVE_MS_MAX`].
+/// Maximum number of reservations in flight from this node. Each times out after
+/// [`RESERVE_MS_MAX`].
 const PENDING_MAX: usize = 256;
-/// Milliseconds that a reservation may stay unanswered, and that its row may stay unseen after the answer.
+/// Timeout for the answer to a reservation, and then again for the instance's row to arrive.
 pub const RESERVE_MS_MAX: u64 = 5_000;
-/// How long the rows of a node that was given up and started anew count for nothing unless it says more.
+/// After a node that was down restarts, its old instance rows are ignored this long, or until it
+/// publishes its facts again.
 const UNHEARD_MS_MAX: u64 = 3_000;
-/// How long a node that refused or did not answer is passed over for the service.
+/// Time for which placement of a service skips a node that refused a reservation or did not answer.
 const AVOID_MS: u64 = 3_000;
-/// Ended instances of one slot whose rows and logs their node keeps.
+/// Number of ended instances per slot whose rows and logs a node keeps.
 const HISTORY_MAX: usize = 4;
 
-/// What happened.
+/// An input to the scheduler.
 #[derive(Debug, Clone, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "an event lives for one call, and nobody keeps many")]
+#[expect(clippy::large_enum_variant, reason = "events are short-lived and not stored in bulk")]
 pub enum Event {
     /// Time passed.
     Tick,
     /// A node's liveness changed in this node's view.
-    Member {
-        /// The node.
-        node: NodeId,
-        /// What it is now.
-        liveness: NodeLiveness,
-    },
-    /// A node has started anew; tells its liveness after this.
+    Member { node: NodeId, liveness: NodeLiveness },
+    /// A node's process restarted. An [`Event::Member`] with its liveness follows.
     Restarted(NodeId),
     /// A node was evicted or forgotten.
     MemberGone(NodeId),
@@ -64,91 +62,87 @@ pub enum Event {
     Facts(NodeId, NodeFacts),
     /// Probes over the overlay have determined the state of the path to a node.
     Path(NodeId, Path),
-    /// Operators changed what they say of a node; `None` when they say nothing any more.
+    /// An operator changed a node's policy; `None` if the policy was removed.
     Policy(NodeId, Option<NodePolicy>),
-    /// A service was made or changed.
+    /// A service was created or updated.
     Service(Box<ServiceRow>),
     /// A service was removed.
     ServiceGone(String),
-    /// A service's row is there and this version does not understand it: its instances are left as they are.
+    /// This build cannot parse a service's row. The service's instances are left untouched.
     ServiceUnclear(String),
     /// A version of a service lost to a concurrent one. The table keeps the losing version.
     Conflict(Box<LostVersion>),
-    /// Somebody acknowledged a conflict, or it turned out to be none.
+    /// A conflict was acknowledged, or turned out not to be a conflict.
     ConflictGone(String),
-    /// An instance's row arrived, or this node's own was read from disk.
+    /// An instance row arrived from another node or was loaded from disk.
     Instance(Box<InstanceRow>),
     /// An instance's row was dropped.
     InstanceGone {
-        /// Whose row it was.
+        /// The node that owned the row.
         node: NodeId,
-        /// The instance.
         id: String,
     },
-    /// How far an update is.
+    /// The rollout state of the named service changed.
     Rollout(String, RolloutRow),
-    /// No update is known for the service any more.
+    /// The rollout row of the named service was deleted.
     RolloutGone(String),
     /// The home of a slot's volume was written or changed.
     Home(Box<VolumeHome>),
     /// The row with this [`VolumeHome::key`] was deleted, because the volume was removed.
     HomeGone(String),
-    /// Somebody asks this node to run an instance. `call` comes back with the answer.
+    /// A request to run an instance on this node. The number is a call id for [`Action::Answer`].
     Reserve(u64, Box<Reserve>),
-    /// Somebody asks this node to stop an instance.
+    /// A request to stop an instance on this node.
     Release(u64, Release),
-    /// What became of a reservation this node asked for; an error counts as a refusal.
-    Reserved {
-        /// The reservation.
-        id: String,
-        /// The target's answer.
-        answer: Answer,
-    },
-    /// What the engine sees of one of this node's containers.
+    /// The result of a reservation that this node requested. Errors are reported as refusals.
+    Reserved { id: String, answer: Answer },
+    /// The engine reported the state of a local container.
     Container {
-        /// The instance.
+        /// The instance id.
         id: String,
-        /// What is seen.
         seen: Observed,
     },
-    /// Every container that exists has been reported; instances without one have lost it.
+    /// All existing containers have been reported. An instance without a report has no container.
     ContainersListed,
-    /// Everything on this node's disk has been told; before, no container is a stranger.
+    /// All rows on this node's disk have been loaded. Until then, containers without a row are not
+    /// removed.
     TablesRead,
     /// A container could not be stopped; it still runs.
     StopFailed {
-        /// The instance.
+        /// The instance id.
         id: String,
-        /// Why.
         message: String,
     },
-    /// The nodes that may only read: they place nothing, and nobody waits for them to.
+    /// The current set of read-only nodes. They never place instances and are skipped as stewards.
     Readers(BTreeSet<NodeId>),
-    /// This node is not used any more (it was evicted): all its instances are given back, and it takes and places none.
+    /// This node is leaving the mesh or was evicted. It stops all its instances, and no longer
+    /// accepts or places any.
     Retire,
-    /// It stays a member after all.
+    /// Cancels [`Event::Retire`]: this node remains a member.
     Stay,
 }
 
-/// What to do.
+/// A side effect that the scheduler asks its caller to perform.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Write this node's row of an instance. The container follows only when the write is durable.
+    /// Write the row of a local instance. The write must be durable before the container is
+    /// changed.
     PutInstance(Box<InstanceRow>),
-    /// Drop this node's row of an instance.
+    /// Delete the row of a local instance.
     DropInstance(String),
-    /// Write how far an update is.
+    /// Write the rollout state of the named service.
     PutRollout(String, RolloutRow),
-    /// Write a service (an update that goes back).
+    /// Write a service's row, for an automatic rollback.
     PutService(Box<ServiceRow>),
     /// Settle a conflict between concurrent edits of a service: write the winning version over the
     /// one that this node knows.
     Settle(Box<ServiceRow>, Box<Settlement>),
     /// Ask a node to run an instance; the answer comes as [`Event::Reserved`].
     Reserve(NodeId, Box<Reserve>),
-    /// Ask a node to stop an instance; no answer is needed, it is asked again while it is wanted.
+    /// Ask a node to stop an instance. The answer is ignored: the request is repeated as long as
+    /// necessary.
     Release(NodeId, Release),
-    /// Answer a call.
+    /// Answer the [`Event::Reserve`] or [`Event::Release`] with this call id.
     Answer(u64, Answer),
     /// Fetch the image, claim the volumes that have no home, then create and start the container.
     /// The container starts only once the rows of its volumes are on this node's disk, and never
@@ -156,47 +150,45 @@ pub enum Action {
     Start(Box<InstanceRow>, Box<Service>),
     /// Make this node the home of those volumes of a running instance that have no home.
     Claim(Box<InstanceRow>, Box<Service>),
-    /// Stop a container: signal, then SIGKILL after the grace.
+    /// Send a container its stop signal, then SIGKILL after the grace period.
     Stop {
-        /// The instance.
+        /// The instance id.
         id: String,
-        /// Milliseconds of grace.
         grace_ms: Ms,
     },
     /// Remove a container with its log.
     Remove(String),
-    /// Tell people.
+    /// Publish a message on the node's event stream.
     Note(Note),
 }
 
-/// Something worth telling people: it goes to the node's event stream.
+/// A message for operators, published on the node's event stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Note {
-    /// One word: `away`, `conflict`, `placed`, `no-fit`, `lost`, `brake`, `rollout`, `duplicate`, `ended`, `stranger`.
+    /// The category, such as `away`, `conflict`, `no-fit`, `rollout` or `ended`.
     pub kind: &'static str,
-    /// The service or node it is about.
+    /// The service or node that the message concerns.
     pub subject: String,
-    /// A sentence.
     pub message: String,
 }
 
-/// What a core starts with.
+/// The initial settings of a [`Core`].
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// This node.
+    /// The id of the local node.
     pub me: NodeId,
-    /// The seed of every choice.
+    /// The seed for all random choices.
     pub seed: u64,
 }
 
-/// A known service: its row and the accepted form.
+/// A service's row together with its validated spec.
 #[derive(Debug, Clone)]
 struct Known {
     row: ServiceRow,
     service: Service,
 }
 
-/// A reservation under way.
+/// A reservation in flight.
 #[derive(Debug, Clone)]
 struct Pending {
     service: String,
@@ -207,57 +199,57 @@ struct Pending {
     deadline: Ms,
 }
 
-/// What this node remembers of its own instances beyond their rows.
+/// In-memory state of a local instance that is not stored in its row.
 #[derive(Debug, Clone, Default)]
 struct Own {
-    /// When the container is told to stop; the routes have changed by then.
+    /// Time at which to send the stop signal, once other nodes have updated their routes.
     stop_at: Option<Ms>,
     stop_sent: bool,
     start_sent: bool,
-    /// Whether the end counts as a failure although it was ordered (an unhealthy instance).
+    /// A failure message, set if the exit counts as a failure even though this node requested it
+    /// (an unhealthy instance).
     failing: Option<String>,
-    /// Since when a better duplicate works.
+    /// Time at which a working duplicate with higher precedence was first seen.
     beaten_since: Option<Ms>,
-    /// Since when it should leave this node.
+    /// Time at which the instance was first found to be no longer allowed on this node.
     leaving_since: Option<Ms>,
-    /// Since when its service is unknown.
+    /// Time at which the instance's service was first found missing.
     orphan_since: Option<Ms>,
-    /// The service it was reserved with, until the row arrives.
+    /// The service sent with the reservation. Used until the service's row is replicated here.
     reserved_with: Option<Box<Known>>,
-    /// When it began to run.
     running_since: Option<Ms>,
-    /// Whether a container was reported.
+    /// True once the engine has reported a container for the instance.
     seen: bool,
     /// True once this node has claimed the instance's volumes.
     claimed: bool,
 }
 
-/// What stands of one service by the local clock.
+/// Per-service timers and placement state. Times are by the local clock.
 #[derive(Debug, Clone, Default)]
 struct Watch {
-    /// Since when a slot lacks an instance.
+    /// For each empty slot, the time at which it was first found empty.
     missing_since: BTreeMap<Slot, Ms>,
-    /// When something of the service changed last.
+    /// Time of the last change to the service or to one of its instances.
     progress_at: Ms,
-    /// When its own row changed last.
+    /// Time of the last change to the service's row.
     changed_at: Ms,
-    /// When to look again.
+    /// Time of the next evaluation.
     wake: Option<Ms>,
-    /// Why the last slot could not be placed.
+    /// The reason why the last placement failed.
     no_fit: Option<String>,
-    /// Nodes passed over, until when.
+    /// Nodes that placement skips, each with an expiry time.
     avoid: BTreeMap<NodeId, Ms>,
 }
 
-/// One node's share of the scheduler. See the file's head.
+/// The scheduler state machine of one node. See the module documentation.
 #[derive(Debug)]
 pub struct Core {
     me: NodeId,
     now: Ms,
     begun: Ms,
-    dice: Dice,
+    rng: Rng,
     nodes: BTreeMap<NodeId, Node>,
-    /// What rows say of nodes that the membership does not name.
+    /// Facts and policies of nodes that are not in the membership.
     unnamed: nodes::Unnamed,
     services: BTreeMap<String, Known>,
     instances: BTreeMap<String, InstanceRow>,
@@ -268,23 +260,25 @@ pub struct Core {
     own: BTreeMap<String, Own>,
     watches: BTreeMap<String, Watch>,
     pending: BTreeMap<String, Pending>,
-    /// Since when an instance works, by the local clock.
+    /// For each working instance, the local time at which it was first seen working.
     works_since: BTreeMap<String, Ms>,
-    /// When an ended instance's end was seen, by the local clock.
+    /// For each ended instance, the local time at which it was first seen as ended.
     ended_seen: BTreeMap<String, Ms>,
     dirty: BTreeSet<String>,
     own_dirty: bool,
     own_wake: Option<Ms>,
     gate: gate::Gate,
-    /// Services whose row is not understood.
+    /// Services whose row this build cannot parse or validate.
     unclear: BTreeSet<String>,
-    /// Whether this node has given its instances back and takes none.
+    /// True after [`Event::Retire`]: this node accepts and places no instances.
     retired: bool,
-    /// Nodes that may only read.
+    /// Read-only nodes.
     readers: BTreeSet<NodeId>,
-    /// Nodes that are down and have spoken since: they are coming back, and say what they run.
+    /// Nodes that published new facts while marked down. They are returning, and their instance
+    /// rows are current.
     spoke: BTreeSet<NodeId>,
-    /// Nodes that came back anew, and until when it is waited for what they say: it may have come before.
+    /// Returning nodes whose new facts are awaited, each with a deadline. The deadline is needed
+    /// because the facts may have arrived already.
     unheard_until: BTreeMap<NodeId, Ms>,
     /// Losing versions of services.
     conflicts: conflicts::Conflicts,
@@ -295,14 +289,14 @@ pub struct Core {
 }
 
 impl Core {
-    /// Starts with nothing known.
+    /// Creates a scheduler with empty state.
     #[must_use]
     pub fn new(config: Config, now: Ms) -> Self {
         Self {
             me: config.me,
             now,
             begun: now,
-            dice: Dice::new(config.seed),
+            rng: Rng::new(config.seed),
             nodes: BTreeMap::new(),
             unnamed: nodes::Unnamed::default(),
             services: BTreeMap::new(),
@@ -331,7 +325,8 @@ impl Core {
         }
     }
 
-    /// Takes one event. Cheap: the evaluation waits for [`Self::poll_action`], so a burst of rows is looked at once.
+    /// Applies one event. Evaluation is deferred to [`Self::poll_action`], so a burst of events is
+    /// evaluated only once.
     pub fn handle(&mut self, now: Ms, event: Event) {
         self.now = now.max(self.now);
         match event {
@@ -363,7 +358,8 @@ impl Core {
             }
             Event::Rollout(name, row) => {
                 if self.services.get(&name).is_some_and(|known| known.service.revision != row.revision) {
-                    // Written before its service's row, which is on its way: nothing is begun in its place until that had time.
+                    // The rollout row arrived ahead of its service row. Restart the timer, so that
+                    // the service row has time to arrive before another rollout starts.
                     self.watches.entry(name.clone()).or_default().changed_at = self.now;
                 }
                 self.rollouts.insert(name.clone(), row);
@@ -398,7 +394,7 @@ impl Core {
         }
     }
 
-    /// Returns the next thing to do, evaluating what is dirty when nothing is queued; `None` when there is nothing.
+    /// Returns the next action, if any. Evaluates dirty services when the queue is empty.
     pub fn poll_action(&mut self) -> Option<Action> {
         if self.actions.is_empty() {
             self.evaluate();
@@ -406,7 +402,7 @@ impl Core {
         self.actions.pop_front()
     }
 
-    /// Returns when [`Event::Tick`] is due at the latest; `None` while nothing waits for time.
+    /// Returns the deadline for the next [`Event::Tick`], or `None` if no timer is set.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Ms> {
         let services = self.watches.values().filter_map(|watch| watch.wake);
@@ -421,12 +417,12 @@ impl Core {
             .min()
     }
 
-    /// Returns the nodes as this one sees them, ordered by id.
+    /// Returns all known nodes, ordered by id.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.values()
     }
 
-    /// Says whether a node may only read.
+    /// Returns true if the node is read-only.
     #[must_use]
     pub fn is_reader(&self, node: &NodeId) -> bool {
         self.readers.contains(node)
@@ -443,7 +439,7 @@ impl Core {
         self.services.values().map(|known| (&known.row, &known.service))
     }
 
-    /// Returns one service.
+    /// Returns the service with this name.
     #[must_use]
     pub fn service(&self, name: &str) -> Option<(&ServiceRow, &Service)> {
         self.services.get(name).map(|known| (&known.row, &known.service))
@@ -460,23 +456,23 @@ impl Core {
         self.instances.values()
     }
 
-    /// Returns the instances of one service by its random id, ordered by id.
+    /// Returns the instances of the service with this id, ordered by instance id.
     pub fn instances_of<'a>(&'a self, service_id: &str) -> impl Iterator<Item = &'a InstanceRow> + use<'a> {
         self.by_service.get(service_id).into_iter().flatten().filter_map(|id| self.instances.get(id))
     }
 
-    /// Returns how far the last update of a service is.
+    /// Returns the state of a service's latest rollout.
     #[must_use]
     pub fn rollout(&self, name: &str) -> Option<&RolloutRow> {
         self.rollouts.get(name)
     }
 
-    /// Says what an instance's node means for it.
+    /// Classifies an instance as good, leaving or lost, based on the state of its node.
     #[must_use]
     pub fn standing_of(&self, service: &Service, row: &InstanceRow) -> Standing {
         match self.nodes.get(&row.node) {
-            // A node without its process cannot stop instances that an update replaces, nor global
-            // ones that no longer belong there. Other nodes fill their slots.
+            // A node whose process is stopped cannot stop outdated or global instances. Count them
+            // as lost, so that their slots do not wait for that node.
             Some(node) if node.away && (row.revision != service.revision || service.spec.mode == Mode::Global) => {
                 Standing::Lost
             }
@@ -490,7 +486,7 @@ impl Core {
         let name = row.spec.name.clone();
         let accepted = match row.v {
             1 => row.spec.clone().accept().map_err(|error| error.to_string()),
-            other => Err(format!("it has version {other}, this node knows 1")),
+            other => Err(format!("unsupported row version {other}, expected 1")),
         };
         match accepted {
             Ok(service) => {
@@ -502,7 +498,7 @@ impl Core {
                 self.own_dirty = true;
             }
             Err(error) => {
-                let message = format!("the service's row is not used, its instances stay as they are: {error}");
+                let message = format!("ignoring the service's row and leaving its instances unchanged: {error}");
                 self.note("quarantine", &name, message);
                 self.unclear.insert(name);
             }
@@ -511,18 +507,18 @@ impl Core {
 
     fn instance_changed(&mut self, row: InstanceRow) {
         if row.node == self.me && self.instances.contains_key(&row.id) {
-            // This node's rows come from here; an echo tells nothing new.
+            // This node writes its own rows, so this is only an echo of an earlier write.
             return;
         }
         if self.readers.contains(&row.node) {
-            // It runs nothing: nobody believes what it says it runs.
+            // Read-only nodes run no instances, so their instance rows are not trusted.
             return;
         }
         self.index(row.clone());
         self.late_row(&row);
     }
 
-    /// Stores a row and keeps the local clocks about it.
+    /// Stores an instance row and updates the indexes and local timestamps for it.
     fn index(&mut self, row: InstanceRow) {
         let (id, now) = (row.id.clone(), self.now);
         self.pending.remove(&id);
@@ -569,7 +565,7 @@ impl Core {
     fn tick(&mut self) {
         let now = self.now;
         for (name, watch) in &mut self.watches {
-            // Taken, so that a service nobody looks at now does not wake this node again and again.
+            // Clear the timer, or a service that is not evaluated would wake this node in a loop.
             if watch.wake.take_if(|at| *at <= now).is_some() {
                 self.dirty.insert(name.clone());
             }
@@ -580,7 +576,7 @@ impl Core {
         let late: Vec<String> =
             self.pending.iter().filter(|(_, pending)| pending.deadline <= now).map(|(id, _)| id.clone()).collect();
         for id in late {
-            self.reserve_answered(&id, Answer::Refused("it did not answer in time".to_owned()));
+            self.reserve_answered(&id, Answer::Refused("the request timed out".to_owned()));
         }
     }
 
@@ -605,7 +601,7 @@ impl Core {
         }
     }
 
-    /// What is set aside on every node, reservations under way included.
+    /// Returns the resources reserved on each node, including reservations in flight.
     fn used(&self) -> BTreeMap<NodeId, Used> {
         let mut used: BTreeMap<NodeId, Used> = BTreeMap::new();
         for row in self.instances.values().filter(|row| !row.phase.ended()) {

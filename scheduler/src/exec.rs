@@ -1,28 +1,28 @@
-//! The words between a command line that runs a process in an instance and the node that has the instance: frames on a stream.
-//! In: bytes or frames. Out: the other. Pure.
+//! The wire format between a client that runs a process in an instance and the instance's node.
 //!
-//! A frame is a byte for its kind, four for its length (big-endian), then that many bytes.
+//! A frame consists of a one-byte kind, a four-byte big-endian length and the body.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// The stream's protocol between nodes.
+/// The protocol name of exec streams between nodes.
 pub const PROTOCOL: &str = "/shoal/exec/1";
-/// The name of the same on a node's API, in `Upgrade:`.
+/// The protocol name in the HTTP `Upgrade` header of the node API.
 pub const UPGRADE: &str = "shoal-exec/1";
-/// The most bytes of one frame: a command line may be long, everything else comes in blocks.
+/// Maximum size of a frame's body. Sized for long command lines; other data is sent in smaller
+/// chunks.
 pub const FRAME_BYTES_MAX: usize = 256 * 1024;
-/// Bytes before a frame's own.
+/// Size of the frame header.
 const HEAD_BYTES: usize = 5;
 
-/// What shall run.
+/// A request to run a process in an instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ask {
-    /// The instance.
+    /// The instance id.
     pub instance: String,
     /// Program and arguments.
     pub args: Vec<String>,
-    /// `KEY=VALUE`.
+    /// Environment variables, as `KEY=VALUE`.
     #[serde(default)]
     pub env: Vec<String>,
     /// The working directory; the container's when empty.
@@ -31,13 +31,13 @@ pub struct Ask {
     /// The user; the container's when empty.
     #[serde(default)]
     pub user: String,
-    /// It gets a terminal.
+    /// Allocate a terminal.
     #[serde(default)]
     pub tty: bool,
-    /// What is typed goes in.
+    /// Forward the client's stdin to the process.
     #[serde(default)]
     pub interactive: bool,
-    /// It has all capabilities.
+    /// Grant all capabilities.
     #[serde(default)]
     pub privileged: bool,
     /// Rows and columns of the terminal.
@@ -45,22 +45,22 @@ pub struct Ask {
     pub size: Option<(u16, u16)>,
 }
 
-/// One thing said.
+/// One message on an exec stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    /// The first word: what shall run.
+    /// The request. Always the first frame.
     Ask(Ask),
-    /// Something for its stdin; nothing: that was all.
+    /// Data for the process's stdin. An empty body means end of input.
     Input(Vec<u8>),
-    /// The terminal has so many rows and columns now.
+    /// The terminal was resized to these rows and columns.
     Size(u16, u16),
-    /// It wrote this to stdout, or to its terminal.
+    /// Data from the process's stdout or terminal.
     Output(Vec<u8>),
-    /// It wrote this to stderr.
+    /// Data from the process's stderr.
     Errors(Vec<u8>),
-    /// It ended with this exit code.
+    /// The process exited with this code.
     End(i32),
-    /// It could not be run, for this reason.
+    /// The process could not be started, for this reason.
     Failed(String),
 }
 
@@ -69,7 +69,7 @@ impl Frame {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let (kind, body) = match self {
-            Self::Ask(ask) => (0, serde_json::to_vec(ask).expect("plain data has a JSON form")),
+            Self::Ask(ask) => (0, serde_json::to_vec(ask).expect("the value serializes to JSON")),
             Self::Input(bytes) => (1, bytes.clone()),
             Self::Size(rows, columns) => (2, [rows.to_be_bytes(), columns.to_be_bytes()].concat()),
             Self::Output(bytes) => (3, bytes.clone()),
@@ -77,7 +77,7 @@ impl Frame {
             Self::End(code) => (5, code.to_be_bytes().to_vec()),
             Self::Failed(reason) => (6, reason.clone().into_bytes()),
         };
-        let length = u32::try_from(body.len()).expect("blocks and command lines are far shorter");
+        let length = u32::try_from(body.len()).expect("a frame body is smaller than 4 GiB");
         [&[kind][..], &length.to_be_bytes(), &body].concat()
     }
 
@@ -99,45 +99,38 @@ impl Frame {
     }
 }
 
-/// Bytes that are no frame.
+/// An error from decoding a frame.
 #[derive(Debug, Error)]
 pub enum FrameError {
-    /// The frame announces too many bytes.
+    /// The length in the header exceeds [`FRAME_BYTES_MAX`].
     #[error("a frame of {bytes} bytes is longer than {max}", max = FRAME_BYTES_MAX)]
-    TooLong {
-        /// Number of announced bytes.
-        bytes: usize,
-    },
-    /// This version does not know the kind, or the kind has another length.
-    #[error("a frame of kind {kind} with {bytes} bytes is not understood")]
+    TooLong { bytes: usize },
+    /// The frame's kind is unknown, or its length is wrong for that kind.
+    #[error("invalid frame of kind {kind} with {bytes} bytes")]
     Unknown {
-        /// The kind's byte.
         kind: u8,
         /// Number of bytes in the body.
         bytes: usize,
     },
-    /// The first frame does not say what shall run.
-    #[error("not understood: {source}")]
-    Ask {
-        /// Error of the JSON reader.
-        source: serde_json::Error,
-    },
+    /// The request frame could not be parsed.
+    #[error("invalid exec request: {source}")]
+    Ask { source: serde_json::Error },
 }
 
-/// Bytes that came, until they are whole frames.
+/// An incremental frame decoder.
 #[derive(Debug, Default)]
 pub struct Frames(Vec<u8>);
 
 impl Frames {
-    /// Takes bytes as they come.
+    /// Appends received bytes to the buffer.
     pub fn push(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }
 
-    /// Returns the next whole frame; `None` when more must come first.
+    /// Returns the next complete frame, or `None` if more bytes are needed.
     ///
     /// # Errors
-    /// [`FrameError`] if the bytes are no frame. Nothing more can be read then.
+    /// [`FrameError`] if the frame is invalid. The stream is unusable after that.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, FrameError> {
         let Some((head, rest)) = self.0.split_first_chunk::<HEAD_BYTES>() else { return Ok(None) };
         let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
@@ -156,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_survive_however_their_bytes_come() {
+    fn frames_round_trip_with_any_chunk_size() {
         let ask = Ask { instance: "i".to_owned(), args: vec!["sh".to_owned()], tty: true, ..Ask::default() };
         let said = [
             Frame::Ask(ask),
@@ -182,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_frame_is_refused_before_it_is_waited_for() {
+    fn invalid_frames_are_rejected_immediately() {
         for bytes in [&[1, 255, 0, 0, 0][..], &[9, 0, 0, 0, 0], &[2, 0, 0, 0, 1, 0], &[0, 0, 0, 0, 1, b'x']] {
             let mut frames = Frames::default();
             frames.push(bytes);

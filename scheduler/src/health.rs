@@ -1,36 +1,37 @@
-//! What follows the end of an instance: nothing, or a new one after a back-off. Pure.
+//! Applies the restart policy: decides whether an ended instance is replaced, and after what
+//! backoff.
 
 use crate::model::{InstanceRow, Ms, Phase};
 use crate::service::{RestartCondition, RestartPolicy};
 
-/// The longest pause between two instances of a crash-looping slot.
+/// Maximum restart backoff of a crash-looping slot.
 pub const BACKOFF_MS_MAX: u64 = 60_000;
-/// How often the pause doubles after instances whose container could not even be made.
+/// Maximum number of backoff doublings when the container could not even be created.
 const UNMADE_DOUBLINGS: u32 = 2;
-/// An instance that ran this long makes the failures before it forgotten, unless the spec says otherwise.
+/// Default time that an instance must run to reset its slot's failure count.
 pub const FORGET_AFTER_MS: u64 = 10_000;
 
-/// What follows the end of an instance.
+/// The restart decision for an ended instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Next {
-    /// The slot is left alone.
+    /// Do not restart.
     Never,
-    /// A new instance, this long after the end was seen, with this count of failures in a row.
+    /// Start a new instance after a delay, counted from when the exit was observed.
     After {
-        /// Milliseconds to wait.
         wait_ms: Ms,
-        /// Failures in a row so far.
+        /// Number of consecutive failures so far.
         attempt: u32,
     },
 }
 
-/// Decides what follows the end of `last`, the latest instance of its slot with the wanted revision.
+/// Decides whether and when to restart a slot. `last` is the slot's latest ended instance of the
+/// current revision.
 #[must_use]
 pub fn after_end(policy: &RestartPolicy, last: &InstanceRow) -> Next {
     let failed = match last.phase {
         Phase::Failed => true,
         Phase::Complete => false,
-        // Stopped on purpose (drain, scale, duplicate): the slot is filled again at once when it is wanted.
+        // A deliberate stop (drain, scaling, duplicate) needs no backoff.
         _ => return Next::After { wait_ms: 0, attempt: 0 },
     };
     let wanted = match policy.condition {
@@ -46,7 +47,8 @@ pub fn after_end(policy: &RestartPolicy, last: &InstanceRow) -> Next {
     if policy.max_attempts != 0 && attempt > policy.max_attempts {
         return Next::Never;
     }
-    // One that never had a container has not crashed: the next node may have its image, or a peer that was silent.
+    // Keep the backoff short if no container was created. That is not a crash, and the image may be
+    // available on the next attempt.
     let doublings = if failed && last.container.is_none() && last.exit_code.is_none() { UNMADE_DOUBLINGS } else { 16 };
     let doubled = policy.delay_ms.saturating_mul(1 << (attempt - 1).min(doublings));
     Next::After { wait_ms: doubled.min(BACKOFF_MS_MAX.max(policy.delay_ms)), attempt }
@@ -58,7 +60,7 @@ pub(crate) mod tests {
     use crate::model::Slot;
     use container::HealthStatus;
 
-    /// A failed instance of slot 0, for this crate's tests.
+    /// Returns an instance row for slot 0, for use in this crate's tests.
     pub(crate) fn row(id: &str, node: &str, phase: Phase) -> InstanceRow {
         InstanceRow {
             v: 1,
@@ -94,20 +96,20 @@ pub(crate) mod tests {
         let mut last = InstanceRow { exit_code: Some(1), ..row("1", "a", Phase::Failed) };
         let mut waits = Vec::new();
         for _ in 0..9 {
-            let Next::After { wait_ms, attempt } = after_end(&policy, &last) else { panic!("it is wanted") };
+            let Next::After { wait_ms, attempt } = after_end(&policy, &last) else { panic!("expected a restart") };
             waits.push(wait_ms);
             last.attempt = attempt;
         }
         assert_eq!(waits, [1000, 2000, 4000, 8000, 16_000, 32_000, 60_000, 60_000, 60_000]);
         last.ran_ms = 20_000;
         assert_eq!(after_end(&policy, &last), Next::After { wait_ms: 1000, attempt: 1 });
-        // One that could not be made, since nobody gave its image, has not crashed.
+        // A failed image pull is not a crash, so its backoff has a lower cap.
         let unmade = InstanceRow { attempt: 8, ..row("1", "a", Phase::Failed) };
         assert_eq!(after_end(&policy, &unmade), Next::After { wait_ms: 4_000, attempt: 9 });
     }
 
     #[test]
-    fn the_condition_and_the_number_of_attempts_are_kept() {
+    fn restart_condition_and_max_attempts_are_honoured() {
         let mut policy = RestartPolicy { condition: RestartCondition::OnFailure, ..RestartPolicy::default() };
         assert_eq!(after_end(&policy, &row("1", "a", Phase::Complete)), Next::Never);
         policy.max_attempts = 1;

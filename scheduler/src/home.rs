@@ -15,12 +15,11 @@ use std::path::{Path, PathBuf};
 pub struct Kept<'a> {
     /// The volume's name, or the path of the host folder.
     pub volume: String,
-    /// The mount.
     pub mount: &'a Mount,
 }
 
-/// Returns the mounts of a slot that may have a home: named volumes and writable host folders. The slot of a global service
-/// has none, since it belongs to its node anyway.
+/// Returns the mounts of a slot that may have a home: named volumes and writable host folders. The
+/// slot of a global service has none, since it belongs to its node anyway.
 #[must_use]
 pub fn kept<'a>(spec: &'a ServiceSpec, service_id: &str, slot: &Slot) -> Vec<Kept<'a>> {
     if matches!(slot, Slot::Node(_)) {
@@ -45,7 +44,7 @@ pub fn kept<'a>(spec: &'a ServiceSpec, service_id: &str, slot: &Slot) -> Vec<Kep
         .collect()
 }
 
-/// The answer to a node that is about to start a container with a volume.
+/// The result of a node's attempt to claim a volume before starting a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Claim {
     /// The node is the volume's home.
@@ -146,7 +145,7 @@ mod tests {
     #[test]
     fn the_first_node_becomes_the_home_and_no_other_takes_it() {
         let (a, b) = ("a".to_owned(), "b".to_owned());
-        let Claim::Write(row) = claim(None, "data", 0, &a, 5) else { panic!("nobody has it") };
+        let Claim::Write(row) = claim(None, "data", 0, &a, 5) else { panic!("an unclaimed volume can be claimed") };
         assert_eq!(claim(Some(*row.clone()), "data", 0, &a, 6), Claim::Held);
         assert_eq!(claim(Some(*row.clone()), "data", 0, &b, 6), Claim::Refused);
         let mut moving = *row.clone();
@@ -162,7 +161,7 @@ mod tests {
     #[test]
     fn a_removed_volume_has_no_home() {
         let (a, b) = ("a".to_owned(), "b".to_owned());
-        let Claim::Write(row) = claim(None, "data", 0, &a, 5) else { panic!("nobody has it") };
+        let Claim::Write(row) = claim(None, "data", 0, &a, 5) else { panic!("an unclaimed volume can be claimed") };
         assert_eq!(without(&row, &a), None);
         assert_eq!(without(&row, &b).as_ref(), Some(&*row));
         let Claim::Write(next) = claim(Some(give_up(&row, change())), "data", 0, &b, 7) else {

@@ -1,6 +1,4 @@
-//! The container of one instance: the service's description with what the instance adds to it.
-//!
-//! In: the service, its node and the instance. Out: a description for the node's engine. Pure.
+//! Builds the container configuration of an instance from its service's template.
 
 use crate::placeholder::Values;
 use crate::port::InstanceConfig;
@@ -9,23 +7,20 @@ use crate::service::{PlaceholderError, PortMode};
 use container::ContainerConfig;
 use thiserror::Error;
 
-/// A service whose container this version cannot describe.
+/// An error from building an instance's container configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum InstanceError {
     /// The service sets a field that its containers cannot have.
-    #[error("{field}: a container of a service cannot have it")]
-    Unsupported {
-        /// The field.
-        field: &'static str,
-    },
-    /// A text has a placeholder that this version does not know.
+    #[error("{field}: not supported in services")]
+    Unsupported { field: &'static str },
+    /// A field contains an invalid `{{…}}` template variable.
     #[error(transparent)]
     Placeholder(#[from] PlaceholderError),
 }
 
 impl InstanceConfig {
-    /// Returns the container of this instance. It joins `network`, the mesh's, unless the service has
-    /// no network of its own.
+    /// Returns this instance's container configuration. The container joins the mesh network
+    /// `network`, unless it uses the `host`, `none` or `container:` network mode.
     pub fn container(&self, network: Option<&str>) -> Result<ContainerConfig, InstanceError> {
         let spec = &self.service.spec;
         if let Some(field) = spec.template.container.unsupported_in_services().first() {
@@ -35,7 +30,7 @@ impl InstanceConfig {
         container.name.clone_from(&self.name);
         container.labels.clone_from(&self.labels);
         container.detach = true;
-        // The resolver answers names with services of this stack first.
+        // The domain name makes the resolver prefer services of the same stack.
         container.domainname = domain(spec);
         for text in container.env.iter_mut().chain([&mut container.hostname]) {
             *text = self.filled(text)?;
@@ -60,7 +55,7 @@ impl InstanceConfig {
         Ok(container)
     }
 
-    /// Fills docker's placeholders in.
+    /// Expands docker's template variables, such as `{{.Task.Slot}}`, in `text`.
     pub fn filled(&self, text: &str) -> Result<String, PlaceholderError> {
         let values =
             Values { instance: &self.instance, spec: &self.service.spec, node: &self.node, task_name: &self.name };

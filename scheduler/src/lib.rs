@@ -1,7 +1,8 @@
-//! Services: desired state, placement, reconcile, routes.
+//! The service scheduler: desired state, placement, reconciliation and routes.
 //!
-//! The crate is pure: time, randomness and ids are arguments, so one simulator can run a thousand nodes from one seed.
-//! [`core::Core`] holds the decisions of one node. The crate `node` carries them out.
+//! The crate is pure: time, randomness and ids are arguments, so one simulator can run a thousand
+//! nodes from one seed. [`core::Core`] holds the decisions of one node. The crate `node` carries
+//! them out.
 
 pub mod compose;
 pub mod conflict;

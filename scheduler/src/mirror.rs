@@ -1,6 +1,8 @@
-//! Standing mirrors: a repository's tags kept equal somewhere else, for as long as a row says so. In: policies, what nodes say
-//! of their last runs, who lives. Out: whether it is this node's turn. Pure. Two nodes at once are safe: what is there is not
-//! sent again and a tag is written last.
+//! Schedules mirror policies, which continuously copy a repository's tags to another repository.
+//!
+//! Each node works out when it should run a policy from the policy, the state rows of earlier runs
+//! and node liveness. Concurrent runs are safe, because existing blobs are skipped and each tag is
+//! written last.
 
 use crate::model::{Ms, Node, NodeId, NodeLiveness};
 use crate::random::mix;
@@ -11,66 +13,69 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use thiserror::Error;
 
-/// The shortest time between two looks at the source, in ms: a look costs two requests a tag.
+/// Minimum polling interval. Each poll costs two requests per tag.
 pub const EVERY_MS_MIN: u64 = 1_000;
-/// The longest: a day.
+/// Maximum polling interval (one day).
 pub const EVERY_MS_MAX: u64 = 86_400_000;
-/// How often a run that found nothing new is told: more would be rows for nothing.
+/// Minimum interval between state row writes for runs that found nothing new.
 pub const TELL_MS: u64 = 15_000;
-/// How long each further node in the order waits for the one before it, beyond what that one may keep to itself.
+/// Delay per rank before a node takes over a policy. It must exceed [`TELL_MS`], during which the
+/// active node may not report its runs.
 const TURN_MS: u64 = 3 * TELL_MS;
-/// The shortest time between a run that failed and the next.
+/// Minimum retry delay after a failed run.
 const FAILED_MS: u64 = 5_000;
-/// The longest: what is wanted once an hour does not wait an hour for a line that was down for a moment.
+/// Maximum retry delay after a failed run, so that an hourly mirror recovers quickly from a brief
+/// outage.
 const FAILED_MS_MAX: u64 = 60_000;
-/// Globs in one policy.
+/// Maximum number of globs in one policy.
 const GLOBS_MAX: usize = 64;
-/// Reasons of failed tags that are kept.
+/// Maximum number of per-tag error messages in a report.
 pub const FAILED_MAX: usize = 8;
 
-/// What to keep equal to what (table `mirror-policy`, shared, keyed by name).
+/// A rule that mirrors one repository to another (table `mirror-policy`, shared, keyed by name).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "MirrorPolicy")]
 pub struct Policy {
     /// Format version, 1.
     #[serde(default)]
     pub v: u32,
-    /// A random id; a policy that is removed and made again has another one.
+    /// A random id, which changes if the policy is removed and recreated.
     #[serde(default)]
     pub id: String,
-    /// Its name.
+    /// The policy's unique name.
     pub name: String,
-    /// The repository that is read.
+    /// The source repository.
     pub from: String,
-    /// The repository that is written.
+    /// The destination repository.
     pub to: String,
-    /// Globs; a tag must match one. Empty: all.
+    /// Glob patterns of the tags to mirror. Empty means all tags.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub include: Vec<String>,
-    /// Globs; a tag must match none.
+    /// Glob patterns of the tags to skip.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exclude: Vec<String>,
-    /// Signatures, SBOMs and whatever else refers to an image travel too.
+    /// Also copy referrers, such as signatures and SBOMs.
     #[serde(default)]
     pub all: bool,
-    /// Bytes a second in each direction; absent: as fast as it goes.
+    /// Bandwidth limit per direction, in bytes per second. Unlimited if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bandwidth: Option<u64>,
-    /// The registries may speak plain HTTP or have certificates that nobody vouches for.
+    /// Allow plain HTTP and untrusted TLS certificates.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub insecure: bool,
-    /// Milliseconds between two looks at the source.
+    /// Interval at which the source is polled, in milliseconds.
     pub every_ms: Ms,
-    /// The most that grows to while the source does not change; 0: it does not grow.
+    /// Upper limit to which the polling interval grows while the source is unchanged. 0 keeps it
+    /// fixed.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub every_ms_max: Ms,
-    /// Only nodes of this site do it.
+    /// If set, only nodes of this site run the policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
-    /// When it was made, in ms since 1970.
+    /// Creation time, in ms since 1970.
     #[serde(default)]
     pub created_ms: Ms,
-    /// Fields of a newer version, kept as they came.
+    /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
 }
@@ -79,7 +84,8 @@ fn is_zero(ms: &Ms) -> bool {
     *ms == 0
 }
 
-/// How far a node's mirroring is (table `mirror-state`, owned, keyed by the policy's id).
+/// The state of one node's runs of a mirror policy (table `mirror-state`, owned, keyed by policy
+/// id).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "MirrorState")]
 pub struct State {
@@ -89,93 +95,77 @@ pub struct State {
     pub policy_id: String,
     /// The policy's name.
     pub name: String,
-    /// Whether a run is under way.
+    /// True while a run is in progress.
     pub running: bool,
-    /// When the last run began (the node's clock).
+    /// Start time of the last run, by the node's clock.
     pub began_ms: Ms,
-    /// When it ended.
+    /// End time of the last run.
     #[serde(default)]
     pub ended_ms: Ms,
-    /// What it did.
+    /// The result of the last run.
     #[serde(default)]
     pub report: Report,
-    /// Why the run as a whole failed; empty when it did not.
+    /// The error that aborted the last run, or empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub error: String,
-    /// When it found something new last, or began with the policy.
+    /// Time at which this node last found a change, or first ran the policy.
     #[serde(default)]
     pub changed_ms: Ms,
-    /// Bytes copied by this node since it began with the policy.
+    /// Total bytes that this node has copied for the policy.
     #[serde(default)]
     pub bytes_total: u64,
-    /// Fields of a newer version, kept as they came.
+    /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
 }
 
-/// What one run did.
+/// The result of one mirror run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Report {
-    /// Tags that were looked at.
+    /// Number of tags checked.
     pub tags: u64,
-    /// Tags that were copied.
+    /// Number of tags copied.
     pub copied: u64,
-    /// Bytes that were copied.
+    /// Number of bytes copied.
     pub bytes: u64,
-    /// Tags that failed.
+    /// Number of tags that failed.
     pub failed: u64,
-    /// Why, at most [`FAILED_MAX`] of them: `TAG: reason`.
+    /// Up to [`FAILED_MAX`] error messages, as `TAG: reason`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reasons: Vec<String>,
 }
 
-/// A policy that cannot be accepted.
+/// An error from validating a mirror policy.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PolicyError {
-    /// The name.
+    /// The name is invalid.
     #[error("name: {0}")]
     Name(#[from] NameError),
     /// This version does not know a field.
     #[error("{field}: this version of shoal does not know the field")]
-    Unknown {
-        /// The field.
-        field: String,
-    },
-    /// `from` or `to` names no repository.
+    Unknown { field: String },
+    /// `from` or `to` is not a valid repository reference.
     #[error("{field}: {text:?}: {source}")]
-    Repository {
-        /// The field.
-        field: &'static str,
-        /// Its text.
-        text: String,
-        /// Error of the parser.
-        source: ReferenceError,
-    },
-    /// Both repositories are one.
+    Repository { field: &'static str, text: String, source: ReferenceError },
+    /// The source and destination are the same repository.
     #[error("from and to are the same repository")]
     Same,
-    /// The source would be read too often or too seldom.
+    /// `every_ms` is out of range.
     #[error("every: {ms} ms is not between a second and a day")]
-    Every {
-        /// `every_ms`.
-        ms: Ms,
-    },
-    /// The interval would grow too long, or shrink.
+    Every { ms: Ms },
+    /// `every_ms_max` is less than `every_ms` or more than a day.
     #[error("every_ms_max: {ms} ms is not between every_ms and a day")]
-    EveryMax {
-        /// `every_ms_max`.
-        ms: Ms,
-    },
+    EveryMax { ms: Ms },
     /// There are too many patterns.
     #[error("more than {max} globs", max = GLOBS_MAX)]
     Globs,
-    /// Nothing could be copied.
-    #[error("bandwidth: it must be more than 0")]
+    /// The bandwidth limit is zero.
+    #[error("bandwidth: must be greater than 0")]
     Bandwidth,
 }
 
 impl Policy {
-    /// Checks what a person wrote.
+    /// Validates a policy submitted by a user.
     ///
     /// # Errors
     /// [`PolicyError`] names the field.
@@ -210,23 +200,22 @@ impl Policy {
 /// A state row with the time this node saw it change.
 #[derive(Debug, Clone)]
 pub struct Seen {
-    /// The row.
     pub state: State,
-    /// When, by the local clock.
+    /// Local time of the last change.
     pub at: Ms,
 }
 
 impl Policy {
-    /// Says whether a push to a repository, by its name within its registry, is one to what this reads. Names alone are compared:
-    /// a registry has many addresses, and a look too many costs a request.
+    /// Returns true if `repository` is this policy's source. The registry host is not compared,
+    /// because a registry can have many addresses and a false match only costs an extra poll.
     #[must_use]
     pub fn reads(&self, repository: &str) -> bool {
         self.from.parse::<oci::Reference>().is_ok_and(|from| from.repository() == repository)
     }
 }
 
-/// The nodes that may do it, in the order of their turns. Who failed last time comes last: another may reach what this one does
-/// not.
+/// Returns the nodes that may run the policy, in priority order. Nodes whose last run failed come
+/// last, because another node may have better connectivity.
 fn order<'a>(
     policy: &Policy,
     nodes: impl Iterator<Item = &'a Node>,
@@ -244,8 +233,8 @@ fn order<'a>(
     order
 }
 
-/// Says whether `me` is the one to look when something is said to have been pushed: the first in the order, while no other is
-/// at it.
+/// Returns true if `me` should run the policy after a push notification: it has the highest
+/// priority and no other node is running the policy.
 #[must_use]
 pub fn looks_now<'a>(
     policy: &Policy,
@@ -260,16 +249,19 @@ pub fn looks_now<'a>(
     order.first() == Some(&me) && !order.iter().any(|node| busy(node))
 }
 
-/// Returns the time from a run that went well to the next look: a tenth of the time that nothing has changed for, within the
-/// policy's bounds. A registry that tells nobody of pushes is asked often only while something happens there.
+/// Returns the delay after a successful run: a tenth of the time since the last change, clamped to
+/// the policy's bounds. An idle source is therefore polled less and less often.
 #[must_use]
 pub fn pause(policy: &Policy, last: &State) -> Ms {
     let quiet = last.ended_ms.saturating_sub(last.changed_ms);
     (quiet / 10).clamp(policy.every_ms, policy.every_ms_max.max(policy.every_ms))
 }
 
-/// Returns when it is `me`'s turn for a policy that this node knows `since` (the local clock); `None` while another node is at
-/// it, or when this node may not. `states` are the rows of this policy by node.
+/// Returns the local time at which `me` should next run a policy, or `None` if another node is
+/// running it or `me` is not eligible.
+///
+/// `states` holds the policy's state rows by node. `since` is the time at which this node learned
+/// of the policy.
 #[must_use]
 pub fn turn<'a>(
     policy: &Policy,
@@ -280,7 +272,7 @@ pub fn turn<'a>(
 ) -> Option<Ms> {
     let of = |node: &NodeId| states.get(node).filter(|seen| seen.state.policy_id == policy.id);
     let nodes: Vec<&Node> = nodes.collect();
-    // What nodes of another site say they did counts for nothing; what one did that is gone does.
+    // Ignore runs by nodes of other sites, but count runs by nodes that have left.
     let foreign = |id: &NodeId| {
         let other = |node: &&Node| policy.site.as_ref().is_some_and(|site| node.facts.site != *site);
         nodes.iter().any(|node| node.id == *id && other(node))
@@ -331,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_push_one_node_is_told_to_look() {
+    fn exactly_one_node_reacts_to_a_push() {
         let (nodes, mut states) = (nodes(), BTreeMap::new());
         let who = |states: &BTreeMap<NodeId, Seen>| -> Vec<NodeId> {
             let looks = |node: &&Node| looks_now(&policy(), &node.id, nodes.iter(), states);
@@ -341,16 +333,16 @@ mod tests {
         assert_eq!(first.len(), 1);
         states.insert(first[0].clone(), seen(1, false, "refused"));
         let second = who(&states);
-        assert!(second.len() == 1 && second != first, "who failed comes last");
+        assert!(second.len() == 1 && second != first, "a node that failed comes last");
         states.insert(first[0].clone(), seen(1, true, ""));
-        assert_eq!(who(&states), first, "it is at it, and looks again");
+        assert_eq!(who(&states), first, "the running node polls again");
         states.insert("c".to_owned(), seen(1, true, ""));
         states.insert("b".to_owned(), seen(1, true, ""));
         assert_eq!(who(&states), Vec::<NodeId>::new());
         assert!(policy().reads("shop/web") && !policy().reads("shop/we"));
     }
 
-    /// The nodes in the order of their turns.
+    /// Returns each node's next run time, earliest first.
     fn turns(states: &BTreeMap<NodeId, Seen>, nodes: &[Node]) -> Vec<(Ms, NodeId)> {
         let turn = |node: &Node| Some((turn(&policy(), &node.id, nodes.iter(), states, 100)?, node.id.clone()));
         let mut all: Vec<_> = nodes.iter().filter_map(turn).collect();
@@ -362,7 +354,7 @@ mod tests {
     fn one_node_acts_at_once_and_the_others_wait_for_it() {
         let first = turns(&BTreeMap::new(), &nodes());
         assert_eq!(first.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [100, 100 + TURN_MS, 100 + 2 * TURN_MS]);
-        // After a run everybody counts from it; the same node goes first.
+        // After a run, all delays count from that run, and the same node goes first.
         let steward = first[0].1.clone();
         let again = turns(&BTreeMap::from([(steward.clone(), seen(500, false, ""))]), &nodes());
         assert_eq!(again[0], (10_500, steward));
@@ -375,23 +367,23 @@ mod tests {
         let pauses = [0, 60_000, 600_000, 86_400_000].map(|quiet| pause(&policy, &last(quiet)));
         assert_eq!(pauses, [10_000, 10_000, 60_000, 300_000]);
         policy.every_ms_max = 0;
-        assert_eq!(pause(&policy, &last(86_400_000)), 10_000, "who said how often means it");
+        assert_eq!(pause(&policy, &last(86_400_000)), 10_000, "a fixed interval does not grow");
     }
 
     #[test]
-    fn nobody_acts_while_a_living_node_is_at_it_and_the_next_does_when_it_dies() {
+    fn other_nodes_wait_for_a_running_node_until_it_dies() {
         let mut nodes = nodes();
         let steward = turns(&BTreeMap::new(), &nodes)[0].1.clone();
         let states = BTreeMap::from([(steward.clone(), seen(500, true, ""))]);
         let others = turns(&states, &nodes);
-        assert_eq!(others.len(), 1, "the steward itself, when it comes back, goes on: {others:?}");
+        assert_eq!(others.len(), 1, "only the running node is scheduled: {others:?}");
         nodes.iter_mut().find(|node| node.id == steward).unwrap().liveness = NodeLiveness::Down;
         let next = turns(&states, &nodes);
         assert_eq!((next.len(), next[0].0), (2, 10_500));
     }
 
     #[test]
-    fn who_failed_goes_last_and_sites_are_kept() {
+    fn failed_node_goes_last_and_site_is_honoured() {
         let steward = turns(&BTreeMap::new(), &nodes())[0].1.clone();
         let states = BTreeMap::from([(steward.clone(), seen(500, false, "connection refused"))]);
         let next = turns(&states, &nodes());
@@ -404,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_mirrored_is_refused_with_its_field() {
+    fn invalid_policy_error_names_the_field() {
         assert_eq!(policy().check(), Ok(()));
         let wrong = |change: fn(&mut Policy)| {
             let mut policy = policy();

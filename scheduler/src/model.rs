@@ -1,5 +1,7 @@
-//! The rows of the replicated table that the scheduler reads and writes, and what it knows of nodes. Plain data with a JSON
-//! form (version 1 of `service`, `instance`, `rollout`, `node-policy`, `node-facts`); no behaviour beyond names and order.
+//! The replicated rows that the scheduler reads and writes, and its view of a node.
+//!
+//! Rows are plain data stored as JSON: version 1 of the tables `service`, `instance`, `rollout`,
+//! `node-policy` and `node-facts`.
 
 use crate::service::{Mode, ServiceSpec};
 use container::{Amount, HealthStatus};
@@ -12,7 +14,7 @@ use thiserror::Error;
 
 /// A node's id: the text form of its peer id.
 pub type NodeId = String;
-/// Milliseconds of the node's clock; only differences between readings of one node mean anything.
+/// A time or duration in milliseconds. Times from different nodes' clocks are not comparable.
 pub type Ms = u64;
 
 /// The desired state of one service.
@@ -20,21 +22,21 @@ pub type Ms = u64;
 pub struct ServiceRow {
     /// Format version, 1.
     pub v: u32,
-    /// A random id; a service that is removed and made again has another one.
+    /// A random id, which changes if the service is removed and recreated.
     pub id: String,
-    /// Counts the changes of the spec.
+    /// Incremented on every change of the spec.
     pub generation: u64,
-    /// What is wanted.
+    /// The current spec.
     pub spec: ServiceSpec,
-    /// What was wanted before the last change, for the way back.
+    /// The spec before the last change, used for rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<Box<ServiceSpec>>,
-    /// Whether the last change was the way back to the spec before: whoever begins its update names it so.
+    /// True if the last change was a rollback, so that its rollout is reported as one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rolled_back: bool,
-    /// When it was made, in ms since 1970 at the node that took the request.
+    /// Creation time, in ms since 1970 on the node that handled the request.
     pub created_ms: Ms,
-    /// When it was changed last.
+    /// Time of the last change.
     pub updated_ms: Ms,
     /// Number of members that the writer of the edit `signed` saw alive, itself included. See
     /// [`Self::alive`].
@@ -44,16 +46,16 @@ pub struct ServiceRow {
     /// own edits, which `signed` then does not match.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signed: Option<Edit>,
-    /// Losing edits that the writer of this version, or of an earlier one, knew. They are not
+    /// Conflicting edits that this version or an earlier one has already superseded. They are not
     /// compared again.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub settled: BTreeSet<Edit>,
-    /// Fields of a newer version, kept as they came.
+    /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
 }
 
-/// Returns whether serde leaves out a field. The signature is serde's.
+/// Predicate for serde's `skip_serializing_if`.
 fn is_zero(number: &u32) -> bool {
     *number == 0
 }
@@ -83,17 +85,19 @@ pub struct Edit {
     pub at_ms: Ms,
 }
 
-/// A numbered place in a replicated service, or a node's place in a global one.
+/// Identifies one replica of a service: by number if the service is replicated, by node if it is
+/// global.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Slot {
     /// Slot 0 to n−1.
     Number(u32),
-    /// The one on this node.
+    /// The slot of a global service on this node.
     Node(NodeId),
 }
 
 impl Slot {
-    /// Returns the name of the slot's task as docker writes it: `web.1` for slot 0, `web.NODE` for a global one.
+    /// Returns the name of the slot's task as docker writes it: `web.1` for slot 0, `web.NODE` for
+    /// a global one.
     #[must_use]
     pub fn task_name(&self, service: &str) -> String {
         match self {
@@ -122,11 +126,10 @@ impl fmt::Display for Slot {
     }
 }
 
-/// A text that is not a slot.
+/// An error from parsing a [`Slot`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{text:?} is not a slot")]
 pub struct SlotError {
-    /// The text.
     pub text: String,
 }
 
@@ -162,36 +165,36 @@ impl<'de> Deserialize<'de> for Slot {
     }
 }
 
-/// What one instance is doing. Later states never go back to earlier ones.
+/// The lifecycle phase of an instance. An instance never returns to an earlier phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// Admitted by its node; nothing started yet.
+    /// The node has accepted the instance but not started it yet.
     Reserved,
-    /// Its image is being fetched.
+    /// The image is being pulled.
     Preparing,
-    /// Its container is being made.
+    /// The container is being created.
     Starting,
-    /// Its container runs.
+    /// The container is running.
     Running,
-    /// It was told to stop and gets no new connections.
+    /// The instance is stopping and gets no new connections.
     Stopping,
-    /// It was stopped because it was no longer wanted.
+    /// The scheduler stopped the instance because it was no longer needed.
     Shutdown,
-    /// It ended by itself with exit code 0.
+    /// The container exited with code 0.
     Complete,
-    /// It ended by itself with another code, was unhealthy, or could not be started.
+    /// The container exited with a non-zero code, was unhealthy, or failed to start.
     Failed,
 }
 
 impl Phase {
-    /// Says whether the instance has ended.
+    /// Returns true if the phase is final.
     #[must_use]
     pub fn ended(self) -> bool {
         matches!(self, Self::Shutdown | Self::Complete | Self::Failed)
     }
 
-    /// Returns the word that docker's tables use.
+    /// Returns the name that docker prints for this phase.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -207,7 +210,7 @@ impl Phase {
     }
 }
 
-/// A kind of failure that another attempt would only repeat.
+/// A kind of failure that a retry cannot fix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum FailureKind {
@@ -227,75 +230,76 @@ pub enum FailureKind {
 pub struct InstanceRow {
     /// Format version, 1.
     pub v: u32,
-    /// The reservation's id; the smaller of two is the older.
+    /// The instance id, taken from its reservation. Older ids sort first.
     pub id: String,
-    /// The node that runs it and owns this row.
+    /// The node that runs the instance and owns this row.
     pub node: NodeId,
     /// The service's name.
     pub service: String,
     /// The service's random id.
     pub service_id: String,
-    /// The place it fills.
+    /// The slot that the instance fills.
     pub slot: Slot,
-    /// The hash of the template it was made from.
+    /// The hash of the template that the instance was created from.
     pub revision: String,
-    /// The service's generation when it was reserved; failures before an update are told from those after by it.
+    /// The service's generation at reservation time. Distinguishes failures before an update from
+    /// those after it.
     #[serde(default)]
     pub generation: u64,
     /// The image reference as written in the template.
     pub image: String,
-    /// What is set aside for it.
+    /// The resources reserved for the instance.
     pub reserved: Amount,
-    /// Ports of the host it occupies.
+    /// The host ports that the instance occupies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<crate::service::Port>,
-    /// What it does.
+    /// The current lifecycle phase.
     pub phase: Phase,
-    /// What its health check says.
+    /// The result of the health check.
     #[serde(default)]
     pub health: HealthStatus,
-    /// Failures of this slot in a row before this instance.
+    /// Number of consecutive failures in this slot before this instance.
     #[serde(default)]
     pub attempt: u32,
     /// The container's id, once there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<String>,
-    /// Its addresses in the mesh.
+    /// The instance's IP addresses in the mesh.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<std::net::IpAddr>,
-    /// Exit code, once it ended.
+    /// The exit code, once the container has exited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<i32>,
-    /// Why it failed or was stopped.
+    /// The reason why the instance failed or was stopped.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
-    /// Whether it failed because its node could not get the image.
+    /// True if the instance failed because its node could not pull the image.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_image: bool,
-    /// Kind of the failure, if another attempt would only repeat it.
+    /// The kind of failure, if a retry cannot fix it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<FailureKind>,
-    /// Milliseconds it had run when it ended.
+    /// Total run time in milliseconds, set when the instance ends.
     #[serde(default)]
     pub ran_ms: Ms,
-    /// When it was admitted (the node's clock).
+    /// Time at which the node accepted the instance, by that node's clock.
     pub created_ms: Ms,
-    /// When `phase` changed last (the node's clock).
+    /// Time of the last change of `phase`, by the node's clock.
     pub changed_ms: Ms,
-    /// Fields of a newer version, kept as they came.
+    /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
 }
 
 impl InstanceRow {
-    /// Says whether it does its work: running, and its check, if any, passes.
+    /// Returns true if the instance is running and its health check, if any, passes.
     #[must_use]
     pub fn works(&self) -> bool {
         self.phase == Phase::Running && matches!(self.health, HealthStatus::None | HealthStatus::Healthy)
     }
 
-    /// Orders instances of one slot and revision: the first of two survives. Working > running > starting > reserved,
-    /// then the older id.
+    /// Returns true if this instance should be kept rather than its duplicate `other`. The
+    /// precedence is working, running, starting, reserved. The older id breaks ties.
     #[must_use]
     pub fn beats(&self, other: &Self) -> bool {
         let worth = |row: &Self| match row.phase {
@@ -309,32 +313,33 @@ impl InstanceRow {
     }
 }
 
-/// How far an update of a service is.
+/// The progress of a service's rolling update.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct RolloutRow {
     /// Format version, 1.
     pub v: u32,
     /// The service's random id.
     pub service_id: String,
-    /// The revision it leads to.
+    /// The target revision.
     pub revision: String,
-    /// The service's generation that began it.
+    /// The service generation that started the update.
     pub generation: u64,
-    /// How far it is.
+    /// The current state.
     pub state: RolloutState,
-    /// Why it was paused or went back.
+    /// The reason why the update was paused or rolled back.
     #[serde(default)]
     pub message: String,
-    /// When it began.
+    /// Start time of the update.
     pub started_ms: Ms,
-    /// When `state` changed last.
+    /// Time of the last change of `state`.
     pub changed_ms: Ms,
-    /// Slots whose task of this revision has ended for good: the node that ran it may be gone, and its row with it.
+    /// Slots whose task of this revision has ended and will not be restarted. Recorded here because
+    /// instance rows disappear with their node.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub done: BTreeSet<Slot>,
 }
 
-/// The states of an update, in docker's words.
+/// The state of a rolling update, named as in docker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RolloutState {
@@ -344,9 +349,9 @@ pub enum RolloutState {
     Paused,
     /// Every slot has the new template.
     Completed,
-    /// The old template is on its way back.
+    /// A rollback to the previous template is in progress.
     RollbackStarted,
-    /// The way back failed too.
+    /// The rollback failed too and is paused.
     RollbackPaused,
     /// Every slot has the old template again.
     RollbackCompleted,
@@ -379,13 +384,14 @@ pub struct VolumeHome {
     pub given_up: Option<ServiceChange>,
     /// Time at which the node became the home, in ms since 1970 at the writer.
     pub since_ms: Ms,
-    /// Fields of a newer version, kept as they came.
+    /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
 }
 
 impl VolumeHome {
-    /// Returns the row's key: `data/0`, or `/srv/data/0` for a host folder. Volume names hold no slash.
+    /// Returns the row's key: `data/0`, or `/srv/data/0` for a host folder. Volume names hold no
+    /// slash.
     #[must_use]
     pub fn key(volume: &str, slot: u32) -> String {
         format!("{volume}/{slot}")
@@ -423,7 +429,7 @@ pub enum Path {
     Silent,
 }
 
-/// A problem with the path to a node, in words for people.
+/// A human-readable description of a problem with the path to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PathTrouble {
     /// The symptom on this node.
@@ -450,40 +456,40 @@ impl Path {
     }
 }
 
-/// What operators say about a node.
+/// The settings that operators have applied to a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodePolicy {
     /// Format version, 1.
     pub v: u32,
-    /// Whether services may run there.
+    /// The node's availability for services.
     #[serde(default)]
     pub availability: Availability,
-    /// Labels added by operators; they win over the node's own.
+    /// Labels added by operators. They override the node's own labels.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Labels of the node itself that operators took away.
+    /// Keys of the node's own labels that operators have removed.
     #[serde(default)]
     pub hidden_labels: Vec<String>,
-    /// Fields of a newer version, kept as they came.
+    /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
 }
 
-/// Whether services may run on a node. Later ones are stricter.
+/// A node's availability for services, ordered from least to most restrictive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Availability {
-    /// They may.
+    /// The node accepts new instances.
     #[default]
     Active,
-    /// What runs stays, nothing new comes.
+    /// The node keeps its instances but accepts no new ones.
     Pause,
-    /// What runs moves away.
+    /// The node's instances move to other nodes.
     Drain,
 }
 
 impl Availability {
-    /// Returns docker's word with a capital.
+    /// Returns the capitalized name that docker prints.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -494,56 +500,58 @@ impl Availability {
     }
 }
 
-/// What a node says about itself; changes rarely.
+/// The properties that a node publishes about itself. They rarely change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeFacts {
     /// Format version, 1.
     pub v: u32,
-    /// The name it was given, by default the host name.
+    /// The node's name, which defaults to the host name.
     pub name: String,
-    /// The site it stands in.
+    /// The site that the node belongs to.
     #[serde(default)]
     pub site: String,
-    /// Its own labels.
+    /// Labels set on the node itself.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
     /// Operating system, `linux`.
     #[serde(default)]
     pub os: String,
-    /// Architecture as images name it, `amd64`.
+    /// CPU architecture in OCI notation, such as `amd64`.
     #[serde(default)]
     pub arch: String,
-    /// What services may reserve there.
+    /// The resources that services may reserve on the node.
     #[serde(default)]
     pub capacity: Amount,
-    /// The version of shoal it runs.
+    /// The node's shoal version.
     #[serde(default)]
     pub version: String,
-    /// Where it is reached, as text.
+    /// The addresses at which the node is reachable.
     #[serde(default)]
     pub addresses: Vec<String>,
-    /// Its part of the network between containers; absent where it has none.
+    /// The node's overlay network settings; absent if it has no overlay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overlay: Option<OverlayFacts>,
-    /// The first digits of the digests of images it holds; not all of very many. See [`short_digest`].
+    /// Shortened digests of the node's images (see [`short_digest`]). A very long list is
+    /// truncated.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub images: BTreeSet<String>,
-    /// The networks its engine has; absent where it does not say.
+    /// The names of the node's container networks; absent if not reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub networks: Option<BTreeSet<String>>,
-    /// Named volumes whose data exists on this host alone, without empty ones; not all of very
-    /// many. Absent if the node does not report volumes: its build may not know [`VolumeHome`], so
-    /// it gets no slot with a volume.
+    /// Non-empty named volumes whose data exists only on this host. A very long list is truncated.
+    /// If absent, the node's build may not support [`VolumeHome`], so it gets no slot with a
+    /// volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<BTreeMap<String, VolumeFacts>>,
-    /// Set from the moment a node announces that its process stops until the process has started again.
+    /// Set from the moment a node announces that its process stops until the process has started
+    /// again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absence: Option<Absence>,
-    /// Addresses of the host's interfaces; not all of very many. The node's overlay packets come
-    /// from one of these addresses.
+    /// Addresses of the host's interfaces, one of which is the source of its overlay packets. A
+    /// very long list is truncated.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub host_addresses: BTreeSet<std::net::IpAddr>,
-    /// Fields of a newer version, kept as they came.
+    /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
 }
@@ -573,52 +581,53 @@ pub struct Absence {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum AbsenceKind {
-    /// The node process alone. Containers run on, and connections reach them.
+    /// Only the node process stops. Containers keep running and receiving connections.
     Process,
-    /// The host, and its containers with it.
+    /// The whole host stops, including its containers.
     Reboot,
 }
 
-/// Digits by which nodes tell images apart: sixty-four bits among some hundreds of images.
+/// Length of a shortened digest. 64 bits are enough to distinguish a few hundred images.
 const SHORT_DIGEST_CHARS: usize = 16;
 
-/// Returns the digits of a digest that [`NodeFacts::images`] holds: `sha256:0123…` becomes the first sixteen of `0123…`.
+/// Returns the first 16 hex digits of a digest, as stored in [`NodeFacts::images`].
 #[must_use]
 pub fn short_digest(digest: &str) -> String {
     let hex = digest.split_once(':').map_or(digest, |(_, hex)| hex);
     hex.chars().take(SHORT_DIGEST_CHARS).collect()
 }
 
-/// A node's part of the network between containers.
+/// A node's settings in the overlay network that connects containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OverlayFacts {
-    /// The addresses of its containers.
+    /// The subnet of the node's containers.
     #[schemars(with = "String")]
     pub subnet: ipnet::Ipv4Net,
-    /// Where its peers send packets for them.
+    /// The host address to which peers send overlay packets.
     pub underlay: std::net::Ipv4Addr,
-    /// When it claimed the subnet, in ms since 1970: of two claims the older stands.
+    /// Time at which the node claimed the subnet, in ms since 1970. In a conflict the older claim
+    /// wins.
     pub since_ms: Ms,
 }
 
-/// Liveness of a node as this node sees it. The node process derives it from the membership, which
-/// the scheduler does not know.
+/// The liveness of a node in the local view. The node process derives it from the membership
+/// protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeLiveness {
-    /// It answers.
+    /// The node responds.
     #[default]
     Alive,
-    /// It has not answered lately; gets no new connections and no new instances.
+    /// The node has not responded recently. It gets no new instances, and routing avoids it.
     Suspect,
-    /// Its neighbours agree that it does not answer.
+    /// The node's neighbours agree that it does not respond.
     Down,
-    /// It said good-bye.
+    /// The node left the mesh gracefully.
     Left,
 }
 
 impl NodeLiveness {
-    /// Returns the word that people read.
+    /// Returns the display name.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -630,24 +639,22 @@ impl NodeLiveness {
     }
 }
 
-/// A node as this one sees it: its facts with the operators' policy applied.
+/// The local view of a node: its facts, its policy and its liveness.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Node {
-    /// Its id.
     pub id: NodeId,
-    /// What it says about itself.
     pub facts: NodeFacts,
-    /// What operators say about it.
     pub policy: NodePolicy,
-    /// Whether it lives.
     pub liveness: NodeLiveness,
-    /// Since when it has that liveness, by the local clock.
+    /// Local time of the last change of `liveness`.
     pub since_ms: Ms,
-    /// Since when it has not been alive without a break, by the local clock; what is to be replaced counts from here.
+    /// Local time at which the node stopped responding. `lost_after` counts from here.
     pub silent_since_ms: Ms,
-    /// Whether it was given up, started anew, and has not said since what it runs: its rows are of its former life.
+    /// True if the node restarted after being down and has not published its facts since, so its
+    /// instance rows are stale.
     pub unheard: bool,
-    /// Whether it was down a moment ago and may turn out to have started anew: nothing is sent to what it ran before.
+    /// True if the node has just returned from being down and may have restarted. Routing avoids
+    /// its instances meanwhile.
     pub doubtful: bool,
     /// State of the path from this node to the kernel of that node.
     pub path: Path,
@@ -657,7 +664,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns a label, the operators' first.
+    /// Returns the value of a label. Operator labels override the node's own.
     #[must_use]
     pub fn label(&self, key: &str) -> Option<&str> {
         if let Some(value) = self.policy.labels.get(key) {
@@ -669,8 +676,8 @@ impl Node {
         self.facts.labels.get(key).map(String::as_str)
     }
 
-    /// Returns whether the node's kernel answers over the overlay, so that its containers may run on
-    /// although its process does not answer.
+    /// Returns whether the node's kernel answers over the overlay, so that its containers may run
+    /// on although its process does not answer.
     #[must_use]
     pub fn answers(&self) -> bool {
         self.away || matches!(self.path, Path::Good | Path::SmallOnly)
@@ -701,33 +708,33 @@ impl Node {
 pub struct Reserve {
     /// The reservation's id, which becomes the instance's.
     pub id: String,
-    /// The place to fill.
+    /// The slot to fill.
     pub slot: Slot,
-    /// Failures of this slot in a row so far.
+    /// Number of consecutive failures in this slot so far.
     pub attempt: u32,
-    /// The service as the sender knows it, so that the row need not have arrived.
+    /// The sender's copy of the service row, in case the receiver does not have it yet.
     pub service: ServiceRow,
 }
 
 /// A request to stop one instance, sent to the node that runs it (stop-first updates).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Release {
-    /// The instance.
+    /// The instance id.
     pub id: String,
-    /// Why, for its row.
+    /// The reason for the stop, stored in the instance's row.
     pub message: String,
-    /// The service's generation as the sender knows it; 0 when it did not say.
+    /// The service generation known to the sender, or 0 if not given.
     #[serde(default)]
     pub generation: u64,
 }
 
-/// What a target answers.
+/// A node's answer to a request to run or stop an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Answer {
-    /// It will do so.
+    /// The request was accepted.
     Accepted,
-    /// It will not, for this reason.
+    /// The request was refused, for this reason.
     Refused(String),
 }
 
@@ -736,7 +743,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_survive_their_text_form() {
+    fn slots_round_trip_through_text() {
         for slot in [Slot::Number(0), Slot::Number(41), Slot::Node("12D3".to_owned())] {
             assert_eq!(slot.to_string().parse::<Slot>().unwrap(), slot);
         }

@@ -1,26 +1,27 @@
-//! Where instances go: filter by constraints and means, spread, then the better of two at random within the best tier.
+//! Chooses nodes for instances.
 //!
-//! In: the nodes, the instances that count, one accepted service, a seed. Out: a node for each slot, or why there is none.
-//! The choice is a suggestion; the target admits by [`admit`] against what it itself knows.
+//! Placement filters nodes by constraints and resources and keeps those with the fewest instances
+//! of the service. It then draws two of them at random and takes the less loaded one. The chosen
+//! node has the final say: it runs [`admit`] against its own state.
 
 pub mod filter;
 pub mod score;
 
 use crate::model::{Availability, InstanceRow, Node, NodeId, NodeLiveness, short_digest};
-use crate::random::Dice;
+use crate::random::Rng;
 use crate::service::{PortMode, Service};
 use container::Amount;
 use filter::{NoFit, Obstacle};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What is set aside on one node already.
+/// The resources already reserved on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Used {
     /// The sum of the reservations.
     pub amount: Amount,
     /// Host ports in use.
     pub ports: BTreeSet<(u16, container::Protocol)>,
-    /// Instances of each service, by its random id.
+    /// Number of instances per service id.
     pub per_service: BTreeMap<String, u32>,
 }
 
@@ -34,7 +35,7 @@ impl Used {
     }
 }
 
-/// A node that passed the filter, with what is left on it; changes as slots are placed.
+/// A node that passed the filter, with its remaining resources. Updated as slots are placed.
 #[derive(Debug, Clone)]
 struct Candidate<'a> {
     node: &'a Node,
@@ -44,22 +45,23 @@ struct Candidate<'a> {
     full: bool,
 }
 
-/// Places slots of one service. Made once for a service, then asked for each missing slot.
+/// Chooses nodes for the slots of one service. Create it once and call it for each empty slot.
 #[derive(Debug)]
 pub struct Placer<'a> {
     service: &'a Service,
     candidates: Vec<Candidate<'a>>,
-    /// Instances in each group of each preference: `groups[level][group]`.
+    /// Instance counts for spreading, indexed by preference and then by attribute value.
     groups: Vec<Vec<u32>>,
     no_fit: NoFit,
-    /// Nodes that could not get the image lately: taken only when no other fits.
+    /// Nodes that recently failed to pull the image. They are chosen only if no other node fits.
     failing: BTreeSet<NodeId>,
-    /// What nodes call the image, when it is known which one it is.
+    /// The image's shortened digest, if the service pins one.
     image: Option<String>,
 }
 
 impl<'a> Placer<'a> {
-    /// Filters the nodes. `avoid` are nodes that refused or failed lately; they count as an obstacle of their own.
+    /// Creates a placer over the nodes that fit the service. The nodes in `avoid` are excluded with
+    /// [`Obstacle::Refused`].
     pub fn new(
         service: &'a Service,
         service_id: &str,
@@ -80,7 +82,8 @@ impl<'a> Placer<'a> {
         for node in nodes {
             let used = used.get(&node.id).unwrap_or(&nothing);
             placer.no_fit.total += 1;
-            let obstacle = eligible(service, node).err().or_else(|| means(service, service_id, node, used).err());
+            let obstacle =
+                eligible(service, node).err().or_else(|| check_resources(service, service_id, node, used).err());
             let obstacle = obstacle.or_else(|| avoid.contains(&node.id).then_some(Obstacle::Refused));
             if let Some(obstacle) = obstacle {
                 placer.no_fit.count(obstacle);
@@ -89,7 +92,8 @@ impl<'a> Placer<'a> {
             let count = used.per_service.get(service_id).copied().unwrap_or(0);
             let mut groups = Vec::with_capacity(service.preferences.len());
             for (level, preference) in service.preferences.iter().enumerate() {
-                // A group of a lower level is one inside its group of the level above: rack 1 of site a is not rack 1 of b.
+                // Groups are nested in the previous preference's group: rack 1 of site a differs
+                // from rack 1 of site b.
                 let outer = groups.last().map_or(0, |group: &usize| *group);
                 let key = format!("{outer}/{}", preference.value(node));
                 let next = names[level].len();
@@ -106,7 +110,8 @@ impl<'a> Placer<'a> {
         placer
     }
 
-    /// Passes over nodes that could not get the image lately while another fits.
+    /// Avoids the `failing` nodes, which recently failed to pull the image, unless no other node
+    /// fits.
     #[must_use]
     pub fn without(mut self, failing: BTreeSet<NodeId>) -> Self {
         self.failing = failing;
@@ -114,22 +119,22 @@ impl<'a> Placer<'a> {
     }
 
     /// Chooses a node for one more instance and counts it there.
-    pub fn place(&mut self, dice: &mut Dice) -> Result<NodeId, NoFit> {
-        self.place_but(dice, &BTreeMap::new())
+    pub fn place(&mut self, rng: &mut Rng) -> Result<NodeId, NoFit> {
+        self.place_but(rng, &BTreeMap::new())
     }
 
     /// Chooses a node for one more instance, except those in `but`, and counts the instance there.
-    pub fn place_but(&mut self, dice: &mut Dice, but: &BTreeMap<NodeId, Obstacle>) -> Result<NodeId, NoFit> {
+    pub fn place_but(&mut self, rng: &mut Rng, but: &BTreeMap<NodeId, Obstacle>) -> Result<NodeId, NoFit> {
         let tier = self.best_tier(but);
         if tier.is_empty() {
             return Err(self.why(but));
         }
-        let first = tier[dice.below(tier.len())];
-        let second = tier[dice.below(tier.len())];
-        let wish = self.service.spec.template.container.resources.reservations;
+        let first = tier[rng.below(tier.len())];
+        let second = tier[rng.below(tier.len())];
+        let requested = self.service.spec.template.container.resources.reservations;
         let load = |index: usize| {
             let candidate = &self.candidates[index];
-            score::load_after(&candidate.node.facts.capacity, &candidate.free, &wish)
+            score::load_after(&candidate.node.facts.capacity, &candidate.free, &requested)
         };
         let chosen = if load(second) < load(first) { second } else { first };
         self.take(chosen);
@@ -154,7 +159,7 @@ impl<'a> Placer<'a> {
             let used = Used { per_service: BTreeMap::from([(String::new(), candidate.count)]), ..Used::default() };
             let mut node = candidate.node.clone();
             node.facts.capacity = candidate.free;
-            let obstacle = means(self.service, "", &node, &used).err().unwrap_or(Obstacle::HostPort);
+            let obstacle = check_resources(self.service, "", &node, &used).err().unwrap_or(Obstacle::HostPort);
             no_fit.count(obstacle);
         }
         no_fit
@@ -166,7 +171,8 @@ impl<'a> Placer<'a> {
         self.candidates.iter().filter(|candidate| !candidate.full && !but.contains_key(&candidate.node.id)).count()
     }
 
-    /// The candidates with the fewest instances, level by level of the preferences, then by node.
+    /// Returns the candidates with the fewest instances, compared by each spread preference in turn
+    /// and then per node.
     fn best_tier(&self, but: &BTreeMap<NodeId, Obstacle>) -> Vec<usize> {
         let key = |candidate: &Candidate<'_>, level: usize| match candidate.groups.get(level) {
             Some(group) => self.groups[level][*group],
@@ -180,7 +186,7 @@ impl<'a> Placer<'a> {
             let Some(least) = tier.iter().map(|&index| key(&self.candidates[index], level)).min() else { break };
             tier.retain(|&index| key(&self.candidates[index], level) == least);
         }
-        // Of equals those that need not fetch the image.
+        // Among equal candidates, prefer those that already have the image.
         if let Some(image) = &self.image {
             keep_if_any(&mut tier, |index| self.candidates[*index].node.facts.images.contains(image));
         }
@@ -188,30 +194,31 @@ impl<'a> Placer<'a> {
     }
 
     fn take(&mut self, index: usize) {
-        let wish = self.service.spec.template.container.resources.reservations;
+        let requested = self.service.spec.template.container.resources.reservations;
         let candidate = &mut self.candidates[index];
         candidate.count += 1;
-        candidate.free.cpu_nanos = candidate.free.cpu_nanos.saturating_sub(wish.cpu_nanos);
-        candidate.free.memory_bytes = candidate.free.memory_bytes.saturating_sub(wish.memory_bytes);
+        candidate.free.cpu_nanos = candidate.free.cpu_nanos.saturating_sub(requested.cpu_nanos);
+        candidate.free.memory_bytes = candidate.free.memory_bytes.saturating_sub(requested.memory_bytes);
         for (level, group) in candidate.groups.iter().enumerate() {
             self.groups[level][*group] += 1;
         }
         let most = self.service.spec.placement.max_replicas_per_node;
         let one_each = most != 0 && candidate.count >= most;
         let host_port = self.service.spec.ports.iter().any(|port| port.mode == PortMode::Host && port.published != 0);
-        let lacks = candidate.free.cpu_nanos < wish.cpu_nanos || candidate.free.memory_bytes < wish.memory_bytes;
+        let lacks =
+            candidate.free.cpu_nanos < requested.cpu_nanos || candidate.free.memory_bytes < requested.memory_bytes;
         candidate.full = one_each || host_port || lacks;
     }
 }
 
-/// Keeps those that fulfil a wish, or all when none does.
-fn keep_if_any(tier: &mut Vec<usize>, wish: impl Fn(&usize) -> bool) {
-    if tier.iter().any(&wish) {
-        tier.retain(wish);
+/// Keeps only the entries that match the predicate, unless none does.
+fn keep_if_any(tier: &mut Vec<usize>, matches: impl Fn(&usize) -> bool) {
+    if tier.iter().any(&matches) {
+        tier.retain(matches);
     }
 }
 
-/// Networks that every host has, or that are a way to share another's.
+/// Returns true for networks that exist on every host, and for the `container:` network mode.
 fn is_everywhere(network: &str) -> bool {
     matches!(network, "bridge" | "host" | "none" | "mesh" | "default") || network.starts_with("container:")
 }
@@ -224,7 +231,7 @@ pub fn lacks_network<'a>(networks: &'a [String], node: &Node) -> Option<&'a str>
     asked.find(|network| !has.contains(*network)).map(String::as_str)
 }
 
-/// Says whether a service may run on a node at all: alive, not draining, every constraint fulfilled.
+/// Checks that a node is alive and active, has the service's networks and meets its constraints.
 pub fn eligible(service: &Service, node: &Node) -> Result<(), Obstacle> {
     match node.liveness {
         NodeLiveness::Alive => {}
@@ -248,7 +255,7 @@ pub fn eligible(service: &Service, node: &Node) -> Result<(), Obstacle> {
     allowed(service, node)
 }
 
-/// Says whether every constraint of a service is fulfilled by a node, whatever its state.
+/// Checks that a node meets all constraints of a service, regardless of the node's state.
 pub fn allowed(service: &Service, node: &Node) -> Result<(), Obstacle> {
     match service.constraints.iter().find(|constraint| !constraint.holds(node)) {
         Some(constraint) => Err(Obstacle::Constraint(constraint.to_string())),
@@ -256,15 +263,15 @@ pub fn allowed(service: &Service, node: &Node) -> Result<(), Obstacle> {
     }
 }
 
-/// Says whether a node has room for one more instance beside what is set aside there.
-pub fn means(service: &Service, service_id: &str, node: &Node, used: &Used) -> Result<(), Obstacle> {
-    let wish = service.spec.template.container.resources.reservations;
+/// Checks that one more instance fits a node's free resources, host ports and replica limit.
+pub fn check_resources(service: &Service, service_id: &str, node: &Node, used: &Used) -> Result<(), Obstacle> {
+    let requested = service.spec.template.container.resources.reservations;
     let free = score::free(&node.facts.capacity, &used.amount);
-    if wish.memory_bytes > free.memory_bytes {
-        return Err(Obstacle::Memory { need: wish.memory_bytes, free: free.memory_bytes });
+    if requested.memory_bytes > free.memory_bytes {
+        return Err(Obstacle::Memory { need: requested.memory_bytes, free: free.memory_bytes });
     }
-    if wish.cpu_nanos > free.cpu_nanos {
-        return Err(Obstacle::Cpu { need: wish.cpu_nanos, free: free.cpu_nanos });
+    if requested.cpu_nanos > free.cpu_nanos {
+        return Err(Obstacle::Cpu { need: requested.cpu_nanos, free: free.cpu_nanos });
     }
     let most = service.spec.placement.max_replicas_per_node;
     if most != 0 && used.per_service.get(service_id).copied().unwrap_or(0) >= most {
@@ -278,10 +285,10 @@ pub fn means(service: &Service, service_id: &str, node: &Node, used: &Used) -> R
     if taken { Err(Obstacle::HostPort) } else { Ok(()) }
 }
 
-/// Decides at the target whether it takes one more instance.
+/// Checks, on the chosen node itself, that it can accept one more instance.
 pub fn admit(service: &Service, service_id: &str, node: &Node, used: &Used) -> Result<(), Obstacle> {
     eligible(service, node)?;
-    means(service, service_id, node, used)
+    check_resources(service, service_id, node, used)
 }
 
 #[cfg(test)]
@@ -311,10 +318,10 @@ mod tests {
         let service = spec.accept().unwrap();
         let (used, avoid) = (BTreeMap::new(), BTreeSet::new());
         let mut placer = Placer::new(&service, "sid", nodes.iter(), &used, &avoid);
-        let mut dice = Dice::new(7);
+        let mut rng = Rng::new(7);
         let mut out = Vec::new();
         for _ in 0..count {
-            match placer.place(&mut dice) {
+            match placer.place(&mut rng) {
                 Ok(node) => out.push(node),
                 Err(why) => return (out, Some(why)),
             }
@@ -333,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn of_equal_nodes_one_that_holds_the_image_is_taken_and_spreading_comes_first() {
+    fn nodes_with_the_image_are_preferred_after_spreading() {
         let mut nodes = nodes(4);
         nodes[2].facts.images.insert("0123456789abcdef".to_owned());
         let digest = format!("0123456789abcdef{}", "0".repeat(48));
@@ -353,15 +360,15 @@ mod tests {
         let all = |failing: &[&str]| {
             let failing = failing.iter().map(|id| (*id).to_owned()).collect();
             let mut placer = Placer::new(&service, "sid", nodes.iter(), &used, &avoid).without(failing);
-            let mut dice = Dice::new(7);
-            (0..4).map(|_| placer.place(&mut dice).unwrap()).collect::<BTreeSet<_>>()
+            let mut rng = Rng::new(7);
+            (0..4).map(|_| placer.place(&mut rng).unwrap()).collect::<BTreeSet<_>>()
         };
         assert_eq!(all(&["id0", "id1"]), BTreeSet::from(["id2".to_owned()]));
         assert_eq!(all(&["id0", "id1", "id2"]).len(), 3, "when all fail none is passed over");
     }
 
     #[test]
-    fn a_network_that_a_node_lacks_keeps_a_service_from_it() {
+    fn nodes_without_a_required_network_are_excluded() {
         let mut nodes = nodes(3);
         nodes[0].facts.networks = Some(BTreeSet::new());
         nodes[1].facts.networks = Some(BTreeSet::from(["back".to_owned()]));
@@ -382,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn why_not_says_each_reason_with_its_number() {
+    fn no_fit_lists_each_reason_with_its_count() {
         let mut nodes = nodes(5);
         nodes[0].facts.capacity.memory_bytes = 300 << 20;
         nodes[1].facts.capacity.memory_bytes = 200 << 20;
@@ -398,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_mesh_names_what_is_full() {
+    fn no_fit_reports_the_replica_limit() {
         let nodes = nodes(2);
         let mut spec = ServiceSpec::new("web", "a");
         spec.placement.max_replicas_per_node = 1;
@@ -408,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn no_node_gets_more_than_it_has() {
+    fn nodes_are_not_overcommitted() {
         let nodes = nodes(3);
         let mut spec = ServiceSpec::new("web", "a");
         spec.template.container.resources.reservations.memory_bytes = 400 << 20;

@@ -1,25 +1,22 @@
-//! Fills docker's placeholders in environment, host name and mounts in: `{{.Node.Hostname}}`. In: a
-//! text and what stands for each name. Out: the text filled in, or the placeholder that is not
-//! known. Pure; nothing is left in the text unfilled.
+//! Expands docker's template variables, such as `{{.Node.Hostname}}`, in a service's environment,
+//! host name and mounts. An unknown variable is an error.
 
 use crate::model::{InstanceRow, NodeFacts, Slot};
 use crate::service::{Placeholder, PlaceholderError, ServiceSpec, walk};
 
-/// What the placeholders of one instance stand for.
+/// The values of the template variables for one instance.
 #[derive(Debug, Clone, Copy)]
 pub struct Values<'a> {
-    /// The instance: service, node, slot and id.
     pub instance: &'a InstanceRow,
-    /// Its service, for the labels.
     pub spec: &'a ServiceSpec,
-    /// Its node, for name and platform.
     pub node: &'a NodeFacts,
     /// The container's name, `web.1.ID`.
     pub task_name: &'a str,
 }
 
 impl Values<'_> {
-    /// Returns the text with every placeholder replaced; a label that is not set is the empty text, as docker has it.
+    /// Expands all template variables in `text`. An unset label expands to an empty string, as in
+    /// docker.
     ///
     /// # Errors
     /// [`PlaceholderError`] names the placeholder that is not known.
@@ -46,7 +43,7 @@ impl Values<'_> {
             Placeholder::NodeArchitecture => self.node.arch.clone(),
             Placeholder::TaskId => row.id.clone(),
             Placeholder::TaskName => self.task_name.to_owned(),
-            // Of a global service the node's id.
+            // For a global service, this is the node id.
             Placeholder::TaskSlot => row.slot.task_name("").trim_start_matches('.').to_owned(),
         }
     }
@@ -118,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_refused_with_what_there_is() {
+    fn unknown_variable_error_lists_the_valid_ones() {
         for text in ["{{.Node.Name}}", "{{}}", "{{.Service.Labels.}}", "{{.Task", "{{index .Service.Labels key}}"] {
             let error = filled(text).unwrap_err().to_string();
             assert!(error.contains(".Node.Hostname") || error.contains("without }}"), "{text}: {error}");

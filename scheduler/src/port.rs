@@ -1,5 +1,5 @@
-//! Plain data between the core and the engine of its host. The crate `node` has the calls that take
-//! and return it.
+//! Data types exchanged between the scheduler and the local container engine. The functions that
+//! use them are in the `node` crate.
 
 use crate::model::{FailureKind, InstanceRow, NodeFacts};
 use crate::route::names::Names;
@@ -11,65 +11,61 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-/// The label every container of the mesh carries: the instance's id.
+/// The container label that holds the instance id. Every service container has it.
 pub const LABEL_INSTANCE: &str = "shoal.instance";
 /// The label with the service's name.
 pub const LABEL_SERVICE: &str = "shoal.service";
-/// The label with the node that made the container; a node adopts only its own.
+/// The label with the id of the node that created the container. A node adopts only its own
+/// containers.
 pub const LABEL_NODE: &str = "shoal.node";
-/// The label with the ports that an instance without a health check must listen on before it counts as working:
-/// `8000/tcp,53/udp`.
+/// The label with the ports that an instance without a health check must listen on before it counts
+/// as working: `8000/tcp,53/udp`.
 pub const LABEL_LISTEN: &str = "shoal.listen";
 
-/// What the engine sees of one container.
+/// The state of a container as reported by the engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Observed {
-    /// Its image is being fetched.
+    /// The image is being pulled.
     Preparing,
-    /// It is being made.
+    /// The container is being created.
     Starting,
-    /// It runs.
+    /// The container is running.
     Running {
         /// The container's id.
         container: String,
-        /// What its health check says.
         health: HealthStatus,
-        /// Its addresses in the mesh.
+        /// The container's IP addresses in the mesh.
         addresses: Vec<IpAddr>,
     },
     /// This node could not get the image.
     NoImage {
-        /// Kind of the failure, if another attempt would only repeat it.
+        /// The kind of failure, if a retry cannot fix it.
         kind: Option<FailureKind>,
-        /// Why.
         message: String,
     },
-    /// It ended, could not be started, or is gone.
+    /// The container exited, failed to start or no longer exists.
     Ended {
         /// The exit code, when there is one.
         code: Option<i32>,
-        /// Why, when there is more to say than the code.
+        /// Details beyond the exit code, or empty.
         message: String,
     },
 }
 
-/// One instance that this node runs, with its service and what the mesh says of it.
+/// The inputs for creating the container of a local instance.
 #[derive(Debug, Clone, PartialEq)]
 pub struct InstanceConfig {
     /// The container's name, `web.1.ID`.
     pub name: String,
-    /// Its labels, the mesh's included.
+    /// The container's labels, including those that the scheduler adds.
     pub labels: BTreeMap<String, String>,
-    /// The instance.
     pub instance: InstanceRow,
-    /// The service it belongs to.
     pub service: Service,
-    /// The node it runs on.
     pub node: NodeFacts,
 }
 
 impl InstanceConfig {
-    /// Returns the instance with the name and the labels of its container.
+    /// Creates the configuration, deriving the container's name and labels.
     #[must_use]
     pub fn new(instance: InstanceRow, service: Service, node: NodeFacts) -> Self {
         let mut labels = service.spec.template.container.labels.clone();
@@ -86,12 +82,11 @@ impl InstanceConfig {
     }
 }
 
-/// What a host has that services may ask for.
+/// The images, networks, volumes and addresses present on a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Stock {
-    /// Digests of what names point at in its store.
+pub struct Inventory {
+    /// Digests of the named images in the host's store.
     pub images: Vec<String>,
-    /// Its networks.
     pub networks: Vec<String>,
     /// Named volumes whose data exists on this host alone.
     pub volumes: Vec<String>,
@@ -103,7 +98,7 @@ pub struct Stock {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "HostVolume")]
 pub struct VolumeSeen {
-    /// Its name.
+    /// The volume's name.
     pub name: String,
     /// Name of the service that last used the volume; empty if none did.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -132,14 +127,14 @@ pub struct VolumeSeen {
     pub used_ms: u64,
 }
 
-/// Which lines of a log are wanted.
+/// Selects the lines to read from a container's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogWish {
-    /// At most this many, the last ones.
+pub struct LogQuery {
+    /// Maximum number of lines, counted from the end.
     pub tail: usize,
-    /// None from before this time, in nanoseconds since 1970.
+    /// Skip lines before this time, in nanoseconds since 1970.
     pub since: Option<u64>,
-    /// Each begins with its time and a space.
+    /// Prefix each line with its timestamp and a space.
     pub times: bool,
     /// Position from [`LogPart::next`] of an earlier answer. Selects everything after this
     /// position, oldest first, and overrides `tail`.
@@ -151,7 +146,7 @@ pub struct LogWish {
 pub struct LogPart {
     /// The lines, oldest first, without their line ends.
     pub lines: Vec<String>,
-    /// Position after the last line, for [`LogWish::after`]. Only the node that returned the
+    /// Position after the last line, for [`LogQuery::after`]. Only the node that returned the
     /// position can interpret it.
     pub next: String,
     /// True if older lines are missing, because there were too many or because rotation removed
@@ -162,7 +157,7 @@ pub struct LogPart {
 
 /// The route to another node's containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Way {
+pub struct PeerRoute {
     /// IPv6 subnet of these containers.
     pub subnet6: Ipv6Net,
     /// Address of the containers' host, where packets are sent.
@@ -171,15 +166,15 @@ pub struct Way {
     pub local: Ipv4Addr,
 }
 
-/// The network between containers as this node should have it: everything, every time.
+/// The complete desired state of the overlay network on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Traffic {
-    /// Where peers reach this node.
+    /// The host address at which peers reach this node.
     pub underlay: Ipv4Addr,
-    /// The network's number.
+    /// The VXLAN network identifier.
     pub vni: u32,
     /// Nodes that this node can reach: subnet of their containers → route to them.
-    pub peers: BTreeMap<Ipv4Net, Way>,
+    pub peers: BTreeMap<Ipv4Net, PeerRoute>,
     /// Every address of another member's host → subnet of that member's containers. Overlay packets
     /// are accepted only from these addresses.
     pub members: BTreeMap<IpAddr, Ipv4Net>,

@@ -11,9 +11,9 @@ pub enum Presence {
     /// The node's instances get connections, and other instances of their slots stop in their
     /// favour.
     Ready,
-    /// The node's process has stopped as announced, and its containers run on. Each gets
-    /// connections until another instance of its slot is ready. No other instance stops in their
-    /// favour, since the node could not restart them.
+    /// The node's process stopped as announced, but its containers still run. Each gets connections
+    /// until another instance of its slot is ready. They never displace another instance, because
+    /// the node could not restart them.
     Away,
     /// The node's instances get connections only while their service has no others. No other
     /// instance stops in their favour.
@@ -32,7 +32,7 @@ impl Presence {
             // The node was restarted and has not reported its instances yet.
             _ if node.unheard => Self::Gone,
             NodeLiveness::Suspect => Self::Doubtful,
-            // The node may have been restarted, which this node would learn later.
+            // The node may have restarted without this node knowing yet.
             NodeLiveness::Alive if node.doubtful => Self::Doubtful,
             NodeLiveness::Alive => Self::Ready,
         }

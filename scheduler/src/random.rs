@@ -1,8 +1,8 @@
 //! A stable hash and a seeded generator, so that every node and every replay draws the same
 //! numbers. Pure.
 
-/// Returns a 64-bit hash of two words that is the same in every version: FNV-1a over both, then
-/// splitmix64's finish.
+/// Returns a 64-bit hash of two strings that is stable across versions: FNV-1a followed by the
+/// splitmix64 finalizer.
 #[must_use]
 pub fn mix(first: &str, second: &str) -> u64 {
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
@@ -12,35 +12,35 @@ pub fn mix(first: &str, second: &str) -> u64 {
     finish(hash)
 }
 
-/// A small deterministic stream of numbers: the seed is an argument, so every choice can be
-/// replayed.
+/// A small seeded pseudo-random number generator (splitmix64), which makes every choice
+/// reproducible.
 #[derive(Debug, Clone)]
-pub struct Dice(u64);
+pub struct Rng(u64);
 
-impl Dice {
-    /// Starts a stream from a seed.
+impl Rng {
+    /// Creates a generator from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
     /// Returns the next number.
-    pub fn roll(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         finish(self.0)
     }
 
     /// Returns a number below `bound`; `bound` must not be zero.
     pub fn below(&mut self, bound: usize) -> usize {
-        assert!(bound > 0, "a choice among nothing");
-        let wide = u128::from(self.roll()) * (bound as u128);
+        assert!(bound > 0, "bound must be greater than zero");
+        let wide = u128::from(self.next_u64()) * (bound as u128);
         usize::try_from(wide >> 64).expect("below bound, which is a usize")
     }
 
     /// Returns a 25-digit id whose first digits are the time, so that of two ids the smaller is the
     /// older one.
     pub fn id(&mut self, now_ms: u64) -> String {
-        format!("{:012x}{:013x}", now_ms & 0xffff_ffff_ffff, self.roll() >> 12)
+        format!("{:012x}{:013x}", now_ms & 0xffff_ffff_ffff, self.next_u64() >> 12)
     }
 }
 
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn later_ids_sort_later() {
-        let mut dice = Dice::new(1);
-        assert!(dice.id(1000) < dice.id(1001));
+        let mut rng = Rng::new(1);
+        assert!(rng.id(1000) < rng.id(1001));
     }
 }

@@ -1,23 +1,24 @@
-//! Want − have, slot by slot: which instances fill a slot, which are outdated, which are on their way out. Pure and
-//! level-triggered: the same rows give the same answer, whatever happened before.
+//! Compares desired and actual state slot by slot, classifying instances as current, outdated or
+//! leaving. The result depends only on the current rows.
 
 use crate::model::{AbsenceKind, Availability, InstanceRow, Ms, Node, NodeLiveness, Phase, ServiceRow, Slot};
 use crate::place::{allowed, filter::Obstacle};
 use crate::service::{Mode, Service};
 use std::collections::BTreeMap;
 
-/// What a node's state means for the instances on it.
+/// The effect of a node's state on the instances that it runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// They count.
+    /// The instances fill their slots.
     Good,
-    /// They work, but shall move away (drain, a constraint no longer fulfilled).
+    /// The instances still run but must move, because of a drain, a reboot or a violated
+    /// constraint.
     Leaving,
-    /// They are given up.
+    /// The instances are considered dead and are replaced.
     Lost,
 }
 
-/// Says what a node's state means for a service's instances on it at `now`.
+/// Classifies a service's instances on `node` as good, leaving or lost at time `now`.
 #[must_use]
 pub fn standing(service: &Service, node: &Node, now: Ms) -> Standing {
     match node.liveness {
@@ -34,34 +35,36 @@ pub fn standing(service: &Service, node: &Node, now: Ms) -> Standing {
     if moved { Standing::Leaving } else { Standing::Good }
 }
 
-/// What there is in one slot.
+/// The instances of one slot, grouped by state.
 #[derive(Debug, Clone, Default)]
 pub struct SlotView<'a> {
-    /// Active instances with the wanted revision on good nodes, the one that survives first.
+    /// Active instances of the current revision on good nodes. Among duplicates, the one to keep
+    /// comes first.
     pub current: Vec<&'a InstanceRow>,
     /// Active instances with another revision on good nodes.
     pub outdated: Vec<&'a InstanceRow>,
-    /// Active instances on nodes they shall leave.
+    /// Active instances that must move off their node.
     pub leaving: Vec<&'a InstanceRow>,
     /// Instances that were told to stop and have not ended.
     pub stopping: Vec<&'a InstanceRow>,
-    /// The instance with the wanted revision whose end was seen last.
+    /// The most recently ended instance of the current revision.
     pub ended: Option<&'a InstanceRow>,
-    /// Whether an active instance was on a node that is given up.
+    /// True if an active instance was lost with its node.
     pub lost: bool,
-    /// Whether such a one was made after `ended`: then no end of its own emptied the slot.
+    /// True if a lost instance is newer than `ended`, so a node failure rather than an exit emptied
+    /// the slot.
     pub lost_last: bool,
 }
 
 impl SlotView<'_> {
-    /// Says whether some instance of the slot, old or new, does its work.
+    /// Returns true if any instance of the slot works, whatever its revision.
     #[must_use]
     pub fn works(&self) -> bool {
         self.current.iter().chain(&self.outdated).chain(&self.leaving).any(|row| row.works())
     }
 }
 
-/// Returns the slots a service wants.
+/// Returns the slots that a service should fill.
 #[must_use]
 pub fn wanted<'a>(service: &Service, nodes: impl Iterator<Item = &'a Node>) -> Vec<Slot> {
     match service.spec.mode {
@@ -76,8 +79,12 @@ pub fn wanted<'a>(service: &Service, nodes: impl Iterator<Item = &'a Node>) -> V
     }
 }
 
-/// Sorts a service's instances into its slots. `stands` says what an instance's node means, `ended_at` when its end was seen
-/// here (ids carry the clocks of many nodes, so they do not order ends); every slot that is wanted or has an instance appears.
+/// Groups a service's instances by slot. The result has every slot that is wanted or has an
+/// instance.
+///
+/// `stands` classifies an instance by its node's state. `ended_at` returns the local time at which
+/// an instance was seen to end. Ids cannot provide that order, because they come from different
+/// nodes' clocks.
 pub fn slots<'a>(
     row: &ServiceRow,
     service: &Service,
@@ -159,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_whose_last_instance_went_with_its_node_is_told_from_one_that_ended() {
+    fn lost_instance_is_distinguished_from_an_exited_one() {
         let spec = ServiceSpec::new("web", "a");
         let service = spec.clone().accept().unwrap();
         let stands = |row: &InstanceRow| if row.node == "lost" { Standing::Lost } else { Standing::Good };
@@ -175,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_that_was_seen_last_counts_whatever_clock_made_the_ids() {
+    fn last_exit_is_chosen_by_local_time_not_by_id() {
         let spec = ServiceSpec::new("web", "a");
         let service = spec.clone().accept().unwrap();
         let mut ahead = row("f-of-a-clock-that-is-ahead", "a", Phase::Failed);

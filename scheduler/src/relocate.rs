@@ -1,5 +1,4 @@
-//! Chooses target nodes for the volumes of a drained node. In: the slots that have data on that
-//! node, and the nodes. Out: a target for each volume, or the reason why there is none. Pure.
+//! Chooses target nodes for the volumes of a drained node.
 
 use crate::model::{Node, NodeId};
 use crate::place::filter::NoFit;
@@ -11,7 +10,6 @@ use thiserror::Error;
 /// A slot that has data on the drained node.
 #[derive(Debug, Clone)]
 pub struct Tied<'a> {
-    /// The service.
     pub service: &'a Service,
     /// The service's random id.
     pub service_id: &'a str,
@@ -53,7 +51,7 @@ pub fn plan<'a>(
         let mut best: Option<(u64, &Node)> = None;
         for node in nodes.clone() {
             no_fit.total += 1;
-            match room(&group, node, used.get(&node.id)) {
+            match free_memory_after(&group, node, used.get(&node.id)) {
                 Err(obstacle) => no_fit.count(obstacle),
                 Ok(_) if volumes.iter().any(|volume| has(node, volume)) => {}
                 Ok(free) if best.is_none_or(|(most, _)| free > most) => best = Some((free, node)),
@@ -85,7 +83,11 @@ fn groups<'s, 'a>(tied: &'s [Tied<'a>]) -> Vec<Vec<&'s Tied<'a>>> {
 
 /// Returns the memory that a node has free after taking all slots of a group, or the obstacle that
 /// prevents this.
-fn room(group: &[&Tied<'_>], node: &Node, used: Option<&Used>) -> Result<u64, crate::place::filter::Obstacle> {
+fn free_memory_after(
+    group: &[&Tied<'_>],
+    node: &Node,
+    used: Option<&Used>,
+) -> Result<u64, crate::place::filter::Obstacle> {
     let mut used = used.cloned().unwrap_or_default();
     for slot in group {
         admit(slot.service, slot.service_id, node, &used)?;
@@ -95,9 +97,9 @@ fn room(group: &[&Tied<'_>], node: &Node, used: Option<&Used>) -> Result<u64, cr
 }
 
 fn take(used: &mut Used, slot: &Tied<'_>) {
-    let wish = slot.service.spec.template.container.resources.reservations;
-    used.amount.cpu_nanos = used.amount.cpu_nanos.saturating_add(wish.cpu_nanos);
-    used.amount.memory_bytes = used.amount.memory_bytes.saturating_add(wish.memory_bytes);
+    let requested = slot.service.spec.template.container.resources.reservations;
+    used.amount.cpu_nanos = used.amount.cpu_nanos.saturating_add(requested.cpu_nanos);
+    used.amount.memory_bytes = used.amount.memory_bytes.saturating_add(requested.memory_bytes);
     *used.per_service.entry(slot.service_id.to_owned()).or_default() += 1;
 }
 
@@ -115,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_used_together_goes_to_one_node_that_has_no_such_volume() {
+    fn volumes_used_together_move_to_one_node_without_a_copy() {
         let mut nodes = [node("old", 9), node("a", 7), node("b", 5), node("c", 3)];
         nodes[0].policy.availability = Availability::Drain;
         let service = |name: &str| ServiceSpec::new(name, "i").accept().unwrap();

@@ -1,57 +1,57 @@
-//! The next step of a rolling update, from rows alone, so that any successor continues where a dead steward stopped. Pure.
+//! Computes the next step of a rolling update. It keeps no state of its own, so any node can
+//! continue an update if the steward dies.
 
 use crate::model::{Ms, RolloutRow, RolloutState, ServiceRow, Slot};
 use crate::reconcile::SlotView;
 use crate::service::{FailureAction, Service, UpdateConfig, UpdateOrder};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long a new instance without a health check must run before the next slot is touched, when the monitor time is not
-/// shorter still: one that dies at once must not take a second slot with it.
+/// Time that a new instance without a health check must run before the next slot is updated, capped
+/// by the monitor time. This stops a template that crashes immediately from taking down a second
+/// slot.
 pub const SETTLE_MS: Ms = 1_000;
 
-/// What to do now for one update.
+/// The next actions of a rolling update.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Step {
     /// Slots whose old instance is replaced now.
     pub replace: Vec<Slot>,
     /// The state to record, with its message.
     pub state: Option<(RolloutState, String)>,
-    /// The spec before the update comes back.
+    /// True if the previous spec should be restored.
     pub roll_back: bool,
 }
 
-/// What [`step`] looks at.
+/// The inputs of [`step`].
 #[derive(Debug)]
 pub struct Facts<'a> {
-    /// The service.
     pub service: &'a Service,
-    /// How far the update is, `None` when its row has not arrived.
+    /// The rollout row, or `None` if it has not arrived.
     pub rollout: Option<&'a RolloutRow>,
-    /// The slots.
     pub slots: &'a BTreeMap<Slot, SlotView<'a>>,
-    /// The wanted slots.
+    /// The slots that the service should fill.
     pub wanted: &'a [Slot],
     /// Slots for which a reservation is under way.
     pub pending: &'a BTreeSet<Slot>,
-    /// Instances that have worked long enough for the next slot to be touched.
+    /// Instances that have worked long enough for the update to move on to the next slot.
     pub settled: &'a BTreeSet<String>,
-    /// Slots without an instance that get none for now: the update goes on without them.
+    /// Empty slots that cannot be filled at present. The update does not wait for them.
     pub hopeless: &'a BTreeSet<Slot>,
-    /// Slots of which an instance of this update failed.
+    /// Slots in which an instance of this update failed.
     pub failed: &'a BTreeSet<Slot>,
-    /// Slots whose old instance still runs, and whose new one has failed too lately to be tried again.
+    /// Slots whose old instance still runs while the failed replacement is in restart backoff.
     pub resting: &'a BTreeSet<Slot>,
-    /// Whether the pause between two batches is over.
+    /// True once the delay between two batches has passed.
     pub delay_over: bool,
-    /// Whether every current instance has worked for the monitor time.
+    /// True once every current instance has worked for the monitor time.
     pub monitored: bool,
-    /// Whether there is a spec to go back to.
+    /// True if there is a previous spec.
     pub can_roll_back: bool,
-    /// Whether the service's last change was a way back.
+    /// True if the service's last change was a rollback.
     pub rolled_back: bool,
 }
 
-/// Returns the update settings in force: those of the way back while it lasts.
+/// Returns the rollback settings during a rollback, and the update settings otherwise.
 #[must_use]
 pub fn config<'a>(service: &'a Service, rollout: Option<&RolloutRow>) -> &'a UpdateConfig {
     let back = rollout.is_some_and(|row| {
@@ -61,7 +61,8 @@ pub fn config<'a>(service: &'a Service, rollout: Option<&RolloutRow>) -> &'a Upd
     if back { &service.spec.rollback } else { &service.spec.update }
 }
 
-/// Returns how long a new instance must have worked to stand for its slot: a health check has said so already.
+/// Returns the time that a new instance must work before it replaces the old one. It is 0 if the
+/// service has a health check.
 #[must_use]
 pub fn settle_ms(service: &Service, config: &UpdateConfig) -> Ms {
     if service.spec.template.container.healthcheck.is_some() { 0 } else { config.monitor_ms.min(SETTLE_MS) }
@@ -75,27 +76,27 @@ pub fn step(facts: &Facts<'_>) -> Step {
     let outdated: Vec<&Slot> = facts.wanted.iter().filter(|slot| is_outdated(facts, slot)).collect();
     let running = matches!(state, RolloutState::Updating | RolloutState::RollbackStarted);
     let done = matches!(state, RolloutState::Completed | RolloutState::RollbackCompleted);
-    // The row of the last change lost to a concurrent one, which tells of another template: the slots of an update that
-    // failed may hold nothing that is outdated, and its state would stand for ever.
-    // (Or it is ahead of its service's row: who acts on this gives that row the time to come.)
+    // A rollout row for another revision may have overwritten ours in a concurrent write. Start a
+    // new rollout even if nothing is outdated, or the stale state would remain forever. The row may
+    // also just be ahead of its service row, so the caller waits before acting on this.
     let lost = facts.rollout.is_some_and(|row| row.revision != facts.service.revision);
     if !running && ((outdated.is_empty() && !lost) || !done) {
         return Step::default();
     }
     if !running {
-        // Outdated instances, or such a row, without an update under way: begin one.
+        // No rollout is running, but instances are outdated or the rollout row is stale: start one.
         let state = if facts.rolled_back { RolloutState::RollbackStarted } else { RolloutState::Updating };
         return Step { state: Some((state, String::new())), ..Step::default() };
     }
     if let Some(step) = failure(facts, state) {
         return step;
     }
-    // What failed and may fail holds nobody up: it is tried again beside the others.
+    // Tolerated failures do not block the update. Their slots are retried alongside the others.
     let counts = |slot: &&Slot| !facts.hopeless.contains(slot) && !facts.failed.contains(slot);
     let busy = facts.wanted.iter().filter(counts).filter(|slot| is_busy(facts, slot)).count();
     if outdated.is_empty() && busy == 0 && facts.monitored {
         let state = match state {
-            // Why it came to this stays known.
+            // Keep the reason for the rollback.
             RolloutState::RollbackStarted => {
                 (RolloutState::RollbackCompleted, rollout.map(|row| row.message.clone()).unwrap_or_default())
             }
@@ -115,13 +116,13 @@ pub fn step(facts: &Facts<'_>) -> Step {
     Step { replace: next.take(budget).cloned().collect(), ..Step::default() }
 }
 
-/// Says which of the two instances of a slot goes first in this update.
+/// Returns the effective order (`start-first` or `stop-first`) of the current update or rollback.
 #[must_use]
 pub fn order(service: &Service, rollout: Option<&RolloutRow>) -> UpdateOrder {
     service.spec.order(config(service, rollout))
 }
 
-/// Returns the row with the spec before the last change; the number of replicas stays what it is now.
+/// Returns the row rolled back to the previous spec. The current replica count is kept.
 #[must_use]
 pub fn rolled_back(row: &ServiceRow, now: Ms) -> ServiceRow {
     let mut next = row.clone();
@@ -166,14 +167,14 @@ fn is_outdated(facts: &Facts<'_>, slot: &Slot) -> bool {
     view.current.is_empty() && !view.outdated.is_empty() && !facts.pending.contains(slot)
 }
 
-/// A slot is busy while its replacement has not settled.
+/// Returns true while the slot's replacement is in progress.
 fn is_busy(facts: &Facts<'_>, slot: &Slot) -> bool {
     let view = &facts.slots[slot];
     let replaced = view.current.iter().any(|row| facts.settled.contains(&row.id));
     if view.current.is_empty() && !view.outdated.is_empty() && !facts.pending.contains(slot) {
         return false;
     }
-    // Start-first: the old instance still has to go once the new one works.
+    // With `start-first`, the slot stays busy until the old instance is stopping.
     !replaced || !view.outdated.is_empty()
 }
 
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_that_gets_no_instance_holds_no_update_up() {
+    fn unfillable_slot_does_not_block_the_update() {
         let mut case = Case::new(2, 0);
         case.hopeless = BTreeSet::from([Slot::Number(7)]);
         assert_eq!(case.step().replace, [Slot::Number(0)]);
@@ -275,12 +276,12 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_recorded() {
+    fn completion_is_recorded() {
         assert_eq!(Case::new(0, 3).step().state, Some((RolloutState::Completed, String::new())));
     }
 
     #[test]
-    fn failures_pause_go_on_or_go_back() {
+    fn failures_pause_continue_or_roll_back() {
         let mut case = Case::new(3, 1);
         case.failed = BTreeSet::from([Slot::Number(3)]);
         assert_eq!(case.step().state.unwrap().0, RolloutState::Paused);
@@ -294,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_that_fails_and_may_fail_keeps_no_other_from_its_turn() {
+    fn tolerated_failure_does_not_block_other_slots() {
         let mut case = Case::new(3, 1);
         case.service.spec.update.failure_action = FailureAction::Continue;
         case.failed = BTreeSet::from([Slot::Number(0), Slot::Number(3)]);
@@ -305,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_outdated_after_the_way_back_is_replaced_too() {
+    fn outdated_instances_are_replaced_after_a_rollback() {
         let mut case = Case::new(1, 2);
         case.state = RolloutState::RollbackCompleted;
         assert_eq!(case.step().state, Some((RolloutState::Updating, String::new())));

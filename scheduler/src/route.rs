@@ -1,4 +1,5 @@
-//! Where traffic goes, derived from rows alone: after a heal the routes are right as soon as the rows are.
+//! Derives routes and DNS names from the replicated rows. After a partition heals, they are correct
+//! as soon as the rows have converged.
 
 pub mod endpoint;
 pub mod names;

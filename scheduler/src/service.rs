@@ -1,5 +1,7 @@
-//! A service as it was asked for, and the checks that accept it. What goes in comes from a person or a peer, so every
-//! name, number and list is bounded here once; what comes out ([`Service`]) is trusted by the rest of the crate.
+//! Service specs and their validation.
+//!
+//! A [`ServiceSpec`] is untrusted input from a user or a peer, so its names, numbers and lists are
+//! checked here. The rest of the crate trusts the resulting [`Service`].
 
 mod expression;
 mod placeholder;
@@ -16,53 +18,54 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use thiserror::Error;
 
-/// The most replicas of one service: a typing mistake must not fill a mesh.
+/// Maximum number of replicas of one service, so that a typo cannot fill the mesh.
 pub const REPLICAS_MAX: u32 = 10_000;
-/// The most entries of any list in a spec (environment, mounts, ports, labels): keeps a row below a megabyte.
+/// Maximum length of a list in a spec (environment, mounts, ports, labels), to limit the row's
+/// size.
 pub const LIST_MAX: usize = 1_000;
-/// The longest single text in a spec, in bytes.
+/// Maximum length of one argument or environment entry, in bytes.
 pub const TEXT_BYTES_MAX: usize = 65_536;
 
-/// Milliseconds between the stop signal and SIGKILL of a service that names no time; docker's.
+/// Default time between the stop signal and SIGKILL, as in docker.
 pub const STOP_GRACE_MS: u64 = 10_000;
 
 /// Range of published ports that the mesh assigns if the user names none, as docker's.
 pub const GIVEN_PORTS: RangeInclusive<u16> = 30_000..=32_767;
 
-/// What a person asked for. Fields that this version does not know are kept, so that an older node can scale a service
-/// that a newer one made without losing anything.
+/// A service as the user specified it. Unknown fields are preserved, so that an older node can
+/// scale a service created by a newer one without losing settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ServiceSpec {
     /// The service's name; unique in the mesh.
     pub name: String,
-    /// Free labels of the service.
+    /// User-defined labels of the service.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// How many instances, or one per node.
+    /// A fixed number of replicas, or one per node.
     #[serde(default)]
     pub mode: Mode,
-    /// What every instance is.
+    /// The template from which instances are created.
     pub template: Template,
-    /// Where instances may run.
+    /// Rules for choosing nodes.
     #[serde(default)]
     pub placement: Placement,
     /// The addresses that the service's name resolves to in containers of the mesh.
     #[serde(default, skip_serializing_if = "EndpointMode::is_default")]
     pub endpoint_mode: EndpointMode,
-    /// Ports offered to the outside.
+    /// Published ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Port>,
-    /// How a changed template reaches running instances.
+    /// Settings for rolling updates.
     #[serde(default)]
     pub update: UpdateConfig,
-    /// The same for the way back.
+    /// Settings for rollbacks.
     #[serde(default)]
     pub rollback: UpdateConfig,
-    /// Milliseconds that a node must have been silent, from the first suspicion, before its instances are replaced; never
-    /// before the verdict that it is down.
+    /// Milliseconds from when a node is first suspected until its instances are replaced. They are
+    /// never replaced before the node is declared down.
     #[serde(default = "lost_after_default")]
     pub lost_after_ms: u64,
-    /// Fields of a newer version, kept as they came.
+    /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
 }
@@ -85,16 +88,16 @@ impl EndpointMode {
     }
 }
 
-/// How many instances a service has.
+/// The replication mode of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
     /// A fixed number of slots.
     Replicated {
-        /// How many slots, 0 for none.
+        /// The number of replicas, which may be 0.
         replicas: u32,
     },
-    /// One on every eligible node.
+    /// One instance on every eligible node.
     Global,
 }
 
@@ -104,36 +107,37 @@ impl Default for Mode {
     }
 }
 
-/// What every instance of a service is; a change of it replaces instances.
+/// The template from which a service's instances are created. Changing it replaces them.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Template {
     /// The container of each instance.
     #[serde(flatten)]
     pub container: ContainerConfig,
-    /// What follows the end of an instance.
+    /// The policy for restarting instances that exit.
     #[serde(default)]
     pub restart: RestartPolicy,
     /// Counts forced replacements (`service update --force`).
     #[serde(default)]
     pub force: u64,
-    /// Fields of a newer version, kept as they came.
+    /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     pub extra: BTreeMap<String, serde_json::Value>,
 }
 
-/// What follows the end of an instance.
+/// The policy for restarting instances that exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RestartPolicy {
-    /// Which ends are followed by a new instance.
+    /// The kinds of exit that cause a restart.
     #[serde(default)]
     pub condition: RestartCondition,
-    /// Milliseconds before the first new instance; doubled by every further failure, at most a minute.
+    /// Milliseconds before the first restart. Each further failure doubles the delay, up to a
+    /// minute.
     #[serde(default = "one_second")]
     pub delay_ms: u64,
-    /// Failures in a row before the slot is left alone; 0 for never.
+    /// Maximum number of consecutive restarts; 0 for no limit.
     #[serde(default)]
     pub max_attempts: u32,
-    /// Milliseconds an instance must have run for the failures before it to be forgotten; 0 for ten seconds.
+    /// Milliseconds that an instance must run to reset the failure count; 0 means ten seconds.
     #[serde(default)]
     pub window_ms: u64,
 }
@@ -144,50 +148,50 @@ impl Default for RestartPolicy {
     }
 }
 
-/// Which ends of an instance are followed by a new one.
+/// The kinds of exit that cause a restart.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartCondition {
-    /// None.
+    /// Never restart.
     None,
-    /// Those with an exit code other than 0.
+    /// Restart after a failure, such as a non-zero exit code.
     OnFailure,
-    /// All.
+    /// Always restart.
     #[default]
     Any,
 }
 
-/// Where instances may run.
+/// Rules for choosing the nodes that run a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Placement {
-    /// Expressions that a node must fulfil, all of them.
+    /// Expressions that must all hold for a node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub constraints: Vec<String>,
     /// Attributes over whose values instances are spread evenly, most important first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub preferences: Vec<String>,
-    /// The most instances on one node; 0 for any number.
+    /// Maximum number of instances per node; 0 for no limit.
     #[serde(default)]
     pub max_replicas_per_node: u32,
 }
 
-/// A port offered to the outside.
+/// A published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Port {
-    /// The port inside.
+    /// The port inside the container.
     pub target: u16,
-    /// The port outside; 0 for one that the mesh chooses.
+    /// The port on the host; 0 to have one assigned.
     #[serde(default)]
     pub published: u16,
     /// TCP or UDP.
     #[serde(default)]
     pub protocol: Protocol,
-    /// On every node, or only where an instance runs.
+    /// The nodes on which the port is published.
     #[serde(default)]
     pub mode: PortMode,
 }
 
-/// Which nodes answer on a published port.
+/// The nodes on which a port is published.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum PortMode {
@@ -198,7 +202,7 @@ pub enum PortMode {
     Host,
 }
 
-/// How a changed template reaches running instances.
+/// Settings for a rolling update or a rollback.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct UpdateConfig {
     /// Slots replaced at a time; 0 for all at once.
@@ -207,13 +211,13 @@ pub struct UpdateConfig {
     /// Milliseconds between two batches.
     #[serde(default)]
     pub delay_ms: u64,
-    /// Whether the old instance stops before or after the new one works.
+    /// The order in which the old instance stops and the new one starts.
     #[serde(default)]
     pub order: UpdateOrder,
     /// Milliseconds a new instance must work to count as good.
     #[serde(default = "monitor_default")]
     pub monitor_ms: u64,
-    /// What happens when too many new instances fail.
+    /// The action to take when too many new instances fail.
     #[serde(default)]
     pub failure_action: FailureAction,
     /// The share of slots that may fail, 0 to 1.
@@ -234,57 +238,55 @@ impl Default for UpdateConfig {
     }
 }
 
-/// Which of the two instances of a slot goes first.
+/// The order in which an update stops the old instance and starts the new one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum UpdateOrder {
-    /// The old one stops, then the new one starts.
+    /// Stop the old instance, then start the new one.
     #[default]
     StopFirst,
-    /// The new one works, then the old one stops.
+    /// Start the new instance, and stop the old one once the new one works.
     StartFirst,
 }
 
-/// What happens when too many new instances fail.
+/// The action to take when too many new instances fail during an update.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum FailureAction {
-    /// The update stops where it is.
+    /// Pause the update.
     #[default]
     Pause,
-    /// The update goes on.
+    /// Continue the update.
     Continue,
-    /// The spec before the update comes back.
+    /// Roll back to the previous spec.
     Rollback,
 }
 
-/// A spec that cannot be accepted.
+/// An error from validating a service spec.
 #[derive(Debug, Clone, PartialEq, Error)]
 #[error("service {service}: {field}: {reason}")]
 pub struct ServiceError {
-    /// The name as written.
+    /// The service name, which may itself be invalid.
     pub service: String,
-    /// The field, as a path.
+    /// The path of the invalid field, such as `placement.constraints`.
     pub field: String,
-    /// What is wrong with it and what is expected.
     pub reason: String,
 }
 
 /// A spec whose every field has been checked, with its expressions parsed.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Service {
-    /// The spec.
     pub spec: ServiceSpec,
     /// The parsed `placement.constraints`.
     pub constraints: Vec<Constraint>,
     /// The parsed `placement.preferences`.
     pub preferences: Vec<Preference>,
-    /// The hash of everything whose change replaces instances.
+    /// A hash of the template and host ports. Instances are replaced when it changes.
     pub revision: String,
 }
 
 impl ServiceSpec {
-    /// A spec with defaults everywhere but in the name and the image.
+    /// Creates a spec with the given name and image, and defaults for everything else.
     #[must_use]
     pub fn new(name: &str, image: &str) -> Self {
         Self {
@@ -309,8 +311,8 @@ impl ServiceSpec {
         }
     }
 
-    /// Checks every field. Unknown fields are accepted here (a newer node may have written them); [`Self::accept_new`]
-    /// refuses them.
+    /// Checks every field. Unknown fields are accepted here (a newer node may have written them);
+    /// [`Self::accept_new`] refuses them.
     pub fn accept(self) -> Result<Service, ServiceError> {
         let fail =
             |field: &str, reason: String| ServiceError { service: self.name.clone(), field: field.into(), reason };
@@ -342,7 +344,8 @@ impl ServiceSpec {
         Ok(Service { spec: self, constraints, preferences, revision })
     }
 
-    /// Checks every field of a spec that a person wrote: what this version does not know is refused, not kept.
+    /// Validates a spec submitted by a user. Unlike [`Self::accept`], it rejects unknown and
+    /// unsupported fields.
     pub fn accept_new(self) -> Result<Service, ServiceError> {
         let unknown = self.extra.keys().next().or_else(|| self.template.extra.keys().next());
         if let Some(field) = unknown {
@@ -357,7 +360,7 @@ impl ServiceSpec {
             return Err(ServiceError {
                 service: self.name.clone(),
                 field: (*field).to_owned(),
-                reason: "a container of a service cannot have it".to_owned(),
+                reason: "not supported in services".to_owned(),
             });
         }
         self.check_placeholders()?;
@@ -374,7 +377,8 @@ impl ServiceSpec {
         })
     }
 
-    /// Refuses placeholders that this version cannot fill. Asked of what people write only: a row of a newer node is kept.
+    /// Rejects unknown template variables. Applies only to user input, because a row from a newer
+    /// node may use newer variables.
     pub fn check_placeholders(&self) -> Result<(), ServiceError> {
         placeholder::check(&self.template).map_err(|(field, reason)| ServiceError {
             service: self.name.clone(),
@@ -383,7 +387,7 @@ impl ServiceSpec {
         })
     }
 
-    /// Returns the slots a replicated service has, `None` for a global one.
+    /// Returns the number of replicas, or `None` for a global service.
     #[must_use]
     pub fn replicas(&self) -> Option<u32> {
         match self.mode {
@@ -409,16 +413,16 @@ impl ServiceSpec {
         host_port || self.template.container.mounts.iter().any(writes)
     }
 
-    /// Returns the order that an update of this service really takes.
+    /// Returns the effective update order, which is `stop-first` if instances must not overlap.
     #[must_use]
     pub fn order(&self, config: &UpdateConfig) -> UpdateOrder {
         if self.excludes_overlap() { UpdateOrder::StopFirst } else { config.order }
     }
 
-    /// Hashes what an instance is made of: the template and the ports that are bound where it runs.
+    /// Hashes the template and the host-mode ports.
     fn revision(&self) -> String {
         let host_ports: Vec<&Port> = self.ports.iter().filter(|port| port.mode == PortMode::Host).collect();
-        let value = serde_json::to_value((&self.template, host_ports)).expect("plain data has a JSON form");
+        let value = serde_json::to_value((&self.template, host_ports)).expect("the value serializes to JSON");
         let mut text = String::new();
         canonical(&value, &mut text);
         format!("{:016x}", crate::random::mix("revision", &text))
@@ -449,7 +453,7 @@ impl ServiceSpec {
         ];
         for (field, len) in lists {
             if len > LIST_MAX {
-                return Err((field, format!("{len} entries are more than {LIST_MAX}")));
+                return Err((field, format!("{len} entries exceed the limit of {LIST_MAX}")));
             }
         }
         let entrypoint = container.entrypoint.iter().flatten();
@@ -473,10 +477,10 @@ impl ServiceSpec {
         let mut seen = BTreeSet::new();
         for port in &self.ports {
             if port.target == 0 {
-                return Err("the port inside must not be 0".to_owned());
+                return Err("the target port must not be 0".to_owned());
             }
             if port.protocol == Protocol::Sctp {
-                return Err(format!("{}/sctp: services publish tcp and udp alone", port.target));
+                return Err(format!("{}/sctp: services can publish only tcp and udp", port.target));
             }
             if port.published != 0 && !seen.insert((port.published, port.protocol)) {
                 return Err(format!("{}/{} is published twice", port.published, port.protocol.name()));
@@ -505,7 +509,7 @@ impl ServiceSpec {
         if let Some(check) = &container.healthcheck {
             let known = matches!(check.test.first().map(String::as_str), Some("CMD" | "CMD-SHELL" | "NONE"));
             if !known {
-                return Err(("healthcheck.test", "the first word must be CMD, CMD-SHELL or NONE".to_owned()));
+                return Err(("healthcheck.test", "the first element must be CMD, CMD-SHELL or NONE".to_owned()));
             }
         }
         let (reserved, limit) = (&container.resources.reservations, &container.resources.limits);
@@ -513,40 +517,32 @@ impl ServiceSpec {
             return Err(("resources", "more memory is reserved than the limit allows".to_owned()));
         }
         if limit.cpu_nanos != 0 && reserved.cpu_nanos > limit.cpu_nanos {
-            return Err(("resources", "more processor is reserved than the limit allows".to_owned()));
+            return Err(("resources", "more CPU is reserved than the limit allows".to_owned()));
         }
         Ok(())
     }
 }
 
-/// A text that cannot be the name of an object in the mesh.
+/// An error from validating the name of a service, node or other mesh object.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum NameError {
-    /// It breaks the rule for all names.
+    /// The name has an invalid length or contains invalid characters.
     #[error("{name:?} is not a name (letters, digits, - _ and . between letters or digits, at most 63)")]
-    Invalid {
-        /// The text.
-        name: String,
-    },
+    Invalid { name: String },
     /// A new service cannot have a dot in its name.
     #[error(
         "{name:?} is not a name for a new service (letters, digits, - and _ between letters or digits, at most 63; a dot would \
-         take a name of the internet)"
+         shadow a public DNS name)"
     )]
-    Dotted {
-        /// The text.
-        name: String,
-    },
+    Dotted { name: String },
     /// A new service cannot be called `localhost`.
-    #[error("{name:?} is not a name for a new service: every program means its own host by it")]
-    Localhost {
-        /// The text.
-        name: String,
-    },
+    #[error("{name:?} is not a name for a new service: it is reserved for the local host")]
+    Localhost { name: String },
 }
 
-/// Checks a name of a node, site, label, mirror or stack, or of a service that exists: letters, digits, `-`, `_` and `.`, a
-/// letter or digit at both ends, at most 63 characters. A service that is being created needs [`check_new_name`].
+/// Checks a name of a node, site, label, mirror or stack, or of a service that exists: letters,
+/// digits, `-`, `_` and `.`, a letter or digit at both ends, at most 63 characters. A service that
+/// is being created needs [`check_new_name`].
 pub fn check_name(name: &str) -> Result<(), NameError> {
     let inner = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     let bytes = name.as_bytes();
@@ -590,8 +586,8 @@ fn one() -> u32 {
     1
 }
 
-/// Writes a value so that two versions of shoal write the same: keys in order wherever a version puts its fields, and nothing
-/// of fields that say nothing, which one of the two may not know.
+/// Serializes a value in a form that is stable across shoal versions. Keys are sorted, and empty or
+/// zero fields are omitted because another version may not have them.
 fn canonical(value: &serde_json::Value, out: &mut String) {
     use serde_json::Value;
     match value {
@@ -635,7 +631,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_refused_from_people_and_kept_from_peers() {
+    fn unknown_fields_are_rejected_from_users_and_preserved_from_peers() {
         let text = r#"{"name":"web","template":{"image":"a/b:1"},"colour":"red"}"#;
         let spec: ServiceSpec = serde_json::from_str(text).unwrap();
         assert!(spec.clone().accept().is_ok());
@@ -657,13 +653,13 @@ mod tests {
         spec.ports = vec![Port { target: 80, published: 8080, protocol: Protocol::Tcp, mode: PortMode::Ingress }; 2];
         assert_eq!(spec.clone().accept().unwrap_err().reason, "8080/tcp is published twice");
         spec.ports = serde_json::from_str(r#"[{"target": 80, "protocol": "sctp"}]"#).unwrap();
-        assert_eq!(spec.accept().unwrap_err().reason, "80/sctp: services publish tcp and udp alone");
+        assert_eq!(spec.accept().unwrap_err().reason, "80/sctp: services can publish only tcp and udp");
         let mut spec = ServiceSpec::new("web", "a");
         spec.template.container.env = vec!["NOVALUE".to_owned()];
         assert_eq!(spec.accept().unwrap_err().field, "env");
     }
 
-    /// A template as builds before the common description of a container wrote it.
+    /// A template as written by builds that predate `ContainerConfig`.
     const TEMPLATE: &str = r#"{
         "image": "shop/web:1", "entrypoint": ["/run"], "args": ["-v"], "env": ["A=1"], "labels": {"a": "b"},
         "hostname": "web-{{.Task.Slot}}", "user": "7:8", "workdir": "/srv", "networks": ["back"],
@@ -685,7 +681,7 @@ mod tests {
         let template: Template = serde_json::from_str(TEMPLATE).unwrap();
         assert_eq!(template.extra.keys().collect::<Vec<_>>(), ["tomorrow"]);
         assert_eq!(serde_json::to_value(&template).unwrap(), written);
-        // Left out: the defaults count as written.
+        // Omitted fields are serialized with their default values.
         let plain: Template = serde_json::from_str(r#"{"image": "a", "healthcheck": {"test": ["NONE"]}}"#).unwrap();
         let amount = serde_json::json!({"cpu_nanos": 0, "memory_bytes": 0, "pids": 0});
         let whole = serde_json::json!({
@@ -700,7 +696,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_container_of_a_service_cannot_have_is_refused_by_name() {
+    fn unsupported_container_fields_are_rejected_by_name() {
         for (field, value) in [("privileged", "true"), ("pid", "\"host\""), ("remove", "true"), ("publish", "[\"80\"]")]
         {
             let text = format!(r#"{{"name": "web", "template": {{"image": "a", "{field}": {value}}}}}"#);

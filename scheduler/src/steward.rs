@@ -1,14 +1,17 @@
-//! Who acts first for a service: nodes in the order of their rendezvous hash. A hint that avoids duplicate work, not an
-//! election: two nodes that disagree about the order are safe, because the target of a reservation alone decides.
+//! Ranks nodes by rendezvous hash to choose the steward, the node that acts first for a service.
+//!
+//! The ranking only avoids duplicate work and is not an election. Nodes may safely disagree about
+//! it, because the node that receives a reservation makes the final decision.
 
 use crate::model::NodeId;
 use crate::random::mix;
 
-/// Milliseconds that each further node in the order waits before it does the work of the one before it. One push of a row
-/// over a slow link (300 ms) and one reservation (two such) fit in it.
+/// Delay per rank before a node takes over the work of the node ahead of it. It covers one row push
+/// over a slow link (300 ms) plus one reservation round trip.
 pub const PATIENCE_MS: u64 = 1_500;
 
-/// Returns the place of `me` in the order of `nodes` for `subject`, 0 first; `None` when `me` is not among them.
+/// Returns the 0-based rank of `me` among `nodes` for `subject`, or `None` if `me` is not among
+/// them.
 pub fn rank<'a>(subject: &str, me: &NodeId, nodes: impl Iterator<Item = &'a NodeId>) -> Option<usize> {
     let mine = (mix(subject, me), me);
     let mut seen = false;
@@ -28,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_node_has_another_place_and_all_agree() {
+    fn every_node_has_a_distinct_rank() {
         let nodes: Vec<NodeId> = (0..7).map(|n| format!("node{n}")).collect();
         let mut places: Vec<usize> = nodes.iter().map(|me| rank("web", me, nodes.iter()).unwrap()).collect();
         places.sort_unstable();

@@ -1,8 +1,8 @@
-//! Random numbers from a seed, and inputs made of others: bytes changed, or a JSON document with one value exchanged.
+//! Seeded mutation of fuzz inputs, either byte-wise or by replacing one value of a JSON document.
 
 use serde_json::{Value, json};
 
-/// Words of the documents, and what breaks readers.
+/// The fuzzing dictionary: keywords of the input formats and values that tend to break parsers.
 const WORDS: [&str; 40] = [
     "null",
     "true",
@@ -51,7 +51,7 @@ const WORDS: [&str; 40] = [
 pub(crate) struct Random(u64);
 
 impl Random {
-    /// Starts at `seed`.
+    /// Creates a generator from `seed`.
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
@@ -63,13 +63,13 @@ impl Random {
         self.0.wrapping_mul(0x2545_f491_4f6c_dd1d)
     }
 
-    /// A number below `end`; 0 when there is none.
+    /// Returns a random number below `end`, or 0 if `end` is 0.
     pub(crate) fn below(&mut self, end: usize) -> usize {
         let drawn = self.next() >> 16;
         usize::try_from(drawn).expect("48 bits") % end.max(1)
     }
 
-    /// A changed copy of `input`; `other` is another input to take parts from.
+    /// Returns a mutated copy of `input`, possibly with parts spliced in from `other`.
     pub(crate) fn mutate(&mut self, input: &[u8], other: &[u8]) -> Vec<u8> {
         if self.below(3) > 0
             && let (Ok(mut document), Ok(donor)) = (serde_json::from_slice(input), serde_json::from_slice(other))
@@ -101,7 +101,7 @@ impl Random {
         bytes
     }
 
-    /// Puts something else in the place of one value of the document.
+    /// Replaces one randomly chosen value in the document.
     fn exchange(&mut self, document: &mut Value, donor: &Value) {
         let count = count(document);
         let Some(place) = nth(document, &mut self.below(count)) else { return };
@@ -137,7 +137,7 @@ impl Random {
     }
 }
 
-/// How many values a document has, itself included.
+/// Counts a JSON value and all values nested in it.
 fn count(value: &Value) -> usize {
     1 + match value {
         Value::Array(list) => list.iter().map(count).sum(),
@@ -146,7 +146,7 @@ fn count(value: &Value) -> usize {
     }
 }
 
-/// The `left`-th value of a document.
+/// Returns the value at index `left` in a depth-first traversal.
 fn nth<'a>(value: &'a mut Value, left: &mut usize) -> Option<&'a mut Value> {
     if *left == 0 {
         return Some(value);

@@ -1,8 +1,8 @@
-//! A session of a fuzz target on the stable toolchain, shared by the drivers of the crates that have targets.
+//! A small fuzzer for stable Rust, shared by all crates with fuzz targets.
 //!
-//! In: a target, its corpus of small seeds, a seed of the random numbers. Out: nothing but counts, or the input that broke
-//! an invariant, kept under the temporary folder. An input whose outcome is of a new class joins the pool that is mutated:
-//! the part that coverage plays in cargo-fuzz. Without arguments (as a test) every target gets a fixed number of rounds.
+//! It mutates inputs from a seed corpus. Instead of measuring coverage, it keeps each input that
+//! produces a new class of outcome. A failing input is saved to the temporary directory. Without
+//! arguments (as a test), every target runs a bounded number of rounds.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -10,22 +10,22 @@ use std::time::{Duration, Instant};
 
 use crate::random::Random;
 
-/// A fuzz target: bytes in, the class of their outcome out.
+/// A fuzz target. It returns a string that classifies the outcome for the given input.
 type Target = fn(&[u8]) -> String;
 
-/// Mutations of each target as a test, as far as [`TEST_MAX`] lets them: a few seconds unoptimised.
+/// Rounds per target when run as a test, unless [`TEST_MAX`] expires first.
 const ROUNDS: u64 = 4_000;
 
-/// How long a target runs as a test: one that makes files on a busy machine would take minutes.
+/// Time limit per target when run as a test. Targets that create files can otherwise take minutes.
 const TEST_MAX: Duration = Duration::from_secs(8);
 
-/// An input that takes longer is a finding: the longest seed needs a millisecond.
+/// An input that takes longer than this is a failure. The slowest seed takes a millisecond.
 const SLOW: Duration = Duration::from_secs(2);
 
-/// Longest input: what a bundle could reasonably be, and what keeps a round quick.
+/// Maximum input size in bytes: enough for a realistic bundle, yet quick to run.
 const LEN_MAX: usize = 16 * 1024;
 
-/// Runs what the command line says of `targets`, whose seeds lie below `corpus`.
+/// Runs the targets selected on the command line, with seeds from `corpus/TARGET`.
 pub(crate) fn main(targets: &[(&'static str, Target)], corpus: &Path) {
     let words: Vec<String> = std::env::args().skip(1).collect();
     let number = |flag: &str| {
@@ -78,7 +78,7 @@ impl Session {
         Self { name, target, random: Random::new(seed), pool: Vec::new(), classes: BTreeSet::new(), inputs: 0 }
     }
 
-    /// Reads and tries the seeds.
+    /// Loads the seed inputs and runs each once.
     fn read(&mut self, folder: &Path) {
         let mut files: Vec<PathBuf> =
             std::fs::read_dir(folder).expect("the corpus is checked in").flatten().map(|entry| entry.path()).collect();

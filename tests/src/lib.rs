@@ -1,3 +1,3 @@
-//! Hermetic tests: no root, no network, no wall clock.
+//! Hermetic tests that need no root privileges, network or system clock.
 
 pub mod sim;

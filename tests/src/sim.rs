@@ -1,5 +1,5 @@
-//! The simulator: the shipped cores of node and scheduler in virtual time, from one seed. In: a seed and a scenario. Out: what
-//! happened, and which promise was broken. No sockets, no clocks, no threads: a seed replays bit for bit.
+//! A deterministic simulator that runs the production node and scheduler state machines in virtual
+//! time. It uses no sockets or threads, so a seed always replays identically.
 
 pub mod checks;
 pub mod figures;

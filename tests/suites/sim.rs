@@ -1,21 +1,21 @@
-//! The mesh's promises over random histories and named scenarios, in virtual time.
+//! Checks the mesh's invariants in simulation, with random and hand-written scenarios.
 
 use p2p::membership::Liveness;
 use p2p::table::{Key, Table};
 use tests::sim::net::Profile;
 use tests::sim::{Fault, World, checks, inject, monitor, random, services};
 
-/// Seeds of one run; `cargo xtask sim --seeds N` runs more.
+/// Number of random mesh simulations. Use `cargo xtask sim --seeds N` to run more.
 const SEEDS: u64 = 200;
-/// The same of histories with services.
+/// Number of random simulations with services.
 const SERVICE_SEEDS: u64 = 10;
-/// The same of meshes that have only just begun.
+/// Number of random simulations of a newly started mesh.
 const YOUNG_SEEDS: u64 = 40;
-/// Number of seeds with simulated monitors of containers.
+/// Number of random simulations of the container monitor.
 const MONITOR_SEEDS: u64 = 3_000;
 
 #[test]
-fn no_random_history_breaks_a_promise() {
+fn random_histories_keep_the_mesh_invariants() {
     for seed in 1..=SEEDS {
         if let Err(broken) = random::seed(seed, None) {
             panic!("{broken}");
@@ -24,7 +24,7 @@ fn no_random_history_breaks_a_promise() {
 }
 
 #[test]
-fn no_random_history_of_a_container_breaks_a_promise_of_its_monitor() {
+fn random_histories_keep_the_monitor_invariants() {
     for seed in 1..=MONITOR_SEEDS {
         if let Err(broken) = monitor::seed(seed) {
             panic!("{broken}");
@@ -47,7 +47,7 @@ fn a_seed_replays_the_same_history() {
 }
 
 #[test]
-fn both_halves_of_a_cluster_write_on_and_agree_within_five_seconds_of_the_heal() {
+fn both_sides_of_a_partition_accept_writes_and_converge_after_it_heals() {
     let mut world = World::new(21, 20, 2, Profile::LAN);
     world.start_all();
     world.run(5_000);
@@ -65,7 +65,7 @@ fn both_halves_of_a_cluster_write_on_and_agree_within_five_seconds_of_the_heal()
 }
 
 #[test]
-fn a_cluster_that_was_off_for_a_month_comes_back_and_nothing_deleted_does() {
+fn deleted_rows_stay_deleted_after_a_month_offline() {
     let mut world = World::new(31, 5, 1, Profile::LAN);
     world.start_all();
     world.run(5_000);
@@ -86,15 +86,16 @@ fn a_cluster_that_was_off_for_a_month_comes_back_and_nothing_deleted_does() {
     checks::nothing_deleted_comes_back(&world, &[key].into()).unwrap();
     checks::roots_are_equal(&mut world).unwrap();
     assert!(world.agrees_on_liveness());
-    // Everybody has the tombstone now and its day is long over: it is forgotten, and stays so.
+    // All nodes now have the month-old tombstone, so it must have been garbage-collected.
     let tombstones: usize =
         world.machines.iter().filter_map(|m| m.node.as_ref()).map(|n| n.replica().rows().tombstones()).sum();
     assert_eq!(tombstones, 0);
 }
 
-/// A replacement follows a verdict at once, so a false verdict is a duplicate: at most 3 of 100 stalls may cause one.
+/// A node wrongly declared down gets its replicas duplicated. At most 3 of 100 stalls may cause
+/// that.
 #[test]
-fn stalls_of_three_seconds_are_not_called_down_in_small_clusters_either() {
+fn three_second_stalls_rarely_mark_a_node_down_in_small_clusters() {
     for nodes in [2, 3, 5] {
         let mut world = World::new(51, nodes, 1, Profile::LAN);
         world.start_all();
@@ -102,17 +103,17 @@ fn stalls_of_three_seconds_are_not_called_down_in_small_clusters_either() {
         let mut wrong = 0;
         for _ in 0..100 {
             world.seen.clear();
-            let at = world.dice().index(nodes);
-            let wait = world.dice().below(1_500);
+            let at = world.rng().index(nodes);
+            let wait = world.rng().below(1_500);
             world.run(wait);
             world.fault(&Fault::Stall(at, 3_000));
             world.run(8_000);
             wrong += usize::from(world.seen.iter().any(|seen| seen.liveness == Liveness::Down));
         }
         assert!(wrong <= 3, "{wrong} of 100 stalls of one of {nodes} nodes");
-        // A dead one is known within the period and four seconds.
+        // A real failure is still detected within one heartbeat interval plus 3.4 seconds.
         for _ in 0..10 {
-            let wait = world.dice().below(1_500);
+            let wait = world.rng().below(1_500);
             world.run(wait);
             world.seen.clear();
             let began = world.now_ms();
@@ -127,9 +128,9 @@ fn stalls_of_three_seconds_are_not_called_down_in_small_clusters_either() {
     }
 }
 
-/// A cable between two of three: the third reaches both.
+/// The link between two of three nodes is broken, while the third reaches both.
 #[test]
-fn two_that_cannot_reach_each_other_write_little_about_it_and_a_death_is_known_as_soon() {
+fn a_broken_link_causes_few_writes_and_does_not_delay_failure_detection() {
     let mut world = World::new(61, 3, 1, Profile::LAN);
     world.start_all();
     world.run(10_000);
@@ -152,9 +153,10 @@ fn two_that_cannot_reach_each_other_write_little_about_it_and_a_death_is_known_a
     }
 }
 
-/// While the ring grows by one after the other, the far end of every link across it moves.
+/// As nodes rejoin the ring one by one, the targets of long-distance links keep shifting. Nodes
+/// must not dial each intermediate target.
 #[test]
-fn a_heal_leaves_no_heap_of_links_that_nobody_wants() {
+fn healing_a_partition_creates_few_surplus_links() {
     let mut world = World::new(1, 50, 1, Profile::LAN);
     world.start_all();
     world.run(10_000);
@@ -171,9 +173,10 @@ fn a_heal_leaves_no_heap_of_links_that_nobody_wants() {
     assert!(after * 10 <= before * 22, "{after} ends of links, {before} before the cut");
 }
 
-/// Most of those with a link to it are no observers of it: nothing but its new row tells them that the link is to nobody.
+/// Most peers of the rebooted node do not monitor it. Only its new node row reveals to them that
+/// their link is dead.
 #[test]
-fn who_lost_its_power_for_a_moment_is_linked_again_with_all_who_push_to_it() {
+fn stale_links_are_detected_after_a_brief_power_failure() {
     let mut world = World::new(71, 100, 1, Profile::LAN);
     world.start_all();
     world.run(10_000);
@@ -184,7 +187,7 @@ fn who_lost_its_power_for_a_moment_is_linked_again_with_all_who_push_to_it() {
 }
 
 #[test]
-fn a_single_operation_is_no_storm() {
+fn a_single_operation_causes_no_message_storm() {
     let mut world = World::new(41, 60, 3, Profile::LAN);
     world.start_all();
     world.run(45_000);
@@ -204,7 +207,7 @@ fn a_single_operation_is_no_storm() {
 }
 
 #[test]
-fn every_bug_that_is_put_in_is_caught_by_its_checker() {
+fn every_injected_bug_is_caught_by_its_checker() {
     for class in inject::CLASSES {
         assert_eq!(class.without(), Ok(()), "{} without the bug", class.name);
         let said = class.caught().unwrap_or_else(|| panic!("{} was not caught", class.name));
@@ -222,7 +225,7 @@ fn services_fill_every_slot_once_after_machines_died_stalled_and_were_cut_off() 
 }
 
 #[test]
-fn after_a_cut_has_healed_no_node_routes_a_request_to_nowhere() {
+fn routes_stay_valid_after_a_partition_heals() {
     for seed in 1..=8 {
         if let Err(broken) = services::healed(seed, 3 + usize::try_from(seed % 4).expect("below four")) {
             panic!("seed {seed}: {broken}");
@@ -240,6 +243,6 @@ fn a_new_service_on_a_young_mesh_runs_within_seconds() {
 }
 
 #[test]
-fn a_large_cluster_keeps_its_promises() {
+fn a_large_cluster_keeps_the_mesh_invariants() {
     random::seed(1, Some(random::LARGE)).unwrap_or_else(|broken| panic!("{broken}"));
 }

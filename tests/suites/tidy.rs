@@ -1,5 +1,5 @@
-//! The house rules as a test: arrows between crates, rooms for unsafe, headers, formats, names. Each rule names the
-//! invariant of docs/architecture.md that it holds.
+//! Enforces the project's conventions: crate dependencies, locations of unsafe code, file headers,
+//! formats and names. Labels such as I1 refer to the invariants in docs/architecture.md.
 
 #[path = "tidy/circles.rs"]
 mod circles;
@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Who may import whom: crate folder → our crates it may name in `[dependencies]`.
-const ARROWS: &[(&str, &[&str])] = &[
+/// For each crate directory, the workspace crates that it may list in `[dependencies]`.
+const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("kernel", &[]),
     ("oci", &[]),
     ("container", &["oci"]),
@@ -30,18 +30,18 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("xtask", &[]),
 ];
 
-/// Folders that may contain `unsafe` (I2): in the product the crate `kernel` and what the runtime does between fork and exec; test
-/// programs and build tooling are free.
+/// Directories that may contain `unsafe` (I2): the `kernel` crate, the runtime's code between fork
+/// and exec, test programs and build tooling.
 const UNSAFE_FOLDERS: &[&str] = &["kernel/src/", "runtime/src/host/sys/", "integration/", "xtask/"];
 
 fn top() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ lies in the workspace")
 }
 
-/// Every Rust file of the workspace, by its path from the top, with its text.
+/// Returns the text of every Rust file, keyed by its path relative to the workspace root.
 fn sources() -> BTreeMap<String, String> {
     let mut files = BTreeMap::new();
-    for folder in ARROWS.iter().map(|(folder, _)| *folder) {
+    for folder in ALLOWED_DEPENDENCIES.iter().map(|(folder, _)| *folder) {
         collect(&top().join(folder), &mut files);
     }
     assert!(files.len() > 50, "the workspace was not found");
@@ -60,12 +60,12 @@ fn collect(folder: &Path, files: &mut BTreeMap<String, String>) {
     }
 }
 
-/// Lines outside comments, with their numbers. String literals stay: a rule that could meet one says so.
+/// Returns the non-comment lines with their line numbers. String literals are not stripped.
 fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
     text.lines().enumerate().map(|(at, line)| (at + 1, line)).filter(|(_, line)| !line.trim_start().starts_with("//"))
 }
 
-/// The part of a file before its unit tests.
+/// Returns the part of a file before its unit tests.
 fn shipped(text: &str) -> &str {
     text.split("#[cfg(test)]").next().unwrap_or(text)
 }
@@ -82,10 +82,11 @@ fn none(rule: &str, found: &[String]) {
 }
 
 #[test]
-fn crates_import_only_along_the_arrows() {
-    let ours: Vec<&str> = ARROWS.iter().map(|(folder, _)| *folder).filter(|folder| !folder.contains('/')).collect();
+fn crates_depend_only_on_allowed_crates() {
+    let ours: Vec<&str> =
+        ALLOWED_DEPENDENCIES.iter().map(|(folder, _)| *folder).filter(|folder| !folder.contains('/')).collect();
     let mut found = Vec::new();
-    for (folder, allowed) in ARROWS {
+    for (folder, allowed) in ALLOWED_DEPENDENCIES {
         for name in declared(&manifest(folder), "[dependencies]") {
             if ours.contains(&name) && !allowed.contains(&name) {
                 found.push(format!("{folder} imports {name}"));
@@ -95,7 +96,7 @@ fn crates_import_only_along_the_arrows() {
     none("docs/architecture.md \"Who may import whom\"", &found);
 }
 
-/// Names in `[section]` of a manifest.
+/// Returns the keys in one section of a manifest.
 fn declared<'a>(manifest: &'a str, section: &str) -> Vec<&'a str> {
     let lines = manifest.lines().skip_while(|line| line.trim() != section).skip(1);
     lines
@@ -109,7 +110,7 @@ fn manifest(folder: &str) -> String {
     fs::read_to_string(top().join(folder).join("Cargo.toml")).expect("every member has a manifest")
 }
 
-/// Returns `true` if the file begins a path with the crate's name, and has no module of its own by that name.
+/// Returns `true` if the file uses a path starting with `name::` and no local module shadows it.
 fn names_crate(text: &str, name: &str) -> bool {
     let path = format!("{name}::");
     let shadowed = [format!("mod {name}"), format!("::{name};")].iter().any(|own| text.contains(own.as_str()));
@@ -126,12 +127,13 @@ fn names_crate(text: &str, name: &str) -> bool {
 fn every_dependency_is_used() {
     let sources = sources();
     let member_of = |file: &str| {
-        let folders = ARROWS.iter().map(|(folder, _)| *folder).filter(|folder| Path::new(file).starts_with(folder));
+        let folders =
+            ALLOWED_DEPENDENCIES.iter().map(|(folder, _)| *folder).filter(|folder| Path::new(file).starts_with(folder));
         folders.max_by_key(|folder| folder.len())
     };
     let mut found = Vec::new();
     let mut inherited = Vec::new();
-    for (folder, _) in ARROWS {
+    for (folder, _) in ALLOWED_DEPENDENCIES {
         let manifest = manifest(folder);
         let files = || sources.iter().filter(|(file, _)| member_of(file) == Some(folder)).map(|(_, text)| text);
         for section in ["[dependencies]", "[dev-dependencies]", "[build-dependencies]"] {
@@ -148,7 +150,7 @@ fn every_dependency_is_used() {
             found.push(format!("Cargo.toml: {name} in [workspace.dependencies]"));
         }
     }
-    none("a crate that no source file names is no dependency", &found);
+    none("remove these unused dependencies", &found);
 }
 
 /// Public items that only tests use, and why they are not private.
@@ -165,7 +167,7 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
     line.split(|letter: char| !letter.is_alphanumeric() && letter != '_').filter(|word| !word.is_empty())
 }
 
-/// Name of the item that a line declares `pub`; fields and imports have none.
+/// Returns the name of the `pub` item declared on a line, ignoring fields and re-exports.
 fn public_item(line: &str) -> Option<&str> {
     let mut words = words(line.trim_start().strip_prefix("pub ")?).peekable();
     loop {
@@ -200,17 +202,18 @@ fn every_public_item_is_used() {
         .filter(|(_, _, name)| unused(name) && !FOR_TESTS.iter().any(|(known, _)| known == name))
         .map(|(file, at, name)| format!("{file}:{at}: {name}"))
         .collect();
-    none("nothing names these public items: remove them, or list them in FOR_TESTS with the reason", &found);
+    none("these public items are unused: remove them, or list them in FOR_TESTS with the reason", &found);
     let stale = FOR_TESTS.iter().filter(|(name, _)| !unused(name)).map(|(name, _)| (*name).to_owned());
     none("remove these names from FOR_TESTS: they are gone, or used by shipped code", &stale.collect::<Vec<_>>());
 }
 
-/// Sources whose decisions depend on their arguments alone: no file, socket, process, clock, thread or environment.
+/// Directories whose code must not use files, sockets, processes, clocks, threads or the
+/// environment.
 const PURE: &[&str] = &["oci/src/", "container/src/", "scheduler/src/", "engine/src/"];
-/// The folder, with its module's file, in which the engine touches the operating system.
+/// Path prefix of the only engine module that may call the operating system.
 const ENGINE_HOST: &str = "engine/src/host";
 
-/// Names by which code reaches the operating system.
+/// Code fragments that indicate a call to the operating system.
 const SYSTEM: &[&str] = &[
     "std::fs",
     "fs::",
@@ -241,11 +244,11 @@ const SYSTEM: &[&str] = &[
     "nix::",
     "rustix::",
     "tokio::",
-    // Of the image store.
+    // The image store also does I/O.
     "Store::",
     "Contexts::host",
 ];
-/// Methods of a path that ask the file system.
+/// `Path` methods that access the file system.
 const PATH_METHODS: &[&str] =
     &[".exists()", ".is_dir()", ".is_file()", ".is_symlink()", ".metadata()", ".canonicalize()", ".read_dir()"];
 
@@ -272,10 +275,10 @@ fn pure_sources_do_not_call_the_operating_system() {
 }
 
 #[test]
-fn the_simulator_drives_what_is_shipped() {
+fn the_simulator_runs_the_production_code() {
     let sources = sources();
     let simulated = |path: &str| {
-        ["p2p/src/", "scheduler/src/", "node/src/", "engine/src/monitor/core"].iter().any(|room| path.starts_with(room))
+        ["p2p/src/", "scheduler/src/", "node/src/", "engine/src/monitor/core"].iter().any(|dir| path.starts_with(dir))
     };
     let special =
         |line: &str| line.contains("cfg") && ["sim", "turmoil", "loom"].iter().any(|word| line.contains(word));
@@ -286,7 +289,7 @@ fn the_simulator_drives_what_is_shipped() {
             code(text).filter(|(_, line)| special(line)).map(move |(at, _)| format!("{path}:{at}"))
         })
         .collect();
-    none("no part of a core is built otherwise for the simulator", &found);
+    none("production code must not be compiled differently for the simulator", &found);
     let simulator: String =
         sources.iter().filter(|(path, _)| path.starts_with("tests/src/sim")).map(|(_, text)| text.as_str()).collect();
     for core in ["p2p::node", "scheduler::core", "engine::monitor::core"] {
@@ -309,7 +312,7 @@ fn unsafe_stays_in_its_folders() {
             }
         }
     }
-    none("I2: unsafe code lies in the crate kernel and in runtime/src/host/sys/ alone", &found);
+    none("I2: unsafe code is allowed only in the kernel crate and in runtime/src/host/sys/", &found);
 }
 
 #[test]
@@ -342,7 +345,7 @@ fn every_format_has_an_owner_file_that_exists() {
         }
     }
     assert!(rows > 3, "docs/formats.md lists {rows} formats");
-    none("I6: a row is format, where, version, owner file, old reader / new data", &found);
+    none("I6: each row needs these columns: format, where, version, owner file, old reader / new data", &found);
 }
 
 #[test]
@@ -368,7 +371,8 @@ fn call(text: &str) -> &str {
     end.map_or(text, |(at, _)| &text[..=at])
 }
 
-/// Says whether a macro's call prints a value by `Debug`: `?field`, `name = ?value`, `{x:?}`, `{x:#?}`.
+/// Returns `true` if a macro call formats with `Debug`: `?field`, `name = ?value`, `{x:?}`,
+/// `{x:#?}`.
 fn prints_debug(call: &str) -> bool {
     call.match_indices('?').any(|(at, _)| call[..at].trim_end().ends_with(['(', ',', '=', ':', '#']))
 }
@@ -384,7 +388,7 @@ fn values_printed_by_debug_are_found() {
 }
 
 #[test]
-fn logs_show_no_structures_whole() {
+fn logs_do_not_use_debug_formatting() {
     let macros = ["trace!(", "debug!(", "info!(", "warn!(", "error!(", "event!(", "span!("];
     let mut found = Vec::new();
     for (name, text) in sources().iter().filter(|(name, _)| !is_test(name) && !name.starts_with("xtask/")) {
@@ -399,18 +403,18 @@ fn logs_show_no_structures_whole() {
             found.push(format!("{name}: records all arguments"));
         }
     }
-    none("a derived Debug prints variables and tokens: name fields by Display", &found);
+    none("Debug output can leak environment variables and tokens: log fields with Display", &found);
 }
 
 #[test]
-fn every_file_says_what_it_is() {
+fn every_file_has_a_module_doc_comment() {
     let found: Vec<String> =
         sources().iter().filter(|(_, text)| !text.starts_with("//!")).map(|(name, _)| name.clone()).collect();
-    none("a file starts with what goes in, what comes out, what it never does", &found);
+    none("every file must start with a module doc comment", &found);
 }
 
 #[test]
-fn nothing_is_left_to_do() {
+fn sources_have_no_unfinished_markers_or_allowed_lints() {
     let banned = [
         concat!("to", "do!("),
         concat!("unimpl", "emented!("),
@@ -427,7 +431,7 @@ fn nothing_is_left_to_do() {
             }
         }
     }
-    none("no stub is called done; lints are expected with a reason, never allowed", &found);
+    none("finish this code, and silence lints only with `expect` and a reason", &found);
 }
 
 #[test]
@@ -438,7 +442,7 @@ fn names_are_nouns() {
         .filter(|name| banned.iter().any(|word| Path::new(name).file_name().is_some_and(|file| file == *word)))
         .cloned()
         .collect();
-    none("one noun a file; foo.rs + foo/, no mod.rs", &found);
+    none("name each file after its subject, and use foo.rs with foo/ instead of mod.rs", &found);
 }
 
 #[test]
@@ -472,11 +476,11 @@ fn documents_link_to_what_exists() {
             }
         }
     }
-    none("links in documents", &found);
+    none("broken links in documents", &found);
 }
 
 #[test]
-fn the_table_of_dockers_cases_is_that_of_the_suites() {
+fn the_docker_cases_table_matches_the_test_suites() {
     let page = fs::read_to_string(top().join("docs/docker-cases.md")).expect("the page is there");
     let table = page.split("\n## ").next().unwrap_or_default();
     let row = |line: &str| Some(line.strip_prefix("| `")?.split_once(" | ")?.0.replace("`: ", ": "));

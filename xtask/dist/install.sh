@@ -1,11 +1,13 @@
 #!/bin/sh
-# Installs shoal from the folder this file is in, or removes what it installed.
+# Installs shoal from the directory that contains this script, or uninstalls it.
 #
-#   ./install.sh              into PREFIX (default /usr/local), below DESTDIR (default none)
-#   ./install.sh --uninstall  removes the files listed by the installation; the configuration and all data stay
+#   ./install.sh              install into PREFIX (default /usr/local), under DESTDIR if set
+#   ./install.sh --uninstall  remove the installed files, but keep configuration and data
 #
-# The configuration (/etc/shoal) is written once and never replaced. No service is enabled or started. Where the host has AppArmor,
-# the profile of containers is loaded, now and at every boot; where it has SELinux, the programs get the label of container runtimes.
+# Existing configuration in /etc/shoal is never overwritten. No service is enabled or started. With
+# AppArmor, the container profile is loaded now and at every boot. With SELinux, the binaries are
+# labelled as container runtimes.
+#
 set -eu
 cd "$(dirname "$0")"
 : "${PREFIX:=/usr/local}" "${DESTDIR:=}"
@@ -13,7 +15,7 @@ case "$PREFIX" in /*) ;; *) echo "install.sh: PREFIX is not an absolute path: $P
 list=$DESTDIR$PREFIX/share/shoal/installed
 profile=/etc/apparmor.d/shoal-default
 
-# A folder to make a package of changes nothing on the host.
+# With DESTDIR set, as when building a package, the host's security modules are left alone.
 has_apparmor() { [ -z "$DESTDIR" ] && command -v apparmor_parser >/dev/null && grep -qs Y /sys/module/apparmor/parameters/enabled; }
 has_selinux() { [ -z "$DESTDIR" ] && [ -e /sys/fs/selinux/enforce ]; }
 runtimes="$PREFIX/bin/shoal $PREFIX/bin/shoal-runtime"
@@ -28,18 +30,18 @@ case "${1:-}" in
     fi
     while IFS= read -r file; do rm -f "$DESTDIR$file"; done < "$list"
     rm -f "$list"
-    # Folders of ours alone; those that others use are not empty and stay.
+    # Remove shoal's own directories if they are empty.
     for folder in share/shoal/apparmor share/shoal share/doc/shoal/docs/how-to share/doc/shoal/docs share/doc/shoal; do
       rmdir "$DESTDIR$PREFIX/$folder" 2>/dev/null || :
     done
-    echo "removed shoal from $DESTDIR$PREFIX; configuration in $DESTDIR/etc/shoal and data in /var/lib/shoal stay"
+    echo "removed shoal from $DESTDIR$PREFIX; configuration in $DESTDIR/etc/shoal and data in /var/lib/shoal were kept"
     exit 0 ;;
   *) sed -n '2,/^set /s/^# \{0,1\}//p' "$0" | sed '$d' >&2; exit 2 ;;
 esac
 
 mkdir -p "$(dirname "$list")"
 : > "$list.new"
-put() { # FILE TARGET MODE: through a temporary name, since a container may be running the old program
+put() { # FILE TARGET MODE: installs by renaming, because the old binary may be running
   mkdir -p "$DESTDIR$(dirname "$2")"
   sed_prefix "$1" > "$DESTDIR$2.new"
   chmod "$3" "$DESTDIR$2.new"
@@ -51,21 +53,22 @@ for file in bin/*; do put "$file" "$PREFIX/$file" 755; done
 find share -type f | sort > "$list.files"
 while IFS= read -r file; do put "$file" "$PREFIX/$file" 644; done < "$list.files"
 for file in systemd/*; do put "$file" "$PREFIX/lib/systemd/system/${file##*/}" 644; done
-# Loaded at boot from there. A host without AppArmor has no such folder.
+# AppArmor loads this directory at boot. It does not exist on hosts without AppArmor.
 if [ -d "$DESTDIR${profile%/*}" ]; then put share/shoal/apparmor/shoal-default "$profile" 644; fi
 mkdir -p "$DESTDIR/etc/shoal"
 [ -e "$DESTDIR/etc/shoal/node.env" ] || { cat etc/node.env > "$DESTDIR/etc/shoal/node.env"; chmod 600 "$DESTDIR/etc/shoal/node.env"; }
 rm -f "$list.files"
 mv -f "$list.new" "$list"
 if has_apparmor && [ -e "$profile" ]; then
-  apparmor_parser -r "$profile" || echo "install.sh: $profile is not loaded: containers run without it" >&2
+  apparmor_parser -r "$profile" || echo "install.sh: failed to load $profile; containers will run without it" >&2
 fi
 if has_selinux; then
   for file in $runtimes; do
-    # The first is kept when the host is labelled anew; a policy that knows no containers has no such label.
+    # semanage makes the label survive a relabel, and chcon applies it now. Both fail if the policy
+    # has no container types.
     semanage fcontext -a -t container_runtime_exec_t "$file" 2>/dev/null || :
     chcon -t container_runtime_exec_t "$file" 2>/dev/null ||
-      echo "install.sh: $file has no label of container runtimes: install the package container-selinux, then this again" >&2
+      echo "install.sh: failed to label $file as a container runtime; install container-selinux and run this script again" >&2
   done
 fi
 echo "installed shoal below $DESTDIR$PREFIX; remove with: PREFIX=$PREFIX DESTDIR=$DESTDIR $0 --uninstall"

@@ -1,4 +1,5 @@
-//! Benchmarks: ours and the peer interleaved in one go, minimum, median and ratio. They assert nothing.
+//! Benchmarks that run shoal interleaved with competing tools and report minimum, median and ratio.
+//! They make no assertions.
 
 pub(crate) mod bundle;
 mod engine;
@@ -13,7 +14,7 @@ pub(crate) use measured::{MEASURED, measured};
 
 use crate::shell::Result;
 
-/// Runs one benchmark by name; figures it prints go to the file of `--json` too.
+/// Runs a benchmark by name. With `--json FILE`, also writes the results to that file.
 pub(crate) fn run(args: &[String]) -> Result<()> {
     match args.first().map(String::as_str) {
         Some("runtime") => runtime::run(&args[1..]),
@@ -24,7 +25,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     }
 }
 
-/// The word after an option.
+/// Returns the argument that follows `option`.
 pub(crate) fn value<'a>(args: &'a [String], option: &str) -> Option<&'a str> {
     args.iter().position(|arg| arg == option).and_then(|at| args.get(at + 1)).map(String::as_str)
 }

@@ -1,18 +1,21 @@
-//! Building: the command line as a release binary, and the lean ones static, small and quick to start.
+//! Builds the `shoal` CLI and the "lean" binaries, which are static, small and quick to start.
 
 use crate::shell::{self, Result};
 use std::fs;
 use std::path::Path;
 
-/// The target of the lean binaries. Named, so that the static flags below reach them and not the proc-macros.
+/// Target triple of the lean binaries. Passing it explicitly keeps the static linking flags away
+/// from proc-macros.
 const TRIPLE: &str = "x86_64-unknown-linux-gnu";
 
-/// Static and at a fixed address: the dynamic linker costs 0.3 ms a start.
+/// Cargo config for static, non-PIE linking. The dynamic linker would cost 0.3 ms per start.
 const STATIC: &str =
     r#"target.x86_64-unknown-linux-gnu.rustflags=["-Ctarget-feature=+crt-static","-Crelocation-model=static"]"#;
 
-/// The same, linked with musl: glibc adds a third to the size, and its start examines the processor, which takes longer
-/// than some commands. The tables for unwinding are of no use to a program that a panic ends.
+/// Cargo config for static linking with musl.
+///
+/// glibc adds a third to the size, and its CPU detection at startup takes longer than some
+/// commands. Unwind tables are dropped because panics abort.
 const MUSL: &str = concat!(
     r#"target.x86_64-unknown-linux-gnu.rustflags=["-Ctarget-feature=+crt-static","-Crelocation-model=static","#,
     r#""-Clinker=musl-gcc","-Clink-arg=-Wl,--no-eh-frame-hdr","-Clink-arg=-Wl,-T,"#,
@@ -32,17 +35,19 @@ pub(crate) fn all() -> Result<()> {
     shell::cargo(&["build", "--release", "-p", "shoal"], &[])
 }
 
-/// The same binaries unoptimised, into the folder of the debug binaries: minutes sooner, for `SHOAL_BIN_DIR=target/debug` while working.
+/// Builds unoptimised binaries into `target/debug`, which is minutes faster. Use them with
+/// `SHOAL_BIN_DIR=target/debug`.
 pub(crate) fn debug() -> Result<()> {
     lean_as("dev", "debug", "debug")?;
     shell::cargo(&["build", "-p", "shoal"], &[])
 }
 
-/// What CI tests: the lean binaries as they are released, and `shoal` with overflow checks and debug assertions, for which the tests
-/// have built nearly everything anyway.
+/// Directory of the binaries that CI tests: the lean binaries as released, and `shoal` with
+/// overflow checks and debug assertions. That build shares most of its artifacts with the tests.
 pub(crate) const CHECKED: &str = "checked";
 
-/// Builds all of [`CHECKED`], the lean binaries beside the other: linking them takes one core for minutes.
+/// Builds all binaries for [`CHECKED`]. The lean ones are built in parallel with the CLI, because
+/// linking them occupies one core for minutes.
 pub(crate) fn tested() -> Result<()> {
     std::thread::scope(|scope| {
         let lean = scope.spawn(|| lean_in(CHECKED));
@@ -51,7 +56,7 @@ pub(crate) fn tested() -> Result<()> {
     })
 }
 
-/// Builds the command line for [`CHECKED`].
+/// Builds the CLI into [`CHECKED`].
 pub(crate) fn checked() -> Result<()> {
     shell::cargo(&["build", "-p", "shoal"], &[])?;
     place(&shell::target().join("debug/shoal"), &shell::target().join(CHECKED), "shoal")
@@ -67,7 +72,8 @@ pub(crate) fn lean_in(folder: &str) -> Result<()> {
     lean_as("lean", "lean", folder)
 }
 
-/// Builds the lean packages in `profile`, which cargo leaves in `output`, and copies them to `beside`.
+/// Builds the lean packages in `profile`, which cargo leaves in `output`, and copies them to
+/// `beside`.
 fn lean_as(profile: &str, output: &str, beside: &str) -> Result<()> {
     let folder = shell::target().join(beside);
     for package in LEAN {
@@ -89,7 +95,8 @@ fn lean_as(profile: &str, output: &str, beside: &str) -> Result<()> {
     Ok(())
 }
 
-/// Copies a program into a folder through a temporary name: a container may be running the old one at this moment.
+/// Copies a program into a folder through a temporary name: a container may be running the old one
+/// at this moment.
 fn place(from: &Path, folder: &Path, name: &str) -> Result<()> {
     let (fresh, to) = (folder.join(format!(".{name}.new")), folder.join(name));
     fs::create_dir_all(folder)

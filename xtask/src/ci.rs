@@ -1,4 +1,4 @@
-//! What must pass before a push, in the order in which it fails fastest.
+//! The checks that must pass before a push, ordered to fail as early as possible.
 
 use crate::shell::Result;
 use crate::view::View;
@@ -6,11 +6,12 @@ use crate::{build, counts, failures, shell, soak, suite};
 use std::process::Command;
 use std::time::Instant;
 
-/// Every check, every test, the demo; each step with the time that it took.
+/// Runs all checks, tests and the demo, and prints the duration of each step.
 pub(crate) fn run() -> Result<()> {
     shell::use_binaries(build::CHECKED);
     step("fmt", || shell::cargo(&["fmt", "--all", "--check"], &[]))?;
-    // Linking the lean binaries takes one core for minutes; they have a folder of cargo's to themselves.
+    // Run clippy while the lean binaries link, which occupies one core for minutes. They use a
+    // separate cargo output directory.
     std::thread::scope(|scope| {
         let lean = scope.spawn(|| step("lean binaries", || build::lean_in(build::CHECKED)));
         step("clippy", || shell::cargo(&["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"], &[]))?;
@@ -31,23 +32,24 @@ fn step(name: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
     result
 }
 
-/// What the README shows first, with the binaries that were tested.
+/// Runs the README's demo with the tested binaries.
 fn demo() -> Result<()> {
     let mut command = Command::new("./demo");
     command.current_dir(shell::top()).env("SHOAL_BIN_DIR", shell::bin_dir());
     shell::status(command)
 }
 
-/// The tests alone: hermetic ones first.
+/// Runs the hermetic tests, then the integration tests.
 pub(crate) fn test(filter: &[String]) -> Result<()> {
     hermetic(filter)?;
     build::all()?;
     integration(filter)
 }
 
-/// Unit tests of every crate and the suites of `tests/`.
+/// Runs the unit tests of every crate and the suites in `tests/`.
 ///
-/// Properties start from one seed here, so that two runs of one commit agree; `cargo test` by hand draws a new one each time.
+/// Property tests use a fixed seed here, so that results are reproducible. A plain `cargo test`
+/// uses a random seed.
 fn hermetic(filter: &[String]) -> Result<()> {
     let mut command = shell::cargo_command();
     command
@@ -58,16 +60,18 @@ fn hermetic(filter: &[String]) -> Result<()> {
     failures::status(command)
 }
 
-/// The seed of the properties in CI; any number will do.
+/// An arbitrary fixed seed for property tests in CI.
 const PROPTEST_SEED: &str = "20480";
 
-/// The seccomp compiler against libseccomp, which only this step needs.
+/// Compares the seccomp compiler with libseccomp, which only this step needs.
 fn oracle() -> Result<()> {
     shell::cargo(&["test", "-p", "runtime", "--features", "oracle", "--test", "seccomp_oracle"], &[])
 }
 
-/// The suites of `integration/`. They wait more than they compute, and an emulated processor only computes: the machines run beside the
-/// others, and tell at their end.
+/// Runs the suites in `integration/`.
+///
+/// The CPU-bound VM suite runs in parallel with the others, which mostly wait. Its output is
+/// printed when it finishes.
 fn suites() -> Result<()> {
     const MACHINES: &str = "vm";
     shell::cargo(&["test", "-p", "integration", "--no-run"], &[])?;
@@ -80,18 +84,18 @@ fn suites() -> Result<()> {
     let others: Vec<String> = names.flat_map(|name| ["--test".to_owned(), name]).collect();
     std::thread::scope(|scope| {
         let beside = scope.spawn(|| {
-            let machines = step("machines", || failures::told_at_its_end(suite_command(&["--test", MACHINES])));
+            let machines = step("machines", || failures::status_buffered(suite_command(&["--test", MACHINES])));
             let view = step("v1 view", v1_view);
             failures::both(machines, view)
         });
         let others: Vec<&str> = others.iter().map(String::as_str).collect();
         let done = failures::status(suite_command(&others));
-        let beside = beside.join().map_err(|_| "the thread of the machines panicked".to_owned())?;
+        let beside = beside.join().map_err(|_| "the VM suite thread panicked".to_owned())?;
         failures::both(done, beside)
     })
 }
 
-/// The runtime suite once more where the unified hierarchy is hidden: what a host without one sees.
+/// Runs the runtime suite again with cgroup v2 unmounted, to simulate a v1-only host.
 fn v1_view() -> Result<()> {
     let hybrid = std::path::Path::new("/sys/fs/cgroup/unified/cgroup.controllers").exists();
     if !hybrid || View::V1.lacking().is_some() {
@@ -100,10 +104,10 @@ fn v1_view() -> Result<()> {
     let mut command = View::V1.command();
     command.arg(suite::binary("runtime")?).args(["--test-threads", "2"]);
     command.env("SHOAL_BIN_DIR", shell::bin_dir());
-    failures::told_at_its_end(command)
+    failures::status_buffered(command)
 }
 
-/// The suites of `integration/` on the built binaries.
+/// Runs the suites in `integration/` against the built binaries.
 fn integration(filter: &[String]) -> Result<()> {
     failures::status(suite_command(&filter.iter().map(String::as_str).collect::<Vec<_>>()))
 }
@@ -112,7 +116,7 @@ fn suite_command(flags: &[&str]) -> Command {
     let mut command = shell::cargo_command();
     command
         .current_dir(shell::top())
-        // A suite that fails must not hide what the others would say: a round takes minutes.
+        // A run takes minutes, so report the failures of all suites at once.
         .args(["test", "-p", "integration", "--no-fail-fast"])
         .args(flags)
         // These tests wait more than they compute.

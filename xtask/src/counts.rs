@@ -1,4 +1,4 @@
-//! How often each repeated test runs: in CI, and in a soak. One table, so that a note can quote both.
+//! The iteration counts of repeated tests, for CI and for soak runs.
 
 use crate::shell::Result;
 
@@ -7,13 +7,13 @@ use crate::shell::Result;
 pub(crate) struct Count {
     /// Name of the soak.
     pub(crate) name: &'static str,
-    /// What one round is.
+    /// Description of one iteration.
     pub(crate) round: &'static str,
-    /// The number in CI.
+    /// The count used in CI.
     pub(crate) ci: u32,
-    /// The number in a soak.
+    /// The count used in a soak run.
     pub(crate) soak: u32,
-    /// The variable by which a suite learns the number, where it is a suite.
+    /// Environment variable that passes the count to a test suite, if any.
     pub(crate) variable: Option<&'static str>,
 }
 
@@ -112,12 +112,12 @@ pub(crate) const COUNTS: &[Count] = &[
     },
 ];
 
-/// The row of one soak.
+/// Looks up a soak test's counts by name.
 pub(crate) fn of(name: &str) -> Result<&'static Count> {
-    COUNTS.iter().find(|count| count.name == name).ok_or_else(|| format!("no soak is called {name}"))
+    COUNTS.iter().find(|count| count.name == name).ok_or_else(|| format!("unknown soak test {name}"))
 }
 
-/// The variables that give the suites their numbers for CI.
+/// Returns the environment variables that pass the CI counts to the suites.
 pub(crate) fn for_ci() -> impl Iterator<Item = (&'static str, String)> {
     COUNTS.iter().filter_map(|count| count.variable.map(|variable| (variable, count.ci.to_string())))
 }

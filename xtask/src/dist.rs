@@ -1,6 +1,8 @@
-//! A tarball to install from: programs, completions, manual pages, systemd units, a default configuration, `install.sh`, and its
-//! SHA-256 beside it. In: the release binaries (`SHOAL_BIN_DIR`, else built now). Out: `dist/shoal-VERSION-ARCH-linux.tar.gz`, the
-//! same bytes for the same binaries and commit.
+//! Builds the release tarball `dist/shoal-VERSION-ARCH-linux.tar.gz` and its SHA-256 file.
+//!
+//! It contains the binaries, completions, manual pages, systemd units, a default configuration and
+//! `install.sh`. Binaries come from `SHOAL_BIN_DIR` or are built first. The output is reproducible
+//! for the same binaries and commit.
 
 use crate::build;
 use crate::shell::{self, Result};
@@ -8,9 +10,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The programs that a user gets.
+/// The binaries to install.
 const PROGRAMS: [&str; 3] = ["shoal", "shoal-runtime", "shoal-monitor"];
-/// Where each shell looks for completions, below the prefix.
+/// Completion files, as (program, shell, path under the install prefix).
 const COMPLETIONS: [(&str, &str, &str); 6] = [
     ("shoal", "bash", "share/bash-completion/completions/shoal"),
     ("shoal", "zsh", "share/zsh/site-functions/_shoal"),
@@ -20,7 +22,7 @@ const COMPLETIONS: [(&str, &str, &str); 6] = [
     ("shoal-runtime", "fish", "share/fish/vendor_completions.d/shoal-runtime.fish"),
 ];
 
-/// Makes the tarball.
+/// Builds the tarball.
 pub(crate) fn run() -> Result<()> {
     if std::env::var_os("SHOAL_BIN_DIR").is_none() {
         build::all()?;
@@ -61,7 +63,7 @@ pub(crate) fn run() -> Result<()> {
     pack(&out, &name)
 }
 
-/// Packs the folder: names sorted, times those of the commit, no owner.
+/// Packs the directory reproducibly, with sorted names, the commit's timestamp and root as owner.
 fn pack(out: &Path, name: &str) -> Result<()> {
     let top = shell::top().to_string_lossy().into_owned();
     let time = shell::output("git", &["-C", &top, "log", "-1", "--format=%ct"])?;
@@ -100,5 +102,5 @@ fn write(to: &Path, text: &str) -> Result<()> {
 
 fn parent(path: &Path) -> Result<()> {
     let folder = path.parent().expect("a path below a folder");
-    fs::create_dir_all(folder).map_err(|error| format!("make {}: {error}", folder.display()))
+    fs::create_dir_all(folder).map_err(|error| format!("create {}: {error}", folder.display()))
 }

@@ -1,12 +1,13 @@
-//! `docs/cli.md` from the definitions that parse the arguments. What a person wrote stands above the line below.
+//! Generates `docs/cli.md` from the CLI definitions, keeping the handwritten text above the marker
+//! line.
 
 use crate::shell::{self, Result};
 use std::fs;
 
-/// The line between the two parts; a test of the command line knows it too.
+/// Marker between the handwritten and generated parts. A CLI test also depends on it.
 const GENERATED: &str = "<!-- below: made by `cargo xtask docs` -->";
 
-/// Writes the generated part anew.
+/// Regenerates the text after the marker.
 pub(crate) fn run() -> Result<()> {
     let path = shell::top().join("docs/cli.md");
     let page = fs::read_to_string(&path).map_err(|error| format!("read {}: {error}", path.display()))?;

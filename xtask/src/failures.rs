@@ -1,5 +1,5 @@
-//! Why tests failed, said once more at the end. In: what a test runner prints. Out: each failed test with its reason: among ten
-//! thousand lines nobody finds it.
+//! Extracts failure messages from a test runner's output and repeats them at the end, where they
+//! are easy to find.
 
 use crate::shell::{self, Result};
 use std::io::{BufRead as _, BufReader, Read};
@@ -7,13 +7,13 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-/// Lines of one test's reason; what follows is its backtrace.
+/// Maximum number of lines kept per failed test.
 const LINES_MAX: usize = 12;
 
-/// How long after the command's end the rest of what it said may take.
+/// Time to wait for remaining output after the command exits.
 const REST: Duration = Duration::from_secs(10);
 
-/// Joins two outcomes, with the reasons of both.
+/// Combines two results, keeping both error messages.
 pub(crate) fn both(one: Result<()>, other: Result<()>) -> Result<()> {
     match (one, other) {
         (Err(one), Err(other)) => Err(format!("{one}\n{other}")),
@@ -21,28 +21,28 @@ pub(crate) fn both(one: Result<()>, other: Result<()>) -> Result<()> {
     }
 }
 
-/// What one stream of a command says, taken by a thread of its own.
-struct Hearing {
-    said: Arc<Mutex<Said>>,
+/// An output stream of a command, captured by a background thread.
+struct Capture {
+    said: Arc<Mutex<Captured>>,
     ended: mpsc::Receiver<()>,
 }
 
 #[derive(Default)]
-struct Said {
+struct Captured {
     reasons: Reasons,
     text: String,
 }
 
-impl Hearing {
-    /// Begins to listen; lines are shown at once, or kept.
+impl Capture {
+    /// Starts capturing. Lines are printed immediately if `shown` is set, and buffered otherwise.
     fn of(stream: impl Read + Send + 'static, shown: bool) -> Self {
-        let said = Arc::new(Mutex::new(Said::default()));
+        let said = Arc::new(Mutex::new(Captured::default()));
         let (end, ended) = mpsc::channel();
-        let hearing = Arc::clone(&said);
+        let shared = Arc::clone(&said);
         std::thread::spawn(move || {
             for line in BufReader::new(stream).split(b'\n').map_while(std::result::Result::ok) {
                 let line = String::from_utf8_lossy(&line);
-                let mut said = hearing.lock().expect("nobody panics while holding it");
+                let mut said = shared.lock().expect("nobody panics while holding it");
                 said.reasons.hear(&line);
                 if shown {
                     println!("{line}");
@@ -55,7 +55,8 @@ impl Hearing {
         Self { said, ended }
     }
 
-    /// Waits for the rest, though not for ever: what a test left behind may hold the stream. Returns what was kept, and the reasons.
+    /// Waits for the stream to close and returns the buffered output and the failure summary. The
+    /// wait is limited, because a leaked process may hold the stream open.
     fn end(&self) -> (String, String) {
         let _ = self.ended.recv_timeout(REST);
         let mut said = self.said.lock().expect("nobody panics while holding it");
@@ -63,31 +64,32 @@ impl Hearing {
     }
 }
 
-/// Runs a command that runs tests, shows what it prints as it comes, and then the reasons of those that failed.
+/// Runs a test command and streams its output. On failure, the error summarizes the failed tests.
 pub(crate) fn status(mut command: Command) -> Result<()> {
     let line = shell::line(&command);
     eprintln!("+ {line}");
     let mut child = command.stdout(Stdio::piped()).spawn().map_err(|error| format!("{line}: {error}"))?;
-    let output = Hearing::of(child.stdout.take().expect("it is piped"), true);
+    let output = Capture::of(child.stdout.take().expect("it is piped"), true);
     let status = child.wait().map_err(|error| format!("{line}: {error}"))?;
     let (_, reasons) = output.end();
     if status.success() { Ok(()) } else { Err(format!("{line}: {status}{reasons}")) }
 }
 
-/// The same for a command whose words would stand among another's: they come when it has ended.
-pub(crate) fn told_at_its_end(mut command: Command) -> Result<()> {
+/// Like `status`, but prints the output only after the command exits, so that it does not mix with
+/// that of concurrent commands.
+pub(crate) fn status_buffered(mut command: Command) -> Result<()> {
     let line = shell::line(&command);
     let piped = command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = piped.spawn().map_err(|error| format!("{line}: {error}"))?;
-    let output = Hearing::of(child.stdout.take().expect("it is piped"), false);
-    let errors = Hearing::of(child.stderr.take().expect("it is piped"), false);
+    let output = Capture::of(child.stdout.take().expect("it is piped"), false);
+    let errors = Capture::of(child.stderr.take().expect("it is piped"), false);
     let status = child.wait().map_err(|error| format!("{line}: {error}"))?;
     let ((output, reasons), (errors, _)) = (output.end(), errors.end());
     print!("{errors}{output}");
     if status.success() { Ok(()) } else { Err(format!("{line}: {status}{reasons}")) }
 }
 
-/// The sections that a test runner prints for failed tests: `---- name stdout ----`, then what the test said.
+/// The `---- name stdout ----` sections that the test runner prints for failed tests.
 #[derive(Debug, Default)]
 struct Reasons {
     tests: Vec<(String, Vec<String>)>,
@@ -102,7 +104,7 @@ impl Reasons {
         } else if line == "failures:" || line.starts_with("test result: ") || line == "stack backtrace:" {
             self.is_within = false;
         } else if let Some((_, said)) = self.tests.last_mut().filter(|_| self.is_within) {
-            // The reason is the last thing said before the panic's own lines.
+            // Discard the test's output before the panic message.
             if line.contains(" panicked at ") {
                 said.clear();
             }
@@ -122,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reason_of_a_failed_test_is_kept_without_its_chatter_and_backtrace() {
+    fn summary_keeps_only_the_failure_message() {
         let mut reasons = Reasons::default();
         let printed = "test a ... FAILED\n\nfailures:\n\n---- life::a stdout ----\nkilled after 3 s\n\n\
             thread 'life::a' (7) panicked at suites/life.rs:3:5:\nnot all came back\nstack backtrace:\n   0: std::panicking\n\n\

@@ -1,10 +1,11 @@
-//! The fuzz targets on the stable toolchain: `cargo xtask fuzz [NAME --seconds N --seed S]`; all of them without a name.
+//! Runs fuzz targets on the stable toolchain: `cargo xtask fuzz [NAME --seconds N --seed S]`.
+//! Without a name, runs all targets.
 //!
 //! `cargo test` runs the same targets for a fixed number of rounds, which is what CI does.
 
 use crate::shell::{self, Result};
 
-/// Which crate has which targets.
+/// Fuzz targets by crate.
 const TARGETS: [(&str, &[&str]); 4] = [
     ("runtime", &["config", "mount_options", "seccomp"]),
     ("image", &["layer", "unpack", "reference", "challenge", "request", "manifest"]),
@@ -19,7 +20,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     let crates: Vec<&str> = crates.map(|(package, _)| *package).collect();
     if crates.is_empty() {
         let known: Vec<&str> = TARGETS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
-        return Err(format!("no target is called {}; there are {}", name.map_or("", |name| name), known.join(", ")));
+        return Err(format!("unknown fuzz target {}; available: {}", name.map_or("", |name| name), known.join(", ")));
     }
     crates.iter().try_for_each(|package| shell::cargo(&["test", "-q", "-p", package, "--test", "fuzz", "--"], args))
 }

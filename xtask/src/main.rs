@@ -1,7 +1,6 @@
-//! What people and CI run, by one name each: `cargo xtask VERB`.
+//! Development and CI tasks, run as `cargo xtask COMMAND`.
 //!
-//! In: a verb and its arguments. Out: the verb's work, its exit code, and lines that say what ran. It imports nothing of ours:
-//! it builds and starts the binaries as a user would.
+//! This crate depends on no other workspace crate. It builds and runs the binaries as a user would.
 
 mod bench;
 mod build;
@@ -21,22 +20,22 @@ mod vm;
 
 use std::process::ExitCode;
 
-const HELP: &str = "cargo xtask VERB
+const HELP: &str = "cargo xtask COMMAND
 
   build [--debug]       release binaries and the lean static ones, into target/release; --debug: unoptimised, into target/debug;
-                        --checked: what CI tests and the demo shows, in a third of the time, into target/checked
+                        --checked: the faster build used by CI and the demo, into target/checked
   test [FILTER…]        hermetic tests, then integration tests on the release binaries
-  ci                    format, lints, build, every test, the demo: what must pass before a push
-  demo [--keep]         the three jobs on real input
-  bench NAME [--json F] runtime | image | engine | mesh, side by side with the peers
-                        (runtime: --view v1|v2|vm, --vm adds the machine, --build-youki)
-  soak NAME [--count N] the long counts: the same code as CI, other numbers (attacks: --minutes M ends it sooner, --write)
-  sim --seeds N         the simulator over N seeds (--seed S replays one; --nodes K; --services); --inject CLASS|all: a bug
-                        put in and what the checkers say; --figures [N]: the mesh's figures
+  ci                    format, lints, build, every test, the demo; must pass before a push
+  demo [--keep]         run the demo
+  bench NAME [--json F] runtime | image | engine | mesh, compared with other tools
+                        (runtime: --view v1|v2|vm, --vm adds a virtual machine, --build-youki)
+  soak NAME [--count N] run a CI test with many more iterations (attacks: --minutes M ends it sooner, --write)
+  sim --seeds N         the simulator over N seeds (--seed S replays one; --nodes K; --services); --inject CLASS|all: inject
+                        a bug and show the checkers' reports; --figures [N]: mesh benchmark results
   fuzz [NAME --seconds N --seed S]  config | mount_options | seccomp | layer | unpack | reference | challenge | request |
                         manifest | frame | message | peer | reader | row | certificate | admission | token | body | ask | want |
                         rows: mutates the seeds of each crate's fuzz/corpus
-  vm [--systemd] -- CMD a command in a small virtual machine with pure cgroup v2 (--lsm apparmor|selinux: that confines by it)
+  vm [--systemd] -- CMD a command in a small virtual machine with pure cgroup v2 (--lsm apparmor|selinux: enable that security module)
   measure               sizes of files and functions, documentation, unsafe blocks
   docs                  docs/cli.md from the definitions of the commands
   dist                  a tarball with install.sh, and its SHA-256, into dist/

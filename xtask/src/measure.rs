@@ -1,16 +1,17 @@
-//! Sizes of files and functions, documentation and unsafe blocks, beside the models' figures.
+//! Reports file and function sizes, documentation coverage and unsafe blocks, next to those of
+//! reference projects.
 
 use crate::shell::{self, Result};
 use std::fs;
 
-/// (project, functions median/p90/p99/max, files median/p90/max), as published in the style guide's models.
+/// Reference projects, as (name, function lengths median/p90/p99/max, file lengths median/p90/max).
 const MODELS: &[(&str, &str, &str)] = &[
     ("quinn", "6/30/127/554", "220/897/4124"),
     ("rustls", "6/23/93/372", "300/1143/1802"),
     ("firecracker", "7/30/103/275", "157/642/1425"),
 ];
 
-/// Prints the figures of this tree.
+/// Prints the statistics of this workspace.
 pub(crate) fn run() -> Result<()> {
     let list = shell::output("git", &["-C", &shell::top().to_string_lossy(), "ls-files", "*.rs"])?;
     let (mut files, mut functions, mut unsafes, mut public, mut documented) = (Vec::new(), Vec::new(), 0, 0, 0);
@@ -58,7 +59,8 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-/// Lengths of functions in lines, found by their indentation: rustfmt closes a function at the column where it opened.
+/// Lengths of functions in lines, found by their indentation: rustfmt closes a function at the
+/// column where it opened.
 fn function_lengths(text: &str) -> Vec<usize> {
     let lines: Vec<&str> = text.lines().collect();
     let mut lengths = Vec::new();
@@ -82,7 +84,7 @@ fn function_lengths(text: &str) -> Vec<usize> {
     lengths
 }
 
-/// Counts public items, and those whose line above is a doc comment or an attribute.
+/// Returns the number of public items and how many of them have a doc comment.
 fn documentation(text: &str) -> (usize, usize) {
     let lines: Vec<&str> = text.lines().map(str::trim_start).collect();
     let mut all = 0;

@@ -1,14 +1,14 @@
-//! Running programs from the top of the workspace, each line shown before it runs.
+//! Helpers that print and run commands from the workspace root.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// Why a verb failed, as one line.
+/// The result of a task, with an error message on failure.
 pub(crate) type Result<T> = std::result::Result<T, String>;
 
-/// Returns the top of the workspace.
+/// Returns the workspace root.
 pub(crate) fn top() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask/ lies in the workspace")
 }
@@ -18,12 +18,12 @@ pub(crate) fn target() -> PathBuf {
     std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| top().join("target"), PathBuf::from)
 }
 
-/// Which folder below [`target`] has the binaries, when it is not that of the release.
+/// The subdirectory of [`target`] that holds the binaries, if it is not `release`.
 static BINARIES: OnceLock<&str> = OnceLock::new();
 
-/// Has this process work with the binaries of another folder below [`target`].
+/// Selects the subdirectory of [`target`] that holds the binaries.
 pub(crate) fn use_binaries(folder: &'static str) {
-    // Said once, by the verb that runs.
+    // Each command calls this at most once.
     let _ = BINARIES.set(folder);
 }
 
@@ -81,7 +81,7 @@ pub(crate) fn output(program: &str, args: &[&str]) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Returns a command as one would type it.
+/// Formats a command line for display.
 pub(crate) fn line(command: &Command) -> String {
     std::iter::once(command.get_program())
         .chain(command.get_args())

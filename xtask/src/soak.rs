@@ -1,4 +1,4 @@
-//! The long counts: the same code as the tests, other numbers.
+//! Soak tests, which run the CI tests with much higher iteration counts.
 
 mod attacks;
 mod census;
@@ -36,7 +36,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "attacks" => attacks::run(number, limit, args.iter().any(|arg| arg == "--write")),
         "engine" => engine::run(number, args),
         "many" => case("engine", "many_runs_at_once", "SHOAL_AT_ONCE", number),
-        "flood" => case("engine", "a_flood_of_output", "SHOAL_LOG_MB", number),
+        "flood" => case("engine", "log_flood_is_bounded", "SHOAL_LOG_MB", number),
         "crash" => crash(number),
         "image" => case("registry", "random_pushes_pulls", "SHOAL_IMAGE_OPERATIONS", number),
         "load" => load(number, counts::of("kills")?.soak),
@@ -44,11 +44,12 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "data" => data(number, args),
         "upgrade" => upgrade(number, args),
         "sim" => sim::run(number, args),
-        _ => Err(format!("{name} has no code here")),
+        _ => Err(format!("soak test {name} has no runner")),
     }
 }
 
-/// Generated configurations under ours and its peers, on the v1 hierarchies where the host has them: crun refuses a hybrid host.
+/// Compares the runtimes on generated configurations. Uses only cgroup v1 if available, because
+/// crun rejects hybrid hosts.
 fn configs(number: u32, args: &[String]) -> Result<()> {
     let suite = suite::binary("runtime")?;
     let view = if View::V1.lacking().is_none() { View::V1 } else { View::V2 };
@@ -60,7 +61,7 @@ fn configs(number: u32, args: &[String]) -> Result<()> {
     shell::status(command)
 }
 
-/// The runtime killed at every `stride`-th system call of every operation.
+/// Kills the runtime at every `stride`-th system call of every operation.
 fn crash(stride: u32) -> Result<()> {
     let mut command = Command::new(suite::binary("crash")?);
     command.args(["killed_anywhere", "--nocapture", "--test-threads", "2"]);
@@ -68,7 +69,7 @@ fn crash(stride: u32) -> Result<()> {
     shell::status(command)
 }
 
-/// One case of a suite with another count.
+/// Runs one test of a suite, passing the iteration count in `variable`.
 fn case(suite: &str, name: &str, variable: &str, number: u32) -> Result<()> {
     let mut command = Command::new(suite::binary(suite)?);
     command.args([name, "--nocapture"]).env(variable, number.to_string()).env("SHOAL_BIN_DIR", shell::bin_dir());
@@ -86,7 +87,8 @@ fn data(rounds: u32, args: &[String]) -> Result<()> {
     shell::status(command)
 }
 
-/// Runs a mesh of two versions: this one, and that of `--from COMMIT`, which is built in `target/older`.
+/// Runs a mesh of two versions: this one, and that of `--from COMMIT`, which is built in
+/// `target/older`.
 fn upgrade(rounds: u32, args: &[String]) -> Result<()> {
     let from = crate::bench::value(args, "--from").ok_or("soak upgrade needs --from COMMIT")?;
     let folder = shell::target().join("older");
@@ -116,7 +118,8 @@ fn upgrade(rounds: u32, args: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// The mesh under load until `requests` were asked, then a node killed `kills` times; 0 leaves a part out.
+/// Runs the mesh load test with `requests` requests, then the node failure test with `kills` kills.
+/// A count of 0 skips that test.
 fn load(requests: u32, kills: u32) -> Result<()> {
     for (count, test) in [(requests, "updates_drains"), (kills, "killed_nodes")] {
         if count == 0 {

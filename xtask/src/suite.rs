@@ -1,4 +1,4 @@
-//! The test binaries of `integration/`, built and found.
+//! Builds and locates the test binaries of `integration/`.
 
 use crate::shell::{self, Result};
 use std::path::PathBuf;

@@ -1,6 +1,5 @@
-//! The runtime suite for runc, crun and ours, in every view of cgroups, as one page of documentation.
-//!
-//! In: the suite's lines of JSON, one run a view. Out: `docs/runtime-table.md`. It judges nothing: a failure is printed.
+//! Generates `docs/runtime-table.md` by running the runtime suite against runc, crun and shoal in
+//! every cgroup view. Failing cases are listed in the table and do not fail the task.
 
 use crate::shell::{self, Result};
 use crate::suite;
@@ -12,17 +11,17 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// The runtimes, as the suite names them in its lines.
+/// Runtime names as they appear in the suite's JSON output.
 const SUBJECTS: [&str; 3] = ["runc", "crun", "ours"];
 
-/// What a view gave: case → line.
+/// The JSON results of one cgroup view, by test name.
 type Lines = BTreeMap<String, Value>;
 
 /// The views in the order of the columns.
 const VIEWS: [&str; 4] = ["v1", "hybrid", "v2", "cgroup2"];
 
-/// Runs the suite in every view (`--view NAME`: in one) and writes the page of all that is kept of the views; with a filter
-/// the cases it names are asked anew, and the others stay as they were.
+/// Runs the suite in every view, or only in `--view NAME`, and writes the page from the cached
+/// results. With a filter, only the matching cases are re-run.
 pub(crate) fn run(args: &[String]) -> Result<()> {
     if args.first().map(String::as_str) != Some("runtime") {
         return Err("table takes: runtime".into());
@@ -42,12 +41,12 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Where the lines of a view are kept between runs.
+/// Returns the file that caches a view's results.
 fn kept(view: &str) -> PathBuf {
     shell::target().join("table").join(format!("{view}.jsonl"))
 }
 
-/// What was kept of a view.
+/// Loads a view's cached results.
 fn known(view: &str) -> Lines {
     let text = std::fs::read_to_string(kept(view)).unwrap_or_default();
     let lines = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -62,7 +61,7 @@ fn keep(view: &str, lines: &Lines) -> Result<()> {
         .map_err(|error| format!("write {}: {error}", path.display()))
 }
 
-/// The command that goes into a view; none where this host has no such view.
+/// Returns the wrapper command that enters a view, or `None` if this host cannot provide the view.
 fn command(view: &str) -> Result<Option<Command>> {
     Ok(match view {
         "v1" => View::V1.lacking().is_none().then(|| View::V1.command()),
@@ -77,7 +76,8 @@ fn command(view: &str) -> Result<Option<Command>> {
     })
 }
 
-/// Runs the suite in a view; what it says is kept as it comes, so that a run that is cut short has told what it knows.
+/// Runs the suite in a view. Caches each result as it arrives, so that an interrupted run loses
+/// nothing.
 fn lines(mut command: Command, suite: &Path, filter: Option<&str>, view: &str) -> Result<()> {
     command.arg(suite).arg("--table").args(filter).env("SHOAL_BIN_DIR", shell::bin_dir());
     let mut child = command.stdout(Stdio::piped()).spawn().map_err(|error| format!("start the suite: {error}"))?;
@@ -133,7 +133,7 @@ what needs memory, cpu, pids or cpuset fails there for want of them. `–` is a 
         .iter()
         .enumerate()
         .flat_map(|(at, (view, _))| {
-            // crun starts nothing on a hybrid host: a column of failures would say nothing about a case.
+            // crun does not support hybrid hosts, so omit that column.
             let names = SUBJECTS.into_iter().filter(|name| !(*view == "hybrid" && *name == "crun"));
             names.map(move |name| (at, *view, name))
         })
@@ -180,20 +180,21 @@ what needs memory, cpu, pids or cpuset fails there for want of them. `–` is a 
 /// The differences that `soak configs` found, each with its reason.
 const VALUES: &str = include_str!("table/values.md");
 
-/// The known difference of the peer, else the first words of the failure.
+/// Explains a failure with the runtime's documented difference, if any, or else the start of its
+/// error message.
 fn reason(line: &Value, name: &str, why: &str) -> String {
     let known = line["differs"].as_array().into_iter().flatten().find(|differs| differs["peer"] == name);
     if let Some(known) = known.and_then(|known| known["why"].as_str()) {
-        // These cases hold what runc 1.5.1 does, which no Debian has.
+        // These cases test the behaviour of runc 1.5.1, which Debian does not ship.
         let newer = line["case"].as_str().is_some_and(|case| case.starts_with("familiar::"));
         return if newer { format!("{known} (runc 1.5.1 does this, not run here)") } else { known.to_owned() };
     }
     let said = why.lines().find_map(|line| line.strip_prefix("stderr: ")).or_else(|| why.lines().next());
     let said = said.unwrap_or_default().replace('|', "/");
-    // What a log line says is its message; the rest are a time and a level.
+    // Keep only the message of a log line, without time and level.
     let message = said.split("msg=").nth(1).unwrap_or(&said);
     let mut text: String = message.trim_matches('"').chars().take(160).collect();
-    // Names of one run mean nothing later.
+    // Remove temporary paths, which differ on every run.
     if let Some(at) = text.find("/tmp/") {
         text.truncate(at);
         text.push_str("(a path)");

@@ -1,20 +1,19 @@
-//! Which cgroup hierarchies a command sees: a private mount namespace with the others taken away.
-//!
-//! In: a view and a command. Out: the command's outcome. Nothing of the host's own mounts changes.
+//! Runs a command with only cgroup v1 or only cgroup v2 visible, using a private mount namespace.
+//! The host's mounts are not changed.
 
 use std::process::Command;
 
-/// A view of cgroups.
+/// The cgroup hierarchies visible to a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum View {
-    /// The v1 hierarchies alone: peers that refuse a hybrid host start there.
+    /// Only the v1 hierarchies. Runtimes that reject hybrid hosts work in this view.
     V1,
-    /// The unified hierarchy alone, with the controllers that v1 leaves to it.
+    /// Only the v2 hierarchy, with the controllers that are not bound to v1.
     V2,
 }
 
 impl View {
-    /// The word on the command line and before each figure.
+    /// Returns the view's name, as used in arguments and results.
     pub(crate) fn word(self) -> &'static str {
         match self {
             Self::V1 => "v1",
@@ -22,14 +21,14 @@ impl View {
         }
     }
 
-    /// Why this host cannot give the view, if it cannot.
+    /// Returns the reason why this view is unavailable on this host, if any.
     pub(crate) fn lacking(self) -> Option<&'static str> {
         let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
         let has_v1 = mounts.lines().any(|line| line.split(' ').nth(2) == Some("cgroup"));
         (self == Self::V1 && !has_v1).then_some("this host has no cgroup v1 hierarchy")
     }
 
-    /// A command that goes into the view and continues with the arguments it is given.
+    /// Returns a wrapper command that enters the view and executes its arguments.
     pub(crate) fn command(self) -> Command {
         let script = match self {
             Self::V1 => {

@@ -1,7 +1,7 @@
-//! A command in a small virtual machine on the live file system, read-only, with pure cgroup v2.
+//! Runs a command in a small cgroup v2 VM that mounts the host's file system read-only.
 //!
-//! Two machines: user-mode-linux boots in seconds and has no systemd; with `--systemd` QEMU runs Debian's cloud kernel in
-//! software, and systemd is its first process. The small one confines by AppArmor or SELinux when asked to (`--lsm`).
+//! The default is user-mode-linux, which boots in seconds and can enable AppArmor or SELinux
+//! (`--lsm`). With `--systemd`, QEMU emulates Debian's cloud kernel with systemd as PID 1.
 
 mod archive;
 mod systemd;
@@ -11,7 +11,7 @@ use crate::shell::Result;
 
 const USAGE: &str = "usage: cargo xtask vm [--systemd | --lsm apparmor|selinux] -- COMMAND…";
 
-/// Runs the words after `--` in the machine and fails as they do.
+/// Runs the command after `--` in the VM, and fails if the command fails.
 pub(crate) fn run(args: &[String]) -> Result<()> {
     let (systemd, module, rest) = match args {
         [flag, rest @ ..] if flag == "--systemd" => (true, None, rest),
@@ -27,25 +27,25 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     if systemd { systemd::boot(&folder.0, &line) } else { uml::boot(&folder.0, &line, module) }
 }
 
-/// The folder of one run of the machine, removed when dropped.
+/// The temporary directory of one VM run, removed on drop.
 struct Folder(std::path::PathBuf);
 
 impl Folder {
     fn make() -> Result<Self> {
         let path = std::env::temp_dir().join(format!("shoal-vm-{}", std::process::id()));
-        std::fs::create_dir_all(&path).map_err(|error| format!("make {}: {error}", path.display()))?;
+        std::fs::create_dir_all(&path).map_err(|error| format!("create {}: {error}", path.display()))?;
         Ok(Self(path))
     }
 }
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        // A folder of a few files below the temporary folder; the machine's outcome counts, not this.
+        // A failed cleanup must not affect the result of the run.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
-/// The words as one line of a shell, with the environment that tests need.
+/// Quotes a command for the shell and prepends the environment variables that tests need.
 fn line(command: &[String]) -> String {
     let quoted = |word: &str| format!("'{}'", word.replace('\'', r"'\''"));
     let names = ["SHOAL_BIN_DIR", "SHOAL_ROUNDS", "RUST_BACKTRACE"];
@@ -55,11 +55,11 @@ fn line(command: &[String]) -> String {
     format!("{}{words}", env.collect::<String>())
 }
 
-/// What the machine left in its status file, as the outcome of the run.
+/// Converts the exit code in the VM's status file to a result.
 fn outcome(status: &std::path::Path) -> Result<()> {
     match std::fs::read_to_string(status).map(|text| text.trim().to_owned()) {
         Ok(code) if code == "0" => Ok(()),
-        Ok(code) if !code.is_empty() => Err(format!("the command ended with {code} in the machine")),
-        _ => Err("the machine ended before the command did".into()),
+        Ok(code) if !code.is_empty() => Err(format!("the command exited with {code} in the VM")),
+        _ => Err("the VM exited before the command finished".into()),
     }
 }

@@ -1,7 +1,12 @@
-//! One small process per running container: terminal, log, exit code, restart, health. Everything is in
-//! [`engine::host::monitor`]; started with `resolver FOLDER` it answers names on one network ([`engine::host::network`]); with `--init`
-//! it is the first process inside a container (`run --init`); with `hold-namespaces` it keeps a user namespace, with
-//! `hold-terminal` the terminal of an exec whose client is gone.
+//! The `shoal-monitor` binary: one small process per running container.
+//!
+//! It handles the container's terminal, log, exit code, restarts and health checks; see
+//! [`engine::host::monitor`]. The first argument can select another mode:
+//!
+//! - `resolver FOLDER`: serve DNS for one network ([`engine::host::network`]).
+//! - `--init`: act as the init process inside a container (`run --init`).
+//! - `hold-namespaces`: keep a user namespace alive.
+//! - `hold-terminal`: keep the terminal of an exec open after its client has exited.
 
 use engine::host::process::{MONITOR_OOM_SCORE, protect_from_oom};
 use std::process::ExitCode;

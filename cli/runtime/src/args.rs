@@ -1,4 +1,4 @@
-//! The global flags, and reading a command's own.
+//! Parses the global flags and splits off the command with its arguments.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -10,41 +10,40 @@ use runtime::host::probe::Rootless;
 use crate::failure::{Failure, incorrect};
 use crate::usage::{GLOBAL, Wrong};
 
-/// Commands that send a process into a container.
-pub(crate) const SENDERS: [&str; 5] = ["create", "run", "exec", "restore", "mounts"];
+/// Commands that start a process inside a container.
+pub(crate) const SPAWNING_COMMANDS: [&str; 5] = ["create", "run", "exec", "restore", "mounts"];
 
-/// Protects this program's file from containers before anything else when `words` may be a command
-/// that has to: code that ran before would have to be loaded twice. What fails here fails, and is
-/// told, when the command is known.
+/// Protects the runtime's executable from containers if any argument names one of
+/// [`SPAWNING_COMMANDS`]. Returns `true` if it is now protected.
+///
+/// This runs first because it may re-execute the runtime, which repeats all earlier work. Errors
+/// are ignored here: the dispatcher retries and reports them once the command is known.
 fn protect_early(words: &[OsString]) -> bool {
-    words.iter().any(|word| SENDERS.iter().any(|sender| word == sender)) && runtime::host::seal::ensure(words).is_ok()
+    words.iter().any(|word| SPAWNING_COMMANDS.iter().any(|sender| word == sender))
+        && runtime::host::seal::ensure(words).is_ok()
 }
 
 /// Flags before the command.
 #[derive(Debug, Default)]
 pub(crate) struct Global {
-    /// The whole command line as it was given.
+    /// The complete, unparsed command line.
     pub words: Vec<OsString>,
-    /// `--root`.
     pub root: Option<PathBuf>,
-    /// `--log`.
     pub log: Option<PathBuf>,
-    /// `--log-format json`.
+    /// Set by `--log-format json`.
     pub log_json: bool,
-    /// `--debug`.
     pub debug: bool,
-    /// `--systemd-cgroup`, or `--cgroup-manager`.
+    /// Set by `--systemd-cgroup` or `--cgroup-manager`.
     pub cgroup_manager: Manager,
-    /// `--rootless`.
     pub rootless: Rootless,
     /// `--criu` was given.
     pub criu: bool,
-    /// Whether this program's file is safe from containers already.
+    /// True if the runtime's executable is already protected from containers.
     pub is_protected: bool,
 }
 
 impl Global {
-    /// Reads the command line: the flags, the command and what follows it.
+    /// Parses the command line into the global flags, the command name and its arguments.
     pub(crate) fn read(args: Vec<OsString>) -> Result<(Self, String, Vec<OsString>), Failure> {
         let is_protected = protect_early(&args);
         let mut global = Self { words: args, is_protected, ..Self::default() };
@@ -82,7 +81,7 @@ impl Global {
                         other => return Err(Failure::usage(format!("invalid rootless: {other:?}"))),
                     }
                 }
-                // Written by old callers for CRIU's path.
+                // Older callers pass the path of CRIU here. The value is ignored.
                 Arg::Long("criu") => {
                     let _ = parser.value()?;
                     global.criu = true;

@@ -1,4 +1,4 @@
-//! One file a command (or a family of them); what they share is here.
+//! Command dispatch and shared helpers. Each submodule implements one or a few related commands.
 
 mod batch;
 mod checkpoint;
@@ -20,22 +20,21 @@ use lexopt::ValueExt;
 use oci::ContainerId;
 use runtime::host::state::Root;
 
-use crate::args::{Global, SENDERS};
+use crate::args::{Global, SPAWNING_COMMANDS};
 pub(crate) use crate::failure::Failure;
 use crate::failure::incorrect;
 use crate::log::Log;
 use crate::usage::{GLOBAL, Usage, Wrong};
 
-/// What a command gets.
+/// The global flags and the logger, passed to every command.
 pub(crate) struct Context<'a> {
-    /// The global flags.
     pub global: &'a Global,
-    /// The log.
     pub log: &'a Log,
 }
 
 impl Context<'_> {
-    /// Where containers are recorded: `--root`, else `/run/shoal-runtime`, for users below `XDG_RUNTIME_DIR`.
+    /// Returns the state directory: `--root` if given, otherwise `/run/shoal-runtime` for root and
+    /// a directory under `XDG_RUNTIME_DIR` or `/tmp` for other users.
     pub(crate) fn root(&self) -> Root {
         Root::new(self.global.root.clone().unwrap_or_else(default_root))
     }
@@ -51,12 +50,14 @@ fn default_root() -> PathBuf {
     }
 }
 
-/// Runs `command` with its arguments; the exit code. Each command is a function of its own (`inline(never)`): together
-/// they would have a stack of all their variables at once, page after page.
+/// Runs `command` with its arguments and returns the exit code.
+///
+/// The larger commands are `#[inline(never)]`. Inlining them would merge their locals into one
+/// large stack frame, which costs page faults on every invocation.
 pub(crate) fn dispatch(global: &Global, log: &Log, command: &str, mut rest: Vec<OsString>) -> Result<u8, Failure> {
     let context = Context { global, log };
     if global.criu {
-        log.warn("--criu is ignored: the criu of PATH is used");
+        log.warn("--criu is ignored: criu is looked up in PATH");
     }
     if let Some(usage) = Usage::of(command) {
         rest = match usage.check(rest) {
@@ -72,7 +73,7 @@ pub(crate) fn dispatch(global: &Global, log: &Log, command: &str, mut rest: Vec<
     let mut words = vec![OsString::from(command)];
     words.extend(rest);
     let parser = lexopt::Parser::from_iter(words);
-    if SENDERS.contains(&command) && !global.is_protected {
+    if SPAWNING_COMMANDS.contains(&command) && !global.is_protected {
         runtime::host::seal::ensure(&global.words)?;
     }
     if needs_root(command) && global.root.is_none() {
@@ -110,7 +111,7 @@ pub(crate) fn dispatch(global: &Global, log: &Log, command: &str, mut rest: Vec<
                 print!("{text}");
                 Ok(0)
             }
-            None => Err(Failure::usage("completion is there for bash, zsh and fish")),
+            None => Err(Failure::usage("unsupported shell: expected bash, zsh or fish")),
         },
         "help" | "h" => match topic {
             None => {
@@ -129,17 +130,17 @@ pub(crate) fn dispatch(global: &Global, log: &Log, command: &str, mut rest: Vec<
     }
 }
 
-/// runc's answer, and exit code, to a word that is no command.
+/// Returns runc's error message and exit code for an unknown command.
 fn no_topic(word: &str) -> Failure {
     Failure { code: 3, ..Failure::usage(format!("No help topic for '{word}'")) }
 }
 
-/// Whether `command` looks at containers.
+/// Returns `true` if `command` needs the state directory.
 fn needs_root(command: &str) -> bool {
     Usage::of(command).is_some() && !matches!(command, "spec" | "features")
 }
 
-/// The only positional argument of most commands.
+/// Parses the arguments of a command that takes only a container id.
 pub(crate) fn only_id(mut parser: lexopt::Parser) -> Result<ContainerId, Failure> {
     let mut id = None;
     while let Some(arg) = parser.next()? {
@@ -151,7 +152,7 @@ pub(crate) fn only_id(mut parser: lexopt::Parser) -> Result<ContainerId, Failure
     need_id(id)
 }
 
-/// Checks the container's name.
+/// Validates a required container id.
 pub(crate) fn need_id(id: Option<String>) -> Result<ContainerId, Failure> {
     match id {
         Some(id) => Ok(id.parse()?),

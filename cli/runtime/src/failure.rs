@@ -1,22 +1,22 @@
-//! Failure of a command: its message, its exit code, and details for programs.
+//! The error type of commands: a message, an exit code and machine-readable details.
 
 use runtime::report::Report;
 
 use crate::usage::Usage;
 
-/// The error that ends a command, and the exit code.
+/// A fatal command error with its exit code.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    /// Message for people.
+    /// Human-readable message.
     pub error: String,
-    /// The exit code: 1, as runc's, unless a command says otherwise.
+    /// The exit code. Defaults to 1, as in runc.
     pub code: u8,
-    /// Details for programs, in `--log-format json`.
+    /// Machine-readable details, printed with `--log-format json`.
     pub report: Box<Report>,
 }
 
 impl Failure {
-    /// A wrong command line.
+    /// Creates an error for an invalid command line.
     pub(crate) fn usage(error: impl Into<String>) -> Self {
         Self { error: error.into(), code: 1, report: Box::new(Report::command_line()) }
     }
@@ -40,7 +40,8 @@ impl From<oci::container_id::ContainerIdError> for Failure {
     }
 }
 
-/// runc's answer to a wrong command line: the help on the standard output, the error on the log.
+/// Handles an invalid command line like runc: prints the help to stdout and returns the error to
+/// log.
 pub(crate) fn incorrect(usage: &Usage, error: String) -> Failure {
     print!("Incorrect Usage: {error}\n\n{}", usage.help());
     Failure::usage(error)

@@ -1,4 +1,4 @@
-//! The log: text or JSON lines exactly as runc's callers parse them, to stderr and to `--log`.
+//! Logging to stderr or the `--log` file, in the text and JSON formats that runc's callers parse.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -14,7 +14,7 @@ use runtime::trace::Trace;
 use crate::args::Global;
 use crate::failure::Failure;
 
-/// Where lines go and how they look.
+/// A logger with its destination and format.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Log {
     file: Option<Rc<RefCell<File>>>,
@@ -23,8 +23,9 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// The log that the global flags ask for; one that cannot be opened ends the command, whose caller would wait for
-    /// lines in vain.
+    /// Opens the log selected by the global flags.
+    ///
+    /// Failing to open the file is fatal, because the caller expects to find errors there.
     pub(crate) fn open(global: &Global) -> Result<Self, Failure> {
         let open = |path: &PathBuf| {
             let file = File::options().append(true).create(true).open(path);
@@ -34,7 +35,7 @@ impl Log {
         Ok(Self { file, json: global.log_json, debug: global.debug })
     }
 
-    /// The error that ends the command.
+    /// Logs a fatal error. If the log is a file, also prints the message to stderr.
     pub(crate) fn error(&self, message: &str, report: &Report) {
         self.write("error", message, Some(report));
         if self.file.is_some() {
@@ -42,19 +43,19 @@ impl Log {
         }
     }
 
-    /// Something odd that does not end the command.
+    /// Logs a warning.
     pub(crate) fn warn(&self, message: &str) {
         self.write("warning", message, None);
     }
 
-    /// What happens, for `--debug`.
+    /// Logs a message if `--debug` is set.
     pub(crate) fn debug(&self, message: &str) {
         if self.debug {
             self.write("debug", message, None);
         }
     }
 
-    /// Receiver of the runtime's phases; drops them without `--debug`.
+    /// Returns a tracer that logs the runtime's phases if `--debug` is set.
     pub(crate) fn trace(&self) -> Trace {
         if !self.debug {
             return Trace::default();
@@ -67,7 +68,7 @@ impl Log {
         let time = clock::now_seconds();
         let quoted = serde_json::Value::from(message);
         let line = if self.json {
-            // runc's three members first; what a report adds stands behind them.
+            // Write runc's three fields first, then append the fields of the report.
             let more = report.and_then(|report| serde_json::to_string(report).ok()).unwrap_or_default();
             let more = more.strip_prefix('{').map(|rest| format!(",{rest}")).unwrap_or_else(|| "}".into());
             format!("{{\"level\":\"{level}\",\"msg\":{quoted},\"time\":\"{time}\"{more}\n")

@@ -1,7 +1,7 @@
 //! The OCI runtime as a lean static binary, a drop-in for runc.
 //!
-//! In: runc's command line. Out: runc's output, exit codes and log lines. Parses and composes; everything else is the
-//! `runtime` crate's.
+//! The command line, output, exit codes and log format match runc's. This crate parses arguments
+//! and prints results; the `runtime` crate does the rest.
 
 #![cfg_attr(not(test), no_main)]
 
@@ -18,25 +18,28 @@ use std::io::Write as _;
 #[cfg(not(test))]
 use runtime::host::sys::{memory::OneThread, process::Words};
 
-/// Every block is one of a short life in one thread.
+/// An allocator tuned for a short-lived, single-threaded process.
 #[cfg(not(test))]
 #[global_allocator]
 static MEMORY: OneThread = OneThread::new();
 
-/// Where the C library enters: the language's own start-up reads procfs and sets handlers, twice because of the second
-/// execution, and takes a tenth of all system calls of `run`.
+/// The C entry point, used to bypass Rust's start-up code.
+///
+/// That code reads procfs and installs signal handlers. It would run twice because the runtime
+/// re-executes itself, and account for a tenth of all system calls of `run`.
 #[cfg(not(test))]
-#[expect(unsafe_code, reason = "the name by which the C library finds it; there is no other `main`")]
+#[expect(unsafe_code, reason = "libc needs the unmangled symbol; no other `main` exists")]
 #[unsafe(no_mangle)]
 extern "C" fn main(count: std::ffi::c_int, words: Words) -> std::ffi::c_int {
     runtime::host::sys::process::begin();
     std::panic::set_hook(Box::new(|defect| {
-        // Nothing is unwound, and abort(3) ends the first process of a pid namespace only by a fault of its own.
+        // Exit directly. Panics do not unwind, and pid 1 of a namespace ignores SIGABRT, so
+        // abort(3) would fall back to crashing with a fault.
         eprintln!("shoal-runtime: please report this defect: {defect}");
         runtime::host::sys::clone::exit_now(DEFECT)
     }));
     let code = command(words.read(count));
-    // Nobody is left to be told when the output is gone.
+    // A flush error means stdout is closed, so there is nowhere to report it.
     let _ = std::io::stdout().flush();
     code.into()
 }
@@ -46,7 +49,7 @@ fn main() {
     let _ = (command(std::env::args_os().collect()), std::io::stdout().flush());
 }
 
-/// The exit code of a command, or of a container's first process before its program, that found itself broken.
+/// Exit code after a panic, in the runtime or in a container's init process before `execve`.
 #[cfg(not(test))]
 const DEFECT: i32 = 101;
 

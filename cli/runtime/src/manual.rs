@@ -1,19 +1,18 @@
-//! The manual page and the completions of shells, made of the table of flags so that they cannot lag behind it.
-//!
-//! In: nothing but the table. Out: text. Knows no container.
+//! Generates the manual page and shell completions from the flag table, so they stay in sync with
+//! it.
 
 use std::fmt::Write;
 
 use crate::usage::{COMMANDS, Flag, GLOBAL, Usage};
 
-/// The manual page, for man(1) in section 8.
+/// Returns the manual page (section 8) as roff source.
 pub(crate) fn page() -> String {
     let mut text = format!(
         ".TH SHOAL\\-RUNTIME 8 \"\" \"shoal {}\" \"System Administration\"\n.SH NAME\nshoal\\-runtime \\- {}\n.SH SYNOPSIS\n\
-         .B shoal\\-runtime\n[global options] {}\n.SH DESCRIPTION\nMakes containers of bundles as the runtime specification \
-         of the Open Container Initiative describes them. It takes the command line of runc(8), and podman(1), \
-         dockerd(8), containerd(1) and buildah(1) use it in its place. A bundle is a folder with a\n.I config.json\n\
-         and a root file system; a container is known by its id below\n.BR \\-\\-root .\n.SH GLOBAL OPTIONS\n",
+         .B shoal\\-runtime\n[global options] {}\n.SH DESCRIPTION\nCreates containers from bundles, following the runtime specification \
+         of the Open Container Initiative. It accepts the command line of runc(8), and podman(1), \
+         dockerd(8), containerd(1) and buildah(1) can use it instead of runc. A bundle is a directory with a\n.I config.json\n\
+         and a root file system. Container state is stored by id under\n.BR \\-\\-root .\n.SH GLOBAL OPTIONS\n",
         env!("CARGO_PKG_VERSION"),
         roff(GLOBAL.about),
         roff(GLOBAL.words.0)
@@ -27,10 +26,10 @@ pub(crate) fn page() -> String {
         options(&mut text, usage);
     }
     text.push_str(
-        ".SH EXIT STATUS\n.BR run ,\n.B exec\nand\n.B restore\nin the foreground end with the status of the process, 128 + N when \
-         signal N ended it. Everything else ends with 0, with 1 when it failed, and with 255 when\n.B exec\ndid; what was \
-         wrong is told on the standard error, in words or, with\n.BR \"\\-\\-log\\-format json\" ,\nas an object.\n.SH \
-         FILES\n.TP\n.I /run/shoal\\-runtime\nWhat is known about containers, a folder each; without root below\n\
+        ".SH EXIT STATUS\n.BR run ,\n.B exec\nand\n.B restore\nin the foreground exit with the status of the process, or 128 + N if \
+         signal N killed it. Otherwise the status is 0 on success, 1 on failure, and 255 if\n.B exec\nfailed. Errors \
+         are printed to standard error, as text or, with\n.BR \"\\-\\-log\\-format json\" ,\nas JSON.\n.SH \
+         FILES\n.TP\n.I /run/shoal\\-runtime\nContainer state, one directory per container. For non-root users it is under\n\
          .IR $XDG_RUNTIME_DIR .\n.SH SEE ALSO\n.BR shoal (1),\n.BR runc (8)\n",
     );
     text
@@ -44,13 +43,13 @@ fn options(text: &mut String, usage: &Usage) {
     }
 }
 
-/// Text in which roff sees nothing of its own.
+/// Escapes characters that are special in roff.
 fn roff(text: &str) -> String {
     let text = text.replace('\\', "\\e").replace('-', "\\-");
     if text.starts_with(['.', '\'']) { format!("\\&{text}") } else { text }
 }
 
-/// The completion of the shell of that name.
+/// Returns the completion script for `shell`, or `None` if the shell is unsupported.
 pub(crate) fn completion(shell: &str) -> Option<String> {
     match shell {
         "bash" => Some(bash()),
@@ -60,12 +59,12 @@ pub(crate) fn completion(shell: &str) -> Option<String> {
     }
 }
 
-/// Whether a command's first word is a container.
+/// Returns `true` if the command's first argument is the id of an existing container.
 fn takes_id(usage: &Usage) -> bool {
     usage.words.0.starts_with("<container-id>") && !matches!(usage.name, "create" | "run" | "restore")
 }
 
-/// The spellings of a flag.
+/// Returns the short and long forms of a flag.
 fn spellings((long, short, ..): &Flag) -> Vec<String> {
     let short = (!short.is_empty()).then(|| format!("-{short}"));
     short.into_iter().chain([format!("--{long}")]).collect()
@@ -110,7 +109,7 @@ fn bash() -> String {
     text
 }
 
-/// The words that may follow a command and are no flags.
+/// Returns the fixed positional arguments to offer as completions for a command.
 fn words(usage: &Usage) -> &'static str {
     match usage.name {
         "mounts" => " add remove",
@@ -185,7 +184,7 @@ fn fish_flags(text: &mut String, usage: &Usage, condition: &str) {
     }
 }
 
-/// Text within single quotes, of which `quote` is how the shell writes one.
+/// Escapes `text` for use inside single quotes. `quote` is the shell's escape sequence for `'`.
 fn quoted(text: &str, quote: &str) -> String {
     text.replace('\'', quote)
 }
@@ -195,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_command_and_flag_is_in_all_of_them() {
+    fn manual_and_completions_list_every_command_and_flag() {
         let texts = [page().replace("\\-", "-"), bash(), zsh(), fish().replace(" -l ", " --")];
         for text in &texts {
             for usage in COMMANDS.iter().chain([&GLOBAL]) {
@@ -209,9 +208,11 @@ mod tests {
     }
 
     #[test]
-    fn what_a_program_would_read_as_its_own_is_marked() {
+    fn special_characters_are_escaped() {
         assert_eq!(roff(".a-b\\"), "\\&.a\\-b\\e");
-        assert!(zsh().contains("'--bundle[the bundle'\\''s folder (default\\: the current folder)]:value:_files'"));
-        assert!(fish().contains("-d 'the bundle\\'s folder"));
+        assert!(
+            zsh().contains("'--bundle[the bundle'\\''s directory (default\\: the current directory)]:value:_files'")
+        );
+        assert!(fish().contains("-d 'the bundle\\'s directory"));
     }
 }

@@ -1,158 +1,152 @@
-//! Every command's flags in one table: what help prints, what a command line is checked by.
+//! The table of all commands and flags, used to print help and to validate command lines.
 //!
-//! In: the words after a command. Out: the same words in one spelling (`-bundle x`, `--bundle=x` and `-b x` become `--bundle x`,
-//! `--detach=false` disappears), or runc's refusal with the command's help. Takes no decision about a container.
+//! Validation normalizes the arguments: `-bundle x`, `--bundle x` and `-b x` become `--bundle=x`,
+//! and `--detach=false` is dropped. Invalid arguments produce runc's error messages.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
-/// How many words a command takes beside its flags.
+/// The number of positional arguments that a command accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Words {
-    /// This many.
     Exactly(usize),
-    /// From this many to that many.
+    /// An inclusive range.
     Between(usize, usize),
-    /// This many; the first ends the flags, because what follows belongs to another program.
+    /// A minimum. Flag parsing stops at the first positional argument, because the rest is passed
+    /// on.
     AtLeast(usize),
 }
 
-/// One flag: long name, short letter, whether a value follows, what it is for.
+/// A flag as (long name, short name, takes a value, help text).
 pub(crate) type Flag = (&'static str, &'static str, bool, &'static str);
 
-/// One command.
+/// The syntax and help text of one command.
 #[derive(Debug)]
 pub(crate) struct Usage {
-    /// Its name.
     pub name: &'static str,
-    /// One line.
+    /// One-line description shown in the help.
     pub about: &'static str,
-    /// What follows its flags, in words and as a number.
+    /// The synopsis and the allowed number of positional arguments.
     pub words: (&'static str, Words),
     flags: &'static [&'static [Flag]],
 }
 
-/// Why the words are not those of the command.
+/// The reason why argument parsing stopped.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Wrong {
-    /// `-h` or `--help`: no error.
+    /// The user passed `-h` or `--help`. This is not an error.
     Help,
-    /// What to say, and whether it is about a flag.
+    /// The arguments are invalid. Holds the error message.
     Said(String),
 }
 
 const ID: (&str, Words) = ("<container-id>", Words::Exactly(1));
 
-const BUNDLE: &[Flag] = &[("bundle", "b", true, "the bundle's folder (default: the current folder)")];
+const BUNDLE: &[Flag] = &[("bundle", "b", true, "the bundle's directory (default: the current directory)")];
 const CONSOLE: &[Flag] = &[
-    ("console-socket", "", true, "a unix socket that gets the terminal's master end"),
-    ("pidfd-socket", "", true, "a unix socket that gets a descriptor of the first process"),
-    ("pid-file", "", true, "a file for the number of the first process"),
+    ("console-socket", "", true, "unix socket that receives the master end of the pseudoterminal"),
+    ("pidfd-socket", "", true, "unix socket that receives a pidfd for the process"),
+    ("pid-file", "", true, "file to write the process id to"),
 ];
 const MAKE: &[Flag] = &[
     ("no-pivot", "", false, "do not use pivot_root (for a root file system on a ramdisk)"),
     ("no-new-keyring", "", false, "keep the caller's session keyring"),
-    ("preserve-fds", "", true, "hand over this many descriptors beyond the standard three and LISTEN_FDS"),
-    ("plan", "", false, "print what would be done, as JSON, and do nothing"),
+    ("preserve-fds", "", true, "number of extra file descriptors to pass, after stdio and LISTEN_FDS"),
+    ("plan", "", false, "print the setup steps as JSON without creating the container"),
 ];
 const RUN: &[Flag] = &[
-    ("detach", "d", false, "do not stay until the process ends"),
-    ("keep", "", false, "do not delete the container when it has ended"),
-    ("no-subreaper", "", false, "do not adopt the container's orphans"),
-    ("batch", "", false, "take words ID=BUNDLE, or - for lines of them on the standard input, and start them all"),
+    ("detach", "d", false, "do not wait for the process to exit"),
+    ("keep", "", false, "do not delete the container after it exits"),
+    ("no-subreaper", "", false, "do not act as subreaper for the container's orphaned processes"),
+    ("batch", "", false, "start one container per ID=BUNDLE argument (- reads them from stdin)"),
 ];
 const EXEC: &[Flag] = &[
-    ("cwd", "", true, "the folder to start in"),
-    ("env", "e", true, "a variable NAME=VALUE (may be given more than once)"),
-    ("tty", "t", false, "give the process a terminal"),
-    ("user", "u", true, "UID[:GID]"),
-    ("additional-gids", "g", true, "one more group (may be given more than once)"),
-    ("process", "p", true, "a file with the process as in config.json"),
-    ("detach", "d", false, "do not stay until the process ends"),
+    ("cwd", "", true, "working directory inside the container"),
+    ("env", "e", true, "set an environment variable, as NAME=VALUE (repeatable)"),
+    ("tty", "t", false, "allocate a pseudoterminal"),
+    ("user", "u", true, "user to run as, given as UID[:GID]"),
+    ("additional-gids", "g", true, "add a supplementary group id (repeatable)"),
+    ("process", "p", true, "JSON file that describes the process, in the format of config.json"),
+    ("detach", "d", false, "do not wait for the process to exit"),
     ("process-label", "", true, "the SELinux label of the process"),
     ("apparmor", "", true, "the AppArmor profile of the process"),
-    ("no-new-privs", "", false, "no privileges by execve"),
-    ("cap", "c", true, "one more capability (may be given more than once)"),
-    ("preserve-fds", "", true, "hand over this many descriptors beyond the standard three and LISTEN_FDS"),
-    ("cgroup", "", true, "a cgroup below the container's, [CONTROLLERS:]PATH"),
-    ("ignore-paused", "", false, "allow it in a paused container, where it waits"),
+    ("no-new-privs", "", false, "prevent the process from gaining privileges through execve"),
+    ("cap", "c", true, "add a capability (repeatable)"),
+    ("preserve-fds", "", true, "number of extra file descriptors to pass, after stdio"),
+    ("cgroup", "", true, "run in a sub-cgroup of the container, given as [CONTROLLERS:]PATH"),
+    ("ignore-paused", "", false, "allow exec in a paused container; the process runs after resume"),
 ];
 const CHECKPOINT: &[Flag] = &[
-    ("image-path", "", true, "the folder of the image files (default: checkpoint)"),
-    ("work-path", "", true, "the folder of CRIU's log"),
-    ("parent-path", "", true, "the earlier images of a chain, relative to --image-path"),
-    ("tcp-established", "", false, "keep open TCP connections"),
-    ("tcp-skip-in-flight", "", false, "leave out TCP connections that are being made"),
-    ("ext-unix-sk", "", false, "allow unix sockets to the outside"),
-    ("shell-job", "", false, "allow a terminal of the outside"),
-    ("lazy-pages", "", false, "bring memory when it is used"),
-    ("file-locks", "", false, "keep file locks"),
-    ("manage-cgroups-mode", "", true, "soft, full, strict or ignore (default: soft)"),
-    ("empty-ns", "", true, "make this namespace, but leave it empty: network"),
-    ("auto-dedup", "", false, "give back the pages of parent images that are not needed"),
-    ("link-remap", "", false, "keep open files that were removed by a link"),
+    ("image-path", "", true, "directory for the checkpoint image files (default: checkpoint)"),
+    ("work-path", "", true, "directory for CRIU's log files"),
+    ("parent-path", "", true, "directory of the previous pre-dump, relative to --image-path"),
+    ("tcp-established", "", false, "checkpoint and restore established TCP connections"),
+    ("tcp-skip-in-flight", "", false, "skip TCP connections that are not yet established"),
+    ("ext-unix-sk", "", false, "allow unix sockets connected to peers outside the container"),
+    ("shell-job", "", false, "allow shell jobs, whose terminal is outside the container"),
+    ("lazy-pages", "", false, "restore memory pages on demand"),
+    ("file-locks", "", false, "checkpoint and restore file locks"),
+    ("manage-cgroups-mode", "", true, "CRIU's cgroup mode: soft, full, strict or ignore (default: soft)"),
+    ("empty-ns", "", true, "create this namespace without restoring its state (only: network)"),
+    ("auto-dedup", "", false, "deduplicate memory pages in the checkpoint images"),
+    ("link-remap", "", false, "let CRIU create hard links to open files that were unlinked"),
 ];
 const DUMP: &[Flag] = &[
-    ("leave-running", "", false, "do not stop the container afterwards"),
+    ("leave-running", "", false, "keep the container running after the checkpoint"),
     ("page-server", "", true, "ADDRESS:PORT of CRIU's page server"),
-    ("pre-dump", "", false, "write the memory alone and go on"),
-    ("status-fd", "", true, "a descriptor that is told when lazy pages are ready"),
+    ("pre-dump", "", false, "dump only the memory and keep the container running"),
+    ("status-fd", "", true, "file descriptor to notify when lazy pages are ready"),
 ];
 const RESTORE: &[Flag] = &[
-    ("detach", "d", false, "do not stay until the process ends"),
-    ("no-subreaper", "", false, "do not adopt the container's orphans"),
+    ("detach", "d", false, "do not wait for the process to exit"),
+    ("no-subreaper", "", false, "do not act as subreaper for the container's orphaned processes"),
     ("no-pivot", "", false, "do not use pivot_root (for a root file system on a ramdisk)"),
     ("lsm-profile", "", true, "TYPE:NAME of the security profile"),
     ("lsm-mount-context", "", true, "the SELinux context of mounts"),
 ];
 const RESTORE_CONSOLE: &[Flag] = &[CONSOLE[0], CONSOLE[2]];
 const UPDATE: &[Flag] = &[
-    (
-        "resources",
-        "r",
-        true,
-        "a file with limits as in config.json, or - for the standard input; the other flags are then ignored",
-    ),
-    ("blkio-weight", "", true, "share of block I/O, 10 to 1000"),
-    ("cpu-period", "", true, "length of a period of the CPU quota, in µs"),
-    ("cpu-quota", "", true, "CPU time in a period, in µs"),
-    ("cpu-burst", "", true, "CPU time that may be saved up, in µs"),
-    ("cpu-share", "", true, "share of the CPU"),
-    ("cpu-rt-period", "", true, "length of a period of real-time processes, in µs"),
-    ("cpu-rt-runtime", "", true, "CPU time of real-time processes in a period, in µs"),
+    ("resources", "r", true, "JSON file with limits as in config.json (- for stdin); other flags are ignored"),
+    ("blkio-weight", "", true, "relative block I/O weight, 10 to 1000"),
+    ("cpu-period", "", true, "length of the CPU quota period, in µs"),
+    ("cpu-quota", "", true, "CPU time allowed per period, in µs"),
+    ("cpu-burst", "", true, "unused CPU quota that may accumulate for bursts, in µs"),
+    ("cpu-share", "", true, "CPU shares (relative weight)"),
+    ("cpu-rt-period", "", true, "length of the real-time scheduling period, in µs"),
+    ("cpu-rt-runtime", "", true, "real-time CPU time allowed per period, in µs"),
     ("cpuset-cpus", "", true, "CPUs to use"),
     ("cpuset-mems", "", true, "memory nodes to use"),
-    ("memory", "", true, "memory, in bytes"),
-    ("memory-reservation", "", true, "soft limit of memory, in bytes"),
-    ("memory-swap", "", true, "memory and swap together, in bytes; -1 for no limit"),
-    ("kernel-memory", "", true, "ignored: kernels no longer offer it"),
-    ("kernel-memory-tcp", "", true, "ignored: kernels no longer offer it"),
-    ("cpu-idle", "", true, "1: run only when nobody else wants to"),
-    ("pids-limit", "", true, "number of processes"),
+    ("memory", "", true, "memory limit, in bytes"),
+    ("memory-reservation", "", true, "soft memory limit, in bytes"),
+    ("memory-swap", "", true, "limit on memory plus swap, in bytes; -1 for no limit"),
+    ("kernel-memory", "", true, "ignored: the kernel memory limit is obsolete"),
+    ("kernel-memory-tcp", "", true, "ignored: the kernel TCP memory limit is obsolete"),
+    ("cpu-idle", "", true, "set to 1 to run the container only when the CPU is otherwise idle"),
+    ("pids-limit", "", true, "maximum number of processes"),
     ("l3-cache-schema", "", true, "Intel RDT schema of the L3 cache"),
     ("mem-bw-schema", "", true, "Intel RDT schema of memory bandwidth"),
 ];
-const FORMAT: &[Flag] = &[("format", "f", true, "table or json (default: table)")];
+const FORMAT: &[Flag] = &[("format", "f", true, "output format: table or json (default: table)")];
 
-/// What stands before the command.
+/// The global flags, which precede the command.
 pub(crate) const GLOBAL: Usage = Usage {
     name: "",
     about: "Open Container Initiative runtime",
     words: ("command [command options] [arguments...]", Words::AtLeast(0)),
     flags: &[&[
-        ("root", "", true, "where containers are recorded (default: /run/shoal-runtime)"),
-        ("log", "", true, "the log file (default: the standard error)"),
-        ("log-format", "", true, "text or json (default: text)"),
-        ("debug", "", false, "log what happens"),
-        ("systemd-cgroup", "", false, "let systemd make cgroups"),
-        ("cgroup-manager", "", true, "cgroupfs, systemd or disabled"),
-        ("rootless", "", true, "true, false or auto (default: auto)"),
-        ("criu", "", true, "ignored: the criu of PATH is used"),
+        ("root", "", true, "directory for container state (default: /run/shoal-runtime)"),
+        ("log", "", true, "file to write the log to (default: stderr)"),
+        ("log-format", "", true, "log format: text or json (default: text)"),
+        ("debug", "", false, "enable debug logging"),
+        ("systemd-cgroup", "", false, "manage cgroups through systemd"),
+        ("cgroup-manager", "", true, "cgroup manager: cgroupfs, systemd or disabled"),
+        ("rootless", "", true, "rootless mode: true, false or auto (default: auto)"),
+        ("criu", "", true, "ignored: criu is looked up in PATH"),
         ("version", "v", false, "print the version"),
     ]],
 };
 
-/// Every command, in the order of help.
+/// All commands, in the order that the help lists them.
 pub(crate) const COMMANDS: &[Usage] = &[
     Usage { name: "create", about: "create a container from a bundle", words: ID, flags: &[BUNDLE, CONSOLE, MAKE] },
     Usage { name: "run", about: "create and start a container", words: ID, flags: &[BUNDLE, CONSOLE, MAKE, RUN] },
@@ -163,8 +157,8 @@ pub(crate) const COMMANDS: &[Usage] = &[
         words: ("<container-id> <command> [arguments...]", Words::AtLeast(1)),
         flags: &[CONSOLE, EXEC],
     },
-    Usage { name: "pause", about: "stop all processes of a container", words: ID, flags: &[] },
-    Usage { name: "resume", about: "let them go on", words: ID, flags: &[] },
+    Usage { name: "pause", about: "suspend all processes of a container", words: ID, flags: &[] },
+    Usage { name: "resume", about: "resume all processes of a paused container", words: ID, flags: &[] },
     Usage {
         name: "ps",
         about: "list the processes of a container",
@@ -173,13 +167,13 @@ pub(crate) const COMMANDS: &[Usage] = &[
     },
     Usage {
         name: "checkpoint",
-        about: "write a running container to files (CRIU)",
+        about: "save the state of a running container to disk with CRIU",
         words: ID,
         flags: &[CHECKPOINT, DUMP],
     },
     Usage {
         name: "restore",
-        about: "make a container from such files",
+        about: "restore a container from a checkpoint",
         words: ID,
         flags: &[BUNDLE, RESTORE_CONSOLE, CHECKPOINT, RESTORE],
     },
@@ -189,63 +183,68 @@ pub(crate) const COMMANDS: &[Usage] = &[
         words: ("add|remove <container-id> FILE|-|DESTINATION...", Words::Between(3, usize::MAX)),
         flags: &[],
     },
-    Usage { name: "update", about: "change the limits of a container", words: ID, flags: &[UPDATE] },
+    Usage { name: "update", about: "change the resource limits of a container", words: ID, flags: &[UPDATE] },
     Usage {
         name: "events",
-        about: "output what a container uses, and when it lacks memory",
+        about: "stream a container's resource usage and out-of-memory events",
         words: ID,
         flags: &[&[
-            ("interval", "", true, "time between two outputs (default: 5s)"),
-            ("stats", "", false, "output what it uses once, and end"),
+            ("interval", "", true, "time between resource usage samples (default: 5s)"),
+            ("stats", "", false, "print one resource usage sample and exit"),
         ]],
     },
     Usage {
         name: "spec",
         about: "write a new config.json",
         words: ("", Words::Exactly(0)),
-        flags: &[BUNDLE, &[("rootless", "", false, "one for a user without privileges")]],
+        flags: &[BUNDLE, &[("rootless", "", false, "generate a configuration for a rootless container")]],
     },
-    Usage { name: "features", about: "output what this runtime can do", words: ("", Words::Exactly(0)), flags: &[] },
+    Usage {
+        name: "features",
+        about: "print the supported features as JSON",
+        words: ("", Words::Exactly(0)),
+        flags: &[],
+    },
     Usage { name: "state", about: "output the state of a container", words: ID, flags: &[] },
     Usage {
         name: "list",
-        about: "list the containers of this root",
+        about: "list the containers in the state directory (--root)",
         words: ("", Words::Exactly(0)),
-        flags: &[FORMAT, &[("quiet", "q", false, "names alone")]],
+        flags: &[FORMAT, &[("quiet", "q", false, "print only container ids")]],
     },
     Usage {
         name: "kill",
-        about: "send a signal to a container's first process",
+        about: "send a signal to a container's init process",
         words: ("<container-id> [signal]", Words::Between(1, 2)),
-        flags: &[&[("all", "a", false, "send it to every process of the container")]],
+        flags: &[&[("all", "a", false, "send the signal to every process of the container")]],
     },
     Usage {
         name: "delete",
-        about: "delete what a container holds",
+        about: "delete a container and release its resources",
         words: ID,
-        flags: &[&[("force", "f", false, "kill what runs; no error when there is no such container")]],
+        flags: &[&[("force", "f", false, "kill the container if it is running; succeed if it does not exist")]],
     },
     Usage { name: "man", about: "output the manual page", words: ("", Words::Exactly(0)), flags: &[] },
     Usage {
         name: "completion",
-        about: "output the completion of a shell",
+        about: "print a shell completion script",
         words: ("bash|zsh|fish", Words::Exactly(1)),
         flags: &[],
     },
 ];
 
 impl Usage {
-    /// The command of that name.
+    /// Looks up a command by name.
     pub(crate) fn of(name: &str) -> Option<&'static Self> {
         COMMANDS.iter().find(|usage| usage.name == name)
     }
 
-    /// Its flags.
+    /// Returns the command's flags.
     pub(crate) fn flags(&self) -> impl Iterator<Item = &Flag> {
         self.flags.iter().copied().flatten()
     }
 
-    /// The help of this command.
+    /// Returns the command's help text.
     pub(crate) fn help(&self) -> String {
         let (name, about, words) = (self.name, self.about, self.words.0);
         let mut text = String::from("NAME:\n   shoal-runtime ");
@@ -272,7 +271,7 @@ impl Usage {
         text
     }
 
-    /// Brings the words after the command into one spelling.
+    /// Validates the command's arguments and rewrites each flag to its long form.
     pub(crate) fn check(&self, given: Vec<OsString>) -> Result<Vec<OsString>, Wrong> {
         let (mut plain, mut words) = (Vec::new(), 0);
         let mut given = given.into_iter();
@@ -334,7 +333,7 @@ impl Usage {
             }
             (true, Some(value)) => plain.push(joined(&long_word, value)),
             (false, None | Some(b"true" | b"1" | b"t" | b"T" | b"TRUE" | b"True")) => plain.push(long_word),
-            // The one flag for which "not given" and "no" differ: config.json may say yes.
+            // Drop false flags, except `--no-new-privs=false`, which overrides config.json.
             (false, Some(b"false" | b"0" | b"f" | b"F" | b"FALSE" | b"False")) => {
                 if *long == "no-new-privs" {
                     plain.push(joined(&long_word, b"false"));
@@ -349,7 +348,7 @@ impl Usage {
     }
 }
 
-/// `--flag=value` as one word: a value may begin with a dash.
+/// Joins a flag and its value as `--flag=value`, so that the value may start with a dash.
 fn joined(flag: &OsStr, value: &[u8]) -> OsString {
     OsString::from_vec([flag.as_bytes(), b"=", value].concat())
 }
@@ -369,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn every_spelling_becomes_one() {
+    fn flag_spellings_are_normalized() {
         for words in ["-b dir -d x", "--b dir -detach x", "--bundle=dir --detach=true x", "-bundle dir --detach=1 x"] {
             assert_eq!(check("run", words), Ok("--bundle=dir --detach x".into()), "{words}");
         }
@@ -382,13 +381,13 @@ mod tests {
     }
 
     #[test]
-    fn flags_of_the_executed_program_are_its_own() {
+    fn flags_after_the_container_id_are_passed_through() {
         assert_eq!(check("exec", "-t x ls -l --help"), Ok("--tty x ls -l --help".into()));
         assert_eq!(check("ps", "x -o pid"), Ok("x -o pid".into()));
     }
 
     #[test]
-    fn wrong_words_are_refused_as_runc_does() {
+    fn invalid_arguments_produce_runcs_errors() {
         assert_eq!(check("run", ""), said("shoal-runtime: \"run\" requires exactly 1 argument(s)"));
         assert_eq!(check("exec", ""), said("shoal-runtime: \"exec\" requires a minimum of 1 argument(s)"));
         assert_eq!(check("kill", "x 9 9"), said("shoal-runtime: \"kill\" requires a maximum of 2 argument(s)"));

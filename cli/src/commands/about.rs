@@ -1,5 +1,6 @@
-//! Verbs about the command line itself: `help`, `completion`, `man`. Everything they print is made from the definitions that
-//! parse the arguments, so it cannot tell another story.
+//! The `help`, `completion` and `man` commands.
+//!
+//! Their output is generated from the clap definitions, so it always matches the parser.
 
 mod names;
 
@@ -13,25 +14,25 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Show every command on one screen, or one command in whole
+/// List all commands, or show help for one command
 #[derive(Debug, Args)]
 pub(crate) struct HelpArgs {
-    /// The command
+    /// Command to show help for, such as `service create`
     words: Vec<String>,
 }
 
-/// Print the completion script of a shell
+/// Generate a shell completion script
 #[derive(Debug, Args)]
 pub(crate) struct CompletionArgs {
-    /// Which shell
+    /// Shell to generate the script for
     shell: Shell,
 }
 
-/// Say what the last word may become; for the scripts of `completion`
+/// List completions for the last argument (used by the shell completion scripts)
 #[derive(Debug, Args)]
 #[command(disable_help_flag = true)]
 pub(crate) struct CompleteArgs {
-    /// The words of the line without the first
+    /// Command line to complete, without the program name
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     words: Vec<String>,
 }
@@ -39,21 +40,21 @@ pub(crate) struct CompleteArgs {
 /// Print the manual page of shoal, or write one page for each command
 #[derive(Debug, Args)]
 pub(crate) struct ManArgs {
-    /// The folder to write the pages into
+    /// Write one manual page per command to this directory
     #[arg(short, long, value_name = "DIR")]
     output: Option<PathBuf>,
-    /// Print the whole reference as Markdown instead
+    /// Print the full command reference as Markdown
     #[arg(long, hide = true)]
     markdown: bool,
 }
 
-/// The widest line of the first screen.
+/// Maximum line width of the top-level help.
 const WIDTH: usize = 80;
-/// The width of the reference's text blocks.
+/// Line width of the help texts in the Markdown reference.
 const REFERENCE_WIDTH: usize = 110;
 
 pub(crate) fn completion(_global: &Global, args: &CompletionArgs) -> Result<ExitCode, Error> {
-    // Into memory first: a reader that leaves early is no panic.
+    // Generate into a buffer, because clap_complete panics when it writes to a closed pipe.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut definition(), "shoal", &mut script);
     print(names::script(args.shell, &String::from_utf8_lossy(&script)).as_bytes())
@@ -87,7 +88,7 @@ fn print(bytes: &[u8]) -> Result<ExitCode, Error> {
     }
 }
 
-/// `help VERB…` is `VERB… --help`: one text, and the same answer to a verb that is none.
+/// Runs `help COMMAND` as `COMMAND --help`, so both print the same text and the same errors.
 pub(crate) fn help(_global: &Global, args: &HelpArgs) -> Result<ExitCode, Error> {
     let words: Vec<OsString> = args.words.iter().map(OsString::from).chain(["--help".into()]).collect();
     let line = std::iter::once(OsString::from("shoal")).chain(words.iter().cloned());
@@ -97,7 +98,7 @@ pub(crate) fn help(_global: &Global, args: &HelpArgs) -> Result<ExitCode, Error>
     Ok(code)
 }
 
-/// Returns the first screen of help.
+/// Returns the top-level help text.
 pub(crate) fn overview() -> String {
     let mut out = format!("{ABOUT}\n\nUsage: shoal [--root DIR] COMMAND …\n");
     for group in GROUPS {
@@ -116,25 +117,25 @@ pub(crate) fn overview() -> String {
     out.push_str(
         "
 First steps
-  shoal run -it --rm IMAGE sh            a shell in a new container
+  shoal run -it --rm IMAGE sh            open a shell in a new container
   shoal run -d --name web -p 8080:80 IMAGE
-  shoal logs -f web                      what it says
-  shoal mesh up --detach                 this host becomes a node
-  shoal stack deploy -c compose.yaml     services on every node
-  shoal image mirror SRC DST             a repository kept in step
+  shoal logs -f web                      follow a container's logs
+  shoal mesh up --detach                 start a mesh node on this host
+  shoal stack deploy -c compose.yaml     deploy services to the mesh
+  shoal image mirror SRC DST             keep two repositories in sync
 
 Options
-  --root DIR       keep everything below one folder [env: SHOAL_ROOT]
+  --root DIR       store all state in this directory [env: SHOAL_ROOT]
   --log-level L    log to stderr: warn, info, debug, node=debug [env: SHOAL_LOG]
-  --log-format F   text or json
-  -h, --help       this page; `shoal help COMMAND`: one command in whole
-  -V, --version    the version
+  --log-format F   log format: text or json
+  -h, --help       print help; for one command, run `shoal help COMMAND`
+  -V, --version    print the version
 ",
     );
     out
 }
 
-/// Returns the reference: every command with its help, in the order of the first screen.
+/// Returns the Markdown reference of all commands, in the order of the top-level help.
 fn reference(command: clap::Command) -> String {
     let mut command = command.term_width(REFERENCE_WIDTH);
     command.build();
@@ -151,7 +152,7 @@ fn reference(command: clap::Command) -> String {
     out
 }
 
-/// Writes one command and those below it.
+/// Appends the help of a command and its subcommands to `out`.
 fn section(command: &mut clap::Command, path: &str, out: &mut String) {
     let help = command.clone().term_width(REFERENCE_WIDTH).render_help().to_string();
     let lines: Vec<&str> = help.trim_end().lines().map(str::trim_end).collect();
@@ -173,24 +174,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_screen_fits_a_terminal() {
+    fn top_level_help_fits_a_terminal() {
         let screen = overview();
         assert!(screen.lines().count() <= 40, "{screen}");
         assert!(screen.lines().all(|line| line.chars().count() <= WIDTH), "{screen}");
     }
 
     #[test]
-    fn the_definitions_hold_together() {
+    fn clap_definitions_are_consistent() {
         definition().debug_assert();
     }
 
     #[test]
-    fn the_reference_in_docs_is_that_of_the_code() {
+    fn cli_reference_is_up_to_date() {
         let page = include_str!("../../../docs/cli.md");
-        let (_, written) = page.split_once(GENERATED).expect("the page says where the generated part begins");
+        let (_, written) = page.split_once(GENERATED).expect("docs/cli.md should contain the marker");
         assert!(written.trim() == reference(definition()).trim(), "docs/cli.md is stale: run `cargo xtask docs`");
     }
 
-    /// The line of docs/cli.md above the generated part; `cargo xtask docs` knows it too.
+    /// Marks the start of the generated part of docs/cli.md. `cargo xtask docs` uses the same
+    /// marker.
     const GENERATED: &str = "<!-- below: made by `cargo xtask docs` -->";
 }

@@ -1,4 +1,4 @@
-//! Commands about the containers of one host, with docker's spelling.
+//! Docker-compatible commands for the containers of one host.
 
 pub(super) mod attach;
 mod compose;
@@ -29,13 +29,14 @@ use crate::error::Error;
 use engine::{Engine, EngineError, Roots};
 use std::process::ExitCode;
 
-/// Opens the engine of these roots.
+/// Opens the engine in the directories selected by `--root`.
 pub(crate) fn open(global: &Global) -> Result<Engine, Error> {
     let roots = Roots::from_option(global.root.as_deref())?;
     Engine::open(&roots).map_err(explain)
 }
 
-/// Goes into the namespaces in which a user without root's rights is root. Before any thread is started.
+/// Enters the rootless namespaces if the user is not root. Must be called before any thread is
+/// started.
 pub(crate) fn enter_rootless(global: &Global) -> Result<(), Error> {
     if engine::host::roots::rootless().is_none() {
         return Ok(());
@@ -43,13 +44,13 @@ pub(crate) fn enter_rootless(global: &Global) -> Result<(), Error> {
     let roots = Roots::from_option(global.root.as_deref())?;
     let monitor = Engine::open(&roots).and_then(|engine| engine.monitor()).map_err(explain)?;
     let warnings = engine::host::rootless::enter(&roots, &monitor).map_err(|error| {
-        explain(error).hint("a kernel may refuse user namespaces to users: see kernel.unprivileged_userns_clone")
+        explain(error).hint("unprivileged user namespaces may be disabled: see kernel.unprivileged_userns_clone")
     })?;
     warn(&warnings);
     Ok(())
 }
 
-/// Turns an engine's failure into a message with the next command to try.
+/// Converts an engine error to a CLI error, adding a hint where one applies.
 pub(crate) fn explain(error: EngineError) -> Error {
     let hint = match &error {
         EngineError::NoSuchContainer { similar: Some(name), .. } => Some(format!("did you mean {name:?}?")),
@@ -61,7 +62,7 @@ pub(crate) fn explain(error: EngineError) -> Error {
             Some("start the program that listens on this socket first".to_owned())
         }
         EngineError::NoSource { path } => {
-            Some(format!("make it with `mkdir -p {path}`, or bind it with `-v {path}:…`, which makes it"))
+            Some(format!("create it with `mkdir -p {path}`, or bind it with `-v {path}:…`, which creates it"))
         }
         EngineError::Image { missing: true, .. } => {
             Some("`shoal images` lists images; `shoal pull` fetches one".to_owned())
@@ -75,20 +76,21 @@ pub(crate) fn explain(error: EngineError) -> Error {
     }
 }
 
-/// Does one thing for each name; goes on after a failure. Prints each name, or what `act` returns.
+/// Calls `act` for each name and prints its result. Continues after errors, and returns exit code 1
+/// if there were any.
 pub(crate) fn each(
     names: &[String],
     mut act: impl FnMut(&str) -> Result<Option<String>, EngineError>,
 ) -> Result<ExitCode, Error> {
     let mut failed = false;
     for name in names {
-        failed |= !told(act(name));
+        failed |= !print_result(act(name));
     }
     Ok(ExitCode::from(u8::from(failed)))
 }
 
-/// Prints what was done for one name, or why not; whether it was done.
-fn told(result: Result<Option<String>, EngineError>) -> bool {
+/// Prints the output or error of one operation. Returns `true` on success.
+fn print_result(result: Result<Option<String>, EngineError>) -> bool {
     match result {
         Ok(Some(text)) => println!("{text}"),
         Ok(None) => {}
@@ -100,10 +102,11 @@ fn told(result: Result<Option<String>, EngineError>) -> bool {
     true
 }
 
-/// How many things are done at once: most of the time each is waited for. A removal may hold some sixty descriptors.
+/// Maximum number of concurrent operations. They mostly wait, but each removal can hold about 60
+/// file descriptors.
 const AT_ONCE_MAX: usize = 12;
 
-/// As [`each`], several at once; what is printed keeps the order of the names.
+/// Concurrent version of [`each`]. Results are printed in the order of `names`.
 pub(crate) fn each_at_once(
     names: &[String],
     act: impl Fn(&str) -> Result<Option<String>, EngineError> + Sync,
@@ -119,7 +122,7 @@ pub(crate) fn each_at_once(
                     let at = next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
                     names.get(at).map(|name| (at, name))
                 } {
-                    // Nobody listens only when this command is over.
+                    // Sending fails only if the command is already exiting.
                     done.send((at, act(name))).ok();
                 }
             });
@@ -130,7 +133,7 @@ pub(crate) fn each_at_once(
             waiting.insert(at, result);
             while let Some(result) = waiting.remove(&printed) {
                 printed += 1;
-                failed |= !told(result);
+                failed |= !print_result(result);
             }
         }
     });

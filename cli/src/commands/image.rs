@@ -1,4 +1,4 @@
-//! Commands about images.
+//! Image commands.
 
 pub(super) mod copy;
 pub(super) mod import;
@@ -24,14 +24,14 @@ pub(crate) use maintain::prune_for_system;
 use crate::commands::Global;
 use crate::error::Error;
 
-/// Writes down what happened to an image.
+/// Records an image event for `shoal events`.
 pub(super) fn happened(global: &Global, action: &str, id: impl std::fmt::Display, name: impl std::fmt::Display) {
     if let Ok(roots) = engine::Roots::from_option(global.root.as_deref()) {
         engine::host::events::image(&roots, action, &id.to_string(), &name.to_string());
     }
 }
 
-/// Opens the image store of these roots.
+/// Opens the image store in the data directory.
 pub(crate) fn open_store(global: &Global) -> Result<image::Store, Error> {
     let roots = engine::Roots::from_option(global.root.as_deref())?;
     Ok(image::Store::open(&roots.data.join("images"))?)

@@ -1,4 +1,4 @@
-//! The verbs about the mesh itself: being part of it, admitting others, looking at it, and its keys and values.
+//! The `mesh` and `kv` commands: membership, tokens, status, backups and the key-value store.
 
 pub(super) mod audit;
 pub(crate) mod client;
@@ -19,57 +19,59 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// How long a node may take to end: its connections close, its table is written.
+/// Time allowed for a node to close its connections, write its table and exit.
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
-/// How long its replicas may take to move before a reboot; the node itself waits no longer.
+/// Time allowed for replicas to move before a reboot. Matches the node's own timeout.
 const MOVES_WITHIN: Duration = Duration::from_secs(60);
 
-/// A verb that asks first.
+/// Arguments of a command that prompts for confirmation.
 #[derive(Debug, Args)]
 pub(crate) struct Confirm {
     #[command(flatten)]
     at: client::At,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(short, long)]
     yes: bool,
 }
 
-/// End the node; its containers run on and it stays a member
+/// Stop the node process; its containers keep running and it remains a mesh member
 #[derive(Debug, Args)]
 pub(crate) struct Down {
-    /// The host reboots: replicas move to other nodes first, and those with a volume stop and wait for this one
+    /// Prepare for a host reboot by moving replicas to other nodes; replicas with volumes are
+    /// stopped until this node returns
     #[arg(long)]
     reboot: bool,
     #[command(flatten)]
     at: client::At,
 }
 
-/// Evict a node for ever: its rows are forgotten, everybody drops it
+/// Permanently remove a node from the mesh
 #[derive(Debug, Args)]
 pub(crate) struct Evict {
-    /// Name, id, or beginning of the id
+    /// Node name, ID or ID prefix
     node: String,
     #[command(flatten)]
     confirm: Confirm,
 }
 
-/// The file of `backup` and `restore`.
+/// Arguments of `backup` and `restore`.
 #[derive(Debug, Args)]
 pub(crate) struct BackupFile {
-    /// The file; `-` for standard input or output
+    /// Path of the backup file (`-` for stdin or stdout)
     file: PathBuf,
     #[command(flatten)]
     at: client::At,
 }
 
-/// Asks on a terminal; with `--yes` goes on. Without a terminal nobody can answer: nothing is done.
+/// Prompts for confirmation unless `yes` is set. Fails if the user declines or stdin is not a
+/// terminal.
 pub(crate) fn confirmed(question: &str, yes: bool) -> Result<(), Error> {
     use std::io::{BufRead, IsTerminal, Write};
     if yes {
         return Ok(());
     }
     if !std::io::stdin().is_terminal() {
-        return Err(Error::new("not confirmed: stdin is no terminal").hint("use --yes"));
+        return Err(Error::new("not confirmed: stdin is not a terminal").hint("use --yes"));
     }
     eprint!("{question} [y/N] ");
     std::io::stderr().flush()?;
@@ -79,7 +81,10 @@ pub(crate) fn confirmed(question: &str, yes: bool) -> Result<(), Error> {
 }
 
 pub(super) fn leave(global: &Global, confirm: &Confirm) -> Result<ExitCode, Error> {
-    confirmed("This node leaves the mesh for good; its services move to others. Go on?", confirm.yes)?;
+    confirmed(
+        "This node will leave the mesh permanently and its services will move to other nodes. Continue?",
+        confirm.yes,
+    )?;
     let left = end(global, &confirm.at, "/v1/leave", ENDS_WITHIN);
     match left {
         Err(_) if confirm.at.is_here() && !runs(global)? => forget(global).map(|()| ExitCode::SUCCESS),
@@ -87,7 +92,8 @@ pub(super) fn leave(global: &Global, confirm: &Confirm) -> Result<ExitCode, Erro
     }
 }
 
-/// Whether a node answers on this host, or may do so to somebody else.
+/// Returns `false` only if the node's socket is missing or refuses connections. Other errors, such
+/// as a denied permission, count as running.
 fn runs(global: &Global) -> Result<bool, Error> {
     use std::io::ErrorKind;
     let socket = client::roots(global)?.run.join("node.sock");
@@ -95,20 +101,21 @@ fn runs(global: &Global) -> Result<bool, Error> {
     Ok(!matches!(answer, Err(ErrorKind::NotFound | ErrorKind::ConnectionRefused)))
 }
 
-/// Forgets the membership of a node that does not run, and may not be able to: nobody can be told by it.
+/// Deletes the local membership of a stopped node, which may be unable to start. Other members are
+/// not notified.
 fn forget(global: &Global) -> Result<(), Error> {
     let folder = client::roots(global)?.data.join("mesh");
     if !folder.join("cluster.json").exists() {
-        return Err(Error::new("this host is in no mesh"));
+        return Err(Error::new("this host is not a member of a mesh"));
     }
     let failed = |error: p2p::mesh::Error| Error::new(error.to_string());
     let folder = p2p::disk::Folder::open(&folder).map_err(failed)?;
     if folder.is_in_use() {
-        return Err(Error::new("a node runs on this table"));
+        return Err(Error::new("the mesh directory is in use by a running node"));
     }
     folder.forget().map_err(failed)?;
     eprintln!(
-        "no node runs here: this host has forgotten its membership; the others keep it as down until one of them runs: shoal mesh evict NAME; containers of services stay here (shoal ps -a), and a unit that starts the node would begin a mesh of its own"
+        "The node is not running, so only its local membership was deleted.\nOther members list it as down until you run on one of them: shoal mesh evict NAME\nService containers remain on this host (shoal ps -a).\nDisable any systemd unit that starts the node, or it will create a new mesh."
     );
     Ok(())
 }
@@ -116,14 +123,15 @@ fn forget(global: &Global) -> Result<(), Error> {
 pub(super) fn down(global: &Global, down: &Down) -> Result<ExitCode, Error> {
     let (path, within, then) = match down.reboot {
         true => ("/v1/down?reboot=1", ENDS_WITHIN + MOVES_WITHIN, "the host can be restarted"),
-        false => ("/v1/down", ENDS_WITHIN, "its containers run on"),
+        false => ("/v1/down", ENDS_WITHIN, "its containers keep running"),
     };
     let code = end(global, &down.at, path, within)?;
     eprintln!("the node process has stopped, and {then}; start it again: shoal mesh up");
     Ok(code)
 }
 
-/// Tells the node to end and waits until its process has: what it held (its table, its ports) is free then.
+/// Asks the node to shut down and waits for its process to exit, which releases its table and
+/// ports.
 fn end(global: &Global, at: &client::At, path: &str, within: Duration) -> Result<ExitCode, Error> {
     let client = client::Client::new(global, at)?;
     let process = client.process()?;
@@ -131,8 +139,8 @@ fn end(global: &Global, at: &client::At, path: &str, within: Duration) -> Result
     let deadline = Instant::now() + within;
     while let Some(process) = process.filter(|process| process.alive()) {
         if Instant::now() > deadline {
-            let text = format!("the node was told to end, and still runs after {} s", within.as_secs());
-            return Err(Error::new(text).hint(format!("its process: {}", process.pid)));
+            let text = format!("the node was asked to stop, but is still running after {} s", within.as_secs());
+            return Err(Error::new(text).hint(format!("its PID: {}", process.pid)));
         }
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -146,8 +154,8 @@ pub(super) fn evict(global: &Global, evict: &Evict) -> Result<ExitCode, Error> {
         eprintln!("{lost}");
     }
     let question = match lost {
-        Some(_) => format!("{} is evicted for ever, and these volumes are lost with it. Go on?", evict.node),
-        None => format!("{} is evicted for ever, and the tokens made on it end. Go on?", evict.node),
+        Some(_) => format!("{} will be evicted permanently and these volumes will be lost. Continue?", evict.node),
+        None => format!("{} will be evicted permanently and tokens it issued will stop working. Continue?", evict.node),
     };
     confirmed(&question, evict.confirm.yes)?;
     let done: node::api::view::Done =

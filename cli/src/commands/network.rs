@@ -1,4 +1,4 @@
-//! `network` and `volume`: docker's verbs over the engine's networks and volumes of this host.
+//! The docker-compatible `network` and `volume` commands.
 
 pub(super) mod connect;
 pub(super) mod create;
@@ -19,12 +19,12 @@ pub(crate) struct Rm {
     /// Do not fail on networks that do not exist
     #[arg(short, long)]
     force: bool,
-    /// Names or ids
+    /// Network names or IDs
     #[arg(required = true, value_name = "NETWORK")]
     networks: Vec<String>,
 }
 
-/// Make bridges, firewall elements and published ports of running containers present again
+/// Restore the bridges, firewall rules and published ports of running containers
 #[derive(Debug, Args)]
 pub(crate) struct Reload {}
 
@@ -49,7 +49,8 @@ pub(crate) fn reload(global: &Global, _args: &Reload) -> Result<ExitCode, Error>
     Ok(ExitCode::SUCCESS)
 }
 
-/// Does one thing to each name and prints what comes back; goes on after a failure and fails at the end.
+/// Calls `act` for each name and prints its result. Continues after errors and returns the exit
+/// code of the last one.
 fn each(names: &[String], mut act: impl FnMut(&str) -> Result<Option<String>, Error>) -> Result<ExitCode, Error> {
     let mut code = ExitCode::SUCCESS;
     for name in names {
@@ -73,7 +74,7 @@ fn pair(text: &str) -> Result<(String, String), String> {
     if key.is_empty() { Err("KEY=VALUE is expected".to_owned()) } else { Ok((key.to_owned(), value.to_owned())) }
 }
 
-/// Whether labels match every `label=KEY[=VALUE]` of the filters.
+/// Returns `true` if `labels` matches a `KEY[=VALUE]` filter.
 fn labels_match(labels: &std::collections::BTreeMap<String, String>, wanted: &str) -> bool {
     match wanted.split_once('=') {
         Some((key, value)) => labels.get(key).is_some_and(|found| found == value),
@@ -81,7 +82,7 @@ fn labels_match(labels: &std::collections::BTreeMap<String, String>, wanted: &st
     }
 }
 
-/// Prints documents as `inspect` does: pretty, `json`, or one rendering of a template each.
+/// Prints `inspect` output as pretty JSON, as compact JSON, or through a template.
 fn print_documents(documents: &[serde_json::Value], format: Option<&str>) -> Result<(), Error> {
     match format {
         None | Some("") => println!("{}", serde_json::to_string_pretty(documents)?),
@@ -96,13 +97,13 @@ fn print_documents(documents: &[serde_json::Value], format: Option<&str>) -> Res
     Ok(())
 }
 
-/// What `system prune` does to networks.
+/// Removes unused networks for `system prune`.
 pub(crate) fn prune_networks(engine: &Engine, filters: &[String]) -> Result<(), Error> {
     let filters = filters.iter().map(|text| prune::Filter::parse(text)).collect::<Result<Vec<_>, _>>()?;
     prune::remove_unused(engine, &filters)
 }
 
-/// What `system prune --volumes` does: those without a name go.
+/// Removes unused anonymous volumes for `system prune --volumes` and returns the bytes freed.
 pub(crate) fn prune_volumes(engine: &Engine, filters: &[String]) -> Result<u64, Error> {
     let filters = filters.iter().map(|text| prune::Filter::parse(text)).collect::<Result<Vec<_>, _>>()?;
     volume::remove_unused(engine, false, &filters)

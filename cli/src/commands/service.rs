@@ -1,4 +1,4 @@
-//! The verbs about what runs on the mesh: services, the nodes they run on, and stacks of them.
+//! The `service`, `node` and `stack` commands.
 
 pub(super) mod change;
 pub(super) mod create;
@@ -15,7 +15,8 @@ pub(super) mod wait;
 use crate::error::Error;
 use std::process::ExitCode;
 
-/// Does one thing for each name and prints what it returns; goes on after a failure, the last of which is the command's.
+/// Calls `act` for each name and prints its result. Continues after errors; returns the last error
+/// and prints the earlier ones.
 pub(crate) fn each(names: &[String], mut act: impl FnMut(&str) -> Result<String, Error>) -> Result<ExitCode, Error> {
     let mut failed: Option<Error> = None;
     for name in names {

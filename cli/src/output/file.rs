@@ -1,4 +1,4 @@
-//! Files that `--output` names.
+//! Atomic writing of output files.
 
 use crate::error::Error;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -6,13 +6,14 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// Permissions of a new file that anybody may read, as far as the umask allows.
+/// File mode for ordinary output, restricted only by the umask.
 pub(crate) const FOR_ALL: u32 = 0o666;
-/// Permissions of a new file with data of services.
+/// Owner-only file mode for output that contains service data.
 pub(crate) const FOR_OWNER: u32 = 0o600;
 
-/// Writes a file completely or not at all: an earlier file of this name stays until `write` has
-/// succeeded. Symbolic links are followed; a device or a named pipe gets the bytes directly.
+/// Writes a file atomically: an existing file is replaced only after `write` succeeds.
+///
+/// Symbolic links are followed. Devices and named pipes are written to directly.
 pub(crate) fn write_file(
     path: &Path,
     mode: u32,
@@ -27,7 +28,8 @@ pub(crate) fn write_file(
         Err(_) => path.to_owned(),
     };
     let folder = target.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
-    // A killed command leaves the draft: its name says what it belongs to.
+    // Name the temporary file after the target, so that it is recognizable if a killed command
+    // leaves it behind.
     let mut name = target.file_name().unwrap_or_default().to_owned();
     name.push(".");
     let mut draft = tempfile::Builder::new();
@@ -45,7 +47,7 @@ mod tests {
     use std::io::Write;
 
     #[test]
-    fn a_file_is_whole_links_are_followed_and_devices_stay_devices() {
+    fn write_is_atomic_follows_symlinks_and_supports_pipes() {
         let folder = tempfile::tempdir().expect("writable");
         let (file, link) = (folder.path().join("file"), folder.path().join("link"));
         std::os::unix::fs::symlink(&file, &link).expect("writable");
@@ -60,7 +62,7 @@ mod tests {
         assert_eq!(fs::read_to_string(&file).expect("there"), "after");
         assert!(link.is_symlink());
         assert_eq!(fs::metadata(&file).expect("there").permissions().mode() & 0o777, 0o600);
-        assert_eq!(fs::read_dir(folder.path()).expect("readable").count(), 2, "no draft stays");
+        assert_eq!(fs::read_dir(folder.path()).expect("readable").count(), 2, "no temporary file should remain");
         let pipe = folder.path().join("pipe");
         nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).expect("writable");
         let reader = std::thread::spawn({

@@ -1,33 +1,32 @@
-//! `--format`: a table with headings, `table TEMPLATE`, `json`, or a bare template, over rows of JSON.
+//! The `--format` option: renders JSON rows as a table, as JSON or through a template.
 
 use super::table::aligned;
 use super::template::{Template, TemplateError};
 use serde_json::Value;
 
-/// One column: its field and its heading.
+/// A table column.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Column {
-    /// The row's field.
+    /// The key of the column's value in a JSON row.
     pub(crate) field: &'static str,
-    /// docker's heading.
     pub(crate) heading: &'static str,
 }
 
-/// How rows are printed.
+/// An output format selected with `--format`.
 #[derive(Debug)]
 pub(crate) enum Format {
-    /// Every default column.
+    /// A table with the default columns.
     Table,
-    /// `table TEMPLATE`: headings from the fields the template names.
+    /// A table with the columns given by `table TEMPLATE`.
     TableOf(String),
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
-    /// One rendering a line.
+    /// A template rendered once per row.
     Template(Template),
 }
 
 impl Format {
-    /// Reads `--format`.
+    /// Parses the value of `--format`.
     pub(crate) fn parse(text: Option<&str>) -> Result<Self, TemplateError> {
         match text {
             None | Some("" | "table") => Ok(Self::Table),
@@ -42,14 +41,15 @@ impl Format {
         }
     }
 
-    /// Renders rows; `all` are the columns a default table has, `known` those a `table` template may name as well.
+    /// Renders `rows`. `all` lists the default columns, and `known` the additional columns
+    /// available to `table` templates.
     pub(crate) fn render(&self, rows: &[Value], all: &[Column], known: &[Column]) -> Result<String, TemplateError> {
         let pairs =
             |columns: &[Column]| columns.iter().map(|column| (column.field, column.heading)).collect::<Vec<_>>();
         self.render_fields(rows, &pairs(all), &pairs(known))
     }
 
-    /// The same for columns that are pairs of a field and its heading.
+    /// Like [`Self::render`], but takes columns as `(field, heading)` pairs.
     pub(crate) fn render_fields(
         &self,
         rows: &[Value],
@@ -77,7 +77,7 @@ impl Format {
                 let template = Template::parse(columns)?;
                 let mut headings: serde_json::Map<String, Value> =
                     all.iter().chain(known).map(|(field, heading)| ((*field).to_owned(), (*heading).into())).collect();
-                // Above the values of one label stands its key.
+                // Use a label's key as the heading of its column.
                 let labels = rows.iter().filter_map(|row| row[LABEL].as_object()).flat_map(|labels| labels.keys());
                 headings.insert(LABEL.to_owned(), labels.map(|key| (key.clone(), Value::from(key.as_str()))).collect());
                 let split = |text: &str| text.split('\t').map(str::to_owned).collect::<Vec<_>>();
@@ -91,7 +91,8 @@ impl Format {
     }
 }
 
-/// The field that answers `.Label "key"`: a map beside docker's fields, for templates alone.
+/// Name of the row field that implements `.Label "key"` in templates. It is omitted from JSON
+/// output.
 pub(crate) const LABEL: &str = "Label";
 
 fn without_methods(row: &Value) -> Value {
@@ -110,7 +111,7 @@ fn cell(value: &Value) -> String {
     }
 }
 
-/// Shells pass `\t` and `\n` as two letters; docker turns them into what they mean.
+/// Expands the escape sequences `\t` and `\n`, as docker does.
 fn unescape(text: &str) -> String {
     text.replace("\\t", "\t").replace("\\n", "\n")
 }

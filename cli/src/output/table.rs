@@ -1,16 +1,16 @@
-//! Aligned columns, as Go's tabwriter makes them for docker: three blanks between, ten letters at least, no line's end filled.
+//! Column alignment that matches docker's tables (Go's tabwriter). The last column is not padded.
 
-/// The least width of a column, the blanks behind it included.
+/// Minimum column width, including padding.
 const WIDTH_MIN: usize = 10;
-/// The blanks between two columns.
+/// Minimum number of spaces between columns.
 const GAP: usize = 3;
 
-/// Lays rows out below each other; the first is the heading.
+/// Formats rows as a table with aligned columns.
 pub(crate) fn aligned(rows: &[Vec<String>]) -> String {
     aligned_to(WIDTH_MIN, rows)
 }
 
-/// The same with another least width.
+/// Like [`aligned`], but with a custom minimum column width.
 pub(crate) fn aligned_to(width_min: usize, rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_start_below_each_other() {
+    fn columns_are_aligned() {
         let row = |cells: &[&str]| cells.iter().map(|cell| (*cell).to_owned()).collect::<Vec<_>>();
         let text = aligned(&[row(&["ID", "NAME", "X"]), row(&["much longer", "x", "y"]), row(&["a", ""])]);
         assert_eq!(text, "ID            NAME      X\nmuch longer   x         y\na             \n");

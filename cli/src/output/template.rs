@@ -1,15 +1,17 @@
-//! The part of Go's text/template that people write after `--format`: fields, pipes, functions, `if`, `range`, `with`,
-//! variables. In: a template and a JSON value. Out: text. Nothing outside the value is reached.
+//! A subset of Go's text/template for `--format`.
+//!
+//! Supports fields, pipelines, functions, variables, `if`, `range` and `with`. A template can
+//! access only the JSON value it is rendered with.
 
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// How deep blocks may nest; templates are typed by hand.
+/// Maximum nesting depth of blocks and parentheses; ample for handwritten templates.
 const DEPTH_MAX: usize = 32;
-/// The longest text a template may make, in bytes.
+/// Maximum size of the rendered output, in bytes.
 const OUTPUT_BYTES_MAX: usize = 64 << 20;
 
-/// Why a template cannot be used.
+/// An error in parsing or rendering a template.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TemplateError(String);
 
@@ -25,7 +27,7 @@ fn error<T>(text: impl Into<String>) -> Result<T, TemplateError> {
     Err(TemplateError(text.into()))
 }
 
-/// A template that has been read.
+/// A parsed template.
 #[derive(Debug)]
 pub(crate) struct Template {
     nodes: Vec<Node>,
@@ -41,7 +43,7 @@ enum Node {
     Range { names: Vec<String>, over: Pipeline, body: Vec<Self>, otherwise: Vec<Self> },
 }
 
-/// Commands from left to right; each one's result is the last argument of the next.
+/// A sequence of commands in which each result becomes the last argument of the next command.
 #[derive(Debug, Clone)]
 struct Pipeline(Vec<Vec<Operand>>);
 
@@ -55,7 +57,7 @@ enum Operand {
 }
 
 impl Template {
-    /// Reads a template.
+    /// Parses a template.
     pub(crate) fn parse(text: &str) -> Result<Self, TemplateError> {
         let mut parts = parts(text)?.into_iter().peekable();
         let (nodes, end) = block(&mut parts, 0)?;
@@ -65,7 +67,7 @@ impl Template {
         }
     }
 
-    /// Renders it over one value.
+    /// Renders the template with `root` as its data.
     pub(crate) fn render(&self, root: &Value) -> Result<String, TemplateError> {
         let mut scope = Scope { root, variables: BTreeMap::new() };
         let mut out = String::new();
@@ -82,9 +84,9 @@ enum Part {
 
 #[derive(Debug, Clone, PartialEq)]
 enum Token {
-    /// `.A.B`, or `.` as an empty list.
+    /// A field path such as `.A.B`. Empty for `.`.
     Field(Vec<String>),
-    /// `$name.A.B`.
+    /// A variable with an optional field path, such as `$name.A.B`.
     Variable(String, Vec<String>),
     Word(String),
     Literal(Value),
@@ -126,7 +128,7 @@ fn parts(text: &str) -> Result<Vec<Part>, TemplateError> {
     Ok(parts)
 }
 
-/// Where an action's `}}` begins, quoted text set aside.
+/// Returns the offset of the first `}}` outside of quotes.
 fn closing(text: &str) -> Option<usize> {
     let bytes = text.as_bytes();
     let (mut at, mut quote) = (0, None);
@@ -268,7 +270,8 @@ fn quoted(letters: &[char], mut at: usize) -> Result<(String, usize), TemplateEr
 
 type Parts = std::iter::Peekable<std::vec::IntoIter<Part>>;
 
-/// Reads nodes up to `end` or `else`; returns which one, with what follows an `else`.
+/// Parses nodes up to the next `end` or `else`, and returns them with the terminator. For `else if`
+/// and `else with`, the chained block is the last node.
 fn block(parts: &mut Parts, depth: usize) -> Result<(Vec<Node>, Option<String>), TemplateError> {
     if depth > DEPTH_MAX {
         return error("blocks nest too deep");
@@ -290,7 +293,7 @@ fn block(parts: &mut Parts, depth: usize) -> Result<(Vec<Node>, Option<String>),
                     if next != "if" && next != "with" {
                         return error(format!("else {next}: only if and with can follow"));
                     }
-                    // `else if`: a block of its own that shares the end.
+                    // Parse `else if` as a nested block that shares the outer block's `end`.
                     let node = opened(&tokens[1..], parts, depth + 1)?;
                     return Ok((nodes, Some("else-chain".to_owned()))).map(|(mut nodes, end)| {
                         nodes.push(Node::Text(String::new()));
@@ -312,9 +315,9 @@ fn block(parts: &mut Parts, depth: usize) -> Result<(Vec<Node>, Option<String>),
     Ok((nodes, None))
 }
 
-/// Reads an `if`, `with` or `range` whose first action is `tokens`.
+/// Parses an `if`, `with` or `range` block whose opening action is `tokens`.
 fn opened(tokens: &[Token], parts: &mut Parts, depth: usize) -> Result<Node, TemplateError> {
-    let Some(Token::Word(word)) = tokens.first() else { return error("a block begins with a word") };
+    let Some(Token::Word(word)) = tokens.first() else { return error("a block must begin with a keyword") };
     let mut rest = &tokens[1..];
     let mut names = Vec::new();
     if word == "range"
@@ -392,7 +395,7 @@ fn pipeline_at(tokens: &[Token], at: &mut usize, depth: usize) -> Result<Pipelin
     Ok(Pipeline(commands))
 }
 
-/// What a template may call.
+/// The functions available in templates.
 const FUNCTIONS: [&str; 25] = [
     "json", "join", "len", "printf", "print", "println", "upper", "lower", "title", "split", "index", "slice", "eq",
     "ne", "lt", "le", "gt", "ge", "and", "or", "not", "pad", "truncate", "html", "toJson",
@@ -465,7 +468,8 @@ impl Scope<'_> {
             } else if rest.is_empty() && last.is_none() {
                 last = Some(self.operand(first, dot)?);
             } else {
-                // A method: `.Label "key"` is an entry of a map, an absent one is empty as in docker.
+                // Treat a method call such as `.Label "key"` as a map lookup. As in docker, a
+                // missing key gives an empty string.
                 let mut arguments =
                     rest.iter().map(|operand| self.operand(operand, dot)).collect::<Result<Vec<_>, _>>()?;
                 arguments.extend(last.take());
@@ -494,8 +498,8 @@ impl Scope<'_> {
     }
 }
 
-/// Follows field names. A missing key of a map of the user's (labels) is nothing; any other missing field is an error,
-/// as it is in Go for a struct.
+/// Resolves a field path. A missing key in a nested string map, such as labels, gives null. Any
+/// other missing field is an error, as for a Go struct.
 fn walk(value: &Value, names: &[String]) -> Result<Value, TemplateError> {
     let mut here = value;
     for (at, name) in names.iter().enumerate() {
@@ -523,7 +527,7 @@ fn truth(value: &Value) -> bool {
     }
 }
 
-/// A value as Go prints it.
+/// Formats a value as Go's templates do.
 fn shown(value: &Value) -> String {
     match value {
         Value::Null => "<no value>".to_owned(),
@@ -567,7 +571,7 @@ fn call(name: &str, arguments: Vec<Value>) -> Result<Value, TemplateError> {
             match &arguments[0] {
                 Value::Array(items) => items.iter().map(shown).collect::<Vec<_>>().join(&text(1)).into(),
                 Value::Null => String::new().into(),
-                other => return error(format!("join: {other} is no list")),
+                other => return error(format!("join: {other} is not a list")),
             }
         }
         "split" => {
@@ -684,7 +688,8 @@ fn same(one: &Value, other: &Value) -> bool {
     }
 }
 
-/// `%s %v %d %q %t %x %%` with a width and `-`.
+/// Implements Go's `printf` for `%s %v %d %q %t %x %f %%`, with width, precision and the `-` and
+/// `0` flags.
 fn printf(format: &str, arguments: &[Value]) -> String {
     let mut out = String::new();
     let mut arguments = arguments.iter();
@@ -754,7 +759,7 @@ mod tests {
     }
 
     #[test]
-    fn what_people_write_after_format() {
+    fn renders_common_templates() {
         assert_eq!(render("{{.Name}} {{.State.Pid}}"), "web 42");
         assert_eq!(render("{{json .Config.Env}}"), "[\"A=1\",\"B=2\"]");
         assert_eq!(render("{{range .Config.Env}}{{println .}}{{end}}"), "A=1\nB=2\n");
@@ -781,7 +786,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_errors_not_output() {
+    fn invalid_templates_return_errors() {
         for bad in [
             "{{.Nope}}",
             "{{.Name",

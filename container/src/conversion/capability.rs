@@ -1,4 +1,5 @@
-//! Capabilities by name: docker's default set, `--cap-add`, `--cap-drop`, `--privileged`.
+//! Computes a container's capabilities from docker's default set, `--cap-add`, `--cap-drop` and
+//! `--privileged`.
 
 use super::ConversionError;
 
@@ -47,7 +48,7 @@ pub const ALL: [&str; 41] = [
     "CAP_CHECKPOINT_RESTORE",
 ];
 
-/// What a container has when nothing is said; docker's fourteen.
+/// Default capabilities of a container. Matches docker.
 pub const DEFAULT: [&str; 14] = [
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
@@ -65,8 +66,9 @@ pub const DEFAULT: [&str; 14] = [
     "CAP_SETFCAP",
 ];
 
-/// The set after additions and removals, in the kernel's order. A removal wins over `ALL` added, an addition over `ALL`
-/// removed.
+/// Returns the capabilities after applying `add` and `drop`, in the kernel's order.
+///
+/// A capability that is named explicitly takes precedence over `ALL` in the other list.
 pub fn effective(privileged: bool, add: &[String], drop: &[String]) -> Result<Vec<String>, ConversionError> {
     let add = add.iter().map(|name| canonical(name)).collect::<Result<Vec<_>, _>>()?;
     let drop = drop.iter().map(|name| canonical(name)).collect::<Result<Vec<_>, _>>()?;
@@ -79,7 +81,7 @@ pub fn effective(privileged: bool, add: &[String], drop: &[String]) -> Result<Ve
     Ok(ALL.iter().filter(|name| has(name)).map(|name| (*name).to_owned()).collect())
 }
 
-/// `net_admin`, `CAP_NET_ADMIN`, `all` → the kernel's spelling.
+/// Normalizes a capability name, for example `net_admin` to `CAP_NET_ADMIN` and `all` to `ALL`.
 fn canonical(name: &str) -> Result<&'static str, ConversionError> {
     let upper = name.to_ascii_uppercase();
     let bare = upper.strip_prefix("CAP_").unwrap_or(&upper);

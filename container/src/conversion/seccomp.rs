@@ -1,12 +1,14 @@
-//! The default system call filter: what docker allows, with the same conditions on capabilities, architecture and kernel.
+//! The default seccomp filter. It allows the same system calls as docker for the given
+//! capabilities, architecture and kernel version.
 //!
-//! The names are data: Moby's default profile (`seccomp/default_linux.go` of github.com/moby/profiles at 02e898b1, 2026), which
-//! also knows the calls up to Linux 6.13. In: the container's capabilities and the host's kernel. Out: one filter without
-//! conditions. Everything not named answers EPERM (`clone3` ENOSYS, so that programs fall back to `clone`).
+//! The lists come from Moby's default profile (`seccomp/default_linux.go` of
+//! github.com/moby/profiles at 02e898b1, 2026), which covers system calls up to Linux 6.13.
+//! Unlisted calls fail with EPERM. `clone3` fails with ENOSYS, so that programs fall back to
+//! `clone`.
 
 use oci::spec::{LinuxSeccomp, LinuxSeccompArg, LinuxSyscall};
 
-/// What every container may call.
+/// System calls allowed in every container.
 const ALWAYS: &str = "
     accept accept4 access adjtimex alarm bind brk cachestat capget capset chdir chmod chown chown32 clock_adjtime
     clock_adjtime64 clock_getres clock_getres_time64 clock_gettime clock_gettime64 clock_nanosleep clock_nanosleep_time64
@@ -42,7 +44,7 @@ const ALWAYS: &str = "
     timerfd_settime timerfd_settime64 times tkill truncate truncate64 ugetrlimit umask uname unlink unlinkat uretprobe utime
     utimensat utimensat_time64 utimes vfork vmsplice wait4 waitid waitpid write writev";
 
-/// What capabilities open.
+/// Additional system calls allowed by each capability.
 const BY_CAPABILITY: [(&str, &str); 13] = [
     ("CAP_DAC_READ_SEARCH", "open_by_handle_at"),
     (
@@ -64,10 +66,10 @@ const BY_CAPABILITY: [(&str, &str); 13] = [
     ("CAP_BPF", "bpf"),
 ];
 
-/// What tracing needs: open since Linux 4.8, where a tracer can no longer evade the filter.
+/// Tracing system calls. Allowed from Linux 4.8 on, where a tracer can no longer bypass the filter.
 const SINCE_4_8: &str = "process_vm_readv process_vm_writev ptrace";
 
-/// What the architecture of this build adds.
+/// Additional system calls for the target architecture.
 #[cfg(target_arch = "x86_64")]
 const BY_ARCHITECTURE: &str = "arch_prctl modify_ldt";
 #[cfg(target_arch = "aarch64")]
@@ -77,7 +79,7 @@ const BY_ARCHITECTURE: &str = "riscv_flush_icache riscv_hwprobe";
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64", target_arch = "riscv64")))]
 const BY_ARCHITECTURE: &str = "";
 
-/// The families of this build.
+/// Seccomp architectures supported on the target.
 #[cfg(target_arch = "x86_64")]
 const ARCHITECTURES: &[&str] = &["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"];
 #[cfg(target_arch = "aarch64")]
@@ -89,16 +91,19 @@ const ARCHITECTURES: &[&str] = &[];
 
 const EPERM: u32 = 1;
 const ENOSYS: u32 = 38;
-/// The first address family that is refused, of those that the kernel gave up.
+/// The lowest address family that is blocked. The kernel no longer supports it.
 const AF_DECNET: u64 = 12;
-/// The allowed families above it. Not among them: what the kernel gave up, `AF_ALG` (38), by which a container has written into
-/// pages that it may only read (CVE-2026-31431), and `AF_VSOCK` (40), which reaches the hypervisor past every network namespace.
+/// Allowed address families above `AF_DECNET`.
+///
+/// The list excludes families removed from the kernel, `AF_ALG` (38), which let containers write to
+/// read-only pages (CVE-2026-31431), and `AF_VSOCK` (40), which reaches the hypervisor regardless
+/// of network namespaces.
 const FAMILIES: [u64; 25] =
     [13, 14, 15, 16, 17, 18, 21, 22, 24, 26, 27, 28, 29, 30, 31, 32, 33, 35, 36, 39, 41, 42, 43, 44, 45];
 /// `CLONE_NEWNS | NEWUTS | NEWIPC | NEWUSER | NEWPID | NEWNET | NEWCGROUP`.
 const NEW_NAMESPACES: u64 = 0x7e02_0000;
 
-/// The filter for a container with these capabilities on a kernel of this version.
+/// Returns the default filter for the given capabilities and kernel version.
 pub fn default_profile(capabilities: &[String], kernel: (u32, u32)) -> LinuxSeccomp {
     let has = |name: &str| capabilities.iter().any(|known| known == name);
     let mut names: Vec<String> =
@@ -121,12 +126,13 @@ pub fn default_profile(capabilities: &[String], kernel: (u32, u32)) -> LinuxSecc
     for (family, op) in [(AF_DECNET, "SCMP_CMP_LT")].into_iter().chain(families) {
         syscalls.push(allow(vec!["socket".to_owned()], vec![argument(0, family, 0, op)]));
     }
-    // The personalities that change nothing dangerous.
+    // Allow only harmless `personality` values.
     for value in [0x0, 0x0008, 0x2_0000, 0x2_0008, 0xffff_ffff] {
         syscalls.push(allow(vec!["personality".to_owned()], vec![argument(0, value, 0, "SCMP_CMP_EQ")]));
     }
     if !has("CAP_SYS_ADMIN") {
-        // Threads and processes, but no namespaces. The flags are a pointer in clone3, which a filter cannot see.
+        // Allow creating threads and processes, but not namespaces. Block `clone3`, which passes
+        // its flags behind a pointer that seccomp cannot inspect.
         let flags = argument(if cfg!(target_arch = "s390x") { 1 } else { 0 }, NEW_NAMESPACES, 0, "SCMP_CMP_MASKED_EQ");
         syscalls.push(allow(vec!["clone".to_owned()], vec![flags]));
         syscalls.push(LinuxSyscall {

@@ -1,4 +1,4 @@
-//! docker's documented rules.
+//! Tests that the conversion follows docker's documented rules.
 
 use super::*;
 
@@ -64,7 +64,7 @@ fn privileged_means_no_filter_no_mask_all_devices() {
 }
 
 #[test]
-fn a_mount_of_the_user_replaces_the_default_one_at_its_place() {
+fn user_mount_replaces_default_mount_at_same_destination() {
     let own = Mount { destination: "/dev/shm/".into(), kind: Some("tmpfs".into()), ..Mount::default() };
     let mounts = spec(&config(), &Resolved { mounts: vec![own.clone()], ..resolved() }).unwrap().mounts;
     assert_eq!(mounts.iter().filter(|mount| mount.destination.starts_with("/dev/shm")).collect::<Vec<_>>(), [&own]);
@@ -90,7 +90,7 @@ fn kernel_parameters_of_the_host_are_refused() {
 }
 
 #[test]
-fn the_default_filter_opens_what_capabilities_allow() {
+fn default_filter_allows_syscalls_by_capability() {
     let allows = |capabilities: &[&str], name: &str| {
         let capabilities: Vec<String> = capabilities.iter().map(|cap| (*cap).to_owned()).collect();
         let profile = seccomp::default_profile(&capabilities, (6, 18));
@@ -110,7 +110,8 @@ fn the_default_filter_opens_what_capabilities_allow() {
             _ => family == arg.value,
         })
     };
-    // AF_UNIX, AF_INET6, AF_NETLINK, AF_PACKET; AF_ALG, AF_VSOCK and what comes one day.
+    // Allowed: AF_UNIX, AF_INET6, AF_NETLINK, AF_PACKET. Blocked: AF_ALG, AF_VSOCK, future
+    // families.
     assert!([1, 10, 16, 17].into_iter().all(opens) && ![38, 40, 46].into_iter().any(opens));
 }
 

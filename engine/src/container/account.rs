@@ -1,9 +1,9 @@
-//! `-u` and `--group-add`: names and numbers against the text of `/etc/passwd` and `/etc/group`. Pure.
+//! Resolves `-u` and `--group-add` against the contents of `/etc/passwd` and `/etc/group`.
 
 use crate::error::AccountError;
 use oci::spec::User;
 
-/// A user with everything a process needs.
+/// A resolved user account.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Account {
     /// Numeric ids with supplementary groups.
@@ -31,8 +31,8 @@ pub fn resolve(text: &str, extra_groups: &[String], passwd: &str, group: &str) -
         Some(wanted) if !wanted.is_empty() => group_id(wanted, group)?,
         _ => entry.as_ref().map_or(Ok(0), |fields| number(fields[3]))?,
     };
-    // Its own group too, as docker since CVE-2022-36109: else a program that takes another first group would lose it, and with it
-    // what is forbidden to that group.
+    // Include the primary group, as docker does since CVE-2022-36109. Otherwise a setgid program
+    // could drop that group and bypass permissions that deny it access.
     let mut additional_gids = vec![gid];
     if wanted_group.is_none()
         && let Some(name) = name
@@ -73,7 +73,7 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Ids are plain decimal digits: signs, blanks and other bases are refused, not guessed.
+/// Parses a user or group id. Only decimal digits are accepted: no sign, whitespace or base prefix.
 fn number(text: &str) -> Result<u32, AccountError> {
     let refuse = || AccountError::Range { text: text.to_owned() };
     if !is_number(text) {
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_spellings_are_errors_not_root() {
+    fn malformed_users_are_rejected_instead_of_resolving_to_root() {
         for bad in ["0x0", " 0", "-1", "nobody", "web:nogroup", "4294967296", "2147483648", "0 "] {
             assert!(resolve(bad, &[], PASSWD, GROUP).is_err(), "{bad:?}");
         }

@@ -1,38 +1,37 @@
-//! AppArmor: which profile confines a container.
-//!
-//! In: the profiles that the kernel has loaded, the description of a container. Out: the name of
-//! one of them, or what to do to have one.
+//! Selects a container's AppArmor profile from its configuration and the profiles loaded in the
+//! kernel.
 
 use container::ContainerConfig;
 
-/// Profiles made for containers, the first that is loaded counts; podman's have a version behind.
+/// Default container profiles in order of preference. podman's name has a version suffix.
 const PROFILES: [&str; 3] = ["shoal-default", "docker-default", "containers-default"];
 
-/// The profile `shoal-default` as `apparmor_parser` reads it. The kernel takes only what that program has compiled, so loading it
-/// is left to the host's administrator.
+/// Source of the `shoal-default` profile. The kernel accepts only compiled profiles, so the
+/// administrator must load it with `apparmor_parser`.
 pub const PROFILE: &str = include_str!("../../apparmor/shoal-default");
 
-/// What this host has for containers that ask for nothing.
+/// The host's default profile, used for containers that do not specify one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Default {
-    /// The kernel does not confine by AppArmor, or not where this process could see it.
+    /// AppArmor is disabled or not visible to this process.
     Off,
-    /// It does, and has no profile for containers.
+    /// AppArmor is enabled, but no container profile is loaded.
     NotLoaded,
-    /// This profile.
+    /// The name of the loaded profile.
     Loaded(String),
 }
 
 impl Default {
-    /// Returns what to do where AppArmor is on and confines no container.
+    /// Returns a hint for the user if AppArmor is enabled but no container profile is loaded.
     pub fn hint(&self) -> Option<&'static str> {
         (*self == Self::NotLoaded).then_some(
-            "no AppArmor profile for containers is loaded, so they run unconfined by it: shoal generate apparmor | apparmor_parser -r",
+            "no AppArmor profile for containers is loaded, so they run unconfined; load one with: shoal generate apparmor | apparmor_parser -r",
         )
     }
 }
 
-/// The profile of a container: the one it asks for, else that for containers unless it is privileged; `None` for none.
+/// Returns the profile that the container specifies, or else the default unless the container is
+/// privileged. `None` means unconfined.
 pub fn profile(config: &ContainerConfig, default: Default) -> Option<String> {
     let asked = |text: &String| Some(text.strip_prefix("apparmor")?.strip_prefix(['=', ':'])?.to_owned());
     match (config.security_opt.iter().rev().find_map(asked), default) {
@@ -42,7 +41,8 @@ pub fn profile(config: &ContainerConfig, default: Default) -> Option<String> {
     }
 }
 
-/// Picks from the kernel's list, a line a profile: `NAME (enforce)`.
+/// Returns the preferred container profile in the kernel's list, which has one `NAME (enforce)`
+/// line per profile.
 pub(crate) fn loaded(list: &str) -> Option<String> {
     let names = || list.lines().filter_map(|line| line.rsplit_once(" (")).map(|(name, _)| name);
     PROFILES.iter().find_map(|wanted| {
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shipped_profile_has_the_name_that_is_looked_for_and_closes_what_it_opens() {
+    fn shipped_profile_has_the_expected_name_and_balanced_braces() {
         assert!(PROFILE.contains(&format!("profile {} flags", PROFILES[0])));
         let count = |letter: char| PROFILE.chars().filter(|other| *other == letter).count();
         assert_eq!(count('{'), count('}'));

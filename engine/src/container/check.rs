@@ -1,4 +1,4 @@
-//! Checks of a container's description that need no look at files.
+//! Validation of a container's configuration, without I/O.
 
 use crate::error::EngineError;
 use crate::network::{self, Mode, publish, usernet};
@@ -11,17 +11,17 @@ use std::net::IpAddr;
 pub(crate) struct Processors {
     /// Number of processors that this process may use.
     pub(crate) count: usize,
-    /// Those that are switched on, as `0-3`.
+    /// The online processors, as a list such as `0-3`.
     pub(crate) online: String,
 }
 
-/// Refuses limits that contradict each other, or that nothing could run under.
+/// Rejects limits that conflict with each other or are out of range for this host.
 pub(crate) fn limits(limits: &Limits, host: &Processors) -> Result<(), EngineError> {
     let invalid = |text: &str| Err(EngineError::Invalid(text.to_owned()));
     let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     if let Some(memory) = (limits.memory_bytes > 0).then(|| signed(limits.memory_bytes)) {
         if memory < 512 * 1024 {
-            return invalid("-m: the least memory is 512k");
+            return invalid("-m: the memory limit must be at least 512k");
         }
         if limits.memory_reservation.is_some_and(|reservation| reservation > memory) {
             return invalid("--memory-reservation is above --memory");
@@ -36,7 +36,9 @@ pub(crate) fn limits(limits: &Limits, host: &Processors) -> Result<(), EngineErr
         let cpus = host.count;
         let most = u64::try_from(cpus).unwrap_or(u64::MAX).saturating_mul(1_000_000_000);
         if limits.cpu_nanos > most {
-            return Err(EngineError::Invalid(format!("--cpus: from 0.01 to {cpus}, this host has {cpus}")));
+            return Err(EngineError::Invalid(format!(
+                "--cpus: must be from 0.01 to {cpus}, as this host has {cpus} CPUs"
+            )));
         }
     }
     if let (Some(wanted), Some(online)) = (last_cpu(&limits.cpuset_cpus), last_cpu(host.online.trim()))
@@ -48,18 +50,19 @@ pub(crate) fn limits(limits: &Limits, host: &Processors) -> Result<(), EngineErr
         )));
     }
     if limits.cpu_nanos != 0 && (limits.cpu_quota.is_some() || limits.cpu_period.is_some()) {
-        return invalid("--cpus and --cpu-period/--cpu-quota exclude each other");
+        return invalid("--cpus and --cpu-period/--cpu-quota cannot be used together");
     }
     Ok(())
 }
 
-/// The greatest number in a list such as `0-2,7`; `None` of an empty or malformed one, which the kernel refuses.
+/// Returns the highest CPU number in a list such as `0-2,7`, or `None` if it contains no number.
 fn last_cpu(list: &str) -> Option<u32> {
     list.split([',', '-']).map(|number| number.trim().parse().ok()).max().flatten()
 }
 
-/// Refuses what is said of the container's place on a network where it gets none of its own.
-fn has_no_place(config: &ContainerConfig) -> Result<(), EngineError> {
+/// Rejects address and alias options. Called for network modes in which the container gets no
+/// address of its own.
+fn reject_address_options(config: &ContainerConfig) -> Result<(), EngineError> {
     let said = |given: fn(&Endpoint) -> bool| config.endpoints.values().any(given);
     let given = [
         ("--ip", config.ip.is_some() || said(|endpoint| endpoint.ip.is_some())),
@@ -70,23 +73,23 @@ fn has_no_place(config: &ContainerConfig) -> Result<(), EngineError> {
     match given.iter().find(|(_, given)| *given) {
         None => Ok(()),
         Some((flag, _)) => Err(EngineError::Invalid(format!(
-            "{flag} needs a network with addresses to choose from: --network {}, or one of `network create`",
+            "{flag} needs a network that assigns addresses: use --network {}, or one from `network create`",
             network::DEFAULT
         ))),
     }
 }
 
-/// Refuses what contradicts itself; returns what the user should know. `is_users` is whether a user
-/// without root's rights asks.
+/// Validates the configuration and returns warnings for the user. `is_users` is true in rootless
+/// mode.
 pub(crate) fn config(config: &ContainerConfig, host: &Processors, is_users: bool) -> Result<Vec<String>, EngineError> {
     let invalid = |text: &str| Err(EngineError::Invalid(text.to_owned()));
     config.logging.check()?;
     if config.remove && config.restart_policy != container::RestartPolicy::No {
-        return invalid("--rm and --restart exclude each other");
+        return invalid("--rm and --restart cannot be used together");
     }
     limits(&config.resources.limits, host)?;
     if config.oom_score_adj.is_some_and(|score| !(-1000..=1000).contains(&score)) {
-        return invalid("--oom-score-adj: from -1000 to 1000");
+        return invalid("--oom-score-adj: must be from -1000 to 1000");
     }
     if !config.workdir.is_empty() && !config.workdir.starts_with('/') {
         return Err(EngineError::Invalid(format!("the working directory {:?} is not absolute", config.workdir)));
@@ -113,10 +116,10 @@ pub(crate) fn config(config: &ContainerConfig, host: &Processors, is_users: bool
     }
     let mode = Mode::parse(&config.networks)?;
     if !matches!(mode, Mode::Networks(_)) || usernet::wanted(&config.networks, is_users)?.is_some() {
-        has_no_place(config)?;
+        reject_address_options(config)?;
     }
     if matches!(mode, Mode::Container(_)) && !(config.hostname.is_empty() && config.hosts.is_empty()) {
-        return invalid("-h and --add-host belong to the container whose network is used");
+        return invalid("-h and --add-host cannot be used with --network container:NAME");
     }
     if matches!(mode, Mode::Container(_)) {
         let given = [
@@ -125,7 +128,7 @@ pub(crate) fn config(config: &ContainerConfig, host: &Processors, is_users: bool
             ("--mac-address", config.mac.is_some()),
         ];
         if let Some((flag, _)) = given.iter().find(|(_, given)| *given) {
-            return Err(EngineError::Invalid(format!("{flag} belongs to the container whose network is used")));
+            return Err(EngineError::Invalid(format!("{flag} cannot be used with --network container:NAME")));
         }
     }
     for text in &config.publish {
@@ -137,12 +140,12 @@ pub(crate) fn config(config: &ContainerConfig, host: &Processors, is_users: bool
     for entry in &config.hosts {
         let address = entry.split_once([':', '=']).map(|(_, address)| address.trim_matches(['[', ']']));
         if !address.is_some_and(|text| text == "host-gateway" || text.parse::<IpAddr>().is_ok()) {
-            return Err(EngineError::Invalid(format!("--add-host {entry:?}: NAME:ADDRESS is needed")));
+            return Err(EngineError::Invalid(format!("--add-host {entry:?}: expected NAME:ADDRESS")));
         }
     }
     for text in &config.dns {
         if text.parse::<IpAddr>().is_err() {
-            return Err(EngineError::Invalid(format!("--dns {text:?}: the address of a server is needed")));
+            return Err(EngineError::Invalid(format!("--dns {text:?}: expected an IP address")));
         }
     }
     let mut targets = BTreeSet::new();
@@ -163,9 +166,11 @@ pub(crate) fn config(config: &ContainerConfig, host: &Processors, is_users: bool
     Ok(warnings)
 }
 
-/// Reads a hardware address of one device, as `02:42:ac:11:00:02`.
+/// Parses a unicast MAC address such as `02:42:ac:11:00:02`.
 pub(crate) fn mac_address(text: &str) -> Result<[u8; 6], EngineError> {
-    let refuse = || EngineError::Invalid(format!("--mac-address {text:?}: six bytes as in 02:42:ac:11:00:02"));
+    let refuse = || {
+        EngineError::Invalid(format!("--mac-address {text:?}: expected a unicast address such as 02:42:ac:11:00:02"))
+    };
     let bytes: Vec<u8> = text
         .split([':', '-'])
         .map(|part| u8::from_str_radix(part, 16).ok().filter(|_| part.len() == 2))

@@ -1,38 +1,38 @@
-//! The destination of a `cp`, which depends on what is there already.
+//! Decides where `cp` puts the copy, depending on the file type at the target path.
 
-/// Kind of the file that is at the target of a copy.
+/// The type of the existing file at the target path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum There {
+pub(crate) enum TargetKind {
     Nothing,
     File,
     Directory,
 }
 
-/// Place of the copy.
+/// The location of the copy relative to the target path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// Under the name that was given.
+    /// The copy is created at the target path itself.
     As,
-    /// Into the directory that was given, under its own name.
+    /// The copy is created inside the target directory, under the source's name.
     Into,
-    /// The content of the source goes into the directory that was given.
+    /// The contents of the source directory are copied into the target directory.
     Content,
 }
 
-/// docker's table of `cp`. Pure.
+/// Chooses the location of the copy by the rules of `docker cp`.
 pub(crate) fn place(
     source_is_directory: bool,
     content: bool,
-    there: There,
+    there: TargetKind,
     as_directory: bool,
 ) -> Result<Place, &'static str> {
     match (source_is_directory, there) {
-        (false, There::Nothing) if as_directory => Err("no such directory"),
-        (false, There::File) if as_directory => Err("not a directory"),
-        (true, There::File) => Err("cannot copy a directory over a file"),
-        (_, There::Nothing) | (false, There::File) => Ok(Place::As),
-        (true, There::Directory) if content => Ok(Place::Content),
-        (_, There::Directory) => Ok(Place::Into),
+        (false, TargetKind::Nothing) if as_directory => Err("no such directory"),
+        (false, TargetKind::File) if as_directory => Err("not a directory"),
+        (true, TargetKind::File) => Err("cannot copy a directory over a file"),
+        (_, TargetKind::Nothing) | (false, TargetKind::File) => Ok(Place::As),
+        (true, TargetKind::Directory) if content => Ok(Place::Content),
+        (_, TargetKind::Directory) => Ok(Place::Into),
     }
 }
 
@@ -41,8 +41,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn docker_decides_by_what_is_there() {
-        use There::{Directory, File, Nothing};
+    fn destination_follows_the_rules_of_docker_cp() {
+        use TargetKind::{Directory, File, Nothing};
         for (directory, content, there, as_directory, wanted) in [
             (false, false, Nothing, false, Some(Place::As)),
             (false, false, Nothing, true, None),

@@ -1,10 +1,12 @@
-//! The keys by which a user leaves an attached container without stopping it.
+//! The key sequence that detaches from a container without stopping it.
 
 use crate::error::EngineError;
 
-/// Reads `--detach-keys`: `ctrl-p,ctrl-q`, single letters, `ctrl-@ [ \ ] ^ _`.
+/// Parses `--detach-keys`: a comma-separated list of single characters or `ctrl-X`, where X is a
+/// letter or one of `@ [ \ ] ^ _`.
 pub fn detach_keys(text: &str) -> Result<Vec<u8>, EngineError> {
-    let refuse = || EngineError::Invalid(format!("--detach-keys {text:?}: letters or ctrl-X, separated by commas"));
+    let refuse =
+        || EngineError::Invalid(format!("--detach-keys {text:?}: expected letters or ctrl-X, separated by commas"));
     text.split(',')
         .filter(|key| !key.is_empty())
         .map(|key| match key.strip_prefix("ctrl-") {
@@ -21,7 +23,7 @@ pub fn detach_keys(text: &str) -> Result<Vec<u8>, EngineError> {
         .collect()
 }
 
-/// Watches for the detach keys in what the user types.
+/// A matcher for the detach sequence in user input.
 #[derive(Debug)]
 pub(crate) struct Keys<'a> {
     keys: &'a [u8],
@@ -33,8 +35,8 @@ impl<'a> Keys<'a> {
         Self { keys, matched: 0 }
     }
 
-    /// Returns the bytes that go on to the container; `None` when the whole sequence was typed. The beginning of a sequence is held back
-    /// until it is clear that it is none.
+    /// Returns the bytes to forward to the container, or `None` once the full sequence was typed. A
+    /// partial match is buffered until it completes or fails.
     pub(crate) fn filter(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
         let mut out = Vec::with_capacity(bytes.len());
         for &byte in bytes {
@@ -56,7 +58,7 @@ impl<'a> Keys<'a> {
         Some(out)
     }
 
-    /// Returns the bytes that were held back, when nothing more will be typed.
+    /// Returns the buffered partial match. Call this at the end of input.
     pub(crate) fn rest(&mut self) -> &'a [u8] {
         &self.keys[..std::mem::take(&mut self.matched)]
     }
@@ -74,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_sequence_reaches_the_container_late_but_whole() {
+    fn partial_sequence_is_forwarded_after_a_mismatch() {
         let sequence = [16, 17];
         let mut keys = Keys::new(&sequence);
         assert_eq!(keys.filter(b"a\x10").unwrap(), b"a");

@@ -1,4 +1,4 @@
-//! The process of an `exec`: the container's own with what the user changes.
+//! Builds the process spec for `exec` from the container's process and the user's options.
 
 use crate::error::EngineError;
 use oci::spec::{ConsoleSize, Process};
@@ -8,27 +8,27 @@ use oci::spec::{ConsoleSize, Process};
 pub struct ExecOptions {
     /// Program and arguments.
     pub args: Vec<String>,
-    /// `-e`.
+    /// Environment overrides (`-e`).
     pub env: Vec<String>,
-    /// `-w`.
+    /// Working directory (`-w`).
     pub workdir: String,
-    /// `-u`.
+    /// User to run as (`-u`).
     pub user: String,
-    /// `-t`.
+    /// Allocate a terminal (`-t`).
     pub tty: bool,
-    /// `-i`.
+    /// Forward standard input (`-i`).
     pub interactive: bool,
-    /// `-d`.
+    /// Run in the background (`-d`).
     pub detach: bool,
-    /// `--privileged`.
+    /// Grant all capabilities (`--privileged`).
     pub privileged: bool,
-    /// The keys that leave it running.
+    /// The key sequence that detaches and leaves the process running.
     pub detach_keys: Vec<u8>,
 }
 
 impl ExecOptions {
-    /// Returns the container's own process with another command line, environment and working
-    /// directory. `size` is that of the caller's terminal.
+    /// Applies the arguments, environment and working directory to the container's `process`.
+    /// `size` is the size of the caller's terminal.
     pub(crate) fn process(&self, mut process: Process, size: Option<ConsoleSize>) -> Result<Process, EngineError> {
         process.args.clone_from(&self.args);
         process.terminal = self.tty;
@@ -55,7 +55,8 @@ impl ExecOptions {
         Ok(process)
     }
 
-    /// Gives the process the capabilities of its user, or all of them.
+    /// Sets the process's capabilities: all if privileged, the bounding set for root, and none
+    /// otherwise.
     pub(crate) fn grant(&self, process: &mut Process) -> Result<(), EngineError> {
         if let Some(capabilities) = &mut process.capabilities {
             if self.privileged {

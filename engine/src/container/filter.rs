@@ -1,4 +1,4 @@
-//! docker's filters of `ps`.
+//! Filters for `ps`, compatible with docker's.
 
 use super::Container;
 use super::record::Status;
@@ -8,19 +8,20 @@ use crate::time::Nanos;
 use oci::Digest;
 use std::collections::HashMap;
 
-/// `--filter KEY=VALUE`, several of one key are alternatives, different keys must all fit.
+/// A set of `--filter KEY=VALUE` conditions. Every key must match. Several values of one key are
+/// alternatives, except for labels, which must all match.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Filter {
     conditions: Vec<(String, String)>,
 }
 
-/// Questions of a filter to the host, asked only where a condition needs the answer.
+/// Host queries that a filter runs only when a condition needs them.
 pub(crate) trait Lookup {
-    /// Returns the layers of an image, bottom first; `None` for one that is not here.
+    /// Returns the layers of an image, bottom first, or `None` if the image is not stored locally.
     fn layers_of(&self, image: &str) -> Result<Option<Vec<Digest>>, EngineError>;
-    /// Returns when a container was made.
+    /// Returns the creation time of a container.
     fn created(&self, container: &str) -> Result<Nanos, EngineError>;
-    /// Returns what connects a container now.
+    /// Returns the current network attachments of a container.
     fn networks_of(&self, container: &Container) -> Vec<Attachment>;
 }
 
@@ -43,29 +44,32 @@ const KEYS: [&str; 16] = [
     "restart-policy",
 ];
 
-/// Filters that know only these values.
+/// Filter keys that accept only a fixed set of values.
 const VALUES: [(&str, &[&str]); 2] = [
     ("status", &["created", "restarting", "running", "removing", "paused", "exited", "dead"]),
     ("health", &["starting", "healthy", "unhealthy", "none"]),
 ];
 
 impl Filter {
-    /// Reads conditions; an unknown key is an error, and so is a value that no container can have.
+    /// Parses the conditions. Rejects unknown keys and invalid `status` or `health` values.
     pub fn parse(texts: &[String]) -> Result<Self, EngineError> {
         let conditions = texts
             .iter()
             .map(|text| {
                 let (key, value) = text
                     .split_once('=')
-                    .ok_or_else(|| EngineError::Invalid(format!("invalid filter {text:?}: KEY=VALUE is needed")))?;
+                    .ok_or_else(|| EngineError::Invalid(format!("invalid filter {text:?}: expected KEY=VALUE")))?;
                 if !KEYS.contains(&key) {
-                    return Err(EngineError::Invalid(format!("invalid filter {key:?}: known are {}", KEYS.join(", "))));
+                    return Err(EngineError::Invalid(format!(
+                        "invalid filter {key:?}: expected one of {}",
+                        KEYS.join(", ")
+                    )));
                 }
                 if let Some((_, values)) = VALUES.iter().find(|(known, _)| *known == key)
                     && !values.contains(&value)
                 {
                     let known = values.join(", ");
-                    return Err(EngineError::Invalid(format!("invalid filter {text:?}: {key} is one of {known}")));
+                    return Err(EngineError::Invalid(format!("invalid filter {text:?}: {key} must be one of {known}")));
                 }
                 Ok((key.to_owned(), value.to_owned()))
             })
@@ -73,12 +77,12 @@ impl Filter {
         Ok(Self { conditions })
     }
 
-    /// Whether containers that do not run are asked for, as `status=exited` does without `-a`.
+    /// Returns true if the filter implies `-a`, as `status=exited` does.
     pub(crate) fn wants_stopped(&self) -> bool {
         self.conditions.iter().any(|(key, _)| matches!(key.as_str(), "status" | "exited"))
     }
 
-    /// What must be looked up or compiled once.
+    /// Compiles name patterns and looks up ancestor images, once for all containers.
     pub(crate) fn known(&self, host: &dyn Lookup) -> Result<Known, EngineError> {
         let mut known = Known::default();
         for (key, value) in &self.conditions {
@@ -126,18 +130,19 @@ impl Filter {
     }
 }
 
-/// What conditions mean, known before the first container is looked at.
+/// Compiled patterns and image lookups, cached while a list is filtered.
 #[derive(Debug, Default)]
 pub(crate) struct Known {
     names: HashMap<String, regex_lite::Regex>,
-    /// The layers of each ancestor, bottom first; `None` for an image that is not here.
+    /// The layers of each `ancestor` image, bottom first. `None` if it is not stored locally.
     ancestors: HashMap<String, Option<Vec<Digest>>>,
     /// The layers of the containers' images, by id.
     images: HashMap<String, Option<Vec<Digest>>>,
 }
 
 impl Known {
-    /// Whether a container's image is this one, has it below it, or was called so.
+    /// Returns true if the container's image is built on the image `value`, or matches it by name
+    /// or id.
     fn descends(&mut self, host: &dyn Lookup, container: &Container, value: &str) -> Result<bool, EngineError> {
         let record = &container.record;
         if let Some(Some(below)) = self.ancestors.get(value) {
@@ -170,7 +175,7 @@ fn one(
     let (record, state) = (&container.record, &container.state);
     Ok(match key {
         "id" => record.id.starts_with(value),
-        // docker's names begin with a slash, and may be written without.
+        // docker prefixes names with a slash, so match both with and without it.
         "name" => known
             .names
             .get(value)
@@ -181,8 +186,9 @@ fn one(
             None => record.labels().contains_key(value),
         },
         "exited" => {
-            let code =
-                value.parse::<i32>().map_err(|_| EngineError::Invalid(format!("filter exited={value}: a number")))?;
+            let code = value
+                .parse::<i32>()
+                .map_err(|_| EngineError::Invalid(format!("filter exited={value}: expected a number")))?;
             state.status == Status::Exited && state.exit_code == code
         }
         "status" => state.status.as_str() == value,

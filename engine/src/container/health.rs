@@ -1,20 +1,21 @@
-//! A container's health: when the next probe is due, what its result means. Pure: times are arguments.
+//! Health check state machine: schedules probes and evaluates their results. The caller supplies
+//! all times.
 
 use crate::time::Nanos;
 use container::{HealthCheck, HealthStatus};
 use serde::{Deserialize, Serialize};
 
-/// How many results `inspect` shows; docker keeps five.
+/// Number of probe results kept for `inspect`, as in docker.
 pub const LOG_ENTRIES_MAX: usize = 5;
-/// How much of a probe's output is kept, in bytes; docker keeps 4096.
+/// Maximum stored output of one probe in bytes, as in docker.
 pub const OUTPUT_BYTES_MAX: usize = 4096;
 
-/// Returns the pause between two probes in ns.
+/// Returns the interval between probes in nanoseconds.
 pub fn interval_ns(check: &HealthCheck) -> u64 {
     or_default(check.interval, 30_000_000_000)
 }
 
-/// Returns the time that a probe may take in ns.
+/// Returns the probe timeout in nanoseconds.
 pub fn timeout_ns(check: &HealthCheck) -> u64 {
     or_default(check.timeout, 30_000_000_000)
 }
@@ -23,8 +24,8 @@ fn or_default(value: u64, default: u64) -> u64 {
     if value == 0 { default } else { value }
 }
 
-/// JSON form of a health check in records and monitor plans, which builds of other versions read:
-/// times in nanoseconds.
+/// JSON form of a health check in records and monitor plans, with times in nanoseconds. Other shoal
+/// versions read it, so it must stay stable.
 pub(crate) mod stored {
     use container::HealthCheck;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -57,25 +58,22 @@ pub(crate) mod stored {
     }
 }
 
-/// One result.
+/// The result of one health probe.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Entry {
-    /// When the probe began.
     pub start: Nanos,
-    /// When it ended.
     pub end: Nanos,
     /// 0 healthy, 1 unhealthy, -1 timed out.
     pub exit_code: i32,
-    /// The beginning of its output.
+    /// The probe's output, truncated to [`OUTPUT_BYTES_MAX`].
     pub output: String,
 }
 
-/// What is known of a container's health.
+/// A container's health status and recent probe results.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Health {
-    /// The verdict.
     pub status: HealthStatus,
-    /// Failures in a row.
+    /// Number of consecutive failed probes.
     pub failing_streak: u32,
     /// The last [`LOG_ENTRIES_MAX`] results, oldest first.
     pub log: Vec<Entry>,
@@ -89,7 +87,8 @@ impl Default for Health {
 }
 
 impl Health {
-    /// Takes in one result; `age` is how long the container has run. Returns whether the verdict changed.
+    /// Records a probe result and returns true if the status changed. `age` is the container's
+    /// uptime in nanoseconds.
     pub fn record(&mut self, check: &HealthCheck, entry: Entry, age: u64) -> bool {
         let before = self.status;
         if entry.exit_code == 0 {
@@ -108,7 +107,7 @@ impl Health {
         self.status != before
     }
 
-    /// How long after the end of one probe the next begins, in ns.
+    /// Returns the delay from the end of one probe to the start of the next, in nanoseconds.
     pub fn pause(&self, check: &HealthCheck, age: u64) -> u64 {
         if self.status == HealthStatus::Starting && age < check.start_period {
             or_default(check.start_interval, 5_000_000_000).min(interval_ns(check))

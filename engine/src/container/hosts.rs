@@ -4,18 +4,18 @@ use crate::network::Attachment;
 use container::ContainerConfig;
 use std::net::IpAddr;
 
-/// The lines that every container with a network of its own begins with.
+/// The first lines of `/etc/hosts` for a container with its own network namespace.
 pub(crate) const LOOPBACK: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\nff00::0\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
 
-/// Another container that `--link` names.
+/// A container linked with `--link`.
 pub(crate) struct Link {
     pub(crate) address: IpAddr,
-    /// Its alias, id and name.
+    /// The linked container's alias, id and name.
     pub(crate) names: String,
 }
 
-/// Returns the text: `base`, the user's own entries, linked containers, the container's own
-/// addresses.
+/// Builds `/etc/hosts` from `base`, `--add-host` entries, linked containers and the container's own
+/// addresses, in that order.
 pub(crate) fn text(
     base: String,
     config: &ContainerConfig,
@@ -47,7 +47,8 @@ pub(crate) fn text(
     text
 }
 
-/// A text of which some lines were written by us and others by somebody else, with ours as they are now.
+/// Applies the difference between the generated texts `before` and `after` to `text`. Preserves
+/// edits made inside the container.
 pub(crate) fn edited(text: &str, before: &str, after: &str) -> String {
     let lacks = |text: &str, line: &str| !text.lines().any(|other| other == line);
     let kept = text.lines().filter(|line| lacks(before, line) || !lacks(after, line));
@@ -60,11 +61,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn our_lines_change_and_those_of_the_container_stay() {
+    fn update_preserves_edits_made_by_the_container() {
         let (before, after) = ("1 localhost\n10.0.0.2\tc\n", "1 localhost\n10.0.1.2\tc\n");
         assert_eq!(edited(before, before, after), after);
         let text = "1 localhost\n10.0.0.2\tc\n9 mine\n";
         assert_eq!(edited(text, before, after), "1 localhost\n9 mine\n10.0.1.2\tc\n");
-        assert_eq!(edited("9 mine\n", before, after), "9 mine\n10.0.1.2\tc\n", "what it has removed stays away");
+        assert_eq!(edited("9 mine\n", before, after), "9 mine\n10.0.1.2\tc\n", "removed lines must not come back");
     }
 }

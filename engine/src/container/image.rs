@@ -1,5 +1,5 @@
-//! Conversion between the configuration of an image and the description of a container: defaults
-//! for `run`, changes for `commit`.
+//! Converts between image and container configuration: `run` takes defaults from the image, and
+//! `commit` writes the container's settings back.
 
 use super::name::distance;
 use super::record::{ImageDefaults, Record};
@@ -10,11 +10,12 @@ use oci::Platform;
 use oci::config::{ExecutionConfig, Healthcheck};
 use serde_json::json;
 
-/// The shortest pause between two probes that an image may ask for.
+/// The minimum health probe interval that an image may set.
 const INTERVAL_NS_MIN: u64 = 1_000_000_000;
 
-/// Refuses an image for a newer processor of this host's architecture: its programs would end at the first instruction that is
-/// missing. Other architectures may be emulated.
+/// Rejects an image built for a newer CPU variant of this host's architecture, because its programs
+/// would crash on an illegal instruction. Other architectures are allowed, since they may be
+/// emulated.
 pub(crate) fn has_processor(name: &str, is: Option<&Platform>, host: &Platform) -> Result<(), EngineError> {
     match is {
         Some(is) if is.architecture == host.architecture && host.rank(is).is_none() => Err(EngineError::Invalid(
@@ -40,10 +41,11 @@ pub(crate) fn defaults(config: ExecutionConfig) -> ImageDefaults {
     }
 }
 
-/// Negative durations mean nothing an image could want.
+/// Converts an image's health check. Negative values are treated as unset.
 fn check(health: Healthcheck) -> HealthCheck {
     let nanos = |value: i64| u64::try_from(value).unwrap_or(0);
-    // Probes are work of the host's, outside the container's limits.
+    // Enforce a minimum interval: starting a probe costs host resources outside the container's
+    // limits.
     let bounded = |value: i64| match nanos(value) {
         0 => 0,
         value => value.max(INTERVAL_NS_MIN),
@@ -58,7 +60,8 @@ fn check(health: Healthcheck) -> HealthCheck {
     }
 }
 
-/// Returns the distance of a name from that of an image; `None` if the image cannot be meant.
+/// Scores the image name `known` as a suggestion for `given`. Lower is closer; `None` means too
+/// different.
 pub(crate) fn likeness(given: &str, known: &str) -> Option<usize> {
     let untagged = |name: &str| match name.rsplit_once(':') {
         Some((base, tag)) if !tag.contains('/') => base.to_owned(),
@@ -67,15 +70,15 @@ pub(crate) fn likeness(given: &str, known: &str) -> Option<usize> {
     let (short, base) = (untagged(given), untagged(known));
     let last = |name: &str| name.rsplit('/').next().unwrap_or_default().to_owned();
     if last(&short) == last(&base) {
-        // Another tag or another registry.
+        // The names differ only in tag or prefix.
         return Some(1);
     }
     let distance = distance(&short, &base);
-    // Two letters that changed places count twice.
+    // Allow two edits, because swapping two letters counts as two.
     (distance <= 2 && distance * 2 < last(&short).len()).then_some(distance + 1)
 }
 
-/// Writes the settings of `run` into the image's configuration.
+/// Applies the container's `run` options to the image configuration.
 pub(crate) fn changed(config: &mut ExecutionConfig, record: &Record) -> Result<(), EngineError> {
     let container = &record.config;
     for entry in &container.env {
@@ -99,7 +102,7 @@ pub(crate) fn changed(config: &mut ExecutionConfig, record: &Record) -> Result<(
     }
     config.labels.extend(container.labels.clone());
     config.exposed_ports.extend(exposed(container)?.into_iter().map(|port| (port, json!({}))));
-    // Those without a name; what has one is the host's.
+    // Only anonymous volumes go into the image. Named volumes are specific to this host.
     let anonymous = container.mounts.iter().filter(|mount| mount.anonymous);
     config.volumes.extend(anonymous.map(|mount| (mount.target.clone(), json!({}))));
     if !container.stop_signal.is_empty() {
@@ -120,7 +123,7 @@ pub(crate) fn changed(config: &mut ExecutionConfig, record: &Record) -> Result<(
     Ok(())
 }
 
-/// The ports that `run` has exposed or published, as `80/tcp`.
+/// Returns the container's exposed and published ports in the form `80/tcp`.
 fn exposed(container: &ContainerConfig) -> Result<Vec<String>, EngineError> {
     let invalid = |error: publish::PortError| EngineError::Invalid(error.to_string());
     let mut ports = Vec::new();
@@ -141,7 +144,7 @@ mod tests {
     use container::Mount;
 
     #[test]
-    fn a_misspelt_image_is_like_the_one_that_was_meant() {
+    fn misspelt_image_name_matches_the_intended_one() {
         for (given, known) in [("ngnix", "nginx:latest"), ("bb", "localhost/bb:1"), ("redis:8", "redis:7")] {
             assert!(likeness(given, known).is_some(), "{given} {known}");
         }
@@ -151,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_run_has_set_becomes_the_images() {
+    fn run_options_are_committed_to_the_image() {
         let mount = |target: &str, anonymous| Mount { target: target.into(), anonymous, ..Mount::default() };
         let config = ContainerConfig {
             expose: vec!["7000-7001/udp".into()],

@@ -1,4 +1,4 @@
-//! Limits of a container, as the runtime's document has them.
+//! Converts a container's resource limits to their OCI runtime spec form.
 
 use crate::error::EngineError;
 use container::{DeviceRate, Limits};
@@ -10,10 +10,13 @@ use oci::spec::{
 /// Finds the major and minor number of a block device by its path.
 pub(crate) type Numbers<'a> = &'a dyn Fn(&str) -> Result<(i64, i64), EngineError>;
 
-/// `--device-cgroup-rule 'c 1:3 rwm'`.
+/// Parses a `--device-cgroup-rule` value such as `c 1:3 rwm`.
 pub(crate) fn device_rule(text: &str) -> Result<LinuxDeviceCgroup, EngineError> {
-    let refuse =
-        || EngineError::Invalid(format!("--device-cgroup-rule {text:?}: TYPE MAJOR:MINOR ACCESS, as in 'c 1:* rwm'"));
+    let refuse = || {
+        EngineError::Invalid(format!(
+            "--device-cgroup-rule {text:?}: expected TYPE MAJOR:MINOR ACCESS, as in 'c 1:* rwm'"
+        ))
+    };
     let words: Vec<&str> = text.split_whitespace().collect();
     let [kind @ ("a" | "b" | "c"), numbers, access] = words[..] else { return Err(refuse()) };
     let (major, minor) = numbers.split_once(':').ok_or_else(refuse)?;
@@ -30,9 +33,9 @@ pub(crate) fn device_rule(text: &str) -> Result<LinuxDeviceCgroup, EngineError> 
     })
 }
 
-/// The cgroup's part of the document. `numbers` finds the block devices that it names.
+/// Builds `linux.resources` of the runtime spec. `numbers` resolves block device paths.
 pub(crate) fn resources(limits: &Limits, numbers: Numbers<'_>) -> Result<LinuxResources, EngineError> {
-    // A new limit is named here, or in `cpu`.
+    // Destructure exhaustively so that a new limit cannot be forgotten here or in `cpu`.
     let Limits {
         memory_bytes,
         memory_swap,
@@ -57,7 +60,7 @@ pub(crate) fn resources(limits: &Limits, numbers: Numbers<'_>) -> Result<LinuxRe
     let memory = LinuxMemory {
         limit: memory_limit,
         reservation: *memory_reservation,
-        // docker: as much swap as memory when only memory is limited.
+        // Like docker, allow as much swap as memory if only memory is limited.
         swap: memory_swap.or_else(|| memory_limit.map(|memory| memory.saturating_mul(2))),
         swappiness: *memory_swappiness,
         disable_oom_killer: oom_kill_disable.then_some(true),
@@ -92,7 +95,7 @@ fn weight(rate: &DeviceRate, numbers: Numbers<'_>) -> Result<LinuxWeightDevice, 
     let (major, minor) = numbers(&rate.path)?;
     let weight = u16::try_from(rate.rate).ok().filter(|weight| (10..=1000).contains(weight));
     if weight.is_none() {
-        return Err(EngineError::Invalid(format!("--blkio-weight-device {}: from 10 to 1000", rate.path)));
+        return Err(EngineError::Invalid(format!("--blkio-weight-device {}: must be from 10 to 1000", rate.path)));
     }
     Ok(LinuxWeightDevice { major, minor, weight, leaf_weight: None })
 }

@@ -1,12 +1,12 @@
-//! Mounts of `-v`, `--mount` and `--tmpfs` in the form of the runtime's document.
+//! Converts `-v`, `--mount` and `--tmpfs` to OCI runtime spec mounts.
 
 use container::{Mount, SUBMOUNTS_WRITABLE};
 use oci::spec::Mount as SpecMount;
 
-/// The kernel that makes whole trees of mounts read-only (mount_setattr(2)).
+/// The first kernel version with recursive read-only mounts (mount_setattr(2)).
 const SINCE_RRO: (u32, u32) = (5, 12);
 
-/// Returns a file system in memory; what the user says of it wins over docker's defaults.
+/// Returns a tmpfs mount. The user's options override docker's defaults.
 pub(crate) fn tmpfs(mount: &Mount) -> SpecMount {
     let mut options: Vec<String> = ["nosuid", "nodev", "noexec"].map(str::to_owned).to_vec();
     for option in &mount.all_options() {
@@ -27,8 +27,8 @@ pub(crate) fn tmpfs(mount: &Mount) -> SpecMount {
     entry(mount, "tmpfs", "tmpfs", options)
 }
 
-/// Returns a bind mount with docker's defaults: recursive, private. `kernel` is the version of the
-/// host's.
+/// Returns a bind mount, recursive and private by default as in docker. `kernel` is the host's
+/// kernel version.
 pub(crate) fn bind(mount: &Mount, source: &str, kernel: (u32, u32)) -> SpecMount {
     const PROPAGATION: [&str; 8] =
         ["shared", "slave", "private", "unbindable", "rshared", "rslave", "rprivate", "runbindable"];
@@ -36,7 +36,8 @@ pub(crate) fn bind(mount: &Mount, source: &str, kernel: (u32, u32)) -> SpecMount
     options.push(if mount.options.iter().any(|option| option == "bind") { "bind" } else { "rbind" }.to_owned());
     for option in &mount.options {
         match option.as_str() {
-            // Labels were given to the source; consistency is no mount option.
+            // Skip these: they are handled elsewhere, or have no effect on Linux (`cached`,
+            // `delegated`).
             "z" | "Z" | "bind" | "rbind" | "cached" | "delegated" | SUBMOUNTS_WRITABLE => {}
             _ => options.push(option.clone()),
         }
@@ -45,7 +46,8 @@ pub(crate) fn bind(mount: &Mount, source: &str, kernel: (u32, u32)) -> SpecMount
         options.push("rprivate".to_owned());
     }
     if mount.read_only {
-        // With what is mounted below it, as docker since 25: a file system of the host is not left writable by the way.
+        // Like docker 25 and later, make submounts read-only too, so that no host file system is
+        // left writable by accident.
         let alone = |option: &String| option == "bind" || option == SUBMOUNTS_WRITABLE;
         let whole = kernel >= SINCE_RRO && !mount.options.iter().any(alone);
         options.push(if whole { "rro" } else { "ro" }.to_owned());

@@ -1,14 +1,14 @@
-//! Names and ids of containers: which are allowed, and how one is made up.
+//! Validation and generation of container names and ids.
 
 use crate::error::EngineError;
 
-/// Refuses a name that docker would refuse.
+/// Validates a container name by docker's rules.
 pub fn check(name: &str) -> Result<(), EngineError> {
     if is_valid(name) {
         return Ok(());
     }
     Err(EngineError::Invalid(format!(
-        "invalid container name {name:?}: only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed, two letters at least"
+        "invalid container name {name:?}: only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed, with at least two characters"
     )))
 }
 
@@ -18,8 +18,8 @@ fn is_valid(name: &str) -> bool {
     name.len() >= 2 && name.len() <= 253 && name.as_bytes()[0].is_ascii_alphanumeric() && name.bytes().all(good)
 }
 
-/// Makes up a name from two random numbers: a mood and a fish.
-pub fn made_up(random: [u8; 4]) -> String {
+/// Generates a name such as `brave_tuna` from random bytes.
+pub fn generate(random: [u8; 4]) -> String {
     let pick =
         |list: &[&'static str], high: u8, low: u8| list[usize::from(u16::from_be_bytes([high, low])) % list.len()];
     format!("{}_{}", pick(&MOODS, random[0], random[1]), pick(&FISH, random[2], random[3]))
@@ -92,14 +92,14 @@ const FISH: [&str; 56] = [
     "tuna",
 ];
 
-/// Writes random bytes as an id: 64 hexadecimal digits. `None` if other tools would read its short
-/// form as a number.
+/// Formats random bytes as an id of 64 hexadecimal digits. Returns `None` if the short id has only
+/// decimal digits, which other tools would parse as a number.
 pub fn id(random: [u8; 32]) -> Option<String> {
     let id: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
     Some(id).filter(|id| !id[..12].bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-/// Returns the number of edits between two words.
+/// Returns the Levenshtein distance between two strings.
 pub fn distance(one: &str, other: &str) -> usize {
     let other: Vec<char> = other.chars().collect();
     let mut row: Vec<usize> = (0..=other.len()).collect();
@@ -120,13 +120,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_could_be_paths_or_ids_of_nothing_are_refused() {
+    fn invalid_names_are_rejected() {
         for good in ["web", "a1", "web-1_x.y", "0a"] {
             assert!(is_valid(good), "{good}");
         }
         for bad in ["", "a", ".x", "-x", "a/b", "a b", "..", "ä1", "#x1"] {
             assert!(!is_valid(bad), "{bad}");
         }
-        assert!(is_valid(&made_up([1, 2, 3, 4])));
+        assert!(is_valid(&generate([1, 2, 3, 4])));
     }
 }

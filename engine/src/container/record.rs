@@ -1,7 +1,8 @@
-//! What is written down of a container: the record (what was asked for) and the state (what became of it).
+//! The persistent data of a container: its record (configuration) and its state.
 //!
-//! Both are versioned JSON in `data/containers/ID/`. The record changes by `rename`, `update` and `network connect`
-//! alone. The state belongs to the monitor while it lives, else to whoever holds the container's lock.
+//! Both are versioned JSON files in `data/containers/ID/`. Only commands such as `rename`, `update`
+//! and `network connect` change the record. The monitor writes the state while it is alive;
+//! otherwise the holder of the container's lock does.
 
 mod version_1;
 
@@ -20,53 +21,52 @@ use std::collections::BTreeMap;
 
 /// The version of `record.json`.
 pub const RECORD_VERSION: u32 = 2;
-/// The field of version 1 that has the description. Later versions write a text there, which makes
-/// builds of version 1 refuse the record.
+/// The key under which version 1 stores the configuration. Later versions write a string there, so
+/// that builds that only know version 1 reject the record.
 const FORMER: &str = "wish";
 
 /// The version of `state.json`.
 pub const STATE_VERSION: u32 = 1;
 
-/// `record.json`.
+/// A container's identity and configuration, stored in `record.json`.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
-    /// [`RECORD_VERSION`].
+    /// The format version; see [`RECORD_VERSION`].
     pub version: u32,
     /// 64 hexadecimal digits.
     pub id: String,
-    /// Its unique name.
+    /// The container's name, unique on this host.
     pub name: String,
-    /// When it was created.
     pub created: Nanos,
-    /// The image as the user wrote it.
+    /// The image reference as the user typed it.
     pub image: String,
     /// The digest of the image's configuration.
     pub image_id: String,
-    /// Everything the user asked for. Version 1 has it in another form, as `wish`.
+    /// The options given by the user.
     pub config: ContainerConfig,
-    /// The image's part of the configuration, as it was when the container was created.
+    /// A copy of the image's defaults, taken when the container was created.
     pub defaults: ImageDefaults,
-    /// Fields of a newer version, kept as they are.
+    /// Unknown fields from newer versions, preserved on rewrite.
     #[serde(flatten)]
     pub other: BTreeMap<String, serde_json::Value>,
 }
 
 impl Record {
-    /// Returns the record in the form of this version, if it was read from a file of version 1.
+    /// Upgrades a version 1 record to the current format.
     pub(crate) fn renewed(mut self: Box<Self>) -> serde_json::Result<Box<Self>> {
-        let wish = self.other.remove(FORMER);
-        if let Some(wish) = wish.filter(|_| self.version < 2) {
-            self.config = version_1::config(wish)?;
+        let legacy = self.other.remove(FORMER);
+        if let Some(legacy) = legacy.filter(|_| self.version < 2) {
+            self.config = version_1::config(legacy)?;
             self.version = RECORD_VERSION;
         }
         Ok(self)
     }
 
-    /// Returns the document on disk. It leaves out the image's defaults that are empty: `ps` reads
+    /// Returns the JSON to store on disk. Empty image defaults are omitted, because `ps` may parse
     /// thousands of records.
     pub fn sparse(&self) -> Value {
-        let mut own = serde_json::to_value(self).expect("a record has only text for keys");
+        let mut own = serde_json::to_value(self).expect("all map keys in a record are strings");
         if let Value::Object(fields) = &mut own["defaults"] {
             let is_empty = |value: &Value| match value {
                 Value::Null => true,
@@ -77,64 +77,55 @@ impl Record {
             };
             fields.retain(|_, value| !is_empty(value));
         }
-        // A build that knows only version 1 would start the container without what was asked of it.
+        // Make version 1 builds reject the record. They would otherwise start the container without
+        // its options.
         own[FORMER] = "of a newer version of shoal".into();
         own
     }
 }
 
-/// What an image says about the containers made from it. image-spec config.md "config"
+/// Container defaults taken from the image (image-spec config.md, "config").
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ImageDefaults {
-    /// `Entrypoint`.
     pub entrypoint: Vec<String>,
-    /// `Cmd`.
     pub cmd: Vec<String>,
-    /// `Env`, as `NAME=VALUE`.
+    /// Environment variables as `NAME=VALUE`.
     pub env: Vec<String>,
-    /// `WorkingDir`.
     pub workdir: String,
-    /// `User`.
     pub user: String,
-    /// `ExposedPorts`, as `80/tcp`.
+    /// Exposed ports in the form `80/tcp`.
     pub exposed: Vec<String>,
     /// `Volumes`: paths that get an anonymous volume.
     pub volumes: Vec<String>,
-    /// `Labels`.
     pub labels: BTreeMap<String, String>,
-    /// `StopSignal`.
     pub stop_signal: String,
-    /// `Healthcheck`.
     #[serde(with = "crate::container::health::stored")]
     pub health: Option<container::HealthCheck>,
-    /// `Shell`: runs the command line of a health check.
+    /// The shell that runs a health check's command line.
     pub shell: Vec<String>,
 }
 
-/// Where a container is in its life, in docker's words.
+/// The lifecycle status of a container, named as in docker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Status {
-    /// Made, never started.
+    /// Created but never started.
     #[default]
     Created,
-    /// Its process runs.
     Running,
-    /// Its processes are frozen.
+    /// The container's processes are frozen.
     Paused,
-    /// Ended, waiting for its next start.
+    /// Exited and waiting to be restarted.
     Restarting,
-    /// Being removed.
     Removing,
-    /// Ended.
     Exited,
-    /// Its monitor or its host went away in the middle; only `rm` and `start` make sense.
+    /// The monitor or the host died during an operation. Only `rm` and `start` are useful.
     Dead,
 }
 
 impl Status {
-    /// docker's word.
+    /// Returns the status as docker prints it.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Created => "created",
@@ -147,59 +138,61 @@ impl Status {
         }
     }
 
-    /// Whether a monitor should be there.
+    /// Returns true if a container with this status should have a running monitor.
     pub fn is_active(self) -> bool {
         matches!(self, Self::Running | Self::Paused | Self::Restarting)
     }
 }
 
-/// `state.json`.
+/// A container's run state, stored in `state.json`.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct State {
-    /// [`STATE_VERSION`].
+    /// The format version; see [`STATE_VERSION`].
     pub version: u32,
-    /// Where it is in its life.
     pub status: Status,
-    /// The container's first process.
+    /// The container's init process.
     pub process: ProcessId,
-    /// The monitor that holds it.
+    /// The container's monitor process.
     pub monitor: ProcessId,
-    /// The boot in which the two numbers above mean something.
+    /// The kernel boot id for which `process` and `monitor` are valid.
     pub boot_id: String,
-    /// The last start.
+    /// Time of the last start.
     pub started: Nanos,
-    /// The last end.
+    /// Time of the last exit.
     pub finished: Nanos,
     /// The last exit code, 128 + signal when killed by one.
     pub exit_code: i32,
-    /// Whether the kernel killed something of it for want of memory since its last start.
+    /// True if the OOM killer has killed a process of the container since its last start.
     pub oom_killed: bool,
-    /// Why it did not start, or what went wrong at its end.
+    /// The error from the last start or exit, if any.
     pub error: String,
-    /// How often the restart policy has started it.
+    /// Number of restarts by the restart policy.
     pub restart_count: u32,
-    /// Its failures so far, from which the pause before the next restart follows.
+    /// Failure history that determines the delay before the next restart.
     pub backoff: Backoff,
-    /// Stopped by `stop` or `kill`: `unless-stopped` leaves it down at boot.
+    /// True after `stop` or `kill`. The `unless-stopped` policy then does not start the container
+    /// at boot.
     pub stopped_by_hand: bool,
-    /// Its health, when it is probed.
+    /// `None` if no health check is running.
     pub health: Option<Health>,
-    /// Fields of a newer version, kept as they are.
+    /// Unknown fields from newer versions, preserved on rewrite.
     #[serde(flatten)]
     pub other: BTreeMap<String, serde_json::Value>,
 }
 
 impl State {
-    /// A container that has just been made.
+    /// Returns the state of a newly created container.
     pub fn created() -> Self {
         Self { version: STATE_VERSION, ..Self::default() }
     }
 
-    /// What is true now: a state that speaks of processes of another boot, or of processes that are gone, says so.
-    /// `monitored` is whether its monitor lives, `lives` whether its first process does.
+    /// Corrects a stored state that is stale because the host rebooted or the monitor died.
+    ///
+    /// `monitored` is true if the monitor is alive. `lives` checks whether the container's init
+    /// process is alive.
     #[must_use]
-    pub fn truthful(mut self, boot_id: &str, monitored: bool, lives: impl FnOnce(ProcessId) -> bool) -> Self {
+    pub fn reconciled(mut self, boot_id: &str, monitored: bool, lives: impl FnOnce(ProcessId) -> bool) -> Self {
         if !self.status.is_active() {
             return self;
         }
@@ -209,11 +202,11 @@ impl State {
         }
         if same_boot && lives(self.process) {
             "its monitor was killed: restart it with `shoal restart`".clone_into(&mut self.error);
-            // Nobody asks any more.
+            // Without a monitor, no health probes run.
             self.health = None;
             return self;
         }
-        // The reason why it waits for another start says more.
+        // Keep the error that caused the pending restart; it is more informative.
         let is_told = same_boot && self.status == Status::Restarting && !self.error.is_empty();
         self.status = Status::Exited;
         if self.exit_code == 0 {
@@ -229,7 +222,7 @@ impl State {
 
 #[cfg(feature = "client")]
 impl Record {
-    /// The image's labels with the user's over them.
+    /// Returns the image's labels merged with the user's, which take precedence.
     pub fn labels(&self) -> BTreeMap<String, String> {
         let mut labels = self.defaults.labels.clone();
         labels.extend(self.config.labels.clone());
@@ -243,13 +236,14 @@ impl Record {
         self.config.logging.attributes(&named, &self.labels(), &env)
     }
 
-    /// Program and arguments as the image and the user want them.
+    /// Returns the command line, combining the image's entrypoint and command with the user's
+    /// overrides.
     pub(crate) fn argv(&self) -> Result<Vec<String>, EngineError> {
         let (config, image) = (&self.config, &self.defaults);
         Ok(container::conversion::argv(&image.entrypoint, &image.cmd, config.entrypoint.as_deref(), &config.args)?)
     }
 
-    /// Returns the host name that was asked for, else the short id.
+    /// Returns the configured host name, or the short id by default.
     pub(crate) fn hostname(&self) -> String {
         if self.config.hostname.is_empty() {
             self.id.get(..12).unwrap_or(&self.id).to_owned()
@@ -258,7 +252,7 @@ impl Record {
         }
     }
 
-    /// The health check: the image's with what the user has set of it.
+    /// Returns the image's health check with the user's overrides applied.
     pub fn health(&self) -> Option<HealthCheck> {
         match (&self.config.healthcheck, &self.defaults.health) {
             (Some(own), Some(image)) if own.test.is_empty() => Some(own.over(image)),
@@ -277,8 +271,8 @@ mod tests {
         let own = ProcessId { pid: 7, start: 7 };
         let state =
             State { status: Status::Running, process: own, monitor: own, boot_id: "a".into(), ..State::created() };
-        assert_eq!(state.clone().truthful("a", true, |_| true).status, Status::Running);
-        let later = state.truthful("b", true, |_| true);
+        assert_eq!(state.clone().reconciled("a", true, |_| true).status, Status::Running);
+        let later = state.reconciled("b", true, |_| true);
         assert_eq!((later.status, later.exit_code), (Status::Exited, 255));
     }
 
@@ -290,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_on_disk_is_read_as_it_was() {
+    fn sparse_record_round_trips() {
         let config = ContainerConfig { entrypoint: Some(Vec::new()), tty: true, ..ContainerConfig::default() };
         let record = Record { id: "a".into(), config, ..Record::default() };
         let text = record.sparse().to_string();

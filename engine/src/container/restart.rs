@@ -1,32 +1,35 @@
-//! When a container that ended is started again, and after how long. Pure: times are arguments.
+//! Decides whether to restart an exited container, and after what delay. The caller supplies all
+//! times.
 
 use container::RestartPolicy;
 use serde::{Deserialize, Serialize};
 
-/// The first pause before a restart; docker's documented 100 ms.
+/// The initial restart delay, as documented by docker.
 pub const PAUSE_FIRST_MS: u64 = 100;
-/// The longest pause; docker's documented minute.
+/// The maximum restart delay, as documented by docker.
 pub const PAUSE_MAX_MS: u64 = 60_000;
-/// A container that ran this long has started well: its pauses begin anew. docker's documented 10 s.
+/// A run at least this long resets the restart backoff, as documented by docker.
 pub const GOOD_RUN_MS: u64 = 10_000;
 
-/// The memory of one container's restarts. It is kept in the container's state, for the next monitor should this one be killed.
+/// Restart backoff of one container. It is stored in the container's state so that it survives the
+/// death of the monitor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Backoff {
-    /// The last pause taken, in ms; 0 before the first.
+    /// The most recent delay; 0 before the first restart.
     pause_ms: u64,
-    /// Restarts in a row that did not lead to a good run.
+    /// Number of restarts since the last run of at least [`GOOD_RUN_MS`].
     failures: u32,
 }
 
 impl Backoff {
-    /// The pause before the restart that is due, in ms.
+    /// Returns the delay before the pending restart in milliseconds.
     pub fn pause_ms(&self) -> u64 {
         self.pause_ms
     }
 
-    /// Decides after an exit: `Some(pause in ms)` to restart, `None` to stay down.
+    /// Records an exit. Returns the restart delay in milliseconds, or `None` if the container stays
+    /// stopped.
     pub fn after_exit(
         &mut self,
         policy: RestartPolicy,
@@ -57,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_a_minute_and_begin_anew_after_a_good_run() {
+    fn delay_doubles_up_to_a_minute_and_resets_after_a_long_run() {
         let mut backoff = Backoff::default();
         let pauses: Vec<_> = (0..12).map(|_| backoff.after_exit(RestartPolicy::Always, 1, 5, false).unwrap()).collect();
         assert_eq!(&pauses[..4], [100, 200, 400, 800]);
@@ -76,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_by_hand_wins_over_every_policy() {
+    fn manual_stop_overrides_every_policy() {
         for policy in [RestartPolicy::Always, RestartPolicy::UnlessStopped, RestartPolicy::OnFailure { max: 0 }] {
             assert!(Backoff::default().after_exit(policy, 1, 1, true).is_none());
         }

@@ -1,7 +1,5 @@
-//! `--security-opt` and what it stands for: the system call filter, the AppArmor profile, hidden paths.
-//!
-//! In: the description of a container, what the host has. Out: the parts of the document that it
-//! decides, or what is wrong with it.
+//! Parses `--security-opt` into a seccomp filter, an AppArmor profile and masked paths, and checks
+//! the options against the host's features.
 
 use super::apparmor::{self, Default as Profile};
 use super::selinux::Labels;
@@ -11,23 +9,23 @@ use container::conversion::{Seccomp, capability};
 use image::store::label::Contexts;
 use oci::spec::LinuxSeccomp;
 
-/// Means of a host to confine containers.
+/// The host's security features.
 #[derive(Debug)]
 pub(crate) struct Confinement {
-    /// Its AppArmor profile for containers.
+    /// The default AppArmor profile for containers.
     pub(crate) profile: Profile,
     /// True if the host's kernel has AppArmor.
     pub(crate) has_apparmor: bool,
-    /// The version of its kernel.
+    /// The kernel version as (major, minor).
     pub(crate) kernel: (u32, u32),
 }
 
-/// `--security-opt`, read.
+/// Parsed `--security-opt` options.
 #[derive(Debug, Default)]
 pub(crate) struct Security {
     pub(crate) seccomp: Seccomp,
     pub(crate) no_new_privileges: bool,
-    /// The profile; `None` for none.
+    /// The AppArmor profile; `None` means unconfined.
     pub(crate) apparmor: Option<String>,
     pub(crate) unmask: Vec<String>,
     pub(crate) mask: Vec<String>,
@@ -54,8 +52,8 @@ impl Security {
                     }
                     return Err(EngineError::Invalid(format!("--security-opt {text}: this host has no AppArmor")));
                 }
-                // Read in `selinux.rs`; here it is known to be right also where there is no
-                // SELinux.
+                // `selinux.rs` applies the option. Validate it here so that mistakes are also
+                // reported on hosts without SELinux.
                 ("label", part) => {
                     Labels::new(&Contexts::default(), 0, &[part])
                         .map_err(|error| EngineError::Invalid(format!("--security-opt {error}")))?;
@@ -74,7 +72,7 @@ impl Security {
     }
 }
 
-/// Reads a profile as docker's file format writes it: `archMap`, conditions by `includes` and `excludes`.
+/// Parses a seccomp profile in docker's format, resolving `archMap`, `includes` and `excludes`.
 fn seccomp_profile(text: &str, config: &ContainerConfig, kernel: (u32, u32)) -> Result<LinuxSeccomp, EngineError> {
     let invalid = |error: &dyn std::fmt::Display| EngineError::Invalid(format!("--security-opt seccomp: {error}"));
     let mut value: serde_json::Value = serde_json::from_str(text).map_err(|error| invalid(&error))?;
@@ -101,7 +99,8 @@ fn seccomp_profile(text: &str, config: &ContainerConfig, kernel: (u32, u32)) -> 
     serde_json::from_value(value).map_err(|error| invalid(&error))
 }
 
-/// Whether a rule of docker's format is meant for this architecture, these capabilities and this kernel.
+/// Returns true if a docker seccomp rule applies to this architecture, the `held` capabilities and
+/// the kernel version.
 fn applies(rule: &serde_json::Value, held: &[String], kernel: (u32, u32)) -> bool {
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",

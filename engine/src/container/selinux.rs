@@ -1,20 +1,22 @@
-//! SELinux labels of a container, put together: the host's contexts, categories that no other container has, the user's wishes.
+//! Computes the SELinux labels of a container's processes and files.
 //!
-//! In: contexts, the number of a pair of categories, the values of `--security-opt label=`. Out: the label of the processes and that
-//! of the files; which paths of the host must keep theirs. Nothing is labelled.
+//! A label combines the host's default contexts, a category pair unique to the container, and
+//! `--security-opt label=` options. This module also decides which host paths must never be
+//! relabelled. It performs no I/O.
 
 use image::store::label::Contexts;
 use std::fmt;
 use std::path::Path;
 
-/// How many categories a policy for containers has: c0 to c1023.
+/// Number of SELinux categories in the container policy: c0 to c1023.
 const CATEGORIES: u32 = 1024;
-/// How many pairs containers take: all but the last, which stays for the files of those that run without separation.
+/// Number of category pairs available to containers. The last pair is reserved for the files of
+/// containers that run without SELinux separation.
 pub(crate) const PAIRS: u32 = CATEGORIES * (CATEGORIES - 1) / 2 - 1;
-/// The level of what all containers may use.
+/// The SELinux level of files shared by all containers.
 const SHARED: &str = "s0";
 
-/// Directories of the host whose label programs rely on: with another one it may not even start again.
+/// Host directories that must not be relabelled, because the host might no longer boot.
 const KEPT: [&str; 28] = [
     "/",
     "/bin",
@@ -45,33 +47,36 @@ const KEPT: [&str; 28] = [
     "/var/run",
     "/var/tmp",
 ];
-/// Below these nothing gets another label: the kernel's files, and what starts it.
+/// Directory trees in which nothing may be relabelled: kernel file systems and boot files.
 const KEPT_WHOLE: [&str; 4] = ["/boot", "/dev", "/proc", "/sys"];
 
 /// The labels of one container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Labels {
-    /// Of its processes; `None`: they keep that of who starts them.
+    /// The process label. `None` means that processes inherit the caller's label.
     pub process: Option<String>,
-    /// Of its files.
+    /// The label of the container's files.
     pub files: Option<String>,
 }
 
-/// A label in its parts.
+/// An SELinux label split into user, role, type and level.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Label([String; 4]);
 
 impl Label {
     const PARTS: [&'static str; 4] = ["user", "role", "type", "level"];
 
-    /// Reads `USER:ROLE:TYPE:LEVEL`; the level may have colons of its own.
+    /// Parses `USER:ROLE:TYPE:LEVEL`. The level may contain colons.
     fn parse(text: &str) -> Result<Self, String> {
         let parts: Vec<String> = text.splitn(4, ':').map(str::to_owned).collect();
-        parts.try_into().map(Self).map_err(|_| format!("{text:?} is no SELinux label USER:ROLE:TYPE:LEVEL"))
+        parts
+            .try_into()
+            .map(Self)
+            .map_err(|_| format!("{text:?} is not an SELinux label: expected USER:ROLE:TYPE:LEVEL"))
     }
 
     fn set(&mut self, part: &str, value: &str) {
-        let at = Self::PARTS.iter().position(|known| *known == part).expect("callers name a part");
+        let at = Self::PARTS.iter().position(|known| *known == part).expect("`part` is one of PARTS");
         value.clone_into(&mut self.0[at]);
     }
 }
@@ -83,8 +88,8 @@ impl fmt::Display for Label {
 }
 
 impl Labels {
-    /// Puts the labels of a container together. `pair` is the number of its categories, `options` are the values of
-    /// `--security-opt label=` in order; later ones win.
+    /// Builds a container's labels. `pair` is the index of its category pair. `options` are the
+    /// values of `--security-opt label=`; later ones override earlier ones.
     pub(crate) fn new(contexts: &Contexts, pair: u32, options: &[&str]) -> Result<Self, String> {
         let level = level(pair);
         let (mut process, mut files) = (Label::parse(&contexts.process)?, Label::parse(&contexts.file)?);
@@ -93,7 +98,7 @@ impl Labels {
         Self { process: Some(process.to_string()), files: Some(files.to_string()) }.changed(contexts, options)
     }
 
-    /// The same labels, changed by these options.
+    /// Returns the labels with the `label=` options applied.
     pub(crate) fn changed(self, contexts: &Contexts, options: &[&str]) -> Result<Self, String> {
         let (Some(process), Some(files)) = (&self.process, &self.files) else { return Ok(self) };
         let (mut process, mut files) = (Label::parse(process)?, Label::parse(files)?);
@@ -117,15 +122,15 @@ impl Labels {
         Ok(Self { process: Some(process.to_string()), files: Some(files.to_string()) })
     }
 
-    /// Of a container that SELinux does not keep apart: its processes may do what who starts them may, and its files are still out
-    /// of the others' reach.
+    /// Returns the labels for a container without SELinux separation. Its processes inherit the
+    /// caller's label, but its files stay inaccessible to confined containers.
     pub(crate) fn separate_from_none(contexts: &Contexts) -> Result<Self, String> {
         let mut files = Label::parse(&contexts.file)?;
         files.set("level", &level(PAIRS));
         Ok(Self { process: None, files: Some(files.to_string()) })
     }
 
-    /// The label of files that this container shares with all others.
+    /// Returns the label for files that this container shares with all others.
     pub(crate) fn shared(&self) -> Option<String> {
         let mut files = self.files.as_deref().and_then(|files| Label::parse(files).ok())?;
         files.set("level", SHARED);
@@ -133,12 +138,13 @@ impl Labels {
     }
 }
 
-/// Whether two labels have one type, whatever their categories.
+/// Returns true if both labels have the same SELinux type.
 pub(crate) fn same_type(one: &str, other: &str) -> bool {
     Label::parse(one).is_ok_and(|one| Label::parse(other).is_ok_and(|other| one.0[2] == other.0[2]))
 }
 
-/// The level with the pair of categories of this number: `s0:c0,c1`, `s0:c0,c2`, … `s0:c1022,c1023`.
+/// Returns the level for the category pair with index `pair`: `s0:c0,c1`, `s0:c0,c2`, …
+/// `s0:c1022,c1023`.
 fn level(pair: u32) -> String {
     let (mut first, mut rest) = (0, pair % (PAIRS + 1));
     while rest >= CATEGORIES - 1 - first {
@@ -148,7 +154,8 @@ fn level(pair: u32) -> String {
     format!("{SHARED}:c{first},c{}", first + 1 + rest)
 }
 
-/// Why a path of the host must keep its label, if it must. `path` has no links; `home` is the caller's own directory.
+/// Returns the reason why a host path must not be relabelled, if any. `path` must be canonical.
+/// `home` is the caller's home directory.
 pub(crate) fn keeps_label(path: &Path, home: Option<&Path>) -> Option<&'static str> {
     if KEPT.iter().any(|kept| path == Path::new(kept)) || KEPT_WHOLE.iter().any(|kept| path.starts_with(kept)) {
         return Some("the host's own programs rely on its label");
@@ -168,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn every_number_is_another_pair_of_two_categories() {
+    fn each_index_maps_to_a_distinct_category_pair() {
         let levels: HashSet<String> = (0..=PAIRS).map(level).collect();
         assert_eq!(levels.len(), 523_776);
         assert_eq!((level(0), level(1022), level(1023)), ("s0:c0,c1".into(), "s0:c0,c1023".into(), "s0:c1,c2".into()));
@@ -198,14 +205,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shared_has_no_categories() {
+    fn shared_label_has_no_categories() {
         let labels = Labels::new(&Contexts::default(), 7, &["filetype:web_t"]).unwrap();
         assert_eq!(labels.shared().as_deref(), Some("system_u:object_r:web_t:s0"));
         assert_eq!(Labels::default().shared(), None);
         assert!(
             same_type("system_u:object_r:web_t:s0:c1,c2", "u:r:web_t:s0") && !same_type("u:r:web_t:s0", "u:r:t:s0")
         );
-        assert!(!same_type("", ""), "what has no label is nobody's");
+        assert!(!same_type("", ""), "empty labels must not match");
     }
 
     #[test]

@@ -3,26 +3,27 @@
 use super::Container;
 use crate::error::EngineError;
 
-/// Seconds from the stop signal to SIGKILL if nothing else is asked for; docker's.
+/// Default time between the stop signal and SIGKILL in seconds, as in docker.
 pub const STOP_TIMEOUT_S: u64 = 10;
 
-/// The signal that asks a process to end.
 const SIGTERM: i32 = 15;
 
-/// Names of the signals from 1 on, as Linux numbers them on the processors that shoal runs on.
+/// Signal names in order of their Linux numbers, starting at 1. Valid on all supported
+/// architectures.
 const SIGNALS: [&str; 31] = [
     "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE", "ALRM", "TERM",
     "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO",
     "PWR", "SYS",
 ];
 
-/// Returns the milliseconds from the stop signal to SIGKILL: those of this call, else of `run`, else docker's default.
+/// Returns the time between the stop signal and SIGKILL, or `None` to wait forever. `timeout_s`
+/// overrides the container's setting, which overrides the default.
 pub(crate) fn timeout_ms(container: &Container, timeout_s: Option<i64>) -> Result<Option<u64>, EngineError> {
     match timeout_s {
         Some(-1) => Ok(None),
-        Some(seconds) => u64::try_from(seconds)
-            .map(|seconds| Some(seconds.saturating_mul(1000)))
-            .map_err(|_| EngineError::Invalid(format!("-t {seconds}: seconds, or -1 to wait for ever"))),
+        Some(seconds) => u64::try_from(seconds).map(|seconds| Some(seconds.saturating_mul(1000))).map_err(|_| {
+            EngineError::Invalid(format!("-t {seconds}: expected a number of seconds, or -1 to wait forever"))
+        }),
         None => match container.record.config.stop_grace_ms {
             Some(container::FOREVER) => Ok(None),
             grace => Ok(Some(grace.unwrap_or(STOP_TIMEOUT_S * 1000))),
@@ -30,7 +31,7 @@ pub(crate) fn timeout_ms(container: &Container, timeout_s: Option<i64>) -> Resul
     }
 }
 
-/// Reads a signal: `TERM`, `SIGTERM`, `15`, `RTMIN+3`.
+/// Parses a signal such as `TERM`, `SIGTERM`, `15` or `RTMIN+3`.
 pub fn signal(text: &str) -> Result<i32, EngineError> {
     let refuse = || EngineError::Invalid(format!("invalid signal: {text}"));
     if let Ok(number) = text.parse::<i32>() {
@@ -54,7 +55,7 @@ pub fn signal(text: &str) -> Result<i32, EngineError> {
     i32::try_from(at + 1).map_err(|_| refuse())
 }
 
-/// The signal `stop` begins with: the user's, the image's, SIGTERM.
+/// Returns the stop signal set by the user, or else by the image, or else SIGTERM.
 pub(crate) fn stop_signal(container: &Container) -> Result<i32, EngineError> {
     let text = [&container.record.config.stop_signal, &container.record.defaults.stop_signal]
         .into_iter()

@@ -1,4 +1,4 @@
-//! AppArmor: whether this host has it, and which profile for containers is loaded.
+//! Detects AppArmor and the loaded container profile on this host.
 
 use crate::container::apparmor::{Default, loaded};
 use std::fs;

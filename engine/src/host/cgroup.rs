@@ -1,59 +1,61 @@
-//! A container's cgroup read back: what it uses, whether the kernel killed in it. cgroup v1, v2 and the mix of both.
+//! Reads resource usage and OOM kill counts from a container's cgroup.
 //!
-//! In: the cgroup's path below its mount. Out: numbers. Nothing is written here.
+//! Supports cgroup v1, v2 and hybrid setups. Cgroup paths are relative to the hierarchy's mount
+//! point.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Where cgroup hierarchies are mounted.
+/// The directory under which cgroup hierarchies are mounted.
 const MOUNT: &str = "/sys/fs/cgroup";
 
-/// The folder of a cgroup in the hierarchy that has `controller`; v1's own hierarchy first, then the unified one.
+/// Returns the cgroup's directory in the v1 hierarchy of `controller`, or else in the unified
+/// hierarchy.
 pub fn folder(controller: &str, cgroup: &str) -> PathBuf {
     let mount = hierarchy(controller).unwrap_or_else(|| PathBuf::from(MOUNT));
     mount.join(cgroup.trim_start_matches('/'))
 }
 
-/// The mount of a controller's own hierarchy, which cgroup v2 has not.
+/// Returns the mount point of a controller's v1 hierarchy, or `None` on cgroup v2.
 pub fn hierarchy(controller: &str) -> Option<PathBuf> {
     Some(Path::new(MOUNT).join(controller)).filter(|own| own.is_dir())
 }
 
-/// How many processes the kernel has killed in this cgroup for want of memory.
+/// Returns the number of processes that the OOM killer has killed in this cgroup.
 pub fn oom_kills(cgroup: &str) -> u64 {
     let folder = folder("memory", cgroup);
     ["memory.oom_control", "memory.events"].iter().find_map(|file| keyed(&folder.join(file), "oom_kill")).unwrap_or(0)
 }
 
-/// One line `KEY NUMBER` of a flat keyed file.
+/// Reads the value of `key` from a file of `KEY NUMBER` lines.
 pub fn keyed(file: &Path, key: &str) -> Option<u64> {
     let text = fs::read_to_string(file).ok()?;
     text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
-/// The only number of a file; `max` is `None`.
+/// Reads a file that contains a single number. Returns `None` for `max` or on error.
 pub fn number(file: &Path) -> Option<u64> {
     fs::read_to_string(file).ok()?.trim().parse().ok()
 }
 
-/// What a container uses at this moment.
+/// A snapshot of a container's resource usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Usage {
-    /// CPU time in ns since its start.
+    /// CPU time since the container started.
     pub cpu_ns: u64,
     /// Memory without the reclaimable file cache, in bytes.
     pub memory: u64,
-    /// Its limit in bytes; 0 when there is none below the host's memory.
+    /// The memory limit in bytes; 0 if unlimited.
     pub memory_limit: u64,
     /// Bytes read from block devices.
     pub read: u64,
     /// Bytes written to block devices.
     pub written: u64,
-    /// Processes and threads.
+    /// Number of processes and threads.
     pub pids: u64,
 }
 
-/// Reads what a container uses.
+/// Reads the current resource usage of a cgroup.
 pub fn usage(cgroup: &str) -> Usage {
     let cpu = folder("cpuacct", cgroup);
     let memory = folder("memory", cgroup);
@@ -106,12 +108,12 @@ fn block_io(folder: &Path) -> (u64, u64) {
     (read, written)
 }
 
-/// The processes of a cgroup and its children, by number in the host's namespace.
+/// Returns the host PIDs of all processes in a cgroup and its descendants.
 pub fn processes(cgroup: &str) -> Vec<i32> {
     processes_in(&folder("pids", cgroup))
 }
 
-/// The processes of the cgroup with this folder and of its children.
+/// Returns the sorted PIDs in the cgroup directory `folder` and its descendants.
 pub fn processes_in(folder: &Path) -> Vec<i32> {
     let mut found = Vec::new();
     let mut open = vec![folder.to_owned()];

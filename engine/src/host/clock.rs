@@ -1,16 +1,15 @@
-//! The wall clock and the time zone of this process.
+//! Access to the system clock and the local time zone.
 
 use crate::time::{self, Nanos};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Reads the wall clock.
+/// Returns the system time in nanoseconds since the Unix epoch.
 pub fn now() -> Nanos {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Reads a point in time as [`time::parse`] does, for what a user types: a time without a zone is
-/// of this process's zone.
+/// Parses a time like [`time::parse`], but treats a time without a zone as local time.
 pub fn parse_local(text: &str, now: Nanos) -> Option<Nanos> {
     time::parse_in(text, now, &kernel::time::local_to_utc)
 }

@@ -1,5 +1,5 @@
-//! The engine of one pair of roots: finds containers, locks them, carries out commands. Each
-//! command has a file in `container/`.
+//! The [`Engine`], which finds and locks containers and runs commands on them. The commands are
+//! implemented in `container/`.
 
 mod attach;
 mod commit;
@@ -51,19 +51,20 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// How long a verb waits for a monitor between two states to be in one: the slowest start of a container, hooks included.
-const UNDECIDED: Duration = Duration::from_secs(10);
-/// How often it looks.
-const UNDECIDED_LOOK: Duration = Duration::from_millis(2);
+/// Maximum time a command waits for a starting or stopping container to settle. It covers a slow
+/// start including hooks.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Polling interval while waiting for a container to settle.
+const SETTLE_POLL: Duration = Duration::from_millis(2);
 
-/// Containers below one pair of roots. Cheap to open; holds nothing that must be closed.
+/// A handle to the containers stored under one [`Roots`]. It is cheap to open and needs no cleanup.
 #[derive(Debug)]
 pub struct Engine {
     roots: Roots,
     boot_id: String,
 }
 
-/// The right to change one container; nobody else has it until this is dropped.
+/// An exclusive lock on one container, released on drop.
 #[derive(Debug)]
 pub struct Locked {
     /// The container as read under the lock.
@@ -72,33 +73,33 @@ pub struct Locked {
 }
 
 impl Engine {
-    /// Opens the engine below these roots; folders are made when they are needed.
+    /// Opens the engine at `roots`. Subdirectories are created on demand.
     pub fn open(roots: &Roots) -> Result<Self, EngineError> {
         roots.make_private();
         Ok(Self { roots: roots.clone(), boot_id: kernel::boot::id().unwrap_or_default().to_owned() })
     }
 
-    /// Where everything lives.
+    /// Returns the engine's data and run directories.
     pub fn roots(&self) -> &Roots {
         &self.roots
     }
 
-    /// The names of containers.
+    /// Returns the registry of container names.
     pub(crate) fn names(&self) -> Names {
         Names::below(&self.roots.data)
     }
 
-    /// The networks.
+    /// Returns a handle for managing networks.
     pub fn networks(&self) -> Networks {
         Networks::new(&self.roots)
     }
 
-    /// Finds a container by its name, its id or the beginning of its id.
+    /// Finds a container by name, id or id prefix.
     pub fn find(&self, name: &str) -> Result<Container, EngineError> {
         self.load(&self.resolve(name)?)
     }
 
-    /// Finds the id that a name, an id or the beginning of an id means.
+    /// Resolves a name, id or id prefix to the full container id.
     pub fn resolve(&self, name: &str) -> Result<String, EngineError> {
         let name = name.strip_prefix('/').unwrap_or(name);
         let missing = || EngineError::NoSuchContainer { name: name.to_owned(), similar: None };
@@ -124,14 +125,14 @@ impl Engine {
         }
     }
 
-    /// The names of all containers, in no order, without a look at any of them.
+    /// Returns all container names in arbitrary order, without loading the containers.
     pub fn container_names(&self) -> Vec<String> {
         let entries = fs::read_dir(self.roots.data.join("names")).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
         names.filter(|name| !name.starts_with('#')).collect()
     }
 
-    /// The nearest existing name, for "did you mean".
+    /// Returns the closest existing name for a "did you mean" hint.
     fn similar(&self, name: &str) -> Option<String> {
         self.container_names()
             .into_iter()
@@ -141,7 +142,7 @@ impl Engine {
             .map(|(_, known)| known)
     }
 
-    /// Ids of all containers, in no order.
+    /// Returns all container ids in arbitrary order.
     pub fn ids(&self) -> Result<Vec<String>, EngineError> {
         let folder = self.roots.data.join("containers");
         let entries = match fs::read_dir(&folder) {
@@ -152,12 +153,13 @@ impl Engine {
         Ok(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect())
     }
 
-    /// Reads a container by its full id; its state is what is true now.
+    /// Loads a container by its full id and checks its stored state against the live processes.
     pub fn load(&self, id: &str) -> Result<Container, EngineError> {
         self.load_as(id, true)
     }
 
-    /// The same; `has_run` is whether there may be a run folder, without which no monitor lives.
+    /// Loads a container. Pass `has_run = false` if it has no run directory, to skip checking the
+    /// monitor's lock.
     fn load_as(&self, id: &str, has_run: bool) -> Result<Container, EngineError> {
         let data = self.roots.container_data(id);
         let record = match Record::load(&data.join("record.json")) {
@@ -175,34 +177,35 @@ impl Engine {
         };
         let mut state = read()?;
         let run = self.roots.container_run(id);
-        // Monitors of older versions hold no lock and are known by their number.
+        // Monitors of older versions hold no lock, so fall back to their PID.
         let monitored = has_run
             .then(|| lock::held(&run))
             .flatten()
             .unwrap_or_else(|| state.status.is_active() && state.boot_id == self.boot_id && state.monitor.alive());
         if monitored != state.status.is_active() {
-            // It may have ended in order since: its last word is written before it is gone. And on a full disk what is true is in the
-            // run folder alone.
+            // Reread the state: the monitor may have written its final state and exited since the
+            // first read. Also, if the disk is full, only the run directory has the current state.
             state = State::load(&data, &run).or_else(|_| read())?;
         }
         let abandoned = !monitored && state.status.is_active() && state.boot_id == self.boot_id;
-        let state = state.truthful(&self.boot_id, monitored, ProcessId::alive);
+        let state = state.reconciled(&self.boot_id, monitored, ProcessId::alive);
         Ok(Container { record, state, data, run, monitored, abandoned })
     }
 
-    /// Finds a container and waits for the right to change it.
+    /// Finds a container and locks it, blocking until the lock is free.
     pub fn lock(&self, name: &str) -> Result<Locked, EngineError> {
         let id = self.resolve(name)?;
         let lock = lock_file(&self.roots.container_data(&id)).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => EngineError::NoSuchContainer { name: name.to_owned(), similar: None },
             _ => EngineError::io(format!("lock container {name}"))(error),
         })?;
-        // Whoever held the lock before may have removed it.
+        // The previous lock holder may have removed the container.
         let mut container = self.load(&id)?;
-        // A monitor that has no say yet (its launcher was killed) or no more: a moment later its state tells which.
-        let deadline = Instant::now() + UNDECIDED;
+        // A live monitor with an inactive state is either still starting (its launcher was killed)
+        // or about to exit. Wait until it settles.
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         while container.monitored && !container.state.status.is_active() && Instant::now() < deadline {
-            std::thread::sleep(UNDECIDED_LOOK);
+            std::thread::sleep(SETTLE_POLL);
             container = self.load(&id)?;
         }
         Ok(Locked { container, lock })
@@ -221,15 +224,17 @@ impl Engine {
         Ok(None)
     }
 
-    /// Every container, newest first; one that cannot be read is left out and named in the second list.
+    /// Returns all containers, newest first, and an error message for each unreadable one.
     pub fn all(&self) -> Result<(Vec<Container>, Vec<String>), EngineError> {
         self.read(false)
     }
 
-    /// The same; with `begun` only those that have a run folder, without which none runs.
+    /// Loads containers like [`Self::all`]. If `begun` is set, skips those without a run directory,
+    /// which cannot be running.
     fn read(&self, begun: bool) -> Result<(Vec<Container>, Vec<String>), EngineError> {
         let (mut containers, mut damaged) = (Vec::new(), Vec::new());
-        // Asked once: most containers of a long list do not run.
+        // List the run directories once instead of per container; most containers in a long list
+        // are stopped.
         let running: HashSet<String> = fs::read_dir(self.roots.run.join("containers"))
             .into_iter()
             .flatten()
@@ -244,7 +249,7 @@ impl Engine {
         for (id, loaded) in loaded {
             match loaded {
                 Ok(container) => containers.push(container),
-                // Being made or being removed at this moment.
+                // The container is being created or removed right now.
                 Err(EngineError::NoSuchContainer { .. }) => {}
                 Err(error) => damaged.push(format!("{id}: {error}")),
             }
@@ -253,7 +258,7 @@ impl Engine {
         Ok((containers, damaged))
     }
 
-    /// Writes an event of a container down.
+    /// Appends a container event to the event log.
     pub fn event(&self, record: &Record, action: &str, more: &[(&str, &str)]) {
         let mut attributes = record.labels();
         attributes.insert("name".into(), record.name.clone());
@@ -262,19 +267,20 @@ impl Engine {
         self.happened("container", action, &record.id, attributes);
     }
 
-    /// Writes an event of anything down.
+    /// Appends an event for any kind of object to the event log.
     pub fn happened(&self, kind: &str, action: &str, id: &str, attributes: BTreeMap<String, String>) {
-        // The action of an exec goes on with its command line, and attributes hold labels: neither belongs into a log.
+        // Keep labels and the command line of an exec action (after the colon) out of the debug
+        // log.
         let (name, step) = (attributes.get("name"), action.split(':').next());
         tracing::debug!(kind, id, name, step, "event");
         let (kind, action, id) = (kind.to_owned(), action.to_owned(), id.to_owned());
         let event = Event { version: event::VERSION, time: now(), kind, action, id, attributes };
-        // A lost event stops nothing. The folder may be as young as the first network.
+        // Events are best effort. The run directory may not exist yet.
         fs::create_dir_all(&self.roots.run).ok();
         events::append(&events::file(&self.roots.run), &event).ok();
     }
 
-    /// Writes an event of a network down.
+    /// Appends a network event to the event log.
     pub fn network_event(&self, network: &Network, action: &str, container: Option<&str>) {
         let (name, driver) = (network.name.clone(), network.driver.to_string());
         let mut attributes = BTreeMap::from([("name".to_owned(), name), ("type".to_owned(), driver)]);
@@ -282,34 +288,34 @@ impl Engine {
         self.happened("network", action, &network.id, attributes);
     }
 
-    /// The program `shoal-runtime`.
+    /// Returns the path of the `shoal-runtime` executable.
     pub fn runtime(&self) -> Result<PathBuf, EngineError> {
         helper("shoal-runtime", "SHOAL_RUNTIME")
     }
 
-    /// The program `shoal-monitor`.
+    /// Returns the path of the `shoal-monitor` executable.
     pub fn monitor(&self) -> Result<PathBuf, EngineError> {
         helper("shoal-monitor", "SHOAL_MONITOR")
     }
 }
 
 impl Locked {
-    /// Writes the record.
+    /// Writes `record.json` durably.
     pub fn save_record(&self) -> Result<(), EngineError> {
         Ok(file::save(&self.container.data.join("record.json"), &self.container.record.sparse(), Durable::Yes)?)
     }
 
-    /// Writes the state; only while no monitor lives.
+    /// Writes `state.json`. Call this only while no monitor is running.
     pub fn save_state(&self) -> Result<(), EngineError> {
         Ok(self.container.state.save(&self.container.data, &self.container.run, Durable::Yes)?)
     }
 
-    /// Whether its monitor holds it, or a process of it lives on without one.
+    /// Returns true if the container's monitor or init process is alive.
     pub fn is_active(&self) -> bool {
         self.container.monitored || self.container.state.status.is_active()
     }
 
-    /// Gives the right back.
+    /// Releases the lock and returns the container.
     pub fn unlock(self) -> Container {
         drop(self.lock);
         self.container
@@ -321,7 +327,8 @@ fn lock_file(folder: &Path) -> io::Result<Flock<fs::File>> {
     Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, error)| error.into())
 }
 
-/// Finds a helper program: a variable, beside this program, along PATH.
+/// Locates a helper program: first by the environment variable, then next to this executable, then
+/// in `PATH`.
 fn helper(program: &'static str, variable: &'static str) -> Result<PathBuf, EngineError> {
     if let Some(path) = std::env::var_os(variable).filter(|path| !path.is_empty()) {
         return Ok(PathBuf::from(path));

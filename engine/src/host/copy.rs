@@ -1,6 +1,7 @@
-//! Copies a tree with owners, modes, times, links and extended attributes. In: two open directories. Out: the second one
-//! filled. Goes by descriptors only and never follows a symlink: neither tree can lead it elsewhere, also while somebody
-//! changes one of them.
+//! Copies directory trees with owners, modes, times, links and extended attributes.
+//!
+//! All operations are relative to open descriptors and never follow symlinks, so the copy cannot
+//! escape either tree, even under concurrent modification.
 
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, OpenHow, ResolveFlag, openat, openat2, readlinkat};
@@ -17,15 +18,15 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 
-/// Directories below each other: each holds two descriptors open.
+/// Maximum directory depth. Each level keeps descriptors open.
 const DEPTH_MAX: usize = 200;
-/// How often a name is freed again that another process takes in between.
+/// Maximum number of attempts to replace a file that another process keeps recreating.
 const REPLACE_MAX: usize = 8;
 
-/// Who owns what was copied, by who owned it before: user and group.
+/// Maps a source file's (uid, gid) to the owner of its copy.
 pub(crate) type Owners<'a> = &'a (dyn Fn(u32, u32) -> (u32, u32) + Sync);
 
-/// Owners as they were.
+/// The mapping that preserves owners.
 pub(crate) const SAME: Owners<'static> = &|user, group| (user, group);
 
 /// Copies the content, owner, mode and attributes of one directory into another, empty one.
@@ -33,30 +34,30 @@ pub(crate) fn tree(from: BorrowedFd<'_>, to: BorrowedFd<'_>, owners: Owners<'_>)
     Copier::new(to, owners, true, false)?.directory(from, to, &mut Vec::new(), true)
 }
 
-/// How things are copied into what is there already.
+/// Options for copying into an existing tree.
 #[derive(Clone, Copy)]
 pub(crate) struct Merge<'a> {
-    /// Whose they become.
     pub(crate) owners: Owners<'a>,
-    /// Attributes of every kind, not only the user's own.
+    /// Copy all extended attributes, not only `user.*`.
     pub(crate) attributes: bool,
-    /// Directories of the source, by inode, of which nothing is said: where one is there already it stays as it is.
+    /// Inodes of source directories without metadata of their own. An existing target directory
+    /// keeps its metadata.
     pub(crate) implied: &'a BTreeSet<u64>,
 }
 
-/// No such directories.
+/// An empty set for [`Merge::implied`].
 pub(crate) static NONE_IMPLIED: BTreeSet<u64> = BTreeSet::new();
 
 impl Merge<'_> {
-    /// Copies what `name` is in `from` to `new` in `to`. Files there are replaced, directories are filled; one never becomes
-    /// the other. Returns the bytes of all files.
+    /// Copies the entry `name` in `from` to `new` in `to` and returns the bytes copied. Replaces
+    /// files and merges directories, but never replaces one kind with the other.
     pub(crate) fn entry(&self, from: BorrowedFd<'_>, name: &OsStr, to: BorrowedFd<'_>, new: &OsStr) -> io::Result<u64> {
         let mut copier = Copier::new(to, self.owners, self.attributes, true)?;
         copier.entry(from, name, to, &mut vec![new.to_owned()])?;
         Ok(copier.bytes)
     }
 
-    /// Copies what is in one directory into another; the directory itself stays as it is.
+    /// Copies the contents of `from` into `to`, leaving the metadata of `to` unchanged.
     pub(crate) fn content(&self, from: BorrowedFd<'_>, to: BorrowedFd<'_>) -> io::Result<u64> {
         let mut copier = Copier::new(to, self.owners, self.attributes, true)?;
         copier.implied = self.implied;
@@ -64,7 +65,7 @@ impl Merge<'_> {
         Ok(copier.bytes)
     }
 
-    /// Copies what is in one directory into another that was just made for it, and its mode, times and owner too.
+    /// Copies the contents, mode, times and owner of `from` to the newly created directory `to`.
     pub(crate) fn whole(&self, from: BorrowedFd<'_>, to: BorrowedFd<'_>) -> io::Result<u64> {
         let mut copier = Copier::new(to, self.owners, self.attributes, true)?;
         copier.directory(from, to, &mut Vec::new(), true)?;
@@ -73,12 +74,13 @@ impl Merge<'_> {
 }
 
 struct Copier<'a> {
-    /// Where a file with several names was copied to, by device and inode: a path below the root.
+    /// Maps the (device, inode) of a hard-linked file to the path of its first copy, relative to
+    /// `root`.
     links: HashMap<(u64, u64), OsString>,
     root: OwnedFd,
     owners: Owners<'a>,
     attributes: bool,
-    /// What is there already is replaced or filled.
+    /// Replace existing files and merge into existing directories.
     merge: bool,
     implied: &'a BTreeSet<u64>,
     bytes: u64,
@@ -107,7 +109,7 @@ impl<'a> Copier<'a> {
         if path.len() > DEPTH_MAX {
             return Err(io::Error::other(format!("directories nest deeper than {DEPTH_MAX}")));
         }
-        // Through /proc: std reads an open directory only by name, and this name is the descriptor itself.
+        // `read_dir` needs a path, so refer to the descriptor through /proc.
         for entry in fs::read_dir(format!("/proc/self/fd/{}", from.as_raw_fd()))? {
             let name = entry?.file_name();
             path.push(name.clone());
@@ -128,7 +130,7 @@ impl<'a> Copier<'a> {
         let new = path.last().cloned().unwrap_or_default();
         let new = new.as_os_str();
         let stat = match fstatat(from, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
-            // Removed while the tree is read.
+            // The entry was deleted during the copy.
             Err(Errno::ENOENT) if path.len() > 1 => return Ok(()),
             other => other?,
         };
@@ -158,12 +160,13 @@ impl<'a> Copier<'a> {
                 mknodat(to, new, kind, Mode::S_IRUSR, stat.st_rdev)?;
                 self.special(to, new, &stat, true)
             }
-            // A socket is nothing without its process.
+            // Skip sockets, which are useless without their listening process.
             _ => Ok(()),
         }
     }
 
-    /// Gives a file that was copied already a second name. Its path is walked without links: somebody may be changing it.
+    /// Creates a hard link to an already copied file. Its path is resolved without following
+    /// symlinks, because the tree may be modified concurrently.
     fn link(&self, first: &OsStr, to: BorrowedFd<'_>, new: &OsStr) -> io::Result<()> {
         let how = OpenHow::new()
             .flags(OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC)
@@ -173,7 +176,8 @@ impl<'a> Copier<'a> {
         Ok(linkat(AT_FDCWD, path.as_str(), to, new, AtFlags::AT_SYMLINK_FOLLOW)?)
     }
 
-    /// Opens a directory and the one that it goes to, which is made (`true`) or, where things are merged, there already.
+    /// Opens a source directory and its target, creating the target if needed. The flag is true if
+    /// it was created.
     fn open_both(
         &self,
         from: BorrowedFd<'_>,
@@ -197,10 +201,10 @@ impl<'a> Copier<'a> {
         Ok((inner_from, inner_to, is_new))
     }
 
-    /// Makes a name free for something that is no directory.
+    /// Unlinks `name` so that it can be replaced. Fails if it is a directory.
     fn free(&self, to: BorrowedFd<'_>, name: &OsStr) -> io::Result<()> {
         match unlinkat(to, name, UnlinkatFlags::NoRemoveDir) {
-            // Mounted on: it is written in place.
+            // EBUSY means a mount point, which is later overwritten in place.
             Ok(()) | Err(Errno::ENOENT | Errno::EBUSY) => Ok(()),
             Err(Errno::EISDIR) => Err(io::Error::other(format!(
                 "cannot overwrite directory {} with a non-directory",
@@ -239,7 +243,8 @@ impl<'a> Copier<'a> {
         Err(Errno::EEXIST.into())
     }
 
-    /// Owner, then mode (chown clears setuid), then attributes (chown clears capabilities), then times.
+    /// Copies owner, mode, extended attributes and times. The owner goes first because chown clears
+    /// setuid bits and file capabilities.
     fn finish(&self, from: BorrowedFd<'_>, to: BorrowedFd<'_>, stat: &FileStat) -> io::Result<()> {
         let (user, group) = (self.owners)(stat.st_uid, stat.st_gid);
         fchown(to, Some(Uid::from_raw(user)), Some(Gid::from_raw(group)))?;
@@ -255,14 +260,14 @@ impl<'a> Copier<'a> {
             other => other?,
         };
         for name in names {
-            // The overlay's own marks and the host's label belong to the source alone.
+            // Never copy overlayfs attributes or the SELinux label.
             let foreign = [&b"trusted.overlay."[..], b"user.overlay.", b"security.selinux"];
             let wanted = self.attributes || name.to_bytes().starts_with(b"user.");
             if !wanted || foreign.iter().any(|prefix| name.to_bytes().starts_with(prefix)) {
                 continue;
             }
             match kernel::xattr::write(to, &name, &kernel::xattr::read(from, &name)?) {
-                // Another kind of file system: the content matters more.
+                // The target file system does not support this attribute; copy the file without it.
                 Err(error) if self.merge && error.raw_os_error() == Some(libc::EOPNOTSUPP) => {}
                 other => other?,
             }
@@ -270,12 +275,12 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
-    /// Owner, mode and times of what cannot be opened.
+    /// Sets the owner, mode and times of a symlink, device or FIFO.
     fn special(&self, to: BorrowedFd<'_>, name: &OsStr, stat: &FileStat, has_mode: bool) -> io::Result<()> {
         let (user, group) = (self.owners)(stat.st_uid, stat.st_gid);
         fchownat(to, name, Some(Uid::from_raw(user)), Some(Gid::from_raw(group)), AtFlags::AT_SYMLINK_NOFOLLOW)?;
         if has_mode {
-            // By a handle: between two calls by name it could have become a link to a file of the host.
+            // Use a descriptor for chmod: the name could be replaced with a symlink to a host file.
             let node = openat(to, name, OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?;
             if SFlag::from_bits_truncate(fstat(&node)?.st_mode) & SFlag::S_IFMT == SFlag::S_IFLNK {
                 return Err(Errno::ELOOP.into());
@@ -289,25 +294,25 @@ impl<'a> Copier<'a> {
     }
 }
 
-/// Copies what a file holds and returns how many bytes that was; its holes stay holes.
+/// Copies a file's data, preserving holes, and returns the bytes copied.
 fn content(source: &mut File, target: &mut File) -> io::Result<u64> {
     let length = source.metadata()?.len();
     let (mut copied, mut offset) = (0, 0);
-    // A length of 0 says nothing about files that the kernel makes up.
+    // Virtual files such as those in /proc report length 0, so use a plain copy for them.
     loop {
         if length == 0 {
             break;
         }
         let start = match lseek(&*source, offset, Whence::SeekData) {
             Ok(start) => start,
-            // Nothing but a hole follows.
+            // The rest of the file is a hole.
             Err(Errno::ENXIO) => {
                 if target.metadata()?.len() < length {
                     target.set_len(length)?;
                 }
                 return Ok(copied);
             }
-            // This file system does not tell.
+            // The file system does not support `SEEK_DATA`.
             Err(Errno::EINVAL | Errno::EOPNOTSUPP) => break,
             Err(error) => return Err(error.into()),
         };
@@ -336,11 +341,11 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     #[test]
-    fn holes_stay_holes_and_the_bytes_between_them_are_kept() {
-        let room = std::env::temp_dir().join(format!("shoal-sparse-{}", std::process::id()));
-        fs::create_dir(&room).unwrap();
+    fn sparse_files_keep_their_holes_and_data() {
+        let scratch = std::env::temp_dir().join(format!("shoal-sparse-{}", std::process::id()));
+        fs::create_dir(&scratch).unwrap();
         let open = |name: &str| {
-            fs::OpenOptions::new().read(true).write(true).create(true).truncate(true).open(room.join(name)).unwrap()
+            fs::OpenOptions::new().read(true).write(true).create(true).truncate(true).open(scratch.join(name)).unwrap()
         };
         const FAR: u64 = 64 << 20;
         for (name, places, length) in [
@@ -368,6 +373,6 @@ mod tests {
                 assert_eq!(read, text.as_bytes(), "{name}");
             }
         }
-        fs::remove_dir_all(&room).unwrap();
+        fs::remove_dir_all(&scratch).unwrap();
     }
 }

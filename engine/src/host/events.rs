@@ -1,6 +1,8 @@
-//! What happened on this host, as docker's `events`: one JSON line each in `run/events.jsonl`, appended by whoever did
-//! it, without a lock (an append of one line is atomic), renamed when it grows too large. Followers go by place in the file, never
-//! by time: two processes that write at once do so in either order.
+//! The host's event log, `run/events.jsonl`, with one JSON line per event.
+//!
+//! Any process appends without a lock, because a single append is atomic. The file is rotated when
+//! it grows too large. Readers track file offsets, not timestamps, because concurrent writers can
+//! append out of time order.
 
 use crate::event::{Event, LINE_BYTES_MAX, VERSION, short};
 use crate::roots::Roots;
@@ -14,34 +16,35 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Above this size the file is renamed to `.1` and begun anew.
+/// The size above which the event log is rotated to `.1`.
 pub const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// The file below these roots.
+/// Returns the path of the event log in the run directory.
 pub fn file(run: &Path) -> PathBuf {
     run.join("events.jsonl")
 }
 
-/// Writes down what happened to an image: `pull`, `push`, `tag`, `untag`, `delete`, `load`, `save`, `import`. `id` is the image's,
-/// or its name where docker says that: of what was pulled and pushed.
+/// Records an image event: `pull`, `push`, `tag`, `untag`, `delete`, `load`, `save` or `import`. As
+/// in docker, `id` is the image name for `pull` and `push`, and the image id otherwise.
 pub fn image(roots: &Roots, action: &str, id: &str, name: &str) {
     let attributes = BTreeMap::from([("name".to_owned(), name.to_owned())]);
     let (kind, action, id) = ("image".to_owned(), action.to_owned(), id.to_owned());
     let event = Event { version: VERSION, time: crate::host::clock::now(), kind, action, id, attributes };
-    // A lost event stops nothing. The folder may be as young as the first image.
+    // Events are best effort. The run directory may not exist yet.
     roots.make_private();
     fs::create_dir_all(&roots.run).ok();
     append(&file(&roots.run), &event).ok();
 }
 
-/// Writes one event down. Losing an event stops nothing: errors are for callers who want to know.
+/// Appends an event to the log, rotating it if needed. Events are best effort, so callers may
+/// ignore errors.
 pub fn append(file: &Path, event: &Event) -> io::Result<()> {
     let mut line = serde_json::to_vec(event)?;
     if line.len() > LINE_BYTES_MAX {
         line = serde_json::to_vec(&short(event))?;
     }
     line.push(b'\n');
-    // Events hold the command lines of `exec` and of health checks.
+    // Mode 0600, because events contain the command lines of `exec` and of health checks.
     let open = || fs::OpenOptions::new().create(true).append(true).mode(0o600).open(file);
     let mut handle = open()?;
     if handle.metadata()?.len() > FILE_BYTES_MAX {
@@ -51,7 +54,8 @@ pub fn append(file: &Path, event: &Event) -> io::Result<()> {
     handle.write_all(&line)
 }
 
-/// Renames the file unless another writer has. Who waited for the lock looks again: it was the file that is `.1` by now.
+/// Rotates the log. Compares inodes under the lock, because another writer may have rotated it
+/// first.
 fn rotate(file: &Path, handle: &fs::File) -> io::Result<()> {
     let _lock =
         Flock::lock(handle.try_clone()?, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
@@ -66,25 +70,25 @@ fn older(file: &Path) -> PathBuf {
     file.with_extension("jsonl.1")
 }
 
-/// Waits for events without looking again and again. `inotify(7)`
+/// Waits for new events using `inotify(7)`.
 #[derive(Debug)]
 pub struct Watcher {
     watch: OwnedFd,
 }
 
 impl Watcher {
-    /// Watches the folder of the events' file: the file itself is replaced when it grows too large.
+    /// Watches the run directory rather than the log file, which rotation replaces.
     pub fn new(run: &Path) -> io::Result<Self> {
         fs::create_dir_all(run)?;
         let mask = libc::IN_MODIFY | libc::IN_CREATE | libc::IN_MOVED_TO;
         Ok(Self { watch: kernel::descriptor::watch(run, mask)? })
     }
 
-    /// Waits until something was written, or for `patience`; for ever without one.
-    pub fn wait(&self, patience: Option<Duration>) -> io::Result<()> {
-        let timeout = patience.map_or(PollTimeout::NONE, |patience| {
-            // Rounded up: a moment too early would be waited for again at once.
-            let ms = i32::try_from(patience.as_millis() + 1).unwrap_or(i32::MAX);
+    /// Blocks until the directory changes or the timeout expires. `None` waits forever.
+    pub fn wait(&self, timeout: Option<Duration>) -> io::Result<()> {
+        let timeout = timeout.map_or(PollTimeout::NONE, |timeout| {
+            // Round up, since waking early would only cause another wait.
+            let ms = i32::try_from(timeout.as_millis() + 1).unwrap_or(i32::MAX);
             PollTimeout::try_from(ms).unwrap_or(PollTimeout::MAX)
         });
         match poll(&mut [PollFd::new(self.watch.as_fd(), PollFlags::POLLIN)], timeout) {
@@ -101,12 +105,13 @@ impl Watcher {
 #[derive(Debug)]
 pub struct Follower {
     file: PathBuf,
-    /// The current file, and the one before: a writer that had opened it in time still appends to it.
+    /// The current log file. The rotated one (`before`) is read too, because writers that opened it
+    /// earlier may still append.
     current: Option<Place>,
     before: Option<Place>,
 }
 
-/// How far a file was read.
+/// An open log file and the read offset in it.
 #[derive(Debug)]
 struct Place {
     file: fs::File,
@@ -115,11 +120,13 @@ struct Place {
 }
 
 impl Follower {
-    /// Begins with the oldest event that is still there, or with the next that is written.
+    /// Creates a reader that starts at the oldest stored event if `history` is set, and otherwise
+    /// at the end of the log.
     pub fn new(file: &Path, history: bool) -> io::Result<Self> {
         let mut follower = Self { file: file.to_owned(), current: Place::open(file)?, before: None };
         if history {
-            // After the current one: should that be renamed meanwhile, it is met twice, and not missed.
+            // Open the older file second: a concurrent rotation then shows us one file twice
+            // instead of hiding one.
             let known = follower.current.as_ref().map(|place| place.inode);
             follower.before = Place::open(&older(file))?.filter(|place| Some(place.inode) != known);
         } else if let Some(place) = &mut follower.current {
@@ -128,7 +135,7 @@ impl Follower {
         Ok(follower)
     }
 
-    /// What was written since the last call.
+    /// Returns the events written since the last call.
     pub fn news(&mut self) -> io::Result<Vec<Event>> {
         let mut events = Vec::new();
         loop {
@@ -145,7 +152,7 @@ impl Follower {
                 && skipped.inode != before.inode
                 && self.current.as_ref().is_some_and(|current| current.inode != skipped.inode)
             {
-                // Renamed twice between two looks.
+                // The log was rotated twice since the last read.
                 before.read(&mut events)?;
                 self.before = Some(skipped);
             }
@@ -162,7 +169,7 @@ impl Place {
         }
     }
 
-    /// Takes in whole lines that have been appended.
+    /// Parses newly appended complete lines into `events`.
     fn read(&mut self, events: &mut Vec<Event>) -> io::Result<()> {
         let length = self.file.metadata()?.len();
         if length <= self.offset {
@@ -191,22 +198,22 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_hears_each_event_once_whatever_its_time_and_over_renamings() {
-        let room = std::env::temp_dir().join(format!("shoal-events-{}", std::process::id()));
-        fs::create_dir(&room).unwrap();
-        let path = file(&room);
+    fn follower_reads_each_event_once_across_rotations() {
+        let scratch = std::env::temp_dir().join(format!("shoal-events-{}", std::process::id()));
+        fs::create_dir(&scratch).unwrap();
+        let path = file(&scratch);
         append(&path, &event(0)).unwrap();
         let (mut all, mut new) = (Follower::new(&path, true).unwrap(), Follower::new(&path, false).unwrap());
         let late = fs::OpenOptions::new().append(true).open(&path).unwrap();
         assert_eq!(numbers(&all.news().unwrap()), [0]);
-        // Times go down: the later one was taken before.
+        // Timestamps decrease here, as they can with concurrent writers.
         append(&path, &event(1)).unwrap();
         append(&path, &event(2)).unwrap();
         for follower in [&mut all, &mut new] {
             assert_eq!(numbers(&follower.news().unwrap()), [1, 2]);
             assert_eq!(numbers(&follower.news().unwrap()), [0; 0]);
         }
-        // Renamed; a writer that had opened it before still writes into it.
+        // Rotate while a writer still has the old file open.
         rotate(&path, &late).unwrap();
         append(&path, &event(3)).unwrap();
         assert_eq!(numbers(&all.news().unwrap()), [3]);
@@ -218,13 +225,13 @@ mod tests {
         // A second writer that saw the same size does not rename the new file.
         rotate(&path, &late).unwrap();
         assert!(path.exists());
-        // Twice between two looks.
+        // Rotate twice between two reads.
         rotate(&path, &fs::File::open(&path).unwrap()).unwrap();
         append(&path, &event(5)).unwrap();
         rotate(&path, &fs::File::open(&path).unwrap()).unwrap();
         append(&path, &event(6)).unwrap();
         assert_eq!(numbers(&all.news().unwrap()), [5, 6]);
         assert_eq!(numbers(&Follower::new(&path, true).unwrap().news().unwrap()), [5, 6]);
-        fs::remove_dir_all(&room).unwrap();
+        fs::remove_dir_all(&scratch).unwrap();
     }
 }

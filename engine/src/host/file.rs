@@ -1,4 +1,4 @@
-//! JSON documents in files, which are replaced whole and bounded when they are read.
+//! JSON files with atomic replacement and size-limited reads.
 
 use crate::error::FileError;
 pub use kernel::file::Durable;
@@ -8,23 +8,24 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// The largest document read back, in bytes: records are some kilobytes; more is a damaged or hostile file.
+/// Maximum size of a JSON file. Records take a few kilobytes, so a larger file is corrupt or
+/// malicious.
 pub const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
 
-/// What a document is read with at once, in bytes: a record has about two thousand.
+/// Size of the first read. A typical record is about 2 KB.
 const FIRST_READ_BYTES: usize = 8 * 1024;
 
-/// Replaces a file by a document.
+/// Atomically replaces the file at `path` with `document` as JSON.
 pub fn save<T: Serialize>(path: &Path, document: &T, durable: Durable) -> Result<(), FileError> {
     let text = serde_json::to_vec(document).map_err(|source| FileError::Malformed { path: path.to_owned(), source })?;
     if text.len() as u64 > DOCUMENT_BYTES_MAX {
-        // It could not be read back.
+        // `load` would reject a file this large.
         return Err(FileError::io("write", path)(io::Error::other(format!("larger than {DOCUMENT_BYTES_MAX} bytes"))));
     }
     kernel::file::replace(path, &text, durable).map_err(FileError::io("write", path))
 }
 
-/// Reads a document.
+/// Reads and parses a JSON file.
 pub fn load<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
     let bytes = read(path, DOCUMENT_BYTES_MAX)?;
     serde_json::from_slice(&bytes).map_err(|source| FileError::Malformed { path: path.to_owned(), source })
@@ -33,7 +34,7 @@ pub fn load<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
 /// Reads at most `max` bytes of a file; a larger one is an error.
 pub fn read(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
     use std::io::Read;
-    // Most documents come with one read: `ps` reads thousands.
+    // Most files fit in one read, which matters because `ps` reads thousands.
     let mut first = [0; FIRST_READ_BYTES];
     let mut file = fs::File::open(path).map_err(FileError::io("open", path))?;
     let count = loop {
@@ -47,7 +48,7 @@ pub fn read(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
         file.take(max + 1 - count as u64).read_to_end(&mut bytes).map_err(FileError::io("read", path))?;
     }
     if bytes.len() as u64 > max {
-        return Err(FileError::io("read", path)(io::Error::other("larger than any file of its kind")));
+        return Err(FileError::io("read", path)(io::Error::other("file exceeds the size limit")));
     }
     Ok(bytes)
 }

@@ -1,6 +1,7 @@
-//! `run --init`: a first process that starts the real one, hands signals on and reaps orphans.
+//! The init process for `run --init`, equivalent to docker's `tini`.
 //!
-//! In: the command line. Out: the exit code of the command, 128 + signal when a signal ended it. docker's `tini`.
+//! It starts the command, forwards signals to it and reaps orphans. It exits with the command's
+//! exit code, or 128 + signal if the command was killed.
 
 use nix::sys::signal::SigSet;
 use nix::unistd::Pid;
@@ -8,7 +9,8 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
-/// Runs a command as the only child that matters; 127 and 126 say it was not found or not executable.
+/// Runs the command and returns its exit code: 127 if it was not found, 126 if it is not
+/// executable.
 pub fn main(arguments: &[OsString]) -> ExitCode {
     let arguments = match arguments.split_first() {
         Some((first, rest)) if first == "--" => rest,
@@ -26,8 +28,8 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
             return ExitCode::from(if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 });
         }
     };
-    let pid = Pid::from_raw(i32::try_from(child.id()).expect("process numbers fit 22 bits"));
-    // The command owns the terminal, when there is one: without this it would stop at its first read.
+    let pid = Pid::from_raw(i32::try_from(child.id()).expect("PIDs fit in 22 bits"));
+    // Make the command the terminal's foreground process group, or its first read would suspend it.
     let signals = SigSet::all();
     signals.thread_block().ok();
     nix::unistd::tcsetpgrp(std::io::stdin(), pid).ok();
@@ -44,7 +46,7 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
     }
 }
 
-/// Reaps one process that has ended.
+/// Reaps one exited child, if any, and returns its PID and exit code.
 fn reap() -> Option<(i32, u8)> {
     let (pid, code) = kernel::process::wait_child(-1, libc::WNOHANG).ok()??;
     Some((pid, u8::try_from(code).unwrap_or(255)))

@@ -1,5 +1,5 @@
-//! A container's log on disk or with a daemon of the host: one driver writes it (in the monitor),
-//! one reader answers `logs` (in the client).
+//! Container log drivers. The monitor writes output to a file or a logging daemon, and the client
+//! reads the files for `logs`.
 
 mod datagram;
 mod journald;
@@ -16,7 +16,7 @@ use container::LogConfig;
 use std::io;
 use std::path::Path;
 
-/// The writing end of one container's log.
+/// A writer for one container's log, with a variant per driver.
 #[derive(Debug)]
 pub enum Writer {
     /// JSON lines in a file.
@@ -27,7 +27,7 @@ pub enum Writer {
     Syslog(syslog::Writer),
     /// Datagrams to the journal.
     Journald(journald::Writer),
-    /// Nothing is kept.
+    /// Output is discarded.
     None,
 }
 
@@ -48,7 +48,7 @@ impl Writer {
         })
     }
 
-    /// Appends what one read of the container's output brought: whole lines, or the last part of one.
+    /// Appends container output. `text` holds complete lines or a fragment of a line.
     pub fn write(&mut self, stream: Stream, time: Nanos, text: &[u8]) -> io::Result<()> {
         match self {
             Self::JsonFile(writer) => writer.write(stream, time, text),

@@ -1,10 +1,12 @@
-//! The process that stays with one container: it owns the terminal or the pipes, writes the log, records the exit,
-//! restarts, probes health and answers a socket. One poll loop, no timer that is not needed; a second thread only where ports are
-//! published that the kernel cannot lead to the container.
+//! The monitor, a process that supervises one container.
 //!
-//! In: `monitor.json` in the container's run folder, a connection of the command that started it on descriptor 0, its
-//! [`lock`] on descriptor 1.
-//! Out: `state.json`, the log, events. It never reads images, makes networks or parses flags.
+//! It owns the container's terminal or pipes, writes the log, records the exit, restarts the
+//! container, runs health probes and serves a control socket. It runs one poll loop without
+//! periodic wakeups. Extra threads exist only for published ports that the kernel cannot forward.
+//!
+//! The monitor reads `monitor.json` from the run directory. It inherits a connection to the
+//! launching command on descriptor 0 and its [`lock`] on descriptor 1. It never reads images,
+//! creates networks or parses flags.
 
 mod child;
 pub mod client;

@@ -1,4 +1,4 @@
-//! A namespace that outlives its processes, kept by a mount on a file: a new network, made on a thread of its own, or any of a process.
+//! Pins namespaces by bind-mounting them on files, so that they outlive their processes.
 
 use crate::process::ProcessId;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -8,14 +8,17 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
-/// The largest group that the kernel takes here.
+/// The largest gid that the kernel accepts in `ping_group_range`.
 const GROUP_MAX: u32 = 0x7fff_ffff;
 
-/// What docker sets in the network of every container, as the files of `/proc/sys/net`: ports below 1024 and ping are for all.
+/// The sysctls that docker sets in every container, so that any user can ping and bind ports below
+/// 1024.
 pub const DEFAULTS: [&str; 2] = ["net.ipv4.ip_unprivileged_port_start", "net.ipv4.ping_group_range"];
 
-/// Makes a new network namespace and mounts it on `file`, which is created. With `groups`, the number of groups there are,
-/// [`DEFAULTS`] are set too: a container with users of its own may not.
+/// Creates a network namespace and bind-mounts it on the new file `file`.
+///
+/// If `groups` (the number of mapped gids) is given, also sets [`DEFAULTS`], which a container in
+/// its own user namespace may not do.
 pub fn pin(file: &Path, groups: Option<u32>) -> io::Result<()> {
     fs::File::create(file)?;
     let work = || -> io::Result<()> {
@@ -23,18 +26,19 @@ pub fn pin(file: &Path, groups: Option<u32>) -> io::Result<()> {
         if let Some(groups) = groups {
             let range = format!("0 {}", groups.saturating_sub(1).min(GROUP_MAX));
             for (name, value) in DEFAULTS.iter().zip(["0", range.as_str()]) {
-                // A convenience: a kernel that lacks or refuses it runs the container all the same.
+                // Best effort: the container also runs without these sysctls.
                 fs::write(format!("/proc/sys/{}", name.replace('.', "/")), value).ok();
             }
         }
         mount(Some("/proc/thread-self/ns/net"), file, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
         Ok(())
     };
-    std::thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|_| Err(io::Error::other("a thread died")))
+    std::thread::scope(|scope| scope.spawn(work).join())
+        .unwrap_or_else(|_| Err(io::Error::other("a worker thread panicked")))
 }
 
-/// Mounts a namespace of a process (`pid`, `ipc`, `uts`, `net`) on `file`, which is created. `false` when that very process has ended:
-/// its number may be another's by now, and is never looked at again.
+/// Bind-mounts a process's `pid`, `ipc`, `uts` or `net` namespace on the new file `file`. Returns
+/// false if the process has exited, even if its PID was reused.
 pub fn pin_of(process: ProcessId, kind: &str, file: &Path) -> io::Result<bool> {
     let namespace = match fs::File::open(format!("/proc/{}/ns/{kind}", process.pid)) {
         Ok(namespace) => namespace,
@@ -50,10 +54,10 @@ pub fn pin_of(process: ProcessId, kind: &str, file: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Lets the namespace go.
+/// Unmounts a pinned namespace and removes its file.
 pub fn unpin(file: &Path) -> io::Result<()> {
     match umount2(file, MntFlags::MNT_DETACH) {
-        // Not mounted, not there: what is wanted.
+        // Already unmounted or missing counts as success.
         Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => {}
         Err(error) => return Err(error.into()),
     }

@@ -1,8 +1,8 @@
-//! The networks of one pair of roots: records on disk, links, addresses, firewall elements. No
-//! daemon: every process that needs a network makes it so.
+//! Manages container networks on the host: records, interfaces, addresses and firewall entries.
+//! There is no daemon; each process sets up the networks it needs.
 //!
-//! A network is a folder `data/networks/NAME` with `network.json`; its name is unique because a folder is. What does not
-//! survive a reboot (leases, members, the resolver) is below `run/networks/ID`.
+//! A network is stored in `data/networks/NAME/network.json`, so the file system keeps names unique.
+//! State that does not survive a reboot (leases, members, resolver files) is in `run/networks/ID`.
 
 mod addresses;
 pub(crate) mod attach;
@@ -22,8 +22,8 @@ pub use addresses::host_addresses;
 pub(crate) use attach::settle;
 pub use attach::{Reservation, loopback, reserve, reserve_but};
 pub use overlay::{Overlay, end_connections};
-pub use resolver::door::is_resolver;
 pub use resolver::main as resolver_main;
+pub use resolver::redirect::is_resolver;
 
 use crate::network::{Error, FURTHER, FURTHER_VERSION, Further, Member, Network, Step, plan};
 use crate::roots::Roots;
@@ -36,20 +36,20 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use uplink::Uplink;
 
-/// The networks of one pair of roots.
+/// The networks stored under one data root and run root.
 #[derive(Debug, Clone)]
 pub struct Networks {
     pub(crate) data: PathBuf,
     pub(crate) run: PathBuf,
     pub(crate) containers: PathBuf,
-    /// Moves the start of the search for subnets: 0 for the system-wide roots.
+    /// Offset at which the search for a free subnet starts; 0 for the default data root.
     pub(crate) salt: u64,
-    /// Namespace with the bridges, for a user without root's rights.
+    /// In rootless mode, the network namespace that holds the bridges.
     pub(crate) uplink: Option<Uplink>,
 }
 
 impl Networks {
-    /// Names the networks below these roots; nothing is read or made yet.
+    /// Returns a handle to the networks under `roots`, without reading or creating any.
     pub fn new(roots: &Roots) -> Self {
         let salt =
             if roots.data == Path::new("/var/lib/shoal") { 0 } else { plan::spread(&[&roots.data.to_string_lossy()]) };
@@ -62,14 +62,16 @@ impl Networks {
         }
     }
 
-    /// Makes bridges and links: in this namespace, or in that of a user without root's rights, which is made for it.
+    /// Runs `work` in the network namespace that holds the bridges. In rootless mode, creates that
+    /// namespace if needed.
     pub(crate) fn make<T: Send>(&self, work: impl FnOnce() -> Result<T, Error> + Send) -> Result<T, Error> {
         let Some(uplink) = &self.uplink else { return work() };
         let _held = uplink.open()?;
         uplink.within(work)
     }
 
-    /// Undoes what [`Networks::make`] has made; in a namespace that is gone there is nothing left of it.
+    /// Runs the cleanup `work` in the namespace used by [`Networks::make`]. Does nothing if that
+    /// namespace no longer exists.
     pub(crate) fn undo(&self, work: impl FnOnce() -> Result<(), Error> + Send) -> Result<(), Error> {
         match &self.uplink {
             None => work(),
@@ -78,13 +80,13 @@ impl Networks {
         }
     }
 
-    /// Starts the resolver of a network where none runs.
+    /// Starts the network's DNS resolver unless it is already running.
     pub(crate) fn resolve(&self, network: &Network) -> Result<(), Error> {
         let beyond = self.uplink.as_ref().and_then(Uplink::nameserver);
         resolver::ensure(network, &self.run_folder(&network.id), beyond)
     }
 
-    /// Returns the run-time folder of a network: leases, members, the resolver.
+    /// Returns the directory with a network's leases, member files and resolver state.
     pub(crate) fn run_folder(&self, network_id: &str) -> PathBuf {
         self.run.join(network_id)
     }
@@ -93,24 +95,25 @@ impl Networks {
         ipam::Leases::new(&self.run_folder(network_id), &self.containers)
     }
 
-    /// Returns the attachments of a network's present members, by container.
+    /// Returns the containers attached to a network, sorted by id.
     pub fn members(&self, network: &Network) -> Result<Vec<Member>, Error> {
         record::members(&self.run_folder(&network.id))
     }
 }
 
 impl Networks {
-    /// Makes a network's bridge present, and lets the kernel forward for it.
+    /// Creates the network's bridge if it is missing, and enables forwarding for it.
     pub fn prepare(&self, network: &Network) -> Result<(), Error> {
         attach::make_present(network, &self.run)
     }
 
-    /// Creates a network's bridge and resolver, and keeps them without connected containers until
-    /// [`Networks::let_go`]. Repeated calls are cheap, and restart a resolver that has died or is
-    /// of another version.
+    /// Creates a network's bridge and resolver and keeps them up, even with no containers attached,
+    /// until [`Networks::let_go`] is called.
+    ///
+    /// Repeated calls are cheap, and restart a resolver that has died or runs another version.
     pub fn keep(&self, network: &Network) -> Result<(), Error> {
         let folder = self.run_folder(&network.id);
-        // It cannot be removed meanwhile.
+        // Prevent concurrent removal of the network.
         let _held = self.hold(network)?;
         self.prepare(network)?;
         let write = || -> io::Result<()> {
@@ -123,21 +126,23 @@ impl Networks {
         if network.has_names() { self.resolve(network) } else { Ok(()) }
     }
 
-    /// Lets a network's resolver end with its last container again.
+    /// Reverses [`Networks::keep`], so that the resolver exits once no container is attached.
     pub fn let_go(&self, network: &Network) -> Result<(), Error> {
         let kept = self.run_folder(&network.id).join(resolver::KEPT);
         absent(fs::remove_file(&kept)).map(|_| ()).step(|| format!("remove {}", kept.display()))
     }
 
-    /// Says whether somebody keeps a network although no container is connected.
+    /// Returns true if [`Networks::keep`] is in effect for the network.
     pub fn is_kept(&self, network: &Network) -> bool {
         self.run_folder(&network.id).join(resolver::KEPT).exists()
     }
 
-    /// Replaces the names of mesh services that a network's resolver knows beside its containers'
-    /// names. Takes effect at the next query. A name without addresses exists and has no records.
-    /// Names with an entry in `stacks` are answered at once to containers with that domain, and to
-    /// others only if the DNS servers do not know them.
+    /// Replaces the mesh service names served by a network's resolver, effective from the next
+    /// query.
+    ///
+    /// A name without addresses exists but has no records. A name listed in `stacks` resolves
+    /// directly for containers in that domain. For other containers, the upstream DNS servers are
+    /// tried first.
     pub fn set_names(
         &self,
         network: &Network,

@@ -1,7 +1,4 @@
-//! Processes of this host: whether one lives, signals to it, its share in the choice of whom the
-//! kernel kills.
-//!
-//! In: identities from records. Out: a handle that cannot be confused with that of a later process.
+//! Liveness checks and signals that are safe against PID reuse, and OOM score adjustment.
 
 use crate::process::{ProcessId, parse_start, state};
 use std::fs;
@@ -10,71 +7,73 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 impl ProcessId {
-    /// Reads the identity of a running process; `None` when there is none with this number.
+    /// Returns the identity of the running process with this PID, if any.
     pub fn of(pid: i32) -> Option<Self> {
         start_time(pid).map(|start| Self { pid, start })
     }
 
-    /// The calling process.
+    /// Returns the identity of the calling process.
     pub fn own() -> Self {
-        let pid = i32::try_from(std::process::id()).expect("process numbers fit 22 bits");
+        let pid = i32::try_from(std::process::id()).expect("PIDs fit in 22 bits");
         Self::of(pid).unwrap_or(Self { pid, start: 0 })
     }
 
-    /// Returns `true` while any thread of this very process runs. A zombie does not.
+    /// Returns true while any thread of the process is running. A zombie counts as dead.
     pub fn alive(self) -> bool {
         self.pid > 0 && start_time(self.pid) == Some(self.start)
     }
 
-    /// Whether this very process is stopped by a signal or held by a tracer: it runs, and does nothing.
+    /// Returns true if the process is suspended by a signal or a tracer.
     pub fn is_stopped(self) -> bool {
         let Ok(text) = fs::read(format!("/proc/{}/stat", self.pid)) else { return false };
         parse_start(&text) == Some(self.start) && matches!(state(&text), Some(b"T" | b"t"))
     }
 
-    /// Opens a handle on this very process; `None` when it is gone.
+    /// Opens a pidfd for the process. Returns `None` if it has exited.
     pub fn open(self) -> Option<OwnedFd> {
         let handle = kernel::process::pidfd_open(self.pid).ok()?;
         self.alive().then_some(handle)
     }
 
-    /// Ends this very process and waits until it is gone, for `patience` at most; one that is gone already is what is wanted.
-    pub fn end(self, patience: Duration) {
+    /// Kills the process if it is alive, and waits up to `timeout` for it to exit.
+    pub fn end(self, timeout: Duration) {
         self.signal(libc::SIGKILL).ok();
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         while self.alive() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// Sends a signal to this very process; a process that is gone is an error of kind `NotFound`.
+    /// Sends a signal to the process. Fails with `ESRCH` if it has exited.
     pub fn signal(self, signal: i32) -> io::Result<()> {
         let handle = self.open().ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))?;
         kernel::process::pidfd_send_signal(handle.as_fd(), signal)
     }
 }
 
-/// The `oom_score_adj` of monitors: the kernel kills nearly everything else first. At -1000 it would not even kill one that leaks.
+/// The `oom_score_adj` of monitors, so that the kernel kills them last. -1000 would protect even a
+/// monitor that leaks memory.
 pub const MONITOR_OOM_SCORE: i32 = -999;
-/// The `oom_score_adj` of the node process, as dockerd has it.
+/// The `oom_score_adj` of the node process, matching dockerd.
 pub const NODE_OOM_SCORE: i32 = -500;
-/// A process's own share in the choice of whom the kernel kills for want of memory. `proc_pid_oom_score_adj(5)`
+/// See `proc_pid_oom_score_adj(5)`.
 const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 
-/// Keeps the kernel from killing this process when memory runs out, as far as this process may. Its children inherit that.
+/// Lowers this process's `oom_score_adj` to `score` if permitted. Child processes inherit the
+/// value.
 pub fn protect_from_oom(score: i32) {
-    // Below what it was set to it takes CAP_SYS_RESOURCE; as usual it takes nothing.
+    // A negative score usually needs CAP_SYS_RESOURCE, so fall back to 0.
     let _ =
         [score, 0].iter().find(|score| own_oom_score() > **score && fs::write(OOM_SCORE, score.to_string()).is_ok());
 }
 
-/// Returns the score that a container gets when it asks for none: 0, as docker gives it, whatever this process has. `None` where this
-/// process has a higher one and may not lower it: the container then has it too.
+/// Returns the default `oom_score_adj` for containers, which is 0 as in docker. Returns `None` if
+/// this process has a higher score and may not lower it; the container then inherits that score.
 pub fn default_oom_score() -> Option<i32> {
     let own = own_oom_score();
     if own > 0 {
         fs::write(OOM_SCORE, "0").ok()?;
-        // To go up is always allowed.
+        // Restore our own score. Raising it needs no privilege.
         fs::write(OOM_SCORE, own.to_string()).ok();
     }
     Some(0)
@@ -84,7 +83,7 @@ fn own_oom_score() -> i32 {
     fs::read_to_string(OOM_SCORE).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
 }
 
-/// Field 22 of `/proc/PID/stat`; `None` when the process is gone or wholly a zombie.
+/// Returns the start time from `/proc/PID/stat`, or `None` if the process has exited.
 fn start_time(pid: i32) -> Option<u64> {
     let text = fs::read(format!("/proc/{pid}/stat")).ok()?;
     parse_start(&text)

@@ -1,9 +1,9 @@
-//! Random numbers from the kernel, and ids made of them.
+//! Random bytes and ids from `/dev/urandom`.
 
 use crate::container::name;
 use std::fs;
 
-/// Random bytes from the kernel.
+/// Returns `N` random bytes from the kernel.
 pub fn bytes<const N: usize>() -> [u8; N] {
     use std::io::Read;
     let mut bytes = [0; N];
@@ -13,7 +13,7 @@ pub fn bytes<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// Makes up an id: 64 hexadecimal digits.
+/// Generates a random id of 64 hexadecimal digits.
 pub fn new_id() -> String {
     loop {
         if let Some(id) = name::id(bytes()) {

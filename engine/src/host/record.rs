@@ -1,5 +1,4 @@
-//! A container's record and state as files: `record.json` and `state.json` in
-//! `data/containers/ID/`.
+//! Loads and saves `record.json` and `state.json` in `data/containers/ID/`.
 
 use crate::container::record::{Record, State};
 use crate::error::FileError;
@@ -8,11 +7,11 @@ use nix::fcntl::{Flock, FlockArg};
 use std::fs;
 use std::path::Path;
 
-/// The file in a container's run folder that has its state while `state.json` cannot be written. The run folder is in memory.
+/// Fallback state file in the container's in-memory run directory, used while the disk is full.
 pub const UNSAVED: &str = "unsaved-state.json";
 
 impl Record {
-    /// Reads `record.json`, also one of version 1.
+    /// Reads `record.json`, upgrading it from version 1 if needed.
     pub fn load(path: &Path) -> Result<Box<Self>, FileError> {
         let record: Box<Self> = file::load(path)?;
         record.renewed().map_err(|source| FileError::Malformed { path: path.to_owned(), source })
@@ -20,8 +19,8 @@ impl Record {
 }
 
 impl State {
-    /// Writes `state.json` into the folder `data`. On a full disk the run folder gets the state instead: without it a container that
-    /// has ended would look like one whose monitor was killed.
+    /// Writes `state.json` in `data`. If the disk is full, writes to the run directory instead, so
+    /// that a normal exit is not mistaken for a killed monitor.
     pub fn save(&self, data: &Path, run: &Path, durable: Durable) -> Result<(), FileError> {
         let unsaved = run.join(UNSAVED);
         match file::save(&data.join("state.json"), self, durable) {
@@ -36,14 +35,14 @@ impl State {
         }
     }
 
-    /// Reads the state that was written last.
+    /// Reads the latest state, preferring the [`UNSAVED`] fallback file.
     pub fn load(data: &Path, run: &Path) -> Result<Self, FileError> {
         file::load(&run.join(UNSAVED)).or_else(|_| file::load(&data.join("state.json")))
     }
 }
 
-/// Returns whether a data folder belongs to a container: it has a record, or a command is creating it now. A folder
-/// that a killed command has left is no container.
+/// Returns true if the data directory belongs to a container that exists or is being created, and
+/// false for leftovers of a killed command.
 pub fn lives(folder: &Path) -> bool {
     if folder.join("record.json").exists() {
         return true;

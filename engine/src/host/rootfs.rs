@@ -1,4 +1,5 @@
-//! Files inside a container's root, opened by the kernel with that root as `/`: no symlink of an image leads outside.
+//! Opens files in a container's rootfs with `RESOLVE_IN_ROOT`, so that symlinks in an image cannot
+//! escape it.
 
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::sys::stat::Mode;
@@ -11,30 +12,29 @@ use std::path::Path;
 /// The largest `/etc/passwd` or `/etc/group` that is read, in bytes.
 const ACCOUNTS_BYTES_MAX: u64 = 4 << 20;
 
-/// A container's root.
+/// An open handle to a container's root directory.
 #[derive(Debug)]
 pub struct Rootfs {
     folder: OwnedFd,
 }
 
-/// What executing a path would meet.
+/// The result of looking up a program in a rootfs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Program {
     /// A regular file with an execute bit.
     Executable,
-    /// There, but not executable, or a directory.
+    /// The path exists but cannot be executed.
     NotExecutable,
-    /// Not there.
     Missing,
 }
 
 impl Rootfs {
-    /// Opens the root.
+    /// Opens the directory `path` as a root.
     pub fn open(path: &Path) -> io::Result<Self> {
         Ok(Self { folder: File::open(path)?.into() })
     }
 
-    /// Opens a path inside.
+    /// Opens `path`, resolving it inside the root.
     pub fn file(&self, path: &Path, flags: OFlag) -> io::Result<OwnedFd> {
         let how = OpenHow::new()
             .flags(flags | OFlag::O_CLOEXEC)
@@ -43,7 +43,7 @@ impl Rootfs {
         Ok(openat2(self.folder.as_fd(), path, how)?)
     }
 
-    /// Reads a text file inside; a missing one is empty.
+    /// Reads a text file inside the root. Returns an empty string if it does not exist.
     pub fn text(&self, path: &str) -> io::Result<String> {
         let file = match self.file(Path::new(path), OFlag::O_RDONLY | OFlag::O_NONBLOCK) {
             Ok(file) => File::from(file),
@@ -58,12 +58,12 @@ impl Rootfs {
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// Whether a directory is there.
+    /// Returns true if `path` is a directory inside the root.
     pub fn is_dir(&self, path: &str) -> bool {
         self.file(Path::new(path), OFlag::O_PATH | OFlag::O_DIRECTORY).is_ok()
     }
 
-    /// What executing `name` would meet: a path as it is, a bare name along `path_variable`.
+    /// Looks up a program like `execvp`: a name without a slash is searched in `path_variable`.
     pub fn program(&self, name: &str, cwd: &str, path_variable: &str) -> Program {
         if name.contains('/') {
             let full = if name.starts_with('/') { name.to_owned() } else { format!("{cwd}/{name}") };

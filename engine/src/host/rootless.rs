@@ -1,8 +1,9 @@
-//! The engine of a user without root's rights: everything happens in a user namespace in which that user is root, with a
-//! mount namespace beside it, both held by one sleeping process a user.
+//! Rootless mode: the engine runs in a user namespace, in which the user is root, and in its own
+//! mount namespace.
 //!
-//! In: the roots. Out: this process inside both namespaces. The first command makes them, later ones enter; subordinate ids
-//! come through newuidmap(1) and newgidmap(1), and without them the user's own id is the only one.
+//! The first command creates both namespaces and an idle process that keeps them alive; later
+//! commands join them. Subordinate ids are mapped with newuidmap(1) and newgidmap(1). If that
+//! fails, only the user's own id is mapped.
 
 use crate::error::EngineError;
 use crate::host::file::{self, Durable};
@@ -29,8 +30,10 @@ struct Record {
     process: ProcessId,
 }
 
-/// Enters the user's namespaces, which are made when there are none. Returns what the user should know. To be called before
-/// any thread is started. Root has nothing to enter.
+/// Enters the user's rootless namespaces, creating them if needed, and returns warnings. Root
+/// enters none.
+///
+/// Must be called before any thread is spawned.
 pub fn enter(roots: &Roots, monitor: &Path) -> Result<Vec<String>, EngineError> {
     if let Some(uid) = crate::host::roots::rootless()
         && roots.run.starts_with(crate::host::roots::shared_run(uid))
@@ -43,11 +46,11 @@ pub fn enter(roots: &Roots, monitor: &Path) -> Result<Vec<String>, EngineError> 
         return Ok(Vec::new());
     }
     let step = |step: &'static str| move |error: io::Error| EngineError::io(step)(error);
-    // Asked while this is still the user's own namespace.
+    // Get the host uid before entering the namespace.
     let uid = crate::host::roots::rootless().unwrap_or_default();
     let mut folders = fs::DirBuilder::new();
     folders.recursive(true).mode(0o700);
-    folders.create(&roots.run).map_err(EngineError::io(format!("make {}", roots.run.display())))?;
+    folders.create(&roots.run).map_err(EngineError::io(format!("create {}", roots.run.display())))?;
     let lock = fs::OpenOptions::new().write(true).create(true).truncate(false).open(roots.run.join(LOCK));
     let lock = lock.and_then(|file| Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, error)| error.into()));
     let lock = lock.map_err(step("lock the user's namespaces"))?;
@@ -60,9 +63,9 @@ pub fn enter(roots: &Roots, monitor: &Path) -> Result<Vec<String>, EngineError> 
             record.process
         }
         _ => {
-            let holder = Holder::start(monitor, true).map_err(step("make a user namespace"))?;
+            let holder = Holder::start(monitor, true).map_err(step("create a user namespace"))?;
             if let Err(why) = map_subordinate(holder.pid(), uid) {
-                warnings.push(format!("{why}: only files of one owner can be had"));
+                warnings.push(format!("{why}: only one user id is available in containers"));
                 holder.map_self().map_err(step("map this user to root of a user namespace"))?;
             }
             let process = holder.stay().map_err(step("keep the user namespace"))?;
@@ -80,22 +83,22 @@ pub fn enter(roots: &Roots, monitor: &Path) -> Result<Vec<String>, EngineError> 
         Ok(())
     });
     entered.map_err(step("enter the user's namespaces"))?;
-    // The new mount namespace has led to its root.
+    // Entering the mount namespace reset the working directory to `/`.
     std::env::set_current_dir(cwd).map_err(step("return to the working directory"))?;
     Ok(warnings)
 }
 
-/// Makes a folder where others may have been first, and refuses one that is not this user's alone: its owner could put other
-/// programs into the containers. Names in a folder that passes stay what they are, since nobody else can change them.
+/// Creates a private directory in a shared location such as `/tmp`. Rejects an existing one that
+/// another user owns or can write to, since that user could inject programs into containers.
 fn private(folder: &Path) -> Result<(), EngineError> {
-    let step = || EngineError::io(format!("make {}", folder.display()));
+    let step = || EngineError::io(format!("create {}", folder.display()));
     match fs::DirBuilder::new().mode(0o700).create(folder) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(step()(error)),
         _ => {}
     }
     let found = fs::symlink_metadata(folder).map_err(step())?;
     let problem = if !found.is_dir() {
-        "is no folder".to_owned()
+        "is not a directory".to_owned()
     } else if found.uid() != nix::unistd::geteuid().as_raw() {
         format!("belongs to user {}", found.uid())
     } else if found.mode() & 0o022 != 0 {
@@ -106,7 +109,7 @@ fn private(folder: &Path) -> Result<(), EngineError> {
     Err(EngineError::Invalid(format!("{} {problem}: set XDG_RUNTIME_DIR to a folder of your own", folder.display())))
 }
 
-/// Maps root to the user, and what follows to the user's subordinate ids.
+/// Maps id 0 to the user, and ids from 1 up to the user's subordinate ranges.
 fn map_subordinate(pid: u32, uid: u32) -> Result<(), String> {
     let user = nix::unistd::User::from_uid(uid.into()).ok().flatten();
     let name = user.map(|user| user.name).unwrap_or_default();
@@ -115,7 +118,7 @@ fn map_subordinate(pid: u32, uid: u32) -> Result<(), String> {
         let text = fs::read_to_string(file).unwrap_or_default();
         let ranges = ranges(&text, &name, uid);
         if ranges.is_empty() {
-            return Err(format!("{file} gives no ids to user {uid}"));
+            return Err(format!("{file} has no subordinate ids for user {uid}"));
         }
         let mut command = Command::new(program);
         command.arg(pid.to_string()).args(["0".to_owned(), own.to_string(), "1".to_owned()]);
@@ -132,7 +135,7 @@ fn map_subordinate(pid: u32, uid: u32) -> Result<(), String> {
     Ok(())
 }
 
-/// A user's ranges in the text of `/etc/subuid`.
+/// Parses a user's (start, count) ranges from `/etc/subuid` or `/etc/subgid`.
 fn ranges(text: &str, name: &str, uid: u32) -> Vec<(u32, u32)> {
     let uid = uid.to_string();
     let range = |line: &str| {
@@ -151,23 +154,23 @@ mod tests {
     #[test]
     fn a_run_folder_that_others_can_write_or_own_is_refused() {
         use std::os::unix::fs::{PermissionsExt, symlink};
-        let room = std::env::temp_dir().join(format!("shoal-private-{}", std::process::id()));
-        fs::create_dir(&room).unwrap();
-        let own = room.join("own");
+        let scratch = std::env::temp_dir().join(format!("shoal-private-{}", std::process::id()));
+        fs::create_dir(&scratch).unwrap();
+        let own = scratch.join("own");
         private(&own).unwrap();
         private(&own).unwrap();
         assert_eq!(fs::metadata(&own).unwrap().mode() & 0o7777, 0o700);
         fs::set_permissions(&own, fs::Permissions::from_mode(0o770)).unwrap();
         assert!(private(&own).unwrap_err().to_string().contains("XDG_RUNTIME_DIR"));
         fs::set_permissions(&own, fs::Permissions::from_mode(0o755)).unwrap();
-        symlink(&own, room.join("link")).unwrap();
-        assert!(private(&room.join("link")).unwrap_err().to_string().contains("is no folder"));
-        // Only root can give a folder away.
+        symlink(&own, scratch.join("link")).unwrap();
+        assert!(private(&scratch.join("link")).unwrap_err().to_string().contains("is not a directory"));
+        // Only root can chown to another user.
         if nix::unistd::geteuid().is_root() {
             std::os::unix::fs::chown(&own, Some(12345), None).unwrap();
             assert!(private(&own).unwrap_err().to_string().contains("belongs to user 12345"));
         }
-        fs::remove_dir_all(&room).unwrap();
+        fs::remove_dir_all(&scratch).unwrap();
     }
 
     #[test]

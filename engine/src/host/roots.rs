@@ -1,4 +1,4 @@
-//! The roots of the calling user: which folders they are, and that nobody else reads them.
+//! Selects the calling user's data, run and configuration paths, and keeps the directories private.
 
 use crate::roots::Roots;
 use std::fs;
@@ -6,11 +6,11 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// The configuration of the whole system.
+/// The system-wide configuration file.
 const SYSTEM_CONFIG: &str = "/etc/shoal/config.toml";
 
 impl Roots {
-    /// The folders of this user: system-wide for root, the XDG folders for others.
+    /// Returns the default paths: system-wide for root, XDG directories for other users.
     pub fn default_for_user() -> Self {
         let var = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         let Some(uid) = rootless() else {
@@ -24,7 +24,7 @@ impl Roots {
         }
     }
 
-    /// `root` when given, else the folders of this user.
+    /// Returns the paths under `root` if given, and otherwise the user's defaults.
     pub fn from_option(root: Option<&Path>) -> io::Result<Self> {
         match root {
             Some(root) => Ok(Self::below(&std::path::absolute(root)?)),
@@ -32,21 +32,22 @@ impl Roots {
         }
     }
 
-    /// The configuration files, each read over the one before: the system's, the user's. Below one folder there is one.
+    /// Returns the configuration files in order of increasing precedence: the system's, then the
+    /// user's. With `--root` there is only one.
     pub fn configs(&self) -> Vec<PathBuf> {
         let system = (self.root().is_none() && self.config != Path::new(SYSTEM_CONFIG)).then(|| SYSTEM_CONFIG.into());
         system.into_iter().chain([self.config.clone()]).chain(self.users_config()).collect()
     }
 
-    /// Root's own file, beside the system's that is its first.
+    /// Returns root's per-user configuration file, which supplements the system file.
     fn users_config(&self) -> Option<PathBuf> {
         (self.config == Path::new(SYSTEM_CONFIG)).then(user_config)
     }
 
-    /// Creates both folders with mode 0700, since they hold volumes, logs, and events with command
-    /// lines. Ignores errors such as a read-only disk or a foreign owner: the first write reports
-    /// them. Does nothing without root's rights: those folders are created elsewhere, since another
-    /// user may have been in `/tmp` first.
+    /// Creates the data and run directories with mode 0700, since they hold volumes, logs and
+    /// command lines. Ignores errors; the first write reports them.
+    ///
+    /// Does nothing in rootless mode, where a directory in `/tmp` needs an ownership check first.
     pub fn make_private(&self) {
         if rootless().is_some() {
             return;
@@ -62,20 +63,21 @@ impl Roots {
     }
 }
 
-/// Returns the folder for run-time files of a user without `XDG_RUNTIME_DIR`. Other users may have created it first.
+/// Returns the folder for run-time files of a user without `XDG_RUNTIME_DIR`. Other users may have
+/// created it first.
 pub(crate) fn shared_run(uid: u32) -> PathBuf {
     PathBuf::from(format!("/tmp/shoal-{uid}"))
 }
 
-/// The user's own configuration file.
+/// Returns the path of the per-user configuration file.
 fn user_config() -> PathBuf {
     let var = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let home = || var("HOME").unwrap_or_else(|| PathBuf::from("/")).join(".config");
     var("XDG_CONFIG_HOME").unwrap_or_else(home).join("shoal/config.toml")
 }
 
-/// The user of the host on whose behalf this is: one without root's rights, or root of a user namespace in which that user
-/// is root. `None` for the host's root.
+/// Returns the user's host uid in rootless mode, even from inside the rootless user namespace.
+/// Returns `None` for real root.
 pub fn rootless() -> Option<u32> {
     static USER: std::sync::OnceLock<Option<u32>> = std::sync::OnceLock::new();
     *USER.get_or_init(|| {
@@ -88,7 +90,8 @@ pub fn rootless() -> Option<u32> {
     })
 }
 
-/// Whom a map makes root, when that is one user and not the host's root. A container's own map gives root a whole range.
+/// Returns the host uid if the uid map maps a single non-root user to 0. A container's map, which
+/// starts with a whole range, yields `None`.
 fn root_of(map: &str) -> Option<u32> {
     let mut numbers = map.lines().next()?.split_whitespace().map(str::parse::<u32>);
     match (numbers.next()?, numbers.next()?, numbers.next()?) {
@@ -102,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_map_that_makes_one_user_root_is_that_users() {
+    fn only_a_single_user_mapped_to_root_counts_as_rootless() {
         for (map, user) in [
             ("         0          0 4294967295\n", None),
             ("0 1000 1\n1 100000 65536\n", Some(1000)),

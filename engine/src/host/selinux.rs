@@ -1,15 +1,15 @@
-//! SELinux: whether this host has it, and keeps containers apart by it.
+//! Detects whether SELinux confines containers on this host.
 
 use image::store::label::{self, Contexts};
 
-/// Returns whether this host keeps containers apart by SELinux.
+/// Returns true if SELinux confines containers on this host.
 pub fn is_used() -> bool {
     Contexts::host().is_some()
 }
 
-/// Returns advice for a host where SELinux is on and does not keep containers apart.
+/// Returns a hint for the user if SELinux is enabled but has no container policy.
 pub fn hint() -> Option<&'static str> {
     (label::is_on() && !is_used()).then_some(
-        "SELinux is on and its policy knows no containers, so it does not confine them: install the package container-selinux",
+        "SELinux is enabled but has no container policy, so containers run unconfined: install the package container-selinux",
     )
 }

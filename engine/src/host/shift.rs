@@ -1,8 +1,8 @@
-//! Gives every file below a directory to whom a user namespace maps its owner to: what a kernel without mounts that do so
-//! leaves to do.
+//! Recursively chowns a tree according to a user namespace's id maps. This is the fallback when
+//! id-mapped mounts are unavailable.
 //!
-//! In: the open directory, the maps. Out: owners changed; modes and file capabilities, which a change of owner takes, are put
-//! back. Goes by descriptors only and follows no link. Not to be begun twice on one tree: maps may overlap.
+//! Setuid bits and file capabilities, which chown clears, are restored. Symlinks are never
+//! followed. Do not run this twice on one tree: source and target id ranges may overlap.
 
 use nix::fcntl::{AtFlags, OFlag, openat};
 use nix::sys::stat::{Mode, SFlag, fstat};
@@ -11,12 +11,12 @@ use oci::spec::LinuxIdMapping;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
-/// Directories below each other: each holds a descriptor open.
+/// Maximum directory depth. Each level keeps descriptors open.
 const DEPTH_MAX: usize = 200;
-/// What a change of owner takes away.
+/// The extended attribute for file capabilities, which chown clears.
 const CAPABILITY: &std::ffi::CStr = c"security.capability";
 
-/// Changes the owners of everything in `root`, itself included. An id that the maps do not know is left as it is.
+/// Chowns `root` and everything under it to the mapped ids. Unmapped ids are unchanged.
 pub(crate) fn owners(root: BorrowedFd<'_>, uids: &[LinuxIdMapping], gids: &[LinuxIdMapping]) -> io::Result<()> {
     let maps = Maps { uids, gids };
     maps.node(root, c".", DEPTH_MAX)
@@ -63,7 +63,8 @@ impl Maps<'_> {
 
     fn entries(&self, folder: OwnedFd, depth: usize) -> io::Result<()> {
         let mut listing = nix::dir::Dir::from_fd(folder.try_clone()?)?;
-        // All names first: changing an owner can move a file to the upper layer of an overlay.
+        // Collect the names first: chown can copy a file up in overlayfs, which changes the
+        // directory.
         let names: Vec<std::ffi::CString> = listing
             .iter()
             .filter_map(|entry| entry.ok().map(|entry| entry.file_name().to_owned()))
@@ -83,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_go_where_the_map_says_and_others_stay() {
+    fn mapped_ids_are_translated_and_others_unchanged() {
         let one = |container_id, host_id, size| LinuxIdMapping { container_id, host_id, size };
         let keep = [one(0, 1, 1000), one(1000, 0, 1), one(1001, 1001, 64_000)];
         for (id, wanted) in [(0, 1), (999, 1000), (1000, 0), (1001, 1001), (70_000, 70_000)] {

@@ -1,14 +1,14 @@
-//! The same done to many things on the processors there are. In: things and what to do. Out: what came of each, in order.
+//! An order-preserving parallel map over a slice.
 
-/// How many things one thread gets done as quickly as several would.
+/// Up to this many items, extra threads bring no speedup.
 const ALONE: usize = 64;
-/// How many threads share more: beyond a few they wait for the file system.
+/// Maximum number of threads. More would only wait for the file system.
 const THREADS_MAX: usize = 8;
 
-/// Does `work` to all items.
+/// Applies `work` to every item, in parallel if there are many, and returns the results in order.
 ///
 /// # Panics
-/// When `work` does.
+/// Panics if `work` panics.
 pub fn over<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let threads = match items.len() {
         0..=ALONE => return items.iter().map(work).collect(),
@@ -28,7 +28,7 @@ mod tests {
     use super::over;
 
     #[test]
-    fn few_and_many_come_back_in_order() {
+    fn results_keep_the_input_order() {
         for count in [0, 1, 64, 65, 1000] {
             let items: Vec<usize> = (0..count).collect();
             assert_eq!(over(&items, |item| item + 1), (1..=count).collect::<Vec<_>>());

@@ -1,17 +1,17 @@
-//! The caller's terminal: raw mode that is undone on drop, its size, whether there is one at all.
+//! Terminal handling: raw mode, window size, and keeping an exec's pty open.
 
 use nix::sys::termios::{LocalFlags, OutputFlags, SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 use std::io::{self, IsTerminal};
 use std::os::fd::AsFd;
 
-/// A terminal in raw mode; its former mode comes back when this is dropped.
+/// A guard that keeps the terminal in raw mode and restores the previous mode on drop.
 #[derive(Debug)]
 pub struct Raw {
     former: Termios,
 }
 
 impl Raw {
-    /// Puts the terminal on stdin into raw mode; `None` when stdin is no terminal.
+    /// Puts stdin into raw mode. Returns `None` if stdin is not a terminal.
     pub fn enter() -> io::Result<Option<Self>> {
         if !io::stdin().is_terminal() {
             return Ok(None);
@@ -19,7 +19,7 @@ impl Raw {
         let former = tcgetattr(io::stdin())?;
         let mut raw = former.clone();
         cfmakeraw(&mut raw);
-        // Keep the translation of newlines to the container's terminal: output passes through unchanged.
+        // The container's pty already translates newlines, so pass output through unchanged.
         raw.output_flags.remove(OutputFlags::OPOST);
         raw.local_flags.remove(LocalFlags::ISIG);
         tcsetattr(io::stdin(), SetArg::TCSANOW, &raw)?;
@@ -29,16 +29,19 @@ impl Raw {
 
 impl Drop for Raw {
     fn drop(&mut self) {
-        // The terminal may have gone away; there is nobody left to tell.
+        // Ignore errors: the terminal may be gone.
         tcsetattr(io::stdin(), SetArg::TCSANOW, &self.former).ok();
     }
 }
 
-/// The verb of `shoal-monitor` that is [`hold`].
+/// The `shoal-monitor` subcommand that runs [`hold`].
 pub const HOLD: &str = "hold-terminal";
 
-/// Keeps the other end of an exec's terminal, which is descriptor 0, for as long as its program has it: were the last one closed,
-/// the program would be hung up. What it says is read once the client is gone, which is when descriptor 1 says so.
+/// Keeps an exec's pty master (descriptor 0) open so that the program gets no SIGHUP when the
+/// client exits.
+///
+/// Descriptor 1 is a pipe that reaches EOF when the client exits. From then on, the program's
+/// output is read and discarded.
 pub fn hold() -> io::Result<()> {
     kernel::descriptor::close_inherited();
     kernel::process::daemonize()?;
@@ -53,13 +56,13 @@ pub fn hold() -> io::Result<()> {
         match nix::unistd::read(&stdin, &mut bytes) {
             Err(nix::Error::EAGAIN | nix::Error::EINTR) => {}
             Ok(count) if count > 0 => {}
-            // The last holder of the program's end has gone.
+            // The slave side of the pty is closed.
             _ => return Ok(()),
         }
     }
 }
 
-/// Waits until there is something to read, or nobody who would write.
+/// Blocks until `fd` is readable or hung up.
 fn wait(fd: std::os::fd::BorrowedFd<'_>) -> io::Result<()> {
     use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
     loop {
@@ -70,7 +73,7 @@ fn wait(fd: std::os::fd::BorrowedFd<'_>) -> io::Result<()> {
     }
 }
 
-/// Rows and columns of the terminal on stdout, else on stdin; `None` when neither is one.
+/// Returns the (rows, columns) of the terminal on stdout or else stdin, if any.
 pub fn size() -> Option<(u16, u16)> {
     kernel::terminal::window_size(io::stdout().as_fd())
         .or_else(|_| kernel::terminal::window_size(io::stdin().as_fd()))

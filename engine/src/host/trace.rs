@@ -1,5 +1,5 @@
-//! How long steps take, for who measures: with `SHOAL_TRACE=FILE` each step named in the code appends a line `STEP NANOSECONDS` to
-//! the file. Without the variable nothing is timed and nothing is written.
+//! Step timing for benchmarks. With `SHOAL_TRACE=FILE`, each instrumented step appends a line
+//! `STEP NANOSECONDS` to the file.
 
 use std::ffi::OsString;
 use std::fs;
@@ -7,7 +7,7 @@ use std::io::Write;
 use std::sync::OnceLock;
 use std::time::Instant;
 
-/// Does a step, and notes how long it took.
+/// Runs `work` and records its duration if tracing is enabled.
 pub(crate) fn timed<T>(step: &str, work: impl FnOnce() -> T) -> T {
     static FILE: OnceLock<Option<OsString>> = OnceLock::new();
     let Some(file) = FILE.get_or_init(|| std::env::var_os("SHOAL_TRACE").filter(|path| !path.is_empty())) else {
@@ -16,7 +16,7 @@ pub(crate) fn timed<T>(step: &str, work: impl FnOnce() -> T) -> T {
     let begun = Instant::now();
     let done = work();
     let line = format!("{step} {}\n", begun.elapsed().as_nanos());
-    // A time that is lost measures nothing, and stops nothing.
+    // Tracing is best effort.
     fs::OpenOptions::new()
         .create(true)
         .append(true)

@@ -1,8 +1,8 @@
-//! A user namespace that outlives the call that made it: a process of `shoal-monitor` holds it, since a program with
-//! threads can make none for itself.
+//! Creates user namespaces in a `shoal-monitor` helper process, because a multi-threaded program
+//! cannot unshare one itself.
 //!
-//! In: whether it also holds a mount namespace, the id maps. Out: the holder, whose `/proc/PID/ns` others enter or give to
-//! the kernel. The holder decides nothing and ends with whoever started it, unless it is told to stay.
+//! Callers use the namespaces through the helper's `/proc/PID/ns`. The helper exits with its parent
+//! unless [`Holder::stay`] is called.
 
 use crate::process::ProcessId;
 use nix::mount::{MsFlags, mount};
@@ -13,12 +13,12 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 
-/// The first argument of `shoal-monitor` that makes it a holder.
+/// The `shoal-monitor` subcommand that runs the namespace helper.
 pub const VERB: &str = "hold-namespaces";
-/// What it says when it is there, and again when it stays.
+/// The handshake byte, sent once the namespaces exist and again when the helper detaches.
 const READY: u8 = b'+';
 
-/// A holder that has its namespaces; without [`Holder::stay`] it ends when this is dropped.
+/// A helper process that holds namespaces. It exits on drop unless [`Holder::stay`] is called.
 #[derive(Debug)]
 pub struct Holder {
     child: Child,
@@ -26,7 +26,8 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// Starts `shoal-monitor` as a holder of a new user namespace without maps, and with `mounts` of a mount namespace.
+    /// Spawns the helper in a new user namespace without id maps and, if `mounts` is set, a new
+    /// mount namespace.
     pub fn start(monitor: &Path, mounts: bool) -> io::Result<Self> {
         let mut command = Command::new(monitor);
         command.arg(VERB).args(mounts.then_some("mounts"));
@@ -37,12 +38,12 @@ impl Holder {
         Ok(holder)
     }
 
-    /// Its process number.
+    /// Returns the helper's PID.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Its user namespace.
+    /// Opens the helper's user namespace.
     pub fn user_namespace(&self) -> io::Result<File> {
         File::open(self.namespace("user"))
     }
@@ -51,13 +52,13 @@ impl Holder {
         PathBuf::from(format!("/proc/{}/ns/{kind}", self.pid()))
     }
 
-    /// Writes both maps, as a caller that has the right to.
+    /// Writes the uid and gid maps. Requires `CAP_SETUID` and `CAP_SETGID`.
     pub fn map(&self, uids: &[LinuxIdMapping], gids: &[LinuxIdMapping]) -> io::Result<()> {
         fs::write(format!("/proc/{}/gid_map", self.pid()), lines(gids))?;
         fs::write(format!("/proc/{}/uid_map", self.pid()), lines(uids))
     }
 
-    /// Maps root inside to the caller alone: what needs no right at all.
+    /// Maps only the caller's uid and gid to root, which needs no privileges.
     pub fn map_self(&self) -> io::Result<()> {
         let (uid, gid) = (nix::unistd::geteuid(), nix::unistd::getegid());
         fs::write(format!("/proc/{}/setgroups", self.pid()), "deny")?;
@@ -65,7 +66,7 @@ impl Holder {
         fs::write(format!("/proc/{}/gid_map", self.pid()), format!("0 {gid} 1\n"))
     }
 
-    /// Lets it live on by itself, and returns who it is.
+    /// Detaches the helper so that it outlives this process, and returns its identity.
     pub fn stay(mut self) -> io::Result<ProcessId> {
         let mut to = self.to.take().ok_or_else(gone)?;
         to.write_all(&[READY])?;
@@ -78,7 +79,7 @@ impl Holder {
         let mut word = [0];
         match self.child.stdout.as_mut().ok_or_else(gone)?.read(&mut word)? {
             1 if word == [READY] => Ok(()),
-            _ => Err(io::Error::other("this kernel or its settings refuse a user namespace")),
+            _ => Err(io::Error::other("this kernel or its settings do not allow user namespaces")),
         }
     }
 }
@@ -86,13 +87,13 @@ impl Holder {
 impl Drop for Holder {
     fn drop(&mut self) {
         if self.to.take().is_some() {
-            // Its input has ended: so has it.
+            // The helper exits when its stdin closes.
             self.child.wait().ok();
         }
     }
 }
 
-/// What the holder does: `shoal-monitor hold-namespaces [mounts]`.
+/// Runs the helper process, `shoal-monitor hold-namespaces [mounts]`.
 pub fn main(arguments: &[std::ffi::OsString]) -> io::Result<()> {
     let mounts = arguments.first().is_some_and(|word| word == "mounts");
     unshare(if mounts { CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS } else { CloneFlags::CLONE_NEWUSER })?;
@@ -103,7 +104,7 @@ pub fn main(arguments: &[std::ffi::OsString]) -> io::Result<()> {
         return Ok(());
     }
     if mounts {
-        // The host's later mounts arrive; ours do not leave.
+        // Receive later mounts from the host, but do not propagate ours to it.
         mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)?;
     }
     nix::unistd::setsid()?;

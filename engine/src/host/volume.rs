@@ -1,6 +1,7 @@
-//! Volumes: folders that outlive containers. In: names, driver options, an image's content. Out: a path to bind into a
-//! container. A volume is a folder `data/volumes/NAME` with `volume.json` and, unless its options name another place, `_data`;
-//! its name is unique because a folder is.
+//! Creates, populates, mounts and removes volumes.
+//!
+//! A volume is a directory `data/volumes/NAME`, which makes its name unique. It contains the record
+//! `volume.json` and, unless driver options point elsewhere, the content in `_data`.
 
 mod content;
 pub mod local;
@@ -26,14 +27,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// A bound for records that are read.
+/// Maximum size of `volume.json`.
 const RECORD_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of attempts to create a volume that disappears before its first use.
 const OBTAIN_MAX: usize = 8;
 /// Time after which [`Volumes::sweep`] removes the partly received content of a volume.
 const PART_KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The volumes of one pair of roots.
+/// A handle for managing an engine's volumes.
 #[derive(Debug, Clone)]
 pub struct Volumes {
     data: PathBuf,
@@ -41,12 +42,13 @@ pub struct Volumes {
 }
 
 impl Volumes {
-    /// Names the volumes below these roots; nothing is read or made yet.
+    /// Creates a handle for the volumes under `roots`, without any I/O.
     pub fn new(roots: &Roots) -> Self {
         Self { data: roots.data.join("volumes"), containers: roots.data.join("containers") }
     }
 
-    /// Makes a volume, or returns the one of that name. An empty name makes an anonymous one.
+    /// Creates a volume, or returns the existing one with that name. An empty name creates an
+    /// anonymous volume.
     pub fn create(
         &self,
         name: &str,
@@ -82,7 +84,7 @@ impl Volumes {
         let volume = self.described(&name, &labels, options, maker);
         match self.write_new(&volume, |_| Ok(())) {
             Ok(()) => Ok(volume),
-            // Somebody made it in between: theirs.
+            // Another command created the volume concurrently; use that one.
             Err(Error::Io { source, .. }) if matches!(source.raw_os_error(), Some(libc::ENOTEMPTY | libc::EEXIST)) => {
                 self.find(&name)
             }
@@ -116,16 +118,18 @@ impl Volumes {
         let draft = self.data.join(format!(".new-{tail}"));
         let write = || -> io::Result<()> {
             fs::create_dir_all(&draft)?;
-            // Held until it has its name: a draft whose lock is free is a killed command's.
+            // Hold the lock until the rename, because `sweep` removes unlocked temporary
+            // directories.
             let lock = File::create(draft.join("lock"))?;
             let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
             if !volume.maker.is_empty() {
-                // With the first breath: should the maker be killed now, its note tells whose it was.
+                // Register the container atomically with the creation, so that `forget` finds the
+                // volume if this command is killed.
                 fs::create_dir(draft.join("users"))?;
                 File::create(draft.join("users").join(&volume.maker))?;
             }
             fs::create_dir(draft.join("_data"))?;
-            // Whatever the umask of who makes it: users inside enter it.
+            // All users in the container need access, regardless of our umask.
             fs::set_permissions(draft.join("_data"), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
             fs::write(draft.join("volume.json"), serde_json::to_vec_pretty(volume)?)?;
             File::open(draft.join("volume.json"))?.sync_all()?;
@@ -134,7 +138,7 @@ impl Volumes {
         };
         let written = write();
         if written.is_err() {
-            // Half a draft is nobody's volume; what cannot be removed now only takes space.
+            // Ignore errors: a leftover temporary directory only wastes space.
             let _ = remove_tree(&draft);
         }
         written.step(|| format!("write the record of volume {}", volume.name))
@@ -146,7 +150,7 @@ impl Volumes {
         found.ok_or_else(|| Error::NotFound { name: name.to_owned() })
     }
 
-    /// Lists the volumes, by name.
+    /// Lists the volumes, sorted by name.
     pub fn list(&self) -> Result<Vec<Volume>, Error> {
         let entries = match fs::read_dir(&self.data) {
             Ok(entries) => entries,
@@ -164,7 +168,7 @@ impl Volumes {
         Ok(volumes)
     }
 
-    /// Returns where a volume's content is on the host.
+    /// Returns the host path of a volume's content.
     pub fn path(&self, volume: &Volume) -> PathBuf {
         match options::parse(&volume.options) {
             Ok(Source::Bind { device }) => device,
@@ -177,20 +181,21 @@ impl Volumes {
         matches!(options::parse(&volume.options), Ok(Source::Mount { .. }))
     }
 
-    /// Makes a volume or takes the one of that name, and notes in the same breath that a container uses it.
+    /// Finds or creates a volume and registers `container` as its user.
     pub fn obtain(&self, name: &str, options: &BTreeMap<String, String>, container: &str) -> Result<Volume, Error> {
         for _ in 0..OBTAIN_MAX {
             let volume = self.create_for(name, options, &BTreeMap::new(), container)?;
             match self.acquire(&volume, container) {
-                // Removed between the two steps.
+                // The volume was removed between the two steps; retry.
                 Err(Error::NotFound { .. }) => {}
                 other => return other.map(|()| volume),
             }
         }
-        Err(Error::Invalid { reason: format!("volume {name} is removed again and again by somebody else") })
+        Err(Error::Invalid { reason: format!("volume {name} keeps being removed by another process") })
     }
 
-    /// Notes that a container uses a volume. Call it when the container is made: `rm` and `prune` ask.
+    /// Registers `container` as a user of the volume, which protects it from `rm` and `prune`. Call
+    /// this when the container is created.
     pub fn acquire(&self, volume: &Volume, container: &str) -> Result<(), Error> {
         let _lock = self.lock(&volume.name)?;
         if self.is_importing(&volume.name) {
@@ -200,7 +205,7 @@ impl Volumes {
         let folder = self.data.join(&volume.name).join("users");
         fs::create_dir_all(&folder)
             .and_then(|()| File::create(folder.join(container)).map(|_| ()))
-            .step(|| format!("note that container {container} uses volume {}", volume.name))
+            .step(|| format!("record that container {container} uses volume {}", volume.name))
     }
 
     /// Sets a label of a volume. Does nothing if the label has that value already or the volume
@@ -223,7 +228,7 @@ impl Volumes {
             .map_err(|error| Error::Record { path, reason: error.to_string() })
     }
 
-    /// Takes the note away; a volume that nobody mounts any more is unmounted.
+    /// Unregisters `container` as a user, and unmounts the volume if it has no users left.
     pub fn release(&self, name: &str, container: &str) -> Result<(), Error> {
         let Some(volume) = self.read(name)? else { return Ok(()) };
         let _lock = match self.lock(name) {
@@ -240,8 +245,8 @@ impl Volumes {
         if self.users(name)?.is_empty() { self.unmount(&volume) } else { Ok(()) }
     }
 
-    /// Takes back what a killed `create` of this container has left: its notes, and the volumes without a name that it had
-    /// made. Nobody else may be making that container.
+    /// Cleans up after a killed `create`: unregisters the container from all volumes and removes
+    /// the anonymous ones it created. The caller must hold the container's lock.
     pub fn forget(&self, container: &str) -> Result<(), Error> {
         let Ok(entries) = fs::read_dir(&self.data) else { return Ok(()) };
         for name in entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()) {
@@ -287,16 +292,16 @@ impl Volumes {
                         remove_tree(&path).step(step)?;
                     }
                 }
-                // Its lock was removed before the rest.
+                // An interrupted removal had already deleted the lock file.
                 Err(_) if old => remove_tree(&path).step(step)?,
-                // Not yet made; an empty folder is nobody's loss.
+                // The lock file does not exist yet, so remove the directory only if it is empty.
                 Err(_) => drop(fs::remove_dir(&path)),
             }
         }
         Ok(())
     }
 
-    /// Returns the ids of the containers that use a volume; notes of containers that are gone do not count.
+    /// Returns the ids of the existing containers that use a volume.
     pub fn users(&self, name: &str) -> Result<Vec<String>, Error> {
         let folder = self.data.join(name).join("users");
         let Ok(entries) = fs::read_dir(&folder) else { return Ok(Vec::new()) };
@@ -309,7 +314,7 @@ impl Volumes {
         Ok(users)
     }
 
-    /// Makes a volume ready for a start: mounted where its options say so. Returns its path on the host.
+    /// Mounts the volume if its driver options require it, and returns its host path.
     pub fn prepare(&self, volume: &Volume) -> Result<PathBuf, Error> {
         let path = self.path(volume);
         match options::parse(&volume.options)? {
@@ -318,7 +323,7 @@ impl Volumes {
                 if !device.is_dir() {
                     return Err(Error::Invalid {
                         reason: format!(
-                            "volume {}: device {} is no directory of this host",
+                            "volume {}: device {} is not a directory on this host",
                             volume.name,
                             device.display()
                         ),
@@ -330,7 +335,7 @@ impl Volumes {
                 let (flags, data) = flags_and_data(&options);
                 // The kernel's NFS client takes an address, not a name.
                 let data = if kind.starts_with("nfs") { resolve_address(&data) } else { data };
-                if !is_mounted(&path).step(|| format!("look at {}", path.display()))? {
+                if !is_mounted(&path).step(|| format!("stat {}", path.display()))? {
                     mount(Some(device.as_str()), &path, Some(kind.as_str()), flags, Some(data.as_str()))
                         .map_err(io::Error::from)
                         .step(|| format!("mount volume {}: {kind} {device} with {data:?}", volume.name))?;
@@ -340,11 +345,11 @@ impl Volumes {
         Ok(path)
     }
 
-    /// Fills an empty volume from a container's root: content, owner, mode and attributes of `target` inside. Does nothing when
-    /// the volume has content or the image has no such directory. Returns whether it copied.
+    /// Copies the image directory `target`, with its metadata, into an empty volume. Returns false
+    /// if the volume has content or the image has no such directory.
     ///
-    /// What is there is never removed. The content of a volume of our own is first copied beside it and then moved in, so that
-    /// a copy that was killed half way is begun anew.
+    /// Existing data is never removed. A plain volume is filled through a staging directory, so an
+    /// interrupted copy can start over.
     pub fn populate(&self, volume: &Volume, rootfs: &Path, target: &Path, first: u32) -> Result<bool, Error> {
         let to = self.path(volume);
         let step = || format!("fill volume {} from {} of the image", volume.name, target.display());
@@ -369,12 +374,12 @@ impl Volumes {
         let fill = |place: &Path| copy::tree(from.as_fd(), File::open(place)?.as_fd(), &owners);
         if own {
             fs::create_dir(&draft).and_then(|()| fill(&draft)).step(step)?;
-            // It may be labelled already, for a container whose image had nothing there.
+            // Keep the SELinux label that an earlier container may have given the empty volume.
             let label = label::Contexts::host().and_then(|_| label::of(&to));
             label.map_or(Ok(()), |label| label::give(&draft, &label)).step(step)?;
             fs::rename(&draft, &whole).and_then(|()| move_in(&whole, &to)).step(step)?;
         } else {
-            // Somebody else's place: what a failure leaves half done is his to look at.
+            // External storage is filled in place. A partial copy is left for the user to inspect.
             fill(&to).step(step)?;
         }
         Ok(true)
@@ -385,7 +390,7 @@ impl Volumes {
         self.remove_but(name, "")
     }
 
-    /// Removes a volume that no container but this one uses.
+    /// Removes a volume that no container other than `user` uses.
     fn remove_but(&self, name: &str, user: &str) -> Result<Volume, Error> {
         let volume = self.find(name)?;
         let lock = self.lock(name)?;
@@ -422,7 +427,7 @@ impl Volumes {
                     names.push(volume.name);
                     bytes += size;
                 }
-                // Taken into use or removed in between.
+                // The volume gained a user or was removed since the check.
                 Err(Error::InUse { .. } | Error::NotFound { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -430,7 +435,7 @@ impl Volumes {
         Ok((names, bytes))
     }
 
-    /// Returns the bytes that a volume's own folder holds; 0 for volumes that live elsewhere.
+    /// Returns a volume's disk usage in bytes, or 0 if it has driver options.
     pub fn size(&self, volume: &Volume) -> u64 {
         if volume.options.is_empty() { bytes_below(&self.path(volume), 0) } else { 0 }
     }
@@ -440,7 +445,7 @@ impl Volumes {
             return Ok(());
         }
         let path = self.path(volume);
-        if is_mounted(&path).step(|| format!("look at {}", path.display()))? {
+        if is_mounted(&path).step(|| format!("stat {}", path.display()))? {
             umount2(&path, MntFlags::MNT_DETACH)
                 .map_err(io::Error::from)
                 .step(|| format!("unmount {}", path.display()))?;
@@ -448,9 +453,9 @@ impl Volumes {
         Ok(())
     }
 
-    /// Locks a volume that is still there: one that was removed while this waited is not found.
+    /// Locks a volume. Fails with `NotFound` if it was removed while waiting.
     fn lock(&self, name: &str) -> Result<Flock<File>, Error> {
-        // Peers send names too. A path instead of a name would lead out of the folder.
+        // Names also come from other nodes, so validate against path traversal.
         check_name(name)?;
         let path = self.data.join(name).join("lock");
         loop {
@@ -458,7 +463,7 @@ impl Volumes {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     return Err(Error::NotFound { name: name.to_owned() });
                 }
-                other => other.step(|| format!("make {}", path.display()))?,
+                other => other.step(|| format!("create {}", path.display()))?,
             };
             let lock = Flock::lock(file, FlockArg::LockExclusive)
                 .map_err(|(_, errno)| Error::Io { step: format!("lock {}", path.display()), source: errno.into() })?;
@@ -492,8 +497,8 @@ impl Volumes {
     }
 }
 
-/// Moves what is in one folder into another beside it, and gives that its owner, mode and attributes. What has come to be there
-/// meanwhile stays.
+/// Moves the entries of `whole` into `to` without replacing any, then copies the directory's owner,
+/// mode and attributes.
 fn move_in(whole: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(whole)? {
         let entry = entry?;
@@ -508,14 +513,14 @@ fn move_in(whole: &Path, to: &Path) -> io::Result<()> {
     fs::remove_dir(whole)
 }
 
-/// Returns whether a folder is on another device than the one that holds it.
+/// Returns true if `path` is on a different device than its parent.
 fn is_mounted(path: &Path) -> io::Result<bool> {
     let parent = path.parent().unwrap_or(path);
     Ok(fs::metadata(path)?.dev() != fs::metadata(parent)?.dev())
 }
 
 fn bytes_below(folder: &Path, depth: usize) -> u64 {
-    // Deep trees are counted to here: the figure is for people.
+    // Limit the recursion; the size is only for display.
     if depth > 64 {
         return 0;
     }
@@ -540,7 +545,7 @@ fn random_name() -> io::Result<String> {
     }))
 }
 
-/// Parts mount options into the flags and the text that mount(2) takes.
+/// Splits mount options into the flags and data arguments of mount(2).
 fn flags_and_data(options: &[String]) -> (MsFlags, String) {
     let mut flags = MsFlags::empty();
     let mut rest = Vec::new();
@@ -567,7 +572,8 @@ fn flag(word: &str) -> Option<MsFlags> {
     })
 }
 
-/// Replaces the host name in an NFS volume's `addr=` by its address: the kernel takes addresses only.
+/// Replaces the host name in an NFS volume's `addr=` by its address: the kernel takes addresses
+/// only.
 fn resolve_address(data: &str) -> String {
     data.split(',')
         .map(|word| match word.strip_prefix("addr=") {
@@ -588,7 +594,7 @@ mod tests {
     use crate::volume::{MOVED, SERVICE};
     use std::os::unix::fs::PermissionsExt;
 
-    pub(super) fn room(name: &str) -> (PathBuf, Volumes) {
+    pub(super) fn scratch(name: &str) -> (PathBuf, Volumes) {
         let root = std::env::temp_dir().join(format!("shoal-volume-{}-{name}", std::process::id()));
         fs::create_dir_all(root.join("data/containers/c1")).expect("a scratch folder");
         fs::write(root.join("data/containers/c1/record.json"), "{}").expect("writable");
@@ -601,8 +607,8 @@ mod tests {
     }
 
     #[test]
-    fn a_path_is_no_name_of_a_volume_and_touches_nothing() {
-        let (root, volumes) = room("path");
+    fn path_as_volume_name_is_rejected() {
+        let (root, volumes) = scratch("path");
         let victim = root.join("victim");
         fs::create_dir(&victim).expect("a scratch folder");
         fs::write(victim.join("lock"), "kept").expect("a scratch folder");
@@ -613,8 +619,8 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_one_volume_and_no_name_is_always_another() {
-        let (root, volumes) = room("names");
+    fn create_reuses_named_volumes_and_generates_anonymous_ones() {
+        let (root, volumes) = scratch("names");
         let first = make(&volumes, "data");
         assert_eq!(make(&volumes, "data"), first);
         assert!(volumes.path(&first).is_dir());
@@ -629,7 +635,7 @@ mod tests {
 
     #[test]
     fn a_used_volume_is_neither_removed_nor_pruned() {
-        let (root, volumes) = room("used");
+        let (root, volumes) = scratch("used");
         let volume = make(&volumes, "data");
         volumes.acquire(&volume, "c1").expect("writable");
         volumes.acquire(&volume, "gone").expect("writable");
@@ -643,7 +649,7 @@ mod tests {
 
     #[test]
     fn prune_keeps_the_volumes_of_services() {
-        let (root, volumes) = room("labelled");
+        let (root, volumes) = scratch("labelled");
         for name in ["data", "plain", "left"] {
             let _ = make(&volumes, name);
         }
@@ -656,8 +662,8 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_without_a_record_pins_no_volume_unless_somebody_is_making_it() {
-        let (root, volumes) = room("pinned");
+    fn container_without_a_record_counts_as_user_only_while_locked() {
+        let (root, volumes) = scratch("pinned");
         let volume = make(&volumes, "data");
         let folder = root.join("data/containers/half");
         fs::create_dir_all(&folder).expect("a scratch folder");
@@ -668,14 +674,14 @@ mod tests {
         assert_eq!(volumes.users("data").expect("readable"), ["half"]);
         drop(lock);
         volumes.remove("data").expect("unused");
-        assert!(matches!(volumes.acquire(&volume, "c1"), Err(Error::NotFound { .. })), "a note makes no volume");
+        assert!(matches!(volumes.acquire(&volume, "c1"), Err(Error::NotFound { .. })), "acquire must not recreate it");
         assert!(!root.join("data/volumes/data").exists());
         fs::remove_dir_all(root).expect("removable");
     }
 
     #[test]
-    fn a_volume_is_used_or_removed_and_never_both() {
-        let (root, volumes) = room("race");
+    fn obtain_survives_a_concurrent_remove() {
+        let (root, volumes) = scratch("race");
         for _ in 0..100 {
             let taken = std::thread::scope(|scope| {
                 let taker = scope.spawn(|| volumes.obtain("data", &BTreeMap::new(), "c1"));
@@ -693,8 +699,8 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_volume_is_filled_once_and_a_symlink_of_the_image_leads_nowhere() {
-        let (root, volumes) = room("fill");
+    fn empty_volume_is_populated_once_and_symlinks_cannot_escape() {
+        let (root, volumes) = scratch("fill");
         let image = root.join("image");
         fs::create_dir_all(image.join("srv/sub")).expect("a scratch folder");
         fs::write(image.join("srv/a"), "hello").expect("writable");
@@ -712,27 +718,27 @@ mod tests {
         assert_eq!(fs::metadata(&path).expect("there").mode() & 0o7777, 0o1777);
         assert_eq!(fs::read_link(path.join("out")).expect("a link"), Path::new("/etc/passwd"));
         fs::write(image.join("srv/later"), "x").expect("writable");
-        assert!(!volumes.populate(&volume, &image, Path::new("/srv"), 0).expect("looked at"));
+        assert!(!volumes.populate(&volume, &image, Path::new("/srv"), 0).expect("populate"));
         fs::remove_dir_all(root).expect("removable");
     }
 
     #[test]
-    fn a_copy_that_was_killed_is_begun_anew_or_ended_and_removes_nothing_of_anybodys() {
-        let (root, volumes) = room("refill");
+    fn interrupted_populate_recovers_without_losing_user_data() {
+        let (root, volumes) = scratch("refill");
         let image = root.join("image");
         fs::create_dir_all(image.join("srv")).expect("a scratch folder");
         fs::write(image.join("srv/a"), "of the image").expect("writable");
         fs::write(image.join("srv/b"), "of the image").expect("writable");
         let folder = root.join("data/volumes/data");
         let volume = make(&volumes, "data");
-        let fill = || volumes.populate(&volume, &image, Path::new("/srv"), 0).expect("looked at");
-        // Killed in the copy: the draft is no content.
+        let fill = || volumes.populate(&volume, &image, Path::new("/srv"), 0).expect("populate");
+        // Killed while copying: the partial staging directory is discarded.
         fs::create_dir(folder.join("filling")).expect("writable");
         fs::write(folder.join("filling/a"), "of the").expect("writable");
         assert!(fill());
         let read = |name: &str| fs::read_to_string(folder.join("_data").join(name)).expect("there");
         assert_eq!((read("a"), read("b")), ("of the image".to_owned(), "of the image".to_owned()));
-        // Killed while it was moved in: the rest follows, and what somebody has written since stays.
+        // Killed while moving: the remaining files are moved, and newer user data is kept.
         fs::rename(folder.join("_data/b"), folder.join("b")).expect("movable");
         fs::create_dir(folder.join("filled")).expect("writable");
         fs::rename(folder.join("b"), folder.join("filled/b")).expect("movable");
@@ -741,11 +747,11 @@ mod tests {
         assert!(fill());
         assert_eq!((read("a"), read("b")), ("precious".to_owned(), "of the image".to_owned()));
         assert!(!folder.join("filled").exists() && !folder.join("filling").exists());
-        // A mark of an older version over a user's own content.
+        // A marker file left by an older version must not cause user data to be overwritten.
         File::create(folder.join("filling")).expect("writable");
         assert!(!fill());
         assert_eq!(read("a"), "precious");
-        // A directory of the host: a copy that fails there takes nothing away with the next start.
+        // A bind volume: a later start must not delete anything after a partial copy.
         let device = root.join("device");
         fs::create_dir(&device).expect("a scratch folder");
         let options = [("type", "none"), ("o", "bind"), ("device", device.to_str().expect("text"))];
@@ -754,14 +760,14 @@ mod tests {
         assert!(volumes.populate(&bound, &image, Path::new("/srv"), 0).expect("copied"));
         fs::write(device.join("precious"), "x").expect("writable");
         fs::remove_file(device.join("a")).expect("removable");
-        assert!(!volumes.populate(&bound, &image, Path::new("/srv"), 0).expect("looked at"));
+        assert!(!volumes.populate(&bound, &image, Path::new("/srv"), 0).expect("populate"));
         assert!(device.join("precious").exists());
         fs::remove_dir_all(root).expect("removable");
     }
 
     #[test]
-    fn what_a_killed_create_has_left_of_volumes_is_forgotten() {
-        let (root, volumes) = room("forget");
+    fn volumes_of_a_killed_create_are_cleaned_up() {
+        let (root, volumes) = scratch("forget");
         let lost = volumes.obtain("", &BTreeMap::new(), "killed").expect("a volume");
         let named = volumes.obtain("data", &BTreeMap::new(), "killed").expect("a volume");
         let kept = volumes.obtain("", &BTreeMap::new(), "c1").expect("a volume");
@@ -775,9 +781,9 @@ mod tests {
         let busy = Flock::lock(busy, FlockArg::LockExclusive).expect("free");
         volumes.forget("killed").expect("forgotten");
         volumes.sweep().expect("swept");
-        assert!(matches!(volumes.find(&lost.name), Err(Error::NotFound { .. })), "it had made it");
+        assert!(matches!(volumes.find(&lost.name), Err(Error::NotFound { .. })), "its anonymous volume is removed");
         for volume in [&named, &kept] {
-            volumes.find(&volume.name).expect("a name, or another's content");
+            volumes.find(&volume.name).expect("other volumes are kept");
             assert!(!root.join("data/volumes").join(&volume.name).join("users/killed").exists());
         }
         assert!(root.join("data/volumes/.new-x").exists() && !root.join("data/volumes/.old-x").exists());
@@ -788,12 +794,12 @@ mod tests {
     }
 
     #[test]
-    fn an_address_stays_an_address() {
+    fn numeric_nfs_address_is_unchanged() {
         assert_eq!(resolve_address("addr=192.0.2.1,vers=4"), "addr=192.0.2.1,vers=4");
     }
 
     #[test]
-    fn options_of_every_file_system_are_flags() {
+    fn generic_mount_options_become_flags() {
         let options = ["size=1m", "noexec", "uid=1000"].map(str::to_owned);
         assert_eq!(flags_and_data(&options), (MsFlags::MS_NOEXEC, "size=1m,uid=1000".to_owned()));
     }

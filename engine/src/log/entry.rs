@@ -1,4 +1,4 @@
-//! Entries of a log, the decoder of each file format, and the selection by a query.
+//! Log entries, queries, and decoders for the log file formats.
 
 use super::{CHARACTER_BYTES_MAX, LINE_BYTES_MAX, Stream};
 use crate::time::{Nanos, parse};
@@ -8,8 +8,8 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
-/// Maximum length of a line that is joined from its pieces: 64 of them. A longer line becomes
-/// several entries.
+/// Maximum length of a line reassembled from its pieces (64 records). A longer line becomes several
+/// entries.
 const JOINED_BYTES_MAX: usize = 1 << 20;
 
 /// Selection of log entries.
@@ -17,9 +17,9 @@ const JOINED_BYTES_MAX: usize = 1 << 20;
 pub struct Query {
     /// Number of last lines to read; `None` reads all.
     pub tail: Option<usize>,
-    /// Not before.
+    /// Earliest timestamp to include.
     pub since: Option<Nanos>,
-    /// Not after.
+    /// Latest timestamp to include.
     pub until: Option<Nanos>,
 }
 
@@ -30,12 +30,10 @@ impl Query {
     }
 }
 
-/// One log entry: a line with its newline, or the end of an output that had none.
+/// One log entry: a line with its newline, or the unterminated last line of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Stdout or stderr.
     pub stream: Stream,
-    /// Time at which it was written.
     pub time: Nanos,
     /// The text as the container wrote it.
     pub text: Vec<u8>,
@@ -49,7 +47,7 @@ pub struct Entry {
 pub struct Position {
     /// The file's inode, which rotation does not change.
     pub(crate) inode: u64,
-    /// Time of the file's first record. It tells the file from a later one that got the same inode.
+    /// Time of the file's first record, used to detect inode reuse.
     pub(crate) first: Nanos,
     /// Byte offset of the next record.
     pub(crate) offset: u64,
@@ -83,7 +81,7 @@ pub struct Part {
     pub gap: bool,
 }
 
-/// Reads one line of a log file; `None` for a damaged one.
+/// A parser for one line of a log file. It returns `None` if the line is corrupt.
 pub(crate) type Decode = fn(&[u8]) -> Option<Entry>;
 
 /// Failure to read a log.
@@ -91,26 +89,18 @@ pub(crate) type Decode = fn(&[u8]) -> Option<Entry>;
 pub enum QueryError {
     /// The driver keeps nothing that can be read back.
     #[error("the log driver {driver} does not support reading")]
-    NotKept {
-        /// Name of the driver.
-        driver: String,
-    },
-    /// The file system refused.
+    NotKept { driver: String },
+    /// The log file could not be read.
     #[error("read the log {}", path.display())]
-    Io {
-        /// Path of the file.
-        path: PathBuf,
-        /// Cause.
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
 }
 
-/// Next step of a follower when there is nothing new.
+/// Tells a following reader whether to continue at the end of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Follow {
     /// Wait for more.
     Wait,
-    /// The container has ended: read the rest and stop.
+    /// The container has exited: read the rest and stop.
     Stop,
 }
 
@@ -155,7 +145,7 @@ pub(crate) struct Kept {
 }
 
 impl Kept {
-    /// Keeps the last `tail` lines, of which at most about `bytes_max` bytes.
+    /// Creates a buffer for the last `tail` lines, limited to about `bytes_max` bytes.
     pub(crate) fn new(tail: usize, bytes_max: usize) -> Self {
         Self { entries: VecDeque::new(), bytes: 0, tail, bytes_max, too_large: false }
     }
@@ -186,7 +176,7 @@ struct Held {
 }
 
 impl Joiner {
-    /// Takes a record; returns the line that it ends.
+    /// Adds a record and returns the line if it is now complete.
     pub(crate) fn push(&mut self, entry: Entry) -> Option<Entry> {
         let held = &mut self.held[usize::from(entry.stream == Stream::Stderr)];
         let latest = entry.time;
@@ -199,7 +189,7 @@ impl Joiner {
         };
         line.latest = latest;
         let length = line.entry.text.len();
-        // A short text without a newline is the end of an output, not a piece.
+        // A short record without a newline is the stream's last line, not a piece of a long one.
         let is_cut = line.entry.text.last() != Some(&b'\n') && length + CHARACTER_BYTES_MAX > LINE_BYTES_MAX;
         if is_cut && length < JOINED_BYTES_MAX {
             *held = Some(line);

@@ -1,10 +1,9 @@
-//! The decisions of a monitor: when its container is started, stopped, killed, probed and started
-//! again, and which state is written down.
+//! The monitor's state machine. It decides when to start, stop, kill, probe and restart a
+//! container, and which state to save.
 //!
-//! In: the present time and events: requests of clients, the outcomes of actions, ends of
-//! processes. Out: actions, and the time of the next [`Event::Tick`]. It reads no clock and opens
-//! nothing: the monitor's loop (`host/monitor/run.rs`) and the simulator
-//! (`tests/src/sim/monitor.rs`) drive this same type.
+//! It consumes events and the current time, and produces actions and the time of the next
+//! [`Event::Tick`]. It performs no I/O, so both the real loop (`host/monitor/run.rs`) and the
+//! simulator (`tests/src/sim/monitor.rs`) can drive it.
 //!
 //! ```text
 //! Created    ── Launch ───────────────► Starting
@@ -20,18 +19,17 @@
 //!
 //! While the container is alive:
 //!
-//! - `Paused` and `Resumed` tell of a freeze by a command, which froze or thawed the processes
-//!   itself. A client that said `Freeze` owes a thaw: when it goes without it, the monitor thaws.
-//! - `Stop` sends the stop signal, thaws, and sends SIGKILL when its grace is over. Nothing can be
-//!   paused during the grace. Every `Stop`, every signal that is meant to end the container and an
-//!   expired `--timeout` rule out a restart. A `Stop` that comes during a start kills the process
-//!   as soon as it runs.
-//! - Health probes follow each other at the pauses of [`crate::container::health`]. The time of a probe stands
-//!   still while the container is frozen.
+//! - Clients pause and resume the container themselves and report it with `Paused` and `Resumed`.
+//!   If a client sent `Freeze` and disconnects before `Resumed`, the monitor resumes the container.
+//! - `Stop` sends the stop signal, resumes the container, and sends SIGKILL after the grace period.
+//!   Pausing is rejected during that period. A `Stop`, a terminating signal or an expired
+//!   `--timeout` prevents a restart. A `Stop` during a start kills the process as soon as it runs.
+//! - Health probes run at the intervals given by [`crate::container::health`]. A probe's timeout is
+//!   suspended while the container is paused.
 //!
-//! The record of all this is [`State`], saved at each change of its status. A monitor that was
-//! killed leaves it behind: a neighbour has the container stopped and another monitor launched,
-//! which goes on in `Restarting` with the former pauses.
+//! [`State`] is saved on every status change. If the monitor is killed, a neighbouring monitor runs
+//! a cleanup that stops the container and may launch a new monitor. That one continues in
+//! `Restarting` with the saved backoff.
 
 mod event;
 mod probing;
@@ -46,12 +44,12 @@ use probing::Probing;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// The signal that no process survives; of this number on every architecture of Linux.
+/// SIGKILL has this number on every Linux architecture.
 const SIGKILL: i32 = 9;
-/// The signal that asks a process to end; of this number on every architecture of Linux.
+/// SIGTERM has this number on every Linux architecture.
 const SIGTERM: i32 = 15;
 
-/// The decisions for one container.
+/// The lifecycle state machine of one container.
 #[derive(Debug)]
 pub struct Core {
     config: Config,
@@ -67,26 +65,26 @@ pub struct Core {
 /// A container's state as its monitor sees it.
 #[derive(Debug)]
 enum Life {
-    /// The command that wants the container has not asked for its start yet.
+    /// The launching command has not requested the start yet.
     Created,
-    /// The runtime is bringing its process to life.
+    /// The runtime is starting the process.
     Starting,
-    /// Its process runs or is frozen.
+    /// The process is running or paused.
     Alive(Run),
-    /// It has ended, and is started again at `due`.
+    /// The container has exited and restarts at `due`.
     Restarting { due: Instant },
-    /// It has ended for good.
+    /// The container will not run again under this monitor.
     Ended,
 }
 
-/// The time between a start and its end.
+/// The state of one run, from start to exit.
 #[derive(Debug)]
 struct Run {
     since: Instant,
     activity: Activity,
-    /// End of the grace that a `Stop` has given.
+    /// The time to send SIGKILL after a `Stop`.
     kill_at: Option<Instant>,
-    /// End of the time that `--timeout` allows.
+    /// The deadline set by `--timeout`.
     expires: Option<Instant>,
     /// `None` without a health check.
     probing: Option<Probing>,
@@ -99,13 +97,12 @@ enum Activity {
 }
 
 impl Core {
-    /// Creates the decisions for a container with this state: a new one, or the one that a killed
-    /// monitor has left.
+    /// Creates the state machine from a fresh state, or from the one left by a killed monitor.
     pub fn new(config: Config, state: State) -> Self {
         Self { config, life: Life::Created, state, freezers: Vec::new(), askers: Vec::new(), actions: VecDeque::new() }
     }
 
-    /// Takes one event. The actions that follow from it are carried out before the next event.
+    /// Handles one event. Execute the resulting actions before passing the next event.
     pub fn handle(&mut self, now: Now, event: Event) {
         match event {
             Event::Tick => self.tick(now),
@@ -146,12 +143,12 @@ impl Core {
         self.state.status = self.status();
     }
 
-    /// Returns the next thing to do.
+    /// Returns the next action to execute.
     pub fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
 
-    /// Returns when [`Event::Tick`] is due; `None` while nothing waits for time.
+    /// Returns the time of the next [`Event::Tick`], or `None` if no timer is set.
     pub fn poll_timeout(&self) -> Option<Instant> {
         match &self.life {
             Life::Created | Life::Starting | Life::Ended => None,
@@ -163,12 +160,12 @@ impl Core {
         }
     }
 
-    /// Returns `true` once the container has ended for good, or will never start.
+    /// Returns true once the container has exited for the last time, or will never start.
     pub fn is_over(&self) -> bool {
         matches!(self.life, Life::Ended)
     }
 
-    /// Returns what is to be written down of the container.
+    /// Returns the container state to be saved.
     pub fn state(&self) -> &State {
         &self.state
     }
@@ -193,7 +190,7 @@ impl Core {
         if !self.config.takes_over {
             return self.start();
         }
-        // The command that launched this monitor does not wait for the start.
+        // Reply now so that the launching command does not wait out the restart delay.
         self.actions.push_back(Action::Broadcast(Reply::Exited { code: self.state.exit_code, last: false }));
         self.life = Life::Restarting { due: now.clock + Duration::from_millis(self.state.backoff.pause_ms()) };
         self.save(Durable::No);
@@ -219,7 +216,7 @@ impl Core {
             since: now.clock,
             activity: Activity::Running,
             kill_at: None,
-            // Longer than clocks go: never.
+            // A timeout that overflows the clock never expires.
             expires: self.config.timeout.and_then(|timeout| now.clock.checked_add(timeout)),
             probing,
         });
@@ -227,7 +224,7 @@ impl Core {
         self.emit("start", &[]);
         self.actions.push_back(Action::Broadcast(Reply::Started { pid: process.pid }));
         if self.state.stopped_by_hand {
-            // Stopped while it was starting.
+            // A stop request arrived during the start.
             self.kill();
         }
     }
@@ -237,7 +234,7 @@ impl Core {
         self.state.finished = now.time;
         self.state.exit_code = i32::from(if code == 0 { 127 } else { code });
         self.actions.push_back(Action::Broadcast(Reply::Failed { code, message }));
-        // What did not start once is not tried again: the user is there to read why.
+        // Never retry a failed first start: the user sees the error directly.
         let again = if self.state.started == 0 { None } else { self.pause_before_restart(Duration::ZERO) };
         match again {
             Some(pause) => self.restart_in(now, pause),
@@ -263,7 +260,7 @@ impl Core {
         }
     }
 
-    /// Returns the pause before the next start; `None` when the container stays down.
+    /// Returns the restart delay, or `None` if the container is not restarted.
     fn pause_before_restart(&mut self, ran: Duration) -> Option<Duration> {
         let State { backoff, exit_code, stopped_by_hand, .. } = &mut self.state;
         let ran_ms = u64::try_from(ran.as_millis()).unwrap_or(u64::MAX);
@@ -282,7 +279,7 @@ impl Core {
         self.actions.push_back(Action::Broadcast(Reply::Exited { code: self.state.exit_code, last: true }));
     }
 
-    /// Rules out a restart, also by another monitor should this one be killed.
+    /// Records a manual stop. Saving it prevents a restart even if this monitor is killed.
     fn stopped_by_hand(&mut self) {
         let is_new = !std::mem::replace(&mut self.state.stopped_by_hand, true);
         if is_new && matches!(self.life, Life::Alive(_)) {
@@ -300,34 +297,34 @@ impl Core {
                     if grace == Some(Duration::ZERO) { SIGKILL } else { signal.unwrap_or(self.config.stop_signal) };
                 self.send(signal);
             }
-            // There is nothing to kill, only a start to call off.
+            // No process is running, so just cancel the pending start.
             Life::Created | Life::Restarting { .. } => self.end(),
             Life::Starting | Life::Ended => {}
         }
     }
 
     fn signal(&mut self, client: ClientId, signal: i32) {
-        // As docker: a signal that is meant to end the container is a stop by hand.
+        // As in docker, a terminating signal counts as a manual stop.
         let ends = [SIGKILL, SIGTERM, self.config.stop_signal].contains(&signal);
         if ends {
             self.stopped_by_hand();
         }
         self.reply(client, Reply::Done);
         match &self.life {
-            // Whoever kills a frozen container thaws it too.
+            // No `Thaw` here: a client that kills a paused container resumes it itself.
             Life::Alive(_) => self.actions.push_back(Action::Signal(signal)),
-            // It has ended after the client looked.
+            // The container exited after the client checked its status.
             Life::Created | Life::Restarting { .. } if ends => self.end(),
             Life::Created | Life::Starting | Life::Restarting { .. } | Life::Ended => {}
         }
     }
 
-    /// Sends a signal, and thaws the container for it: a frozen process handles none, and in some
-    /// cgroups it does not even die.
+    /// Sends a signal and resumes the container if needed. A frozen process cannot handle signals,
+    /// and on cgroup v1 cannot even be killed.
     fn send(&mut self, signal: i32) {
         self.actions.push_back(Action::Signal(signal));
         let is_paused = matches!(&self.life, Life::Alive(run) if run.activity == Activity::Paused);
-        // A client that has frozen it may not have said so yet.
+        // A client may have paused the container without reporting it yet.
         if is_paused || !self.freezers.is_empty() {
             self.actions.push_back(Action::Thaw);
         }
@@ -346,7 +343,8 @@ impl Core {
         self.reply(client, Reply::Done);
     }
 
-    /// Notes that a living container was frozen or thawed; returns what it was before.
+    /// Records a pause or resume. Returns the previous activity, or `None` if the container is not
+    /// alive.
     fn set_activity(&mut self, now: Now, activity: Activity) -> Option<Activity> {
         let Life::Alive(run) = &mut self.life else { return None };
         let before = std::mem::replace(&mut run.activity, activity);
@@ -366,7 +364,7 @@ impl Core {
             }
         }
         if remaining == 0 && matches!(self.life, Life::Created) {
-            // The command that wanted the container has died before it asked for the start.
+            // The launching command died before it requested the start.
             self.life = Life::Ended;
         }
     }

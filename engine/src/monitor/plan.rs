@@ -1,4 +1,4 @@
-//! `monitor.json`: everything the monitor needs to know, decided by whoever started it.
+//! `monitor.json`: the monitor's configuration, written by the command that launches it.
 
 use crate::network::{Attachment, publish, usernet};
 use container::{HealthCheck, LogConfig, RestartPolicy};
@@ -8,22 +8,22 @@ use std::path::PathBuf;
 /// The version of `monitor.json`.
 pub const PLAN_VERSION: u32 = 1;
 
-/// One container as its monitor sees it. The monitor's working directory is the container's run folder, which holds
-/// the bundle.
+/// The configuration of one monitor. The monitor's working directory is the container's run
+/// directory, which contains the bundle.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Plan {
-    /// [`PLAN_VERSION`].
+    /// The format version; see [`PLAN_VERSION`].
     pub version: u32,
     /// The container's id.
     pub id: String,
-    /// Its name, for logs and events.
+    /// The container's name, for logs and events.
     pub name: String,
-    /// Its image, for logs and events.
+    /// The image name, for logs and events.
     pub image: String,
-    /// Its labels, for events.
+    /// The container's labels, for events.
     pub labels: std::collections::BTreeMap<String, String>,
-    /// The runtime's program.
+    /// The path of the runtime executable.
     pub runtime: PathBuf,
     /// The runtime's state folder.
     pub runtime_root: PathBuf,
@@ -31,53 +31,50 @@ pub struct Plan {
     pub data: PathBuf,
     /// The events file.
     pub events: PathBuf,
-    /// Its cgroup, as in the specification's `cgroupsPath`.
+    /// The container's cgroup, as in the runtime spec's `cgroupsPath`.
     pub cgroup: String,
-    /// A terminal instead of pipes.
+    /// Use a terminal instead of pipes.
     pub tty: bool,
-    /// Its first rows and columns.
+    /// The initial terminal size as (rows, columns).
     pub size: Option<(u16, u16)>,
     /// Stdin is a pipe that clients can write to, not `/dev/null`.
     pub stdin: bool,
-    /// Stdin ends when the first client that was attached to it goes away.
+    /// Close stdin when the attached client disconnects or ends its input.
     pub stdin_once: bool,
-    /// Where the log goes.
     pub log: LogConfig,
-    /// What is written beside each line of it.
+    /// Attributes added to every log line.
     pub log_attributes: std::collections::BTreeMap<String, String>,
-    /// When to start again.
     pub restart: RestartPolicy,
-    /// What to probe.
     #[serde(with = "crate::container::health::stored")]
     pub health: Option<HealthCheck>,
-    /// The image's `SHELL`, for a probe that is a command line.
+    /// The image's `SHELL`, used for shell-form health checks.
     pub shell: Vec<String>,
-    /// The signal number `stop` begins with.
+    /// The default signal for stopping the container.
     pub stop_signal: i32,
-    /// Kill it after so many seconds; 0 means never.
+    /// Seconds after which the container is killed; 0 means never.
     pub timeout: u64,
-    /// Host ports to be held against other programs.
+    /// Host ports to reserve so that other programs cannot bind them.
     pub ports: Vec<crate::network::PublishedPort>,
-    /// Host ports that the monitor itself leads to the container.
+    /// Host ports that the monitor proxies to the container.
     pub forwards: Vec<crate::network::publish::Forward>,
-    /// The container is of a user without root's rights: the host's packets reach it by processes of that user alone, and the monitor
-    /// leads ports from within the container's network namespace, the file `netns`.
+    /// True for a rootless container. The host cannot route to it, so the port proxy connects from
+    /// inside its network namespace (the file `netns`).
     pub is_users: bool,
-    /// The folder of the networks' resolvers, `run/networks`; empty where containers have none.
+    /// The directory of the networks' DNS resolvers, `run/networks`. Empty if there are none.
     pub networks: PathBuf,
     /// The network namespace of the networks' bridges; empty for the monitor's own.
     pub bridges: PathBuf,
     /// The namespaces of other containers that this one joins.
     pub joins: Vec<Join>,
-    /// The former monitor was killed: this one goes on with the state that it left, and starts the container after the pause that the
-    /// restart policy asks for.
+    /// True if this monitor replaces a killed one. It then loads the saved state and starts the
+    /// container after the restart delay.
     pub takes_over: bool,
-    /// The command that gives back mounts, addresses and files after the end.
+    /// The command line that releases mounts, addresses and files after the final exit.
     pub cleanup: Vec<String>,
 }
 
-/// A namespace of another container, held by the file `ns-KIND` of the run folder. That container may have been started again since,
-/// and has a new one then.
+/// A namespace shared with another container, pinned at `ns-KIND` in the run directory. It is
+/// pinned again on restart, because the other container may have a new one.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Join {
     /// `pid` or `ipc`, as in `/proc/PID/ns`.
@@ -87,9 +84,9 @@ pub struct Join {
 }
 
 impl Plan {
-    /// Takes over the published ports of what connects the container now: who leads them, and which are only held.
+    /// Sets the reserved `ports` and proxied `forwards` from the current network attachments.
     pub fn take_ports(&mut self, attachments: &[Attachment]) {
-        // What pasta and slirp4netns lead they hold themselves.
+        // pasta and slirp4netns bind their own ports.
         let held = attachments.iter().filter(|one| !usernet::is_one(one));
         self.ports = held.flat_map(|one| one.ports.clone()).collect();
         let forwards = |one: &Attachment| match self.is_users {

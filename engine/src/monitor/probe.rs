@@ -1,17 +1,18 @@
-//! Marks of the processes of a health probe: a cgroup below the container's own, or a resource
-//! limit that no other process has.
+//! Identifies a health probe's processes, either by a child cgroup or by a unique resource limit
+//! value.
 
-/// The name of the cgroup below the container's.
+/// The name of the probe's cgroup, a child of the container's.
 pub(crate) const GROUP: &str = "shoal-probe";
 
-/// The hierarchies of cgroup v1 that ask nothing of a new cgroup before a process can enter it; the first that is there is used.
+/// The cgroup v1 controllers whose new cgroups need no setup, in order of preference.
 pub(crate) const PLAIN_V1: [&str; 3] = ["freezer", "pids", "devices"];
 
-/// A resource limit that the kernel keeps, hands down and shows, and has not acted on since 2.4.25. `getrlimit(2)`
+/// The resource limit used to mark probe processes. It is inherited and visible in `/proc`, but has
+/// not been enforced since Linux 2.4.25 (`getrlimit(2)`).
 pub(crate) const MARK: &str = "RLIMIT_LOCKS";
 
-/// Finds the cgroup that was made for the container in the text of `/proc/PID/cgroup`, whatever its processes have made below it:
-/// its last part is the container's id. Returns it with the controller of its hierarchy.
+/// Finds the container's cgroup in the text of `/proc/PID/cgroup`, ignoring path components after
+/// the container id. Returns the v1 controller (`None` on v2) and the path.
 pub(crate) fn home(text: &str, id: &str, is_mounted: impl Fn(&str) -> bool) -> Option<(Option<&'static str>, String)> {
     let own = |path: &str| {
         let end = path.find(id)? + id.len();
@@ -31,14 +32,15 @@ pub(crate) fn home(text: &str, id: &str, is_mounted: impl Fn(&str) -> bool) -> O
     }
 }
 
-/// Returns the value that marks a container's probes: one that no process has by chance, and that a process with the limit `own` may
-/// go down to.
+/// Derives the limit value that marks a container's probes from its id. It does not exceed the
+/// current hard limit `own`, so setting it needs no privilege.
 pub(crate) fn mark(id: &str, own: Option<u64>) -> u64 {
     let drawn = id.get(..15).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0) | 1 << 59;
     own.map_or(drawn, |own| drawn % own.max(1))
 }
 
-/// Returns the container's own process with another command and the mark, as `exec --process` takes it.
+/// Builds the process spec for `exec --process`: the container's process with `argv` and the marker
+/// limit.
 pub(crate) fn marked(mut config: serde_json::Value, argv: &[String], mark: u64) -> serde_json::Value {
     let mut process = config["process"].take();
     process["args"] = argv.into();
@@ -56,7 +58,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_containers_cgroup_is_found_on_every_kind_of_host_and_below_an_init_that_made_more() {
+    fn container_cgroup_is_found_on_v2_and_hybrid_hosts_and_from_child_cgroups() {
         let id = "0123abcd";
         let find = |text: &str, mounted: &[&str]| home(text, id, |controller| mounted.contains(&controller));
         let v2 = "0::/shoal/ff/0123abcd/init.scope\n";
@@ -64,7 +66,7 @@ mod tests {
         let hybrid = "5:pids:/shoal/ff/0123abcd\n3:cpu,cpuacct:/x\n1:name=systemd:/\n0::/shoal/ff/0123abcd\n";
         assert_eq!(find(hybrid, &["pids", "cpu"]), Some((Some("pids"), "/shoal/ff/0123abcd".into())));
         assert_eq!(find("0::/parent/shoal-0123abcd\n", &[]), Some((None, "/parent/shoal-0123abcd".into())));
-        // Without a cgroup of its own it lives with whoever started it.
+        // A container without its own cgroup stays in its launcher's, which must not match.
         for other in ["0::/user.slice/session-1.scope\n", "0::/shoal/0123abcdef\n", "4:freezer:/\n0::/0123abcd\n", ""] {
             assert_eq!(find(other, &["freezer"]), None, "{other}");
         }
@@ -80,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_marked_process_is_the_containers_own_with_another_command() {
+    fn marked_process_keeps_the_containers_other_settings() {
         let config = json!({"process": {"args": ["a"], "terminal": true, "cwd": "/w",
             "rlimits": [{"type": "RLIMIT_CORE", "soft": 1, "hard": 1}, {"type": MARK, "soft": 2, "hard": 2}]}});
         let process = marked(config, &["b".to_owned()], 7);

@@ -1,15 +1,16 @@
-//! What clients and the monitor say to each other over `sock` in the container's run folder.
+//! The protocol between clients and the monitor, on the socket `sock` in the container's run
+//! directory.
 //!
-//! A frame is one byte of kind, four bytes of length (little endian), the payload. Control frames hold one JSON object;
-//! data frames hold raw bytes. The first frame of each side is `Hello` with its version: a monitor outlives upgrades, so
-//! a client speaks the older of the two.
+//! A frame consists of a kind byte, a four-byte little-endian length and the payload. Control
+//! frames hold one JSON object; data frames hold raw bytes. Each side first sends `Hello` with its
+//! version, because monitors keep running across upgrades and may be older than the client.
 
 use crate::container::health::Entry;
 use container::RestartPolicy;
 use serde::{Deserialize, Serialize};
 use std::io;
 
-/// The version this build speaks.
+/// The protocol version of this build.
 pub const VERSION: u32 = 1;
 
 /// The largest payload either side accepts, in bytes: one read of a pipe is 64 KiB at most.
@@ -18,16 +19,16 @@ pub const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 /// The file name of the socket.
 pub const SOCKET: &str = "sock";
 
-/// What a frame carries.
+/// The type of a frame's payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// A [`Request`] or [`Reply`].
     Control,
-    /// Bytes for the container's stdin; an empty frame ends it.
+    /// Bytes for the container's stdin. An empty frame signals end of input.
     Stdin,
-    /// Bytes of its stdout or terminal.
+    /// Output from the container's stdout or terminal.
     Stdout,
-    /// Bytes of its stderr.
+    /// Output from the container's stderr.
     Stderr,
 }
 
@@ -46,7 +47,7 @@ impl Kind {
     }
 }
 
-/// What a client asks.
+/// A control message from a client to the monitor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "do")]
 pub enum Request {
@@ -55,77 +56,53 @@ pub enum Request {
         /// The client's [`VERSION`].
         version: u32,
     },
-    /// Start the container now; only the command that started the monitor says so.
+    /// Start the container. Sent only by the command that launched the monitor.
     Start,
-    /// Send the container's output from now on, take its input.
-    Attach {
-        /// Whether this client will write to stdin.
-        stdin: bool,
-        /// Whether it wants stdout.
-        stdout: bool,
-        /// Whether it wants stderr.
-        stderr: bool,
-    },
-    /// This client gives back mounts and addresses itself once it has heard of the final end. Should the connection end before
-    /// it says [`Request::Cleaned`], the monitor does.
+    /// Attach this client to the selected streams.
+    Attach { stdin: bool, stdout: bool, stderr: bool },
+    /// This client will clean up after the container's final exit. If it disconnects before sending
+    /// [`Request::Cleaned`], the monitor cleans up instead.
     CleanupIsMine,
-    /// It has.
+    /// The client has finished the cleanup.
     Cleaned,
-    /// The terminal's new size.
-    Resize {
-        /// Its rows.
-        rows: u16,
-        /// Its columns.
-        columns: u16,
-    },
-    /// Send a signal to the first process.
-    Signal {
-        /// Its number.
-        signal: i32,
-    },
-    /// Stop for good: signal, wait, kill.
+    /// Resize the container's terminal.
+    Resize { rows: u16, columns: u16 },
+    /// Send a signal to the init process.
+    Signal { signal: i32 },
+    /// Stop the container without restarting it: send a signal, wait, then kill.
     Stop {
-        /// The signal; the container's own when absent.
+        /// Overrides the container's stop signal.
         signal: Option<i32>,
-        /// How long to wait before SIGKILL, in ms; for ever when absent.
+        /// Time until SIGKILL; `None` waits forever.
         timeout_ms: Option<u64>,
     },
-    /// Its processes were frozen or thawed.
-    Paused {
-        /// Whether they are frozen now.
-        paused: bool,
-    },
-    /// This client is about to freeze the container for its own sake: should the connection end before it says `Paused` with
-    /// `false`, the monitor thaws.
+    /// The client has paused or resumed the container.
+    Paused { paused: bool },
+    /// This client is about to pause the container temporarily. If it disconnects before sending
+    /// `Paused { paused: false }`, the monitor resumes the container.
     ThawAfterMe,
     /// The container was connected to a network or disconnected from one.
     NetworksChanged,
-    /// Another monitor has taken its place between this one and the one that this one watches.
+    /// The receiver's successor in the ring of monitors has changed.
     NeighboursChanged,
-    /// A new restart policy.
-    Restart {
-        /// The policy.
-        policy: RestartPolicy,
-    },
-    /// A new name, for logs and events.
-    Rename {
-        /// The name.
-        name: String,
-    },
+    /// Change the restart policy.
+    Restart { policy: RestartPolicy },
+    /// Change the container name used in logs and events.
+    Rename { name: String },
     /// Probe health now and answer with [`Reply::Probed`].
     Probe,
-    /// Start one more process in the container, in the background: its end is told by an event.
+    /// Start a background process in the container. An `exec_die` event reports its exit.
     Exec {
-        /// The folder below the container's run folder that holds its `process.json`.
+        /// The subdirectory of the run directory that contains `process.json`.
         folder: String,
-        /// The id in its events.
+        /// The `execID` used in events.
         id: String,
-        /// It has a terminal, whose other end goes to the socket `console` in that folder.
+        /// Allocate a pty and send its master to the `console` socket in `folder`.
         tty: bool,
     },
 }
 
-/// What the monitor answers.
+/// A control message from the monitor to a client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "is")]
 pub enum Reply {
@@ -134,40 +111,32 @@ pub enum Reply {
         /// The monitor's [`VERSION`].
         version: u32,
     },
-    /// The container runs.
+    /// The container has started.
     Started {
-        /// Its first process.
+        /// The PID of the init process.
         pid: i32,
     },
     /// The container did not start.
     Failed {
-        /// 125, 126 or 127.
+        /// The exit code for `run`: 125, 126 or 127, or 0 if unknown.
         code: u8,
-        /// Why.
         message: String,
     },
-    /// The container ended.
+    /// The container has exited.
     Exited {
-        /// Its exit code.
         code: i32,
-        /// No restart will follow; the monitor goes away.
+        /// True if no restart follows and the monitor is exiting.
         last: bool,
     },
     /// The request was carried out.
     Done,
     /// The request was refused.
-    Refused {
-        /// Why.
-        message: String,
-    },
+    Refused { message: String },
     /// The result of a probe.
-    Probed {
-        /// What it said.
-        entry: Entry,
-    },
+    Probed { entry: Entry },
 }
 
-/// Appends one frame to a buffer.
+/// Appends `payload` to `out` as one frame, or as several if it exceeds [`PAYLOAD_BYTES_MAX`].
 pub fn put(out: &mut Vec<u8>, kind: Kind, payload: &[u8]) {
     for part in payload.chunks(PAYLOAD_BYTES_MAX) {
         put_one(out, kind, part);
@@ -190,13 +159,14 @@ pub fn put_control<T: Serialize>(out: &mut Vec<u8>, message: &T) {
     put(out, Kind::Control, &text);
 }
 
-/// Takes the first whole frame off a buffer: its kind, the range of its payload and its full length.
+/// Parses the first frame in `buffer`. Returns its kind and payload range, or `None` if it is
+/// incomplete.
 pub fn take(buffer: &[u8]) -> io::Result<Option<(Kind, std::ops::Range<usize>)>> {
     let Some(head) = buffer.get(..5) else { return Ok(None) };
     let length = u32::from_le_bytes([head[1], head[2], head[3], head[4]]) as usize;
-    let kind = Kind::of(head[0]).ok_or_else(|| io::Error::other("a frame of unknown kind"))?;
+    let kind = Kind::of(head[0]).ok_or_else(|| io::Error::other("unknown frame kind"))?;
     if length > PAYLOAD_BYTES_MAX {
-        return Err(io::Error::other("a frame that is too long"));
+        return Err(io::Error::other("frame is too long"));
     }
     Ok((buffer.len() >= 5 + length).then_some((kind, 5..5 + length)))
 }
@@ -206,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_come_out_as_they_went_in() {
+    fn frames_round_trip() {
         let mut buffer = Vec::new();
         put_control(&mut buffer, &Request::Signal { signal: 15 });
         put(&mut buffer, Kind::Stdin, b"");

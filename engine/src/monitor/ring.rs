@@ -1,22 +1,23 @@
-//! The ring in which the monitors of one engine watch each other: each the next one by container
-//! id, and the last one the first.
+//! The order of the supervision ring: each monitor watches the one with the next container id,
+//! wrapping around at the end.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Direction {
     /// From a monitor to the one that it watches.
     On,
-    /// To the one that watches it.
+    /// From a monitor to the one that watches it.
     Back,
 }
 
-/// The id after (or before) `last` on the way round from `own`, which is where it begins and ends.
+/// Returns the id that follows `last` when walking the ring from `own` in `direction`, or `None`
+/// after a full circle.
 pub(crate) fn step(
     own: &str,
     last: Option<&str>,
     direction: Direction,
     ids: impl Iterator<Item = String>,
 ) -> Option<String> {
-    // Those beyond the end of the alphabet come after those up to it.
+    // Ids below `own` sort last, because the ring wraps around to reach them.
     let place = |id: &str| (id < own, id.to_owned());
     let others = ids.filter(|id| id != own);
     match direction {
@@ -42,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn a_way_round_the_ring_meets_every_other_once() {
+    fn walk_visits_every_other_id_once() {
         let ids = ["d", "a", "c", "b"];
         assert_eq!(round("b", Direction::On, &ids), "c d a");
         assert_eq!(round("b", Direction::Back, &ids), "a d c");
@@ -52,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn each_is_watched_by_the_one_that_it_tells() {
+    fn predecessor_and_successor_are_inverse() {
         let ids = ["1", "2", "5", "7", "9"];
         for own in ids {
             let watcher = round(own, Direction::Back, &ids)[..1].to_owned();

@@ -1,5 +1,5 @@
-//! DNS messages as the resolver needs them: one question in, one answer out. In: bytes of a query. Out: bytes of a reply.
-//! Pure, bounded, never panics on input. Everything else (records of others) is passed through untouched by the forwarder.
+//! A minimal DNS codec that parses single-question queries and encodes replies. It does no I/O and
+//! never panics on malformed input. Upstream records are relayed without being parsed.
 //!
 //! Source: RFC 1035 "4. Messages", RFC 2308 (negative answers), RFC 6891 (EDNS).
 
@@ -7,11 +7,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Bytes of a message header.
 const HEADER_BYTES: usize = 12;
-/// What a client without EDNS takes over UDP.
+/// Maximum UDP message size for clients without EDNS.
 pub(crate) const PLAIN_BYTES: usize = 512;
-/// What this resolver sends and advertises over UDP: never fragmented on any link.
+/// Maximum UDP message size that this resolver sends and advertises, chosen to avoid fragmentation.
 pub(crate) const EDNS_BYTES: usize = 1232;
-/// How long an answer may be kept: containers come and go.
+/// TTL of answers. It is short because containers change often.
 pub(crate) const TTL_SECONDS: u32 = 5;
 
 /// Record types.
@@ -20,7 +20,7 @@ pub(crate) mod kind {
     pub(crate) const A: u16 = 1;
     /// Start of authority.
     pub(crate) const SOA: u16 = 6;
-    /// Name of an address.
+    /// Reverse lookup.
     pub(crate) const PTR: u16 = 12;
     /// IPv6 address.
     pub(crate) const AAAA: u16 = 28;
@@ -34,7 +34,6 @@ pub(crate) mod kind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Code {
-    /// Fine.
     NoError = 0,
     /// The query is malformed.
     FormErr = 1,
@@ -42,16 +41,16 @@ pub(crate) enum Code {
     ServFail = 2,
     /// The name does not exist.
     NxDomain = 3,
-    /// An operation this resolver does not do.
+    /// The operation is not implemented.
     NotImp = 4,
-    /// Not for this client.
+    /// The client is not allowed to make this query.
     Refused = 5,
 }
 
 /// A parsed query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Query {
-    /// The client's number.
+    /// The transaction id chosen by the client.
     pub(crate) id: u16,
     /// The name, lower case, without the closing dot; empty for the root.
     pub(crate) name: String,
@@ -59,15 +58,16 @@ pub(crate) struct Query {
     pub(crate) kind: u16,
     /// The class asked for: 1 is IN.
     pub(crate) class: u16,
-    /// Where the question ends in the message.
+    /// Offset of the end of the question section.
     question_end: usize,
     /// Recursion desired.
     recursion: bool,
-    /// The size the client takes over UDP; `None` without EDNS.
+    /// The UDP payload size advertised by the client; `None` without EDNS.
     pub(crate) edns: Option<usize>,
 }
 
-/// Reads a query. The error is what to reply, `None` for what is not worth a reply (an answer, or noise).
+/// Parses a query. The error is the response code to send, or `None` if the message should be
+/// ignored.
 pub(crate) fn parse(message: &[u8]) -> Result<Query, Option<Code>> {
     let word = |at: usize| message.get(at..at + 2).map(|b| u16::from_be_bytes([b[0], b[1]]));
     let (Some(id), Some(flags)) = (word(0), word(2)) else { return Err(None) };
@@ -93,7 +93,8 @@ pub(crate) fn parse(message: &[u8]) -> Result<Query, Option<Code>> {
     })
 }
 
-/// Reads the question's name: lower case, and where it ends. No compression: a question has nothing to point back to.
+/// Returns the question's name in lower case and its end offset. Rejects compression pointers,
+/// which cannot occur in the first name.
 fn name(message: &[u8]) -> Option<(String, usize)> {
     let mut text = String::new();
     let mut at = HEADER_BYTES;
@@ -110,14 +111,15 @@ fn name(message: &[u8]) -> Option<(String, usize)> {
             text.push('.');
         }
         for byte in message.get(at..at + length)? {
-            // Bytes outside ASCII are no name of ours; they must only stay distinct.
+            // Non-ASCII bytes never match a local name, so any one-to-one mapping will do.
             text.push(char::from(byte.to_ascii_lowercase()));
         }
         at += length;
     }
 }
 
-/// Finds the OPT record of a query whose other sections are empty, as real queries are.
+/// Returns the UDP size from a query's OPT record, assuming that the record directly follows the
+/// question.
 fn edns(message: &[u8], at: usize) -> Option<usize> {
     let count = u16::from_be_bytes([*message.get(10)?, *message.get(11)?]);
     let record = message.get(at..at + 11)?;
@@ -128,7 +130,7 @@ fn edns(message: &[u8], at: usize) -> Option<usize> {
 }
 
 impl Query {
-    /// Returns how many bytes the client takes over UDP.
+    /// Returns the maximum size of a UDP reply to this query.
     pub(crate) fn udp_bytes(&self) -> usize {
         self.edns.map_or(PLAIN_BYTES, |bytes| bytes.min(EDNS_BYTES))
     }
@@ -155,18 +157,19 @@ impl Query {
     }
 }
 
-/// What a reply says.
+/// The contents of a reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Answer {
     /// Addresses of the types asked for, in this order.
     Addresses(Vec<IpAddr>),
-    /// The name of an address.
+    /// The result of a reverse lookup.
     Name(String),
-    /// Nothing of this type, or no such name.
+    /// No records, with the given response code.
     Negative(Code),
 }
 
-/// Writes a reply of at most `bytes`; records that do not fit are left out and the truncation flag tells so.
+/// Encodes a reply of at most `bytes` bytes. Omits addresses that do not fit and sets the
+/// truncation flag.
 pub(crate) fn reply(message: &[u8], query: &Query, answer: &Answer, bytes: usize) -> Vec<u8> {
     let code = match answer {
         Answer::Negative(code) => *code,
@@ -176,14 +179,14 @@ pub(crate) fn reply(message: &[u8], query: &Query, answer: &Answer, bytes: usize
     out.extend_from_slice(&query.id.to_be_bytes());
     out.extend_from_slice(&[0, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
     out.extend_from_slice(&message[HEADER_BYTES..query.question_end]);
-    let room = bytes.saturating_sub(if query.edns.is_some() { 11 } else { 0 });
+    let limit = bytes.saturating_sub(if query.edns.is_some() { 11 } else { 0 });
     let (mut records, mut truncated, mut authority) = (0u16, false, 0u8);
     match answer {
         Answer::Addresses(addresses) => {
             for address in addresses {
                 let length = out.len();
                 push_address(&mut out, *address);
-                if out.len() > room {
+                if out.len() > limit {
                     out.truncate(length);
                     truncated = true;
                     break;
@@ -208,7 +211,8 @@ pub(crate) fn reply(message: &[u8], query: &Query, answer: &Answer, bytes: usize
         out.extend_from_slice(&[0, 0, 41, high, low, 0, 0, 0, 0, 0, 0]);
         out[11] = 1;
     }
-    // QR, AA where the name is ours, TC, RD as asked; RA and the code.
+    // Set the header flags QR, AA, TC and RD (copied from the query), then RA and the response
+    // code.
     out[2] = 0x80 | 0x04 | (u8::from(truncated) << 1) | u8::from(query.recursion);
     out[3] = 0x80 | code as u8;
     out[6..8].copy_from_slice(&records.to_be_bytes());
@@ -216,7 +220,7 @@ pub(crate) fn reply(message: &[u8], query: &Query, answer: &Answer, bytes: usize
     out
 }
 
-/// Writes a reply to what could not be parsed: the header alone.
+/// Encodes a header-only error reply to an unparsable message.
 pub(crate) fn refusal(message: &[u8], code: Code) -> Vec<u8> {
     let mut out = vec![0; HEADER_BYTES];
     out[..2].copy_from_slice(message.get(..2).unwrap_or(&[0, 0]));
@@ -225,7 +229,7 @@ pub(crate) fn refusal(message: &[u8], code: Code) -> Vec<u8> {
     out
 }
 
-/// Turns a query into the reply that nobody could answer it; the answer section stays empty.
+/// Encodes a non-authoritative error reply to a query.
 pub(crate) fn failure(message: &[u8], query: &Query, code: Code) -> Vec<u8> {
     let mut out = reply(message, query, &Answer::Negative(code), PLAIN_BYTES);
     out[2] &= !0x04;
@@ -254,7 +258,7 @@ fn push_header(out: &mut Vec<u8>, kind: u16, length: usize) {
     out.extend_from_slice(&u16::try_from(length).unwrap_or(u16::MAX).to_be_bytes());
 }
 
-/// Writes the SOA that bounds how long "nothing" may be kept.
+/// Appends the SOA record that limits caching of a negative answer.
 fn push_soa(out: &mut Vec<u8>) {
     push_header(out, kind::SOA, 22);
     out.extend_from_slice(&[0, 0]);
@@ -274,7 +278,7 @@ fn encode_name(name: &str) -> Vec<u8> {
     out
 }
 
-/// Writes a query: what a client would send. Also the load generator of the tests.
+/// Encodes a client query. Tests also use it to generate load.
 pub fn query(id: u16, name: &str, kind: u16) -> Vec<u8> {
     let mut out = id.to_be_bytes().to_vec();
     out.extend_from_slice(&[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
@@ -305,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_left_out_and_told() {
+    fn oversized_reply_is_truncated() {
         let many: Vec<IpAddr> = (0..100u8).map(|last| IpAddr::from([10, 0, 0, last])).collect();
         let out = answer(kind::A, &Answer::Addresses(many.clone()), 512);
         assert!(out.len() <= 512 && out[2] & 2 != 0);
@@ -315,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_of_a_type_differs_from_no_such_name_and_both_carry_a_soa() {
+    fn nodata_and_nxdomain_differ_and_include_soa() {
         let nodata = answer(kind::AAAA, &Answer::Negative(Code::NoError), 512);
         let nothing = answer(kind::AAAA, &Answer::Negative(Code::NxDomain), 512);
         assert_eq!((nodata[3] & 15, nothing[3] & 15), (0, 3));
@@ -336,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn reverse_names_are_addresses() {
+    fn parses_reverse_lookup_names() {
         let ask = |name: &str| parse(&query(1, name, kind::PTR)).expect("a query").reverse().map(|ip| ip.to_string());
         assert_eq!(ask("4.3.2.1.in-addr.arpa").as_deref(), Some("1.2.3.4"));
         assert_eq!(ask("3.2.1.in-addr.arpa"), None);
@@ -345,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn noise_is_refused_or_dropped_and_never_panics() {
+    fn malformed_queries_are_rejected_without_panic() {
         assert_eq!(parse(&[]), Err(None));
         assert_eq!(parse(&[0; 12]), Err(Some(Code::FormErr)));
         let mut reply = query(1, "a", kind::A);

@@ -1,14 +1,14 @@
-//! Resolves the names of a host's containers and of a mesh's services. In: members of networks,
-//! names of services. Out: answers to the questions of one client. Pure. A client sees only the
-//! names of its own networks.
+//! Resolves the names of local containers and mesh services, without I/O. A client sees only the
+//! names on its own networks.
 //!
 //! A name is looked up in this order:
 //!
 //! 1. services of the client's own stack, and its containers on this host;
-//! 2. containers on the networks that users made, the network of the client's resolver first;
+//! 2. containers on user-defined networks, starting with the resolver's own network;
 //! 3. names below `.mesh`;
-//! 4. the DNS servers: [`Outcome::Unknown`] and [`Outcome::Fallback`] lead there;
-//! 5. services of other stacks, and their containers on this host: the answer within [`Outcome::Fallback`].
+//! 4. the upstream DNS servers (for [`Outcome::Unknown`] and [`Outcome::Fallback`]);
+//! 5. services of other stacks, and their containers on this host: the answer within
+//!    [`Outcome::Fallback`].
 
 use super::dns::{Answer, Code, Query, kind};
 use super::{DEFAULT, Further, Member};
@@ -20,18 +20,19 @@ use std::net::IpAddr;
 #[derive(Debug, Clone)]
 struct Entry {
     names: Vec<String>,
-    /// What a PTR question gets.
+    /// The name returned for PTR queries.
     canonical: String,
     addresses: Vec<IpAddr>,
-    /// Where a name is looked for first, for this container.
+    /// The domain searched first for this container's queries.
     domain: String,
-    /// Whether this network leads out.
+    /// True if this network gives the container a gateway.
     outward: bool,
-    /// `--dns`: asked instead of the host's servers.
+    /// Upstream servers that replace the host's (`--dns`).
     dns: Vec<IpAddr>,
 }
 
-/// Names of a mesh's services, which the node of the mesh writes for the network that all services share.
+/// DNS names of mesh services. The node process writes them for the network that all services
+/// share.
 #[derive(Debug, Clone, Default)]
 struct Services {
     addresses: HashMap<String, Vec<IpAddr>>,
@@ -61,7 +62,7 @@ impl Services {
 
 /// The members of one network and an index by name.
 #[derive(Debug, Clone, Default)]
-struct Room {
+struct Zone {
     /// Names of the mesh's services; `None` on every network but the one that all services share.
     services: Option<Services>,
     network: String,
@@ -69,25 +70,25 @@ struct Room {
     index: HashMap<String, Vec<String>>,
 }
 
-/// All names of a host.
+/// The DNS names of all networks on this host.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Names {
-    rooms: HashMap<String, Room>,
-    /// Which container asks, by its address and network.
+    zones: HashMap<String, Zone>,
+    /// Container ids by network id and address, used to identify the sender of a query.
     clients: HashMap<(String, IpAddr), String>,
-    /// On which networks a container is.
+    /// The network ids of each container.
     places: HashMap<String, Vec<String>>,
 }
 
-/// What a question comes to.
+/// The result of a name lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// Answered from the members.
+    /// The name was resolved locally.
     Answer(Answer),
     /// Answer to send only if no DNS server knows the name. A container or service of another stack
     /// has that name.
     Fallback(Answer),
-    /// Not a name of ours.
+    /// The name is not known locally.
     Unknown,
 }
 
@@ -96,8 +97,8 @@ impl Names {
     pub(crate) fn put(&mut self, network_id: &str, member: &Member) {
         let container = &member.attachment.container;
         self.remove(network_id, container);
-        let room = self.rooms.entry(network_id.to_owned()).or_default();
-        room.network = member.attachment.network.to_ascii_lowercase();
+        let zone = self.zones.entry(network_id.to_owned()).or_default();
+        zone.network = member.attachment.network.to_ascii_lowercase();
         let mut names = vec![member.name.to_ascii_lowercase()];
         names.extend(member.attachment.aliases.iter().map(|alias| alias.to_ascii_lowercase()));
         names.push(member.attachment.hostname.to_ascii_lowercase());
@@ -106,18 +107,19 @@ impl Names {
         names.dedup();
         names.retain(|name| !name.is_empty());
         if member.attachment.network == DEFAULT {
-            // The default network has no names, as docker's; it only counts as a way out.
+            // As in docker, the default network has no container names. The entry only records that
+            // the container has a gateway.
             names.clear();
         }
         for name in &names {
-            room.index.entry(name.clone()).or_default().push(container.clone());
+            zone.index.entry(name.clone()).or_default().push(container.clone());
         }
         let addresses: Vec<IpAddr> = member.attachment.addresses.iter().map(IpNet::addr).collect();
         for address in &addresses {
             self.clients.insert((network_id.to_owned(), *address), container.clone());
         }
         let canonical = format!("{}.{}", member.name, member.attachment.network);
-        room.entries.insert(
+        zone.entries.insert(
             container.clone(),
             Entry {
                 names,
@@ -133,13 +135,13 @@ impl Names {
 
     /// Removes a member of a network.
     pub(crate) fn remove(&mut self, network_id: &str, container: &str) {
-        let Some(room) = self.rooms.get_mut(network_id) else { return };
-        let Some(entry) = room.entries.remove(container) else { return };
+        let Some(zone) = self.zones.get_mut(network_id) else { return };
+        let Some(entry) = zone.entries.remove(container) else { return };
         for name in &entry.names {
-            if let Some(holders) = room.index.get_mut(name) {
+            if let Some(holders) = zone.index.get_mut(name) {
                 holders.retain(|holder| holder != container);
                 if holders.is_empty() {
-                    room.index.remove(name);
+                    zone.index.remove(name);
                 }
             }
         }
@@ -167,30 +169,31 @@ impl Names {
                 stacks,
             }
         });
-        self.rooms.entry(network_id.to_owned()).or_default().services = services;
+        self.zones.entry(network_id.to_owned()).or_default().services = services;
     }
 
     /// Forgets a network with all its members.
     pub(crate) fn remove_network(&mut self, network_id: &str) {
         let members: Vec<String> =
-            self.rooms.get(network_id).map(|room| room.entries.keys().cloned().collect()).unwrap_or_default();
+            self.zones.get(network_id).map(|zone| zone.entries.keys().cloned().collect()).unwrap_or_default();
         for container in members {
             self.remove(network_id, &container);
         }
-        self.rooms.remove(network_id);
+        self.zones.remove(network_id);
     }
 
     /// Returns how many members a network has.
     pub(crate) fn count(&self, network_id: &str) -> usize {
-        self.rooms.get(network_id).map_or(0, |room| room.entries.len())
+        self.zones.get(network_id).map_or(0, |zone| zone.entries.len())
     }
 
-    /// Whether a member of the network has this address.
+    /// Returns true if a member of the network `home` has this address.
     pub(crate) fn knows(&self, home: &str, client: IpAddr) -> bool {
         self.clients.contains_key(&(home.to_owned(), client))
     }
 
-    /// Answers a question of the client with this address on the home network. `random` shuffles sets of addresses.
+    /// Resolves a query from `client` on the network `home`. `random` seeds the order of the
+    /// returned addresses.
     pub(crate) fn ask(&self, home: &str, subnets: &[IpNet], client: IpAddr, query: &Query, random: u64) -> Outcome {
         if query.class != 1 && query.class != 255 {
             return Outcome::Unknown;
@@ -224,52 +227,53 @@ impl Names {
         outcome(Answer::Addresses(fitting))
     }
 
-    /// Returns the addresses of a name that is answered before the DNS servers are asked.
+    /// Looks up a name among those that take precedence over the upstream DNS servers.
     fn first(&self, home: &str, client: IpAddr, name: &str) -> Option<Vec<IpAddr>> {
         let domain = self.domain(home, client).unwrap_or_default();
         let full = format!("{name}.{domain}");
-        let shared = || self.networks(home, client).filter_map(|room| Some((room, room.services.as_ref()?)));
-        let of_users = || self.networks(home, client).filter(|room| room.services.is_none());
-        let of_stack = |(room, services): (&Room, &Services)| {
+        let shared = || self.networks(home, client).filter_map(|zone| Some((zone, zone.services.as_ref()?)));
+        let of_users = || self.networks(home, client).filter(|zone| zone.services.is_none());
+        let of_stack = |(zone, services): (&Zone, &Services)| {
             let stack = services.stack(domain);
             let service = services.of_all(&full).or_else(|| services.of_stack(stack, name)).cloned();
-            let of_members = || room.find(name, |entry| services.stack(&entry.domain) == stack);
+            let of_members = || zone.find(name, |entry| services.stack(&entry.domain) == stack);
             service.or_else(|| if services.of_all(name).is_none() { of_members() } else { None })
         };
-        let of_domain = |room: &Room| if domain.is_empty() { None } else { room.find(&full, |_| true) };
+        let of_domain = |zone: &Zone| if domain.is_empty() { None } else { zone.find(&full, |_| true) };
         shared()
             .find_map(of_stack)
             .or_else(|| of_users().find_map(of_domain))
-            .or_else(|| of_users().find_map(|room| room.find(name, |_| true)))
+            .or_else(|| of_users().find_map(|zone| zone.find(name, |_| true)))
             .or_else(|| shared().find_map(|(_, services)| services.of_all(name).cloned()))
     }
 
-    /// Returns the addresses of a name of another stack.
+    /// Looks up a name in other stacks.
     fn last(&self, home: &str, client: IpAddr, name: &str) -> Option<Vec<IpAddr>> {
-        let mut shared = self.networks(home, client).filter_map(|room| Some((room, room.services.as_ref()?)));
-        shared.find_map(|(room, services)| services.addresses.get(name).cloned().or_else(|| room.find(name, |_| true)))
+        let mut shared = self.networks(home, client).filter_map(|zone| Some((zone, zone.services.as_ref()?)));
+        shared.find_map(|(zone, services)| services.addresses.get(name).cloned().or_else(|| zone.find(name, |_| true)))
     }
 
-    /// Returns the servers that a client's other questions go to: `None` where it may not ask outside, empty for the host's.
+    /// Returns a client's upstream DNS servers. An empty list means the host's servers; `None`
+    /// means that its queries must not be forwarded.
     pub(crate) fn upstreams(&self, home: &str, client: IpAddr) -> Option<Vec<IpAddr>> {
         let container = self.clients.get(&(home.to_owned(), client))?;
         let places = self.places.get(container)?;
-        let entries = || places.iter().filter_map(|id| self.rooms.get(id)?.entries.get(container));
+        let entries = || places.iter().filter_map(|id| self.zones.get(id)?.entries.get(container));
         if !entries().any(|entry| entry.outward) {
             return None;
         }
         Some(entries().find(|entry| !entry.dns.is_empty()).map(|entry| entry.dns.clone()).unwrap_or_default())
     }
 
-    /// The domain of the container that asks.
+    /// Returns the domain of the client's container.
     fn domain(&self, home: &str, client: IpAddr) -> Option<&str> {
         let container = self.clients.get(&(home.to_owned(), client))?;
-        let domain = self.rooms.get(home)?.entries.get(container)?.domain.as_str();
+        let domain = self.zones.get(home)?.entries.get(container)?.domain.as_str();
         (!domain.is_empty()).then_some(domain)
     }
 
-    /// The networks whose names a client sees, home first.
-    fn networks<'a>(&'a self, home: &'a str, client: IpAddr) -> impl Iterator<Item = &'a Room> {
+    /// Returns the networks visible to a client, starting with `home`.
+    fn networks<'a>(&'a self, home: &'a str, client: IpAddr) -> impl Iterator<Item = &'a Zone> {
         let places = self
             .clients
             .get(&(home.to_owned(), client))
@@ -278,16 +282,16 @@ impl Names {
             .unwrap_or_default();
         std::iter::once(home)
             .chain(places.iter().map(String::as_str).filter(move |place| *place != home))
-            .filter_map(|id| self.rooms.get(id))
+            .filter_map(|id| self.zones.get(id))
     }
 
     fn reverse(&self, home: &str, subnets: &[IpNet], client: IpAddr, address: IpAddr) -> Outcome {
-        for room in self.networks(home, client) {
-            if let Some(entry) = room.entries.values().find(|entry| entry.addresses.contains(&address)) {
+        for zone in self.networks(home, client) {
+            if let Some(entry) = zone.entries.values().find(|entry| entry.addresses.contains(&address)) {
                 return Outcome::Answer(Answer::Name(entry.canonical.clone()));
             }
         }
-        // An address of this network that nobody has is nobody's business upstream.
+        // Do not forward reverse lookups for unused addresses of this network.
         if subnets.iter().any(|subnet| subnet.contains(&address)) {
             Outcome::Answer(Answer::Negative(Code::NxDomain))
         } else {
@@ -296,8 +300,9 @@ impl Names {
     }
 }
 
-impl Room {
-    /// Returns the addresses of the members with a name, `NAME` or `NAME.NETWORK`, that `counts` accepts.
+impl Zone {
+    /// Returns the addresses of the members that match `name` (`NAME` or `NAME.NETWORK`) and pass
+    /// the filter `counts`.
     fn find(&self, name: &str, counts: impl Fn(&Entry) -> bool) -> Option<Vec<IpAddr>> {
         let holders = self.index.get(name).or_else(|| {
             let short = name.strip_suffix(self.network.as_str())?.strip_suffix('.')?;
@@ -309,7 +314,8 @@ impl Room {
     }
 }
 
-/// Fisher-Yates with the bits of one number: enough to spread load, not to hide anything.
+/// Shuffles with Fisher-Yates, seeded by `random`. Good enough for load balancing, but not
+/// cryptographically secure.
 fn shuffle(addresses: &mut [IpAddr], mut random: u64) {
     for last in (1..addresses.len()).rev() {
         random = random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
@@ -387,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_type_is_no_data_and_a_missing_name_is_not_ours() {
+    fn missing_type_is_nodata_and_missing_name_is_unknown() {
         let names = names();
         let nodata = Outcome::Answer(Answer::Negative(Code::NoError));
         assert_eq!(ask(&names, "10.0.0.2", "web2", kind::AAAA), nodata);
@@ -396,14 +402,15 @@ mod tests {
     }
 
     #[test]
-    fn a_client_sees_its_other_networks_and_a_stranger_does_not() {
+    fn client_sees_only_its_own_networks() {
         let names = names();
         assert_eq!(addresses(ask(&names, "10.0.0.3", "db", kind::A)), ["10.0.1.4"]);
         assert_eq!(ask(&names, "10.0.0.2", "db", kind::A), Outcome::Unknown);
         assert_eq!(addresses(ask(&names, "10.0.0.3", "web2", kind::A)), ["10.0.0.3"]);
     }
 
-    /// Names with an address each, and the stack they belong to; `-` for everybody's.
+    /// Builds service names from (name, addresses, stack) tuples. The stack `-` marks a global
+    /// name.
     fn further(all: &[(&str, &str, &str)]) -> Option<Further> {
         let addresses = |text: &str| text.split_whitespace().map(|text| text.parse().expect("an address")).collect();
         Some(Further {
@@ -417,8 +424,8 @@ mod tests {
         })
     }
 
-    /// Containers of the stacks shop and blog and one without a stack on the network that all services share; the last is
-    /// also on a network that a user made.
+    /// Builds a shared service network with three containers: one in stack shop, one in stack blog,
+    /// and one without a stack that is also on a user-defined network.
     fn stacks() -> Names {
         let mut names = Names::default();
         names.set_further(
@@ -497,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_leaves_takes_its_names_along() {
+    fn removing_a_member_removes_its_names() {
         let mut names = names();
         names.remove("front", &"a".repeat(12));
         assert_eq!(ask(&names, "10.0.0.3", "web", kind::A), Outcome::Unknown);
@@ -508,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_member_with_a_way_out_may_ask_outside() {
+    fn only_members_with_a_gateway_have_upstreams() {
         let mut names = names();
         names.put("inner", &member("inner", "d", "cache", &["10.0.2.2/24"], &[]));
         let client = |text: &str| text.parse().expect("an address");
@@ -523,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_may_have_no_address_and_an_older_node_names_no_stacks() {
+    fn handles_services_without_addresses_and_files_without_stacks() {
         assert_eq!(ask(&stacks(), "10.0.0.4", "down", kind::A), Outcome::Answer(Answer::Negative(Code::NoError)));
         let mut names = names();
         let old: Further = serde_json::from_str(r#"{"version":1,"names":{"shop":["10.9.0.1"]}}"#).expect("a file");

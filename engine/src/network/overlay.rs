@@ -1,10 +1,11 @@
-//! The data path between hosts: one vxlan device, a route per peer, and a port that every node answers with the client's address
-//! kept. In: the whole wanted state. Out: what differs is changed, each set of backends in one transaction. Decides nothing: who
-//! is a peer and which backends work is the caller's.
+//! The desired state of the overlay network between hosts: one VXLAN device, a route per peer, and
+//! ports published on every node. The caller chooses the peers and backends. Traffic is not
+//! encrypted.
 //!
-//! How the client's address is kept: every node rewrites only the destination, to a container of any node. The container's node
-//! notes from which peer a connection came (the inner frame's source address, kept as the connection's mark) and sends the
-//! answers back to that peer, who undoes the rewriting. Plain vxlan: not encrypted.
+//! Client addresses are preserved. The receiving node rewrites only the destination, to a container
+//! on any node. That container's node identifies the peer by the inner frame's source address and
+//! stores it in the conntrack mark. Replies are routed back through that peer, which reverses the
+//! translation.
 
 use crate::network::{Create, Driver};
 use container::Protocol;
@@ -16,15 +17,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 pub const DEVICE: &str = "sh-vxlan";
 /// The nf_tables table's name; the family is inet.
 pub const TABLE: &str = "shoal-mesh";
-/// What vxlan over IPv4 adds to a packet, in bytes.
+/// Per-packet overhead of VXLAN over IPv4, in bytes.
 pub const OVERHEAD_BYTES: u32 = 50;
-/// Marks of connections: the upper byte is ours, the lower 12 bits are the peer's slot.
+/// Base of the conntrack marks. The top byte identifies shoal, and the low 12 bits hold the peer's
+/// slot.
 pub(crate) const MARK: u32 = 0x5a00_0000;
-/// Which bits of a mark are ours.
+/// The bits of a mark that shoal uses.
 pub(crate) const MARK_MASK: u32 = 0xff00_0fff;
-/// The routing tables of the ways back: this number and the slot.
+/// Base id of the routing tables for return traffic. Each peer's table is this value plus its slot.
 pub(crate) const TABLE_BASE: u32 = 0x5a00_0000;
-/// Where our rules stand among the host's: before `main` (32766).
+/// Priority of shoal's routing rules, ahead of `main` (32766).
 pub(crate) const RULE_PRIORITY: u32 = 5270;
 
 /// Prefix length of the IPv4 network that contains the subnets of all nodes.
@@ -35,15 +37,15 @@ const MESH_PREFIX6: u8 = 48;
 /// This node in the overlay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Local {
-    /// The address that peers reach.
+    /// The host address at which peers reach this node.
     pub underlay: Ipv4Addr,
     /// The addresses of this node's containers.
     pub subnet: Ipv4Net,
-    /// Their IPv6 addresses, where they have any.
+    /// The IPv6 subnet of this node's containers, if IPv6 is enabled.
     pub subnet6: Option<Ipv6Net>,
-    /// The bridge of the network that those containers are on.
+    /// Name of the bridge that connects this node's containers.
     pub bridge: String,
-    /// The virtual network's number, below 2^24.
+    /// The VXLAN network identifier, below 2^24.
     pub vni: u32,
     /// The UDP port.
     pub port: u16,
@@ -54,43 +56,44 @@ pub struct Local {
 /// Another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Peer {
-    /// Its containers' addresses.
+    /// The IPv4 subnet of the peer's containers.
     pub subnet: Ipv4Net,
-    /// Their IPv6 addresses, where this node's have any too.
+    /// The IPv6 subnet of the peer's containers, if IPv6 is also enabled on this node.
     pub subnet6: Option<Ipv6Net>,
-    /// The address it is reached at.
+    /// The peer's host address.
     pub underlay: Ipv4Addr,
     /// Source address of this host's packets to the peer.
     pub local: Ipv4Addr,
 }
 
-/// A container behind a port.
+/// A container that serves a published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Backend {
-    /// Its address, on any node. Clients of IPv6 are led to backends of IPv6, and the others to the others.
+    /// The container's address, on any node. It serves only clients of the same address family.
     pub address: IpAddr,
-    /// Its port.
     pub port: u16,
-    /// Its share of new connections against the others'; 0 counts as 1, at most [`WEIGHT_MAX`].
+    /// Relative share of new connections, clamped between 1 and [`WEIGHT_MAX`].
     pub weight: u32,
 }
 
-/// The largest weight: each unit is an element of the kernel's map.
+/// Maximum backend weight. Each unit of weight takes one element in the kernel's map.
 pub const WEIGHT_MAX: u32 = 100;
 
-/// A port of a container that clients may connect to: the container's address, the protocol, the port inside.
+/// A container port open to clients, as (container address, protocol, container port).
 pub type OpenPort = (IpAddr, Protocol, u16);
 
-/// Everything that should be.
+/// The complete desired state of the overlay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wanted {
     /// This node.
     pub local: Local,
     /// The other nodes that are alive.
     pub peers: BTreeSet<Peer>,
-    /// Every address of another member's host, with the subnet of its containers. A member may have several.
+    /// Every address of another member's host, with the subnet of its containers. A member may have
+    /// several.
     pub members: BTreeMap<IpAddr, Ipv4Net>,
-    /// Published port → backends that take new connections. A port without backends refuses nothing and leads nowhere.
+    /// The backends that accept new connections, by published port. Traffic to a port without
+    /// backends is left untranslated.
     pub ports: BTreeMap<(u16, Protocol), BTreeSet<Backend>>,
     /// Every container of a service that may still serve connections, including stopping containers
     /// that take no new ones. Connections from published ports to any other container are ended.
@@ -103,13 +106,13 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    /// Returns true if a TCP connection from the published port `port` to `container` has lost its
-    /// container since the state `before`.
+    /// Returns true if a TCP connection through the published `port` is stale, because `container`
+    /// was removed since `before`.
     pub(crate) fn has_lost(&self, before: Option<&Self>, port: u16, container: IpAddr) -> bool {
         let was_there = || match before {
             Some(before) => before.standing.contains(&container),
-            // An earlier process left no state, so the address decides. A container of this host
-            // may belong to no service: count only ports that the mesh publishes.
+            // Without a previous state, decide by address. A local container may not belong to a
+            // service, so consider only ports that the mesh publishes.
             None if self.local.owns(container) => self.ports.contains_key(&(port, Protocol::Tcp)),
             None => self.local.shares_mesh_with(container),
         };
@@ -121,7 +124,8 @@ impl Wanted {
 /// goes to a random container of the service, on any port.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Services {
-    /// The networks that the addresses come from. Connections to an address without containers are refused.
+    /// The networks that the addresses come from. Connections to an address without containers are
+    /// refused.
     pub subnets: Vec<IpNet>,
     /// Virtual address → containers of its family that take new connections.
     pub addresses: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
@@ -150,7 +154,7 @@ impl Local {
         }
     }
 
-    /// Returns the request for the network that this node's containers join.
+    /// Returns the request that creates this node's local bridge network for the overlay.
     pub fn network(&self, name: &str) -> Create {
         let option = |key: &str, value: String| (key.to_owned(), value);
         Create {
@@ -172,18 +176,20 @@ impl Local {
     }
 }
 
-/// Returns the slot of a node's subnet: distinct for all /24 of one /12.
+/// Returns the index of a node's /24 subnet within the mesh's /12.
 pub(crate) fn slot(subnet: Ipv4Net) -> u32 {
     (u32::from(subnet.network()) >> 8) & 0xfff
 }
 
-/// Returns the hardware address of a node's device: it follows from the subnet, so nobody has to tell it.
+/// Returns the MAC address of a node's overlay device. It is derived from the subnet, so nodes need
+/// not exchange it.
 pub(crate) fn mac(subnet: Ipv4Net) -> [u8; 6] {
     let [a, b, c, d] = subnet.network().octets();
     [0x02, 0x76, a, b, c, d]
 }
 
-/// Returns the address that a node's device has in the overlay: its subnet's own, which no container gets.
+/// Returns the IPv4 address of a node's overlay device: the subnet's network address, which is
+/// never given to a container.
 pub(crate) fn device_address(subnet: Ipv4Net) -> Ipv4Addr {
     subnet.network()
 }
@@ -198,14 +204,15 @@ pub(crate) fn source_towards_home(local: &Local, ipv4: bool) -> Option<IpAddr> {
     local.subnet6.map(|subnet| subnet.network().into())
 }
 
-/// Returns what a node's device is called on the link by IPv6: ways lead there, and nobody has to have the address.
+/// Returns the link-local IPv6 address used as the next hop towards a node. It need not be assigned
+/// to any interface.
 pub(crate) fn device_address6(subnet: Ipv4Net) -> Ipv6Addr {
     let [a, b, c, d] = subnet.network().octets();
     Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0x76, u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]))
 }
 
-/// Returns the list that a random number below its length picks from for clients of one family: each backend as often as its weight
-/// says.
+/// Returns the backends of one address family, each repeated according to its weight, for random
+/// selection.
 pub(crate) fn spread(backends: &BTreeSet<Backend>, ipv4: bool) -> Vec<Backend> {
     let of_family: Vec<&Backend> = backends.iter().filter(|backend| backend.address.is_ipv4() == ipv4).collect();
     let even = of_family.iter().all(|backend| backend.weight == of_family[0].weight);
@@ -227,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_and_hardware_addresses_of_one_twelve_are_distinct() {
+    fn slots_and_macs_are_unique_within_the_mesh_prefix() {
         let slots: BTreeSet<u32> = (0..4096u32)
             .map(|n| slot(Ipv4Net::new(Ipv4Addr::from(0x0ad0_0000 + (n << 8)), 24).expect("a /24")))
             .collect();
@@ -257,13 +264,13 @@ mod tests {
             services: Services::default(),
         };
         let (both, after) = (wanted(&[old, new]), wanted(&[new]));
-        assert!(!both.has_lost(Some(&both), 80, old), "it takes no new connections, and stands");
+        assert!(!both.has_lost(Some(&both), 80, old), "a stopping container keeps its connections");
         assert!(after.has_lost(Some(&both), 80, old));
         assert!(!after.has_lost(Some(&both), 80, new) && !after.has_lost(Some(&both), 81, plain));
-        // The first look of a new process.
+        // A new process has no previous state.
         assert!(after.has_lost(None, 80, old) && wanted(&[old]).has_lost(None, 81, new));
-        assert!(!after.has_lost(None, 81, plain), "no service's container");
-        assert!(!after.has_lost(None, 80, "172.17.0.2".parse().expect("an address")), "no container of the mesh");
+        assert!(!after.has_lost(None, 81, plain), "not a service container");
+        assert!(!after.has_lost(None, 80, "172.17.0.2".parse().expect("an address")), "not a mesh container");
     }
 
     #[test]
@@ -274,7 +281,7 @@ mod tests {
         assert_eq!(count([backend(1, 5), backend(2, 5)]), 2);
         assert_eq!(count([backend(1, 3), backend(2, 1)]), 4);
         assert_eq!(count([backend(1, 0), backend(2, 4_000_000_000)]), 101);
-        assert_eq!(count([backend(1, 3), six]), 1, "each family by itself");
+        assert_eq!(count([backend(1, 3), six]), 1, "families are weighted separately");
         assert!(spread(&BTreeSet::from([backend(1, 1)]), false).is_empty());
     }
 }

@@ -1,16 +1,15 @@
-//! Decisions about networks: names of interfaces, free subnets, hardware addresses. In: what exists. Out: choices. Pure: no
-//! files, no kernel, no clock.
+//! Pure functions that choose interface names, subnets and MAC addresses.
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The prefix of every bridge of ours: what a foreign firewall may be told to let through.
+/// Name prefix of shoal's bridges. Other firewalls can match it to allow container traffic.
 pub const BRIDGE_PREFIX: &str = "sh-";
-/// The first two bytes of a container's hardware address; the four others are its IPv4 address, so that a neighbour's
-/// cache stays right when an address changes hands.
+/// The first two bytes of a container's MAC address. The other four are its IPv4 address, so ARP
+/// caches stay valid when an address is reused.
 const MAC_PREFIX: [u8; 2] = [0x02, 0x73];
 
-/// FNV-1a over 64 bits: spreads names over numbers; nothing here depends on it being hard to guess.
+/// Hashes the parts with 64-bit FNV-1a. Not cryptographically secure.
 pub(crate) fn spread(parts: &[&str]) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     for byte in parts.join("\0").bytes() {
@@ -22,19 +21,21 @@ pub(crate) fn spread(parts: &[&str]) -> u64 {
     hash ^ (hash >> 29)
 }
 
-/// Returns the name of a network's bridge: the prefix and 12 digits of its id, 15 characters, the kernel's most.
+/// Returns a network's bridge name: the prefix plus 12 digits of the id, which fits the kernel's
+/// limit of 15 characters.
 pub fn bridge_name(network_id: &str) -> String {
     format!("{BRIDGE_PREFIX}{}", network_id.get(..12).unwrap_or(network_id))
 }
 
-/// Returns the name of the host's end of a container's link. It follows from the two ids, so that a link can be removed
-/// when its record was never written.
+/// Returns the name of the host end of a container's veth pair. It is derived from the two ids, so
+/// the link can be removed even if it was never recorded.
 pub fn host_interface(container_id: &str, network_id: &str) -> String {
     let hash = spread(&[container_id, network_id]);
     format!("ve{:012x}", hash & 0xffff_ffff_ffff)
 }
 
-/// Returns a container's hardware address for its IPv4 address, or for its ids where it has none.
+/// Derives a container's MAC address from its IPv4 address or, without one, from the container and
+/// network ids.
 pub fn container_mac(ip: Option<Ipv4Addr>, container_id: &str, network_id: &str) -> [u8; 6] {
     let tail = ip.map_or_else(
         || u32::try_from(spread(&[container_id, network_id]) & 0xffff_ffff).unwrap_or_default().to_be_bytes(),
@@ -43,7 +44,8 @@ pub fn container_mac(ip: Option<Ipv4Addr>, container_id: &str, network_id: &str)
     [MAC_PREFIX[0], MAC_PREFIX[1], tail[0], tail[1], tail[2], tail[3]]
 }
 
-/// Returns a bridge's fixed hardware address: without one it takes its ports' and changes with them.
+/// Returns a fixed MAC address for a bridge. Without one, the bridge's address changes as ports are
+/// added and removed.
 pub fn bridge_mac(network_id: &str) -> [u8; 6] {
     let bytes = spread(&["bridge", network_id]).to_be_bytes();
     [0x06, bytes[0], bytes[1], bytes[2], bytes[3], bytes[4]]
@@ -58,8 +60,10 @@ pub fn overlap(a: &IpNet, b: &IpNet) -> bool {
     }
 }
 
-/// Chooses a free IPv4 subnet: a /16 for the default network, a /24 for others. `salt` moves the start so that two
-/// engines on one host meet rarely; 0 gives the documented first choices (10.92.0.0/16, 10.93.0.0/24).
+/// Chooses a free IPv4 subnet: a /16 for the default network, a /24 for others.
+///
+/// `salt` offsets the search, so that two engines on one host rarely collide. With 0, it starts at
+/// the documented 10.92.0.0/16 or 10.93.0.0/24.
 pub fn free_subnet4(taken: &[IpNet], default: bool, salt: u64) -> Option<Ipv4Net> {
     let free = |net: &Ipv4Net| !taken.iter().any(|other| overlap(&IpNet::V4(*net), other));
     let offset = |count: u64| u32::try_from(salt % count).unwrap_or_default();
@@ -81,14 +85,14 @@ pub fn free_subnet4(taken: &[IpNet], default: bool, salt: u64) -> Option<Ipv4Net
         .find(free)
 }
 
-/// Returns a /64 of unique local addresses that follows from the network's id.
+/// Derives a unique local IPv6 /64 from the network id.
 pub fn subnet6(network_id: &str) -> Ipv6Net {
     let bits = u128::from(spread(&["ula", network_id])) & 0x00ff_ffff_ffff_ffff;
     let address = (0xfd_u128 << 120) | (bits << 64);
     Ipv6Net::new(Ipv6Addr::from(address), 64).expect("64 is a prefix length of IPv6").trunc()
 }
 
-/// Returns the gateway of a subnet that names none: its first address.
+/// Returns a subnet's first host address, which is the default gateway.
 pub fn first_address(subnet: &IpNet) -> IpAddr {
     match subnet {
         IpNet::V4(net) => IpAddr::V4(Ipv4Addr::from(u32::from(net.network()).saturating_add(1))),
@@ -96,8 +100,10 @@ pub fn first_address(subnet: &IpNet) -> IpAddr {
     }
 }
 
-/// The addresses of a range that containers may get, in turns: starts after `last` and wraps. Never the network's own
-/// address, its broadcast or one of `reserved`. Ends after one round, or after [`CANDIDATES_MAX`].
+/// Returns the assignable addresses of a range, starting after `last` and wrapping around once.
+///
+/// Skips the network address, the broadcast address and `reserved`. Yields at most
+/// [`CANDIDATES_MAX`] addresses.
 pub fn candidates(
     subnet: IpNet,
     range: Option<IpNet>,
@@ -129,7 +135,7 @@ pub fn candidates(
     })
 }
 
-/// One round over a /16: the largest default network. A larger one has free addresses well before that.
+/// Maximum number of addresses to try. This covers a /16, the largest default network.
 pub const CANDIDATES_MAX: u128 = 1 << 16;
 
 #[cfg(test)]

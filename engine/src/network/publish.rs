@@ -1,5 +1,5 @@
-//! Published ports: the words of `-p` and what they become. In: text. Out: [`PortMapping`]s, in docker's grammar and with its
-//! messages. Pure: which host port is free is asked elsewhere.
+//! Parses `-p` values into [`PortMapping`]s, with docker's grammar and error messages. This module
+//! does not check whether a host port is free.
 
 use container::Protocol;
 use serde::{Deserialize, Serialize};
@@ -14,11 +14,10 @@ pub struct PortMapping {
     pub host_ports: Option<(u16, u16)>,
     /// The container's port.
     pub container_port: u16,
-    /// The protocol.
     pub protocol: Protocol,
 }
 
-/// One port as it is published now.
+/// A published port with its host port assigned.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PublishedPort {
     /// The host's address, `None` for all.
@@ -28,12 +27,11 @@ pub struct PublishedPort {
     pub host_port: u16,
     /// The container's port.
     pub container_port: u16,
-    /// The protocol.
     pub protocol: Protocol,
 }
 
 impl PublishedPort {
-    /// Returns the words that ask for this very port.
+    /// Returns a mapping that requests exactly this host port.
     pub fn wanted(&self) -> PortMapping {
         PortMapping {
             host_ip: self.host_ip,
@@ -52,28 +50,30 @@ impl PublishedPort {
     }
 }
 
-/// A host port that a process leads to its container, since the kernel cannot.
+/// A host port that is proxied in user space because the kernel cannot forward it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Forward {
     /// The host's address and port.
     pub listen: SocketAddr,
-    /// The protocol.
     pub protocol: Protocol,
     /// The container's address and port.
     pub target: SocketAddr,
-    /// Whether another process of ours has the port on all addresses, and this one is taken from it.
+    /// True if another shoal process has bound the port on the wildcard address, so that the port
+    /// must be shared.
     #[serde(default)]
     pub beside: bool,
 }
 
-/// Returns which of the published ports of a container with these addresses the kernel cannot lead to it: packets for `[::1]` leave
-/// the host by no bridge, and packets of IPv6 reach no container without an address of it.
+/// Returns the published ports that need a user-space proxy.
+///
+/// The kernel cannot route packets for `[::1]` to a bridge, or deliver IPv6 packets to an IPv4-only
+/// container.
 pub fn forwards(ports: &[PublishedPort], ipv4: Option<Ipv4Addr>, ipv6: Option<Ipv6Addr>) -> Vec<Forward> {
     let Some(target) = ipv6.map(IpAddr::V6).or_else(|| ipv4.map(IpAddr::V4)) else { return Vec::new() };
     let mut forwards = Vec::new();
     for port in ports.iter().filter(|port| port.protocol != Protocol::Sctp) {
         for address in port.host_addresses().into_iter().filter(IpAddr::is_ipv6) {
-            // All addresses include that of loopback.
+            // The wildcard address includes loopback.
             if ipv6.is_none() || address.is_loopback() || address.is_unspecified() {
                 forwards.push(Forward {
                     listen: SocketAddr::new(address, port.host_port),
@@ -87,7 +87,8 @@ pub fn forwards(ports: &[PublishedPort], ipv4: Option<Ipv4Addr>, ipv6: Option<Ip
     forwards
 }
 
-/// Returns all published ports of a container whose bridge the host cannot reach.
+/// Returns proxy entries for all TCP and UDP ports, for a container whose bridge the host cannot
+/// reach.
 pub fn forwards_of_all(ports: &[PublishedPort], target: IpAddr) -> Vec<Forward> {
     let all = ports.iter().filter(|port| port.protocol != Protocol::Sctp);
     all.flat_map(|port| port.host_addresses().into_iter().map(move |address| (address, port)))
@@ -100,10 +101,10 @@ pub fn forwards_of_all(ports: &[PublishedPort], target: IpAddr) -> Vec<Forward> 
         .collect()
 }
 
-/// Leaves out mappings that were given twice; two that want the same port of the host for different ports are refused.
+/// Removes duplicate mappings. Fails if one host port is mapped to different container ports.
 pub fn unique(ports: Vec<PortMapping>) -> Result<Vec<PortMapping>, PortError> {
     let mut all: Vec<PortMapping> = Vec::with_capacity(ports.len());
-    // By what they take of the host; beside a range there is room for others.
+    // Only fixed host ports can conflict; mappings may share a port range.
     let mut taken = std::collections::HashMap::new();
     let mut seen = std::collections::HashSet::new();
     for port in ports {
@@ -121,51 +122,35 @@ pub fn unique(ports: Vec<PortMapping>) -> Result<Vec<PortMapping>, PortError> {
     Ok(all)
 }
 
-/// A text after `-p` or `--expose` that means no port.
+/// An invalid `-p` or `--expose` value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PortError {
-    /// One port of the host for two of the container.
+    /// One host port is mapped to two container ports.
     #[error("-p {host}:{one} and -p {host}:{other} both take port {host}/{protocol} of the host")]
     Twice {
         /// The host's port.
         host: u16,
-        /// The container's port named first.
+        /// The first container port.
         one: u16,
-        /// The other.
+        /// The second container port.
         other: u16,
-        /// Of which protocol.
         protocol: Protocol,
     },
     /// The container's port is missing.
     #[error("no port specified: {text}<empty>")]
-    Empty {
-        /// What was written.
-        text: String,
-    },
-    /// The container's port is no port.
+    Empty { text: String },
+    /// The container port is invalid.
     #[error("invalid containerPort: {port}")]
-    Container {
-        /// What was written.
-        port: String,
-    },
-    /// The host's port is no port.
+    Container { port: String },
+    /// The host port is invalid.
     #[error("invalid hostPort: {port}")]
-    Host {
-        /// What was written.
-        port: String,
-    },
-    /// The host's address is no address.
+    Host { port: String },
+    /// The host address is invalid.
     #[error("invalid IP address: {address}")]
-    Address {
-        /// What was written.
-        address: String,
-    },
-    /// The protocol is not one of three.
+    Address { address: String },
+    /// The protocol is not tcp, udp or sctp.
     #[error("invalid proto: {protocol} (tcp, udp and sctp can be published)")]
-    Protocol {
-        /// What was written.
-        protocol: String,
-    },
+    Protocol { protocol: String },
     /// The two ranges have different lengths.
     #[error("invalid ranges specified for container and host Ports: {container} and {host}")]
     Ranges {
@@ -205,7 +190,7 @@ pub fn parse(text: &str) -> Result<Vec<PortMapping>, PortError> {
         .collect())
 }
 
-/// Reads `PORT[-LAST][/PROTOCOL]` as `--expose` and an image's `ExposedPorts` write it.
+/// Parses `PORT[-LAST][/PROTOCOL]`, the format of `--expose` and of an image's `ExposedPorts`.
 pub fn parse_exposed(text: &str) -> Result<Vec<(u16, Protocol)>, PortError> {
     let (ports, protocol) = split_protocol(text)?;
     if ports.is_empty() {
@@ -221,7 +206,8 @@ fn split_protocol(text: &str) -> Result<(&str, Protocol), PortError> {
     Ok((ports, known.map_err(|_| PortError::Protocol { protocol: protocol.to_owned() })?))
 }
 
-/// Splits `IP:HOST:CONTAINER`; an IPv6 address may stand in brackets or, with both ports present, without.
+/// Splits `IP:HOST:CONTAINER`. Brackets around an IPv6 address are optional if both ports are
+/// given.
 fn split_parts(text: &str) -> Result<(Option<IpAddr>, &str, &str), PortError> {
     let Some((front, container)) = text.rsplit_once(':') else { return Ok((None, "", text)) };
     let Some((address, host)) = front.rsplit_once(':') else { return Ok((None, front, container)) };
@@ -230,7 +216,7 @@ fn split_parts(text: &str) -> Result<(Option<IpAddr>, &str, &str), PortError> {
     }
     let bare = address.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(address);
     let ip: IpAddr = bare.parse().map_err(|_| PortError::Address { address: address.to_owned() })?;
-    // 0.0.0.0 and :: stay: they ask for one family only.
+    // Keep 0.0.0.0 and :: as they are, because each selects a single address family.
     Ok((Some(ip), host, container))
 }
 
@@ -276,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused_with_dockers_words() {
+    fn invalid_ports_are_rejected_with_docker_messages() {
         assert_eq!(parse("").expect_err("empty").to_string(), "no port specified: <empty>");
         assert_eq!(parse("80:").expect_err("empty").to_string(), "no port specified: 80:<empty>");
         assert_eq!(parse("80:x").expect_err("letters").to_string(), "invalid containerPort: x");
@@ -292,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_kernel_cannot_lead_is_forwarded() {
+    fn unroutable_ports_are_proxied() {
         let port = |host_ip: Option<&str>| PublishedPort {
             host_ip: host_ip.map(|text| text.parse().expect("an address")),
             host_port: 8080,
@@ -311,10 +297,10 @@ mod tests {
     }
 
     #[test]
-    fn a_port_given_twice_is_one_and_one_for_two_is_refused() {
+    fn unique_merges_duplicates_and_rejects_conflicts() {
         let all = |texts: &[&str]| unique(texts.iter().flat_map(|text| parse(text).expect("ports")).collect());
         assert_eq!(all(&["80:80", "80:80", "80:80/udp", "127.0.0.1:80:80"]).expect("no conflict").len(), 3);
-        assert_eq!(all(&["8000-8010:80", "8000-8010:81", "::70"]).expect("ranges have room").len(), 3);
+        assert_eq!(all(&["8000-8010:80", "8000-8010:81", "::70"]).expect("ranges can be shared").len(), 3);
         let refused = all(&["18095:80", "18095:81"]).expect_err("one port").to_string();
         assert!(refused.contains("18095:80 and -p 18095:81"), "{refused}");
     }

@@ -9,14 +9,14 @@ use std::net::IpAddr;
 /// The version of `network.json`.
 pub(crate) const VERSION: u32 = 1;
 
-/// How a network moves frames.
+/// The driver of a network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Driver {
     /// A bridge with addresses, NAT and published ports.
     #[default]
     Bridge,
-    /// Links with addresses of their own on an interface of the host.
+    /// Macvlan interfaces on top of a host interface.
     Macvlan,
 }
 
@@ -32,11 +32,10 @@ impl std::fmt::Display for Driver {
 /// One subnet of a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subnet {
-    /// The addresses.
     pub subnet: IpNet,
     /// The bridge's address, or the router's on a macvlan.
     pub gateway: IpAddr,
-    /// The part that containers get addresses from.
+    /// The part of the subnet from which container addresses are allocated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub range: Option<IpNet>,
     /// Addresses of other devices, by name.
@@ -53,51 +52,49 @@ pub struct Network {
     pub id: String,
     /// The name, unique on this host.
     pub name: String,
-    /// How it moves frames.
     pub driver: Driver,
-    /// When it was made, nanoseconds since 1970.
+    /// Creation time in nanoseconds since the Unix epoch.
     pub created: u64,
-    /// IPv4 first.
+    /// The subnets, with IPv4 before IPv6.
     pub subnets: Vec<Subnet>,
-    /// Nothing in, nothing out.
+    /// Blocks traffic to and from other networks.
     #[serde(default)]
     pub internal: bool,
-    /// Whether containers get IPv6 addresses.
+    /// True if containers get IPv6 addresses.
     #[serde(default)]
     pub ipv6: bool,
-    /// The MTU, or that of the interface with the default route.
+    /// The MTU. Defaults to that of the interface with the default route.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
-    /// The host's interface below a macvlan.
+    /// The parent interface of a macvlan network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
     /// The bridge's name.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub bridge: String,
-    /// Labels.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     /// Driver options as given.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub options: BTreeMap<String, String>,
-    /// What a newer shoal wrote.
+    /// Unknown fields written by a newer version, preserved on rewrite.
     #[serde(flatten)]
     pub unknown: BTreeMap<String, serde_json::Value>,
 }
 
-/// `com.docker.network.bridge.enable_icc`: false keeps containers of one network apart.
+/// Option that allows or blocks traffic between the containers of a network.
 const OPTION_ICC: &str = "com.docker.network.bridge.enable_icc";
-/// `com.docker.network.bridge.enable_ip_masquerade`.
 const OPTION_MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade";
-/// `com.docker.network.bridge.host_binding_ipv4`: the host's address that ports are published on where they name none.
+/// Option that sets the default host address for published ports.
 const OPTION_BINDING: &str = "com.docker.network.bridge.host_binding_ipv4";
-/// `com.docker.network.bridge.name`: the interface's name.
+/// Option that sets the bridge's interface name.
 const OPTION_NAME: &str = "com.docker.network.bridge.name";
-/// `com.docker.network.bridge.gateway_mode_ipv4`: `routed` opens containers to other hosts without published ports.
+/// `com.docker.network.bridge.gateway_mode_ipv4`: `routed` opens containers to other hosts without
+/// published ports.
 const OPTION_GATEWAY_MODE: &str = "com.docker.network.bridge.gateway_mode_ipv4";
-/// `com.docker.network.driver.mtu`, also `mtu`.
+/// Option that sets the MTU. `mtu` is an alias.
 const OPTION_MTU: &str = "com.docker.network.driver.mtu";
-/// `parent` of a macvlan.
+/// Option that sets the parent interface of a macvlan network.
 const OPTION_PARENT: &str = "parent";
 
 impl Network {
@@ -110,7 +107,7 @@ impl Network {
         self.flag(OPTION_ICC, true)
     }
 
-    /// Returns whether traffic that leaves takes the host's address.
+    /// Returns true if outgoing traffic is masqueraded with the host's address.
     pub fn masquerades(&self) -> bool {
         self.flag(OPTION_MASQUERADE, true) && !self.routed()
     }
@@ -120,7 +117,8 @@ impl Network {
         self.options.get(OPTION_GATEWAY_MODE).is_some_and(|mode| mode == "routed")
     }
 
-    /// Returns whether a resolver answers names on this network: on every bridge but the default one.
+    /// Returns true if container names resolve on this network, as on all bridge networks except
+    /// the default one.
     pub fn has_names(&self) -> bool {
         self.name != DEFAULT && self.driver == Driver::Bridge
     }
@@ -128,7 +126,7 @@ impl Network {
 
 #[cfg(feature = "client")]
 impl Network {
-    /// The ports as they are published on this network: on the address its option names, where they name none.
+    /// Applies the network's default host address to the mappings that have none.
     pub(crate) fn bound(&self, mut ports: Vec<super::PortMapping>) -> Vec<super::PortMapping> {
         let address = self.options.get(OPTION_BINDING).and_then(|text| text.parse().ok());
         ports.iter_mut().filter(|port| port.host_ip.is_none()).for_each(|port| port.host_ip = address);
@@ -136,35 +134,29 @@ impl Network {
     }
 }
 
-/// What `network create` asked for.
+/// The parameters of `network create`.
 #[derive(Debug, Clone, Default)]
 pub struct Create {
-    /// The name.
     pub name: String,
-    /// `-d`.
     pub driver: Driver,
-    /// `--subnet`, in order.
     pub subnets: Vec<IpNet>,
     /// `--gateway`, each within one subnet.
     pub gateways: Vec<IpAddr>,
     /// `--ip-range`, each within one subnet.
     pub ranges: Vec<IpNet>,
-    /// `--aux-address NAME=ADDRESS`.
+    /// Named addresses that are never given to containers (`--aux-address`).
     pub reserved: BTreeMap<String, IpAddr>,
-    /// `--internal`.
     pub internal: bool,
-    /// `--ipv6`.
     pub ipv6: bool,
-    /// Whether containers get no IPv4 addresses.
+    /// Disables IPv4 on the network.
     pub no_ipv4: bool,
-    /// `--label`.
     pub labels: BTreeMap<String, String>,
-    /// `-o`.
+    /// Driver options (`-o`).
     pub options: BTreeMap<String, String>,
 }
 
-/// Decides what a new network is. Pure.
-pub(crate) fn draw_up(request: &Create, id: &str, taken: &[IpNet], salt: u64, now: u64) -> Result<Network, Error> {
+/// Validates a request and builds the new network's record, without I/O.
+pub(crate) fn build_record(request: &Create, id: &str, taken: &[IpNet], salt: u64, now: u64) -> Result<Network, Error> {
     let invalid = |reason: String| Error::Invalid { reason };
     let option = |name: &str| request.options.get(name);
     let mtu = option(OPTION_MTU)
@@ -177,14 +169,14 @@ pub(crate) fn draw_up(request: &Create, id: &str, taken: &[IpNet], salt: u64, no
         })
         .transpose()?;
     check_options(request)?;
-    let subnets = draw_subnets(request, id, taken, salt)?;
+    let subnets = choose_subnets(request, id, taken, salt)?;
     let bridge = match request.driver {
         Driver::Bridge => option(OPTION_NAME).cloned().unwrap_or_else(|| plan::bridge_name(id)),
         Driver::Macvlan => String::new(),
     };
     if bridge.len() > 15 || bridge.contains(['/', ' ']) {
         return Err(invalid(format!(
-            "{bridge} is no name for an interface: at most 15 characters, no slash, no space"
+            "{bridge} is not a valid interface name: at most 15 characters, no slash, no space"
         )));
     }
     Ok(Network {
@@ -215,7 +207,11 @@ fn check_options(request: &Create) -> Result<(), Error> {
     for (name, value) in &request.options {
         if !known.contains(&name.as_str()) {
             return Err(Error::Invalid {
-                reason: format!("driver {} has no option {name}; it knows {}", request.driver, known.join(", ")),
+                reason: format!(
+                    "driver {} has no option {name}; supported options: {}",
+                    request.driver,
+                    known.join(", ")
+                ),
             });
         }
         let fits = match name.as_str() {
@@ -231,13 +227,13 @@ fn check_options(request: &Create) -> Result<(), Error> {
     }
     if request.driver == Driver::Macvlan && request.subnets.is_empty() {
         return Err(Error::Invalid {
-            reason: "a macvlan network needs --subnet: the addresses of the parent's own network".to_owned(),
+            reason: "a macvlan network needs --subnet: use the subnet of the parent interface".to_owned(),
         });
     }
     Ok(())
 }
 
-fn draw_subnets(request: &Create, id: &str, taken: &[IpNet], salt: u64) -> Result<Vec<Subnet>, Error> {
+fn choose_subnets(request: &Create, id: &str, taken: &[IpNet], salt: u64) -> Result<Vec<Subnet>, Error> {
     let invalid = |reason: String| Error::Invalid { reason };
     let mut nets = request.subnets.clone();
     if request.driver == Driver::Bridge {
@@ -248,7 +244,7 @@ fn draw_subnets(request: &Create, id: &str, taken: &[IpNet], salt: u64) -> Resul
         }
         if request.no_ipv4 {
             if let Some(net) = nets.iter().find(|net| net.addr().is_ipv4()) {
-                return Err(invalid(format!("subnet {net} is of IPv4, which the network is not to have")));
+                return Err(invalid(format!("subnet {net} is IPv4, but IPv4 is disabled for this network")));
             }
         } else if nets.iter().all(|net| net.addr().is_ipv6()) {
             let default = request.name == DEFAULT;
@@ -262,10 +258,10 @@ fn draw_subnets(request: &Create, id: &str, taken: &[IpNet], salt: u64) -> Resul
     }
     for net in &nets {
         if *net != net.trunc() {
-            return Err(invalid(format!("{net} is not a network's address; {} is", net.trunc())));
+            return Err(invalid(format!("{net} is not a network address: use {}", net.trunc())));
         }
         if net.max_prefix_len() - net.prefix_len() < 2 {
-            return Err(invalid(format!("subnet {net} has no room for a gateway and a container")));
+            return Err(invalid(format!("subnet {net} is too small for a gateway and a container")));
         }
     }
     nets.sort_by_key(|net| net.addr().is_ipv6());
@@ -322,7 +318,7 @@ mod tests {
     use super::*;
 
     fn make(request: &Create) -> Result<Network, Error> {
-        draw_up(request, &"ab".repeat(32), &["192.0.2.0/24".parse().expect("a network")], 0, 1)
+        build_record(request, &"ab".repeat(32), &["192.0.2.0/24".parse().expect("a network")], 0, 1)
     }
 
     fn request(name: &str) -> Create {
@@ -345,12 +341,12 @@ mod tests {
         assert!(network.ipv6 && network.subnets[1].subnet.to_string().starts_with("fd"));
         let subnets = vec!["fd99::/64".parse().expect("a network")];
         let own = Create { ipv6: true, subnets, ..request("web") };
-        assert_eq!(make(&own).expect("valid").subnets.len(), 2, "IPv4 is there beside it");
+        assert_eq!(make(&own).expect("valid").subnets.len(), 2, "an IPv4 subnet is added");
         assert_eq!(make(&Create { no_ipv4: true, ..own }).expect("valid").subnets.len(), 1);
     }
 
     #[test]
-    fn contradictions_are_refused() {
+    fn invalid_requests_are_rejected() {
         let net = |text: &str| text.parse::<IpNet>().expect("a network");
         let wrong = [
             Create { subnets: vec![net("192.0.2.0/25")], ..request("a") },
@@ -372,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_shoals_fields_survive() {
+    fn unknown_fields_are_preserved() {
         let mut value = serde_json::to_value(make(&request("web")).expect("valid")).expect("JSON");
         value["colour"] = "red".into();
         let network: Network = serde_json::from_value(value).expect("a record");

@@ -1,23 +1,22 @@
-//! A container's `resolv.conf`. In: the host's file, the networks' resolvers, what the user gave. Out: text. Pure.
+//! Generates a container's `resolv.conf` from the host's file, the networks' resolvers and the
+//! user's options.
 
 use std::fmt::Write;
 use std::net::IpAddr;
 
-/// What `--dns`, `--dns-search` and `--dns-option` gave.
+/// DNS settings from `--dns`, `--dns-search` and `--dns-option`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Wanted {
-    /// `--dns`.
     pub servers: Vec<IpAddr>,
-    /// `--dns-search`; `.` alone means none.
+    /// Search domains. A single `.` disables searching.
     pub search: Vec<String>,
-    /// `--dns-option`.
     pub options: Vec<String>,
 }
 
-/// The lines of a `resolv.conf` that matter.
+/// The parsed settings of a `resolv.conf`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Conf {
-    /// `nameserver`, in order; zones (`%eth0`) are cut off.
+    /// The `nameserver` addresses in order, without zone suffixes such as `%eth0`.
     pub servers: Vec<IpAddr>,
     /// The last `search` or `domain` line.
     pub search: Vec<String>,
@@ -25,7 +24,7 @@ pub struct Conf {
     pub options: Vec<String>,
 }
 
-/// Reads a `resolv.conf`; what it does not know it leaves out, as resolvers do.
+/// Parses a `resolv.conf`, ignoring unknown lines as resolvers do.
 pub fn parse(text: &str) -> Conf {
     let mut conf = Conf::default();
     for line in text.lines() {
@@ -45,9 +44,11 @@ pub fn parse(text: &str) -> Conf {
     conf
 }
 
-/// Writes a container's `resolv.conf`. `resolvers` are those of its networks: with one, it alone is named, and `--dns` goes
-/// to it. Without, `--dns` or the host's servers; those on loopback cannot be reached from a namespace of its own and are left
-/// out unless `on_host`.
+/// Returns the contents of a container's `resolv.conf`.
+///
+/// The name servers are the networks' `resolvers` if there are any, otherwise the `--dns` servers,
+/// otherwise the host's. The host's loopback servers are kept only if the container uses the host's
+/// network (`on_host`).
 pub fn conf(host: &str, resolvers: &[IpAddr], wanted: &Wanted, on_host: bool) -> String {
     let host = parse(host);
     let servers: Vec<IpAddr> = match () {
@@ -87,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hosts_servers_come_without_loopback() {
+    fn loopback_servers_of_the_host_are_omitted() {
         assert_eq!(
             conf(HOST, &[], &Wanted::default(), false),
             "nameserver 192.0.2.53\nnameserver fe80::1\nsearch a.example b.example\noptions edns0 trust-ad\n"
@@ -95,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_networks_resolver_stands_alone_and_names_without_dots_are_asked_first() {
+    fn network_resolver_replaces_other_servers_and_sets_ndots() {
         let wanted = Wanted {
             servers: vec![ip("9.9.9.9")],
             search: vec![".".to_owned()],
@@ -110,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_lines_are_left_out() {
+    fn invalid_lines_are_ignored() {
         assert_eq!(parse("nameserver\nnameserver x\nfoo bar\n\u{0}"), Conf::default());
     }
 }

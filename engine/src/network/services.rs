@@ -1,17 +1,17 @@
-//! Host ports that services of the mesh have: a container cannot publish on them.
+//! Rejects container port mappings that conflict with the ports of mesh services.
 
 use super::{Error, PortMapping};
 use container::Protocol;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
-/// Host port and protocol → the service's name.
+/// Service names by host port and protocol.
 pub type ServicePorts = BTreeMap<(u16, Protocol), String>;
 
-/// Refuses a mapping all of whose host ports services have.
+/// Rejects a mapping if services use all of its candidate host ports.
 pub(crate) fn refuse(wanted: &[PortMapping], services: &ServicePorts) -> Result<(), Error> {
     for mapping in wanted {
-        // Nobody leads packets to [::1] to a service.
+        // Services are never published on [::1], so it cannot conflict.
         let Some((low, high)) = mapping.host_ports.filter(|_| mapping.host_ip != Some(IpAddr::V6(Ipv6Addr::LOCALHOST)))
         else {
             continue;

@@ -1,5 +1,5 @@
-//! The network of a user without root's rights, made by pasta(1) or slirp4netns(1): the words of
-//! `--network`, and which process forwards which port.
+//! Rootless networking with pasta(1) or slirp4netns(1). Parses the `--network` values and decides
+//! whether the helper or the monitor forwards each port.
 
 use super::publish::{self, Forward};
 #[cfg(feature = "client")]
@@ -10,49 +10,36 @@ use std::collections::HashSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-/// What slirp4netns gives every namespace, and pasta where the host has no way out.
+/// The subnet used by slirp4netns, and by pasta on hosts without a default route.
 pub(crate) const SUBNET: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 2, 0), 24));
 
-/// Why there is no such network.
+/// An error setting up rootless networking.
 #[derive(Debug, thiserror::Error)]
 pub enum UsernetError {
-    /// Neither program is installed, or not the one that was asked for.
-    #[error(
-        "without root's rights a network needs {wanted}: install the package {package}, or use --network none or host"
-    )]
+    /// The required helper is not installed.
+    #[error("rootless networking needs {wanted}: install the package {package}, or use --network none or host")]
     Missing {
-        /// What was looked for.
+        /// Name of the missing program.
         wanted: &'static str,
-        /// Debian's package of it.
+        /// The Debian package that provides the program.
         package: &'static str,
     },
-    /// It could not be run or spoken to.
+    /// Starting or communicating with the helper failed.
     #[error("failed to {step}: {source}")]
-    Io {
-        /// What was being done.
-        step: String,
-        /// Why not.
-        source: io::Error,
-    },
-    /// It ended or refused.
+    Io { step: String, source: io::Error },
+    /// The helper exited or rejected a request.
     #[error("{program}: {said}")]
     Refused {
-        /// Which.
         program: &'static str,
-        /// Its own words.
+        /// The helper's error message.
         said: String,
     },
-    /// What was written after `--network`.
+    /// The `--network` value is invalid.
     #[error("--network {text}: {reason}")]
-    Invalid {
-        /// What was written.
-        text: String,
-        /// What would be right.
-        reason: String,
-    },
+    Invalid { text: String, reason: String },
 }
 
-/// Which of the two.
+/// A rootless networking helper.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Program {
     Pasta,
@@ -62,7 +49,7 @@ pub(crate) enum Program {
 impl Program {
     pub(crate) const ALL: [Self; 2] = [Self::Pasta, Self::Slirp];
 
-    /// The program's name, and that of the network in records.
+    /// Returns the program name, which is also the network name in container records.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Pasta => "pasta",
@@ -71,7 +58,8 @@ impl Program {
     }
 }
 
-/// What `--network` asks for: a program with options of its own, or whichever there is.
+/// The helper and options requested with `--network`. Without a `program`, any installed helper is
+/// used.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Wanted {
     pub(crate) program: Option<Program>,
@@ -80,7 +68,8 @@ pub(crate) struct Wanted {
 
 #[cfg(feature = "client")]
 impl Wanted {
-    /// Reads `pasta[:OPTION,…]` and `slirp4netns[:OPTION,…]`, podman's words; `None` for the name of a network.
+    /// Parses podman's syntax, `pasta[:OPTION,…]` or `slirp4netns[:OPTION,…]`. Returns `None` for
+    /// an ordinary network name.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (name, options) = text.split_once(':').unwrap_or((text, ""));
         let program = Program::ALL.into_iter().find(|program| program.name() == name)?;
@@ -89,8 +78,8 @@ impl Wanted {
     }
 }
 
-/// What these values of `--network` ask for, when it is one of the programs; `None` for networks of our own. A user without root's
-/// rights, which is what `is_users` says, has a process too when nothing is asked for.
+/// Returns the helper selected by these `--network` values, or `None` for ordinary networks. In
+/// rootless mode (`is_users`), a helper is the default.
 #[cfg(feature = "client")]
 pub(crate) fn wanted(networks: &[String], is_users: bool) -> Result<Option<Wanted>, UsernetError> {
     let invalid =
@@ -100,14 +89,14 @@ pub(crate) fn wanted(networks: &[String], is_users: bool) -> Result<Option<Wante
         [only] if only == "default" => Ok(is_users.then(Wanted::default)),
         several => match several.iter().find_map(|text| Some((text, Wanted::parse(text)?))) {
             None => Ok(None),
-            Some((text, _)) if !is_users => invalid(text, "is for users without root's rights: root has bridges"),
+            Some((text, _)) if !is_users => invalid(text, "requires rootless mode: as root, use a bridge network"),
             Some((text, _)) if several.len() > 1 => invalid(text, "cannot be combined with other networks"),
             Some((_, wanted)) => Ok(Some(wanted)),
         },
     }
 }
 
-/// A namespace that a process connects to the world.
+/// The network configuration that a helper has set up in a namespace.
 #[derive(Debug)]
 #[cfg_attr(not(feature = "client"), expect(dead_code, reason = "a monitor connects no container"))]
 pub(crate) struct Connected {
@@ -115,11 +104,12 @@ pub(crate) struct Connected {
     pub(crate) interface: String,
     pub(crate) addresses: Vec<IpNet>,
     pub(crate) gateways: Vec<IpAddr>,
-    /// Where the host's own name servers are asked: for containers that cannot reach them, those on the host's loopback.
+    /// Address that the helper forwards to the host's DNS servers, which makes loopback servers
+    /// reachable.
     pub(crate) nameserver: Option<IpAddr>,
 }
 
-/// How a container is connected, as its record has it.
+/// Builds the attachment record of a container connected through a helper.
 #[cfg(feature = "client")]
 pub(crate) fn attachment(container: &str, connected: Connected, ports: Vec<PublishedPort>) -> Attachment {
     Attachment {
@@ -144,7 +134,7 @@ pub(crate) fn attachment(container: &str, connected: Connected, ports: Vec<Publi
     }
 }
 
-/// Whether an attachment is to no network of ours but to one of these processes.
+/// Returns true if the attachment uses pasta or slirp4netns rather than a shoal network.
 pub(crate) fn is_one(attachment: &Attachment) -> bool {
     program_of(attachment).is_some()
 }
@@ -153,8 +143,8 @@ fn program_of(attachment: &Attachment) -> Option<Program> {
     Program::ALL.into_iter().find(|program| program.name() == attachment.network_id)
 }
 
-/// The ports of a user's container that no such process leads to it: the container's monitor does. Of a bridge, which is in a
-/// namespace that only such a process knows, these are all.
+/// Returns the ports of a rootless container that its monitor must proxy because no helper forwards
+/// them. On a bridge network, that is every port.
 pub(crate) fn forwards(attachment: &Attachment) -> Vec<Forward> {
     let (ipv4, ipv6) = (attachment.ipv4(), attachment.ipv6());
     let Some(target) = ipv4.map(IpAddr::V4).or_else(|| ipv6.map(IpAddr::V6)) else { return Vec::new() };
@@ -173,14 +163,15 @@ pub(crate) fn forwards(attachment: &Attachment) -> Vec<Forward> {
                 target: (target, port.container_port).into(),
                 beside: false,
             });
-            // Under its own number a port is led from localhost too.
+            // pasta handles localhost correctly if the host and container ports are equal.
             let others = attachment.ports.iter().filter(|port| port.host_port != port.container_port);
             left.chain(of_localhost(others, target)).collect()
         }
     }
 }
 
-/// UDP ports as 127.0.0.1 has them: both programs lead its datagrams in, and lose the answers.
+/// Returns proxy entries for UDP ports on 127.0.0.1. Both helpers deliver such datagrams but lose
+/// the replies.
 fn of_localhost<'a>(ports: impl IntoIterator<Item = &'a PublishedPort>, target: IpAddr) -> Vec<Forward> {
     let here = |port: &&PublishedPort| {
         port.protocol == container::Protocol::Udp
@@ -195,7 +186,7 @@ fn of_localhost<'a>(ports: impl IntoIterator<Item = &'a PublishedPort>, target: 
     ports.into_iter().filter(here).map(forward).collect()
 }
 
-/// Splits published ports: those that pasta forwards, and host addresses with the ports that are left over.
+/// Splits published ports into those that pasta forwards and the remaining listen addresses.
 pub(crate) fn share(
     ports: &[PublishedPort],
     ipv4: bool,
@@ -206,7 +197,7 @@ pub(crate) fn share(
     let mut numbers = HashSet::new();
     for port in ports {
         let addresses = port.host_addresses();
-        // It knows a port of the host by its number alone.
+        // pasta can forward each host port only once, regardless of the address.
         let takes = addresses.iter().any(has) && numbers.insert((port.protocol, port.host_port));
         if takes {
             taken.push(port);
@@ -222,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn podmans_words_choose_the_program_and_other_words_are_networks() {
+    fn parses_podman_helper_syntax() {
         let wanted = |text: &str| Wanted::parse(text).map(|wanted| (wanted.program, wanted.options.join(" ")));
         assert_eq!(wanted("pasta"), Some((Some(Program::Pasta), String::new())));
         assert_eq!(wanted("pasta:-T,5432"), Some((Some(Program::Pasta), "-T 5432".to_owned())));

@@ -1,5 +1,5 @@
-//! File systems that keep data on this host alone. Other hosts see NFS too, and a restart empties
-//! tmpfs.
+//! Classifies file system types as local and persistent, shared (such as NFS) or volatile (such as
+//! tmpfs).
 
 /// File systems that other hosts see as well.
 const SHARED: &[&str] = &[
@@ -28,14 +28,14 @@ const SHARED: &[&str] = &[
 ];
 
 /// File systems whose data is lost when the host restarts.
-const PASSING: &[&str] =
+const VOLATILE: &[&str] =
     &["cgroup", "cgroup2", "debugfs", "devpts", "devtmpfs", "hugetlbfs", "mqueue", "proc", "ramfs", "sysfs", "tmpfs"];
 
 pub(crate) fn stays(kind: &str) -> bool {
-    !SHARED.contains(&kind) && !PASSING.contains(&kind)
+    !SHARED.contains(&kind) && !VOLATILE.contains(&kind)
 }
 
-/// Returns the type of the file system with this device number, of which `mountinfo` tells.
+/// Looks up the file system type of a device number in the text of `/proc/self/mountinfo`.
 pub(crate) fn type_of(mountinfo: &str, (major, minor): (u32, u32)) -> Option<&str> {
     let wanted = format!("{major}:{minor}");
     mountinfo.lines().find_map(|line| {

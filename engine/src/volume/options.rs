@@ -1,35 +1,32 @@
-//! Driver options of the `local` driver: `type`, `device`, `o`. In: the map. Out: what to mount. Pure.
+//! Parses the options of the `local` volume driver: `type`, `device` and `o`.
 
 use super::Error;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// Where a volume's content comes from.
+/// The storage that backs a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// Its own folder.
+    /// The volume's own `_data` directory.
     Folder,
     /// A directory of the host: `type=none,o=bind,device=/path`.
-    Bind {
-        /// The directory.
-        device: PathBuf,
-    },
+    Bind { device: PathBuf },
     /// A file system: `type=nfs,device=:/export,o=addr=…` or `type=tmpfs,device=tmpfs,o=size=…`.
     Mount {
         /// The file system's type.
         kind: String,
-        /// What to mount.
+        /// The source argument of mount(2).
         device: String,
-        /// The words of `o`.
+        /// The mount options from `o`.
         options: Vec<String>,
     },
 }
 
-/// Reads the options; an unknown one, or half of them, is an error.
+/// Parses driver options, rejecting unknown or incomplete ones.
 pub(crate) fn parse(options: &BTreeMap<String, String>) -> Result<Source, Error> {
     let invalid = |reason: String| Err(Error::Invalid { reason });
     if let Some(name) = options.keys().find(|name| !matches!(name.as_str(), "type" | "device" | "o" | "size")) {
-        return invalid(format!("invalid option: {name:?}; the local driver knows type, device and o"));
+        return invalid(format!("invalid option: {name:?}; the local driver supports type, device and o"));
     }
     if options.contains_key("size") {
         return invalid(
@@ -89,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn half_or_unknown_options_are_refused() {
+    fn incomplete_or_unknown_options_are_rejected() {
         for wrong in [
             &[("type", "nfs")][..],
             &[("device", "/x")],

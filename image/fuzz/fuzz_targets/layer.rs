@@ -1,4 +1,4 @@
-//! `cargo +nightly fuzz run layer`, from `image/`: the target with the coverage of libFuzzer.
+//! Coverage-guided libFuzzer target. Run `cargo +nightly fuzz run layer` from `image/`.
 #![no_main]
 
 #[path = "../targets.rs"]

@@ -1,7 +1,7 @@
-//! Imports a root file system: a tar becomes an image of one layer.
+//! Imports a tar of a root file system as a single-layer image.
 //!
-//! In: a tar, compressed or not, and a config. Out: an image. The layer is kept as it came, except that gzip replaces bzip2 and xz, which
-//! no media type of layers names.
+//! The tar is stored unchanged, except that bzip2 and xz are recompressed with gzip because no
+//! layer media type exists for them.
 
 use crate::layer::compression::{self, Compression};
 use crate::layer::tar::Reader;
@@ -12,20 +12,20 @@ use oci::manifest::{ImageManifest, media};
 use oci::{Descriptor, Digest, Platform};
 use std::io::{self, Read, Write};
 
-/// What the image says about itself.
+/// Metadata for an imported image.
 #[derive(Debug, Clone, Default)]
 pub struct ImportOptions {
-    /// How to run it.
+    /// Defaults for containers of the image, such as command and environment.
     pub config: ExecutionConfig,
-    /// A remark for its history.
+    /// Comment for the image's history entry.
     pub message: Option<String>,
-    /// When it was made, RFC 3339.
+    /// Creation time in RFC 3339 format.
     pub created: Option<String>,
-    /// What it was built for; the host's platform by default.
+    /// The image's platform. Defaults to the host's.
     pub platform: Option<Platform>,
 }
 
-/// Stores the tar as a layer and makes an image of it. Returns its manifest, which has no name yet.
+/// Creates an untagged image with the tar as its only layer and returns the manifest descriptor.
 pub fn import(store: &Store, stream: impl Read + Send, options: ImportOptions) -> Result<Descriptor, StoreError> {
     let (digest, size) = store_layer(store, stream)?;
     let (diff_id, compression) = plain_digest(store, &digest)?;
@@ -53,7 +53,7 @@ pub fn import(store: &Store, stream: impl Read + Send, options: ImportOptions) -
     store.put(media::OCI_MANIFEST, &raw)
 }
 
-/// Stores a layer as [`compression::layer`] gives it.
+/// Stores a layer, recompressed by [`compression::layer`] if needed. Returns its digest and size.
 pub(super) fn store_layer(store: &Store, stream: impl Read + Send) -> Result<(Digest, u64), StoreError> {
     let failed = StoreError::io("copy a layer into", store.path());
     let mut ingest = store.ingest(None, None)?;
@@ -62,7 +62,7 @@ pub(super) fn store_layer(store: &Store, stream: impl Read + Send) -> Result<(Di
     ingest.commit()
 }
 
-/// The digest of the plain stream; refuses what is no tar.
+/// Returns a blob's uncompressed digest and its compression format. Fails if it is not a tar.
 fn plain_digest(store: &Store, digest: &Digest) -> Result<(Digest, Compression), StoreError> {
     let path = store.layout().blob_path(digest);
     let file = store.open_blob(digest)?;

@@ -1,7 +1,8 @@
-//! Loads archives: every file of the stream becomes a blob under its own digest, then the documents say what they are.
+//! Loads image archives into the store.
 //!
-//! In: a stream in any order of entries. Out: images with names. Nothing is named before everything it needs is verified;
-//! what belongs to no image is garbage and goes with the next collection.
+//! Archive entries may come in any order, so every file is first stored as a blob and the manifests
+//! are read afterwards. An image is tagged only after its blobs are verified. The next garbage
+//! collection removes blobs that belong to no image.
 
 use crate::archive::{DOCKER_MANIFEST, DOCUMENT_BYTES_MAX, DockerImage, refused};
 use crate::layer::compression::{self, Compression};
@@ -16,21 +17,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::path::Path;
 
-/// How many files an archive may hold: some 30,000 layers.
+/// Maximum number of files in an archive, enough for about 30,000 layers.
 const FILES_MAX: usize = 100_000;
-/// How many links in a row are followed inside an archive.
+/// Maximum length of a chain of links inside an archive.
 const LINKS_MAX: usize = 8;
 
-/// What was loaded.
+/// An image loaded from an archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Loaded {
-    /// What the names point at.
+    /// The image's manifest or index.
     pub target: Descriptor,
-    /// The image's id; `None` when it is no container image or lacks a manifest for this host.
+    /// The image id. `None` if this is not a container image or has no manifest for this host.
     pub id: Option<Digest>,
-    /// The names it was given; none when the archive has none.
+    /// The names the image was tagged with, if any.
     pub names: Vec<Reference>,
-    /// The names in the archive's index as they stand there, which need not be image names.
+    /// The raw names from the archive's index. They may not be valid image references.
     pub labels: BTreeSet<String>,
 }
 
@@ -41,14 +42,15 @@ struct Files {
     links: BTreeMap<String, String>,
 }
 
-/// Loads a docker archive or an oci-archive from a stream, compressed or not. `name` is given to an image that has none in
-/// the archive, if there is exactly one.
+/// Loads a possibly compressed docker or OCI archive from a stream.
+///
+/// If the archive holds exactly one image and that image is unnamed, it is tagged as `name`.
 pub fn load(store: &Store, stream: impl Read + Send, name: Option<&Reference>) -> Result<Vec<Loaded>, StoreError> {
-    load_judged(store, stream, name, None, Path::new("-"))
+    load_with_policy(store, stream, name, None, Path::new("-"))
 }
 
-/// Like [`load`], and nothing is named that `policy` does not accept of an archive at `path`.
-pub fn load_judged(
+/// Like [`load`], but fails before tagging anything if `policy` rejects an archive at `path`.
+pub fn load_with_policy(
     store: &Store,
     stream: impl Read + Send,
     name: Option<&Reference>,
@@ -72,7 +74,7 @@ pub fn load_judged(
             Kind::File => {
                 let blob = take_file(store, &mut reader, &path, entry.size)?;
                 if files.blobs.insert(path.clone(), blob).is_some() {
-                    return Err(refused(format!("{path} is in it twice")));
+                    return Err(refused(format!("{path} appears twice")));
                 }
             }
             Kind::HardLink => {
@@ -95,11 +97,12 @@ pub fn load_judged(
     } else {
         return Err(refused("it has neither oci-layout with index.json nor docker's manifest.json"));
     };
-    name_the_only(store, loaded, name)
+    tag_single_image(store, loaded, name)
 }
 
-/// Loads what the index of an OCI layout directory names; only the image `reference` when one is given (the text of its
-/// name in the index). `name` is given to an image that has none, if there is exactly one.
+/// Loads all images of an OCI layout directory, or only the index entry named `reference`.
+///
+/// If exactly one image is loaded and it is unnamed, it is tagged as `name`.
 pub fn load_layout(
     store: &Store,
     path: &Path,
@@ -119,10 +122,10 @@ pub fn load_layout(
         copy_tree(store, &layout, entry, 0, &mut seen)?;
     }
     let loaded = name_all(store, &index)?;
-    name_the_only(store, loaded, name)
+    tag_single_image(store, loaded, name)
 }
 
-/// Writes one file of the archive into the store. A path that calls itself a blob must hold what its name says.
+/// Stores one archive file as a blob. A file under `blobs/` must match the digest in its path.
 fn take_file<R: Read>(
     store: &Store,
     reader: &mut Reader<R>,
@@ -152,7 +155,7 @@ fn take_file<R: Read>(
 }
 
 impl Files {
-    /// The blob at `path`, links followed.
+    /// Returns the digest and size of the blob at `path`, following links.
     fn find(&self, path: &str) -> Option<(Digest, u64)> {
         let mut path = join("", path);
         for _ in 0..LINKS_MAX {
@@ -187,7 +190,8 @@ impl Files {
         images.iter().map(|image| self.load_docker_image(store, image)).collect()
     }
 
-    /// Makes a manifest for an image of a docker archive, which has none. The config, and so the image's id, stays.
+    /// Loads one image of a docker archive and builds the manifest that this format lacks. The
+    /// config is unchanged, so the image id is preserved.
     fn load_docker_image(&self, store: &Store, image: &DockerImage) -> Result<Loaded, StoreError> {
         let missing = |path: &str| refused(format!("manifest.json names {path}, which is not in the archive"));
         let (config_digest, config_size) = self.find(&image.config).ok_or_else(|| missing(&image.config))?;
@@ -231,7 +235,7 @@ impl Files {
     }
 }
 
-/// Names every entry of an index; entries of one target become one result.
+/// Tags every entry of an index. Entries with the same digest are merged into one result.
 fn name_all(store: &Store, index: &ImageIndex) -> Result<Vec<Loaded>, StoreError> {
     let mut targets: Vec<(Descriptor, BTreeSet<Reference>, BTreeSet<String>)> = Vec::new();
     for entry in &index.manifests {
@@ -253,8 +257,8 @@ fn name_all(store: &Store, index: &ImageIndex) -> Result<Vec<Loaded>, StoreError
     targets.into_iter().map(finish).collect()
 }
 
-/// The full name of an entry: containerd's annotation, or a reference in the standard one. A bare word there is a tag of
-/// an unknown repository and names nothing.
+/// Returns an entry's image name from containerd's annotation or the OCI `ref.name` annotation. A
+/// bare tag without a repository is ignored.
 fn entry_name(entry: &Descriptor) -> Option<Reference> {
     if let Some(name) = entry.annotations.get(ANNOTATION_CONTAINERD_NAME)
         && let Ok(name) = name.parse()
@@ -265,7 +269,7 @@ fn entry_name(entry: &Descriptor) -> Option<Reference> {
 }
 
 fn finish(store: &Store, target: Descriptor, names: Vec<Reference>) -> Result<Loaded, StoreError> {
-    // An index in an index.json without a size is told by reading it.
+    // The `index.json` entry may be incomplete, so rebuild the descriptor from the manifest.
     let manifest =
         store.manifest(&target.digest, Some(&target.media_type).filter(|t| !t.is_empty()).map(|t| t.as_str()))?;
     let target = Descriptor { platform: target.platform, ..manifest.descriptor() };
@@ -282,7 +286,11 @@ fn finish(store: &Store, target: Descriptor, names: Vec<Reference>) -> Result<Lo
     Ok(Loaded { target, id, names, labels: BTreeSet::new() })
 }
 
-fn name_the_only(store: &Store, mut loaded: Vec<Loaded>, name: Option<&Reference>) -> Result<Vec<Loaded>, StoreError> {
+fn tag_single_image(
+    store: &Store,
+    mut loaded: Vec<Loaded>,
+    name: Option<&Reference>,
+) -> Result<Vec<Loaded>, StoreError> {
     if let (Some(name), [only]) = (name, loaded.as_mut_slice())
         && only.names.is_empty()
     {
@@ -292,7 +300,7 @@ fn name_the_only(store: &Store, mut loaded: Vec<Loaded>, name: Option<&Reference
     Ok(loaded)
 }
 
-/// Copies a manifest and what it needs out of a layout. Children of an index that are not there are left out.
+/// Copies a manifest and its blobs from a layout to the store. Skips missing children of an index.
 fn copy_tree(
     store: &Store,
     layout: &Layout,
@@ -300,7 +308,7 @@ fn copy_tree(
     depth: usize,
     seen: &mut BTreeSet<Digest>,
 ) -> Result<(), StoreError> {
-    // Each document once, however often hostile indexes name it.
+    // Visit each manifest once, even if a malicious index lists it many times.
     if !seen.insert(target.digest) {
         return Ok(());
     }
@@ -353,7 +361,7 @@ fn sniff(store: &Store, digest: &Digest) -> Result<Compression, StoreError> {
     Ok(Compression::sniff(&start))
 }
 
-/// The path that `link`, found at `path`, leads to inside the archive; it cannot lead out.
+/// Resolves the target `link` of the symlink at `path`. The result never leaves the archive root.
 fn join(path: &str, link: &str) -> String {
     let mut parts: Vec<&str> = if link.starts_with('/') { Vec::new() } else { path.split('/').collect() };
     parts.pop();

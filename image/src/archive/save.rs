@@ -1,8 +1,7 @@
-//! Saves images: as a docker archive, an oci-archive or an OCI layout directory.
+//! Saves images as a docker archive, an OCI archive or an OCI layout directory.
 //!
-//! In: image records. Out: a stream or a directory with the very bytes of manifests, configs and layers. The docker form is
-//! docker's own present one: an OCI layout with `manifest.json` beside it, so that old and new readers both take it and no
-//! digest changes.
+//! Blobs are copied byte for byte, so digests are preserved. As in current docker versions, a
+//! docker archive is an OCI layout plus `manifest.json`, which both old and new tools can read.
 
 use crate::archive::{DOCKER_MANIFEST, DockerImage};
 use crate::layer::write::Writer;
@@ -17,16 +16,17 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::Path;
 
-/// How an image is written as one file.
+/// The format of an image archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
-    /// What `docker load` takes; readers of oci-archives take it too.
+    /// The format of `docker load`. It is also a valid OCI archive.
     Docker,
     /// An OCI layout in a tar.
     Oci,
 }
 
-/// Writes images with the names given beside them (all names of the image when the list is empty) as one archive.
+/// Writes images to one archive, each under the names paired with it. An empty list selects all
+/// names of that image.
 pub fn save<W: Write>(
     store: &Store,
     images: &[(ImageRecord, Vec<Reference>)],
@@ -39,7 +39,7 @@ pub fn save<W: Write>(
     write_archive(store, &index, docker.as_deref(), &blobs, out)
 }
 
-/// Writes one image as an oci-archive in which its name is just `label`, as `oci-archive:FILE:LABEL` means it.
+/// Writes one image to an OCI archive under the name `label`, as in `oci-archive:FILE:LABEL`.
 pub fn save_labelled<W: Write>(
     store: &Store,
     image: &ImageRecord,
@@ -87,8 +87,10 @@ fn write_archive<W: Write>(
     tar.finish().map_err(failed)
 }
 
-/// Adds images to the OCI layout directory at `path`, which is made when it is not there. A name that the layout has
-/// already moves to the new image. `name_as` is the text of the name there; without it the full names are used.
+/// Adds images to the OCI layout directory at `path`, creating it if needed.
+///
+/// Index entries are named `name_as` if given, and otherwise by their full image names. They
+/// replace existing entries of the same name.
 pub fn save_layout(
     store: &Store,
     images: &[(ImageRecord, Vec<Reference>)],
@@ -128,7 +130,7 @@ pub fn save_layout(
     })
 }
 
-/// The index of an archive, and every blob that goes into it, each once and in the order in which it is needed.
+/// Returns the archive's index and its deduplicated blobs, each manifest before its children.
 fn collect(store: &Store, images: &[(ImageRecord, Vec<Reference>)]) -> Result<(ImageIndex, Vec<Digest>), StoreError> {
     let mut index = ImageIndex::new(Vec::new());
     let mut blobs = Vec::new();
@@ -150,7 +152,7 @@ fn collect(store: &Store, images: &[(ImageRecord, Vec<Reference>)]) -> Result<(I
     Ok((index, blobs))
 }
 
-/// Adds `target` and what of its needs is in the store.
+/// Adds `target` and its descendants to `blobs`, skipping descendants that are not in the store.
 fn walk(store: &Store, target: &Descriptor, blobs: &mut Vec<Digest>) -> Result<(), StoreError> {
     if blobs.contains(&target.digest) {
         return Ok(());
@@ -161,12 +163,12 @@ fn walk(store: &Store, target: &Descriptor, blobs: &mut Vec<Digest>) -> Result<(
     for child in manifest.children() {
         store.hold(&child.digest)?;
         if !store.has(&child.digest)? {
-            // Other platforms of an index, and foreign layers; anything else would have been refused when it was named.
+            // Only other platforms and foreign layers can be missing: tagging checked the rest.
             continue;
         }
         if media::is_document(&child.media_type) {
             match walk(store, child, blobs) {
-                // It only calls itself a manifest: its bytes are all there is.
+                // Despite its media type the blob is not a manifest, so it has no children.
                 Err(error) if error.is_no_manifest() => {}
                 other => other?,
             }

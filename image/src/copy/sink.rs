@@ -1,4 +1,5 @@
-//! Where a copy writes to. Every blob is verified before it has a name; the image's own name comes last.
+//! The destination of a copy. Blobs are verified before they become visible, and the image is
+//! tagged last.
 
 use super::source::{Staging, place_error};
 use super::{CopyError, CopyOptions, Place};
@@ -18,18 +19,18 @@ use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Bytes copied at once.
+/// Size of the copy buffer.
 const COPY_BYTES: usize = 1 << 20;
 
 /// One open destination.
 pub(super) struct Sink {
     kind: Kind,
     place: String,
-    /// The source's repository, when it is of the same registry: its blobs need not travel.
+    /// The source repository if it is in the same registry, so that blobs can be mounted from it.
     mount_from: Option<String>,
 }
 
-#[expect(clippy::large_enum_variant, reason = "one for a whole copy")]
+#[expect(clippy::large_enum_variant, reason = "only one value exists per copy")]
 enum Kind {
     Registry { repository: Repository, reference: Reference },
     Layout { layout: Layout, name: Option<String> },
@@ -38,11 +39,11 @@ enum Kind {
     Dir(PathBuf),
 }
 
-/// The name of the image in an archive, which also says what kind of archive.
+/// The archive format, with the image's name in that archive.
 enum Name {
     /// A docker archive.
     Docker(Option<Reference>),
-    /// An OCI archive; its name can be any word.
+    /// An OCI archive, where the name can be any string.
     Label(Option<String>),
 }
 
@@ -83,7 +84,7 @@ impl Sink {
             }
             Place::Dir(path) => {
                 let text = format!("dir:{}", path.display());
-                let fail = |source| CopyError::File { step: "make", path: path.clone(), source };
+                let fail = |source| CopyError::File { step: "create", path: path.clone(), source };
                 std::fs::create_dir_all(path).map_err(fail)?;
                 write_new(&path.join("version"), b"Directory Transport Version: 1.1\n")?;
                 (Kind::Dir(path.clone()), text)
@@ -92,7 +93,7 @@ impl Sink {
         Ok(Self { kind, place: text, mount_from: None })
     }
 
-    /// Says where the image comes from: within one registry, blobs are mounted.
+    /// Enables blob mounts if `from` is another repository in the destination registry.
     pub(super) fn mounts_from(&mut self, from: &Place) {
         if let (Kind::Registry { reference, .. }, Place::Registry(from)) = (&self.kind, from)
             && from.registry() == reference.registry()
@@ -102,10 +103,10 @@ impl Sink {
         }
     }
 
-    /// Mounts a blob from the source's repository; `false` when it must travel.
+    /// Tries to mount a blob from the source repository. Returns `false` if it must be uploaded.
     pub(super) async fn mount(&self, blob: &Descriptor) -> bool {
         match (&self.kind, &self.mount_from) {
-            // Whoever may write here need not be allowed to read there: then it travels, and what fails is said there.
+            // The push credentials may not allow reading `from`. On any error, upload instead.
             (Kind::Registry { repository, .. }, Some(from)) => {
                 repository.mount(&blob.digest, from).await.unwrap_or(false)
             }
@@ -121,7 +122,7 @@ impl Sink {
         unwritable(&self.place, source)
     }
 
-    /// Whether a blob is there already.
+    /// Returns `true` if the destination already has the blob.
     pub(super) async fn has(&self, blob: &Descriptor) -> Result<bool, CopyError> {
         match &self.kind {
             Kind::Registry { repository, .. } => repository
@@ -138,7 +139,7 @@ impl Sink {
                 store.has(&blob.digest).map_err(|source| self.store(source))
             }
             Kind::Archive { staging, .. } => staging.store.has(&blob.digest).map_err(|source| self.store(source)),
-            // A directory is written whole: an old file of that name was verified by nobody.
+            // Always overwrite: an existing file in the directory has not been verified.
             Kind::Dir(_) => Ok(false),
         }
     }
@@ -184,7 +185,7 @@ impl Sink {
         }
     }
 
-    /// Writes a manifest under its digest (and `name`, where the place has names besides the image's own).
+    /// Writes a manifest under its digest. A registry stores it under the tag `name`, if given.
     pub(super) async fn put_manifest(&mut self, manifest: &Manifest, name: Option<&str>) -> Result<(), CopyError> {
         let digest = *manifest.digest();
         match &self.kind {
@@ -209,7 +210,7 @@ impl Sink {
         }
     }
 
-    /// Writes the top manifest and gives the image its name.
+    /// Writes the top-level manifest and tags the image.
     pub(super) async fn finish(&mut self, top: &Manifest) -> Result<(), CopyError> {
         if let Kind::Registry { reference, .. } = &self.kind {
             let tag = reference.tag().map(str::to_owned);
@@ -239,7 +240,8 @@ impl Sink {
             Kind::Archive { staging, path, name } => {
                 let record = staging.store.record(&target, &Platform::host()).map_err(|source| self.store(source))?;
                 let fail = |source| CopyError::File { step: "write", path: path.clone(), source };
-                // A link stays, and a device or a pipe gets the bytes directly.
+                // Follow symlinks, and write directly to devices and pipes instead of replacing
+                // them.
                 let target = path.canonicalize().unwrap_or_else(|_| path.clone());
                 let is_special = target.metadata().is_ok_and(|found| !found.is_file());
                 let draft = if is_special { None } else { Some(Draft::new(&target).map_err(fail)?) };
@@ -263,7 +265,7 @@ impl Sink {
     }
 }
 
-/// Copies `from` to `path` through a temporary file, and only when the bytes are what the descriptor says.
+/// Copies `from` to `path` through a temporary file. Fails if the digest does not match `blob`.
 fn copy_verified(mut from: File, path: &Path, blob: &Descriptor) -> Result<(), CopyError> {
     let fail = |source| CopyError::File { step: "write", path: path.to_owned(), source };
     let mut copy = || {
@@ -280,7 +282,7 @@ fn copy_verified(mut from: File, path: &Path, blob: &Descriptor) -> Result<(), C
         }
         let found: Digest = hasher.finish();
         if found != blob.digest {
-            let message = format!("the bytes are {found}, not {}", blob.digest);
+            let message = format!("digest mismatch: got {found}, expected {}", blob.digest);
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         draft.place(Durable::Yes)

@@ -1,4 +1,4 @@
-//! Where a copy reads from: manifests and blobs of a registry, a layout, an archive, a directory or the store.
+//! The source of a copy: a registry, an OCI layout, an archive, a directory or the local store.
 
 use super::{CopyError, CopyOptions, Place, platform};
 use crate::policy::Local;
@@ -19,14 +19,14 @@ use std::sync::Arc;
 pub(super) struct Source {
     kind: Kind,
     place: String,
-    /// Where fetched blobs are kept on their way.
+    /// Holds downloaded blobs until they are written to the destination.
     store: Store,
-    /// An unpacked archive; removed with the source.
+    /// The unpacked archive, if any. Removed on drop.
     _staging: Option<Staging>,
 }
 
-/// Asks the policy about a place of this host.
-fn judge(options: &CopyOptions, text: &str, local: Local<'_>) -> Result<(), CopyError> {
+/// Checks a local source against the trust policy.
+fn check_policy(options: &CopyOptions, text: &str, local: Local<'_>) -> Result<(), CopyError> {
     let Some(policy) = &options.from.policy else { return Ok(()) };
     let refused = |source| PullError::Policy { reference: text.to_owned(), source };
     Ok(policy.check_local(local).map_err(refused)?)
@@ -41,7 +41,7 @@ enum Kind {
 /// A temporary store beside the real one, on the same file system.
 pub(super) struct Staging {
     pub(super) store: Store,
-    /// Locked while the copy runs: a collection takes what nobody locks.
+    /// Stays locked during the copy, because garbage collection removes unlocked directories.
     _folder: TemporaryDir,
 }
 
@@ -75,7 +75,7 @@ impl Source {
             }
             Place::Layout(path, name) => {
                 let text = format!("oci:{}", path.display());
-                judge(options, &text, Local::Layout(path, name.as_deref()))?;
+                check_policy(options, &text, Local::Layout(path, name.as_deref()))?;
                 let layout = Layout::open(path).map_err(|source| unreadable(&text, source))?;
                 let target = choose(&layout, name.as_deref(), &text)?;
                 (Kind::Layout { layout, target }, text)
@@ -84,7 +84,7 @@ impl Source {
                 let text = format!("store:{name}");
                 let reference = name.parse().ok();
                 let image = store.find(name).map_err(|source| unreadable(&text, source))?;
-                judge(options, &text, Local::Store(reference.as_ref().or_else(|| image.names.first())))?;
+                check_policy(options, &text, Local::Store(reference.as_ref().or_else(|| image.names.first())))?;
                 let layout = Layout::open(store.path()).map_err(|source| unreadable(&text, source))?;
                 (Kind::Layout { layout, target: image.target }, text)
             }
@@ -94,7 +94,7 @@ impl Source {
                     Place::OciArchive(_, name) => Local::OciArchive(path, name.as_deref()),
                     _ => Local::DockerArchive,
                 };
-                judge(options, &text, local)?;
+                check_policy(options, &text, local)?;
                 let file =
                     File::open(path).map_err(|source| CopyError::File { step: "open", path: path.clone(), source })?;
                 let stage = Staging::new(store).map_err(|source| unreadable(&text, source))?;
@@ -128,14 +128,14 @@ impl Source {
             }
             Place::Dir(path) => {
                 let text = format!("dir:{}", path.display());
-                judge(options, &text, Local::Dir(path))?;
+                check_policy(options, &text, Local::Dir(path))?;
                 (Kind::Dir(path.clone()), text)
             }
         };
         Ok(Self { kind, place: text, store: store.clone(), _staging: staging })
     }
 
-    /// The manifest the copy is about: the top one with `all`, else the platform's.
+    /// Returns the manifest to copy: the top-level one with `all`, otherwise the platform's.
     pub(super) async fn top(&self, options: &CopyOptions) -> Result<Manifest, CopyError> {
         let mut manifest = match &self.kind {
             Kind::Registry { repository, reference } => {
@@ -156,7 +156,7 @@ impl Source {
                 place_error(
                     &self.place,
                     &format!(
-                        "it has no image for {wanted} but {}: choose with --platform, or copy --all",
+                        "it has no image for {wanted}, only for {}: pass --platform or --all",
                         crate::platform::available(index)
                     ),
                 )
@@ -167,7 +167,7 @@ impl Source {
         Err(place_error(&self.place, "its indexes are nested too deep"))
     }
 
-    /// A manifest by tag or digest, verified.
+    /// Reads and verifies a manifest by tag or digest.
     pub(super) async fn manifest(&self, name: &str, declared: Option<&str>) -> Result<Manifest, CopyError> {
         match &self.kind {
             Kind::Registry { repository, .. } => repository.manifest(name).await.map_err(|source| CopyError::Remote {
@@ -176,7 +176,8 @@ impl Source {
                 source: Box::new(source),
             }),
             Kind::Layout { layout, .. } => {
-                let digest: Digest = name.parse().map_err(|_| place_error(&self.place, "it is read by digest"))?;
+                let digest: Digest =
+                    name.parse().map_err(|_| place_error(&self.place, "its manifests can only be read by digest"))?;
                 layout.read_manifest(&digest, declared).map_err(|source| unreadable(&self.place, source))
             }
             Kind::Dir(folder) => {
@@ -184,7 +185,7 @@ impl Source {
                 let file = digest.map_or_else(|| "manifest.json".to_owned(), |d| format!("{}.manifest.json", d.hex()));
                 let raw = read_small(&folder.join(file))?;
                 if digest.is_some_and(|digest| !digest.matches(&raw)) {
-                    return Err(place_error(&self.place, &format!("its manifest is not {name}")));
+                    return Err(place_error(&self.place, &format!("its manifest does not match the digest {name}")));
                 }
                 let algorithm = digest.map_or(oci::digest::Algorithm::Sha256, |digest| digest.algorithm());
                 Manifest::parse_with(raw, declared, algorithm)
@@ -193,7 +194,7 @@ impl Source {
         }
     }
 
-    /// A blob as an open file; `None` for a foreign layer that is not here.
+    /// Opens a blob. Returns `None` for a foreign layer that the source does not store.
     pub(super) async fn blob(&self, blob: &Descriptor, progress: &dyn Progress) -> Result<Option<File>, CopyError> {
         let place = || self.place.clone();
         let file = match &self.kind {
@@ -207,7 +208,7 @@ impl Source {
                             CopyError::Remote { step: "read", place: place(), source: Box::new(source) }
                         }
                         Failure::Store(source) => {
-                            CopyError::Store { step: "keep a blob of", place: place(), source: Box::new(source) }
+                            CopyError::Store { step: "store a blob from", place: place(), source: Box::new(source) }
                         }
                     },
                 )?;
@@ -241,7 +242,7 @@ impl Source {
         }
     }
 
-    /// What refers to a manifest; only registries keep that.
+    /// Lists the referrers of a manifest. The list is empty unless the source is a registry.
     pub(super) async fn referrers(&self, subject: &Digest) -> Result<Vec<Descriptor>, CopyError> {
         match &self.kind {
             Kind::Registry { repository, .. } => repository.referrers(subject).await.map_err(|source| {
@@ -252,7 +253,8 @@ impl Source {
     }
 }
 
-/// A blob that has arrived here is only half way: its end is told when it is written.
+/// Filters out a download's queue and completion events. A copied blob is complete only once it is
+/// written to the destination.
 struct Unfinished<'a>(&'a dyn Progress);
 
 impl Progress for Unfinished<'_> {
@@ -281,7 +283,7 @@ fn read_small(path: &Path) -> Result<Vec<u8>, CopyError> {
     let mut raw = Vec::new();
     File::open(path).map_err(fail)?.take(MANIFEST_BYTES_MAX + 1).read_to_end(&mut raw).map_err(fail)?;
     if raw.len() as u64 > MANIFEST_BYTES_MAX {
-        return Err(fail(std::io::Error::new(std::io::ErrorKind::FileTooLarge, "it is larger than a manifest may be")));
+        return Err(fail(std::io::Error::new(std::io::ErrorKind::FileTooLarge, "it exceeds the manifest size limit")));
     }
     Ok(raw)
 }

@@ -1,38 +1,34 @@
-//! Compression of layers and archives: plain, gzip, zstd, bzip2, xz, told by their first bytes.
+//! Detects and decompresses gzip, zstd, bzip2 and xz streams with bounded memory.
 //!
-//! In: a stream. Out: the plain stream. Gzip of several members and with bytes behind the last one, zstd of several frames
-//! with skippable ones between, bzip2 and xz of several streams are read; what does not match its checksum is an error.
-//! Memory is bounded.
+//! Concatenated streams, trailing bytes after gzip data and skippable zstd frames are accepted. A
+//! checksum mismatch is an error.
 
 use flate2::bufread::GzDecoder;
 use std::io::{self, BufRead, BufReader, Read};
 
-/// How much is read ahead, in bytes.
+/// Size of the read buffer.
 const BUFFER_BYTES: usize = 128 * 1024;
-/// The largest window of a zstd frame, as a power of two: 128 MiB, what the zstd command reads without being asked.
+/// Base-2 logarithm of the maximum zstd window: 128 MiB, the default limit of the `zstd` command.
 const ZSTD_WINDOW_LOG_MAX: u32 = 27;
 /// The largest dictionary of an xz stream, in MiB: twice that of `xz -9`.
 const XZ_DICTIONARY_MIB_MAX: u32 = 128;
 /// Memory that the xz decoder needs besides the dictionary, in KiB.
 const XZ_EXTRA_KIB: u32 = 1024;
 
-/// How a stream is compressed.
+/// The compression format of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compression {
-    /// Not at all.
     None,
     /// RFC 1952.
     Gzip,
     /// RFC 8878.
     Zstd,
-    /// Julian Seward's bzip2.
     Bzip2,
-    /// The .xz format of the XZ Utils.
     Xz,
 }
 
 impl Compression {
-    /// What the first bytes of a stream say. Needs six bytes to be sure; fewer mean plain.
+    /// Detects the format from the magic number. `start` should hold at least the first six bytes.
     #[must_use]
     pub fn sniff(start: &[u8]) -> Self {
         const ZSTD_SKIPPABLE: std::ops::RangeInclusive<u32> = 0x184D_2A50..=0x184D_2A5F;
@@ -40,7 +36,7 @@ impl Compression {
             [0x1f, 0x8b, ..] => Self::Gzip,
             [0x28, 0xb5, 0x2f, 0xfd, ..] => Self::Zstd,
             [a, b, c, d, ..] if ZSTD_SKIPPABLE.contains(&u32::from_le_bytes([*a, *b, *c, *d])) => Self::Zstd,
-            // The block size, then the beginning of a block or of the end: a tar may begin with a file "BZh".
+            // Also match the block or end marker, since a tar may start with a file named "BZh…".
             [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, ..] | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72, ..] => {
                 Self::Bzip2
             }
@@ -50,7 +46,7 @@ impl Compression {
     }
 }
 
-/// Reads a stream as plain bytes, whatever its compression.
+/// Returns a reader that decompresses `stream`, and the detected format.
 pub fn plain<'a>(stream: impl Read + Send + 'a) -> io::Result<(Box<dyn Read + Send + 'a>, Compression)> {
     let (stream, compression) = recognise(stream)?;
     let reader: Box<dyn Read + Send + 'a> = match compression {
@@ -70,8 +66,8 @@ pub fn plain<'a>(stream: impl Read + Send + 'a) -> io::Result<(Box<dyn Read + Se
     Ok((reader, compression))
 }
 
-/// Reads a stream as a layer is stored: as it comes, but what is compressed in a way that no media type of layers names
-/// (bzip2, xz) is compressed with gzip instead.
+/// Converts `stream` to a format that is valid for a layer. Bzip2 and xz have no layer media type
+/// and are recompressed with gzip. Other formats pass through unchanged.
 pub fn layer<'a>(stream: impl Read + Send + 'a) -> io::Result<Box<dyn Read + Send + 'a>> {
     let (stream, compression) = recognise(stream)?;
     Ok(match compression {
@@ -83,7 +79,7 @@ pub fn layer<'a>(stream: impl Read + Send + 'a) -> io::Result<Box<dyn Read + Sen
     })
 }
 
-/// The compression of a stream, and the whole stream.
+/// Detects the compression format. The returned reader still yields the whole stream.
 fn recognise<'a>(stream: impl Read + Send + 'a) -> io::Result<(Box<dyn BufRead + Send + 'a>, Compression)> {
     let mut stream = BufReader::with_capacity(BUFFER_BYTES, stream);
     let ahead = stream.fill_buf()?;
@@ -91,7 +87,7 @@ fn recognise<'a>(stream: impl Read + Send + 'a) -> io::Result<(Box<dyn BufRead +
         let compression = Compression::sniff(ahead);
         return Ok((Box::new(stream), compression));
     }
-    // A stream that gives fewer bytes at once.
+    // The first read was too short for the magic number, so read more.
     let mut start = Vec::new();
     stream.by_ref().take(6).read_to_end(&mut start)?;
     let compression = Compression::sniff(&start);
@@ -99,7 +95,7 @@ fn recognise<'a>(stream: impl Read + Send + 'a) -> io::Result<(Box<dyn BufRead +
     Ok((Box::new(BufReader::with_capacity(BUFFER_BYTES, whole)), compression))
 }
 
-/// The plain bytes of an xz stream.
+/// An xz decoder with a clear error message for oversized dictionaries.
 struct Xz<R: Read>(lzma_rust2::XzReader<R>);
 
 impl<R: Read> Read for Xz<R> {
@@ -119,7 +115,7 @@ impl<R: Read> Read for Xz<R> {
     }
 }
 
-/// Gzip members one after the other; what follows the last one and is no member is passed over, as gzip(1) does.
+/// A multi-member gzip decoder that ignores trailing garbage, as gzip(1) does.
 struct Gzip<R> {
     member: Option<GzDecoder<R>>,
 }
@@ -164,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn gzip_members_are_joined_and_bytes_behind_them_are_passed_over() {
+    fn gzip_members_are_joined_and_trailing_bytes_ignored() {
         let mut data = gzip(b"one ");
         data.extend(gzip(b"two"));
         assert_eq!(read(&data).unwrap(), (b"one two".to_vec(), Compression::Gzip));
@@ -194,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_and_empty_streams_stay() {
+    fn uncompressed_and_empty_streams_pass_through() {
         for plain in [&b""[..], b"abc", b"BZh9-a-file-name", b"BZh"] {
             assert_eq!(read(plain).unwrap(), (plain.to_vec(), Compression::None));
         }
@@ -240,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layer_stays_as_it_is_where_a_media_type_names_its_compression() {
+    fn only_bzip2_and_xz_layers_are_recompressed() {
         let stored = |packed: &[u8]| {
             let mut stored = Vec::new();
             layer(packed).unwrap().read_to_end(&mut stored).unwrap();
@@ -254,7 +250,7 @@ mod tests {
         }
     }
 
-    /// Gives one byte at a time.
+    /// A reader that returns one byte at a time.
     struct Slow<'a>(&'a [u8]);
 
     impl Read for Slow<'_> {
@@ -264,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_drips_is_recognised() {
+    fn compression_is_detected_with_one_byte_reads() {
         let data = gzip(b"slowly");
         let (mut reader, compression) = plain(Slow(&data)).unwrap();
         let mut out = String::new();
@@ -275,7 +271,7 @@ mod tests {
     proptest::proptest! {
         #![proptest_config(proptest::prelude::ProptestConfig::with_cases(256))]
         #[test]
-        fn damaged_streams_are_read_or_refused_in_bounds(
+        fn corrupt_streams_do_not_panic(
             plain in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..2000),
             damage in proptest::collection::vec(
                 (proptest::prelude::any::<proptest::sample::Index>(), proptest::prelude::any::<u8>()), 0..6),
@@ -295,7 +291,7 @@ mod tests {
                 packed[place] = byte;
             }
             packed.truncate(cut.index(packed.len() + 1));
-            // What comes out of damage is bounded by what the caller reads; without damage it is the content.
+            // Corrupt input may yield anything, so limit the read. Intact input must round-trip.
             if let Ok((mut reader, compression)) = super::plain(packed.as_slice()) {
                 let mut out = Vec::new();
                 let read = reader.by_ref().take(1 << 20).read_to_end(&mut out);

@@ -1,9 +1,11 @@
-//! A tree on disk becomes a tar: a container's changes as an OCI layer (`commit`), or a whole root (`export`).
+//! Writes a directory as a tar: a container's changes for `commit`, or a whole rootfs for `export`.
 //!
-//! In: a directory, in overlayfs's form for changes. Out: a tar in order of names: owners, modes, times, links and attributes
-//! kept, removals as `.wh.` files, opaque directories with `.wh..wh..opq`. Goes by descriptors and never follows a link, so a
-//! running container cannot lead it outside. A change that overlayfs keeps as a reference to the image (redirect, metacopy) is
-//! refused: its content is not here. Sockets are left out.
+//! Entries are sorted by name and keep their metadata. Sockets are skipped. Overlayfs whiteouts
+//! become `.wh.` files and opaque directories get `.wh..wh..opq`. Overlayfs `redirect` and
+//! `metacopy` entries are rejected because their content is in a lower layer.
+//!
+//! The walk uses file descriptors and never follows symlinks, so a running container cannot
+//! redirect it outside the directory.
 
 use super::tar::{Entry, Kind};
 use super::write::Writer;
@@ -16,26 +18,27 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-/// Directories below each other: each holds one descriptor open.
+/// Maximum directory depth. Each level keeps one file descriptor open.
 const DEPTH_MAX: usize = 500;
-/// The kernel's own limit of one attribute's value and of the list of names.
+/// The kernel's size limit for an xattr value and for the list of xattr names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
-/// What the directory holds.
+/// The kind of directory being archived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
-    /// Changes over an image, as overlayfs writes them.
+    /// An overlayfs upper directory.
     Changes,
-    /// A whole tree.
+    /// A complete file tree.
     Whole,
 }
 
-/// Writes everything below `root` and returns the stream.
+/// Writes the contents of `root` to `out` as a tar and returns `out`.
 pub fn write<W: Write>(root: &Path, form: Form, out: W) -> io::Result<W> {
     write_from(root, form, 0, out)
 }
 
-/// The same where user and group 0 are the host's number `first`: owners are written as they are seen from there.
+/// Like [`write()`], but subtracts `first` from every uid and gid. `first` is the host id of root
+/// in the container's user namespace.
 pub fn write_from<W: Write>(root: &Path, form: Form, first: u32, out: W) -> io::Result<W> {
     let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
     let folder = rustix::fs::open(root, flags, Mode::empty())?;
@@ -44,7 +47,8 @@ pub fn write_from<W: Write>(root: &Path, form: Form, first: u32, out: W) -> io::
     walk.writer.finish()
 }
 
-/// Writes one entry of an open directory, and everything below it, under the name `path`; returns the stream.
+/// Writes the entry `name` of `folder` recursively as a tar, under the name `path`. Subtracts
+/// `first` from every uid and gid.
 pub fn write_entry<W: Write>(folder: &OwnedFd, name: &OsStr, path: &[u8], first: u32, out: W) -> io::Result<W> {
     let mut walk = Walk { writer: Writer::new(out), form: Form::Whole, first, links: HashMap::new() };
     walk.entry(folder, name, &mut path.to_vec(), 0)?;
@@ -54,13 +58,13 @@ pub fn write_entry<W: Write>(folder: &OwnedFd, name: &OsStr, path: &[u8], first:
 struct Walk<W> {
     writer: Writer<W>,
     form: Form,
-    /// The number that is written as 0.
+    /// The host uid and gid that is written as 0.
     first: u32,
-    /// Under which path a file with several names was written, by device and inode.
+    /// The first archived path of each hard-linked file, keyed by device and inode.
     links: HashMap<(u64, u64), Vec<u8>>,
 }
 
-/// Extended attributes: name and value, in the order in which the kernel lists them.
+/// Extended attributes as name and value pairs.
 type Attributes = Vec<(Vec<u8>, Vec<u8>)>;
 
 impl<W: Write> Walk<W> {
@@ -91,7 +95,7 @@ impl<W: Write> Walk<W> {
     fn entry(&mut self, folder: &OwnedFd, name: &OsStr, path: &mut Vec<u8>, depth: usize) -> io::Result<()> {
         let stat = match rustix::fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) => stat,
-            // Removed while the tree is read.
+            // The entry was removed after the directory was listed.
             Err(rustix::io::Errno::NOENT) => return Ok(()),
             Err(error) => return Err(error.into()),
         };
@@ -145,12 +149,12 @@ impl<W: Write> Walk<W> {
                 entry.kind = Kind::Fifo;
                 self.writer.entry(&entry)
             }
-            // A socket is nothing without its process.
+            // Tar cannot represent sockets.
             _ => Ok(()),
         }
     }
 
-    /// Attributes that belong to the file, and whether the directory hides what the image has there.
+    /// Returns the xattrs to archive and whether the entry is an opaque directory.
     fn attributes(&self, folder: &OwnedFd, name: &OsStr) -> io::Result<(Attributes, bool)> {
         let mut path = OsString::from(format!("/proc/self/fd/{}/", folder.as_raw_fd()));
         path.push(name);
@@ -178,7 +182,7 @@ impl<W: Write> Walk<W> {
                     ));
                 }
                 Some(_) => {}
-                // The host's label is the host's.
+                // SELinux labels are specific to the host.
                 None if key == b"security.selinux" => {}
                 None => kept.push((key.to_vec(), value)),
             }
@@ -206,7 +210,7 @@ fn described(path: &[u8], stat: &Stat) -> Entry {
     }
 }
 
-/// A mark: an empty file of root's, at the beginning of time.
+/// Returns an entry for a whiteout marker: an empty file owned by root with mtime 0.
 fn plain(path: Vec<u8>) -> Entry {
     Entry {
         path,

@@ -1,8 +1,8 @@
-//! Unpacks layers into a directory, with everything a file system keeps.
+//! Unpacks untrusted layers into a directory, preserving file metadata.
 //!
-//! In: a tar stream nobody trusts, and an open directory. Out: the tree, or an error and a directory that the caller throws
-//! away. Every name is resolved by the kernel inside the directory's handle; what stands in the way is unlinked, never
-//! followed or overwritten. Nothing outside the handle is ever touched.
+//! The kernel resolves every path relative to the destination's descriptor, so nothing outside it
+//! is modified. An existing file at an entry's path is unlinked, never followed or overwritten.
+//! After an error the caller must discard the directory.
 
 mod parents;
 
@@ -18,23 +18,23 @@ use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
-/// How deep a directory that is made opaque is cleared: PATH_MAX leaves room for 2048 components.
+/// Recursion limit for clearing an opaque directory. PATH_MAX allows at most 2048 components.
 const REMOVE_DEPTH_MAX: usize = 4096;
-/// How much file data is copied at once, in bytes.
+/// Size of the copy buffer.
 const COPY_BYTES: usize = 256 * 1024;
 
-/// What whiteouts become.
+/// The handling of whiteout entries during unpacking.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Whiteouts {
-    /// They remove what lower layers left in the directory.
+    /// Delete the files that lower layers unpacked into the directory.
     Apply,
-    /// The same, for a directory that then is the lowest layer of an overlay: nothing in it may look like its whiteouts.
+    /// Like `Apply`, for a directory that will be the lowest layer of an overlay mount.
     Merge,
-    /// They become overlayfs's own, with `trusted.` attributes: for a directory that is one lower layer, as root.
+    /// Convert to overlayfs whiteouts and `trusted.` xattrs, for a single layer. Requires root.
     Overlay,
-    /// The same with `user.` attributes, for a mount with `userxattr`.
+    /// Like `Overlay`, but with `user.` xattrs, for a mount with `userxattr`.
     OverlayUser,
-    /// They are files like any other: the archive is no layer.
+    /// Unpack whiteouts as ordinary files, for archives that are not layers.
     Keep,
 }
 
@@ -45,56 +45,43 @@ impl Whiteouts {
 }
 
 impl Whiteouts {
-    /// Whether the directory holds the whole tree: lower layers lie in it too, or there are none.
+    /// Returns `true` if the destination holds the complete tree rather than one overlay layer.
     fn apply(self) -> bool {
         matches!(self, Self::Apply | Self::Merge | Self::Keep)
     }
 }
 
-/// How a tree is written.
+/// Options for an [`Extractor`].
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// What whiteouts become.
     pub whiteouts: Whiteouts,
-    /// Whether owners are kept; without it everything belongs to the caller, and devices are left out.
+    /// Preserve file owners. If `false`, the caller owns all files and devices are skipped.
     pub owners: bool,
 }
 
-/// Why a layer could not be unpacked.
+/// An error from unpacking a layer.
 #[derive(Debug, thiserror::Error)]
 pub enum ExtractError {
     /// The stream is not a tar that is safe to unpack.
     #[error(transparent)]
     Tar(#[from] TarError),
-    /// The operating system refused.
+    /// A file system operation failed.
     #[error("failed to {step} \"{path}\"")]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         step: &'static str,
-        /// The entry.
         path: String,
-        /// The cause.
         source: io::Error,
     },
-    /// The entry means something only together with the layers below, which are not in this directory.
+    /// The entry depends on a lower layer that is not unpacked in this directory.
     #[error("entry \"{path}\": {reason}")]
-    Below {
-        /// The entry.
-        path: String,
-        /// Why.
-        reason: String,
-    },
-    /// The entry cannot be made where it says.
+    Below { path: String, reason: String },
+    /// The entry cannot be created as specified.
     #[error("entry \"{path}\": {reason}")]
-    Refused {
-        /// The entry.
-        path: String,
-        /// Why.
-        reason: String,
-    },
+    Refused { path: String, reason: String },
 }
 
-/// The identity of a name: the directory's inode, and the name in it.
+/// A directory entry, identified by its parent's inode and its name.
 type Place = (u64, Vec<u8>);
 
 /// Unpacks layers into one directory, base first.
@@ -102,30 +89,30 @@ type Place = (u64, Vec<u8>);
 pub struct Extractor {
     root: OwnedFd,
     options: Options,
-    /// The directory of the last entry: most entries share it with the one before.
+    /// Cached parent directory of the previous entry. Consecutive entries usually share it.
     parent: Option<(Vec<u8>, OwnedFd)>,
-    /// What this layer made: whiteouts spare it.
+    /// Entries created by the current layer. Its own whiteouts do not remove them.
     made: HashSet<Place>,
-    /// Components of names that were looked at one by one for this layer.
+    /// Number of path components resolved individually for the current layer.
     steps: u64,
-    /// Directories that this layer made opaque, by inode: nothing of lower layers is left in them.
+    /// Inodes of the directories that the current layer has already cleared of lower-layer files.
     opaque: HashSet<u64>,
-    /// Directories that this layer does not mention, made for what is in them: by inode, their paths.
+    /// Paths of implicitly created parent directories, keyed by inode.
     implied: HashMap<u64, Vec<u8>>,
-    /// What directories get when everything is in them.
+    /// Directory entries whose metadata is applied at the end of the layer.
     directories: Vec<Entry>,
-    /// Where in `directories` each path is.
+    /// Maps a path to its index in `directories`.
     directory_places: HashMap<Vec<u8>, usize>,
     buffer: Vec<u8>,
-    /// What the last layer that mentions the root says about it.
+    /// Metadata of `/` from the last layer that has an entry for it.
     root_entry: Option<RootEntry>,
-    /// How many directories were read for whiteouts: tests count them.
+    /// Number of directories scanned to apply whiteouts.
     #[cfg(test)]
     cleared: usize,
 }
 
 impl Extractor {
-    /// Unpacks into the directory `root`.
+    /// Creates an extractor that unpacks into the directory `root`.
     pub fn new(root: OwnedFd, options: Options) -> Self {
         Self {
             root,
@@ -156,18 +143,18 @@ impl Extractor {
         self.finish_directories()
     }
 
-    /// What the last layer that mentions the root directory says about it.
+    /// Returns the metadata of `/` from the last layer that has an entry for it.
     #[must_use]
     pub fn root_entry(&self) -> Option<RootEntry> {
         self.root_entry
     }
 
-    /// The directories that the last layer made without mentioning them.
+    /// Returns the parent directories that were created although the last layer does not list them.
     pub(crate) fn implied(&self) -> Vec<Vec<u8>> {
         self.implied.values().cloned().collect()
     }
 
-    /// The inodes of the directories that the archive does not mention, and that were made for what is in them.
+    /// Returns the inodes of parent directories that were created without an entry in the archive.
     pub fn implied_inodes(&self) -> std::collections::BTreeSet<u64> {
         self.implied.keys().copied().collect()
     }
@@ -192,14 +179,15 @@ impl Extractor {
             Name::Removes(target) => self.white_out(&parent, target, entry),
             Name::Plain | Name::Reserved => self.make(&parent, name, entry, reader),
         };
-        // Most entries lie beside the one before; what replaced a directory has forgotten the handle itself.
+        // Cache the parent directory, which the next entry probably shares.
         if result.is_ok() && self.parent.is_none() {
             self.parent = Some((directory.to_vec(), parent));
         }
         result
     }
 
-    /// Something that an entry relies on is not there: in a directory of one layer it may be further down.
+    /// Returns the error for a missing link target. When a layer is unpacked on its own, the error
+    /// is `Below`, because a lower layer may have the target.
     fn absent(&self, entry: &Entry, reason: &str) -> ExtractError {
         if self.options.whiteouts.apply() {
             return refused(entry, reason);
@@ -232,13 +220,13 @@ impl Extractor {
         match entry.kind {
             Kind::Directory => {
                 if !keeps {
-                    rustix::fs::mkdirat(parent, name, Mode::RWXU).map_err(io("make the directory"))?;
+                    rustix::fs::mkdirat(parent, name, Mode::RWXU).map_err(io("create the directory"))?;
                 }
                 self.remember_directory(entry);
             }
             Kind::File => self.make_file(parent, name, entry, reader)?,
             Kind::Symlink => {
-                rustix::fs::symlinkat(entry.link.as_slice(), parent, name).map_err(io("make the link"))?;
+                rustix::fs::symlinkat(entry.link.as_slice(), parent, name).map_err(io("create the link"))?;
                 self.set_by_name(parent, name, entry)?;
             }
             Kind::Char | Kind::Block | Kind::Fifo => {
@@ -249,9 +237,9 @@ impl Extractor {
                 };
                 let device = rustix::fs::makedev(device.0, device.1);
                 match rustix::fs::mknodat(parent, name, kind, Mode::RUSR | Mode::WUSR, device) {
-                    // Root of a user namespace makes no devices, as a user without one.
+                    // Root in a user namespace cannot create devices, so skip them.
                     Err(Errno::PERM) if entry.kind != Kind::Fifo && !sys::is_host_root() => return Ok(()),
-                    made => made.map_err(io("make the node"))?,
+                    made => made.map_err(io("create the node"))?,
                 }
                 self.set_by_name(parent, name, entry)?;
             }
@@ -261,7 +249,8 @@ impl Extractor {
         Ok(())
     }
 
-    /// Removes what stands at `name`, except a directory where a directory comes. Says whether that stays.
+    /// Removes the existing file at `name` unless both it and `entry` are directories. Returns
+    /// `true` if a directory exists at `name` afterwards.
     fn clear_way(
         &mut self,
         parent: &OwnedFd,
@@ -270,13 +259,14 @@ impl Extractor {
         parent_inode: u64,
     ) -> Result<bool, ExtractError> {
         let io = |step: &'static str| move |errno: Errno| failed(step, &entry.path)(errno.into());
-        let Some(stat) = sys::stat_at(parent, name).map_err(io("look at"))? else { return Ok(false) };
+        let Some(stat) = sys::stat_at(parent, name).map_err(io("stat"))? else { return Ok(false) };
         let there = FileType::from_raw_mode(stat.st_mode);
         if self.options.whiteouts.is_overlay() && there == FileType::CharacterDevice && stat.st_rdev == 0 {
-            // The layer removes the name below and makes it anew. A directory must then hide the one below.
+            // The layer deletes this path and recreates it. A new directory must be opaque to hide
+            // the lower one.
             rustix::fs::unlinkat(parent, name, AtFlags::empty()).map_err(io("remove"))?;
             if entry.kind == Kind::Directory {
-                rustix::fs::mkdirat(parent, name, Mode::RWXU).map_err(io("make the directory"))?;
+                rustix::fs::mkdirat(parent, name, Mode::RWXU).map_err(io("create the directory"))?;
                 let fd = open_directory(parent, name).map_err(io("open"))?;
                 self.set_opaque(fd.as_fd(), entry)?;
                 return Ok(true);
@@ -305,7 +295,7 @@ impl Extractor {
     ) -> Result<(), ExtractError> {
         let io = |step: &'static str| move |errno: Errno| failed(step, &entry.path)(errno.into());
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::WRONLY | OFlags::CLOEXEC;
-        let fd = rustix::fs::openat(parent, name, flags, Mode::RUSR | Mode::WUSR).map_err(io("make the file"))?;
+        let fd = rustix::fs::openat(parent, name, flags, Mode::RUSR | Mode::WUSR).map_err(io("create the file"))?;
         let file = std::fs::File::from(fd);
         match &entry.sparse {
             None => {
@@ -351,7 +341,7 @@ impl Extractor {
                 Err(errno) => return Err(io("open the directory of the link's target of")(errno)),
             }
         };
-        let Some(source) = sys::stat_at(&from, target).map_err(io("look at the target of"))? else {
+        let Some(source) = sys::stat_at(&from, target).map_err(io("stat the target of"))? else {
             return Err(self.no_target(entry));
         };
         let is_removed = FileType::from_raw_mode(source.st_mode) == FileType::CharacterDevice && source.st_rdev == 0;
@@ -361,14 +351,14 @@ impl Extractor {
         if FileType::from_raw_mode(source.st_mode) == FileType::Directory {
             return Err(refused(entry, "a hard link to a directory"));
         }
-        if let Some(there) = sys::stat_at(parent, name).map_err(io("look at"))? {
+        if let Some(there) = sys::stat_at(parent, name).map_err(io("stat"))? {
             if there.st_ino == source.st_ino && there.st_dev == source.st_dev {
                 return Ok(());
             }
             let inode = inode(parent, entry)?;
             self.clear_way(parent, name, entry, inode)?;
         }
-        rustix::fs::linkat(&from, target, parent, name, AtFlags::empty()).map_err(io("make the hard link"))
+        rustix::fs::linkat(&from, target, parent, name, AtFlags::empty()).map_err(io("create the hard link"))
     }
 
     fn no_target(&self, entry: &Entry) -> ExtractError {
@@ -376,16 +366,16 @@ impl Extractor {
         self.absent(entry, &format!("it is a hard link to \"{shown}\", which is not there"))
     }
 
-    /// Removes `target` of lower layers, or writes the whiteout of overlayfs.
+    /// Applies a whiteout: removes `target`, or creates an overlayfs whiteout for it.
     fn white_out(&mut self, parent: &OwnedFd, target: &[u8], entry: &Entry) -> Result<(), ExtractError> {
         let io = |step: &'static str| move |errno: Errno| failed(step, &entry.path)(errno.into());
         let inode = inode(parent, entry)?;
-        let there = sys::stat_at(parent, target).map_err(io("look at"))?;
+        let there = sys::stat_at(parent, target).map_err(io("stat"))?;
         let place = (inode, target.to_vec());
         if self.options.whiteouts.apply() {
             match there {
                 None => {}
-                // The layer's own entry stays; of a directory only what lower layers left in it goes.
+                // Keep this layer's own directory and remove only its lower-layer contents.
                 Some(stat)
                     if self.made.contains(&place) && FileType::from_raw_mode(stat.st_mode) == FileType::Directory =>
                 {
@@ -407,11 +397,11 @@ impl Extractor {
             }
             Some(_) => Ok(()),
             None => rustix::fs::mknodat(parent, target, FileType::CharacterDevice, Mode::empty(), 0)
-                .map_err(io("make the whiteout")),
+                .map_err(io("create the whiteout")),
         }
     }
 
-    /// Hides everything of lower layers in the directory of the entry.
+    /// Hides or removes all lower-layer files in the entry's directory.
     fn make_opaque(&mut self, parent: &OwnedFd, directory: &[u8], entry: &Entry) -> Result<(), ExtractError> {
         if self.options.whiteouts.apply() {
             let _ = directory;
@@ -426,11 +416,11 @@ impl Extractor {
             Whiteouts::Overlay | Whiteouts::Apply | Whiteouts::Merge | Whiteouts::Keep => "trusted.overlay.opaque",
         };
         rustix::fs::fsetxattr(directory, name, b"y", XattrFlags::empty())
-            .map_err(|errno| failed("make opaque the directory of", &entry.path)(errno.into()))
+            .map_err(|errno| failed("set the opaque flag on the directory of", &entry.path)(errno.into()))
     }
 
-    /// Removes what lower layers left in a directory. A directory is cleared once a layer: after that nothing of lower
-    /// layers can appear in it, so that many opaque markers cost no more than one.
+    /// Removes all lower-layer files from a directory. Each directory is scanned at most once per
+    /// layer, so repeated opaque markers are cheap.
     fn clear_lower(&mut self, directory: &OwnedFd, depth: usize) -> io::Result<()> {
         let inode = rustix::fs::fstat(directory)?.st_ino;
         if depth > REMOVE_DEPTH_MAX || !self.opaque.insert(inode) {
@@ -452,8 +442,8 @@ impl Extractor {
         Ok(())
     }
 
-    /// Owner, xattrs, mode and times of an open file, in the order that keeps them: chown clears set-uid bits and
-    /// capabilities, writing xattrs changes no time.
+    /// Sets the owner, mode, xattrs and times of an open file. The owner comes first because chown
+    /// clears set-uid bits and capabilities.
     fn set_open(&self, fd: BorrowedFd<'_>, entry: &Entry) -> Result<(), ExtractError> {
         let io = |step: &'static str| move |errno: Errno| failed(step, &entry.path)(errno.into());
         if self.options.owners {
@@ -467,7 +457,7 @@ impl Extractor {
         rustix::fs::futimens(fd, &times(entry)).map_err(io("set the times of"))
     }
 
-    /// The same for what cannot be opened: links, devices, pipes.
+    /// Sets the owner, mode, xattrs and times of a symlink, device or FIFO, which cannot be opened.
     fn set_by_name(&self, parent: &OwnedFd, name: &[u8], entry: &Entry) -> Result<(), ExtractError> {
         let io = |step: &'static str| move |errno: Errno| failed(step, &entry.path)(errno.into());
         if self.options.owners {
@@ -476,7 +466,7 @@ impl Extractor {
         }
         let xattrs: Vec<_> = self.xattrs(entry).collect();
         if entry.kind != Kind::Symlink || !xattrs.is_empty() {
-            // The handle names the very node that was made, whatever its kind.
+            // An `O_PATH` descriptor refers to the node itself, even for a symlink or device.
             let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             let fd = rustix::fs::openat(parent, name, flags, Mode::empty()).map_err(io("open"))?;
             let handle = format!("/proc/self/fd/{}", fd.as_raw_fd());
@@ -491,7 +481,7 @@ impl Extractor {
         rustix::fs::utimensat(parent, name, &times(entry), AtFlags::SYMLINK_NOFOLLOW).map_err(io("set the times of"))
     }
 
-    /// The xattrs that are set: not those of overlayfs itself, which would change what other layers show.
+    /// Returns the xattrs to set. Overlayfs xattrs are dropped because they affect other layers.
     fn xattrs<'a>(&self, entry: &'a Entry) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
         let owners = self.options.owners;
         entry
@@ -504,21 +494,21 @@ impl Extractor {
     fn check_xattr(&self, set: Result<(), Errno>, name: &[u8], entry: &Entry) -> Result<(), ExtractError> {
         match set {
             Ok(()) => Ok(()),
-            // Links and devices cannot carry user attributes, and the kernel has no such name space for them.
+            // The kernel allows `user.` xattrs only on regular files and directories.
             Err(Errno::PERM) if name.starts_with(b"user.") && !matches!(entry.kind, Kind::File | Kind::Directory) => {
                 Ok(())
             }
-            // What a program may do with its file must not get lost without a word.
+            // Never drop file capabilities silently.
             Err(errno) if name == b"security.capability" => Err(refused_xattr(entry, name, errno)),
-            // Of the host's root alone.
+            // Only the host's root user may set these.
             Err(Errno::PERM)
                 if (name.starts_with(b"trusted.") || name.starts_with(b"security.")) && !sys::is_host_root() =>
             {
                 Ok(())
             }
-            // A label of a security module that this kernel does not run cannot mean anything here.
+            // Ignore labels of security modules that this kernel does not run.
             Err(Errno::INVAL) if name.starts_with(b"security.") => Ok(()),
-            // Nor can those of other systems: macOS gives files `com.apple.provenance`.
+            // Ignore xattrs from other systems, such as `com.apple.provenance` from macOS.
             Err(Errno::OPNOTSUPP) => Ok(()),
             Err(errno) => Err(refused_xattr(entry, name, errno)),
         }
@@ -534,7 +524,7 @@ impl Extractor {
         }
     }
 
-    /// Gives directories their owners, modes, xattrs and times, when nothing is made in them any more.
+    /// Sets the owners, modes, xattrs and times of directories after their contents are unpacked.
     fn finish_directories(&mut self) -> Result<(), ExtractError> {
         self.parent = None;
         self.directory_places.clear();
@@ -548,12 +538,12 @@ impl Extractor {
             match opened {
                 Ok(fd) => {
                     if !self.implied.is_empty() {
-                        let stat = rustix::fs::fstat(&fd).map_err(|e| failed("look at", &entry.path)(e.into()))?;
+                        let stat = rustix::fs::fstat(&fd).map_err(|e| failed("stat", &entry.path)(e.into()))?;
                         self.implied.remove(&stat.st_ino);
                     }
                     self.set_open(fd.as_fd(), &entry)?;
                 }
-                // A later entry of the layer replaced it by something else.
+                // A later entry of the layer replaced the directory with another file type.
                 Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
                 Err(errno) => return Err(failed("open the directory", &entry.path)(errno.into())),
             }
@@ -562,7 +552,7 @@ impl Extractor {
     }
 }
 
-/// The names in a directory and their kinds, without `.` and `..`.
+/// Lists the names and file types in a directory, without `.` and `..`.
 pub(crate) fn list(directory: &OwnedFd) -> io::Result<Vec<(Vec<u8>, FileType)>> {
     let mut names = Vec::new();
     for entry in rustix::fs::Dir::read_from(directory)? {
@@ -585,7 +575,7 @@ pub(crate) fn open_directory(parent: &OwnedFd, name: &[u8]) -> Result<OwnedFd, E
     rustix::fs::openat(parent, name, flags, Mode::empty())
 }
 
-/// Whether `name` is overlayfs's whiteout.
+/// Returns `true` if `name` is an overlayfs whiteout.
 fn is_whiteout(directory: &OwnedFd, name: &[u8]) -> bool {
     sys::stat_at(directory, name).is_ok_and(|stat| {
         stat.is_some_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::CharacterDevice && stat.st_rdev == 0)
@@ -593,12 +583,10 @@ fn is_whiteout(directory: &OwnedFd, name: &[u8]) -> bool {
 }
 
 fn inode(directory: &OwnedFd, entry: &Entry) -> Result<u64, ExtractError> {
-    Ok(rustix::fs::fstat(directory)
-        .map_err(|errno| failed("look at the directory of", &entry.path)(errno.into()))?
-        .st_ino)
+    Ok(rustix::fs::fstat(directory).map_err(|errno| failed("stat the directory of", &entry.path)(errno.into()))?.st_ino)
 }
 
-/// Directory and name of a path; both may be empty.
+/// Splits a path into directory and file name. Either may be empty.
 pub(crate) fn split(path: &[u8]) -> (&[u8], &[u8]) {
     match path.iter().rposition(|b| *b == b'/') {
         Some(slash) => (&path[..slash], &path[slash + 1..]),

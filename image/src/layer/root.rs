@@ -1,4 +1,4 @@
-//! The root directory of a tree, as its layer describes it.
+//! Metadata of a layer's root directory.
 
 use super::tar::Entry;
 
@@ -7,19 +7,17 @@ use super::tar::Entry;
 pub struct RootEntry {
     /// Permission bits.
     pub mode: u32,
-    /// Owner.
     pub uid: u32,
-    /// Group.
     pub gid: u32,
     /// Modification time, seconds since 1970.
     pub mtime: i64,
-    /// Its nanoseconds.
+    /// Nanosecond part of the modification time.
     #[serde(default)]
     pub mtime_nanos: u32,
 }
 
 impl RootEntry {
-    /// Reads the entry of the root directory.
+    /// Extracts the metadata from the tar entry of the root directory.
     pub(crate) fn of(entry: &Entry) -> Self {
         Self { mode: entry.mode, uid: entry.uid, gid: entry.gid, mtime: entry.mtime.0, mtime_nanos: entry.mtime.1 }
     }

@@ -1,17 +1,17 @@
-//! Reads tar streams: ustar, PAX, GNU long names, all sparse forms, base-256 numbers.
+//! A tar reader for untrusted input. Supports ustar, PAX, GNU long names, all sparse formats and
+//! base-256 numbers.
 //!
-//! In: a stream nobody trusts. Out: entries with normalised names, everything that a file system keeps, and where their
-//! data lie in the stream. What two readers could read in two ways is refused, sizes are bounded before anything is
-//! allocated, and names with `..` never come out. Writes nothing.
+//! Paths are normalized and `..` is rejected. Sizes are checked before allocating. Input that tar
+//! implementations interpret differently is rejected.
 
 mod pax;
 
 use pax::{Pax, decimal, parse_pax, refuse_meaningful_globals};
 use std::io::{self, Read};
 
-/// A tar block.
+/// Size of a tar block in bytes.
 pub const BLOCK: u64 = 512;
-/// The largest PAX header, in bytes: room for one xattr of the kernel's largest size (64 KiB) sixteen times over.
+/// Maximum size of a PAX header: 16 times the kernel's 64 KiB limit for an xattr.
 const PAX_BYTES_MAX: u64 = 1024 * 1024;
 /// The longest path, in bytes (PATH_MAX without its NUL).
 const PATH_BYTES_MAX: usize = 4095;
@@ -21,42 +21,40 @@ const NAME_BYTES_MAX: usize = 255;
 const XATTR_NAME_BYTES_MAX: usize = 255;
 /// The longest value of an xattr, in bytes (XATTR_SIZE_MAX).
 const XATTR_VALUE_BYTES_MAX: usize = 65_536;
-/// The most extents of a sparse file: 1 M extents take 16 MiB of memory.
+/// Maximum number of extents in a sparse file. This many take 16 MiB of memory.
 const EXTENTS_MAX: u64 = 1 << 20;
-/// The largest file, in bytes (what a file system can address).
+/// Maximum file size, limited by `off_t`.
 const FILE_BYTES_MAX: u64 = i64::MAX as u64;
-/// The largest device numbers of the kernel: 12 bits and 20 bits.
+/// The kernel's largest major device number (12 bits).
 const DEVICE_MAJOR_MAX: u32 = 0xfff;
-/// See [`DEVICE_MAJOR_MAX`].
+/// The kernel's largest minor device number (20 bits).
 const DEVICE_MINOR_MAX: u32 = 0xf_ffff;
 
-/// The most bytes of names, links, attributes and extents of one layer: whoever reads it keeps them until its end. A
-/// million files with names of 100 bytes take a fifth of it.
-const FACTS_BYTES_MAX: u64 = 512 << 20;
+/// Maximum total size of a layer's paths, link targets, xattrs and extents, which callers keep in
+/// memory. A million 100-byte paths use a fifth of it.
+const METADATA_BYTES_MAX: u64 = 512 << 20;
 
-/// Why a stream is not a tar that is safe to unpack.
+/// An error from reading an invalid or unsafe tar stream.
 #[derive(Debug, thiserror::Error)]
 pub enum TarError {
     /// The stream could not be read.
     #[error("failed to read the layer at byte {at}")]
     Read {
-        /// Bytes read before.
+        /// Byte offset in the stream.
         at: u64,
-        /// The cause.
         source: io::Error,
     },
     /// The stream ends within an entry.
     #[error("the layer ends at byte {at}, within an entry")]
     Truncated {
-        /// Bytes read before.
+        /// Byte offset in the stream.
         at: u64,
     },
-    /// A header is wrong.
+    /// A header is invalid.
     #[error("tar header at byte {at}: {reason}")]
     Header {
-        /// Where the header begins.
+        /// Byte offset of the header.
         at: u64,
-        /// What is wrong.
         reason: String,
     },
     /// An entry is well-formed but must not be unpacked.
@@ -64,25 +62,20 @@ pub enum TarError {
     Refused {
         /// The entry's name as written.
         path: String,
-        /// Why.
         reason: String,
     },
 }
 
-/// What an entry makes.
+/// The file type of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A regular file.
     File,
-    /// Another name of a file.
     HardLink,
-    /// A symbolic link.
     Symlink,
     /// A character device.
     Char,
     /// A block device.
     Block,
-    /// A directory.
     Directory,
     /// A named pipe.
     Fifo,
@@ -91,28 +84,26 @@ pub enum Kind {
 /// A run of data in a sparse file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Extent {
-    /// Where it begins in the file, in bytes.
+    /// Byte offset in the file.
     pub offset: u64,
-    /// How long it is, in bytes.
+    /// Length in bytes.
     pub length: u64,
 }
 
-/// One entry.
+/// The metadata of one tar entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// The path below the root: no leading or trailing slash, no `.`, no `..`; empty for the root itself.
+    /// The path below the root: no leading or trailing slash, no `.`, no `..`; empty for the root
+    /// itself.
     pub path: Vec<u8>,
-    /// What it makes.
     pub kind: Kind,
-    /// The target: of a hard link a path like `path`, of a symbolic link its text as it is.
+    /// The link target: normalized like `path` for a hard link, verbatim for a symlink.
     pub link: Vec<u8>,
     /// Permission bits, with set-uid, set-gid and sticky.
     pub mode: u32,
-    /// Owner.
     pub uid: u32,
-    /// Group.
     pub gid: u32,
-    /// The size of the file as it appears, in bytes.
+    /// File size in bytes, including sparse holes.
     pub size: u64,
     /// Modification time: seconds since 1970, and nanoseconds.
     pub mtime: (i64, u32),
@@ -120,55 +111,55 @@ pub struct Entry {
     pub device: (u32, u32),
     /// Extended attributes in the order of the archive.
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Where the data begin in the stream, in bytes.
+    /// Byte offset of the entry's data in the stream.
     pub data_offset: u64,
-    /// How many bytes of data are in the stream: `size`, or the sum of the extents.
+    /// Number of data bytes in the stream: `size`, or the sum of the extents of a sparse file.
     pub stored: u64,
-    /// Where the data belong in a sparse file; in order and disjoint.
+    /// The sorted, non-overlapping data extents, if the file is sparse.
     pub sparse: Option<Vec<Extent>>,
 }
 
 impl Entry {
-    /// Bytes of what is kept of it besides its data.
-    fn facts_bytes(&self) -> u64 {
+    /// Returns the size of the entry's variable-length metadata in bytes.
+    fn metadata_bytes(&self) -> u64 {
         let xattrs: usize = self.xattrs.iter().map(|(name, value)| name.len() + value.len()).sum();
         let extents = self.sparse.as_ref().map_or(0, |extents| extents.len() * size_of::<Extent>());
         (self.path.len() + self.link.len() + xattrs + extents) as u64
     }
 }
 
-/// Reads a stream entry by entry.
+/// A streaming tar reader.
 #[derive(Debug)]
 pub struct Reader<R> {
     inner: R,
     /// Bytes taken from the stream.
     position: u64,
-    /// Data of the current entry that has not been read.
+    /// Number of unread data bytes in the current entry.
     remaining: u64,
-    /// Zeros between the data and the next header.
+    /// Number of padding bytes before the next header.
     padding: u64,
     ended: bool,
-    /// What may still come of [`FACTS_BYTES_MAX`].
-    facts_left: u64,
+    /// The unused part of the [`METADATA_BYTES_MAX`] budget.
+    metadata_left: u64,
 }
 
 impl<R: Read> Reader<R> {
-    /// Starts reading at the stream's current place.
+    /// Creates a reader that starts at the current position of `inner`.
     pub fn new(inner: R) -> Self {
-        Self { inner, position: 0, remaining: 0, padding: 0, ended: false, facts_left: FACTS_BYTES_MAX }
+        Self { inner, position: 0, remaining: 0, padding: 0, ended: false, metadata_left: METADATA_BYTES_MAX }
     }
 
-    /// Bytes taken from the stream so far.
+    /// Returns the number of bytes read so far.
     pub fn position(&self) -> u64 {
         self.position
     }
 
-    /// The stream, to read on behind the end of the archive.
+    /// Returns the underlying reader.
     pub fn into_inner(self) -> R {
         self.inner
     }
 
-    /// The next entry; `None` at the end of the archive. Data of the entry before that were not read are passed over.
+    /// Returns the next entry, or `None` at the end. Skips unread data of the previous entry.
     pub fn next_entry(&mut self) -> Result<Option<Entry>, TarError> {
         self.skip(self.remaining)?;
         self.remaining = 0;
@@ -183,7 +174,7 @@ impl<R: Read> Reader<R> {
             let at = self.position;
             let Some(block) = self.header_block()? else {
                 if pax.is_some() || long_name.is_some() || long_link.is_some() {
-                    return Err(header(at, "the archive ends after an extended header that belongs to nothing"));
+                    return Err(header(at, "the archive ends after an extended header without an entry"));
                 }
                 return Ok(None);
             };
@@ -206,10 +197,10 @@ impl<R: Read> Reader<R> {
                 b'L' | b'K' => return Err(header(at, "a second long name for one entry: readers disagree about it")),
                 _ => {
                     let entry = self.entry(&raw, pax.unwrap_or_default(), long_name, long_link)?;
-                    self.facts_left = self.facts_left.checked_sub(entry.facts_bytes()).ok_or_else(|| {
+                    self.metadata_left = self.metadata_left.checked_sub(entry.metadata_bytes()).ok_or_else(|| {
                         header(
                             at,
-                            &format!("the names and attributes of the layer have more than {FACTS_BYTES_MAX} bytes"),
+                            &format!("the names and attributes of the layer have more than {METADATA_BYTES_MAX} bytes"),
                         )
                     })?;
                     return Ok(Some(entry));
@@ -218,7 +209,7 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// Reads data of the current entry as they are stored; 0 at their end.
+    /// Reads the current entry's data without expanding sparse holes. Returns 0 at its end.
     pub fn read_data(&mut self, buffer: &mut [u8]) -> Result<usize, TarError> {
         let want = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(buffer.len());
         if want == 0 {
@@ -238,7 +229,7 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// Reads to the end of the stream, which may hold anything behind the archive.
+    /// Reads and discards the rest of the stream, including any bytes after the archive.
     pub fn drain(&mut self) -> Result<(), TarError> {
         let mut buffer = vec![0; 64 * 1024];
         loop {
@@ -287,13 +278,14 @@ impl<R: Read> Reader<R> {
             b'6' => Kind::Fifo,
             other => {
                 return Err(refused(format!(
-                    "entry type {:?} is not one of a layer (files, links, directories, devices, pipes)",
+                    "entry type {:?} is not allowed in a layer (only files, links, directories, devices, pipes)",
                     char::from(other)
                 )));
             }
         };
-        // A hard link's size is its target's and no data follow; with a PAX size readers disagree. Other entries without
-        // data that claim some are the seam between readers that archive smuggling uses.
+        // A hard link may state its target's size in the ustar header, but no data follows. Tar
+        // readers disagree about any other size on an entry without data. That can be used to
+        // smuggle entries, so reject it.
         let stored = match kind {
             Kind::File => stored_size,
             Kind::HardLink if pax.size.unwrap_or(0) == 0 => 0,
@@ -308,7 +300,7 @@ impl<R: Read> Reader<R> {
                 (real, Some(map))
             }
             (Kind::File, _) if pax.sparse.seen => {
-                let real = pax.sparse.real_size.ok_or_else(|| refused("sparse without its real size".into()))?;
+                let real = pax.sparse.real_size.ok_or_else(|| refused("a sparse file without its real size".into()))?;
                 let map = match (pax.sparse.major, pax.sparse.minor) {
                     (None | Some(0), _) => std::mem::take(&mut pax.sparse.map),
                     (Some(1), None | Some(0)) => self.map_in_data(at)?,
@@ -334,7 +326,7 @@ impl<R: Read> Reader<R> {
         };
         let device = match kind {
             Kind::Char | Kind::Block => {
-                // The kernel cuts off what is larger: 4096:0 would become 0:0, which hides files.
+                // The kernel truncates larger numbers: 4096:0 would become the whiteout 0:0.
                 let part = |offset, max| match u32::try_from(raw.number(offset, 8)?) {
                     Ok(number) if number <= max => Ok(number),
                     _ => Err(refused("device number out of range".into())),
@@ -378,7 +370,8 @@ impl<R: Read> Reader<R> {
         })
     }
 
-    /// The map of an old GNU sparse file: four extents in the header, more in blocks behind it.
+    /// Reads the size and extents of an old GNU sparse file. The header holds four extents and the
+    /// following blocks hold the rest.
     fn old_gnu_map(&mut self, raw: &Header<'_>) -> Result<(u64, Vec<Extent>), TarError> {
         let real = raw.number(483, 12)?;
         let mut map = Vec::new();
@@ -400,7 +393,7 @@ impl<R: Read> Reader<R> {
         Ok((real, map))
     }
 
-    /// The map of a PAX 1.0 sparse file: decimal lines at the start of the data, filled up to a block.
+    /// Reads a PAX 1.0 sparse map: decimal lines at the start of the data, padded to a full block.
     fn map_in_data(&mut self, at: u64) -> Result<Vec<Extent>, TarError> {
         let mut text = Vec::new();
         let mut cursor = 0;
@@ -409,7 +402,7 @@ impl<R: Read> Reader<R> {
         loop {
             while let Some(length) = text[cursor..].iter().position(|b| *b == b'\n') {
                 let number = decimal(&text[cursor..cursor + length])
-                    .ok_or_else(|| header(at, "the sparse map holds something that is no number"))?;
+                    .ok_or_else(|| header(at, "the sparse map contains an invalid number"))?;
                 cursor += length + 1;
                 match want {
                     None if number > EXTENTS_MAX => return Err(header(at, "the sparse map has too many extents")),
@@ -436,7 +429,7 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// The next header; `None` at the end: two blocks of zeros, or the end of the stream at a block's border.
+    /// Reads the next header block. Returns `None` at two zero blocks or at the end of the stream.
     fn header_block(&mut self) -> Result<Option<[u8; 512]>, TarError> {
         let at = self.position;
         let mut block = [0; 512];
@@ -449,7 +442,7 @@ impl<R: Read> Reader<R> {
         }
         let mut second = [0; 512];
         if self.fill_or_end(&mut second)? && second.iter().any(|b| *b != 0) {
-            return Err(header(at, "one block of zeros and then more: readers disagree whether the archive ends here"));
+            return Err(header(at, "data follows a single zero block: readers disagree whether the archive ends here"));
         }
         self.ended = true;
         Ok(None)
@@ -520,7 +513,7 @@ impl<R: Read> Reader<R> {
     }
 }
 
-/// A header block and its place.
+/// A header block and its byte offset in the stream.
 struct Header<'a> {
     block: &'a [u8; 512],
     at: u64,
@@ -540,7 +533,7 @@ impl Header<'_> {
         if stated == unsigned || i64::try_from(stated).is_ok_and(|stated| stated == signed) {
             Ok(())
         } else {
-            Err(header(self.at, "the check sum is wrong: this is no tar, or it is damaged"))
+            Err(header(self.at, "wrong checksum: the input is not a tar or is damaged"))
         }
     }
 
@@ -549,7 +542,7 @@ impl Header<'_> {
         &field[..field.iter().position(|b| *b == 0).unwrap_or(length)]
     }
 
-    /// The name field, with the prefix where the format has one.
+    /// Returns the name field, joined with the ustar prefix if there is one.
     fn name(&self) -> Vec<u8> {
         let name = self.text(0, 100);
         let is_ustar = &self.block[257..263] == b"ustar\0";
@@ -562,7 +555,7 @@ impl Header<'_> {
         if prefix.is_empty() { name.to_vec() } else { [prefix, b"/", name].concat() }
     }
 
-    /// An octal or base-256 number that is not negative.
+    /// Parses a non-negative octal or base-256 field.
     fn number(&self, offset: usize, length: usize) -> Result<u64, TarError> {
         u64::try_from(self.signed(offset, length)?).map_err(|_| header(self.at, "a number is negative"))
     }
@@ -575,7 +568,7 @@ impl Header<'_> {
         let text = field.trim_ascii_start();
         let end = text.iter().position(|b| matches!(b, 0 | b' ')).unwrap_or(text.len());
         let (digits, rest) = text.split_at(end);
-        let wrong = || header(self.at, "a number field holds something that is no octal number");
+        let wrong = || header(self.at, "a numeric field is not a valid octal number");
         if !rest.iter().all(|b| matches!(b, 0 | b' ')) {
             return Err(wrong());
         }
@@ -590,7 +583,7 @@ impl Header<'_> {
     }
 }
 
-/// A two's complement big-endian number whose highest bit is the marker.
+/// Parses a big-endian two's complement number whose top bit marks the base-256 encoding.
 fn base256(field: &[u8]) -> Option<i64> {
     let negative = field[0] & 0x40 != 0;
     let mut number: i128 = if negative { -1 } else { 0 };
@@ -622,7 +615,7 @@ fn check_map(map: &[Extent], size: u64, stored: u64) -> Result<(), String> {
     for extent in map {
         let next = extent.offset.checked_add(extent.length).filter(|next| *next <= size);
         let Some(next) = next.filter(|_| extent.offset >= end) else {
-            return Err("its sparse map overlaps itself or leaves the file".into());
+            return Err("its sparse map overlaps itself or exceeds the file size".into());
         };
         end = next;
         sum = sum.saturating_add(extent.length);
@@ -630,7 +623,7 @@ fn check_map(map: &[Extent], size: u64, stored: u64) -> Result<(), String> {
     if sum == stored { Ok(()) } else { Err(format!("its sparse map has {sum} bytes but {stored} are stored")) }
 }
 
-/// The name from the PAX header, the GNU header or the entry's own. Two that differ are refused.
+/// Returns the PAX or GNU name, falling back to the header's own. Fails if PAX and GNU differ.
 fn pick(pax: Option<Vec<u8>>, gnu: Option<Vec<u8>>, own: Vec<u8>, at: u64, what: &str) -> Result<Vec<u8>, TarError> {
     match (pax, gnu) {
         (Some(pax), Some(gnu)) if pax != gnu => {
@@ -641,7 +634,7 @@ fn pick(pax: Option<Vec<u8>>, gnu: Option<Vec<u8>>, own: Vec<u8>, at: u64, what:
     }
 }
 
-/// A path below the root without empty components and `.`; `..` is refused.
+/// Returns a relative path without empty or `.` components. Rejects `..`.
 fn normalise(written: &[u8]) -> Result<Vec<u8>, String> {
     if written.contains(&0) {
         return Err("the name holds a NUL".into());

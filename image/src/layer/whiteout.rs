@@ -1,26 +1,25 @@
-//! Whiteouts: names that say that something of a lower layer is gone. image-spec layer.md "Whiteouts".
+//! Recognizes whiteouts, the file names that delete files of lower layers.
 //!
-//! In: the last component of an entry's path. Out: what it means.
+//! See "Whiteouts" in the image-spec's `layer.md`.
 
-/// The prefix of whiteouts.
 const PREFIX: &[u8] = b".wh.";
-/// The name that hides everything of lower layers in its directory.
+/// The marker that hides all lower-layer files in its directory.
 const OPAQUE: &[u8] = b".wh..wh..opq";
 
-/// What the name of an entry means.
+/// The meaning of an entry's file name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Name<'a> {
-    /// Itself.
+    /// An ordinary file.
     Plain,
-    /// The name behind the prefix is gone.
+    /// A whiteout that deletes the given name.
     Removes(&'a [u8]),
-    /// Everything of lower layers in the directory is gone.
+    /// An opaque marker, which hides all lower-layer files in its directory.
     Opaque,
-    /// Bookkeeping of aufs, which no layer's content is: passed over.
+    /// Aufs metadata or an invalid whiteout. The entry is skipped.
     Reserved,
 }
 
-/// What `name`, the last component of a path, means.
+/// Classifies `name`, the last component of a path.
 #[must_use]
 pub fn name(name: &[u8]) -> Name<'_> {
     match name.strip_prefix(PREFIX) {
@@ -32,8 +31,10 @@ pub fn name(name: &[u8]) -> Name<'_> {
     }
 }
 
-/// Whether an xattr of a layer is set on the file: those of overlayfs are not, because they would redirect, hide or
-/// re-own files of other layers, and neither is a label of SELinux, which is for the host to give.
+/// Returns `true` if this xattr from a layer may be set on the unpacked file.
+///
+/// Overlayfs xattrs are dropped because they could redirect or hide files of other layers. SELinux
+/// labels are dropped because the host assigns them.
 #[must_use]
 pub fn is_kept_xattr(name: &[u8]) -> bool {
     !name.starts_with(b"trusted.overlay.") && !name.starts_with(b"user.overlay.") && name != b"security.selinux"
@@ -44,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_mean_what_the_specification_says() {
+    fn whiteout_names_follow_the_specification() {
         assert_eq!(name(b"file"), Name::Plain);
         assert_eq!(name(b".wh.file"), Name::Removes(b"file"));
         assert_eq!(name(b".wh..wh..opq"), Name::Opaque);

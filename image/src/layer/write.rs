@@ -1,19 +1,19 @@
-//! Writes tar streams: ustar, with a PAX header where an entry does not fit into one.
+//! A deterministic tar writer.
 //!
-//! In: entries and their data. Out: bytes that depend on nothing else: no clock, no user names, no random order. What the
-//! ustar header cannot say exactly (long or non-ASCII names, large numbers, fractions of a second, xattrs) goes into PAX.
+//! Writes ustar headers and adds a PAX header for long or non-ASCII names, large numbers,
+//! fractional seconds and xattrs. The output depends only on the entries and their data.
 
 use crate::layer::tar::{BLOCK, Entry, Kind};
 use std::io::{self, Read, Write};
 
-/// [`BLOCK`] as a length.
+/// [`BLOCK`] as a `usize`.
 const BLOCK_BYTES: usize = 512;
 /// The largest number in an octal field of twelve bytes.
 const OCTAL_11_MAX: u64 = 0o77_777_777_777;
 /// The largest number in an octal field of eight bytes.
 const OCTAL_7_MAX: u64 = 0o7_777_777;
 
-/// Writes entries one after the other.
+/// A streaming tar writer.
 #[derive(Debug)]
 pub struct Writer<W> {
     inner: W,
@@ -30,7 +30,7 @@ impl<W: Write> Writer<W> {
         self.header(entry, 0)
     }
 
-    /// Writes a regular file whose `entry.size` bytes come from `data`. Fewer bytes are an error; more are not read.
+    /// Writes a regular file with `entry.size` bytes from `data`. Fails if `data` is shorter.
     pub fn file(&mut self, entry: &Entry, data: &mut dyn Read) -> io::Result<()> {
         self.header(entry, entry.size)?;
         let copied = io::copy(&mut data.take(entry.size), &mut self.inner)?;
@@ -38,13 +38,13 @@ impl<W: Write> Writer<W> {
             let name = String::from_utf8_lossy(&entry.path);
             return Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                format!("{name} has {copied} bytes but was to have {}: it changed while it was read", entry.size),
+                format!("{name} has {copied} bytes instead of {}: it changed while it was read", entry.size),
             ));
         }
         self.pad(entry.size)
     }
 
-    /// Writes a plain file with fixed metadata: what archives of images are made of.
+    /// Writes a regular file with fixed metadata, as used in image archives.
     pub fn plain_file(&mut self, path: &str, size: u64, data: &mut dyn Read) -> io::Result<()> {
         self.file(&plain(path, Kind::File, 0o644, size), data)
     }
@@ -120,7 +120,7 @@ impl<W: Write> Writer<W> {
     }
 }
 
-/// What goes into the ustar header; the exact value of what does not fit went into PAX.
+/// Ustar header values, truncated to fit. The PAX header holds the exact values if they differ.
 struct Fields<'a> {
     prefix: &'a [u8],
     name: &'a [u8],
@@ -163,7 +163,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// An entry with owner root, no time and no xattrs.
+/// Returns an entry owned by root, with mtime 0 and no xattrs.
 fn plain(path: &str, kind: Kind, mode: u32, size: u64) -> Entry {
     Entry {
         path: path.as_bytes().to_vec(),
@@ -182,7 +182,8 @@ fn plain(path: &str, kind: Kind, mode: u32, size: u64) -> Entry {
     }
 }
 
-/// Splits a name into prefix (≤ 155 bytes) and name (≤ 100 bytes) at a slash; `None` when it does not fit.
+/// Splits a name into prefix (≤ 155 bytes) and name (≤ 100 bytes) at a slash; `None` when it does
+/// not fit.
 fn split_name(name: &[u8]) -> Option<(&[u8], &[u8])> {
     if name.len() <= 100 {
         return Some((b"", name));
@@ -219,7 +220,7 @@ fn time_text(seconds: i64, nanos: u32) -> String {
     let text = if seconds >= 0 {
         format!("{seconds}.{nanos:09}")
     } else {
-        // Seconds are rounded down, PAX writes the fraction away from zero.
+        // `seconds` is rounded down, but PAX uses sign and magnitude: (-5, 0.25) is "-4.75".
         format!("-{}.{:09}", -(seconds + 1), 1_000_000_000 - nanos)
     };
     text.trim_end_matches('0').to_owned()
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_back_exactly() {
+    fn entries_round_trip() {
         let long = [b"d".repeat(200), b"/".to_vec(), b"e".repeat(200)].concat();
         let split = [b"d".repeat(120), b"/".to_vec(), b"e".repeat(90)].concat();
         let mut entries = vec![

@@ -1,7 +1,7 @@
-//! Who may use the registry: an `htpasswd` file (bcrypt) and a `Basic` header in, yes or a refusal out.
+//! HTTP Basic authentication for the registry against a bcrypt `htpasswd` file.
 //!
-//! The file is read again when it changes. bcrypt costs tens of milliseconds by design, so a pair that was accepted is
-//! remembered as a keyed hash for a while; passwords themselves are never kept.
+//! The file is reloaded when it changes. bcrypt takes tens of milliseconds, so accepted credentials
+//! are briefly cached as salted hashes. Passwords are never stored.
 
 use super::error::{Code, Refusal};
 use base64::Engine as _;
@@ -10,21 +10,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
-/// Bytes of the file.
+/// Maximum size of the `htpasswd` file, in bytes.
 const FILE_MAX: u64 = 1 << 20;
-/// How long an accepted pair is believed without bcrypt.
+/// Time for which accepted credentials and failed logins are remembered.
 const REMEMBERED_FOR: Duration = Duration::from_secs(300);
-/// Accepted pairs remembered.
+/// Maximum number of cached credentials.
 const REMEMBERED_MAX: usize = 1024;
 
-/// Wrong passwords in a row before the next try must wait.
+/// Number of consecutive wrong passwords allowed before attempts are delayed.
 const FREE_FAILURES: u32 = 5;
-/// The longest wait; it doubles from one second.
+/// Maximum delay between login attempts. The delay starts at one second and doubles.
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// Pairs of client and user whose failures are remembered.
+/// Maximum number of (client, user) pairs whose failed logins are tracked.
 const FAILURES_MAX: usize = 4096;
 
-/// Wrong passwords of one client for one user.
+/// Failed logins of one user from one client.
 #[derive(Debug)]
 struct Failures {
     count: u32,
@@ -32,7 +32,7 @@ struct Failures {
 }
 
 impl Failures {
-    /// How long the next try must still wait.
+    /// Returns the time left until the next attempt is allowed.
     fn wait(&self) -> Duration {
         let Some(over) = self.count.checked_sub(FREE_FAILURES) else { return Duration::ZERO };
         let wait = Duration::from_secs(1 << over.min(10)).min(WAIT_MAX);
@@ -52,14 +52,14 @@ pub struct Users {
 struct State {
     modified: Option<SystemTime>,
     hashes: HashMap<String, String>,
-    /// What an unknown user is compared with: as costly as the costliest of the file.
+    /// A dummy hash checked for unknown users. It has the highest bcrypt cost found in the file.
     nobody: String,
     failures: HashMap<(String, String), Failures>,
     accepted: HashMap<oci::digest::Digest, Instant>,
 }
 
 impl Users {
-    /// Reads the file.
+    /// Loads users from the `htpasswd` file at `path`.
     pub fn open(path: &Path) -> std::io::Result<Self> {
         let salt = [crate::remote::transport::random(), crate::remote::transport::random()];
         let users = Self { path: path.to_owned(), salt, state: Mutex::default() };
@@ -67,7 +67,8 @@ impl Users {
         Ok(users)
     }
 
-    /// The user of an `Authorization` header that was accepted lately; `None` when it must be checked.
+    /// Returns the user if these credentials were accepted recently, or `None` if they need a
+    /// check.
     pub fn known(&self, authorization: Option<&str>) -> Result<Option<String>, Refusal> {
         let Some((user, password)) = authorization.and_then(decode) else {
             return Err(challenge("credentials are needed"));
@@ -79,8 +80,9 @@ impl Users {
         Ok(state.accepted.contains_key(&key).then_some(user))
     }
 
-    /// Judges an `Authorization` header of a client; returns the user. Who was wrong too often must wait before the next
-    /// try. Blocking (bcrypt): call it off the event loop, and few at once.
+    /// Verifies an `Authorization` header and returns the user. Repeated failures are rate-limited.
+    ///
+    /// This runs bcrypt, so call it on a blocking thread and limit concurrency.
     pub fn check(&self, authorization: Option<&str>, client: &str) -> Result<String, Refusal> {
         if let Some(user) = self.known(authorization)? {
             return Ok(user);
@@ -99,7 +101,7 @@ impl Users {
             }
             (state.hashes.get(&user).cloned(), state.nobody.clone())
         };
-        // An unknown user costs the same time as a wrong password.
+        // Run bcrypt for unknown users too, so that timing does not reveal which users exist.
         let right = bcrypt::verify(&password, hash.as_deref().unwrap_or(&nobody)).unwrap_or(false);
         let mut state = self.state();
         if !right || hash.is_none() {
@@ -189,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_right_pair_is_accepted_and_changes_of_the_file_count() {
+    fn only_valid_credentials_are_accepted_and_the_file_is_reloaded() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("htpasswd");
         let hash = bcrypt::hash("secret", 4).unwrap();
@@ -208,22 +210,22 @@ mod tests {
     }
 
     #[test]
-    fn guessing_gets_slow_for_the_guesser_alone() {
+    fn wrong_passwords_delay_only_the_same_client() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("htpasswd");
         std::fs::write(&path, format!("me:{}\n", bcrypt::hash("secret", 5).unwrap())).unwrap();
         let users = Users::open(&path).unwrap();
-        assert!(users.state().nobody.starts_with("$2b$05$"), "as costly as the file's own");
+        assert!(users.state().nobody.starts_with("$2b$05$"), "the dummy hash uses the file's cost");
         let header = |pair: &str| format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(pair));
         let ask = |client: &str, pair: &str| users.check(Some(&header(pair)), client).map_err(|refusal| refusal.code);
         for _ in 0..FREE_FAILURES {
             assert_eq!(ask("a", "me:guess"), Err(Code::Unauthorized));
         }
         assert_eq!(ask("a", "me:guess"), Err(Code::TooManyRequests));
-        assert_eq!(ask("a", "me:secret"), Err(Code::TooManyRequests), "not even the right one is tried");
-        assert_eq!(ask("b", "me:secret"), Ok("me".to_owned()), "somebody else is not held up");
-        assert_eq!(ask("a", "me:secret"), Ok("me".to_owned()), "and what was accepted is remembered");
-        // A user who does not exist is treated the same.
+        assert_eq!(ask("a", "me:secret"), Err(Code::TooManyRequests), "the correct password is delayed too");
+        assert_eq!(ask("b", "me:secret"), Ok("me".to_owned()), "other clients are not delayed");
+        assert_eq!(ask("a", "me:secret"), Ok("me".to_owned()), "accepted credentials are cached");
+        // Unknown users are rate-limited too.
         for _ in 0..FREE_FAILURES {
             assert_eq!(ask("a", "you:guess"), Err(Code::Unauthorized));
         }

@@ -1,7 +1,7 @@
-//! The registry's answers: one request in, one response out, OCI distribution-spec 1.1.
+//! Request handling for the OCI distribution-spec 1.1 API.
 //!
-//! Everything a client sends is bounded and verified here: manifests by size and form, uploads by order and digest, names
-//! by their grammar. Bytes are named only after they are complete and verified, tags last.
+//! All client input is validated here: manifest size and syntax, upload order and digest, and
+//! names. Content becomes visible only when it is complete and verified. Tags are written last.
 
 mod blob;
 mod body;
@@ -15,7 +15,7 @@ pub use reply::Answer;
 use super::access::Users;
 use super::error::{Code, Refusal};
 use super::route::{self, Route};
-use super::shelf::Shelf;
+use super::storage::Storage;
 use super::upload::Uploads;
 use bytes::Bytes;
 use http::header::AUTHORIZATION;
@@ -32,10 +32,10 @@ use tokio::sync::{Semaphore, mpsc};
 use tracing::{debug, warn};
 use upload::upload_answer;
 
-/// Requests that may wait for a collection or the disk at once, each on a thread of its own; others wait their turn. Far
-/// fewer than the runtime's threads, so that what waits for nothing always goes on.
+/// Maximum number of requests blocking on disk I/O or garbage collection. It is far below the
+/// runtime's thread limit, so non-blocking requests always make progress.
 const WAITING_MAX: usize = 64;
-/// Passwords checked at once: each costs tens of milliseconds of a core.
+/// Maximum number of concurrent password checks. Each takes tens of milliseconds of CPU time.
 const VERIFYING_MAX: usize = 2;
 
 const DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
@@ -45,10 +45,10 @@ const TAG: HeaderName = HeaderName::from_static("oci-tag");
 const UPLOAD_ID: HeaderName = HeaderName::from_static("docker-upload-uuid");
 const VERSION: HeaderName = HeaderName::from_static("docker-distribution-api-version");
 
-/// One registry.
+/// A registry's request handler and shared state.
 #[derive(Debug)]
 pub struct Registry {
-    shelf: Shelf,
+    storage: Storage,
     uploads: Uploads,
     users: Option<Arc<Users>>,
     read_only: bool,
@@ -60,7 +60,7 @@ pub struct Registry {
     verifying: Semaphore,
 }
 
-/// Who sends a request, as an extension of it: the server knows, a client cannot say.
+/// The client's IP address. The server adds it as a request extension, so clients cannot forge it.
 #[derive(Debug, Clone, Copy)]
 pub struct Client(pub IpAddr);
 
@@ -75,10 +75,10 @@ pub struct Push {
     pub digest: Digest,
 }
 
-/// Takes one line.
+/// A callback that writes one log line.
 type Writer = dyn Fn(&str) + Send + Sync;
 
-/// Where a line for each write goes.
+/// The optional audit log.
 #[derive(Default)]
 struct Log(Option<Box<Writer>>);
 
@@ -89,12 +89,13 @@ impl fmt::Debug for Log {
 }
 
 impl Registry {
-    /// Builds a registry over a shelf. `users` guards every request; `read_only` refuses every write.
-    pub fn new(shelf: Shelf, users: Option<Users>, read_only: bool) -> Self {
+    /// Creates a registry. With `users`, every request must authenticate. With `read_only`, all
+    /// writes are rejected.
+    pub fn new(storage: Storage, users: Option<Users>, read_only: bool) -> Self {
         let uploads = Uploads::default();
-        uploads.sweep_abandoned(&shelf);
+        uploads.sweep_abandoned(&storage);
         Self {
-            shelf,
+            storage,
             uploads,
             users: users.map(Arc::new),
             read_only,
@@ -107,14 +108,14 @@ impl Registry {
         }
     }
 
-    /// Refuses to point a tag at another manifest; a tag that was deleted may be set anew.
+    /// Makes tags immutable if `fixed` is set. A deleted tag can still be pushed again.
     #[must_use]
     pub fn fixed_tags(mut self, fixed: bool) -> Self {
         self.fixed_tags = fixed;
         self
     }
 
-    /// Says every write, and every refused credential, to `log`: one line of JSON each.
+    /// Sends one JSON line to `log` for every write request and failed authentication.
     #[must_use]
     pub fn logging(mut self, log: impl Fn(&str) + Send + Sync + 'static) -> Self {
         self.log = Log(Some(Box::new(log)));
@@ -129,20 +130,22 @@ impl Registry {
         self
     }
 
-    /// Replaces how long a client may be silent within a body (a minute).
+    /// Sets the idle timeout for request bodies. The default is one minute.
     #[must_use]
     pub fn silence_max(mut self, silence_max: Duration) -> Self {
         self.silence_max = silence_max;
         self
     }
 
-    /// Removes what clients left behind: uploads that nobody has touched for a day. Once an hour is often enough.
+    /// Removes stale temporary files and uploads idle for a day. Call it about once an hour.
     pub fn sweep(&self) {
-        self.uploads.sweep_abandoned(&self.shelf);
-        self.shelf.sweep();
+        self.uploads.sweep_abandoned(&self.storage);
+        self.storage.sweep();
     }
 
-    /// Answers one request; never fails. Dropping the future ends an upload's request at the bytes already written.
+    /// Handles one request, turning errors into error responses.
+    ///
+    /// If the future is dropped during an upload, the bytes already written are kept.
     pub async fn answer<B>(&self, request: Request<B>) -> Answer
     where
         B: Body<Data = Bytes> + Unpin,
@@ -181,7 +184,7 @@ impl Registry {
         answer
     }
 
-    /// The user of a request, when users are asked for.
+    /// Authenticates a request and returns the user name.
     async fn admit(&self, users: &Arc<Users>, headers: &HeaderMap, client: &str) -> Result<String, Refusal> {
         let authorization = text(headers, &AUTHORIZATION).map(str::to_owned);
         if let Some(user) = users.known(authorization.as_deref())? {
@@ -193,7 +196,7 @@ impl Registry {
         judged.await.map_err(|error| Refusal::from(io::Error::other(error)))?
     }
 
-    /// Runs what may wait, for a collection or for the disk, off the threads that carry every connection.
+    /// Runs `work`, which may block on disk or garbage collection, without stalling other tasks.
     async fn off<T>(&self, work: impl FnOnce() -> Result<T, Refusal>) -> Result<T, Refusal> {
         let _turn = self.waiting.acquire().await.map_err(io::Error::other)?;
         tokio::task::block_in_place(work)
@@ -208,7 +211,7 @@ impl Registry {
         if let Some(users) = &self.users {
             *user = Some(self.admit(users, &parts.headers, client).await?);
         }
-        // Whose uploads these are: the user's, wherever from; else the address's.
+        // Uploads are counted per user, or per IP address if authentication is off.
         let whose = user.clone().unwrap_or_else(|| client.to_owned());
         let route = route::parse(&parts.method, parts.uri.path())?;
         let write = !matches!(parts.method, Method::GET | Method::HEAD);
@@ -227,13 +230,13 @@ impl Registry {
                 self.off(|| self.referrers(&repository, &digest, &query)).await
             }
             (Route::Blob { repository, digest }, &Method::DELETE) => {
-                if self.off(|| Ok(self.shelf.delete_blob(&repository, &digest)?)).await? {
+                if self.off(|| Ok(self.storage.delete_blob(&repository, &digest)?)).await? {
                     accepted()
                 } else {
                     Err(blob_unknown())
                 }
             }
-            // A HEAD renews the blob, and that waits for a collection.
+            // HEAD renews the blob's grace period, which can block on garbage collection.
             (Route::Blob { repository, digest }, &Method::HEAD) => {
                 self.off(|| self.blob(&repository, &digest, headers, true)).await
             }
@@ -247,7 +250,7 @@ impl Registry {
             (Route::Manifest { repository, name }, _) => self.manifest(&repository, &name, headers),
             (Route::Uploads { repository }, _) => self.start_upload(&repository, &whose, headers, &query, body).await,
             (Route::Upload { repository, id }, method) => {
-                let upload = self.uploads.find(&self.shelf, &repository, &id)?;
+                let upload = self.uploads.find(&self.storage, &repository, &id)?;
                 let Ok(mut upload) = upload.try_lock_owned() else {
                     return Err(Refusal::new(Code::TooManyRequests, "another request is busy with this upload"));
                 };

@@ -1,8 +1,8 @@
-//! What the registry refuses, in the words of distribution-spec "Error Codes": a code, a status, a JSON body.
+//! Error responses of the registry, as defined in distribution-spec "Error Codes".
 
 use http::StatusCode;
 
-/// The codes of the specification (and docker's three more that clients know).
+/// An error code from the specification or from docker's registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Code {
     /// The blob is unknown to this repository.
@@ -25,22 +25,22 @@ pub enum Code {
     NameUnknown,
     /// The tag is not valid.
     TagInvalid,
-    /// A length or a range is not right.
+    /// A length or range is invalid.
     SizeInvalid,
     /// Credentials are needed.
     Unauthorized,
     /// The credentials do not allow this.
     Denied,
-    /// The operation is not offered.
+    /// The operation is not supported.
     Unsupported,
-    /// Too much at once.
+    /// A rate or concurrency limit was exceeded.
     TooManyRequests,
-    /// The registry itself failed.
+    /// An internal server error.
     Unknown,
 }
 
 impl Code {
-    /// The code as it is written in the body.
+    /// Returns the code's name in the JSON body, such as `BLOB_UNKNOWN`.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
@@ -80,23 +80,22 @@ impl Code {
     }
 }
 
-/// One refusal.
+/// An error response.
 #[derive(Debug)]
 pub struct Refusal {
-    /// The code.
     pub code: Code,
-    /// The status; the code's own unless replaced.
+    /// The HTTP status. Derived from `code` by default.
     pub status: StatusCode,
-    /// A sentence for people.
+    /// A human-readable message.
     pub message: String,
-    /// Headers that belong to it (`Range`, `WWW-Authenticate`, `Allow` …).
+    /// Extra response headers, such as `Range` or `WWW-Authenticate`.
     pub headers: Vec<(http::HeaderName, String)>,
-    /// What the operator should read and no client: the failure of the host behind it.
+    /// The underlying server error. It is logged but never sent to the client.
     pub cause: Option<String>,
 }
 
 impl Refusal {
-    /// Builds a refusal with the code's own status.
+    /// Creates an error response with the default HTTP status for `code`.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self { code, status: code.status(), message: message.into(), headers: Vec::new(), cause: None }
     }
@@ -115,7 +114,7 @@ impl Refusal {
         self
     }
 
-    /// The JSON body.
+    /// Returns the JSON response body.
     #[must_use]
     pub fn body(&self) -> Vec<u8> {
         let one = serde_json::json!({"code": self.code.text(), "message": self.message, "detail": null});
@@ -125,7 +124,7 @@ impl Refusal {
 
 impl From<std::io::Error> for Refusal {
     fn from(error: std::io::Error) -> Self {
-        // The disk's words may hold paths of this host; clients get the kind only, the operator all of it.
+        // I/O errors may contain host paths, so send only the error kind to the client.
         let full = error.kind() == std::io::ErrorKind::StorageFull || error.kind() == std::io::ErrorKind::QuotaExceeded;
         if full {
             let refusal = Self::new(Code::Unknown, "the registry's disk is full");

@@ -1,38 +1,38 @@
-//! What servers and clients that died left in a registry's folder: for a collection to take.
+//! Finds abandoned files in the registry directory for the garbage collector.
 //!
-//! In: the registry's folder, what is needed. Out: paths. The caller holds the collection's lock and moves them away.
-//! Servers write beside it, so that everything here is either old or locked by nobody, and a link is looked at once more
-//! after it was moved ([`is_young`]).
+//! The caller holds the GC lock and removes the returned paths. Servers keep writing meanwhile, so
+//! only old or unlocked files are returned, and the caller must re-check a link with [`is_young`]
+//! after moving it.
 
-use super::shelf::{self, ORPHAN_GRACE};
+use super::storage::{self, ORPHAN_GRACE};
 use oci::Digest;
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// A file that is written in one go and renamed is not younger than this when its writer is dead.
+/// Age after which a temporary file is assumed to belong to a dead process.
 const WRITING_MAX: Duration = Duration::from_secs(3600);
-/// An upload that nobody has touched this long is over; the server's own sweep waits as long.
+/// Idle time after which an upload counts as abandoned. The server uses the same value.
 const UPLOAD_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
-/// How old an upload without data must be before anybody but its server may take it.
+/// Minimum age for removing an upload without a data file, which a server may still be creating.
 const BEGINNING_MAX: Duration = Duration::from_secs(60);
 
-/// Something that a dead process left, or that leads nowhere.
+/// A removable path in the registry directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Leftover {
-    /// Bytes nobody will ask for.
+    /// An abandoned upload or temporary file.
     File(PathBuf),
-    /// A link of a repository to a blob that nothing needs and that goes too, or is gone.
+    /// A repository's link to a blob that is no longer needed.
     Link(PathBuf),
 }
 
-/// Whether this file was written lately: a link that was renewed between the look and the move goes back.
+/// Returns `true` if `path` was modified within [`ORPHAN_GRACE`] or its age is unknown.
 pub(crate) fn is_young(path: &Path) -> bool {
     age(path).is_none_or(|age| age < ORPHAN_GRACE)
 }
 
-/// Everything that may go. With `all`, uploads that no server works on too, however young.
+/// Lists all removable paths. With `all`, includes recent uploads that no server has locked.
 pub(crate) fn find(root: &Path, needed: &HashSet<Digest>, all: bool) -> Vec<Leftover> {
     let mut found = Vec::new();
     for upload in entries(&root.join("uploads")) {
@@ -57,7 +57,7 @@ pub(crate) fn find(root: &Path, needed: &HashSet<Digest>, all: bool) -> Vec<Left
             }
         }
     }
-    for (digest, path) in shelf::blob_links(root) {
+    for (digest, path) in storage::blob_links(root) {
         if !needed.contains(&digest) && !is_young(&path) {
             found.push(Leftover::Link(path));
         }
@@ -70,7 +70,7 @@ fn age(path: &Path) -> Option<Duration> {
     SystemTime::now().duration_since(modified).ok()
 }
 
-/// What is in a folder; nothing when it cannot be read.
+/// Lists a directory, or returns an empty list if it is unreadable.
 fn entries(folder: &Path) -> Vec<PathBuf> {
     fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }

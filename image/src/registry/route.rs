@@ -1,29 +1,27 @@
-//! Which operation a request names: method and path in, [`Route`] or a refusal out. Pure.
+//! Parses a request's method and path into a [`Route`].
 //!
-//! distribution-spec "Endpoints" end-1 to end-13, and docker's catalog. Names may hold words like `blobs` or `tags`, so a
-//! path is read from its end.
+//! Covers distribution-spec endpoints end-1 to end-13 and docker's catalog. Paths are parsed from
+//! the end, because repository names may contain `blobs` or `tags`.
 
 use super::error::{Code, Refusal};
 use http::Method;
 use oci::digest::Digest;
 
-/// Bytes of a repository name. Docker's and the specification's common limit with a host name added.
+/// Maximum length of a repository name in bytes, as in docker.
 const NAME_MAX: usize = 255;
-/// Bytes of a tag (distribution-spec "Pulling manifests").
+/// Maximum length of a tag in bytes (distribution-spec "Pulling manifests").
 const TAG_MAX: usize = 128;
-/// Bytes of a path or query that are looked at.
+/// Maximum length of a path or query string in bytes.
 const PATH_MAX: usize = 4096;
 
 /// A tag or a digest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Name {
-    /// A tag.
     Tag(String),
-    /// A digest.
     Digest(Digest),
 }
 
-/// One operation on a resource; the method is kept beside it.
+/// The API resource that a request addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Route {
     /// `/v2/`
@@ -31,47 +29,29 @@ pub enum Route {
     /// `/v2/_catalog`
     Catalog,
     /// `/v2/NAME/tags/list`
-    Tags {
-        /// The repository.
-        repository: String,
-    },
+    Tags { repository: String },
     /// `/v2/NAME/manifests/REFERENCE`
-    Manifest {
-        /// The repository.
-        repository: String,
-        /// Tag or digest.
-        name: Name,
-    },
+    Manifest { repository: String, name: Name },
     /// `/v2/NAME/blobs/DIGEST`
-    Blob {
-        /// The repository.
-        repository: String,
-        /// The blob.
-        digest: Digest,
-    },
+    Blob { repository: String, digest: Digest },
     /// `/v2/NAME/blobs/uploads/`
-    Uploads {
-        /// The repository.
-        repository: String,
-    },
+    Uploads { repository: String },
     /// `/v2/NAME/blobs/uploads/ID`
     Upload {
-        /// The repository.
         repository: String,
-        /// The session.
+        /// The upload session id.
         id: String,
     },
     /// `/v2/NAME/referrers/DIGEST`
     Referrers {
-        /// The repository.
         repository: String,
-        /// The subject.
+        /// Digest of the manifest whose referrers are listed.
         digest: Digest,
     },
 }
 
 impl Route {
-    /// The methods this resource answers to.
+    /// Returns the HTTP methods allowed on this resource.
     #[must_use]
     pub fn methods(&self) -> &'static [Method] {
         match self {
@@ -84,13 +64,13 @@ impl Route {
     }
 }
 
-/// Reads a path (undecoded, without query).
+/// Parses a percent-encoded path without its query, and checks that `method` is allowed on it.
 pub fn parse(method: &Method, path: &str) -> Result<Route, Refusal> {
     let route = resource(path).map_err(|refusal| match *method {
-        // distribution-spec "Pulling manifests": "If the manifest is not found in the registry, the response code MUST be
-        // 404 Not Found". A name that no tag can have is not found, either.
+        // Distribution-spec "Pulling manifests" requires 404 for a manifest that is not found. That
+        // includes lookups with an invalid tag.
         Method::GET | Method::HEAD | Method::DELETE if refusal.code == Code::TagInvalid => {
-            Refusal::new(Code::ManifestUnknown, "no manifest can have this tag")
+            Refusal::new(Code::ManifestUnknown, "no such manifest: the tag is invalid")
         }
         _ => refusal,
     })?;
@@ -98,7 +78,8 @@ pub fn parse(method: &Method, path: &str) -> Result<Route, Refusal> {
         return Ok(route);
     }
     let allow = route.methods().iter().map(Method::as_str).collect::<Vec<_>>().join(", ");
-    Err(Refusal::new(Code::Unsupported, format!("{method} is not offered here")).header(http::header::ALLOW, allow))
+    Err(Refusal::new(Code::Unsupported, format!("{method} is not allowed on this endpoint"))
+        .header(http::header::ALLOW, allow))
 }
 
 fn resource(path: &str) -> Result<Route, Refusal> {
@@ -130,7 +111,7 @@ fn resource(path: &str) -> Result<Route, Refusal> {
             let repository = name(before)?;
             Ok(Route::Manifest { repository, name: reference(last)? })
         }
-        // `POST NAME/blobs/uploads` without the slash is what some clients send.
+        // Some clients omit the trailing slash of `POST NAME/blobs/uploads/`.
         "blobs" if last == "uploads" => Ok(Route::Uploads { repository: name(before)? }),
         "blobs" => Ok(Route::Blob { repository: name(before)?, digest: digest(last)? }),
         "referrers" => Ok(Route::Referrers { repository: name(before)?, digest: digest(last)? }),
@@ -173,7 +154,7 @@ fn is_component(text: &str) -> bool {
     }
 }
 
-/// Checks a tag.
+/// Validates a tag.
 pub fn tag(text: &str) -> Result<String, Refusal> {
     let mut bytes = text.bytes();
     let first = bytes.next().is_some_and(|b| b.is_ascii_alphanumeric() || b == b'_');
@@ -183,7 +164,7 @@ pub fn tag(text: &str) -> Result<String, Refusal> {
     Err(Refusal::new(Code::TagInvalid, "a tag is 1 to 128 letters, digits, dots, dashes and underscores"))
 }
 
-/// Checks a digest.
+/// Parses a digest, failing with `DIGEST_INVALID`.
 pub fn digest(text: &str) -> Result<Digest, Refusal> {
     text.parse().map_err(|error: oci::digest::DigestError| Refusal::new(Code::DigestInvalid, error.to_string()))
 }
@@ -192,25 +173,26 @@ fn reference(text: &str) -> Result<Name, Refusal> {
     if text.contains(':') { digest(text).map(Name::Digest) } else { tag(text).map(Name::Tag) }
 }
 
-/// The parameters of a query, decoded, in order.
+/// Decodes a query string into its parameters, in order.
 #[must_use]
 pub fn query(text: Option<&str>) -> Vec<(String, String)> {
     let text = text.filter(|text| text.len() <= PATH_MAX).unwrap_or_default();
     url::form_urlencoded::parse(text.as_bytes()).into_owned().collect()
 }
 
-/// A parsed request for bytes of a blob.
+/// A parsed `Range` header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Range {
-    /// All of it.
+    /// The whole blob.
     Whole,
     /// From the first to the last byte, both included.
     Part(u64, u64),
-    /// No byte of it exists.
+    /// The range lies outside the blob.
     Unsatisfiable,
 }
 
-/// Reads a `Range` header against a size (RFC 9110 section 14.2: a header that is not understood, or asks for several ranges, is ignored).
+/// Parses a `Range` header for a blob of `size` bytes. Invalid and multi-range headers are ignored,
+/// as RFC 9110 section 14.2 allows.
 #[must_use]
 pub fn range(header: Option<&str>, size: u64) -> Range {
     let Some(spec) = header.and_then(|text| text.trim().strip_prefix("bytes=")) else { return Range::Whole };
@@ -228,7 +210,8 @@ pub fn range(header: Option<&str>, size: u64) -> Range {
     }
 }
 
-/// Reads an upload's `Content-Range: FIRST-LAST` (distribution-spec "Pushing a blob in chunks"; the RFC form is understood too).
+/// Reads an upload's `Content-Range: FIRST-LAST` (distribution-spec "Pushing a blob in chunks"; the
+/// RFC form is understood too).
 #[must_use]
 pub fn chunk_range(text: &str) -> Option<(u64, u64)> {
     let text = text.trim();
@@ -298,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn names_may_hold_the_words_of_the_api() {
+    fn repository_names_may_contain_api_keywords() {
         let route = get("/v2/blobs/uploads/manifests/tags/manifests/list").unwrap();
         assert_eq!(
             route,
@@ -371,14 +354,14 @@ mod tests {
         }
 
         #[test]
-        fn near_paths_are_routed_or_refused_without_a_panic(path in "(/|v2|blobs|uploads|tags|list|manifests|referrers|a|-|_|\\.|%2F|%|sha256:){0,14}") {
+        fn almost_valid_paths_do_not_panic(path in "(/|v2|blobs|uploads|tags|list|manifests|referrers|a|-|_|\\.|%2F|%|sha256:){0,14}") {
             if let Ok(Route::Manifest { repository, .. } | Route::Tags { repository }) = get(&format!("/v2{path}")) {
                 prop_assert!(!repository.contains("..") && !repository.starts_with('/'));
             }
         }
 
         #[test]
-        fn a_range_is_always_inside(first in 0u64..50, last in 0u64..50, size in 0u64..40) {
+        fn a_range_never_exceeds_the_blob(first in 0u64..50, last in 0u64..50, size in 0u64..40) {
             for text in [format!("bytes={first}-{last}"), format!("bytes={first}-"), format!("bytes=-{last}")] {
                 if let Range::Part(a, b) = range(Some(&text), size) {
                     prop_assert!(a <= b && b < size);

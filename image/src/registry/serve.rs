@@ -1,6 +1,6 @@
-//! Sockets for a registry: plain or TLS connections in, [`Registry::answer`] for each request.
+//! The registry's HTTP and HTTPS server, which passes each request to [`Registry::answer`].
 //!
-//! Connections are bounded, headers and answers must pass in time, and a shutdown lets running requests finish for a moment.
+//! It limits connections, closes slow or idle ones, and shuts down gracefully.
 
 use super::api::{Client, Registry};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -19,26 +19,26 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 
-/// Connections at once; more wait in the kernel's queue.
+/// Maximum number of open connections. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 1024;
-/// How long a client may take for the headers of a request, or for the TLS handshake.
+/// Timeout for the TLS handshake and for request headers.
 const HEADERS_WITHIN: Duration = Duration::from_secs(30);
-/// Connections of one address at once (of one /64, with IPv6): half, so that no one client is everybody's end. The next
-/// is closed at once.
+/// Maximum number of connections per IPv4 address or IPv6 /64, so that one client cannot exhaust
+/// the server. Further connections are closed immediately.
 const CONNECTIONS_PER_ADDRESS_MAX: usize = CONNECTIONS_MAX / 2;
-/// How long a connection may be without a request after its first.
+/// Idle timeout between requests on a connection.
 const IDLE_MAX: Duration = Duration::from_secs(90);
-/// How long a connection with a request may be without a byte in either direction.
+/// Timeout for a running request with no traffic in either direction.
 const STALLED_MAX: Duration = Duration::from_secs(1800);
-/// How often an HTTP/2 client is asked whether it is still there, and how long it may take to say so.
+/// Interval and timeout of HTTP/2 keep-alive pings.
 const PING_EVERY: Duration = Duration::from_secs(30);
-/// Bytes that a client must take in each [`UNREAD_MAX`] while something waits for it.
+/// Minimum number of bytes a client must read per [`UNREAD_MAX`] while output is pending.
 const TAKEN_MIN: u64 = 4096;
-/// How long a client may leave what is sent to it untaken, before its connection is closed.
+/// Time after which a client that does not read its response is disconnected.
 const UNREAD_MAX: Duration = Duration::from_secs(60);
-/// How often what clients left behind is looked for; it goes after a day.
+/// Interval between scans for abandoned uploads and temporary files.
 const SWEEP_EVERY: Duration = Duration::from_secs(3600);
-/// How long running requests have when the server is told to stop.
+/// Time allowed for running requests to finish at shutdown.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// Reads a certificate chain and its key (PEM) for [`serve`].
@@ -61,16 +61,16 @@ pub fn tls(certificate: &Path, key: &Path) -> io::Result<TlsAcceptor> {
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// How much the server bears.
+/// Connection limits and timeouts of the server.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
-    /// Connections at once.
+    /// Maximum number of open connections.
     pub connections: usize,
-    /// Connections of one address at once.
+    /// Maximum number of open connections per client address.
     pub per_address: usize,
-    /// How long a client may take for its first request.
+    /// Timeout for the first request on a connection.
     pub first_within: Duration,
-    /// How long a connection may be without a request after that.
+    /// Idle timeout between requests.
     pub idle: Duration,
 }
 
@@ -85,7 +85,7 @@ impl Default for Bounds {
     }
 }
 
-/// Serves until `stop` is done.
+/// Serves the registry on `listener` until `stop` completes.
 pub async fn serve(
     registry: Arc<Registry>,
     listener: TcpListener,
@@ -95,7 +95,7 @@ pub async fn serve(
     serve_within(registry, listener, tls, stop, Bounds::default()).await
 }
 
-/// [`serve`] with other bounds.
+/// Like [`serve`], with custom limits.
 pub async fn serve_within(
     registry: Arc<Registry>,
     listener: TcpListener,
@@ -109,7 +109,7 @@ pub async fn serve_within(
     tokio::pin!(stop);
     let mut sweep = tokio::time::interval_at(tokio::time::Instant::now() + SWEEP_EVERY, SWEEP_EVERY);
     loop {
-        // One future, so that the stop is heard also while every connection is taken.
+        // Acquire the permit inside `select!`, so that `stop` also works at the connection limit.
         let next = async {
             let permit = Arc::clone(&permits).acquire_owned().await.map_err(io::Error::other)?;
             Ok::<_, io::Error>((permit, listener.accept().await))
@@ -125,7 +125,7 @@ pub async fn serve_within(
         };
         let (stream, address) = match accepted {
             Ok((stream, from)) => (stream, from.ip().to_canonical()),
-            Err(error) if is_passing(&error) => {
+            Err(error) if is_transient(&error) => {
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             }
@@ -150,20 +150,20 @@ pub async fn serve_within(
     Ok(())
 }
 
-/// How many connections each address has.
+/// The number of open connections per client address.
 #[derive(Debug, Default)]
 struct Addresses(Mutex<HashMap<IpAddr, usize>>);
 
-/// One connection's place; dropping it makes room.
-struct Taken {
+/// A guard that counts one connection against its address until dropped.
+struct AddressPermit {
     addresses: Arc<Addresses>,
     address: IpAddr,
 }
 
 impl Addresses {
-    fn take(all: &Arc<Self>, address: IpAddr, max: usize) -> Option<Taken> {
+    fn take(all: &Arc<Self>, address: IpAddr, max: usize) -> Option<AddressPermit> {
         let address = match address {
-            // One customer has a whole /64.
+            // Group by /64, because a single IPv6 client usually controls a whole prefix.
             IpAddr::V6(six) => IpAddr::V6((six.to_bits() & !u128::from(u64::MAX)).into()),
             four => four,
         };
@@ -173,11 +173,11 @@ impl Addresses {
             return None;
         }
         *count += 1;
-        Some(Taken { addresses: Arc::clone(all), address })
+        Some(AddressPermit { addresses: Arc::clone(all), address })
     }
 }
 
-impl Drop for Taken {
+impl Drop for AddressPermit {
     fn drop(&mut self) {
         let mut counts = self.addresses.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(count) = counts.get_mut(&self.address) {
@@ -207,7 +207,7 @@ async fn connection<S>(
         request.extensions_mut().insert(client);
         async move {
             let (parts, body) = registry.answer(request).await.into_parts();
-            // The request is over when its answer has been handed on.
+            // The request counts as running until its response body is dropped.
             Ok::<_, Infallible>(hyper::Response::from_parts(parts, Answering { body, _running: running }))
         }
     });
@@ -221,51 +221,51 @@ async fn connection<S>(
         .keep_alive_timeout(PING_EVERY);
     let connection = builder.serve_connection(TokioIo::new(stream), service).into_owned();
     tokio::select! {
-        // A client that goes away mid-way is no event of ours.
+        // Ignore connection errors, such as a client disconnecting.
         _ = watcher.watch(connection) => {}
-        // Nor is one that only sits there: its place is needed.
+        // Close idle or stalled connections.
         () = activity.over(bounds) => {}
     }
 }
 
-/// What a connection does.
+/// Tracks a connection's activity to enforce timeouts.
 #[derive(Debug)]
-struct Activity(Mutex<Doing>);
+struct Activity(Mutex<ActivityState>);
 
 #[derive(Debug)]
-struct Doing {
-    /// Requests that are not over.
+struct ActivityState {
+    /// Number of requests in progress.
     running: usize,
-    /// Whether there ever was one.
+    /// Set once the first request has started.
     any: bool,
-    /// When the last one ended, or the connection began.
+    /// The time the last request finished, or the connection was opened.
     since: Instant,
-    /// When a byte last moved.
+    /// The time of the last read or write.
     moved: Instant,
-    /// Whether something waits for the client to take it.
+    /// Set while output is waiting for the client to read it.
     unread: bool,
 }
 
 impl Activity {
     fn new() -> Self {
         let now = Instant::now();
-        Self(Mutex::new(Doing { running: 0, any: false, since: now, moved: now, unread: false }))
+        Self(Mutex::new(ActivityState { running: 0, any: false, since: now, moved: now, unread: false }))
     }
 
-    fn doing(&self) -> MutexGuard<'_, Doing> {
+    fn state(&self) -> MutexGuard<'_, ActivityState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends when the connection does nothing that is worth its place.
+    /// Completes when the connection has been idle or stalled for too long.
     async fn over(&self, bounds: Bounds) {
         loop {
             let left = {
-                let doing = self.doing();
-                let (since, max) = match (doing.running > 0, doing.any) {
-                    (true, _) => (doing.moved, STALLED_MAX),
-                    (false, _) if doing.unread => (doing.moved, UNREAD_MAX),
-                    (false, true) => (doing.since, bounds.idle),
-                    (false, false) => (doing.since, bounds.first_within),
+                let state = self.state();
+                let (since, max) = match (state.running > 0, state.any) {
+                    (true, _) => (state.moved, STALLED_MAX),
+                    (false, _) if state.unread => (state.moved, UNREAD_MAX),
+                    (false, true) => (state.since, bounds.idle),
+                    (false, false) => (state.since, bounds.first_within),
                 };
                 max.saturating_sub(since.elapsed()).min(bounds.first_within)
             };
@@ -277,28 +277,28 @@ impl Activity {
     }
 }
 
-/// One request that is not over.
+/// A guard that marks a request as running until dropped.
 struct Running(Arc<Activity>);
 
 impl Running {
     fn begin(activity: &Arc<Activity>) -> Self {
-        let mut doing = activity.doing();
-        doing.running += 1;
-        doing.any = true;
-        doing.moved = Instant::now();
+        let mut state = activity.state();
+        state.running += 1;
+        state.any = true;
+        state.moved = Instant::now();
         Self(Arc::clone(activity))
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let mut doing = self.0.doing();
-        doing.running -= 1;
-        doing.since = Instant::now();
+        let mut state = self.0.state();
+        state.running -= 1;
+        state.since = Instant::now();
     }
 }
 
-/// An answer on its way.
+/// A response body that keeps its request marked as running.
 struct Answering<B> {
     body: B,
     _running: Running,
@@ -324,11 +324,11 @@ impl<B: hyper::body::Body + Unpin> hyper::body::Body for Answering<B> {
     }
 }
 
-/// A stream whose other end must take what is written: one that stops reading, or all but stops, is closed.
+/// A stream that records activity and times out writes if the peer reads too slowly.
 struct Watched<S> {
     stream: S,
     activity: Arc<Activity>,
-    /// Runs while a write waits, with what was taken since it began.
+    /// The timeout of a blocked write, and the bytes written since it started.
     waits: Option<(Pin<Box<tokio::time::Sleep>>, u64)>,
 }
 
@@ -344,23 +344,23 @@ impl<S: Unpin> Watched<S> {
         bytes: impl FnOnce(&T) -> Option<usize>,
     ) -> Poll<io::Result<T>> {
         let written = write(Pin::new(&mut self.stream), context);
-        let mut doing = self.activity.doing();
+        let mut state = self.activity.state();
         match &written {
             Poll::Ready(Ok(value)) => {
-                // Something was taken; `None` says that nothing is left.
-                doing.moved = Instant::now();
+                // The write made progress. `bytes` returns `None` for a flush or shutdown.
+                state.moved = Instant::now();
                 match (bytes(value), &mut self.waits) {
                     (Some(count), Some((_, taken))) if *taken + (count as u64) < TAKEN_MIN => *taken += count as u64,
                     _ => {
                         self.waits = None;
-                        doing.unread = false;
+                        state.unread = false;
                     }
                 }
                 written
             }
             Poll::Ready(Err(_)) => written,
             Poll::Pending => {
-                doing.unread = true;
+                state.unread = true;
                 let (waits, _) = self.waits.get_or_insert_with(|| (Box::pin(tokio::time::sleep(UNREAD_MAX)), 0));
                 waits.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
             }
@@ -377,7 +377,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
         if buffer.filled().len() > before {
-            self.activity.doing().moved = Instant::now();
+            self.activity.state().moved = Instant::now();
         }
         read
     }
@@ -409,8 +409,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
     }
 }
 
-/// Errors of `accept` that pass: the connection died in the queue, or descriptors are short for a moment.
-fn is_passing(error: &io::Error) -> bool {
+/// Returns `true` for transient `accept` errors: an aborted connection or a resource shortage.
+fn is_transient(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset | io::ErrorKind::Interrupted
@@ -420,15 +420,15 @@ fn is_passing(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::registry::Shelf;
+    use crate::registry::Storage;
     use crate::store::testing::scratch;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpStream;
 
-    /// A server with room for eight connections, six of one address.
+    /// Starts a server that allows eight connections, at most six per address.
     async fn server(dir: &Path, store: crate::Store) -> std::net::SocketAddr {
-        let shelf = Shelf::open(&dir.join("registry"), Arc::new(store)).unwrap();
-        let registry = Arc::new(Registry::new(shelf, None, false));
+        let storage = Storage::open(&dir.join("registry"), Arc::new(store)).unwrap();
+        let registry = Arc::new(Registry::new(storage, None, false));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (first_within, idle) = (Duration::from_secs(2), Duration::from_secs(3));
@@ -437,18 +437,18 @@ mod tests {
         address
     }
 
-    /// Whether the server closes the connection within a time that no honest test needs.
+    /// Returns `true` if the server closes the connection within 20 seconds.
     async fn is_closed(stream: &mut TcpStream) -> bool {
         let mut rest = Vec::new();
         tokio::time::timeout(Duration::from_secs(20), stream.read_to_end(&mut rest)).await.is_ok()
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn connections_that_only_sit_there_are_closed_and_others_are_served() {
+    async fn idle_connections_are_closed_and_others_are_served() {
         let (dir, store) = scratch();
         let address = server(dir.path(), store).await;
         let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-        // Nothing; half a preface; a preface; a preface and SETTINGS; half a request.
+        // Clients that stall at different points of the HTTP/2 preface or an HTTP/1.1 request.
         let settings = [&preface[..], &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat();
         let begins: [&[u8]; 5] = [b"", &preface[..10], preface, &settings, b"GET /v2/ HT"];
         let mut sitting = Vec::new();
@@ -462,13 +462,13 @@ mod tests {
         let mut answer = [0; 12];
         honest.read_exact(&mut answer).await.unwrap();
         assert_eq!(&answer, b"HTTP/1.1 200");
-        // One more from here is one too many, whoever else there is room for.
+        // A seventh connection exceeds the per-address limit, though not the total limit.
         assert!(is_closed(&mut TcpStream::connect(address).await.unwrap()).await);
         for (number, stream) in sitting.iter_mut().enumerate() {
             assert!(is_closed(stream).await, "connection {number} stays open");
         }
-        assert!(is_closed(&mut honest).await, "kept alive, but not for ever");
-        // All places are free again.
+        assert!(is_closed(&mut honest).await, "an idle keep-alive connection must be closed");
+        // The closed connections no longer count against the limits.
         for _ in 0..20 {
             let mut stream = TcpStream::connect(address).await.unwrap();
             stream.write_all(b"GET /v2/ HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();

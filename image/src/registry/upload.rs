@@ -1,11 +1,12 @@
-//! Uploads in progress: bytes arrive in order, the disk is the truth, the digest decides at the end.
+//! Resumable upload sessions of the registry.
 //!
-//! An upload is a folder `uploads/ID` with `repository` (one line) and `data`. The length of `data` is the offset, so an upload goes on
-//! after the server was killed. The hash of what this process received is kept beside; after a restart the file is hashed
-//! again, once, when the upload is finished. One request at a time may touch an upload (a lock in the process, `flock` between processes).
+//! An upload is a directory `uploads/ID` with the files `repository` and `data`. The length of
+//! `data` is the upload offset, so uploads survive a server restart. Data is hashed as it arrives;
+//! a reopened upload is hashed again when it finishes. A mutex and `flock` allow only one request
+//! per upload at a time.
 
 use super::error::{Code, Refusal};
-use super::shelf::Shelf;
+use super::storage::Storage;
 use crate::remote::transport::random;
 use oci::digest::{Algorithm, Digest, Hasher};
 use std::collections::HashMap;
@@ -15,20 +16,21 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
-/// Uploads that lie on the disk at once; the next gets `TOOMANYREQUESTS`. A thousand pushes of four layers each.
+/// Maximum number of unfinished uploads on disk, enough for a thousand pushes of four layers.
 const KEPT_MAX: usize = 4096;
-/// Uploads whose file is open at once; the ones that no request touches are closed beyond it and opened again when asked
-/// for. A quarter of the usual limit of open files.
+/// Maximum number of open upload files, a quarter of the usual descriptor limit. Beyond it, idle
+/// files are closed and reopened on demand.
 const OPEN_MAX: usize = 256;
-/// An upload that nobody has touched this long is removed.
+/// Idle time after which an upload is removed.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
-/// Uploads of one client that lie on the disk at once.
+/// Maximum number of unfinished uploads per client.
 const KEPT_PER_CLIENT_MAX: usize = KEPT_MAX / 4;
-/// The same as [`ABANDONED_AFTER`] when [`KEPT_MAX`] is reached: longer than any client waits between two requests.
+/// Idle time after which an upload is removed once [`KEPT_MAX`] is reached. It still exceeds any
+/// client's pause between requests.
 const ABANDONED_WHEN_FULL_AFTER: Duration = Duration::from_secs(3600);
-/// How often the disk is looked through for these.
+/// Minimum interval between scans for idle uploads while [`KEPT_MAX`] is reached.
 const SWEEP_WHEN_FULL_EVERY: Duration = Duration::from_secs(10);
-/// Uploads looked at for one that holds nothing and can make room.
+/// Maximum number of uploads examined when searching for an empty one to evict.
 const EVICTION_LOOKS_MAX: usize = 64;
 
 /// All uploads of one registry.
@@ -49,24 +51,24 @@ type Shared = Arc<tokio::sync::Mutex<Upload>>;
 
 #[derive(Debug, Default)]
 struct State {
-    /// Those whose file is open, with when a request last asked for them.
+    /// Uploads with an open file, and the time each was last used.
     open: HashMap<String, (Shared, Instant)>,
-    /// Those on the disk, as of the last count and what happened since.
+    /// Uploads on disk: those found by the last scan and those started since.
     kept: HashMap<String, Kept>,
-    /// When the disk was last looked through because there were too many.
+    /// The time of the last scan triggered by the upload limit.
     swept: Option<Instant>,
 }
 
-/// What is known of an upload without looking at it.
+/// In-memory metadata of an upload on disk.
 #[derive(Debug)]
 struct Kept {
-    /// Who began it; nobody's name for one of an earlier or another process.
+    /// The client that started the upload. Empty if another process started it.
     client: String,
     since: Instant,
 }
 
 impl State {
-    /// Makes room for one more open file: what no request holds is closed, the longest untouched first.
+    /// Closes the least recently used idle uploads until fewer than [`OPEN_MAX`] are open.
     fn close_idle(&mut self) {
         while self.open.len() >= OPEN_MAX {
             let idle = self.open.iter().filter(|(_, (upload, _))| Arc::strong_count(upload) == 1);
@@ -75,7 +77,7 @@ impl State {
         }
     }
 
-    /// Who has most uploads.
+    /// Returns the client with the most uploads.
     fn busiest(&self) -> String {
         let mut counts: HashMap<&str, usize> = HashMap::new();
         for kept in self.kept.values() {
@@ -84,8 +86,8 @@ impl State {
         counts.into_iter().max_by_key(|(_, count)| *count).map_or_else(String::new, |(client, _)| client.to_owned())
     }
 
-    /// Removes the client's oldest upload that holds no byte; `false` when none is found.
-    fn evict(&mut self, shelf: &Shelf, client: &str) -> bool {
+    /// Removes the client's oldest empty upload. Returns `false` if none was found.
+    fn evict(&mut self, storage: &Storage, client: &str) -> bool {
         let mut own: Vec<(Instant, String)> = self
             .kept
             .iter()
@@ -94,9 +96,9 @@ impl State {
             .collect();
         own.sort_unstable();
         for (_, id) in own.into_iter().take(EVICTION_LOOKS_MAX) {
-            let length = shelf.uploads().join(&id).join("data").metadata().map(|metadata| metadata.len());
-            // One without its file was never finished being begun, or is gone.
-            if length.map_or(true, |length| length == 0) && self.remove(shelf, &id) {
+            let length = storage.uploads().join(&id).join("data").metadata().map(|metadata| metadata.len());
+            // Treat an upload without a data file as empty.
+            if length.map_or(true, |length| length == 0) && self.remove(storage, &id) {
                 self.kept.remove(&id);
                 return true;
             }
@@ -104,14 +106,14 @@ impl State {
         false
     }
 
-    /// Removes an upload that no request and no other server is busy with.
-    fn remove(&mut self, shelf: &Shelf, id: &str) -> bool {
+    /// Removes an upload unless a request or another server is using it. Returns `true` on success.
+    fn remove(&mut self, storage: &Storage, id: &str) -> bool {
         if self.open.get(id).is_some_and(|(upload, _)| Arc::strong_count(upload) > 1) {
             return false;
         }
-        // Closed before the lock is asked for: it is the other servers' locks that count.
+        // Release our own file lock first, so that `try_lock` only detects other servers.
         self.open.remove(id);
-        let folder = shelf.uploads().join(id);
+        let folder = storage.uploads().join(id);
         let free = File::open(folder.join("data")).map_or(true, |file| file.try_lock().is_ok());
         free && match fs::remove_dir_all(folder) {
             Ok(()) => true,
@@ -128,49 +130,48 @@ impl State {
     }
 }
 
-/// One upload.
+/// An open upload session.
 #[derive(Debug)]
 pub(crate) struct Upload {
-    /// Its session id.
     pub(crate) id: String,
     folder: PathBuf,
     file: File,
     offset: u64,
-    /// The sha256 of everything so far, when this process saw everything.
+    /// The running SHA-256. `None` if the upload already had data when it was reopened.
     hasher: Option<Hasher>,
     finished: bool,
 }
 
 impl Uploads {
-    /// Starts an upload for a client. Who has too many loses the oldest of his that holds nothing; when there are too many
-    /// altogether, whoever has most does.
-    pub(crate) fn start(&self, shelf: &Shelf, repository: &str, client: &str) -> Result<Shared, Refusal> {
+    /// Starts an upload for `client`.
+    ///
+    /// At the per-client limit, evicts that client's oldest empty upload. At the global limit,
+    /// evicts one from the client with the most uploads. Fails if nothing can be evicted.
+    pub(crate) fn start(&self, storage: &Storage, repository: &str, client: &str) -> Result<Shared, Refusal> {
         let mut state = self.state();
         if state.kept.len() >= self.kept_max && state.swept.is_none_or(|at| at.elapsed() >= SWEEP_WHEN_FULL_EVERY) {
             state.swept = Some(Instant::now());
-            sweep(&mut state, shelf, ABANDONED_WHEN_FULL_AFTER);
+            sweep(&mut state, storage, ABANDONED_WHEN_FULL_AFTER);
         }
         let own = state.kept.values().filter(|kept| kept.client == client).count();
-        let room = if own >= self.kept_per_client_max {
-            state.evict(shelf, client)
+        let has_capacity = if own >= self.kept_per_client_max {
+            state.evict(storage, client)
         } else if state.kept.len() >= self.kept_max {
             let most = state.busiest();
-            state.evict(shelf, &most)
+            state.evict(storage, &most)
         } else {
             true
         };
-        if !room {
-            let (count, whose) = if own >= self.kept_per_client_max { (own, "yours") } else { (self.kept_max, "all") };
-            return Err(Refusal::new(
-                Code::TooManyRequests,
-                format!("{count} uploads ({whose}) are unfinished already"),
-            ));
+        if !has_capacity {
+            let (count, whose) =
+                if own >= self.kept_per_client_max { (own, "this client") } else { (self.kept_max, "all clients") };
+            return Err(Refusal::new(Code::TooManyRequests, format!("too many unfinished uploads: {count} ({whose})")));
         }
         let id = format!("{:016x}{:016x}", random(), random());
-        let folder = shelf.uploads().join(&id);
+        let folder = storage.uploads().join(&id);
         fs::create_dir(&folder)?;
         state.kept.insert(id.clone(), Kept { client: client.to_owned(), since: Instant::now() });
-        // Not durable: what a machine forgets that loses power, its clients begin again.
+        // No fsync: after a power loss the client restarts the upload.
         fs::write(folder.join("repository"), repository)?;
         let file = File::options().read(true).write(true).create_new(true).open(folder.join("data"))?;
         file.lock()?;
@@ -178,13 +179,13 @@ impl Uploads {
         Ok(state.insert(Upload { id, folder, file, offset: 0, hasher, finished: false }))
     }
 
-    /// Finds an upload of this repository, also one that an earlier process began.
-    pub(crate) fn find(&self, shelf: &Shelf, repository: &str, id: &str) -> Result<Shared, Refusal> {
+    /// Looks up an upload in `repository`, reopening it from disk if needed.
+    pub(crate) fn find(&self, storage: &Storage, repository: &str, id: &str) -> Result<Shared, Refusal> {
         let unknown = || Refusal::new(Code::BlobUploadUnknown, "no such upload in this repository");
         if id.len() != 32 || !id.bytes().all(|b| b.is_ascii_hexdigit()) {
             return Err(unknown());
         }
-        let folder = shelf.uploads().join(id);
+        let folder = storage.uploads().join(id);
         let owner = match fs::read_to_string(folder.join("repository")) {
             Ok(owner) => owner,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(unknown()),
@@ -211,16 +212,16 @@ impl Uploads {
         Ok(state.insert(Upload { id: id.to_owned(), folder, file, offset, hasher, finished: false }))
     }
 
-    /// Forgets an upload that is over.
+    /// Stops tracking a finished or cancelled upload.
     pub(crate) fn forget(&self, id: &str) {
         let mut state = self.state();
         state.open.remove(id);
         state.kept.remove(id);
     }
 
-    /// Removes uploads that nobody has touched for a day, and counts the others.
-    pub(crate) fn sweep_abandoned(&self, shelf: &Shelf) {
-        sweep(&mut self.state(), shelf, ABANDONED_AFTER);
+    /// Removes uploads that have been idle for a day and recounts the rest.
+    pub(crate) fn sweep_abandoned(&self, storage: &Storage) {
+        sweep(&mut self.state(), storage, ABANDONED_AFTER);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -228,15 +229,15 @@ impl Uploads {
     }
 }
 
-/// Removes uploads that nobody has touched for this long. Errors are the next sweep's business.
-fn sweep(state: &mut State, shelf: &Shelf, age_max: Duration) {
+/// Removes uploads idle for longer than `age_max`. Ignores errors, since the next sweep retries.
+fn sweep(state: &mut State, storage: &Storage, age_max: Duration) {
     let mut before = std::mem::take(&mut state.kept);
-    for entry in fs::read_dir(shelf.uploads()).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(storage.uploads()).into_iter().flatten().flatten() {
         let data = entry.path().join("data");
         let touched = data.metadata().or_else(|_| entry.metadata()).and_then(|m| m.modified());
         let old = touched.is_ok_and(|at| SystemTime::now().duration_since(at).is_ok_and(|age| age > age_max));
         let id = entry.file_name().to_string_lossy().into_owned();
-        if old && state.remove(shelf, &id) {
+        if old && state.remove(storage, &id) {
             continue;
         }
         let kept = before.remove(&id).unwrap_or_else(|| Kept { client: String::new(), since: Instant::now() });
@@ -245,7 +246,7 @@ fn sweep(state: &mut State, shelf: &Shelf, age_max: Duration) {
 }
 
 impl Upload {
-    /// Bytes received.
+    /// Returns the number of bytes received.
     pub(crate) fn offset(&self) -> u64 {
         self.offset
     }
@@ -253,10 +254,10 @@ impl Upload {
     /// Appends bytes.
     pub(crate) fn append(&mut self, bytes: &[u8]) -> Result<(), Refusal> {
         if self.finished {
-            return Err(Refusal::new(Code::BlobUploadUnknown, "this upload is over"));
+            return Err(Refusal::new(Code::BlobUploadUnknown, "this upload was already finished or cancelled"));
         }
         if let Err(error) = self.file.write_all(bytes) {
-            // A write that stopped half way (a full disk) is undone: length and hash stay of one mind.
+            // Undo a partial write, as on a full disk, so that the file still matches the hash.
             let _ = self.file.set_len(self.offset);
             let _ = self.file.seek(SeekFrom::Start(self.offset));
             return Err(error.into());
@@ -268,10 +269,10 @@ impl Upload {
         Ok(())
     }
 
-    /// Verifies the digest and moves the bytes into the repository. A wrong digest ends the upload.
-    pub(crate) fn finish(&mut self, shelf: &Shelf, repository: &str, digest: &Digest) -> Result<(), Refusal> {
+    /// Verifies the digest and moves the data into the repository. A mismatch discards the upload.
+    pub(crate) fn finish(&mut self, storage: &Storage, repository: &str, digest: &Digest) -> Result<(), Refusal> {
         if self.finished {
-            return Err(Refusal::new(Code::BlobUploadUnknown, "this upload is over"));
+            return Err(Refusal::new(Code::BlobUploadUnknown, "this upload was already finished or cancelled"));
         }
         let found = match self.hasher.take() {
             Some(hasher) if digest.algorithm() == Algorithm::Sha256 => hasher.finish(),
@@ -280,21 +281,21 @@ impl Upload {
         self.finished = true;
         if found != *digest {
             self.discard();
-            return Err(Refusal::new(Code::DigestInvalid, format!("the bytes are {found}, not {digest}")));
+            return Err(Refusal::new(Code::DigestInvalid, format!("digest mismatch: got {found}, expected {digest}")));
         }
-        let adopted = shelf.adopt_blob(repository, digest, &self.folder.join("data"));
+        let adopted = storage.adopt_blob(repository, digest, &self.folder.join("data"));
         self.discard();
         Ok(adopted?)
     }
 
-    /// Drops the upload and its bytes.
+    /// Cancels the upload and deletes its data.
     pub(crate) fn cancel(&mut self) {
         self.finished = true;
         self.discard();
     }
 
     fn discard(&self) {
-        // What stays behind after an error here is swept a day later.
+        // If this fails, the sweep removes the directory a day later.
         let _ = fs::remove_dir_all(&self.folder);
     }
 
@@ -311,12 +312,12 @@ impl Upload {
     }
 }
 
-/// The path of an upload below the registry.
+/// Returns the URL path of an upload.
 pub(crate) fn location(repository: &str, id: &str) -> String {
     format!("/v2/{repository}/blobs/uploads/{id}")
 }
 
-/// The `Range` of an upload's status: the last byte that is there, inclusive (`0-0` also for none, as every client expects).
+/// Formats the inclusive `Range` header of an upload. An empty upload is `0-0`, as clients expect.
 pub(crate) fn range(offset: u64) -> String {
     format!("0-{}", offset.saturating_sub(1))
 }
@@ -326,14 +327,14 @@ mod tests {
     use super::*;
     use crate::store::testing::scratch;
 
-    fn shelf() -> (tempfile::TempDir, Shelf) {
+    fn storage() -> (tempfile::TempDir, Storage) {
         let (dir, store) = scratch();
-        let shelf = Shelf::open(&dir.path().join("registry"), Arc::new(store)).unwrap();
-        (dir, shelf)
+        let storage = Storage::open(&dir.path().join("registry"), Arc::new(store)).unwrap();
+        (dir, storage)
     }
 
-    fn touch(shelf: &Shelf, id: &str, age: Duration) {
-        let data = File::options().write(true).open(shelf.uploads().join(id).join("data")).unwrap();
+    fn touch(storage: &Storage, id: &str, age: Duration) {
+        let data = File::options().write(true).open(storage.uploads().join(id).join("data")).unwrap();
         data.set_modified(SystemTime::now() - age).unwrap();
     }
 
@@ -342,53 +343,53 @@ mod tests {
     }
 
     #[test]
-    fn an_abandoned_upload_goes_while_the_server_runs_and_a_busy_one_stays() {
-        let (_dir, shelf) = shelf();
+    fn abandoned_uploads_are_removed_and_busy_ones_kept() {
+        let (_dir, storage) = storage();
         let uploads = Uploads::default();
-        let [abandoned, busy, young] = [(); 3].map(|()| uploads.start(&shelf, "a/b", "client").unwrap());
+        let [abandoned, busy, young] = [(); 3].map(|()| uploads.start(&storage, "a/b", "client").unwrap());
         let ids = [&abandoned, &busy, &young].map(id);
         let day = ABANDONED_AFTER + Duration::from_secs(60);
-        touch(&shelf, &ids[0], day);
-        touch(&shelf, &ids[1], day);
+        touch(&storage, &ids[0], day);
+        touch(&storage, &ids[1], day);
         drop((abandoned, young));
-        uploads.sweep_abandoned(&shelf);
+        uploads.sweep_abandoned(&storage);
         assert!(
-            matches!(uploads.find(&shelf, "a/b", &ids[0]), Err(refusal) if refusal.code == Code::BlobUploadUnknown)
+            matches!(uploads.find(&storage, "a/b", &ids[0]), Err(refusal) if refusal.code == Code::BlobUploadUnknown)
         );
-        assert!(!shelf.uploads().join(&ids[0]).exists());
-        assert!(uploads.find(&shelf, "a/b", &ids[1]).is_ok());
-        assert!(uploads.find(&shelf, "a/b", &ids[2]).is_ok());
+        assert!(!storage.uploads().join(&ids[0]).exists());
+        assert!(uploads.find(&storage, "a/b", &ids[1]).is_ok());
+        assert!(uploads.find(&storage, "a/b", &ids[2]).is_ok());
         assert_eq!(uploads.state().kept.len(), 2);
         drop(busy);
     }
 
     #[test]
-    fn files_of_uploads_that_no_request_touches_are_closed_and_the_upload_goes_on() {
-        let (_dir, shelf) = shelf();
+    fn idle_upload_files_are_closed_and_reopened_on_demand() {
+        let (_dir, storage) = storage();
         let uploads = Uploads::default();
-        let first = uploads.start(&shelf, "a/b", "client").unwrap();
+        let first = uploads.start(&storage, "a/b", "client").unwrap();
         let first_id = id(&first);
         first.try_lock().unwrap().append(b"half").unwrap();
         drop(first);
         for _ in 0..OPEN_MAX {
-            drop(uploads.start(&shelf, "a/b", "client").unwrap());
+            drop(uploads.start(&storage, "a/b", "client").unwrap());
         }
         assert_eq!(uploads.state().open.len(), OPEN_MAX);
         assert!(!uploads.state().open.contains_key(&first_id), "the oldest was closed");
-        let again = uploads.find(&shelf, "a/b", &first_id).unwrap();
+        let again = uploads.find(&storage, "a/b", &first_id).unwrap();
         let mut again = again.try_lock().unwrap();
         assert_eq!(again.offset(), 4);
         again.append(b" done").unwrap();
-        again.finish(&shelf, "a/b", &Digest::sha256(b"half done")).unwrap();
+        again.finish(&storage, "a/b", &Digest::sha256(b"half done")).unwrap();
     }
 
     #[test]
-    fn unfinished_uploads_are_bounded_and_old_ones_make_room() {
-        let (_dir, shelf) = shelf();
+    fn unfinished_uploads_are_limited_and_old_ones_evicted() {
+        let (_dir, storage) = storage();
         let uploads = Uploads { kept_max: 20, kept_per_client_max: 20, ..Uploads::default() };
-        // They hold bytes: none may go.
+        // Write a byte to each upload so that none is evicted as empty.
         let begin = |client: &str| {
-            let upload = uploads.start(&shelf, "a/b", client)?;
+            let upload = uploads.start(&storage, "a/b", client)?;
             upload.try_lock().unwrap().append(b"x")?;
             Ok::<_, Refusal>(id(&upload))
         };
@@ -397,31 +398,31 @@ mod tests {
             begin(if number % 2 == 0 { "one" } else { "two" }).unwrap();
         }
         assert!(matches!(begin("one"), Err(refusal) if refusal.code == Code::TooManyRequests));
-        touch(&shelf, &old, ABANDONED_WHEN_FULL_AFTER + Duration::from_secs(60));
-        // The disk is not looked through for every request beyond the bound.
+        touch(&storage, &old, ABANDONED_WHEN_FULL_AFTER + Duration::from_secs(60));
+        // Scans are rate-limited, so the old upload is not found yet.
         assert!(begin("one").is_err());
         uploads.state().swept = None;
         begin("one").unwrap();
-        assert!(!shelf.uploads().join(&old).exists());
+        assert!(!storage.uploads().join(&old).exists());
     }
 
     #[test]
-    fn a_client_who_begins_uploads_without_end_is_in_nobodys_way_but_his_own() {
-        let (_dir, shelf) = shelf();
+    fn a_flooding_client_evicts_only_its_own_uploads() {
+        let (_dir, storage) = storage();
         let uploads = Uploads { kept_max: 20, kept_per_client_max: 10, ..Uploads::default() };
-        let busy = uploads.start(&shelf, "a/b", "flood").unwrap();
-        let second = id(&uploads.start(&shelf, "a/b", "flood").unwrap());
+        let busy = uploads.start(&storage, "a/b", "flood").unwrap();
+        let second = id(&uploads.start(&storage, "a/b", "flood").unwrap());
         for _ in 0..50 {
-            drop(uploads.start(&shelf, "a/b", "flood").unwrap());
+            drop(uploads.start(&storage, "a/b", "flood").unwrap());
         }
         assert_eq!(uploads.state().kept.len(), 10);
-        assert!(!shelf.uploads().join(second).exists(), "the oldest that is empty and not busy made room");
-        assert!(shelf.uploads().join(id(&busy)).exists());
-        let own = id(&uploads.start(&shelf, "a/b", "somebody").unwrap());
+        assert!(!storage.uploads().join(second).exists(), "the oldest empty idle upload was evicted");
+        assert!(storage.uploads().join(id(&busy)).exists());
+        let own = id(&uploads.start(&storage, "a/b", "somebody").unwrap());
         for number in 0..50 {
-            drop(uploads.start(&shelf, "a/b", &format!("flood {}", number % 3)).unwrap());
+            drop(uploads.start(&storage, "a/b", &format!("flood {}", number % 3)).unwrap());
         }
         assert_eq!(uploads.state().kept.len(), 20);
-        assert!(shelf.uploads().join(own).exists(), "whoever has most makes room");
+        assert!(storage.uploads().join(own).exists(), "only the client with the most uploads loses one");
     }
 }

@@ -1,7 +1,7 @@
-//! Who we are to a registry: `auth.json`, docker's `config.json` and credential helpers in, [`Credentials`] out.
+//! Loads registry [`Credentials`] from `auth.json`, docker's `config.json` and credential helpers.
 //!
-//! Reading never changes a file. [`AuthFile::store`] and [`AuthFile::erase`] (login, logout) keep every field they do not
-//! know and replace the file atomically with mode 0600. No password is ever printed, logged or passed as an argument.
+//! [`AuthFile::store`] and [`AuthFile::erase`] preserve unknown fields and replace the file
+//! atomically with mode 0600. Passwords are never printed, logged or passed as arguments.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -12,27 +12,21 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Bytes of an auth file that are read: a thousand logins fit in a tenth of it.
+/// Maximum size of an auth file in bytes, enough for many thousands of logins.
 const FILE_MAX: u64 = 4 << 20;
 /// docker's historic key for Docker Hub.
 const HUB_KEY: &str = "https://index.docker.io/v1/";
 
-/// What is shown to a registry.
+/// Credentials for a registry.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub enum Credentials {
-    /// Nothing.
     #[default]
     Anonymous,
     /// A user and a password (or personal access token).
-    Basic {
-        /// The user.
-        user: String,
-        /// The password.
-        password: String,
-    },
-    /// An OAuth2 refresh token (`identitytoken`), traded at the realm for access tokens.
+    Basic { user: String, password: String },
+    /// An OAuth2 refresh token (`identitytoken`), exchanged for access tokens at the token server.
     IdentityToken(String),
-    /// A ready bearer token (`registrytoken`).
+    /// A bearer token that is sent as is (`registrytoken`).
     Bearer(String),
 }
 
@@ -55,7 +49,7 @@ impl Credentials {
     }
 }
 
-/// Why credentials could not be read or written.
+/// An error from reading or writing credentials.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthError {
     /// A file could not be read or written.
@@ -63,32 +57,25 @@ pub enum AuthError {
     File {
         /// `read` or `write`.
         action: &'static str,
-        /// The file.
         path: PathBuf,
-        /// The kernel's answer.
         source: std::io::Error,
     },
-    /// A file is not what it should be.
+    /// An auth file is malformed.
     #[error("the auth file {} is not valid: {reason}", path.display())]
-    Invalid {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        reason: String,
-    },
+    Invalid { path: PathBuf, reason: String },
     /// A credential helper failed.
     #[error("credential helper {helper} failed for {registry}: {reason}")]
     Helper {
-        /// The program.
+        /// The helper's program name.
         helper: String,
-        /// The registry asked for.
         registry: String,
-        /// What it printed.
+        /// The helper's output or another description of the failure.
         reason: String,
     },
 }
 
-/// Finds the credentials for `registry` (host\[:port\]) and `repository` in `files`, the first file that knows wins.
+/// Returns the credentials for `registry` (`host[:port]`) and `repository` from the first of
+/// `files` that has any.
 ///
 /// Keys may name a host, a host with a path (the longest match wins), or a URL.
 pub fn find(files: &[PathBuf], registry: &str, repository: &str) -> Result<Credentials, AuthError> {
@@ -102,8 +89,10 @@ pub fn find(files: &[PathBuf], registry: &str, repository: &str) -> Result<Crede
     Ok(Credentials::Anonymous)
 }
 
-/// Returns the files that are searched, in order: `explicit` alone when given, else `$REGISTRY_AUTH_FILE` alone when set,
-/// else containers' `auth.json` (runtime and configuration folder), then docker's `config.json`.
+/// Returns the auth files to search, in order.
+///
+/// If `explicit` or else `$REGISTRY_AUTH_FILE` is set, only that file is used. Otherwise the order
+/// is `containers/auth.json` in the runtime and config directories, then docker's `config.json`.
 pub fn default_files(explicit: Option<&Path>, env: impl Fn(&str) -> Option<String>) -> Vec<PathBuf> {
     if let Some(path) = explicit {
         return vec![path.to_owned()];
@@ -185,13 +174,13 @@ fn from_entry(entry: &Map<String, Value>) -> Result<Credentials, String> {
         return Ok(Credentials::Basic { user: user.to_owned(), password: password.to_owned() });
     }
     let Some(auth) = text("auth") else { return Ok(Credentials::Anonymous) };
-    let decoded = BASE64.decode(auth.trim()).map_err(|_| "an `auth` is not base64".to_owned())?;
-    let pair = String::from_utf8(decoded).map_err(|_| "an `auth` is not UTF-8 inside".to_owned())?;
-    let (user, password) = pair.split_once(':').ok_or("an `auth` holds no `user:password`")?;
+    let decoded = BASE64.decode(auth.trim()).map_err(|_| "an `auth` value is not base64".to_owned())?;
+    let pair = String::from_utf8(decoded).map_err(|_| "an `auth` value does not decode to UTF-8".to_owned())?;
+    let (user, password) = pair.split_once(':').ok_or("an `auth` value does not have the form `user:password`")?;
     Ok(Credentials::Basic { user: user.to_owned(), password: password.trim_end_matches('\0').to_owned() })
 }
 
-/// The keys that may hold credentials for a repository, the most specific first.
+/// Returns the auth file keys that match a repository, most specific first.
 fn keys(registry: &str, repository: &str) -> Vec<String> {
     let mut keys = Vec::new();
     let mut path = repository;
@@ -206,7 +195,7 @@ fn keys(registry: &str, repository: &str) -> Vec<String> {
     keys
 }
 
-/// `https://host/v1/` → `host`, `host/path` unchanged.
+/// Reduces a URL key such as `https://host/v1/` to its host. Other keys are unchanged.
 fn normal_key(key: &str) -> &str {
     let Some(rest) = key.strip_prefix("https://").or_else(|| key.strip_prefix("http://")) else { return key };
     rest.split('/').next().unwrap_or(rest)
@@ -216,7 +205,7 @@ fn ask_helper(helper: &str, registry: &str) -> Result<Credentials, AuthError> {
     let server = if registry == "docker.io" { HUB_KEY } else { registry };
     let answer = match run_helper(helper, "get", registry, server.as_bytes()) {
         Ok(answer) => answer,
-        // Every helper of docker's kit answers this for a registry it does not know.
+        // Docker's credential helpers print this for an unknown registry.
         Err(AuthError::Helper { reason, .. }) if reason.contains("credentials not found") => {
             return Ok(Credentials::Anonymous);
         }
@@ -227,7 +216,7 @@ fn ask_helper(helper: &str, registry: &str) -> Result<Credentials, AuthError> {
         registry: registry.to_owned(),
         reason: reason.to_owned(),
     };
-    let document: Value = serde_json::from_slice(&answer).map_err(|_| fail("its answer is not JSON"))?;
+    let document: Value = serde_json::from_slice(&output).map_err(|_| fail("its answer is not JSON"))?;
     let field = |name| document.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
     let (user, secret) = (field("Username"), field("Secret"));
     Ok(match (user.as_str(), secret.is_empty()) {
@@ -241,7 +230,7 @@ fn run_helper(helper: &str, verb: &str, registry: &str, input: &[u8]) -> Result<
     let program = format!("docker-credential-{helper}");
     let fail = |reason: String| AuthError::Helper { helper: program.clone(), registry: registry.to_owned(), reason };
     if helper.is_empty() || !helper.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
-        return Err(fail("its name is not a plain word".into()));
+        return Err(fail("its name is empty or has invalid characters".into()));
     }
     let mut child = Command::new(&program)
         .arg(verb)
@@ -251,7 +240,7 @@ fn run_helper(helper: &str, verb: &str, registry: &str, input: &[u8]) -> Result<
         .spawn()
         .map_err(|error| fail(format!("it cannot be started: {error}")))?;
     if let Some(mut stdin) = child.stdin.take() {
-        // A helper that does not read its input is judged by its exit code below.
+        // Ignore write errors. The helper's exit code is checked below.
         let _ = stdin.write_all(input);
     }
     let output = child.wait_with_output().map_err(|error| fail(error.to_string()))?;
@@ -265,29 +254,28 @@ fn run_helper(helper: &str, verb: &str, registry: &str, input: &[u8]) -> Result<
 /// The file `login` writes to and `logout` erases from.
 #[derive(Debug, Clone)]
 pub struct AuthFile {
-    /// Where it is.
     pub path: PathBuf,
 }
 
 impl AuthFile {
-    /// Every file whose credentials count, in the order in which they are searched.
+    /// Returns all auth files in search order.
     pub fn all(explicit: Option<&Path>, env: impl Fn(&str) -> Option<String>) -> Vec<Self> {
         default_files(explicit, env).into_iter().map(|path| Self { path }).collect()
     }
 
-    /// Picks the file where nothing is known of the registry: `explicit`, else `$REGISTRY_AUTH_FILE`, else docker's
-    /// `config.json`.
+    /// Returns the default file for new credentials: `explicit`, `$REGISTRY_AUTH_FILE` or docker's
+    /// `config.json`, in that order of preference.
     pub fn pick(explicit: Option<&Path>, env: impl Fn(&str) -> Option<String>) -> Self {
         let files = default_files(explicit, env);
         Self { path: files.into_iter().next_back().unwrap_or_else(|| PathBuf::from("/root/.docker/config.json")) }
     }
 
-    /// Picks the file for `registry`: the one whose credentials are used already, as another would not be looked at; else
-    /// as [`AuthFile::pick`].
+    /// Returns the first file that already covers `registry`, since it would shadow later files.
+    /// Falls back to [`AuthFile::pick`].
     pub fn pick_for(registry: &str, explicit: Option<&Path>, env: impl Fn(&str) -> Option<String>) -> Self {
         let files = default_files(explicit, &env);
         let uses = |path: &&PathBuf| {
-            // A file that cannot be read is left to the search, which names it.
+            // Skip unreadable files. `find` reports them.
             let document = read(path).ok().flatten();
             document.is_some_and(|document| knows(&document, registry))
         };
@@ -297,7 +285,8 @@ impl AuthFile {
         }
     }
 
-    /// Stores credentials for `registry`, in the helper the file names for it or in the file itself.
+    /// Stores credentials for `registry` with the configured credential helper, or else in the
+    /// file.
     pub fn store(&self, registry: &str, user: &str, password: &str) -> Result<(), AuthError> {
         let mut document = read(&self.path)?.unwrap_or_default();
         if let Some(helper) = helper_of(&document, registry) {
@@ -314,7 +303,7 @@ impl AuthFile {
         self.write(&document)
     }
 
-    /// Forgets `registry`; returns whether it was known.
+    /// Removes the credentials for `registry`. Returns `true` if there were any.
     pub fn erase(&self, registry: &str) -> Result<bool, AuthError> {
         let Some(mut document) = read(&self.path)? else { return Ok(false) };
         let mut known = false;
@@ -337,12 +326,12 @@ impl AuthFile {
         let fail = |source| AuthError::File { action: "write", path: self.path.clone(), source };
         let folder = self.path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
         std::fs::create_dir_all(folder).map_err(fail)?;
-        let text = serde_json::to_string_pretty(document).expect("a JSON object is always written");
+        let text = serde_json::to_string_pretty(document).expect("a JSON object always serializes");
         kernel::file::replace_private(&self.path, text.as_bytes(), Durable::Yes).map_err(fail)
     }
 }
 
-/// Whether a file answers for `registry` as a whole: it holds an entry, or names a helper that is asked.
+/// Returns `true` if the auth file has an entry or a credential helper for `registry`.
 fn knows(document: &Map<String, Value>, registry: &str) -> bool {
     let keys = keys(registry, "");
     let auths = document.get("auths").and_then(Value::as_object);
@@ -387,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_file_is_named() {
+    fn an_invalid_auth_file_is_reported() {
         let (_folder, files) = file("{\"auths\":");
         assert!(find(&files, "r", "x").unwrap_err().to_string().contains("config.json is not valid"));
         let (_folder, files) = file(r#"{"auths":{"r":{"auth":"%%"}}}"#);
@@ -420,10 +409,10 @@ mod tests {
         std::fs::create_dir_all(first.parent().unwrap()).unwrap();
         std::fs::write(&first, r#"{"auths":{"r.example":{"auth":"YTpi"}}}"#).unwrap();
         let files = default_files(None, env);
-        // A new password must be the one that is used.
+        // The new password must not be shadowed by the old one.
         AuthFile::pick_for("r.example", None, env).store("r.example", "me", "new").unwrap();
         assert_eq!(find(&files, "r.example", "x").unwrap(), basic("me", "new"));
-        // What no file knows goes to docker's, where it always went.
+        // Credentials for a new registry go to docker's `config.json`.
         let docker = AuthFile::pick_for("other.example", None, env);
         assert_eq!(docker.path, home.path().join(".docker/config.json"));
         docker.store("r.example", "old", "old").unwrap();
@@ -452,6 +441,6 @@ mod tests {
     #[test]
     fn a_helper_with_a_path_in_its_name_is_not_run() {
         let (_folder, files) = file(r#"{"credHelpers":{"r":"../../bin/sh"}}"#);
-        assert!(find(&files, "r", "x").unwrap_err().to_string().contains("not a plain word"));
+        assert!(find(&files, "r", "x").unwrap_err().to_string().contains("has invalid characters"));
     }
 }

@@ -1,41 +1,40 @@
-//! The `WWW-Authenticate` header: text of a registry in, challenges out.
+//! A lenient parser for the `WWW-Authenticate` header (RFC 9110 section 11.6.1).
 //!
-//! Pure and bounded: whatever a registry sends gives a list of challenges (perhaps an empty one), never a panic and
-//! never more than [`CHALLENGES_MAX`] of them. RFC 9110 section 11.6.1 with the laxity clients need: several challenges
-//! in one header line, tokens or quoted strings as values, unknown schemes kept.
+//! It accepts several challenges per line, quoted or unquoted values, and unknown schemes. It never
+//! fails and returns at most [`CHALLENGES_MAX`] challenges.
 
-/// Bytes of one header that are looked at. Docker Hub's is 150; a megabyte of commas must not cost time.
+/// Maximum number of bytes parsed per header line. Docker Hub sends about 150.
 const HEADER_MAX: usize = 8 << 10;
-/// Challenges taken from all header lines of one answer. Real registries send one or two.
+/// Maximum number of challenges per response. Real registries send one or two.
 const CHALLENGES_MAX: usize = 8;
-/// Parameters taken per challenge.
+/// Maximum number of parameters per challenge.
 const PARAMETERS_MAX: usize = 16;
 
-/// One challenge: how the registry wants to be convinced.
+/// An authentication challenge from a registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Challenge {
     /// `Basic realm="…"`: user and password with every request.
     Basic,
     /// `Bearer realm="…",service="…",scope="…"`: a token, fetched from the realm.
     Bearer(Bearer),
-    /// A scheme this client does not speak (Negotiate, Digest …), lower case.
+    /// The lowercase name of an unsupported scheme, such as `negotiate`.
     Other(String),
 }
 
 /// A bearer challenge (distribution-spec's token authentication).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Bearer {
-    /// Where tokens are handed out; an absolute URL in every sane answer, checked by the caller.
+    /// The URL of the token server. The caller must validate it.
     pub realm: String,
-    /// The name the token service knows this registry by.
+    /// The registry's name at the token server.
     pub service: Option<String>,
-    /// What the request needed, space-separated scopes.
+    /// The space-separated scopes that the request requires.
     pub scope: Option<String>,
-    /// `invalid_token`, `insufficient_scope` …
+    /// An error code such as `invalid_token` or `insufficient_scope`.
     pub error: Option<String>,
 }
 
-/// Parses all `WWW-Authenticate` lines of one answer, in order.
+/// Parses all `WWW-Authenticate` lines of a response, in order.
 pub fn parse<'a>(lines: impl IntoIterator<Item = &'a str>) -> Vec<Challenge> {
     let mut challenges = Vec::new();
     for line in lines {
@@ -58,7 +57,7 @@ impl<'a> Cursor<'a> {
             self.skip(|c| c.is_ascii_whitespace() || c == ',');
             let scheme = self.token();
             if scheme.is_empty() {
-                // A character no scheme begins with: this line is not worth guessing at.
+                // No scheme starts here, so ignore the rest of the line.
                 return;
             }
             let parameters = self.parameters();
@@ -75,7 +74,7 @@ impl<'a> Cursor<'a> {
             let name = self.token();
             self.skip(|c| c == ' ' || c == '\t');
             if name.is_empty() || !self.text.starts_with('=') {
-                // `token68` (Negotiate) or the next scheme: only the latter is left for the caller.
+                // This is the next scheme or a `token68`, not a parameter. Rewind for the caller.
                 self.text = before;
                 return parameters;
             }
@@ -143,7 +142,7 @@ fn challenge(scheme: &str, parameters: Vec<(&str, String)>) -> Challenge {
     Challenge::Bearer(bearer)
 }
 
-/// RFC 9110 `tchar`.
+/// Returns `true` if `c` is a `tchar` of RFC 9110.
 fn is_token(c: char) -> bool {
     c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~".contains(c)
 }

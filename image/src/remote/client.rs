@@ -1,7 +1,6 @@
-//! One repository at one or more registries: manifests, blobs, tags, referrers, uploads.
+//! A client for the manifests, blobs, tags and referrers of one remote repository.
 //!
-//! In: names and digests. Out: verified manifests and answers whose bodies the caller streams. Mirrors are tried in order
-//! for reads; writes go to the registry itself.
+//! Reads try the configured mirrors in order. Writes always go to the registry itself.
 
 mod upload;
 
@@ -22,44 +21,43 @@ use reqwest::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CO
 use reqwest::{Method, Response, StatusCode};
 use std::sync::Arc;
 
-/// Bytes of one list (tags, catalog, token) answer.
+/// Maximum size of a tag list or ping response.
 const LIST_BYTES_MAX: u64 = 16 << 20;
-/// Pages of a list that are followed; with 1,000 names a page far beyond any repository seen.
+/// Maximum number of pages followed in a listing, far more than real repositories need.
 const PAGES_MAX: usize = 1000;
-/// Tags of one repository; the largest public ones have some tens of thousands. At most 128 bytes each.
+/// Maximum number of tags per repository. The largest public ones have tens of thousands.
 const TAGS_MAX: usize = 500_000;
-/// Manifests that name one subject: signatures, SBOMs, attestations of every build step.
+/// Maximum number of referrers, such as signatures and SBOMs, per manifest.
 const REFERRERS_MAX: usize = 10_000;
-/// Bytes of all pages of such a list: descriptors carry annotations.
+/// Maximum total size of a referrers listing, whose annotations can be large.
 const REFERRERS_BYTES_MAX: usize = 64 << 20;
 
-/// Manifest types that are asked for, in order of liking.
+/// The `Accept` header for manifests, in order of preference.
 const MANIFEST_ACCEPT: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
      application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
 
-/// A repository and where to find it.
+/// A client for one remote repository.
 #[derive(Debug, Clone)]
 pub struct Repository {
     transport: Arc<Transport>,
-    /// Where to read, mirrors first.
+    /// The endpoints to read from, mirrors first.
     pub sources: Vec<Endpoint>,
     target: Endpoint,
-    /// The registry as people write it.
+    /// The registry name as it appears in image references.
     pub registry: String,
-    /// The repository's name.
     pub name: String,
     scopes: Vec<String>,
     pieces: Arc<Pieces>,
 }
 
 impl Repository {
-    /// Finds where `registry/name` lives. `write` asks for tokens that allow pushing.
+    /// Creates a client for `registry/name`. With `write`, it requests tokens that allow pushing.
     pub fn open(transport: Arc<Transport>, registry: &str, name: &str, write: bool) -> Result<Self> {
         let sources = transport.config.endpoints(registry, name, false)?;
         let target = transport.config.endpoints(registry, name, true)?;
         let target = target.into_iter().next().ok_or_else(|| Error::Url {
             url: format!("{registry}/{name}"),
-            reason: "the configuration names no place to push to".to_owned(),
+            reason: "the configuration has no endpoint to push to".to_owned(),
         })?;
         let actions = if write { "pull,push" } else { "pull" };
         let scopes = vec![format!("repository:{name}:{actions}")];
@@ -67,7 +65,7 @@ impl Repository {
         Ok(Self { transport, sources, target, registry, name, scopes, pieces: Arc::default() })
     }
 
-    /// Waits until `bytes` of a blob may be taken (`Limits::bandwidth`).
+    /// Waits until `Limits::bandwidth` allows transferring `bytes` more bytes.
     pub(crate) async fn throttle(&self, bytes: u64) {
         self.transport.throttle.take(bytes).await;
     }
@@ -83,19 +81,19 @@ impl Repository {
         Request::new(method, format!("/{}{rest}", endpoint.repository), self.scopes(endpoint))
     }
 
-    // Reading -------------------------------------------------------------------------------------------------------------
+    // Reading
 
-    /// Asks the sources in their order until one answers. Mirrors that failed a moment ago are asked at the very end, and
-    /// only where the registry itself cannot be reached.
+    /// Tries each source in order until one succeeds. Recently failed mirrors are tried last, and
+    /// only if the registry itself is unreachable.
     async fn ask<'a, T>(&'a self, for_tag: bool, ask: impl Fn(&'a Endpoint) -> BoxFuture<'a, Result<T>>) -> Result<T> {
         let sources = self.sources.iter().filter(|endpoint| endpoint.resolves_tags || !for_tag);
-        let (failed, usable): (Vec<_>, Vec<_>) = sources.partition(|endpoint| self.passes_over(endpoint));
+        let (failed, usable): (Vec<_>, Vec<_>) = sources.partition(|endpoint| self.is_skipped(endpoint));
         let mut last = None;
         for endpoint in usable {
             match ask(endpoint).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => {
-                    self.blame(endpoint, &error);
+                    self.note_failure(endpoint, &error);
                     last = Some(error);
                 }
             }
@@ -104,24 +102,24 @@ impl Repository {
             for endpoint in failed {
                 match ask(endpoint).await {
                     Ok(answer) => return Ok(answer),
-                    // The registry's own error says more.
+                    // Prefer the registry's error over the mirror's.
                     Err(error) => last = last.or(Some(error)),
                 }
             }
         }
         Err(last.unwrap_or_else(|| Error::Url {
             url: format!("{}/{}", self.registry, self.name),
-            reason: "no source may resolve tags".to_owned(),
+            reason: "no configured endpoint is allowed to resolve tags".to_owned(),
         }))
     }
 
-    /// Returns `true` for a mirror that failed a moment ago.
-    pub(crate) fn passes_over(&self, endpoint: &Endpoint) -> bool {
-        self.transport.passes_over(endpoint)
+    /// Returns `true` if `endpoint` is a mirror that failed recently.
+    pub(crate) fn is_skipped(&self, endpoint: &Endpoint) -> bool {
+        self.transport.is_skipped(endpoint)
     }
 
-    /// Passes over a mirror from now on that went silent in the middle of an answer, or in front of which a login page stands.
-    pub(crate) fn blame(&self, endpoint: &Endpoint, error: &Error) {
+    /// Marks a mirror as failed if it stalled during a response or returned a web page.
+    pub(crate) fn note_failure(&self, endpoint: &Endpoint, error: &Error) {
         if endpoint.mirror && matches!(error, Error::Silent { .. } | Error::WebPage { .. }) {
             self.transport.mirror_failed(endpoint, &error.to_string());
         }
@@ -148,7 +146,7 @@ impl Repository {
         if transport::is_web_page(html, &raw) {
             return Err(Error::web_page(&url));
         }
-        // Some registries serve manifests as application/json or octets: then the document itself says what it is.
+        // Some registries send a generic content type. Detect the type from the body in that case.
         let declared = declared.filter(|declared| media::is_document(declared));
         let expected = digest.or_else(|| promised.and_then(|text| text.parse().ok()));
         let algorithm = expected.map_or(oci::digest::Algorithm::Sha256, |expected| expected.algorithm());
@@ -162,7 +160,7 @@ impl Repository {
             .map_err(|error| Error::protocol(&url, &format!("sent a manifest that is not valid: {error}")))
     }
 
-    /// What the registry itself has under a name: digest and size, `None` when nothing.
+    /// Returns a manifest's digest and size, or `None` if it does not exist. Bypasses mirrors.
     pub async fn head_manifest(&self, name: &str) -> Result<Option<(Option<Digest>, u64)>> {
         let request =
             self.request(&self.target, Method::HEAD, &format!("/manifests/{name}")).header(ACCEPT, MANIFEST_ACCEPT);
@@ -179,7 +177,7 @@ impl Repository {
         }
     }
 
-    /// What a tag means at the first source that may say so: the digest that it tells, or that of the manifest it sends.
+    /// Resolves a tag to a digest. Downloads the manifest if `HEAD` does not return the digest.
     pub async fn resolve(&self, tag: &str) -> Result<Digest> {
         self.ask(true, |endpoint| self.resolve_at(endpoint, tag).boxed()).await
     }
@@ -192,13 +190,14 @@ impl Repository {
         match (response.status(), told.and_then(|text| text.parse().ok())) {
             (StatusCode::OK, Some(digest)) => Ok(digest),
             (StatusCode::OK, None) => Ok(*self.manifest_from(endpoint, tag, None).await?.digest()),
-            // An answer to HEAD has no body to say why.
+            // A HEAD response has no body with error details.
             _ => Err(transport::refused(&Method::HEAD, response).await),
         }
     }
 
-    /// Asks one source for bytes `first..=last` of a blob of `size` bytes (everything when `None`). The answer begins at the
-    /// returned offset: a source that ignores ranges begins at 0.
+    /// Requests a blob, or an inclusive byte range of it, from `endpoint`.
+    ///
+    /// Returns the response and the offset of its first byte, which is 0 if the range was ignored.
     pub async fn blob(
         &self,
         endpoint: &Endpoint,
@@ -211,18 +210,19 @@ impl Repository {
             request = request.header(RANGE, format!("bytes={first}-{last}"));
         }
         let response = self.transport.send(endpoint, &request).await?;
-        judge_blob(response, blob.size, range).await
+        check_blob_response(response, blob.size, range).await
     }
 
-    /// Asks a foreign URL of a descriptor, without credentials.
+    /// Requests a foreign layer from its external URL, without credentials.
     pub async fn foreign(&self, url: &str, blob: &Descriptor, range: Option<(u64, u64)>) -> Result<(Response, u64)> {
         let mut headers = vec![(ACCEPT_ENCODING, "identity".to_owned())];
         headers.extend(range.map(|(first, last)| (RANGE, format!("bytes={first}-{last}"))));
         let response = self.transport.send_foreign(url, &headers).await?;
-        judge_blob(response, blob.size, range).await
+        check_blob_response(response, blob.size, range).await
     }
 
-    /// Fetches a small blob (a config, a signature's payload) of at most `max` bytes and verifies it.
+    /// Fetches a small blob (a config, a signature's payload) of at most `max` bytes and verifies
+    /// it.
     pub async fn small_blob(&self, blob: &Descriptor, max: u64) -> Result<Bytes> {
         self.ask(false, |endpoint| self.small_blob_from(endpoint, blob, max).boxed()).await
     }
@@ -238,7 +238,7 @@ impl Repository {
         Err(Error::Digest { host, digest: blob.digest.to_string(), found })
     }
 
-    /// The size of a blob at the registry itself, `None` when it is not there.
+    /// Returns a blob's size, or `None` if it does not exist. Bypasses mirrors.
     pub async fn blob_size(&self, digest: &Digest) -> Result<Option<u64>> {
         let request = self.request(&self.target, Method::HEAD, &format!("/blobs/{digest}"));
         let response = self.transport.send(&self.target, &request).await?;
@@ -250,7 +250,7 @@ impl Repository {
         }
     }
 
-    /// All tags, in the registry's order.
+    /// Lists all tags in the registry's order.
     pub async fn tags(&self) -> Result<Vec<String>> {
         let target = &self.sources.last().unwrap_or(&self.target).clone();
         let mut tags = Vec::new();
@@ -272,9 +272,9 @@ impl Repository {
                 serde_json::from_slice(&body).map_err(|_| Error::protocol(&url, "sent a tag list that is not JSON"))?;
             let names = document.get("tags").and_then(serde_json::Value::as_array);
             let names = names.into_iter().flatten().filter_map(serde_json::Value::as_str);
-            // What is no tag cannot be asked for.
+            // Skip invalid tags, which could not be pulled.
             tags.extend(names.filter(|tag| oci::reference::is_tag(tag)).map(str::to_owned));
-            // Part of a list would be taken for the whole.
+            // Fail instead of truncating, because callers assume that the list is complete.
             if tags.len() > TAGS_MAX || page >= PAGES_MAX {
                 return Err(Error::protocol(&url, &format!("lists more than {TAGS_MAX} tags or {PAGES_MAX} pages")));
             }
@@ -282,7 +282,7 @@ impl Repository {
         Ok(tags)
     }
 
-    /// The manifests that name `subject`; asks the referrers API, then the fallback tag of the specification.
+    /// Lists the referrers of `subject` through the referrers API, or else the fallback tag.
     pub async fn referrers(&self, subject: &Digest) -> Result<Vec<Descriptor>> {
         let target = self.sources.last().unwrap_or(&self.target);
         let (mut all, mut bytes) = (Vec::new(), 0);
@@ -319,9 +319,10 @@ impl Repository {
         }
     }
 
-    // Writing -------------------------------------------------------------------------------------------------------------
+    // Writing
 
-    /// Puts a manifest under a tag or its digest. Returns whether the registry keeps referrers itself (`OCI-Subject`).
+    /// Uploads a manifest under a tag or digest. Returns `true` if the response has `OCI-Subject`,
+    /// which means that the registry supports the referrers API.
     pub async fn push_manifest(&self, name: &str, manifest: &Manifest) -> Result<bool> {
         let request = self
             .request(&self.target, Method::PUT, &format!("/manifests/{name}"))
@@ -343,12 +344,12 @@ impl Repository {
         }
         all.push(referrer);
         let index = oci::manifest::ImageIndex::new(all);
-        let raw = serde_json::to_vec(&index).expect("an index is always written");
+        let raw = serde_json::to_vec(&index).expect("an index always serializes");
         let manifest = Manifest::parse(raw, Some(media::OCI_INDEX)).expect("an index we wrote is valid");
         self.push_manifest(&fallback_tag(subject), &manifest).await.map(drop)
     }
 
-    /// Asks the registry's `/v2/` whether the credentials are right (`login`).
+    /// Checks the credentials with a request to `/v2/`, as `login` does.
     pub async fn ping(&self) -> Result<()> {
         let request = Request::new(Method::GET, "/", Vec::new());
         let response = self.transport.send(&self.target, &request).await?;
@@ -361,25 +362,25 @@ impl Repository {
     }
 }
 
-/// The tag under which referrers are kept where the API is missing (distribution-spec "Referrers Tag Schema": "the digest from
-/// the subject field (limit of 64 characters)").
+/// Returns the tag that lists the referrers of `subject` on registries without the referrers API.
+/// The hash is cut to 64 characters (distribution-spec "Referrers Tag Schema").
 #[must_use]
 pub fn fallback_tag(subject: &Digest) -> String {
     let hex = subject.hex();
     format!("{}-{}", subject.algorithm().name(), &hex[..hex.len().min(64)])
 }
 
-/// Recognises a login page that answers a HEAD request: it exists under every path. Registries name a digest.
+/// Returns `true` if the response looks like a login page: HTML without `Docker-Content-Digest`.
 fn is_login(response: &Response) -> bool {
     transport::is_html(response.headers()) && !response.headers().contains_key("docker-content-digest")
 }
 
-async fn judge_blob(response: Response, size: u64, range: Option<(u64, u64)>) -> Result<(Response, u64)> {
+async fn check_blob_response(response: Response, size: u64, range: Option<(u64, u64)>) -> Result<(Response, u64)> {
     let url = response.url().clone();
     let length = header(&response, &CONTENT_LENGTH).and_then(|text| text.parse::<u64>().ok());
     match response.status() {
         StatusCode::OK => {
-            // A blob may be a web page, of the right size.
+            // A real blob can be HTML too, so accept it if the size matches.
             if length != Some(size) && is_login(&response) {
                 return Err(Error::web_page(&url));
             }
@@ -406,8 +407,9 @@ async fn judge_blob(response: Response, size: u64, range: Option<(u64, u64)>) ->
     }
 }
 
-/// The next page of the list at `path`, as a path below the endpoint's base. Of a link that leads elsewhere (to the name of
-/// a registry behind its proxy, or at the end of a redirect) only the query counts, which says where the page begins.
+/// Returns the path of the next page from the `Link` header, relative to the endpoint.
+///
+/// If the link points elsewhere, such as to a host behind a proxy, only its query is used.
 fn next_page(response: &Response, endpoint: &Endpoint, path: &str) -> Option<String> {
     let link = header(response, &LINK)?;
     let (target, rest) = link.trim().strip_prefix('<')?.split_once('>')?;

@@ -1,79 +1,64 @@
-//! Where a repository may be found: `registries.conf`, containerd's `hosts.toml` and `certs.d` in, [`Endpoint`]s out.
+//! Resolves a repository to [`Endpoint`]s using `registries.conf`, containerd's `hosts.toml` and
+//! `certs.d`.
 //!
-//! Mirrors come first in the order they are written, the registry itself last (unless it is blocked). Reading is all this
-//! file does; a file that is not valid is an error with its name, never skipped.
+//! Mirrors come first in file order, followed by the registry itself. An invalid configuration file
+//! is an error and is never skipped.
 
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// Bytes of one configuration file that are read.
+/// Maximum size of a configuration file, in bytes.
 const FILE_MAX: u64 = 1 << 20;
 
-/// One place to ask for a repository.
+/// A registry or mirror that serves a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
-    /// The base of the API with scheme and without a trailing slash, for example `https://mirror:5000/v2`.
+    /// The API's base URL without a trailing slash, such as `https://mirror:5000/v2`.
     pub base: String,
-    /// `host[:port]` as people write it: the key for credentials.
+    /// The `host[:port]` under which credentials are looked up.
     pub registry: String,
-    /// The repository's name at this place.
+    /// The repository's name on this endpoint.
     pub repository: String,
-    /// How its certificate is judged.
     pub tls: Tls,
-    /// Headers of `hosts.toml`, sent with every request to this endpoint only.
+    /// Extra headers from `hosts.toml`, sent only to this endpoint.
     pub headers: Vec<(String, String)>,
     /// Added to every request as `?ns=`, so that a containerd style mirror knows the upstream.
     pub namespace: Option<String>,
-    /// Whether this is a mirror: it may serve pulls only, and its failures lead to the next endpoint.
+    /// Set for mirrors, which serve only pulls. If one fails, the next endpoint is tried.
     pub mirror: bool,
-    /// Whether tags may be resolved here (else digests only).
+    /// Allows resolving tags here. If `false`, content is fetched only by digest.
     pub resolves_tags: bool,
-    /// Whether plain HTTP may be tried when TLS fails to connect (`insecure` registries).
+    /// Allows falling back to plain HTTP if the TLS connection fails.
     pub plain_fallback: bool,
 }
 
-/// How a registry's certificate is judged, and what we show it.
+/// TLS settings for an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, PartialOrd, Ord)]
 pub struct Tls {
-    /// No verification at all.
+    /// Disables verification of the server certificate.
     pub skip_verify: bool,
-    /// More authorities, PEM files.
+    /// PEM files with additional trusted CA certificates.
     pub authorities: Vec<PathBuf>,
-    /// Our certificate and key, PEM files.
+    /// PEM files with the client certificate and its key.
     pub client: Option<(PathBuf, PathBuf)>,
 }
 
-/// Why configuration was refused.
+/// An error from loading or applying the registry configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// A file could not be read.
     #[error("failed to read {}", path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// The kernel's answer.
-        source: std::io::Error,
-    },
+    Read { path: PathBuf, source: std::io::Error },
     /// A file is not valid.
     #[error("{} is not valid: {reason}", path.display())]
-    Invalid {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        reason: String,
-    },
+    Invalid { path: PathBuf, reason: String },
     /// The registry is blocked by `registries.conf`.
     #[error("{registry} is blocked by {}", path.display())]
-    Blocked {
-        /// What was asked for.
-        registry: String,
-        /// The file that says so.
-        path: PathBuf,
-    },
+    Blocked { registry: String, path: PathBuf },
 }
 
-/// What the user and the host's files say about registries.
+/// Registry configuration from the user's and the system's files.
 #[derive(Debug, Clone, Default)]
 pub struct Config {
     registries: Vec<(Registry, PathBuf)>,
@@ -81,7 +66,7 @@ pub struct Config {
     aliases: BTreeMap<String, String>,
     hosts_folders: Vec<PathBuf>,
     certs_folders: Vec<PathBuf>,
-    /// `--tls-verify=false`: every registry of this command is insecure.
+    /// Treats all registries as insecure (`--tls-verify=false`).
     pub insecure: bool,
 }
 
@@ -113,7 +98,8 @@ struct Mirror {
 }
 
 impl Config {
-    /// Reads the host's files: `/etc/containers/registries.conf` (and `.d`), or the user's own; `$CONTAINERS_REGISTRIES_CONF` replaces both.
+    /// Loads the user's `registries.conf`, or else the one in `/etc/containers`, plus its drop-in
+    /// directory. `$CONTAINERS_REGISTRIES_CONF` overrides both.
     pub fn load(env: impl Fn(&str) -> Option<String>) -> Result<Self, ConfigError> {
         let mut config = Self {
             hosts_folders: vec!["/etc/containerd/certs.d".into(), "/etc/docker/certs.d".into()],
@@ -174,13 +160,13 @@ impl Config {
         Ok(())
     }
 
-    /// Uses `folder` before the host's folders for `hosts.toml` and certificates.
+    /// Searches `folder` first for `hosts.toml` and certificates.
     pub fn certs_folder(&mut self, folder: &Path) {
         self.hosts_folders.insert(0, folder.to_owned());
         self.certs_folders.insert(0, folder.to_owned());
     }
 
-    /// Returns the full names an unqualified `name` (no registry part) may mean, best first: its alias, else one name per search registry.
+    /// Expands a name without a registry to its alias, or else to one name per search registry.
     pub fn search(&self, name: &str) -> Vec<String> {
         if let Some(full) = self.aliases.get(name) {
             return vec![full.clone()];
@@ -188,18 +174,19 @@ impl Config {
         self.search.iter().map(|registry| format!("{registry}/{name}")).collect()
     }
 
-    /// Returns where `registry/repository` may be found, mirrors first. `write` asks for the registry itself only.
+    /// Returns the endpoints for `registry/repository`, mirrors first. `write` excludes mirrors.
     pub fn endpoints(&self, registry: &str, repository: &str, write: bool) -> Result<Vec<Endpoint>, ConfigError> {
         let full = format!("{registry}/{repository}");
         let found = self.registries.iter().filter_map(|(r, path)| Some((prefix_length(&r.prefix, &full)?, r, path)));
         let found = found.max_by_key(|(length, ..)| *length);
-        // Blocked is blocked, whatever else is written elsewhere.
+        // Check this first so that `hosts.toml` cannot override a block.
         if let Some((_, rule, path)) = found
             && rule.blocked
         {
             return Err(ConfigError::Blocked { registry: full, path: path.clone() });
         }
-        // A hosts.toml of this registry says it all; the one for every registry gives way to a rule for this one.
+        // Precedence: the registry's `hosts.toml`, then `registries.conf`, then
+        // `_default/hosts.toml`.
         if let Some(endpoints) = self.hosts_toml(registry, repository, write, found.is_none())? {
             return Ok(endpoints);
         }
@@ -226,7 +213,7 @@ impl Config {
         let insecure = insecure || self.insecure;
         let mut tls = self.certificates(registry)?;
         tls.skip_verify |= insecure;
-        // As docker and podman do, loopback needs no TLS; a certificate folder of its own says that it has some.
+        // Like docker and podman, use plain HTTP on loopback unless certificates are configured.
         let plain = is_loopback(registry) && tls.authorities.is_empty() && tls.client.is_none();
         let host = if registry == "docker.io" { "registry-1.docker.io" } else { registry };
         Ok(Endpoint {
@@ -242,12 +229,13 @@ impl Config {
         })
     }
 
-    /// The authorities that the user has for one host.
+    /// Returns the CA certificate files configured for `host`.
     pub(crate) fn authorities(&self, host: &str) -> Vec<PathBuf> {
         self.certificates(host).map(|tls| tls.authorities).unwrap_or_default()
     }
 
-    /// `certs.d/HOST[:PORT]/{*.crt, *.cert + *.key}`: docker's and podman's folder of certificates.
+    /// Finds CA (`*.crt`) and client (`*.cert`, `*.key`) certificates in `certs.d/HOST[:PORT]`, as
+    /// docker and podman do.
     fn certificates(&self, registry: &str) -> Result<Tls, ConfigError> {
         let mut tls = Tls::default();
         for folder in &self.certs_folders {
@@ -261,7 +249,7 @@ impl Config {
                     Some("cert") => {
                         let key = path.with_extension("key");
                         if !key.exists() {
-                            let reason = format!("it has no key beside it ({})", key.display());
+                            let reason = format!("its key file is missing ({})", key.display());
                             return Err(ConfigError::Invalid { path, reason });
                         }
                         tls.client = Some((path, key));
@@ -291,7 +279,7 @@ impl Config {
         let invalid = |reason: String| ConfigError::Invalid { path: path.clone(), reason };
         let document: toml::Table = parse(&path)?;
         let mut endpoints = Vec::new();
-        // `toml` is built with its order kept: the order of the file is the order of trial.
+        // Hosts are tried in file order, which relies on the `toml` crate preserving order.
         for (url, settings) in document.get("host").and_then(toml::Value::as_table).into_iter().flatten() {
             let settings = settings.as_table().ok_or_else(|| invalid(format!("host.{url} is not a table")))?;
             let capabilities = strings(settings.get("capabilities"));
@@ -300,7 +288,7 @@ impl Config {
                 continue;
             }
             let mut endpoint = self.host_endpoint(url, settings, repository, &path)?;
-            // A file may list the registry itself, to say how it is spoken to.
+            // An entry for the registry itself only sets connection options and is not a mirror.
             endpoint.mirror = !write && !is_same(&endpoint.registry, registry);
             endpoint.resolves_tags = can("resolve");
             endpoint.namespace = Some(registry.to_owned()).filter(|_| !write && endpoint.registry != registry);
@@ -361,7 +349,7 @@ fn is_same(host: &str, registry: &str) -> bool {
     host == registry || (registry == "docker.io" && host == "registry-1.docker.io")
 }
 
-/// Whether `registry` (host\[:port\]) is this host itself.
+/// Returns `true` if `registry` (`host[:port]`) is a loopback name or address.
 pub fn is_loopback(registry: &str) -> bool {
     let host = match registry.strip_prefix('[') {
         Some(rest) => rest.split(']').next().unwrap_or(rest),
@@ -372,7 +360,7 @@ pub fn is_loopback(registry: &str) -> bool {
         || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-/// A string or a list of strings.
+/// Reads a TOML value that is either a string or a list of strings.
 fn strings(value: Option<&toml::Value>) -> Vec<String> {
     match value {
         Some(toml::Value::String(one)) => vec![one.clone()],
@@ -381,7 +369,7 @@ fn strings(value: Option<&toml::Value>) -> Vec<String> {
     }
 }
 
-/// How much of `full` a prefix covers; `None` when it does not match. `*.example.com` covers sub-domains.
+/// Returns the match length if `prefix` matches `full`. `*.example.com` matches subdomains.
 fn prefix_length(prefix: &str, full: &str) -> Option<usize> {
     if let Some(domain) = prefix.strip_prefix('*') {
         let host = full.split(['/', ':']).next().unwrap_or(full);
@@ -439,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn mirrors_come_first_and_prefixes_move() {
+    fn mirrors_come_first_and_prefixes_are_rewritten() {
         let config = config(
             "[[registry]]\nprefix='docker.io/library'\nlocation='hub.example/lib'\n\
              [[registry.mirror]]\nlocation='m.example:5000/cache'\ninsecure=true\n\
@@ -463,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_toml_opens_no_blocked_registry_and_its_default_gives_way_to_a_rule() {
+    fn blocks_override_hosts_toml_and_rules_override_its_default() {
         let folder = tempfile::tempdir().unwrap();
         for (name, server) in [("bad.example", "https://way.example"), ("_default", "https://any.example")] {
             std::fs::create_dir(folder.path().join(name)).unwrap();
@@ -506,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_is_known_in_every_spelling() {
+    fn all_loopback_forms_are_recognised() {
         for yes in ["localhost", "localhost:5000", "127.0.0.1:1", "[::1]:5000", "127.9.9.9"] {
             assert!(is_loopback(yes), "{yes}");
         }

@@ -1,39 +1,29 @@
-//! Why talking to a registry failed, and who must act.
+//! Errors of the registry client, with hints for the user.
 
 use super::auth::AuthError;
 use super::config::ConfigError;
 use reqwest::{Method, StatusCode, Url};
 use std::time::Duration;
 
-/// Short for a result of this folder.
+/// The result type of the registry client.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// A failed exchange with a registry.
+/// An error from a registry request.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The user's or host's configuration.
+    /// The registry configuration is unusable or blocks the request.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The user's credentials.
+    /// Credentials could not be loaded.
     #[error(transparent)]
     Auth(#[from] AuthError),
-    /// A certificate or key file.
+    /// A certificate or key file is unreadable or invalid.
     #[error("failed to use {}: {reason}", path.display())]
-    Certificate {
-        /// The file.
-        path: std::path::PathBuf,
-        /// What is wrong.
-        reason: String,
-    },
+    Certificate { path: std::path::PathBuf, reason: String },
     /// A URL is not usable.
     #[error("{url:?} is not a usable URL: {reason}")]
-    Url {
-        /// The text.
-        url: String,
-        /// Why.
-        reason: String,
-    },
-    /// No connection.
+    Url { url: String, reason: String },
+    /// Connecting to the server failed.
     #[error("failed to connect to {host}: {reason}")]
     Connect {
         /// Host and port.
@@ -41,27 +31,27 @@ pub enum Error {
         /// The innermost cause.
         reason: String,
     },
-    /// The connection broke or stalled.
-    #[error("the transfer from {host} broke off: {reason}")]
+    /// The connection failed during a request.
+    #[error("the transfer from {host} was interrupted: {reason}")]
     Broken {
         /// Host and port.
         host: String,
         /// The innermost cause.
         reason: String,
     },
-    /// The connection is there and nothing comes.
+    /// The server sent no data within the timeout.
     #[error("no byte arrived from {host} within the time limit")]
     Silent {
         /// Host and port.
         host: String,
     },
-    /// A web page came where the registry's interface was asked.
+    /// The server returned a web page instead of an API response.
     #[error("{url} answered with a web page: a login page or a proxy answered instead of the registry")]
     WebPage {
-        /// The address that answered, without its query.
+        /// The response URL without its query.
         url: String,
     },
-    /// A request is too large for what stands before the registry.
+    /// A request exceeds the size limit of a proxy in front of the registry.
     #[error(
         "{host} refuses a request of {} KiB (status 413): a proxy in front of the registry limits the size of requests \
          (nginx: client_max_body_size)", bytes.div_ceil(1024)
@@ -72,7 +62,7 @@ pub enum Error {
         /// The size of the request's body.
         bytes: u64,
     },
-    /// A proxy gave up on an upload that was under way.
+    /// A proxy timed out during an upload.
     #[error(
         "{host} ended an upload with status {} after {} s: a proxy in front of the registry ends uploads that take longer",
         status.as_u16(), after.as_secs()
@@ -80,71 +70,60 @@ pub enum Error {
     TooSlow {
         /// Host and port.
         host: String,
-        /// The status it answered.
         status: StatusCode,
         /// Duration of the request.
         after: Duration,
     },
-    /// The registry wants credentials that we do not have, or does not accept those we have.
+    /// Credentials are missing or were rejected.
     #[error("access to {registry}/{repository} is denied: {reason}")]
-    Unauthorized {
-        /// The registry.
-        registry: String,
-        /// The repository.
-        repository: String,
-        /// What the registry said.
-        reason: String,
-    },
-    /// An answer that is not a success.
+    Unauthorized { registry: String, repository: String, reason: String },
+    /// The server returned an unexpected HTTP status.
     #[error("{host} answered {status} to {method} {path}{}", detail(code, message))]
     Status {
         /// Host and port.
         host: String,
-        /// The request's method.
         method: String,
-        /// The request's path.
         path: Box<str>,
-        /// The status.
         status: StatusCode,
         /// The registry's error code (`MANIFEST_UNKNOWN` …), empty when it gave none.
         code: Box<str>,
         /// The registry's message, shortened.
         message: Box<str>,
-        /// Pause that the registry asks for.
+        /// The delay from the `Retry-After` header.
         retry_after: Option<Duration>,
     },
-    /// The registry breaks the protocol.
+    /// The server violated the protocol.
     #[error("{host} {what}")]
     Protocol {
         /// Host and port.
         host: String,
-        /// What it did.
+        /// A description of the violation, phrased to follow the host name.
         what: String,
     },
-    /// A part of a blob was asked for, and something else came.
+    /// The server did not return the requested byte range.
     #[error("{host} answered a request for bytes {first}-{last} with another range")]
     Range {
         /// Host and port.
         host: String,
-        /// The first byte that was asked for.
+        /// Offset of the first requested byte.
         first: u64,
-        /// The last one.
+        /// Offset of the last requested byte.
         last: u64,
     },
-    /// Bytes are not what their digest says.
-    #[error("{host} sent bytes that are not {digest} (they are {found})")]
+    /// The content does not match its digest.
+    #[error("{host} sent content with the wrong digest: expected {digest}, got {found}")]
     Digest {
         /// Host and port.
         host: String,
-        /// What was asked for.
+        /// The expected digest.
         digest: String,
-        /// What came.
+        /// The actual digest.
         found: String,
     },
 }
 
 impl Error {
-    /// Whether the same request may succeed a moment later.
+    /// Returns `true` if retrying the request may succeed.
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Connect { .. } | Self::Broken { .. } | Self::Silent { .. } | Self::TooSlow { .. } => true,
@@ -153,12 +132,12 @@ impl Error {
         }
     }
 
-    /// Whether the registry says that what was asked for does not exist.
+    /// Returns `true` for a 404 response.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Status { status, .. } if *status == StatusCode::NOT_FOUND)
     }
 
-    /// Returns the pause that the registry asks for.
+    /// Returns the delay from the response's `Retry-After` header.
     pub(crate) fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Status { retry_after, .. } => *retry_after,
@@ -166,7 +145,7 @@ impl Error {
         }
     }
 
-    /// What a user may do about it; `None` when the message says all.
+    /// Returns advice on how to fix the error, if there is any.
     pub fn hint(&self) -> Option<String> {
         match self {
             Self::Unauthorized { registry, .. } => Some(format!("shoal login {registry}")),
@@ -175,7 +154,7 @@ impl Error {
             }
             Self::Connect { reason, host } if reason.contains("certificate") || reason.contains("UnknownIssuer") => {
                 Some(format!(
-                    "put the registry's authority in /etc/containers/certs.d/{host}/ca.crt, or use --tls-verify=false"
+                    "put the registry's CA certificate in /etc/containers/certs.d/{host}/ca.crt, or use --tls-verify=false"
                 ))
             }
             Self::WebPage { .. } => {
@@ -193,7 +172,7 @@ impl Error {
         }
     }
 
-    /// Adds how long the registry wants us to wait.
+    /// Attaches the `Retry-After` delay to a status error.
     pub(crate) fn waits(mut self, wait: Option<Duration>) -> Self {
         if let Self::Status { retry_after, .. } = &mut self {
             *retry_after = wait;
@@ -204,7 +183,7 @@ impl Error {
     pub(crate) fn exchange(url: &Url, error: reqwest::Error) -> Self {
         let (connect, timeout) = (error.is_connect(), error.is_timeout());
         let error = error.without_url();
-        // The innermost cause says most: "connection refused", "invalid peer certificate: UnknownIssuer".
+        // The innermost cause is the most specific, such as "connection refused".
         let mut innermost: &dyn std::error::Error = &error;
         while let Some(source) = innermost.source() {
             innermost = source;
@@ -226,7 +205,7 @@ impl Error {
         let document: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
         let first = document.pointer("/errors/0");
         let text = |name: &str| first.and_then(|e| e.get(name)).and_then(serde_json::Value::as_str).unwrap_or_default();
-        // What a registry writes ends on a terminal: printable characters only.
+        // This untrusted text is printed to a terminal, so strip control characters.
         let clean = |text: &str| text.chars().filter(|c| !c.is_control()).take(300).collect::<String>();
         Self::Status {
             host: host(url),
@@ -239,18 +218,18 @@ impl Error {
         }
     }
 
-    /// The error of a web page at `url`; a query may hold what only the login page should see.
+    /// Creates a `WebPage` error. The URL's query is omitted because it may contain secrets.
     pub(crate) fn web_page(url: &Url) -> Self {
         Self::WebPage { url: format!("{}://{}{}", url.scheme(), host(url), url.path()) }
     }
 }
 
-/// Whether TLS failed on an answer that is no TLS at all.
+/// Returns `true` if a TLS error suggests that the server speaks plain HTTP.
 fn is_plain(reason: &str) -> bool {
     ["InvalidContentType", "corrupt message", "wrong version number"].iter().any(|sign| reason.contains(sign))
 }
 
-/// Host and port of a URL, for messages.
+/// Formats the host and port of a URL for messages.
 pub(crate) fn host(url: &Url) -> String {
     let host = url.host_str().unwrap_or_default();
     url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"))

@@ -1,10 +1,10 @@
-//! The Public Suffix List. In: a host's name. Out: the domain that its owner registered.
+//! Finds the registered domain of a host name using the Public Suffix List.
 
-/// Rules of the list, one a line; its first lines say where it comes from.
+/// The list's rules, one per line. The file's header names its source.
 const RULES: &str = include_str!("suffixes.txt");
 
-/// Returns the registered domain of a host: its public suffix and one label more. `None` if the host is a public suffix
-/// itself, has one label only, or is an address.
+/// Returns the public suffix of `host` plus one label. Returns `None` for a public suffix, a single
+/// label or an IP address.
 pub(super) fn registered_domain(host: &str) -> Option<&str> {
     let host = host.trim_end_matches('.');
     if host.starts_with('[') || host.parse::<std::net::IpAddr>().is_ok() {
@@ -16,8 +16,8 @@ pub(super) fn registered_domain(host: &str) -> Option<&str> {
     Some(&host[starts[start]..])
 }
 
-/// Number of labels of the host's public suffix. An exception (`!city.kobe.jp`) wins over every rule, else the longest rule
-/// counts; a host without a rule has a public suffix of one label.
+/// Returns the number of labels in the public suffix of `host`. An exception such as
+/// `!city.kobe.jp` takes precedence, then the longest matching rule. The default is 1.
 fn public_labels(host: &str) -> usize {
     let below = |name: &str| host.strip_suffix(name).is_some_and(|rest| rest.ends_with('.'));
     let labels = |name: &str| name.split('.').count();
@@ -44,7 +44,7 @@ mod tests {
 
     #[test]
     fn a_registered_domain_is_the_public_suffix_and_one_label() {
-        // From the list's own test file, and hosts that are no names.
+        // Cases from the list's official test file, plus IP addresses and an empty host.
         for (host, domain) in [
             ("com", None),
             ("example.com", Some("example.com")),

@@ -1,7 +1,7 @@
-//! HTTP clients with the right certificates: [`Tls`] in, a `reqwest` client out.
+//! Builds `reqwest` clients from [`Tls`] settings.
 //!
-//! Redirects are never followed here and bodies never decompressed: both are the caller's business, because digests are of
-//! the bytes on the wire.
+//! The clients leave redirects to the caller. They never decompress bodies, because digests cover
+//! the bytes as transferred.
 
 mod trust;
 
@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Bytes of one PEM file.
+/// Maximum size of a PEM file, in bytes.
 const PEM_MAX: u64 = 4 << 20;
-/// Idle connections kept per host: as many as one pull uses.
+/// Maximum number of idle connections per host, about as many as one pull uses.
 const IDLE_MAX: usize = 16;
 
 pub(crate) fn client(tls: &Tls, limits: Limits, sends: bool) -> Result<reqwest::Client> {
@@ -27,7 +27,7 @@ pub(crate) fn client(tls: &Tls, limits: Limits, sends: bool) -> Result<reqwest::
         .pool_max_idle_per_host(IDLE_MAX)
         .pool_idle_timeout(Duration::from_secs(60))
         .tcp_nodelay(true)
-        // Ranges in parallel want several TCP connections, and HTTP/1.1 bodies cost less CPU than HTTP/2 frames.
+        // Parallel ranges need separate TCP connections, and HTTP/1.1 uses less CPU than HTTP/2.
         .http1_only();
     if !sends {
         builder = builder.read_timeout(limits.stall);
@@ -49,7 +49,7 @@ pub(crate) fn client(tls: &Tls, limits: Limits, sends: bool) -> Result<reqwest::
     })
 }
 
-/// A configuration that trusts the host's authorities and those of `tls`, which may be a server's own certificate.
+/// Builds a configuration that trusts the system's CAs and the certificates in `tls.authorities`.
 fn with_authorities(tls: &Tls) -> Result<rustls::ClientConfig> {
     let mut trusted = Vec::new();
     for path in &tls.authorities {

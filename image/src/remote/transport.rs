@@ -1,8 +1,8 @@
-//! One HTTP exchange with a registry, done properly: credentials, tokens, redirects, retries, time limits.
+//! Sends HTTP requests to registries, handling authentication, redirects, retries and timeouts.
 //!
-//! In: an [`Endpoint`] and a [`Request`]. Out: an answer whose status the caller judges, or an [`Error`] that says who must
-//! act. Credentials go to the registry's own origin and to a token realm that belongs to it, never to a redirect's target
-//! and never to a foreign URL. Bodies of answers are read by the caller, bounded.
+//! Credentials go only to the registry's origin and to token servers in its domain, never across a
+//! redirect to another origin or to a foreign URL. Callers check the response status and limit the
+//! size of the body.
 
 mod mirrors;
 mod token;
@@ -26,34 +26,34 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use token::{Granted, TokenKey};
 use tracing::{debug, warn};
 
-/// Redirects followed before a registry is believed to run in circles.
+/// Maximum number of redirects per request.
 const REDIRECTS_MAX: usize = 8;
-/// Bytes of an error body.
+/// Maximum size of an error response body, in bytes.
 const SMALL_BODY_MAX: u64 = 1 << 20;
-/// Bytes of a body in which a web page says what it is.
+/// Number of leading body bytes searched for HTML tags.
 const HTML_HEAD_BYTES: usize = 1024;
-/// The slowest upload, in bytes a second, that is waited for.
+/// The slowest upload rate that timeouts allow for, in bytes per second.
 const UPLOAD_RATE_MIN: u64 = 16 << 10;
-/// Tries of one request at a mirror that answers "later". The next source is there already.
+/// Maximum number of attempts at a busy mirror. Kept low because another source is available.
 const MIRROR_ATTEMPTS_MAX: u32 = 3;
 
-/// Time limits of one exchange.
+/// Timeouts, retry limits and the bandwidth limit for registry requests.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// To connect, TLS included.
+    /// Connect timeout, including the TLS handshake.
     pub connect: Duration,
-    /// Without one byte received.
+    /// Maximum time without receiving any data.
     pub stall: Duration,
-    /// Tries of one request when nothing was received.
+    /// Maximum number of attempts per request.
     pub attempts: u32,
-    /// To connect to a mirror, TLS included.
+    /// Connect timeout for mirrors, including the TLS handshake.
     pub mirror_connect: Duration,
-    /// From the first request to a mirror until it answers. One that has answered may take `stall`: a cache may fetch a
-    /// whole layer before it sends the first byte.
+    /// Timeout for a mirror's first response. Later ones use `stall`, because a caching mirror may
+    /// fetch a whole layer before it sends anything.
     pub mirror_answer: Duration,
-    /// Bytes a second of blob contents, for each direction of one transport; unlimited when absent.
+    /// Rate limit for blob transfers in bytes per second. `None` means unlimited.
     pub bandwidth: Option<u64>,
-    /// Told why, the first time that something is tried again: a user who waits wants to know for what.
+    /// Callback that explains delays to the user: the first retry and each skipped mirror.
     pub tell: Option<fn(&str)>,
 }
 
@@ -71,37 +71,31 @@ impl Default for Limits {
     }
 }
 
-/// A request's body; always repeatable.
+/// A request body that can be sent more than once.
 #[derive(Debug, Clone, Default)]
 pub enum Body {
-    /// None.
     #[default]
     Empty,
     /// Bytes in memory: manifests, small chunks.
     Bytes(Bytes),
     /// `length` bytes of a file from `offset`, read as they are sent.
     File {
-        /// The file; read by position, so it may be shared.
+        /// Read with `pread`, so several requests can share it.
         file: Arc<std::fs::File>,
-        /// The first byte.
         offset: u64,
-        /// How many.
         length: u64,
     },
 }
 
-/// What to ask.
+/// An HTTP request to a registry.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// The method.
     pub method: Method,
-    /// A path below the endpoint's base (`/NAME/tags/list?n=1`), or an absolute URL that a registry gave (upload location).
+    /// A path relative to the endpoint's base, or an absolute URL such as an upload location.
     pub target: String,
-    /// More headers.
     pub headers: Vec<(HeaderName, String)>,
-    /// What is sent.
     pub body: Body,
-    /// What a token must allow, scopes of the token specification.
+    /// The token scopes that the request needs, such as `repository:NAME:pull`.
     pub scopes: Vec<String>,
 }
 
@@ -126,40 +120,40 @@ impl Request {
     }
 }
 
-/// Who we are, per command: explicit credentials or files.
+/// The source of registry credentials.
 #[derive(Debug, Clone, Default)]
 pub struct Identity {
-    /// `--creds`: for every registry of the command.
+    /// Credentials from `--creds`. They override `files` but are not sent to mirrors.
     pub explicit: Option<Credentials>,
-    /// Files that are searched.
+    /// Auth files to search, in order.
     pub files: Vec<PathBuf>,
 }
 
-/// The HTTP side of one command or one node.
+/// An HTTP client for registries that caches connections, tokens and mirror failures.
 #[derive(Debug)]
 pub struct Transport {
-    /// Mirrors, certificates, insecure registries.
+    /// Registry settings: mirrors, certificates and insecure registries.
     pub config: Config,
     identity: Identity,
     limits: Limits,
     clients: Mutex<HashMap<ClientKey, reqwest::Client>>,
     mirrors: Mirrors,
     tokens: Mutex<HashMap<TokenKey, Granted>>,
-    /// One token request at a time: six layers that start together need one token, not six.
+    /// Serializes token requests so that parallel downloads share one token.
     granting: tokio::sync::Mutex<()>,
-    /// Whether [`Limits::tell`] was told.
+    /// Set once a retry has been reported through [`Limits::tell`].
     told: std::sync::atomic::AtomicBool,
-    /// Who may move the next bytes, when.
+    /// Enforces [`Limits::bandwidth`].
     pub(crate) throttle: Arc<Throttle>,
 }
 
-/// Certificates, whether files are sent, and the time limit to connect.
+/// Cache key for HTTP clients: TLS settings, a flag for file uploads, and the connect timeout.
 type ClientKey = (Tls, bool, Duration);
 
 impl Transport {
     /// Builds a transport; nothing is sent yet.
     pub fn new(config: Config, identity: Identity, limits: Limits) -> Self {
-        // The only provider built in is ring; a second installation is refused and harmless.
+        // This fails harmlessly if a provider is already installed, since ring is the only one.
         let _ = rustls::crypto::ring::default_provider().install_default();
         Self {
             config,
@@ -174,23 +168,24 @@ impl Transport {
         }
     }
 
-    /// The time limits in force.
+    /// Returns the configured limits.
     pub fn limits(&self) -> Limits {
         self.limits
     }
 
-    /// Remembers in the image store's folder `store` which mirrors failed, for this process and
-    /// later ones.
+    /// Persists mirror failures in the image store at `store`, so that other processes see them.
     #[must_use]
     pub fn with_store(mut self, store: &Path) -> Self {
         self.mirrors = Mirrors::kept_in(store.join("mirrors"));
         self
     }
 
-    /// Sends a request and returns the first answer that is neither a retry, a redirect nor a challenge we can meet. The
-    /// contents of a file are sent once: the caller asks how much of them arrived. Dropping the future aborts the exchange.
+    /// Sends a request, handling retries, redirects and authentication challenges.
+    ///
+    /// File uploads are not retried, because the caller must first ask how much arrived. Dropping
+    /// the future cancels the request.
     pub async fn send(&self, endpoint: &Endpoint, request: &Request) -> Result<Response> {
-        let outcome = self.send_patiently(endpoint, request).await;
+        let outcome = self.send_with_retries(endpoint, request).await;
         if endpoint.mirror {
             match &outcome {
                 Ok(busy) if is_busy(busy.status()) => {
@@ -204,7 +199,7 @@ impl Transport {
         outcome
     }
 
-    async fn send_patiently(&self, endpoint: &Endpoint, request: &Request) -> Result<Response> {
+    async fn send_with_retries(&self, endpoint: &Endpoint, request: &Request) -> Result<Response> {
         let attempts = match (&request.body, endpoint.mirror) {
             (Body::File { .. }, _) => 1,
             (_, true) => self.limits.attempts.min(MIRROR_ATTEMPTS_MAX),
@@ -215,10 +210,10 @@ impl Transport {
             attempt += 1;
             let outcome = self.send_in_time(endpoint, request).await;
             let status = outcome.as_ref().ok().map(|response| response.status().as_u16());
-            debug!(registry = endpoint.registry, mirror = endpoint.mirror, attempt, status, method = %request.method, "asked");
+            debug!(registry = endpoint.registry, mirror = endpoint.mirror, attempt, status, method = %request.method, "sent a request");
             let wait = match &outcome {
                 Ok(response) if is_busy(response.status()) => retry_after_of(response.headers()),
-                // A mirror that gives no answer is not asked again: the next source is.
+                // Do not retry an unreachable mirror. The caller moves on to the next source.
                 Err(error) if error.is_transient() && !endpoint.mirror => error.retry_after(),
                 _ => return outcome,
             };
@@ -236,7 +231,7 @@ impl Transport {
         }
     }
 
-    /// Tells the user once why something is tried again.
+    /// Logs a retry. The first one is also reported to the user.
     pub(crate) fn tell_retry(&self, error: &Error) {
         warn!("{error}: trying again");
         if let Some(tell) = self.limits.tell
@@ -246,7 +241,7 @@ impl Transport {
         }
     }
 
-    /// Gives up on a mirror that is silent from the beginning.
+    /// Sends a request, with a shorter timeout for a mirror that has not responded yet.
     async fn send_in_time(&self, endpoint: &Endpoint, request: &Request) -> Result<Response> {
         let sending = self.send_with_fallback(endpoint, request);
         if !endpoint.mirror || self.mirrors.has_answered(&endpoint.base) {
@@ -256,15 +251,15 @@ impl Transport {
         outcome.unwrap_or_else(|_| Err(Error::Silent { host: endpoint.registry.clone() }))
     }
 
-    /// Passes over a mirror for some minutes, and tells the user once.
+    /// Marks a mirror as failed so that it is skipped for a few minutes. Notifies the user once.
     pub(crate) fn mirror_failed(&self, endpoint: &Endpoint, reason: &str) {
         warn!(mirror = endpoint.registry, "skipping the mirror: {reason}");
         self.mirrors.failed(&endpoint.base, reason);
         self.tell_skipped(endpoint, mirrors::SKIPPED_FOR, reason);
     }
 
-    /// Returns `true` for a mirror that failed a moment ago, and tells the user once.
-    pub(crate) fn passes_over(&self, endpoint: &Endpoint) -> bool {
+    /// Returns `true` if `endpoint` is a mirror that failed recently. Notifies the user once.
+    pub(crate) fn is_skipped(&self, endpoint: &Endpoint) -> bool {
         if !endpoint.mirror {
             return false;
         }
@@ -315,10 +310,11 @@ impl Transport {
         }
         let mut base = parse_url(&endpoint.base)?;
         if endpoint.plain_fallback && request.target.starts_with("http://") {
-            // An insecure registry that was found on plain HTTP names its uploads there: still the registry itself.
+            // After a fallback to plain HTTP, upload URLs use http but still belong to the
+            // registry.
             let _ = base.set_scheme("http");
         }
-        // An upload location on another host gets nothing of ours.
+        // Never send credentials or configured headers to another origin.
         let ours = same_origin(&base, &url);
         let mut headers = HeaderMap::new();
         if ours {
@@ -332,7 +328,7 @@ impl Transport {
         }
         let key = (endpoint.base.clone(), request.scopes.clone());
         // An upload location may be on another host.
-        let tls = if ours { endpoint.tls.clone() } else { self.led_tls(&endpoint.tls, &url) };
+        let tls = if ours { endpoint.tls.clone() } else { self.redirect_tls(&endpoint.tls, &url) };
         let way = (&tls, self.connect_limit(endpoint));
         let known = if ours { self.known_token(&key) } else { None };
         let mut response = self.follow(way, url.clone(), request, &headers, known.clone()).await?;
@@ -347,7 +343,7 @@ impl Transport {
             }
         }
         if ours && denied(&response) && matches!(request.method, Method::GET | Method::HEAD) {
-            return self.visit(endpoint, request, response).await;
+            return self.retry_anonymously(endpoint, request, response).await;
         }
         Ok(response)
     }
@@ -358,8 +354,10 @@ impl Transport {
         if endpoint.mirror { limit.min(self.limits.mirror_connect) } else { limit }
     }
 
-    /// Follows redirects by our own rules. `authorization` leaves the request at the first change of origin, and does not
-    /// come back with it: who redirects back chose the path.
+    /// Sends a request and follows redirects.
+    ///
+    /// `authorization` is dropped at the first change of origin. It is not restored by a redirect
+    /// back, because the other host then controls the path.
     async fn follow(
         &self,
         (tls, connect): (&Tls, Duration),
@@ -374,9 +372,10 @@ impl Transport {
         for _ in 0..=REDIRECTS_MAX {
             let home = same_origin(&origin, &url);
             left |= !home;
-            // Certificates of a registry (its private authority, our key) are for that registry alone.
+            // Present the client certificate only to the original origin.
             let sends = matches!(request.body, Body::File { .. });
-            let client = self.client((if home { tls.clone() } else { self.led_tls(tls, &url) }, sends, connect))?;
+            let client =
+                self.client((if home { tls.clone() } else { self.redirect_tls(tls, &url) }, sends, connect))?;
             let mut builder = client.request(method.clone(), url.clone());
             for (name, value) in &request.headers {
                 builder = builder.header(name, value);
@@ -411,8 +410,7 @@ impl Transport {
             let Some(location) = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()) else {
                 return Ok(response);
             };
-            let next =
-                url.join(location).map_err(|_| Error::protocol(&url, "redirects to something that is not a URL"))?;
+            let next = url.join(location).map_err(|_| Error::protocol(&url, "redirects to an invalid URL"))?;
             let next = stay_on_tls(&url, next);
             if url.scheme() == "https" && next.scheme() != "https" && !tls.skip_verify {
                 return Err(Error::protocol(
@@ -421,31 +419,32 @@ impl Transport {
                 ));
             }
             if !matches!(next.scheme(), "http" | "https") {
-                return Err(Error::protocol(&url, "redirects to something that is not http"));
+                return Err(Error::protocol(&url, "redirects to a URL that is not http or https"));
             }
             if status == StatusCode::SEE_OTHER && method != Method::HEAD {
                 method = Method::GET;
             }
             url = next;
         }
-        Err(Error::protocol(&origin, "redirects without end"))
+        Err(Error::protocol(&origin, "redirects too many times"))
     }
 
-    /// How long sending `length` bytes may take: the slowest line worth waiting for, and our own limit on top.
+    /// Returns the timeout for uploading `length` bytes, allowing for slow links and throttling.
     fn upload_limit(&self, length: u64) -> Duration {
         let slowest = self.limits.bandwidth.unwrap_or(u64::MAX).clamp(1, UPLOAD_RATE_MIN);
         self.limits.stall + self.limits.connect + Duration::from_secs(length / slowest * 2)
     }
 
-    /// Returns the TLS settings for a host to which a registry redirects: the authorities of the registry and those that the
-    /// user has for that host, without our client certificate.
-    fn led_tls(&self, tls: &Tls, url: &Url) -> Tls {
+    /// Returns the TLS settings for a redirect target: the registry's and the target's CAs, and no
+    /// client certificate.
+    fn redirect_tls(&self, tls: &Tls, url: &Url) -> Tls {
         let mut authorities = tls.authorities.clone();
         authorities.extend(self.config.authorities(&super::error::host(url)));
         Tls { skip_verify: tls.skip_verify, authorities, client: None }
     }
 
-    /// A client for certificates and limits. One that sends files has no limit between received bytes: the answer comes only at the end.
+    /// Returns the cached HTTP client for `key`, creating it if needed. Upload clients have no read
+    /// timeout, because the response arrives only after the upload.
     fn client(&self, key: ClientKey) -> Result<reqwest::Client> {
         let mut clients = self.clients.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         if let Some(client) = clients.get(&key) {
@@ -471,7 +470,7 @@ pub async fn bounded(mut response: Response, max: u64) -> Result<Bytes> {
     Ok(body.into())
 }
 
-/// Turns an answer that is not the expected one into an error with the registry's own words.
+/// Converts an unexpected response into an error that includes the registry's message.
 pub async fn refused(method: &Method, response: Response) -> Error {
     let (url, status, wait) = (response.url().clone(), response.status(), retry_after_of(response.headers()));
     let html = is_html(response.headers());
@@ -482,14 +481,15 @@ pub async fn refused(method: &Method, response: Response) -> Error {
     Error::status(method, &url, status, &body).waits(wait)
 }
 
-/// Returns `true` if the headers of an answer call it a web page.
+/// Returns `true` if the `Content-Type` is HTML.
 pub(crate) fn is_html(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     ["text/html", "application/xhtml"].iter().any(|html| kind.trim_start().to_ascii_lowercase().starts_with(html))
 }
 
-/// Recognises a web page where JSON should be: login pages and proxies answer with one and status 200. `html` is the verdict of
-/// the headers, which is not enough: some registries call their JSON a web page too.
+/// Returns `true` if `body` is a web page, such as a login page, instead of JSON.
+///
+/// `html` is the result of [`is_html`]. It is only a hint, as some registries label JSON as HTML.
 pub(crate) fn is_web_page(html: bool, body: &[u8]) -> bool {
     let text = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body).trim_ascii_start();
     let head = text[..text.len().min(HTML_HEAD_BYTES)].to_ascii_lowercase();
@@ -501,7 +501,7 @@ pub(crate) fn is_web_page(html: bool, body: &[u8]) -> bool {
     }
 }
 
-/// Whether an answer means "later": worth another attempt.
+/// Returns `true` if `status` indicates a temporary failure that is worth retrying.
 pub fn is_busy(status: StatusCode) -> bool {
     matches!(status.as_u16(), 408 | 425 | 429 | 500 | 502 | 503 | 504)
 }
@@ -512,7 +512,7 @@ pub fn retry_after_of(headers: &HeaderMap) -> Option<Duration> {
     fetch::retry_after(headers.get(RETRY_AFTER)?.to_str().ok()?, now)
 }
 
-/// A number nobody can guess well; for jitter only.
+/// Returns a random number. It is not cryptographically secure.
 pub fn random() -> u64 {
     RandomState::new().build_hasher().finish()
 }
@@ -529,7 +529,7 @@ fn parse_url(text: &str) -> Result<Url> {
     })
 }
 
-/// Corrects a link to plain http on the same host: a proxy that ends TLS often makes its registry write http.
+/// Upgrades a same-host http URL to https. Registries behind a TLS proxy often return such URLs.
 fn stay_on_tls(from: &Url, mut to: Url) -> Url {
     let same = from.host_str() == to.host_str() && (to.port().is_none() || to.port() == from.port());
     if from.scheme() == "https" && to.scheme() == "http" && same && to.set_scheme("https").is_ok() {
@@ -547,7 +547,7 @@ fn same_origin(a: &Url, b: &Url) -> bool {
     a.scheme() == b.scheme() && a.host_str() == b.host_str() && a.port_or_known_default() == b.port_or_known_default()
 }
 
-/// Spreads bytes over time: each taker waits until the bytes before it have had their share.
+/// A bandwidth limiter shared by concurrent transfers.
 #[derive(Debug)]
 pub(crate) struct Throttle {
     bytes_a_second: Option<u64>,
@@ -559,7 +559,7 @@ impl Throttle {
         Self { bytes_a_second, free_at: Mutex::new(Instant::now()) }
     }
 
-    /// Waits for the turn of `bytes`.
+    /// Waits until the rate limit allows `bytes` more bytes.
     pub(crate) async fn take(&self, bytes: u64) {
         let Some(rate) = self.bytes_a_second else { return };
         let until = {
@@ -572,7 +572,7 @@ impl Throttle {
     }
 }
 
-/// Bytes read from a file at once when it is sent.
+/// Read size for file uploads.
 const READ_BYTES: usize = 256 << 10;
 
 fn file_stream(
@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_a_registry_leads_to_is_trusted_by_its_authorities_and_shown_no_certificate() {
+    fn redirect_targets_use_configured_cas_and_no_client_certificate() {
         let folder = tempfile::tempdir().unwrap();
         let own = folder.path().join("store.example:9000/ca.crt");
         std::fs::create_dir(own.parent().unwrap()).unwrap();
@@ -624,7 +624,7 @@ mod tests {
         let transport = Transport::new(config, Identity::default(), Limits::default());
         let client = Some(("c".into(), "k".into()));
         let registry = Tls { skip_verify: false, authorities: vec!["ca.crt".into()], client };
-        let led = transport.led_tls(&registry, &Url::parse("https://store.example:9000/x").unwrap());
+        let led = transport.redirect_tls(&registry, &Url::parse("https://store.example:9000/x").unwrap());
         assert_eq!(led, Tls { skip_verify: false, authorities: vec!["ca.crt".into(), own], client: None });
     }
 

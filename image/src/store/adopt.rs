@@ -1,7 +1,7 @@
-//! The store behind the ports of [`crate::source`]: what the registry server and `copy` need of it.
+//! Implements [`Blobs`] for the store, for use by the registry server.
 //!
-//! In: verified files and documents. Out: blobs. Digests are held for a while after each call ([`Store::hold_recent`]),
-//! because what names them comes with a later request.
+//! New blobs are protected with [`Store::hold_recent`], because the manifest that references them
+//! arrives in a later request.
 
 use crate::source::Blobs;
 use crate::store::ingest::publish;
@@ -12,13 +12,14 @@ use std::io;
 use std::path::Path;
 
 impl Store {
-    /// Takes over the file at `path`, on the store's file system, whose bytes the caller has verified against `digest`.
+    /// Moves the file at `path` into the store. It must be on the same file system and already
+    /// verified against `digest`.
     pub fn adopt(&self, digest: &Digest, path: &Path) -> Result<(), StoreError> {
         let own = self.leased();
         own.hold_recent(digest)?;
         let file = File::open(path).map_err(StoreError::io("open", path))?;
         publish(&own, &file, path, digest)?;
-        // Gone already, unless an equal blob was there.
+        // The file remains only if the store already had the blob.
         let _ = std::fs::remove_file(path);
         Ok(())
     }
@@ -49,7 +50,7 @@ impl Blobs for Store {
     }
 }
 
-/// The kernel's answer stays what it is (a full disk must be told from a broken one); the rest is wrapped.
+/// Wraps a store error in an `io::Error`, keeping the kind of the underlying I/O error if any.
 fn into_io(error: StoreError) -> io::Error {
     let mut source: Option<&(dyn std::error::Error + 'static)> = Some(&error);
     let mut kind = io::ErrorKind::Other;

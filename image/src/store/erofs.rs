@@ -1,76 +1,77 @@
-//! A layer as an EROFS image whose files are pieces of the layer's own tar.
+//! Builds an EROFS image that makes a layer's tar mountable without unpacking it.
 //!
-//! In: the entries of a layer. Out: the bytes of a small image: inodes, directories, xattrs, and for each file where its
-//! data lie in the tar, which is the image's second device. Blocks have 512 bytes, as tar's do, so that every file begins
-//! at one. The format is the kernel's (`fs/erofs/erofs_fs.h`, Documentation/filesystems/erofs.rst).
+//! The image holds only inodes, directories and xattrs. File data stays in the tar, which is
+//! attached as a second device. The block size is 512 bytes, as in tar, so every file starts on a
+//! block boundary. For the format, see the kernel's `fs/erofs/erofs_fs.h` and
+//! `Documentation/filesystems/erofs.rst`.
 //!
-//! [`tree`] collects entries, this file lays them out. Neither touches the disk.
+//! [`tree`] collects the entries in memory, and this module serializes them.
 
 pub(crate) mod tree;
 
 use std::io::{self, Write};
 use tree::{Content, Node, Tree};
 
-/// A block, in bytes: 1 << 9.
+/// Block size in bytes.
 const BLOCK: u64 = 512;
 const BLOCK_BITS: u8 = 9;
-/// The superblock lies here; the kernel leaves the first kilobyte alone.
+/// Byte offset of the superblock.
 const SUPER_OFFSET: u64 = 1024;
 const SUPER_MAGIC: u32 = 0xE0F5_E1E2;
-/// Inodes say when they were modified.
+/// Feature flag: inodes store modification times.
 const COMPAT_MTIME: u32 = 0x2;
-/// Files are given by chunks.
+/// Feature flag: files use the chunk-based layout.
 const INCOMPAT_CHUNKED: u32 = 0x4;
-/// There is a second device.
+/// Feature flag: the image has a table of extra devices.
 const INCOMPAT_DEVICES: u32 = 0x8;
-/// A slot of the device table, in bytes; the one slot follows the superblock.
+/// Size of a device table slot in bytes. The only slot follows the superblock.
 const DEVICE_SLOT: u64 = 128;
 const DEVICE_SLOT_BYTES: usize = 128;
-/// The unit in which inodes are numbered, in bytes.
+/// An inode's number is its byte offset divided by this value.
 const INODE_UNIT: u64 = 32;
-/// An extended inode, in bytes. Inodes begin at multiples of it, so that none crosses a block.
+/// Size and alignment of an extended inode. The alignment keeps each inode within one block.
 const INODE_BYTES: u64 = 64;
 const INODE_LENGTH: usize = 64;
-/// Bit 0 of an inode's format: extended. Bits 1 to 3: how its data lie.
+/// Bit 0 of the inode format marks an extended inode. Bits 1 to 3 select the data layout.
 const FORMAT_EXTENDED: u16 = 1;
 const LAYOUT_PLAIN: u16 = 0 << 1;
 const LAYOUT_INLINE: u16 = 2 << 1;
 const LAYOUT_CHUNKS: u16 = 4 << 1;
-/// Chunks are given by eight-byte entries that name a device.
+/// Chunk format flag: entries are eight bytes long and include a device id.
 const CHUNK_INDEXES: u32 = 0x20;
-/// The largest chunk, as a power of two above the block size.
+/// Base-2 logarithm of the maximum number of blocks per chunk.
 const CHUNK_BITS_MAX: u32 = 31;
-/// The most chunks of one file: 32 MiB of index. A sparse file with more is unpacked instead.
+/// Maximum number of chunks per file (32 MiB of index). Beyond it, the layer is unpacked instead.
 const CHUNKS_MAX: u64 = 4 << 20;
-/// A chunk that is a hole.
+/// The block address that marks a hole.
 const HOLE: u32 = u32::MAX;
-/// The most bytes of xattrs of one inode, by the 16-bit count of 4-byte units.
+/// Maximum size of an inode's xattrs, which is stored as a 16-bit count of 4-byte units.
 const XATTR_BYTES_MAX: usize = 65_535 * 4;
 
-/// Why a layer cannot be indexed; it is unpacked into a directory instead.
+/// The reason a layer cannot be indexed and must be unpacked into a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NotIndexable(pub(crate) String);
 
-/// Where things lie in the image.
+/// The computed layout of the image. The vectors are indexed by node id.
 struct Plan<'a> {
     tree: &'a Tree,
-    /// The offset of each inode, by node.
+    /// Byte offset of each inode.
     inodes: Vec<u64>,
-    /// The first block of data that an inode does not hold itself, by node.
+    /// First data block of each directory or long symlink.
     data: Vec<u32>,
-    /// The chunk layout of files, by node.
+    /// Chunk layout of each non-empty file.
     chunks: Vec<Option<Chunks>>,
     blocks: u32,
     device_blocks: u32,
 }
 
-/// The chunks of a file: their size as a power of two above the block, and where each is in the tar.
+/// A file's chunks: each spans `1 << bits` blocks and starts at the given block of the tar.
 struct Chunks {
     bits: u32,
     blocks: Vec<u32>,
 }
 
-/// Writes the image of `tree` over a tar of `tar_bytes`.
+/// Writes the EROFS image for `tree`, whose tar is `tar_bytes` long.
 pub(crate) fn write(tree: &Tree, tar_bytes: u64, out: &mut dyn Write) -> Result<io::Result<()>, NotIndexable> {
     let plan = Plan::new(tree, tar_bytes)?;
     Ok(plan.write(out))
@@ -78,7 +79,7 @@ pub(crate) fn write(tree: &Tree, tar_bytes: u64, out: &mut dyn Write) -> Result<
 
 impl<'a> Plan<'a> {
     fn new(tree: &'a Tree, tar_bytes: u64) -> Result<Self, NotIndexable> {
-        let too_large = || NotIndexable("its index would have more blocks than the format can number".into());
+        let too_large = || NotIndexable("its index would have more blocks than the format can address".into());
         let count = tree.nodes.len();
         let mut plan = Plan {
             tree,
@@ -89,7 +90,7 @@ impl<'a> Plan<'a> {
             device_blocks: u32::try_from(tar_bytes.div_ceil(BLOCK)).map_err(|_| too_large())?,
         };
         let mut at = (SUPER_OFFSET + 128 + DEVICE_SLOT).next_multiple_of(INODE_BYTES);
-        // The root is node 0 and comes first: its number has only 16 bits.
+        // The root (node 0) must come first, because the superblock stores its number in 16 bits.
         for (id, node) in tree.nodes.iter().enumerate() {
             if node.links == 0 {
                 plan.chunks.push(None);
@@ -102,7 +103,7 @@ impl<'a> Plan<'a> {
                 (Content::Symlink(target), None) if is_inline(node, xattrs) => target.len() as u64,
                 _ => 0,
             };
-            // Data within an inode's own block must not cross into the next one.
+            // Inline data must not cross a block boundary.
             let inline = matches!(node.content, Content::Symlink(_)) && tail > 0;
             let length = INODE_BYTES + xattrs + tail;
             if inline && at % BLOCK + length > BLOCK {
@@ -246,7 +247,7 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// A writer that knows where it is.
+/// A writer that tracks its offset.
 struct Counted<'a> {
     out: &'a mut dyn Write,
     at: u64,
@@ -261,7 +262,7 @@ impl Counted<'_> {
 
     fn pad_to(&mut self, to: u64) -> io::Result<()> {
         const ZEROS: [u8; 4096] = [0; 4096];
-        assert!(to >= self.at, "the plan leaves room for everything");
+        assert!(to >= self.at, "wrote past the planned offset");
         while self.at < to {
             let want = usize::try_from(to - self.at).unwrap_or(usize::MAX).min(ZEROS.len());
             self.put(&ZEROS[..want])?;
@@ -270,7 +271,7 @@ impl Counted<'_> {
     }
 }
 
-/// The names of a directory with what they name, sorted by bytes, `.` and `..` among them.
+/// Returns a directory's entries as (name, node id) in byte order, including `.` and `..`.
 fn entries(tree: &Tree, id: usize) -> Vec<(&[u8], usize)> {
     let node = &tree.nodes[id];
     let Content::Directory(children) = &node.content else { return Vec::new() };
@@ -282,7 +283,7 @@ fn entries(tree: &Tree, id: usize) -> Vec<(&[u8], usize)> {
     entries
 }
 
-/// How many of these entries fit into one block.
+/// Returns the number of leading entries that fit in one block.
 fn fit(entries: &[(&[u8], usize)]) -> usize {
     let mut bytes = 0;
     let count = entries
@@ -306,12 +307,12 @@ fn directory_blocks(tree: &Tree, id: usize) -> u64 {
     blocks
 }
 
-/// Whether a symbolic link's target lies behind its inode, in the same block.
+/// Returns `true` for a symlink whose target fits in the same block as its inode.
 fn is_inline(node: &Node, xattrs: u64) -> bool {
     matches!(&node.content, Content::Symlink(target) if INODE_BYTES + xattrs + target.len() as u64 <= BLOCK)
 }
 
-/// The chunks of a file with data; `None` for everything else.
+/// Computes the chunk layout of a non-empty file. Returns `None` for other nodes.
 fn chunks(node: &Node) -> Result<Option<Chunks>, NotIndexable> {
     let Content::File { size, offset, extents } = &node.content else { return Ok(None) };
     if *size == 0 {
@@ -333,7 +334,7 @@ fn chunks(node: &Node) -> Result<Option<Chunks>, NotIndexable> {
         }
         return Ok(Some(Chunks { bits, blocks: vec![address(*offset)?] }));
     };
-    // The largest chunk at whose borders all data begin and end.
+    // Find the largest chunk size to which all extents are aligned.
     let mut borders = BLOCK << CHUNK_BITS_MAX.min(20);
     for extent in extents {
         borders |= extent.offset;
@@ -368,7 +369,7 @@ fn xattr_bytes(node: &Node) -> Result<u64, NotIndexable> {
     Ok(bytes as u64)
 }
 
-/// The xattrs behind an inode: a header of 12 bytes, then name and value of each, filled up to 4 bytes.
+/// Serializes an inode's xattrs: a 12-byte header, then each entry padded to 4 bytes.
 fn xattr_body(node: &Node) -> Vec<u8> {
     const PREFIXES: [(&[u8], u8); 5] = [
         (b"user.", 1),
@@ -398,7 +399,7 @@ fn xattr_body(node: &Node) -> Vec<u8> {
     body
 }
 
-/// The kernel's 32-bit encoding of a device number.
+/// Returns the kernel's 32-bit encoding of a device number.
 fn device_number(major: u32, minor: u32) -> u32 {
     (minor & 0xff) | ((major & 0xfff) << 8) | ((minor & !0xff) << 12)
 }
@@ -425,14 +426,14 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_one_chunk_where_it_lies_in_the_tar() {
+    fn a_regular_file_is_one_chunk_at_its_tar_offset() {
         let layout = chunks(&file(5000, None)).unwrap().unwrap();
         assert_eq!((layout.bits, layout.blocks), (4, vec![2]));
         assert!(chunks(&file(0, None)).unwrap().is_none());
     }
 
     #[test]
-    fn holes_of_sparse_files_are_holes() {
+    fn sparse_files_keep_their_holes() {
         let layout = chunks(&file(8192 + 100, Some(vec![(4096, 2048), (8192, 100)]))).unwrap().unwrap();
         assert_eq!(layout.bits, 2);
         assert_eq!(layout.blocks, [HOLE, HOLE, 2, HOLE, 6]);
@@ -441,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn device_numbers_are_the_kernels() {
+    fn device_numbers_use_the_kernel_encoding() {
         assert_eq!(device_number(8, 1), 0x801);
         assert_eq!(device_number(259, 0x1ff), 0x0011_03ff | ((0x1ff & !0xff) << 12));
     }

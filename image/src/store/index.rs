@@ -1,7 +1,7 @@
-//! The index form of a layer: the plain tar, and an EROFS image over it.
+//! Builds the index form of a layer: its uncompressed `tar` and an EROFS `index` that points into
+//! it.
 //!
-//! In: a layer's blob. Out: `tar` and `index` in a directory. Whether the kernel can mount them is asked once a process,
-//! with a layer of one directory.
+//! Kernel support is probed once per process by mounting an empty layer.
 
 use crate::layer::tar::Reader;
 use crate::progress::Progress;
@@ -16,11 +16,11 @@ use std::io::{self, BufWriter, Read, Write};
 use std::path::Path;
 use std::sync::OnceLock;
 
-/// How much of a layer is read, hashed and written at once, in bytes: within the second-level cache.
+/// Buffer size for hashing and copying a layer, chosen to fit the L2 cache.
 const COPY_BYTES: usize = 256 * 1024;
 
 impl Store {
-    /// The form in which this host mounts layers: the index where the kernel can mount it from files of this store.
+    /// Returns the layer form for this host: an EROFS index if it can be mounted, else a directory.
     pub fn layer_form(&self) -> Form {
         static FORM: OnceLock<Form> = OnceLock::new();
         *FORM.get_or_init(|| match std::env::var("SHOAL_LAYER_FORM").as_deref() {
@@ -31,7 +31,8 @@ impl Store {
         })
     }
 
-    /// Whether the kernel mounts an index over a tar, both as files of this store (on tmpfs and as a user it does not).
+    /// Returns `true` if an index in this store can be mounted. That fails on tmpfs and without
+    /// root.
     fn probe_index(&self) -> bool {
         if !sys::is_host_root() {
             return false;
@@ -48,7 +49,8 @@ impl Store {
         probe().is_some()
     }
 
-    /// Makes `tar` and `index` in `dir`. `Ok(Err(_))` says why the layer must be unpacked instead.
+    /// Creates `tar` and `index` in `dir`. Returns `Ok(Err(_))` if the layer must be unpacked
+    /// instead.
     pub(crate) fn make_index(
         &self,
         blob: &Descriptor,
@@ -89,13 +91,13 @@ impl Store {
             Err(reason) => return Ok(Err(reason)),
             Ok(written) => written.and_then(|()| index.flush()).map_err(StoreError::io("write", &index_path))?,
         }
-        // What the kernel maps must be there in full blocks.
+        // Pad the tar, because the kernel reads it in whole blocks.
         tar.set_len(plain.next_multiple_of(512)).map_err(StoreError::io("set the length of", &tar_path))?;
         Ok(Ok(LayerMeta::new(Form::Index, plain, tree.root_entry, Below::implied(tree.implied()))))
     }
 }
 
-/// Reads on, and writes what it reads into a file.
+/// A reader that copies everything it reads to a file.
 struct Tee<'a, 'b> {
     from: &'a mut Plain<'b>,
     to: &'a File,
@@ -109,7 +111,7 @@ impl Read for Tee<'_, '_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
-            // Decoders give small pieces; the file gets large ones.
+            // Fill the buffer first, so that small decoder reads become one large write.
             while self.end < self.buffer.len() {
                 match self.from.read(&mut self.buffer[self.end..]) {
                     Ok(0) => break,

@@ -1,8 +1,7 @@
-//! Ingest: bytes of unknown truth become a blob, or nothing.
+//! Writes untrusted data to the store as a blob, atomically.
 //!
-//! In: a stream, perhaps with a promised digest and size. Out: the verified blob under its digest. On the way: a temporary
-//! file locked by its writer → digest and size checked → made durable → renamed. A writer that dies leaves a file that
-//! nobody locks, and garbage collection takes it.
+//! Data goes to a locked temporary file, which is checked against the expected digest and size,
+//! synced and renamed. If the writer dies, garbage collection removes the file.
 
 use crate::store::{Store, StoreError};
 use crate::sys;
@@ -14,7 +13,7 @@ use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-/// A blob being written in one go. Dropping it without [`Ingest::commit`] removes what was written.
+/// A writer for a new blob. Dropping it without [`Ingest::commit`] discards the data.
 #[derive(Debug)]
 pub struct Ingest {
     store: Store,
@@ -37,13 +36,13 @@ impl Ingest {
         Ok(Self { store: store.clone(), file: Some(file), temporary, hasher, written: 0, expected, size })
     }
 
-    /// Bytes written so far.
+    /// Returns the number of bytes written so far.
     #[must_use]
     pub fn written(&self) -> u64 {
         self.written
     }
 
-    /// Checks what was written, makes it durable and gives it its name. Returns digest and size in bytes.
+    /// Verifies the data and stores it durably under its digest. Returns the digest and size.
     pub fn commit(mut self) -> Result<(Digest, u64), StoreError> {
         let file = self.file.take().expect("only commit takes the file, and commit consumes the ingest");
         let digest = self.hasher.clone().finish();
@@ -70,7 +69,7 @@ impl Write for Ingest {
         if self.size.is_some_and(|size| total > size) {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("more than the promised {} bytes arrived", self.size.unwrap_or(0)),
+                format!("more than the expected {} bytes arrived", self.size.unwrap_or(0)),
             ));
         }
         let file = self.file.as_mut().expect("the file is there until commit");
@@ -87,12 +86,12 @@ impl Write for Ingest {
 
 impl Drop for Ingest {
     fn drop(&mut self) {
-        // After a commit the name is gone already; a failure leaves a file for the next collection.
+        // A commit may have moved the file. On other errors, garbage collection removes it later.
         let _ = std::fs::remove_file(&self.temporary);
     }
 }
 
-/// Makes the verified file `temporary` the blob `digest`. An equal blob that is already there stays.
+/// Moves the verified file `temporary` into place as the blob `digest`, unless that already exists.
 pub(crate) fn publish(store: &Store, file: &File, temporary: &Path, digest: &Digest) -> Result<(), StoreError> {
     let blob = store.layout().blob_path(digest);
     if let Some((_, size)) = store.layout().find_blob(digest)?
@@ -100,25 +99,26 @@ pub(crate) fn publish(store: &Store, file: &File, temporary: &Path, digest: &Dig
     {
         return Ok(());
     }
-    file.sync_all().map_err(StoreError::io("make durable", temporary))?;
+    file.sync_all().map_err(StoreError::io("sync", temporary))?;
     rustix::fs::fchmod(file, rustix::fs::Mode::from_raw_mode(0o644))
         .map_err(StoreError::errno("change the mode of", temporary))?;
     let to = store.layout().blob_folder(digest.algorithm())?;
     let is_blob = || store.layout().verify_blob(digest).unwrap_or(false);
-    move_verified(file, temporary, &to, &digest.hex(), is_blob)
-        .map_err(StoreError::io("give the blob its name", &blob))?;
-    rustix::fs::fsync(&to).map_err(StoreError::errno("make durable the folder of", &blob))
+    move_verified(file, temporary, &to, &digest.hex(), is_blob).map_err(StoreError::io("move the blob to", &blob))?;
+    rustix::fs::fsync(&to).map_err(StoreError::errno("sync the directory of", &blob))
 }
 
-/// Moves the open file, which lies at `from`, to `name` in the folder `to`. What was verified is the open file: something
-/// else keeps the blob's name only when `is_blob` finds that it is the blob, as another writer of it moves there, too.
+/// Renames `from` to `name` in the directory `to`, checking that it is still the verified `file`.
+///
+/// A different file at the destination is removed unless `is_blob` verifies it, which happens when
+/// another writer stores the same blob concurrently.
 fn move_verified(file: &File, from: &Path, to: &OwnedFd, name: &str, is_blob: impl FnOnce() -> bool) -> io::Result<()> {
     let own = rustix::fs::fstat(file)?;
     let is_own = |folder: &OwnedFd, name: &std::ffi::OsStr| {
         let found = sys::stat_at(folder, name)?;
         Ok::<_, io::Error>(found.is_some_and(|found| (found.st_dev, found.st_ino) == (own.st_dev, own.st_ino)))
     };
-    let replaced = || io::Error::other("another file was put in its place");
+    let replaced = || io::Error::other("the temporary file was replaced after verification");
     let (Some(parent), Some(base)) = (from.parent(), from.file_name()) else { return Err(replaced()) };
     let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let folder = rustix::fs::open(parent, flags, Mode::empty())?;
@@ -134,17 +134,17 @@ fn move_verified(file: &File, from: &Path, to: &OwnedFd, name: &str, is_blob: im
 }
 
 impl Store {
-    /// Starts writing a blob. `expected` and `size` (bytes) are checked where they are known.
+    /// Starts writing a blob. The digest `expected` and the `size` in bytes are verified if given.
     pub fn ingest(&self, expected: Option<Digest>, size: Option<u64>) -> Result<Ingest, StoreError> {
         Ingest::start(self, expected, size)
     }
 
-    /// Stores bytes that are in memory; returns a descriptor of them.
+    /// Stores `bytes` as a blob and returns its descriptor.
     pub fn put(&self, media_type: &str, bytes: &[u8]) -> Result<Descriptor, StoreError> {
         self.put_as(media_type, bytes, Algorithm::Sha256)
     }
 
-    /// Like [`Store::put`], named by another algorithm.
+    /// Like [`Store::put`], with the given digest algorithm.
     pub fn put_as(&self, media_type: &str, bytes: &[u8], algorithm: Algorithm) -> Result<Descriptor, StoreError> {
         let digest = Digest::of(algorithm, bytes);
         self.hold(&digest)?;
@@ -163,12 +163,12 @@ mod tests {
     use crate::store::testing::scratch;
 
     #[test]
-    fn what_keeps_its_promise_becomes_a_blob_and_no_temporary_stays() {
+    fn verified_content_becomes_a_blob_and_leaves_no_temporary_file() {
         let (dir, store) = scratch();
         let digest = Digest::sha256(b"hello");
         let mut ingest = store.ingest(Some(digest), Some(5)).unwrap();
         ingest.write_all(b"hel").unwrap();
-        assert!(!store.has(&digest).unwrap(), "no name before it is verified");
+        assert!(!store.has(&digest).unwrap(), "the blob is not visible before it is verified");
         ingest.write_all(b"lo").unwrap();
         assert_eq!(ingest.commit().unwrap(), (digest, 5));
         assert_eq!(store.read_blob(&digest, 10).unwrap(), b"hello");
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_promise_leaves_nothing() {
+    fn a_wrong_digest_or_size_stores_nothing() {
         let (dir, store) = scratch();
         let digest = Digest::sha256(b"hello");
         let mut wrong = store.ingest(Some(digest), Some(5)).unwrap();
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_was_put_in_the_place_of_the_verified_one_never_gets_its_name() {
+    fn a_swapped_temporary_file_is_not_published() {
         let (dir, store) = scratch();
         let (outside, digest) = (dir.path().join("outside"), Digest::sha256(b"hello"));
         std::fs::write(&outside, "of the host").unwrap();
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn writers_of_one_blob_at_once_do_not_take_it_from_each_other() {
+    fn concurrent_writers_of_one_blob_all_succeed() {
         let (_dir, store) = scratch();
         for round in 0..100_u32 {
             let put = || store.put("a/b", &round.to_le_bytes()).unwrap();

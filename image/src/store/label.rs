@@ -1,7 +1,6 @@
-//! SELinux labels of files: what the host's policy has for containers, and trees that get one.
+//! Reads the host's SELinux contexts for containers and labels file trees.
 //!
-//! In: the kernel's and the policy's own files. Out: contexts, and labelled files. Never decides which container gets which
-//! label, and follows no link of a tree.
+//! Callers choose the label. Symlinks are never followed.
 
 use crate::sys;
 use rustix::fs::{Dir, FileType, Mode, OFlags, StatVfsMountFlags, XattrFlags};
@@ -13,27 +12,27 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-/// Where the kernel shows SELinux, once it is on.
+/// Mount point of selinuxfs.
 const KERNEL: &str = "/sys/fs/selinux";
-/// Where the policy for containers says its contexts; an older one does it among the policy's own files.
+/// The file that lists the container contexts. Older policies use `contexts/lxc_contexts`.
 const CONTEXTS: &str = "/usr/share/containers/selinux/contexts";
 /// The attribute that holds a file's label.
 const ATTRIBUTE: &CStr = c"security.selinux";
-/// The most bytes of a label: the kernel's own bound is a page.
+/// Maximum size of a label. The kernel's limit is one page.
 const LABEL_BYTES_MAX: usize = 4096;
-/// The most bytes of a file with contexts; they have a few hundred.
+/// Maximum size of a contexts file. Real ones have a few hundred bytes.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
-/// How a directory of a tree is opened.
+/// Flags for opening a directory without following symlinks.
 const FOLDER: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::RDONLY).union(OFlags::CLOEXEC);
 
-/// The contexts that the host's policy has for containers, without categories.
+/// The host's SELinux contexts for containers, without MCS categories.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Contexts {
-    /// Of a container's processes.
+    /// Context of container processes.
     pub process: String,
-    /// Of the files that are a container's.
+    /// Context of a container's writable files.
     pub file: String,
-    /// Of files that every container reads and executes, and none writes: an image's.
+    /// Context of image files, which all containers may read and execute but not write.
     pub read_only: String,
 }
 
@@ -48,11 +47,12 @@ impl Default for Contexts {
 }
 
 impl Contexts {
-    /// Returns the host's, as the first call finds them: `None` where SELinux is off, and where its policy knows no containers.
+    /// Returns the host's contexts, cached after the first call. Returns `None` if SELinux is
+    /// disabled or the policy does not support containers.
     pub fn host() -> Option<&'static Self> {
         static HOST: OnceLock<Option<Contexts>> = OnceLock::new();
         HOST.get_or_init(|| {
-            // A kernel that has no policy yet takes every label.
+            // Without a loaded policy the kernel accepts any label, even this invalid one.
             if !is_on() || is_known("nobody:nobody:nothing:s0") {
                 return None;
             }
@@ -68,7 +68,8 @@ impl Contexts {
         .as_ref()
     }
 
-    /// Reads lines as `process = "system_u:system_r:container_t:s0"`; `None` unless both a process's and a file's are there.
+    /// Parses lines such as `process = "system_u:system_r:container_t:s0"`. Returns `None` if the
+    /// process or file context is missing.
     fn parse(text: &str) -> Option<Self> {
         let value = |wanted: &str| {
             let lines = text.lines().filter_map(|line| line.split_once('='));
@@ -76,25 +77,26 @@ impl Contexts {
                 lines.filter(|(key, _)| key.trim() == wanted).map(|(_, value)| value.trim().trim_matches('"'));
             found.next_back().filter(|value| !value.is_empty()).map(str::to_owned)
         };
-        // Policies of before 2018 say `content`.
+        // Policies from before 2018 call this key `content`.
         let file = value("file").or_else(|| value("content"))?;
         Some(Self { process: value("process")?, read_only: value("ro_file").unwrap_or_else(|| file.clone()), file })
     }
 }
 
-/// Whether the kernel confines by SELinux and lets this process see it: inside a container it is there to be read at most.
+/// Returns `true` if SELinux is enabled. A read-only selinuxfs, as in a container, counts as
+/// disabled.
 pub fn is_on() -> bool {
     Path::new(KERNEL).join("enforce").exists()
         && rustix::fs::statvfs(KERNEL).is_ok_and(|found| !found.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 
-/// Whether the loaded policy has every part of this label.
+/// Returns `true` if `label` is valid in the loaded policy.
 fn is_known(label: &str) -> bool {
     let file = std::fs::OpenOptions::new().write(true).open(Path::new(KERNEL).join("context"));
     file.and_then(|mut file| file.write_all(&[label.as_bytes(), b"\0"].concat())).is_ok()
 }
 
-/// The folder of the policy that is loaded at boot.
+/// Returns the directory of the policy that is loaded at boot.
 fn policy() -> Option<PathBuf> {
     let config = read(Path::new("/etc/selinux/config"))?;
     let name = config.lines().rev().find_map(|line| line.trim().strip_prefix("SELINUXTYPE="))?;
@@ -107,37 +109,37 @@ fn read(path: &Path) -> Option<String> {
     Some(text)
 }
 
-/// Gives `path` and everything below it a label, unless `path` itself has it: then all was labelled before.
+/// Labels `path` recursively, unless `path` itself already has the label from an earlier run.
 ///
 /// # Errors
-/// As [`give`]'s.
+/// See [`give`].
 pub fn settle(path: &Path, label: &str) -> io::Result<()> {
     if has(path, label) { Ok(()) } else { give(path, label) }
 }
 
-/// Gives `path` and everything below it a label, `path` last. What has it is not touched, and neither is what lies on a file
-/// system that keeps no labels.
+/// Labels `path` recursively, `path` itself last. Skips files that already have the label and file
+/// systems without label support.
 ///
 /// # Errors
-/// The kernel's first refusal, with the path it was about; some files may have the label by then.
+/// Returns the first error with its path. The tree may then be partly labelled.
 pub fn give(path: &Path, label: &str) -> io::Result<()> {
     match rustix::fs::open(path, FOLDER, Mode::empty()) {
         Ok(root) => below(&root, path, label)?,
         Err(Errno::NOTDIR | Errno::LOOP) => {}
-        Err(errno) => return Err(told(path, errno)),
+        Err(errno) => return Err(path_error(path, errno)),
     }
     set(path, path, label)
 }
 
-/// With a list of what is still to be entered: an image's directories may lie thousands deep.
+/// Labels everything under `root`. Avoids recursion because images can be thousands of levels deep.
 fn below(root: &OwnedFd, path: &Path, label: &str) -> io::Result<()> {
     let mut todo = vec![PathBuf::from(".")];
     while let Some(inner) = todo.pop() {
         match sys::open_no_links(root, &inner, FOLDER) {
             Ok(folder) => within(&folder, path, &inner, label, &mut todo)?,
-            // No directory, or removed meanwhile.
+            // Not a directory, or removed concurrently.
             Err(Errno::NOTDIR | Errno::LOOP | Errno::NOENT) => {}
-            Err(errno) => return Err(told(&path.join(inner), errno)),
+            Err(errno) => return Err(path_error(&path.join(inner), errno)),
         }
     }
     Ok(())
@@ -146,14 +148,14 @@ fn below(root: &OwnedFd, path: &Path, label: &str) -> io::Result<()> {
 fn within(folder: &OwnedFd, root: &Path, inner: &Path, label: &str, todo: &mut Vec<PathBuf>) -> io::Result<()> {
     let path = &root.join(inner);
     let place = PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd()));
-    for entry in Dir::read_from(folder).map_err(|errno| told(path, errno))? {
-        let entry = entry.map_err(|errno| told(path, errno))?;
+    for entry in Dir::read_from(folder).map_err(|errno| path_error(path, errno))? {
+        let entry = entry.map_err(|errno| path_error(path, errno))?;
         let name = entry.file_name();
         if matches!(name.to_bytes(), b"." | b"..") {
             continue;
         }
         let name = OsStr::from_bytes(name.to_bytes());
-        // First the directory: what is made in it from now on has its label by itself.
+        // Label a directory before its contents, so that new files inherit the label.
         set(&place.join(name), &path.join(name), label)?;
         if matches!(entry.file_type(), FileType::Directory | FileType::Unknown) {
             todo.push(inner.join(name));
@@ -162,15 +164,15 @@ fn within(folder: &OwnedFd, root: &Path, inner: &Path, label: &str, todo: &mut V
     Ok(())
 }
 
-/// Gives one file its label; `path` names it in errors, `place` is where the kernel finds it without following a link.
+/// Labels the file at `place` without following symlinks. `path` is used in error messages.
 fn set(place: &Path, path: &Path, label: &str) -> io::Result<()> {
     if has(place, label) {
         return Ok(());
     }
     match rustix::fs::lsetxattr(place, ATTRIBUTE, &[label.as_bytes(), b"\0"].concat(), XattrFlags::empty()) {
-        // A file system without labels of its own; removed meanwhile.
+        // Ignore file systems without label support and files removed concurrently.
         Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOENT) => Ok(()),
-        Err(errno) => Err(told(path, errno)),
+        Err(errno) => Err(path_error(path, errno)),
     }
 }
 
@@ -178,16 +180,16 @@ fn has(place: &Path, label: &str) -> bool {
     of(place).as_deref() == Some(label)
 }
 
-/// The label of a file; a link is not followed. `None` where there is none.
+/// Returns the label of a file, if any, without following symlinks.
 pub fn of(path: &Path) -> Option<String> {
     let mut found = [0; LABEL_BYTES_MAX];
     let length = rustix::fs::lgetxattr(path, ATTRIBUTE, &mut found[..]).ok()?;
-    // The kernel's labels end with a NUL, those that a tool has written need not.
+    // The kernel terminates labels with a NUL, but other tools may not.
     let label = found[..length].strip_suffix(b"\0").unwrap_or(&found[..length]);
     std::str::from_utf8(label).ok().map(str::to_owned)
 }
 
-fn told(path: &Path, errno: Errno) -> io::Error {
+fn path_error(path: &Path, errno: Errno) -> io::Error {
     let error = io::Error::from(errno);
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }

@@ -1,12 +1,12 @@
-//! Layers on disk as file systems: made once, shared by every image and container.
+//! Mountable layers on disk, built once and shared by all images and containers.
 //!
-//! In: a layer's blob and the digest that its plain tar must have. Out: `layers/ALG-HEX.d/` (unpacked, `fs/`) or
-//! `layers/ALG-HEX.i/` (`tar` and an EROFS `index` over it), both with `meta.json`. Made in `tmp/`, verified against the
-//! digest, renamed; a layer under its name is whole. Two processes that need the same one make it once.
+//! A layer is either unpacked (`layers/ALG-HEX.d/fs/`) or kept as a `tar` with an EROFS `index`
+//! (`layers/ALG-HEX.i/`). Both forms have a `meta.json`. One process at a time builds a layer in
+//! `tmp/`, verifies its `diff_id` and renames it into place.
 //!
-//! A layer is made without what lies below it. Few layers mean something only together with that: a hard link to a file
-//! of a lower layer, a file in a directory that the layer does not mention and that has other attributes further down.
-//! Their facts say so, and [`stack`](super::stack) unpacks them together with what is below: `layers/ALG-HEX.c/`, by chain id.
+//! Layers are built independently. A few depend on lower layers, for example through a hard link.
+//! `meta.json` records this, and [`stack`](super::stack) then unpacks them together with the lower
+//! layers into `layers/ALG-HEX.c/`, named by chain id.
 
 use crate::layer::compression;
 use crate::layer::extract::{ExtractError, Extractor, Options, Whiteouts};
@@ -26,25 +26,25 @@ use std::time::Duration;
 
 /// The version of `meta.json`.
 const META_VERSION: u32 = 3;
-/// An index that is older is flushed when it is next used: the kernel has written it back meanwhile, by itself, and the
-/// flush has nothing left to wait for (`vm.dirty_expire_centisecs` is 30 seconds).
+/// Age after which an indexed layer is synced on its next use. By then the kernel has written it
+/// back (`vm.dirty_expire_centisecs` is 30 seconds), so the sync is fast.
 const SETTLE_AFTER: Duration = Duration::from_secs(60);
-/// The largest plain layer that is ever made, in bytes. Larger ones were never seen; disk space bounds it earlier.
+/// Maximum uncompressed size of a layer. Free disk space is usually the tighter limit.
 const PLAIN_BYTES_MAX: u64 = 1 << 40;
-/// A layer of more plain bytes than this must not have been compressed by more than `RATIO_MAX`.
+/// Layers up to this uncompressed size are exempt from `RATIO_MAX`.
 const RATIO_FREE_BYTES: u64 = 1 << 30;
-/// Real layers compress by 2 to 20; a gzip bomb by 1000.
+/// Maximum compression ratio. Real layers reach 2 to 20, a gzip bomb about 1000.
 const RATIO_MAX: u64 = 200;
-/// How much of the disk stays free for others, in bytes.
+/// Disk space that unpacking must leave free.
 const DISK_RESERVE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// How a layer lies on the disk.
+/// The on-disk format of a layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Form {
     /// Unpacked into a directory.
     Directory,
-    /// The plain tar, and an EROFS image whose files point into it.
+    /// The uncompressed tar, and an EROFS image whose files point into it.
     Index,
     /// Unpacked into a directory together with every layer below; named by the chain id.
     Merged,
@@ -60,60 +60,58 @@ impl Form {
     }
 }
 
-/// What is known of a layer on disk. The format of `meta.json`.
+/// The metadata of a layer, stored in `meta.json`.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LayerMeta {
     /// The version of the format.
     pub version: u32,
-    /// How it lies on the disk.
     pub form: Form,
-    /// Bytes of the plain tar.
+    /// Size of the uncompressed tar in bytes.
     pub plain: u64,
     /// Attributes of the layer's own root entry; `None` when it has none.
     pub root: Option<RootEntry>,
-    /// What the layer needs of those below it.
     #[serde(default)]
     pub below: Below,
-    /// The boot of the host in which it was made and since when nobody has waited for the disk. After another boot (a
-    /// crash, a loss of power) such a layer does not count: it is made again from its blob, which is always flushed.
+    /// The boot id at creation, until the layer is synced to disk. After a reboot an unsynced layer
+    /// may be corrupt, so it is rebuilt from its blob.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot: Option<String>,
 }
 
-/// What a layer needs of the layers below it. Found while it is made, judged when it is stacked.
+/// A layer's dependencies on lower layers, recorded when it is built and checked when mounting.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Below {
-    /// Why the layer cannot be made without them; then it has facts and no tree.
+    /// The reason the layer cannot be built on its own. If set, only its metadata is stored.
     #[serde(default)]
     pub needs: Option<String>,
-    /// Directories that hold entries of the layer but have none themselves, outermost first, in hexadecimal (names are
-    /// bytes): they are as the layer has them only if nothing else is said of them below.
+    /// Hex-encoded paths of parent directories without a tar entry, outermost first. They get
+    /// default attributes, which is wrong if a lower layer gives them different ones.
     #[serde(default)]
     pub implied: Vec<String>,
 }
 
-/// The most implied directories that are remembered of a layer; with more it needs what is below. Real layers that leave
-/// directories out hold a handful of files.
+/// Maximum number of implicit parent directories recorded per layer. A layer with more is always
+/// merged with its lower layers. Real layers have only a few.
 const IMPLIED_MAX: usize = 4096;
 
 impl Below {
-    /// A layer that cannot be made alone.
+    /// Describes a layer that cannot be built without its lower layers.
     pub(crate) fn needs(reason: impl Into<String>) -> Self {
         Self { needs: Some(reason.into()), implied: Vec::new() }
     }
 
-    /// A layer with these implied directories.
+    /// Describes a layer that has no tar entries for the parent directories `paths`.
     pub(crate) fn implied(mut paths: Vec<Vec<u8>>) -> Self {
         if paths.len() > IMPLIED_MAX {
-            return Self::needs(format!("it leaves out {} directories", paths.len()));
+            return Self::needs(format!("it has no tar entry for {} directories", paths.len()));
         }
         paths.sort();
         Self { needs: None, implied: paths.iter().map(hex::encode).collect() }
     }
 
-    /// The implied directories.
+    /// Returns the decoded paths of the implicit parent directories.
     pub(crate) fn implied_paths(&self) -> impl Iterator<Item = Vec<u8>> {
-        // What is no hexadecimal was not written by this program; its bytes name nothing.
+        // Skip invalid hex, which shoal never writes.
         self.implied.iter().filter_map(|path| hex::decode(path).ok())
     }
 }
@@ -127,28 +125,27 @@ impl LayerMeta {
 /// A layer that is ready to be mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LayerOnDisk {
-    /// The digest of the plain tar; the chain id of a [`Form::Merged`] one.
+    /// The digest of the uncompressed tar, or the chain id for [`Form::Merged`].
     pub diff_id: Digest,
-    /// Its directory below `layers/`.
+    /// The layer's directory in `layers/`.
     pub path: PathBuf,
-    /// What is known of it.
     pub meta: LayerMeta,
 }
 
 impl LayerOnDisk {
-    /// The unpacked tree ([`Form::Directory`], [`Form::Merged`]).
+    /// Returns the path of the unpacked tree, for [`Form::Directory`] and [`Form::Merged`].
     #[must_use]
     pub fn tree(&self) -> PathBuf {
         self.path.join("fs")
     }
 
-    /// The plain tar ([`Form::Index`]).
+    /// Returns the path of the uncompressed tar, for [`Form::Index`].
     #[must_use]
     pub fn tar(&self) -> PathBuf {
         self.path.join("tar")
     }
 
-    /// The EROFS image over the tar ([`Form::Index`]).
+    /// Returns the path of the EROFS image, for [`Form::Index`].
     #[must_use]
     pub fn index(&self) -> PathBuf {
         self.path.join("index")
@@ -156,13 +153,13 @@ impl LayerOnDisk {
 }
 
 impl Store {
-    /// The directory of a layer in one form.
+    /// Returns the directory in which a layer is stored in `form`.
     pub(crate) fn layer_path(&self, diff_id: &Digest, form: Form) -> PathBuf {
         let name = format!("{}-{}.{}", diff_id.algorithm().name(), diff_id.hex(), form.suffix());
         self.path().join("layers").join(name)
     }
 
-    /// The layer when it is on disk in this form.
+    /// Returns the layer if it has already been built in `form`.
     pub fn layer(&self, diff_id: &Digest, form: Form) -> Result<Option<LayerOnDisk>, StoreError> {
         let path = self.layer_path(diff_id, form);
         let meta_path = path.join("meta.json");
@@ -175,12 +172,12 @@ impl Store {
             Ok(meta) if meta.version == META_VERSION && meta.form == form => {
                 Ok(settled(LayerOnDisk { diff_id: *diff_id, path, meta }))
             }
-            // Another version's layer is made again from the blob.
+            // Treat invalid metadata or another format version as missing, so that it is rebuilt.
             _ => Ok(None),
         }
     }
 
-    /// The layer in this form, made from its blob when it is not on disk.
+    /// Returns the layer in `form`, building it from `blob` if needed.
     pub fn ensure_layer(
         &self,
         blob: &Descriptor,
@@ -192,7 +189,7 @@ impl Store {
         if let Some(layer) = self.layer(diff_id, form)? {
             return Ok(layer);
         }
-        // A layer without an index form was unpacked the first time.
+        // Reuse the directory form, which is the fallback for layers that cannot be indexed.
         if form == Form::Index
             && let Some(layer) = self.layer(diff_id, Form::Directory)?
         {
@@ -201,7 +198,7 @@ impl Store {
         self.make_once(diff_id, form, |path| self.make_layer(blob, diff_id, form, path, progress))
     }
 
-    /// Makes what is not there with `make`, in one process at a time.
+    /// Builds a layer with `make` unless it exists. A file lock prevents concurrent builds.
     pub(crate) fn make_once(
         &self,
         id: &Digest,
@@ -215,7 +212,7 @@ impl Store {
             return Ok(layer);
         }
         let made = make(&path);
-        // Whoever waits for the lock looks again by name, so the file can go while it is locked.
+        // Removing the locked file is safe, because waiters notice that and reopen the path.
         let _ = std::fs::remove_file(&lock_path);
         drop(lock);
         made
@@ -243,7 +240,7 @@ impl Store {
         self.name_layer(temporary, diff_id, path, meta)
     }
 
-    /// Gives a whole layer in a temporary directory its name.
+    /// Writes `meta.json` and moves a finished layer from `temporary` to `path`.
     pub(crate) fn name_layer(
         &self,
         temporary: TemporaryDir,
@@ -253,39 +250,39 @@ impl Store {
     ) -> Result<LayerOnDisk, StoreError> {
         let mut meta = meta;
         if meta.form == Form::Index && meta.below.needs.is_none() {
-            // The tar and its index can be made again, so that nobody has to wait for hundreds of megabytes to be on disk.
+            // Skip the slow fsync and record the boot id. After a crash the layer can be rebuilt.
             meta.boot = boot::id().map(str::to_owned);
         }
         let meta_path = temporary.path().join("meta.json");
-        let raw = serde_json::to_vec(&meta).expect("layer facts have only string keys");
+        let raw = serde_json::to_vec(&meta).expect("layer metadata has only string keys");
         std::fs::write(&meta_path, raw).map_err(StoreError::io("write", &meta_path))?;
         if meta.boot.is_none() {
             make_durable(temporary.path(), &meta)?;
         }
-        // What lies there is of another version or lost its facts.
+        // Replace an existing directory, whose metadata is outdated or missing.
         if path.exists() {
             let old = self.temporary_dir("old")?;
             std::fs::rename(path, old.path().join("layer")).map_err(StoreError::io("replace", path))?;
         }
-        std::fs::rename(temporary.path(), path).map_err(StoreError::io("give the layer its name", path))?;
+        std::fs::rename(temporary.path(), path).map_err(StoreError::io("move the layer to", path))?;
         if meta.boot.is_none() {
             let layers = self.path().join("layers");
-            file::sync_folder(&layers).map_err(StoreError::io("make durable", &layers))?;
+            file::sync_folder(&layers).map_err(StoreError::io("sync", &layers))?;
         }
         Ok(LayerOnDisk { diff_id: *id, path: path.to_owned(), meta })
     }
 
-    /// Whether this layer was made in an earlier boot and may not have reached the disk: it is made again when it is needed.
+    /// Returns `true` if the layer was left unsynced by an earlier boot and must be rebuilt.
     pub(crate) fn is_of_another_boot(&self, diff_id: &Digest, form: Form) -> bool {
         let Ok(raw) = std::fs::read(self.layer_path(diff_id, form).join("meta.json")) else { return false };
-        // What a crash left half written cannot be read.
+        // A crash can leave `meta.json` empty or filled with zeros.
         match serde_json::from_slice::<LayerMeta>(&raw) {
             Ok(meta) => meta.boot.is_some() && meta.boot.as_deref() != boot::id(),
             Err(_) => raw.is_empty() || raw.contains(&0),
         }
     }
 
-    /// Unpacks a layer that has no index form. It lies under the name of the directory form.
+    /// Unpacks a layer that cannot be indexed, using [`Form::Directory`].
     fn make_fallback(
         &self,
         blob: &Descriptor,
@@ -326,7 +323,7 @@ impl Store {
         Ok(LayerMeta::new(Form::Directory, plain, root, below))
     }
 
-    /// An empty `fs/` in the directory of a layer that is being made: 0755, as a root directory that no layer mentions.
+    /// Creates an empty `fs/` in `dir` with the default root mode 0755.
     pub(crate) fn empty_tree(&self, dir: &Path) -> Result<PathBuf, StoreError> {
         let tree = dir.join("fs");
         sys::create_dirs(&tree).map_err(StoreError::io("create", &tree))?;
@@ -336,8 +333,8 @@ impl Store {
         Ok(tree)
     }
 
-    /// Runs `work` over the layer's plain stream, which it reads to the end, then checks that the stream was what `diff_id`
-    /// promises. Returns the plain size in bytes.
+    /// Passes the uncompressed layer to `work`, which must read all of it, and then verifies
+    /// `diff_id`. Returns the uncompressed size.
     pub(crate) fn read_layer(
         &self,
         blob: &Descriptor,
@@ -367,7 +364,7 @@ impl Store {
         Ok(bytes)
     }
 
-    /// The plain bytes of a layer's blob, counted, bounded and hashed.
+    /// Opens a layer as a decompressing reader that hashes the data and limits its size.
     pub(crate) fn plain_layer<'a>(
         &self,
         blob: &'a Descriptor,
@@ -379,15 +376,15 @@ impl Store {
         let packed = Packed { file, done: 0, shown: 0, blob, progress };
         let (stream, _) = compression::plain(packed).map_err(StoreError::io("read the layer", &path))?;
         let free = sys::free_bytes(self.path()).map_err(StoreError::io("ask for the free space of", self.path()))?;
-        let room = free.saturating_sub(DISK_RESERVE_BYTES);
+        let available = free.saturating_sub(DISK_RESERVE_BYTES);
         let ratio = RATIO_FREE_BYTES.max(blob.size.saturating_mul(RATIO_MAX));
-        let max = PLAIN_BYTES_MAX.min(room).min(ratio);
+        let max = PLAIN_BYTES_MAX.min(available).min(ratio);
         Ok(Plain { stream, hasher: Hasher::new(diff_id.algorithm()), read: 0, max, exceeded: None })
     }
 }
 
-/// The layer, when what was written of it is still there: always in the boot that wrote it, later when it was flushed. The
-/// first use after [`SETTLE_AFTER`] flushes it.
+/// Returns `None` if the layer may be corrupt because it was not synced before a reboot. Syncs a
+/// layer of the current boot once it is older than [`SETTLE_AFTER`].
 fn settled(layer: LayerOnDisk) -> Option<LayerOnDisk> {
     let Some(boot) = &layer.meta.boot else { return Some(layer) };
     if boot::id() != Some(boot) {
@@ -400,36 +397,36 @@ fn settled(layer: LayerOnDisk) -> Option<LayerOnDisk> {
     }
     let settled = LayerMeta { boot: None, ..layer.meta.clone() };
     if make_durable(&layer.path, &settled).is_err() {
-        // The disk could not take it: what is in memory today is gone tomorrow.
+        // The sync failed, so the data on disk cannot be trusted.
         return None;
     }
-    // One that cannot be written (a full disk) counts until the next boot.
-    let raw = serde_json::to_vec(&settled).expect("layer facts have only string keys");
+    // If this write fails, the layer is still usable until the next reboot.
+    let raw = serde_json::to_vec(&settled).expect("layer metadata has only string keys");
     let _ = file::replace(&meta_path, &raw, Durable::Yes);
     Some(LayerOnDisk { meta: settled, ..layer })
 }
 
-/// Makes a layer's files durable.
+/// Syncs a layer's files to disk.
 fn make_durable(dir: &Path, meta: &LayerMeta) -> Result<(), StoreError> {
     let files: &[&str] = match meta.form {
         _ if meta.below.needs.is_some() => &["meta.json"],
-        // Nobody else's writes are waited for.
+        // Sync only these files, to avoid waiting for unrelated writes.
         Form::Index => &["tar", "index", "meta.json"],
-        // One flush of the file system instead of one for each of ten thousand files.
+        // One `syncfs` is faster than syncing thousands of files individually.
         Form::Directory | Form::Merged => {
             let folder = File::open(dir).map_err(StoreError::io("open", dir))?;
-            return rustix::fs::syncfs(&folder).map_err(StoreError::errno("make durable", dir));
+            return rustix::fs::syncfs(&folder).map_err(StoreError::errno("sync", dir));
         }
     };
     for name in files {
         let path = dir.join(name);
         let file = File::open(&path).map_err(StoreError::io("open", &path))?;
-        file.sync_data().map_err(StoreError::io("make durable", &path))?;
+        file.sync_data().map_err(StoreError::io("sync", &path))?;
     }
-    file::sync_folder(dir).map_err(StoreError::io("make durable", dir))
+    file::sync_folder(dir).map_err(StoreError::io("sync", dir))
 }
 
-/// The compressed bytes of a layer; tells progress.
+/// A reader of a layer's compressed blob that reports progress.
 struct Packed<'a> {
     file: File,
     done: u64,
@@ -451,7 +448,7 @@ impl Read for Packed<'_> {
     }
 }
 
-/// The plain bytes of a layer: hashed as they pass, and no more of them than is allowed.
+/// A reader of an uncompressed layer that hashes the data and enforces a size limit.
 pub(crate) struct Plain<'a> {
     stream: Box<dyn Read + Send + 'a>,
     hasher: Hasher,
@@ -472,7 +469,7 @@ impl Read for Plain<'_> {
         self.read += read as u64;
         if self.read > self.max {
             self.exceeded = Some(self.max);
-            return Err(io::Error::new(io::ErrorKind::FileTooLarge, "more plain bytes than are allowed"));
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, "the uncompressed layer exceeds the size limit"));
         }
         self.hasher.update(&buffer[..read]);
         Ok(read)
@@ -497,25 +494,25 @@ mod tests {
         store.make_once(&id, Form::Index, made).unwrap()
     }
 
-    fn facts(layer: &LayerOnDisk) -> LayerMeta {
+    fn read_meta(layer: &LayerOnDisk) -> LayerMeta {
         serde_json::from_slice(&std::fs::read(layer.path.join("meta.json")).unwrap()).unwrap()
     }
 
     #[test]
-    fn an_index_that_nobody_flushed_counts_in_its_own_boot_only() {
+    fn an_unsynced_index_is_invalid_after_a_reboot() {
         let (_dir, store) = scratch();
         let layer = index(&store);
-        assert_eq!(facts(&layer).boot.as_deref(), boot::id());
+        assert_eq!(read_meta(&layer).boot.as_deref(), boot::id());
         assert!(store.layer(&layer.diff_id, Form::Index).unwrap().is_some());
         assert!(!store.is_of_another_boot(&layer.diff_id, Form::Index));
         let before = LayerMeta { boot: Some("another".into()), ..layer.meta.clone() };
         std::fs::write(layer.path.join("meta.json"), serde_json::to_vec(&before).unwrap()).unwrap();
         assert!(store.layer(&layer.diff_id, Form::Index).unwrap().is_none());
         assert!(store.is_of_another_boot(&layer.diff_id, Form::Index));
-        // Made again in its place.
+        // The stale layer is rebuilt at the same path.
         let again = index(&store);
-        assert_eq!(facts(&again).boot.as_deref(), boot::id());
-        // A crash may have left the name and none of the bytes.
+        assert_eq!(read_meta(&again).boot.as_deref(), boot::id());
+        // Simulate a crash that left `meta.json` filled with zeros.
         std::fs::write(layer.path.join("meta.json"), [0; 100]).unwrap();
         assert!(store.layer(&layer.diff_id, Form::Index).unwrap().is_none());
         assert!(store.is_of_another_boot(&layer.diff_id, Form::Index));
@@ -529,8 +526,8 @@ mod tests {
         let old = SystemTime::now() - SETTLE_AFTER - Duration::from_secs(1);
         File::options().write(true).open(&path).unwrap().set_modified(old).unwrap();
         let found = store.layer(&layer.diff_id, Form::Index).unwrap().unwrap();
-        assert_eq!((found.meta.boot.clone(), facts(&layer).boot), (None, None));
-        assert_eq!(std::fs::read_dir(&layer.path).unwrap().count(), 3, "tar, index and facts");
+        assert_eq!((found.meta.boot.clone(), read_meta(&layer).boot), (None, None));
+        assert_eq!(std::fs::read_dir(&layer.path).unwrap().count(), 3, "tar, index and meta.json");
         assert_eq!(store.layer(&layer.diff_id, Form::Index).unwrap(), Some(found));
     }
 }

@@ -1,8 +1,7 @@
-//! An OCI image layout on disk: `oci-layout`, `index.json`, `blobs/ALGORITHM/HEX`. The store is one; so are directories
-//! that other tools wrote.
+//! Access to an OCI image layout: `oci-layout`, `index.json` and `blobs/ALGORITHM/HEX`.
 //!
-//! In: a directory. Out: its index, and blobs as open files. A blob that is a link or no regular file is refused, so that
-//! a layout from elsewhere never names a file of this host.
+//! Used for the store and for layouts written by other tools. Blobs must be regular files, so an
+//! untrusted layout cannot expose host files through symlinks.
 
 use crate::store::StoreError;
 use crate::sys;
@@ -15,9 +14,9 @@ use std::io::Read;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-/// The marker file's content. image-spec image-layout.md "oci-layout file".
+/// Content of the `oci-layout` file, as defined in the image-spec's `image-layout.md`.
 pub const LAYOUT_MARKER: &str = r#"{"imageLayoutVersion":"1.0.0"}"#;
-/// The largest `index.json` that is read, in bytes: some 200,000 names.
+/// Maximum size of `index.json`, enough for about 200,000 names.
 const INDEX_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// A directory that is an OCI image layout.
@@ -47,15 +46,15 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Opens a layout, making an empty one where there is none.
+    /// Opens a layout, creating an empty one if needed.
     pub fn create(path: &Path) -> Result<Self, StoreError> {
         for algorithm in Algorithm::ALL {
             let blobs = path.join("blobs").join(algorithm.name());
             sys::create_dirs(&blobs).map_err(StoreError::io("create the directory", &blobs))?;
         }
         let marker = path.join("oci-layout");
-        if !marker.try_exists().map_err(StoreError::io("look at", &marker))? {
-            // The index goes first: a layout that calls itself one is whole.
+        if !marker.try_exists().map_err(StoreError::io("stat", &marker))? {
+            // Write the index first, so that a layout with an `oci-layout` file is always complete.
             let dir = sys::open_dir(path).map_err(StoreError::io("open the image layout", path))?;
             let layout = Self { path: path.to_owned(), dir };
             if layout.read_file("index.json", INDEX_BYTES_MAX)?.is_none() {
@@ -66,19 +65,19 @@ impl Layout {
         Self::open(path)
     }
 
-    /// The directory.
+    /// Returns the layout's directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Where a blob lies or would lie.
+    /// Returns the path of a blob, whether or not it exists.
     #[must_use]
     pub fn blob_path(&self, digest: &Digest) -> PathBuf {
         self.path.join(blob_name(digest))
     }
 
-    /// Opens the folder of one algorithm's blobs, which no link may stand for.
+    /// Opens `blobs/ALGORITHM` without following symlinks.
     pub(crate) fn blob_folder(&self, algorithm: Algorithm) -> Result<OwnedFd, StoreError> {
         let name = format!("blobs/{}", algorithm.name());
         let flags = rustix::fs::OFlags::DIRECTORY | rustix::fs::OFlags::RDONLY;
@@ -86,7 +85,7 @@ impl Layout {
             .map_err(StoreError::errno("open the folder", self.path.join(&name)))
     }
 
-    /// Opens a blob for reading, with its size in bytes; `None` when it is not here.
+    /// Opens a blob and returns it with its size in bytes, or `None` if it does not exist.
     pub fn find_blob(&self, digest: &Digest) -> Result<Option<(File, u64)>, StoreError> {
         let name = blob_name(digest);
         let found = sys::open_regular(&self.dir, name.as_str())
@@ -115,13 +114,13 @@ impl Layout {
         Err(StoreError::Mismatch { expected: digest.to_string(), actual })
     }
 
-    /// Reads a manifest or index. `declared` is the type its descriptor gives.
+    /// Reads a manifest or index. `declared` is the media type from its descriptor.
     pub fn read_manifest(&self, digest: &Digest, declared: Option<&str>) -> Result<Manifest, StoreError> {
         let raw = self.read_blob(digest, MANIFEST_BYTES_MAX)?;
         Ok(Manifest::parse_with(raw, declared, digest.algorithm())?)
     }
 
-    /// Reads a whole blob and says whether it is what its digest promises.
+    /// Hashes a blob and returns `true` if it matches its digest.
     pub fn verify_blob(&self, digest: &Digest) -> Result<bool, StoreError> {
         let mut file = self.open_blob(digest)?;
         let mut hasher = Hasher::new(digest.algorithm());
@@ -129,7 +128,7 @@ impl Layout {
         Ok(hasher.finish() == *digest)
     }
 
-    /// The names and what they point at.
+    /// Reads `index.json`.
     pub fn index(&self) -> Result<ImageIndex, StoreError> {
         let Some(raw) = self.read_file("index.json", INDEX_BYTES_MAX)? else {
             let reason = "it has no file index.json".to_owned();
@@ -142,8 +141,8 @@ impl Layout {
         })
     }
 
-    /// Changes the index: one writer at a time, and readers see the old or the new one. Not written when `change` fails or
-    /// leaves it as it was.
+    /// Applies `change` to `index.json` under a lock and replaces the file atomically. Writes
+    /// nothing if `change` fails or modifies nothing.
     pub fn update_index<T, E: From<StoreError>>(
         &self,
         change: impl FnOnce(&mut ImageIndex) -> Result<T, E>,
@@ -171,7 +170,7 @@ impl Layout {
         file::replace(&path, raw, Durable::Named).map_err(StoreError::io("write", &path))
     }
 
-    /// Reads a small file of the layout, refusing links; `None` when there is none.
+    /// Reads a small file of the layout, rejecting symlinks. Returns `None` if it does not exist.
     fn read_file(&self, name: &str, bytes_max: u64) -> Result<Option<Vec<u8>>, StoreError> {
         let path = self.path.join(name);
         match sys::open_regular(&self.dir, name).map_err(StoreError::io("open", &path))? {
@@ -184,13 +183,13 @@ impl Layout {
     }
 }
 
-/// The path of a blob inside a layout.
+/// Returns the path of a blob relative to the layout.
 #[must_use]
 pub fn blob_name(digest: &Digest) -> String {
     format!("blobs/{}/{}", digest.algorithm().name(), digest.hex())
 }
 
-/// Opens (and creates) a lock file.
+/// Opens a lock file, creating it if needed.
 pub(crate) fn open_lock(path: &Path) -> Result<File, StoreError> {
     File::options()
         .create(true)
@@ -201,7 +200,7 @@ pub(crate) fn open_lock(path: &Path) -> Result<File, StoreError> {
         .map_err(StoreError::io("open the lock", path))
 }
 
-/// Opens, creates and locks a lock file that its holder may remove: what is locked in the end is what lies at `path`.
+/// Creates and locks the file at `path`. Retries if the previous holder removed the file.
 pub(crate) fn lock_named(path: &Path) -> Result<File, StoreError> {
     loop {
         let lock = open_lock(path)?;
@@ -212,7 +211,7 @@ pub(crate) fn lock_named(path: &Path) -> Result<File, StoreError> {
     }
 }
 
-/// Whether the open file is what lies at `path`.
+/// Returns `true` if `path` still refers to the open `file`.
 pub(crate) fn same_file(file: &File, path: &Path) -> bool {
     use std::os::unix::fs::MetadataExt;
     match (file.metadata(), std::fs::symlink_metadata(path)) {
@@ -227,7 +226,7 @@ fn read_bounded(file: &mut File, size: u64, max: u64, name: &str, path: &Path) -
         return Err(refused(size));
     }
     let mut raw = Vec::with_capacity(usize::try_from(size).unwrap_or(0));
-    // The file may grow while it is read: the bound holds for what is read, too.
+    // Limit the read as well, because the file may grow after the size check.
     file.take(max + 1).read_to_end(&mut raw).map_err(StoreError::io("read", path))?;
     if raw.len() as u64 > max { Err(refused(raw.len() as u64)) } else { Ok(raw) }
 }

@@ -1,8 +1,8 @@
-//! Leases: what a running command needs is not garbage, from before it looks until it is done.
+//! Leases protect the content that a running process uses from garbage collection.
 //!
-//! In: digests. Out: a line each in `leases/NAME`, a file locked by the process that wrote it. When the process dies, so
-//! does the lock, and garbage collection takes the lease. A digest is written while the shared lock of `gc.lock` is held:
-//! a sweep, which holds it exclusively, either sees the line or has finished before anyone looks whether the blob is there.
+//! A lease is a file `leases/NAME` with one digest per line, locked by its owner. An unlocked lease
+//! belongs to a dead process and is removed. Digests are appended under a shared lock on `gc.lock`,
+//! so a collection either sees the digest or finishes before the owner checks for the blob.
 
 use crate::store::layout::open_lock;
 use crate::store::{Inner, StoreError};
@@ -14,10 +14,10 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-/// The first line of a lease.
+/// The first line of a lease file, with the format version.
 const HEADER: &str = "shoal-lease 1";
 
-/// A lease. Dropping it ends it.
+/// A set of digests that is protected from garbage collection until dropped.
 #[derive(Debug)]
 pub(crate) struct Lease {
     path: PathBuf,
@@ -31,7 +31,7 @@ impl Lease {
         let path = dir.join(file::unique_name("lease"));
         let step = "start the lease";
         let lock = open_lock(&store.path().join("gc.lock"))?;
-        // Between creation and lock the file looks like a dead process's: no sweep may run.
+        // Block garbage collection until the new file is locked, or it would look abandoned.
         lock.lock_shared().map_err(StoreError::io("lock", store.path().join("gc.lock")))?;
         let mut file = File::create_new(&path).map_err(StoreError::io(step, &path))?;
         file.lock().map_err(StoreError::io(step, &path))?;
@@ -39,7 +39,7 @@ impl Lease {
         Ok(Self { path, state: Mutex::new((file, HashSet::new())) })
     }
 
-    /// Holds `digest` from now on.
+    /// Adds `digest` to the lease.
     pub(crate) fn hold(&self, store: &Inner, digest: &Digest) -> Result<(), StoreError> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let (file, held) = &mut *state;
@@ -49,7 +49,7 @@ impl Lease {
         let lock_path = store.path().join("gc.lock");
         let lock = open_lock(&lock_path)?;
         lock.lock_shared().map_err(StoreError::io("lock", &lock_path))?;
-        // One write call, so that a reader never sees half a line that parses.
+        // Use a single write so that readers never see a partial line.
         file.write_all(format!("{digest}\n").as_bytes()).map_err(StoreError::io("write the lease", &self.path))?;
         held.insert(*digest);
         Ok(())
@@ -58,12 +58,13 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        // A lease that cannot be removed is taken by the next collection, because nobody locks it any more.
+        // If this fails, the next garbage collection removes the unlocked file.
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
-/// Every digest that a live process holds; files of dead processes are removed. The caller holds `gc.lock` exclusively.
+/// Returns the digests of all active leases and removes the leases of dead processes. The caller
+/// must hold `gc.lock` exclusively.
 pub(crate) fn held(store: &Path) -> Result<HashSet<Digest>, StoreError> {
     let dir = store.join("leases");
     let mut held = HashSet::new();

@@ -1,9 +1,8 @@
-//! Layers as mounts: one read-only EROFS mount a layer, shared by every container of the host.
+//! Reference-counted, read-only EROFS mounts of indexed layers.
 //!
-//! In: a layer in index form. Out: `run/layers/ALG-HEX`, mounted, and `run/layers/.held/ALG-HEX/ID` for each container that
-//! needs it. Whoever takes the last hold of a layer away unmounts it; the page cache is shared because the mount is. `.lock`
-//! of that folder has one holder at a time, for as long as it takes to look at a few names: whatever many containers do at
-//! once, none reads what the others are.
+//! Each layer is mounted once at `run/layers/ALG-HEX`, so containers share its page cache. Each
+//! container that uses it has a file `run/layers/.held/ALG-HEX/ID`, and the last one to leave
+//! unmounts it. `run/layers/.lock` serializes these short updates.
 
 use crate::store::layers::LayerOnDisk;
 use crate::store::{StoreError, label, layout, rootfs};
@@ -13,11 +12,11 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
-/// Where the holds of the layers in `layers` are.
+/// The subdirectory that records which containers use each mounted layer.
 const HELD: &str = ".held";
 
-/// Mounts a layer in `layers` unless it is, and returns where. It stays for as long as the container `id` holds it: until
-/// [`let_go`].
+/// Mounts a layer under `layers` if needed and returns the mount point. It stays mounted at least
+/// until [`release`] is called for container `id`.
 pub(crate) fn hold(layers: &Path, layer: &LayerOnDisk, id: &str) -> Result<PathBuf, StoreError> {
     let name = name(&layer.diff_id);
     let target = layers.join(&name);
@@ -34,31 +33,30 @@ pub(crate) fn hold(layers: &Path, layer: &LayerOnDisk, id: &str) -> Result<PathB
     Ok(target)
 }
 
-/// Mounts an EROFS image whose files point into `tar`, both as plain files: no loop device.
+/// Mounts the EROFS image `index` with its data in `tar`, without a loop device.
 pub(crate) fn mount_index(index: &Path, tar: &Path, target: &Path) -> Result<(), StoreError> {
     let mount = open_index(index, tar).map_err(StoreError::errno("mount the layer", index))?;
     rustix::mount::move_mount(mount.as_fd(), "", rustix::fs::CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
         .map_err(StoreError::errno("mount the layer on", target))
 }
 
-/// Makes the mount without a place in the tree.
+/// Creates a detached mount of an EROFS index.
 pub(crate) fn open_index(index: &Path, tar: &Path) -> Result<std::os::fd::OwnedFd, rustix::io::Errno> {
     let fs = rustix::mount::fsopen("erofs", FsOpenFlags::FSOPEN_CLOEXEC)?;
     rustix::mount::fsconfig_set_string(fs.as_fd(), "source", index)?;
     rustix::mount::fsconfig_set_string(fs.as_fd(), "device", tar)?;
     rustix::mount::fsconfig_set_flag(fs.as_fd(), "ro")?;
     if let Some(contexts) = label::Contexts::host() {
-        // An index holds no labels.
+        // The index has no SELinux labels, so set one for the whole mount.
         rustix::mount::fsconfig_set_string(fs.as_fd(), "context", &contexts.read_only)?;
     }
     rustix::mount::fsconfig_create(fs.as_fd())?;
     rustix::mount::fsmount(fs.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_RDONLY)
 }
 
-/// Takes the holds of the container `id` on these layers away, and unmounts those that nobody holds then. What is not held,
-/// and not mounted, is left alone.
-pub(crate) fn let_go(layers: &Path, diff_ids: &[Digest], id: &str) -> Result<(), StoreError> {
-    if diff_ids.is_empty() || !layers.try_exists().map_err(StoreError::io("look at", layers))? {
+/// Releases container `id`'s references to these layers and unmounts the unused ones. Idempotent.
+pub(crate) fn release(layers: &Path, diff_ids: &[Digest], id: &str) -> Result<(), StoreError> {
+    if diff_ids.is_empty() || !layers.try_exists().map_err(StoreError::io("stat", layers))? {
         return Ok(());
     }
     let _lock = lock(layers)?;
@@ -72,16 +70,16 @@ pub(crate) fn let_go(layers: &Path, diff_ids: &[Digest], id: &str) -> Result<(),
             other => other.map_err(StoreError::io("remove", &held))?,
         }
         let target = layers.join(&name);
-        if !target.try_exists().map_err(StoreError::io("look at", &target))? {
+        if !target.try_exists().map_err(StoreError::io("stat", &target))? {
             continue;
         }
         if rootfs::is_mount_point(&target)? {
             rootfs::unmount(&target)?;
         }
-        // Not empty when someone else put it there: then it is not ours to remove.
+        // This fails if the directory contains foreign files, which should stay.
         let _ = std::fs::remove_dir(&target);
     }
-    // The last one takes the folder along.
+    // This succeeds only once no layer is in use.
     let _ = std::fs::remove_dir(layers.join(HELD));
     Ok(())
 }
@@ -109,29 +107,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_layer_stays_until_its_last_holder_lets_go() {
+    fn a_layer_stays_until_its_last_user_releases_it() {
         let dir = tempfile::tempdir().unwrap();
         let layers = dir.path().join("run/layers");
         let layer = oci::Digest::sha256(b"layer");
         let (held, place) = (layers.join(HELD).join(name(&layer)), layers.join(name(&layer)));
-        // As `hold` leaves them, without the mount, which only root can make.
+        // Create the same files as `hold`, but skip the mount, which needs root.
         for folder in [&held, &place] {
             std::fs::create_dir_all(folder).unwrap();
         }
         for id in ["a", "b"] {
             std::fs::write(held.join(id), "").unwrap();
         }
-        let_go(&layers, &[layer], "stranger").unwrap();
-        let_go(&layers, &[layer], "a").unwrap();
-        let_go(&layers, &[layer], "a").unwrap();
+        release(&layers, &[layer], "stranger").unwrap();
+        release(&layers, &[layer], "a").unwrap();
+        release(&layers, &[layer], "a").unwrap();
         assert!(place.exists() && held.join("b").exists());
-        let_go(&layers, &[layer], "b").unwrap();
+        release(&layers, &[layer], "b").unwrap();
         assert!(!place.exists() && !layers.join(HELD).exists());
-        let_go(&layers, &[layer], "b").unwrap();
+        release(&layers, &[layer], "b").unwrap();
     }
 
     #[test]
-    fn many_let_go_at_once_and_the_layer_goes_with_the_last() {
+    fn concurrent_releases_remove_the_layer() {
         let dir = tempfile::tempdir().unwrap();
         let layers = dir.path().join("run/layers");
         let layer = oci::Digest::sha256(b"layer");
@@ -142,7 +140,7 @@ mod tests {
         ids.iter().for_each(|id| std::fs::write(held.join(id), "").unwrap());
         std::thread::scope(|scope| {
             for id in &ids {
-                scope.spawn(|| let_go(&layers, &[layer], id).unwrap());
+                scope.spawn(|| release(&layers, &[layer], id).unwrap());
             }
         });
         assert!(!place.exists() && !held.exists());

@@ -1,7 +1,7 @@
-//! Names: what `index.json` says, as images with ids.
+//! Tags images in `index.json` and looks them up by reference, id prefix or digest.
 //!
-//! In: references, id prefixes, digests. Out: [`ImageRecord`]s. A name is the annotation `org.opencontainers.image.ref.name`
-//! with the fully qualified reference; an image that lost its last name keeps an entry without one until it is pruned.
+//! An image's name is the fully qualified reference in the `org.opencontainers.image.ref.name`
+//! annotation. An image that loses its last name keeps an unnamed entry until it is pruned.
 
 use crate::store::{Store, StoreError};
 use oci::config::{CONFIG_BYTES_MAX, ImageConfig};
@@ -10,39 +10,38 @@ use oci::manifest::{ImageIndex, Manifest, media};
 use oci::{Descriptor, Digest, Platform, Reference};
 use std::collections::{BTreeMap, HashSet};
 
-/// The annotation with which containerd and docker write full names into the index of an archive.
+/// The annotation in which containerd and docker store an image's full name in an archive.
 pub const ANNOTATION_CONTAINERD_NAME: &str = "io.containerd.image.name";
-/// How deep an index may lie within indexes. Real ones are one deep.
+/// Maximum nesting depth of indexes. Real images have one level.
 const INDEX_DEPTH_MAX: usize = 4;
 
-/// An image in the store: what its name points at, and the manifest of it that fits this host.
+/// A stored image with its names, resolved to one platform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageRecord {
     /// The image's id: the digest of its config, as docker prints it.
     pub id: Digest,
-    /// What the names point at: a manifest or an index.
+    /// The manifest or index that the names refer to.
     pub target: Descriptor,
-    /// The manifest for the platform that was chosen; the target itself when that is no index.
+    /// The selected platform's manifest. This is `target` unless that is an index.
     pub manifest: Descriptor,
-    /// The config.
     pub config: Descriptor,
     /// The layers' blobs, base first.
     pub layers: Vec<Descriptor>,
-    /// Every name with a tag, sorted.
+    /// The image's `name:tag` references, sorted.
     pub names: Vec<Reference>,
-    /// Every name with a digest, sorted: pulled by digest, or pulled by tag and pinned.
+    /// The image's `name@digest` references, sorted. Includes those derived from `names`.
     pub digests: Vec<Reference>,
 }
 
 impl ImageRecord {
-    /// Bytes of manifest, config and layers as they are stored and travel.
+    /// Returns the total size of the manifest, config and compressed layers in bytes.
     #[must_use]
     pub fn packed_size(&self) -> u64 {
         let layers: u64 = self.layers.iter().map(|layer| layer.size).sum();
         self.manifest.size.saturating_add(self.config.size).saturating_add(layers)
     }
 
-    /// The name to show: the first, or the id.
+    /// Returns the image's first name, or its short id if it has none.
     #[must_use]
     pub fn display_name(&self) -> String {
         match self.names.first().or_else(|| self.digests.first()) {
@@ -53,8 +52,8 @@ impl ImageRecord {
 }
 
 impl Store {
-    /// Every image in the store, one record for each thing that names point at, in the index's order. What is no container
-    /// image (artifacts, signatures) and what lacks its manifest here is left out.
+    /// Lists all images in index order, one record per top-level manifest or index. Skips artifacts
+    /// and images whose manifest is missing.
     pub fn images(&self) -> Result<Vec<ImageRecord>, StoreError> {
         let index = self.layout().index()?;
         let host = Platform::host();
@@ -86,19 +85,19 @@ impl Store {
         Ok(records)
     }
 
-    /// The image of this name, for the host's platform; `None` when the store has no such name.
+    /// Looks up an image by name for the host's platform.
     pub fn image(&self, name: &Reference) -> Result<Option<ImageRecord>, StoreError> {
         self.image_for(name, &Platform::host())
     }
 
-    /// The image of this name for `platform`; `None` when the store has no such name.
+    /// Looks up an image by name for `platform`.
     pub fn image_for(&self, name: &Reference, platform: &Platform) -> Result<Option<ImageRecord>, StoreError> {
         let index = self.layout().index()?;
         let Some(entry) = lookup(&index, name) else { return Ok(None) };
         self.record_with_names(entry, &index, platform).map(Some)
     }
 
-    /// Finds an image by what a user typed: a name, an id, the first digits of an id, or a digest.
+    /// Finds an image by name, id, id prefix or digest.
     pub fn find(&self, text: &str) -> Result<ImageRecord, StoreError> {
         self.find_for(text, &Platform::host())
     }
@@ -133,7 +132,7 @@ impl Store {
         let ids: std::collections::BTreeSet<Digest> = found.iter().map(|record| record.id).collect();
         match (ids.len(), found.pop()) {
             (1, Some(record)) => {
-                // Several targets may hold the same image: their names are the image's names.
+                // Several manifests can share one image id, so merge their names.
                 let mut record = record;
                 for other in found {
                     record.names.extend(other.names);
@@ -147,7 +146,7 @@ impl Store {
         }
     }
 
-    /// The config of an image.
+    /// Reads an image's config.
     pub fn config(&self, record: &ImageRecord) -> Result<ImageConfig, StoreError> {
         let raw = self.read_blob(&record.config.digest, CONFIG_BYTES_MAX)?;
         ImageConfig::parse(&raw).map_err(|source| StoreError::Document {
@@ -157,16 +156,17 @@ impl Store {
         })
     }
 
-    /// The platform that the image's config names; `None` when it names none.
+    /// Returns the platform from the image's config, if it specifies one.
     pub fn platform(&self, record: &ImageRecord) -> Result<Option<Platform>, StoreError> {
         let config = self.config(record)?;
         let named = !config.os.is_empty() && !config.architecture.is_empty();
         Ok(named.then(|| Platform::new(&config.os, &config.architecture, config.variant.as_deref())))
     }
 
-    /// Gives `target` the name `name`, which moves there when it pointed elsewhere. The target must be in the store, and so
-    /// must everything that it needs: a name never points at missing bytes. The children of an index may be missing as
-    /// long as one of them is here. A name with a digest is a promise about the bytes: no other target may have it.
+    /// Tags `target` as `name`, moving the tag if it already exists.
+    ///
+    /// The target and its blobs must be in the store. For an index, one child is enough. If `name`
+    /// includes a digest, it must be that of `target`.
     pub fn tag(&self, name: &Reference, target: &Descriptor) -> Result<(), StoreError> {
         pinned(name, &target.digest)?;
         self.require(target, 0, &mut HashSet::new())?;
@@ -179,7 +179,7 @@ impl Store {
                 }
                 forget(index, old);
             }
-            // The name takes the place of an entry that has none.
+            // The new entry replaces any unnamed entry for this image.
             index.manifests.retain(|entry| entry.digest != target.digest || entry.ref_name().is_some());
             let mut entry = bare(target);
             entry.annotations.insert(ANNOTATION_REF_NAME.to_owned(), text.clone());
@@ -199,7 +199,7 @@ impl Store {
         })
     }
 
-    /// Takes a name away; what it pointed at stays, without a name if that was its last. Says whether the name was there.
+    /// Removes a name but keeps the image. Returns `true` if the name existed.
     pub fn untag(&self, name: &Reference) -> Result<bool, StoreError> {
         let text = name.to_string();
         self.layout().update_index(|index| {
@@ -214,8 +214,8 @@ impl Store {
         })
     }
 
-    /// Takes every entry of `target` away, names and all; its blobs are garbage from now on unless something else needs
-    /// them. Returns the names it had.
+    /// Removes `target` from the index and returns the names it had. Garbage collection removes its
+    /// unshared blobs later.
     pub fn forget(&self, target: &Digest) -> Result<Vec<String>, StoreError> {
         self.layout().update_index(|index| {
             let mut names = Vec::new();
@@ -229,7 +229,8 @@ impl Store {
         })
     }
 
-    /// Takes `image` away under the names that its record has. A name that it got meanwhile stays, and the image with it.
+    /// Removes `image` with the names listed in the record. The image stays if it has been given
+    /// another name since the record was read.
     pub fn forget_seen(&self, image: &ImageRecord) -> Result<(), StoreError> {
         let seen: Vec<String> = image.names.iter().chain(&image.digests).map(ToString::to_string).collect();
         self.layout().update_index(|index| {
@@ -241,7 +242,7 @@ impl Store {
         })
     }
 
-    /// Makes the record of what `target` points at, without names.
+    /// Builds the record of `target` for `platform`, with empty name lists.
     pub fn record(&self, target: &Descriptor, platform: &Platform) -> Result<ImageRecord, StoreError> {
         let (manifest, descriptor) = self.choose(target, platform, 0)?;
         let image = manifest.image().expect("choose ends at a manifest");
@@ -301,15 +302,15 @@ impl Store {
             .cloned()
             .collect();
         let here = ImageIndex::new(here);
-        // What was pulled for another platform on purpose is all there is: then that is the image.
+        // If only another platform was pulled, for example with `--platform`, use that one.
         let unasked = || here.manifests.iter().find(|child| !is_attestation(child));
         let fits = crate::platform::select(&here, platform)
             .or_else(|| if *platform == Platform::host() { unasked() } else { None });
         self.choose(fits.ok_or_else(nothing)?, platform, depth + 1)
     }
 
-    /// Checks that `target` and what it needs are in the store, and holds them.
-    /// Each document once, however often hostile indexes name it.
+    /// Checks that `target` and its blobs are stored, and protects them from garbage collection.
+    /// Visits each manifest once, even if a malicious index lists it many times.
     fn require(&self, target: &Descriptor, depth: usize, seen: &mut HashSet<Digest>) -> Result<(), StoreError> {
         if !seen.insert(target.digest) {
             return Ok(());
@@ -335,8 +336,8 @@ impl Store {
         for child in manifest.children() {
             self.hold(&child.digest)?;
             if self.has(&child.digest)? {
-                // A manifest in an index may be of a type that only its publisher knows, or call itself one and be none:
-                // a blob then.
+                // Treat a child as a plain blob if its type is unknown or it is not a valid
+                // manifest.
                 if media::is_document(&child.media_type) {
                     match self.require(child, depth + 1, seen) {
                         Err(error) if error.is_no_manifest() => {}
@@ -355,7 +356,7 @@ impl Store {
     }
 }
 
-/// A name as text is a reference with a tag, a digest, or neither when another tool wrote it.
+/// Adds the name of an index entry to `record`. Ignores names that are not valid references.
 fn add_name(record: &mut ImageRecord, entry: &Descriptor) {
     let Some(Ok(name)) = entry.ref_name().map(str::parse::<Reference>) else { return };
     if name.digest().is_some() {
@@ -373,17 +374,17 @@ fn tidy_names(record: &mut ImageRecord) {
     record.digests.dedup();
 }
 
-/// The entry that `name` stands for: the tag, and the digest where one is given.
+/// Finds the index entry for `name`.
 fn lookup<'a>(index: &'a ImageIndex, name: &Reference) -> Option<&'a Descriptor> {
     let text = name.to_string();
-    // What stands there may have been written by another tool: a pinned name only ever means its digest.
+    // Compare the digest too, since another tool may have written an inconsistent entry.
     let fits = |entry: &&Descriptor| {
         entry.ref_name() == Some(text.as_str()) && name.digest().is_none_or(|digest| entry.digest == *digest)
     };
     if let Some(entry) = index.manifests.iter().find(fits) {
         return Some(entry);
     }
-    // `name@digest` also finds what was pulled by a tag of the same repository.
+    // `name@digest` also matches an image pulled by tag from the same repository.
     let digest = name.digest()?;
     let repository = name.name();
     index.manifests.iter().find(|entry| {
@@ -395,7 +396,7 @@ fn lookup<'a>(index: &'a ImageIndex, name: &Reference) -> Option<&'a Descriptor>
     })
 }
 
-/// Refuses a name that promises other bytes than it would get.
+/// Fails if `name` includes a digest other than `target`.
 pub(crate) fn pinned(name: &Reference, target: &Digest) -> Result<(), StoreError> {
     match name.digest() {
         Some(digest) if digest != target => {
@@ -405,7 +406,7 @@ pub(crate) fn pinned(name: &Reference, target: &Digest) -> Result<(), StoreError
     }
 }
 
-/// Removes the entry at `place`; when it was the target's last, an entry without a name stays.
+/// Removes the entry at index `place`. If it was the image's last, adds an unnamed entry instead.
 fn forget(index: &mut ImageIndex, place: usize) {
     let entry = index.manifests.remove(place);
     if !index.manifests.iter().any(|other| other.digest == entry.digest) {
@@ -413,7 +414,7 @@ fn forget(index: &mut ImageIndex, place: usize) {
     }
 }
 
-/// The descriptor without the annotations that belong to an entry.
+/// Returns a copy of the descriptor without annotations.
 fn bare(target: &Descriptor) -> Descriptor {
     let mut bare = Descriptor::new(target.media_type.clone(), target.digest, target.size);
     bare.platform.clone_from(&target.platform);
@@ -431,10 +432,10 @@ mod tests {
     use crate::store::testing::{image, scratch};
 
     #[test]
-    fn indexes_that_name_one_document_many_times_cost_no_more_than_one() {
+    fn repeated_index_entries_are_visited_once() {
         let (_dir, store) = scratch();
         let mut target = image(&store, b"x");
-        // 3,000 × 3,000 × 3,000 documents for one that follows every name.
+        // A naive traversal would visit 3,000 × 3,000 × 3,000 manifests.
         for _ in 0..3 {
             let index = ImageIndex::new(vec![target.clone(); 3_000]);
             target = store.put(media::OCI_INDEX, &serde_json::to_vec(&index).unwrap()).unwrap();
@@ -448,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_came_meanwhile_is_not_forgotten() {
+    fn a_concurrently_added_name_is_kept() {
         let (_dir, store) = scratch();
         let target = image(&store, b"x");
         let (one, two): (Reference, Reference) = ("one:1".parse().unwrap(), "two:1".parse().unwrap());
@@ -464,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_with_a_digest_names_only_what_has_it() {
+    fn a_pinned_name_must_match_the_image_digest() {
         let (_dir, store) = scratch();
         let (honest, other) = (image(&store, b"honest"), image(&store, b"other"));
         let name: Reference = format!("alpine@{}", honest.digest).parse().unwrap();
@@ -472,7 +473,7 @@ mod tests {
         assert!(store.image(&name).unwrap().is_none());
         store.tag(&name, &honest).unwrap();
         assert_eq!(store.image(&name).unwrap().unwrap().target.digest, honest.digest);
-        // Another tool may write what it likes into index.json.
+        // Simulate another tool writing an inconsistent entry to `index.json`.
         let lie: Reference = format!("lie@{}", honest.digest).parse().unwrap();
         store
             .layout()

@@ -1,9 +1,9 @@
-//! Partial blobs: a download that survives cuts, crashes and kill -9.
+//! Partial downloads that can be resumed after a broken connection or a crash.
 //!
-//! In: ranges in any order, from several threads. Out: the verified blob. `partial/ALG-HEX` holds the bytes at their
-//! places and is locked by the one process that fetches; `partial/ALG-HEX.journal` holds a line for each finished range
-//! with its CRC-32, written after the bytes. On resume every range is read again and kept when its CRC still holds, so a
-//! torn write costs that range and nothing more. What makes the blob true is the digest at the end.
+//! Ranges may arrive in any order and from several threads. They are written to `partial/ALG-HEX`,
+//! which the downloading process locks, and then recorded with a CRC-32 in
+//! `partial/ALG-HEX.journal`. On resume, only ranges with a matching CRC are kept. The complete
+//! blob is verified against its digest.
 
 use crate::store::ingest::publish;
 use crate::store::{Store, StoreError};
@@ -17,27 +17,27 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A range is written into the journal when it has this many bytes: what a crash can cost for each stream.
+/// Number of contiguous bytes after which a range is journaled. A crash loses at most this much per
+/// stream.
 const RECORD_BYTES: u64 = 1024 * 1024;
-/// How many bytes are read at once when a range is verified or hashed.
+/// Buffer size for verifying and hashing ranges.
 const READ_BYTES: usize = 256 * 1024;
-/// The most ranges that a journal is read for: a 64 GiB layer in records of 1 MiB.
+/// Maximum number of journal records read, enough for a 64 GiB layer.
 const RECORDS_MAX: usize = 65_536;
 
-/// What claiming a blob led to.
+/// The result of [`Store::claim`].
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "one at a time, taken apart where it is made")]
+#[expect(clippy::large_enum_variant, reason = "callers destructure it immediately")]
 pub enum Claim {
-    /// It is in the store; nothing to fetch. Its size in bytes.
+    /// The blob is already stored and has this size in bytes.
     Present(u64),
-    /// It is the caller's to fetch; some of it may be here already.
+    /// The caller must fetch the blob. Some ranges may already be present.
     Mine(Partial),
-    /// Another process (or task) is fetching it. Claim again in a while: it ends as `Present`, or as `Mine` when the other
-    /// gave up.
+    /// Another process or task is fetching the blob. Try again later.
     Busy,
 }
 
-/// A blob being fetched in ranges. Dropping it keeps what has arrived for the next attempt.
+/// A blob being fetched in ranges. Dropping it keeps the received data for the next attempt.
 #[derive(Debug)]
 pub struct Partial {
     store: Store,
@@ -51,7 +51,7 @@ pub struct Partial {
 #[derive(Debug)]
 struct State {
     journal: File,
-    /// Ranges that arrived, by start; disjoint, and merged where they touch.
+    /// Received ranges as start → end. Adjacent ranges are merged.
     ranges: BTreeMap<u64, u64>,
     /// Ranges that arrived and are not in the journal yet: start → (end, CRC so far).
     open: BTreeMap<u64, (u64, flate2::Crc)>,
@@ -61,7 +61,8 @@ struct State {
 }
 
 impl Store {
-    /// Claims the blob `digest` of `size` bytes for fetching. Never blocks; holds the blob against garbage collection.
+    /// Claims a blob for downloading and protects it from garbage collection. Does not wait for
+    /// another process's download.
     pub fn claim(&self, digest: &Digest, size: u64) -> Result<Claim, StoreError> {
         self.hold(digest)?;
         if let Some(found) = self.present(digest, size)? {
@@ -75,7 +76,7 @@ impl Store {
                 Err(std::fs::TryLockError::WouldBlock) => return Ok(Claim::Busy),
                 Err(std::fs::TryLockError::Error(error)) => return Err(StoreError::io("lock", &path)(error)),
             }
-            // The one who had it may have finished and removed the file between our open and our lock.
+            // The previous holder may have removed the file between our open and our lock.
             if crate::store::layout::same_file(&file, &path) {
                 break file;
             }
@@ -105,7 +106,7 @@ impl Partial {
         let text = match std::fs::read_to_string(&journal_path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-            // A journal that is not text is a torn one: nothing in it counts.
+            // Invalid UTF-8 means that the journal is corrupt, so start over.
             Err(error) if error.kind() == std::io::ErrorKind::InvalidData => String::new(),
             Err(error) => return Err(StoreError::io("read the journal", &journal_path)(error)),
         };
@@ -122,47 +123,47 @@ impl Partial {
                 }
             }
         }
-        // The journal is rewritten with what still holds, then appended to.
+        // Rewrite the journal with only the verified records.
         std::fs::write(&journal_path, &kept).map_err(StoreError::io("write the journal", &journal_path))?;
         let journal = File::options()
             .append(true)
             .open(&journal_path)
             .map_err(StoreError::io("open the journal", &journal_path))?;
         if ranges.is_empty() {
-            // Bytes without a record are of no use.
-            file.set_len(0).map_err(StoreError::io("empty", &path))?;
+            // Discard data that has no valid journal record.
+            file.set_len(0).map_err(StoreError::io("truncate", &path))?;
         }
         let hasher = Hasher::new(digest.algorithm());
         let state = Mutex::new(State { journal, ranges, open: BTreeMap::new(), hasher, hashed: 0 });
         Ok(Self { store, digest, size, file, path, state })
     }
 
-    /// The blob's digest.
+    /// Returns the blob's expected digest.
     #[must_use]
     pub fn digest(&self) -> &Digest {
         &self.digest
     }
 
-    /// The blob's size in bytes.
+    /// Returns the blob's full size in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.size
     }
 
-    /// Bytes that have arrived, now and in earlier runs.
+    /// Returns the number of bytes received, including those from earlier runs.
     #[must_use]
     pub fn received(&self) -> u64 {
         self.lock().ranges.iter().map(|(start, end)| end - start).sum()
     }
 
-    /// The ranges that are still missing, in order.
+    /// Returns the ranges that are still missing, in order.
     #[must_use]
     pub fn missing(&self) -> Vec<Range<u64>> {
         let state = self.lock();
         gaps(&state.ranges, &(0..self.size))
     }
 
-    /// Takes `bytes` that belong at `offset`. What has arrived before stays as it is. Bytes beyond the size are an error.
+    /// Writes `bytes` at `offset`, skipping parts already received. Fails beyond the blob's size.
     pub fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), StoreError> {
         let end = offset.saturating_add(bytes.len() as u64);
         if end > self.size {
@@ -185,7 +186,7 @@ impl Partial {
         Ok(())
     }
 
-    /// Adds a range to the run it continues, and writes the run into the journal when it is long enough.
+    /// Appends `range` to the adjacent pending record, and journals it once it is large enough.
     fn note(&self, state: &mut State, range: &Range<u64>, bytes: &[u8]) -> Result<(), StoreError> {
         let run = state.open.iter().find(|(_, (end, _))| *end == range.start).map(|(start, _)| *start);
         let start = run.unwrap_or(range.start);
@@ -206,8 +207,8 @@ impl Partial {
         Ok(())
     }
 
-    /// Checks size and digest, makes the blob durable and gives it its name. When the digest is wrong everything that
-    /// arrived is thrown away: which range lied cannot be told.
+    /// Verifies size and digest and moves the blob into the store. A digest mismatch discards all
+    /// data, because the corrupt range cannot be identified.
     pub fn commit(self) -> Result<(), StoreError> {
         let missing = self.missing();
         if !missing.is_empty() {
@@ -225,12 +226,12 @@ impl Partial {
         publish(&self.store, &self.file, &self.path, &self.digest)?;
         self.lock().open.clear();
         let _ = std::fs::remove_file(self.path.with_extension("journal"));
-        // Gone already, unless an equal blob appeared by another way.
+        // The file remains only if another writer stored the blob first.
         let _ = std::fs::remove_file(&self.path);
         Ok(())
     }
 
-    /// The digest over everything: what was hashed as it arrived, and the rest from the file.
+    /// Hashes the part of the file that was not hashed on arrival and returns the final digest.
     fn finish_hash(&self) -> Result<Digest, StoreError> {
         let mut state = self.lock();
         let mut buffer = vec![0; READ_BYTES];
@@ -254,7 +255,7 @@ impl Partial {
 
 impl Drop for Partial {
     fn drop(&mut self) {
-        // Runs too short for a record are recorded now; a failure costs them and nothing else.
+        // Journal the pending ranges. If that fails, they are just downloaded again.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         for start in state.open.keys().copied().collect::<Vec<_>>() {
             let _ = self.record(&mut state, start);
@@ -262,7 +263,7 @@ impl Drop for Partial {
     }
 }
 
-/// `START LENGTH CRC32` with its line end: a line without one was torn.
+/// Parses a `START LENGTH CRC32` journal line. A line without a newline is incomplete and ignored.
 fn parse_record(record: &str) -> Option<(Range<u64>, u32)> {
     let mut words = record.strip_suffix('\n')?.split(' ');
     let start: u64 = words.next()?.parse().ok()?;
@@ -303,7 +304,7 @@ fn insert(ranges: &mut BTreeMap<u64, u64>, range: Range<u64>) {
     }
 }
 
-/// What of `within` is not in `ranges`, in order.
+/// Returns the parts of `within` that `ranges` does not cover, in order.
 fn gaps(ranges: &BTreeMap<u64, u64>, within: &Range<u64>) -> Vec<Range<u64>> {
     let mut gaps = Vec::new();
     let mut at = within.start;
@@ -335,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_in_any_order_become_the_blob_and_leave_nothing_beside_it() {
+    fn ranges_in_any_order_form_the_blob_without_leftovers() {
         let (dir, store) = scratch();
         let digest = Digest::sha256(b"hello world");
         let partial = mine(&store, &digest, 11);
@@ -349,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn what_arrived_before_a_cut_is_not_fetched_again() {
+    fn received_ranges_are_not_fetched_again() {
         let (_dir, store) = scratch();
         let data: Vec<u8> = (0..3_000_000u32).map(|n| (n % 251) as u8).collect();
         let digest = Digest::sha256(&data);
@@ -403,7 +404,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn ranges_and_gaps_always_make_the_whole(parts in proptest::collection::vec((0u64..200, 1u64..60), 0..12)) {
+        fn ranges_and_gaps_cover_the_whole_blob(parts in proptest::collection::vec((0u64..200, 1u64..60), 0..12)) {
             let mut ranges = BTreeMap::new();
             let mut model = [false; 300];
             for (start, length) in parts {

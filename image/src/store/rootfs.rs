@@ -1,8 +1,7 @@
-//! An image becomes a root file system: its layers below, the container's own changes on top.
+//! Mounts a container's rootfs as an overlay of the image's layers and a writable directory.
 //!
-//! In: an image record and a container's directories. Out: a mounted overlay. `uses/ID` says that the container needs the
-//! layers, from before they are looked for until [`remove`]; mounts can be made again from it after a restart of the host.
-//! Preparing twice is preparing once.
+//! The file `uses/ID` protects the container's layers from garbage collection until [`remove`],
+//! also across reboots. Preparing a rootfs is idempotent.
 
 use crate::layer::RootEntry;
 use crate::progress::Progress;
@@ -19,53 +18,53 @@ use std::path::{Path, PathBuf};
 /// The version of a `uses/ID` file.
 const USE_VERSION: u32 = 1;
 
-/// What a container asks for.
+/// Parameters for mounting a container's rootfs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RootfsRequest {
-    /// The container's id; names its `uses` file.
+    /// The container id, used as the file name in `uses/`.
     pub id: String,
-    /// A directory on a real disk that keeps the container's changes: `upper` and `work` are made in it.
+    /// Persistent directory for the overlay's `upper` and `work` directories.
     pub dir: PathBuf,
-    /// Where the root file system is mounted; made when it is not there.
+    /// Mount point of the rootfs. Created if needed.
     pub mount: PathBuf,
-    /// Where layers are mounted, once for all containers of the host: `run/layers`.
+    /// Directory of the layer mounts shared by all containers (`run/layers`).
     pub layers: PathBuf,
-    /// The SELinux label that everything in it shows and gets; `None` for that of the layers.
+    /// SELinux label for all files in the rootfs. `None` keeps the layers' label.
     pub label: Option<String>,
 }
 
-/// Whom the owners of files are mapped to.
+/// The id mapping for an idmapped rootfs.
 #[derive(Debug, Clone, Copy)]
 pub struct Mapping<'a> {
-    /// A user namespace with the map.
+    /// The user namespace that defines the mapping.
     pub userns: BorrowedFd<'a>,
-    /// The user that its user 0 is outside.
+    /// Host uid of the namespace's root user.
     pub user: u32,
-    /// The group that its group 0 is outside.
+    /// Host gid of the namespace's root group.
     pub group: u32,
 }
 
 /// A mounted root file system.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rootfs {
-    /// Where it is mounted.
+    /// The mount point.
     pub path: PathBuf,
-    /// The container's changes, in overlayfs's form: what `diff` and `commit` read.
+    /// The overlay's upper directory, which holds the container's changes.
     pub upper: PathBuf,
     /// The layers' directories, top first.
     pub lower: Vec<PathBuf>,
 }
 
-/// Who uses which layers. The format of `uses/ID`.
+/// A record that a container uses an image's layers, stored in `uses/ID`.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Use {
     /// The version of the format.
     pub(crate) version: u32,
-    /// The container's directory: when it is gone, so is the use.
+    /// The container's directory. The record is stale once it no longer exists.
     pub(crate) dir: PathBuf,
-    /// Where it is mounted.
+    /// Mount point of the rootfs.
     pub(crate) mount: PathBuf,
-    /// Where layers are mounted.
+    /// Directory of the shared layer mounts.
     pub(crate) layers: PathBuf,
     /// The image's manifest.
     pub(crate) manifest: Digest,
@@ -73,11 +72,10 @@ pub(crate) struct Use {
     pub(crate) config: Digest,
     /// The layers, base first.
     pub(crate) diff_ids: Vec<Digest>,
-    /// Their form.
     pub(crate) form: Form,
 }
 
-/// Mounts the root file system of `image` for a container. What is missing is made: layers from their blobs, directories.
+/// Mounts the rootfs of `image` for a container, creating missing layers and directories.
 pub fn prepare(
     store: &Store,
     image: &ImageRecord,
@@ -87,16 +85,17 @@ pub fn prepare(
     make(store, image, request, None, progress)
 }
 
-/// Says that a container needs the layers of `image`, without mounting anything: one that was made and has not started.
+/// Records that a container uses `image`, without mounting. For containers not yet started.
 pub fn claim(store: &Store, image: &ImageRecord, request: &RootfsRequest) -> Result<(), StoreError> {
     let diff_ids = store.diff_ids(image)?;
     sys::create_dirs(&request.dir).map_err(StoreError::io("create", &request.dir))?;
     write_use(store, image, request, &diff_ids, store.layer_form())
 }
 
-/// As [`prepare`], for a container in a user namespace of its own: everything in it belongs to whom `mapping` maps its owner
-/// to. On disk nothing changes, also not in what the container writes. Needs mounts with an id map for overlayfs and the
-/// layers' file systems: Linux 5.19 and 6.5.
+/// Like [`prepare`], for a container with its own user namespace.
+///
+/// File owners are translated through `mapping` and are stored unmapped on disk. Requires idmapped
+/// mounts for overlayfs and the layers' file systems (Linux 5.19 and 6.5).
 pub fn prepare_mapped(
     store: &Store,
     image: &ImageRecord,
@@ -120,7 +119,7 @@ fn make(
     }
     let form = store.layer_form();
     if let Some(contexts) = label::Contexts::host() {
-        // Whatever the overlay shows, a program that is mapped is judged by the label that its file has below.
+        // SELinux checks mmap against the underlying file's label, not only the overlay's.
         label::settle(store.path(), &contexts.read_only).map_err(StoreError::io("label", store.path()))?;
     }
     sys::create_dirs(&request.dir).map_err(StoreError::io("create", &request.dir))?;
@@ -145,25 +144,25 @@ fn make(
     Ok(Rootfs { path: request.mount.clone(), upper, lower })
 }
 
-/// Unmounts the root file system of a container that stopped. Its changes stay, and so does its claim on the layers.
+/// Unmounts a stopped container's rootfs. Keeps its changes and its `uses/ID` record.
 pub fn release(store: &Store, request: &RootfsRequest) -> Result<(), StoreError> {
     if request.mount.exists() && is_mount_point(&request.mount)? {
         unmount(&request.mount)?;
     }
-    // Absent when the layers are plain directories.
+    // The mount point may not exist.
     let _ = std::fs::remove_dir(&request.mount);
     match read_use(&use_path(store, &request.id))? {
-        Some(used) => mounts::let_go(&used.layers, &used.diff_ids, &request.id),
+        Some(used) => mounts::release(&used.layers, &used.diff_ids, &request.id),
         None => Ok(()),
     }
 }
 
-/// Unmounts the root file system of a container that is removed, deletes its changes and gives up its claim.
+/// Unmounts a container's rootfs and deletes its changes and its `uses/ID` record.
 pub fn remove(store: &Store, request: &RootfsRequest) -> Result<(), StoreError> {
     release(store, request)?;
     for name in ["upper", "work"] {
         let path = request.dir.join(name);
-        // Whatever the container has made of it, deeper than any path.
+        // The container may have nested directories beyond PATH_MAX, which `remove_tree` handles.
         crate::tree::remove_tree(&path).map_err(StoreError::io("remove", &path))?;
     }
     let path = use_path(store, &request.id);
@@ -173,8 +172,7 @@ pub fn remove(store: &Store, request: &RootfsRequest) -> Result<(), StoreError> 
     }
 }
 
-/// Every claim on layers whose container still has its directory, by container id. Claims without one are dropped when
-/// `sweep` is set.
+/// Returns the `uses/ID` records of existing containers. With `sweep`, also removes stale records.
 pub(crate) fn uses(store: &Store, sweep: bool) -> Result<Vec<(String, Use)>, StoreError> {
     let dir = store.path().join("uses");
     let mut uses = Vec::new();
@@ -184,15 +182,15 @@ pub(crate) fn uses(store: &Store, sweep: bool) -> Result<Vec<(String, Use)>, Sto
         if id.starts_with('.') {
             continue;
         }
-        // Its container was removed meanwhile.
+        // The container may have been removed since the directory was listed.
         let Some(used) = read_use(&entry.path())? else { continue };
-        // Not being able to look is not being gone.
-        if used.dir.try_exists().map_err(StoreError::io("look at", &used.dir))? {
+        // Propagate errors: an inaccessible directory must not count as deleted.
+        if used.dir.try_exists().map_err(StoreError::io("stat", &used.dir))? {
             uses.push((id, used));
         } else if sweep {
-            match mounts::let_go(&used.layers, &used.diff_ids, &id) {
+            match mounts::release(&used.layers, &used.diff_ids, &id) {
                 Ok(()) => drop(std::fs::remove_file(entry.path())),
-                // A layer that cannot be let go now is still mounted: it is needed, and the next collection tries again.
+                // The layers may still be mounted, so keep them. The next collection retries.
                 Err(_) => uses.push((id, used)),
             }
         }
@@ -200,15 +198,15 @@ pub(crate) fn uses(store: &Store, sweep: bool) -> Result<Vec<(String, Use)>, Sto
     Ok(uses)
 }
 
-/// Reads the claim of one container; `None` when there is none.
+/// Reads a `uses/ID` record. Returns `None` if it does not exist.
 fn read_use(path: &Path) -> Result<Option<Use>, StoreError> {
     let raw = match std::fs::read(path) {
         Ok(raw) => raw,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(StoreError::io("read the use", path)(error)),
+        Err(error) => return Err(StoreError::io("read the layer usage record", path)(error)),
     };
     let used: Use = serde_json::from_slice(&raw).map_err(|source| StoreError::Document {
-        what: "the use",
+        what: "the layer usage record",
         digest: path.display().to_string(),
         source,
     })?;
@@ -245,7 +243,7 @@ fn write_use(
         diff_ids: diff_ids.to_vec(),
         form,
     };
-    let raw = serde_json::to_vec(&used).expect("a use has only string keys");
+    let raw = serde_json::to_vec(&used).expect("a usage record has only string keys");
     let path = use_path(store, id);
     if std::fs::read(&path).is_ok_and(|old| old == raw) {
         return Ok(());
@@ -253,15 +251,16 @@ fn write_use(
     let lock_path = store.path().join("gc.lock");
     let lock = layout::open_lock(&lock_path)?;
     lock.lock_shared().map_err(StoreError::io("lock", &lock_path))?;
-    // Durable: after a power cut half a use would stop every collection, and none would give the layers away.
+    // Sync to disk. After a power loss, a corrupt record would block garbage collection and a
+    // missing one would let it delete the layers.
     file::replace(&path, &raw, Durable::Named).map_err(StoreError::io("write", &path))
 }
 
-/// The directories to stack, top first.
+/// Returns the overlay's lower directories, top first.
 fn lower_dirs(request: &RootfsRequest, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, StoreError> {
     let mut lower = stack::top_first(dirs);
     if lower.is_empty() {
-        // An image without layers: overlayfs wants something below.
+        // The image has no layers, but overlayfs requires a lower directory.
         let empty = request.dir.join("empty");
         sys::create_dirs(&empty).map_err(StoreError::io("create", &empty))?;
         lower.push(empty);
@@ -269,12 +268,13 @@ fn lower_dirs(request: &RootfsRequest, dirs: &[PathBuf]) -> Result<Vec<PathBuf>,
     Ok(lower)
 }
 
-/// Makes the container's own layer. Its root is what the merged root shows, so it takes the image's attributes.
+/// Creates the upper directory with the attributes of the image's `/`, which overlayfs shows as
+/// those of the container's root.
 fn make_upper(upper: &Path, root: Option<RootEntry>) -> Result<(), StoreError> {
     if upper.exists() {
         return Ok(());
     }
-    // Made under another name first: a crash must not leave it with wrong attributes.
+    // Use a temporary name so that a crash cannot leave `upper` with wrong attributes.
     let temporary = upper.with_file_name(file::unique_name("upper"));
     sys::create_dirs(&temporary).map_err(StoreError::io("create", &temporary))?;
     let fd = sys::open_dir(&temporary).map_err(StoreError::io("open", &temporary))?;
@@ -291,8 +291,8 @@ fn make_upper(upper: &Path, root: Option<RootEntry>) -> Result<(), StoreError> {
     std::fs::rename(&temporary, upper).map_err(StoreError::io("create", upper))
 }
 
-/// Mounts overlayfs. Layers are given one by one (kernel 6.5 on), so that neither their number nor their length meets the
-/// 4096 bytes of mount(2)'s options; older kernels get that.
+/// Mounts overlayfs, adding each layer with `lowerdir+` to avoid the 4096-byte option limit of
+/// mount(2). Falls back to mount(2) on older kernels.
 fn mount_overlay(
     lower: &[PathBuf],
     (upper, work): (&Path, &Path),
@@ -309,8 +309,8 @@ fn mount_overlay(
         }
         rustix::mount::fsconfig_set_string(fs.as_fd(), "upperdir", upper)?;
         rustix::mount::fsconfig_set_string(fs.as_fd(), "workdir", work)?;
-        // Whatever the host's default: with an index a second mount of these directories is refused while somebody still
-        // looks at the first.
+        // Override the host's default: with `index=on`, mounting these directories again fails
+        // while the previous mount is still in use.
         rustix::mount::fsconfig_set_string(fs.as_fd(), "index", "off")?;
         if user {
             rustix::mount::fsconfig_set_flag(fs.as_fd(), "userxattr")?;
@@ -356,8 +356,10 @@ fn mount_overlay(
     }
 }
 
-/// Mounts overlayfs over copies of its layers' mounts that map owners through `userns`, the container's own folder among
-/// them. Overlayfs keeps copies of its own, so these have their places in a mount namespace of a thread's, which ends with it.
+/// Mounts overlayfs on idmapped clones of the layer mounts and the container's directory.
+///
+/// The clones are attached in a temporary thread's private mount namespace. Overlayfs keeps its own
+/// references, so they can disappear with the thread.
 fn mount_mapped(
     lower: &[PathBuf],
     dir: &Path,
@@ -367,7 +369,7 @@ fn mount_mapped(
 ) -> Result<(), StoreError> {
     let step = "mount the layers with mapped owners on";
     let made = std::thread::scope(|scope| scope.spawn(|| mapped_overlay(lower, dir, target, mapping, label)).join());
-    let made = made.unwrap_or_else(|_| Err(std::io::Error::other("a thread died")));
+    let made = made.unwrap_or_else(|_| Err(std::io::Error::other("the mount thread panicked")));
     let mount = made.map_err(StoreError::io(step, target))?;
     rustix::mount::move_mount(mount.as_fd(), "", rustix::fs::CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
         .map_err(StoreError::errno(step, target))
@@ -391,7 +393,7 @@ fn mapped_overlay(
         mapped.push(tree);
     }
     rustix::mount::mount("shoal", target, "tmpfs", MountFlags::empty(), None)?;
-    // Overlayfs makes its own files as whoever mounts it, and on a mapped mount only mapped users can own files.
+    // Overlayfs creates its files as the mounting user, who must be covered by the id mapping.
     kernel::user::make_files_as(mapping.user, mapping.group)?;
     let fs = rustix::mount::fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
     rustix::mount::fsconfig_set_string(fs.as_fd(), "source", "shoal")?;
@@ -415,7 +417,7 @@ fn mapped_overlay(
     Ok(rustix::mount::fsmount(fs.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?)
 }
 
-/// Whether something is mounted on `path` itself.
+/// Returns `true` if `path` is a mount point.
 pub(crate) fn is_mount_point(path: &Path) -> Result<bool, StoreError> {
     use rustix::fs::{AtFlags, StatxAttributes, StatxFlags};
     let stat = rustix::fs::statx(
@@ -424,7 +426,7 @@ pub(crate) fn is_mount_point(path: &Path) -> Result<bool, StoreError> {
         AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT,
         StatxFlags::empty(),
     )
-    .map_err(StoreError::errno("look at", path))?;
+    .map_err(StoreError::errno("stat", path))?;
     Ok(stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 

@@ -1,9 +1,8 @@
-//! Uploads of ours that are under way: where at a registry a blob is being sent, so that a push that was killed goes on there.
+//! Saves the URLs of running uploads so that an interrupted push can resume.
 //!
-//! In: a repository of a registry, a digest, the places (upload locations) that the registry names. Out: the last of them.
-//! `sending/HEX` (the SHA-256 of repository and digest) holds `shoal-sending 1`, what it is about, and a line for each
-//! place, appended before bytes are sent there. It is locked by the one process that sends, and goes when the blob is
-//! there. It is a hint: the registry says how much it has, and one that forgot the upload gets a new one.
+//! `sending/HEX` is named by the SHA-256 of repository and digest. It holds `shoal-sending 1`, the
+//! repository and digest, and one line per upload URL, written before the URL is used. The
+//! uploading process locks the file and removes it on success. The offset comes from the registry.
 
 use crate::store::layout::{open_lock, same_file};
 use crate::store::{Store, StoreError};
@@ -12,14 +11,14 @@ use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
-/// The first line.
+/// The first line of the file, with the format version.
 const HEADER: &str = "shoal-sending 1";
-/// Bytes of such a file before it is begun anew: a registry that puts its state into the location uses a kilobyte a chunk.
+/// File size at which old URLs are dropped. Some registries issue a new 1 KiB URL for each chunk.
 const BYTES_MAX: u64 = 1 << 20;
-/// Bytes of one place. Longer ones are not remembered.
+/// Maximum length of an upload URL. Longer ones are not saved.
 const PLACE_BYTES_MAX: usize = 16 << 10;
 
-/// One upload that this process carries out.
+/// The locked resume file of one upload.
 #[derive(Debug)]
 pub(crate) struct Sending {
     path: PathBuf,
@@ -29,7 +28,8 @@ pub(crate) struct Sending {
 }
 
 impl Store {
-    /// The upload of `digest` to `repository` (with its registry); `None` while another process sends the same.
+    /// Opens the resume file for pushing `digest` to `repository`, which includes the registry.
+    /// Returns `None` if another process has it locked.
     pub(crate) fn sending(&self, repository: &str, digest: &Digest) -> Result<Option<Sending>, StoreError> {
         let dir = self.path().join("sending");
         crate::sys::create_dirs(&dir).map_err(StoreError::io("create the directory", &dir))?;
@@ -42,7 +42,7 @@ impl Store {
                 Err(std::fs::TryLockError::WouldBlock) => return Ok(None),
                 Err(std::fs::TryLockError::Error(error)) => return Err(StoreError::io("lock", &path)(error)),
             }
-            // The one who had it may have removed the file between our open and our lock.
+            // The previous holder may have removed the file between our open and our lock.
             if same_file(&file, &path) {
                 break file;
             }
@@ -59,47 +59,47 @@ impl Store {
 }
 
 impl Sending {
-    /// Where an earlier process sent to.
+    /// Returns the last saved upload URL.
     pub(crate) fn place(&self) -> Option<&str> {
         self.place.as_deref()
     }
 
-    /// Remembers where the next bytes go.
+    /// Saves the URL for the next chunk.
     pub(crate) fn moved(&mut self, place: &str) -> Result<(), StoreError> {
         if self.place.as_deref() == Some(place) || place.len() > PLACE_BYTES_MAX || place.contains('\n') {
             return Ok(());
         }
         self.place = Some(place.to_owned());
-        let length = self.file.metadata().map_err(StoreError::io("look at", &self.path))?.len();
+        let length = self.file.metadata().map_err(StoreError::io("stat", &self.path))?.len();
         if length + place.len() as u64 >= BYTES_MAX {
             return self.begin();
         }
         self.append(&format!("{place}\n"))
     }
 
-    /// Writes the file anew with what is known last.
+    /// Rewrites the file with only the header and the latest URL.
     fn begin(&mut self) -> Result<(), StoreError> {
-        self.file.set_len(0).map_err(StoreError::io("empty", &self.path))?;
+        self.file.set_len(0).map_err(StoreError::io("truncate", &self.path))?;
         let text = self.place.iter().fold(self.head.clone(), |head, place| head + place + "\n");
         self.append(&text)
     }
 
     fn append(&mut self, text: &str) -> Result<(), StoreError> {
-        // One write: a reader sees whole lines or a last one without its end, which does not count.
+        // A crash can leave only the last line incomplete, and readers ignore such a line.
         self.file
             .seek(SeekFrom::End(0))
             .and_then(|_| self.file.write_all(text.as_bytes()))
             .map_err(StoreError::io("write", &self.path))
     }
 
-    /// The blob is there: nothing needs to be remembered.
+    /// Removes the resume file after a successful upload.
     pub(crate) fn finished(self) {
-        // What cannot be removed is taken by a later collection.
+        // If this fails, garbage collection removes the file later.
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
-/// The last line that was written whole.
+/// Returns the last newline-terminated line.
 fn last_line(text: &str) -> Option<&str> {
     let whole = &text[..=text.rfind('\n')?];
     whole.lines().last()
@@ -112,7 +112,7 @@ mod tests {
     use std::io::Write;
 
     #[test]
-    fn the_last_place_is_found_again_and_a_torn_one_does_not_count() {
+    fn the_last_complete_url_is_restored() {
         let (dir, store) = scratch();
         let digest = Digest::sha256(b"x");
         let mut sending = store.sending("r.test/a", &digest).unwrap().unwrap();
@@ -127,14 +127,14 @@ mod tests {
         assert_eq!(sending.place(), Some("http://r.test/v2/a/blobs/uploads/1?state=2"));
         drop(sending);
         let sending = store.sending("r.test/a", &digest).unwrap().unwrap();
-        assert_eq!(sending.place(), Some("http://r.test/v2/a/blobs/uploads/1?state=2"), "kept by looking");
+        assert_eq!(sending.place(), Some("http://r.test/v2/a/blobs/uploads/1?state=2"), "reopening keeps the URL");
         sending.finished();
         assert_eq!(store.sending("r.test/a", &digest).unwrap().unwrap().place(), None);
         assert_eq!(std::fs::read_dir(dir.path().join("sending")).unwrap().count(), 2);
     }
 
     #[test]
-    fn another_version_and_another_upload_are_begun_anew() {
+    fn files_of_another_version_or_upload_are_ignored() {
         let (dir, store) = scratch();
         let digest = Digest::sha256(b"x");
         drop(store.sending("r.test/a", &digest).unwrap().unwrap());
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn many_places_do_not_make_the_file_grow_without_end() {
+    fn the_file_size_is_bounded() {
         let (dir, store) = scratch();
         let digest = Digest::sha256(b"x");
         let mut sending = store.sending("r.test/a", &digest).unwrap().unwrap();

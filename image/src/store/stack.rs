@@ -1,9 +1,8 @@
-//! The layers of an image, stacked: each by itself where it can stand alone, together with those below where not.
+//! Turns an image's layers into the lower directories of an overlay mount.
 //!
-//! In: an image, the form in which this host mounts layers, and a container. Out: the directories that show it, base first,
-//! which stay until the container lets go of them. A layer that needs what is below it (a hard link to a file of a lower layer, a file in a
-//! directory that has other attributes down there) is unpacked with all layers under it into one directory,
-//! named by its chain id: what every tool makes that unpacks layers in order. The layers above it are shared as ever.
+//! Normally each layer is one directory. A layer may depend on lower layers through a hard link, or
+//! by omitting a parent directory that has non-default attributes there. It is then unpacked with
+//! all lower layers into one directory, named by chain id. Higher layers are still shared.
 
 use crate::layer::RootEntry;
 use crate::layer::extract::{Extractor, Options, Whiteouts};
@@ -22,13 +21,13 @@ use std::path::{Path, PathBuf};
 
 /// An image's layers as directories.
 pub(crate) struct Stack {
-    /// The directories, base first; one may come twice.
+    /// The layer directories, base first. May contain duplicates.
     pub(crate) dirs: Vec<PathBuf>,
-    /// What the topmost layer that mentions the root directory says about it.
+    /// Metadata of `/` from the topmost layer that has an entry for it.
     pub(crate) root: Option<RootEntry>,
 }
 
-/// Makes and mounts what is missing, for the container `id`.
+/// Builds and mounts the layers of `image` for container `id`, reusing existing ones.
 pub(crate) fn make(
     store: &Store,
     image: &ImageRecord,
@@ -43,7 +42,7 @@ pub(crate) fn make(
     }
     let alone = layers.iter().all(|layer| layer.meta.below == Below::default());
     let mut merged = if alone { None } else { merged_already(store, diff_ids)? };
-    // Each turn merges more layers than the one before, or is the last.
+    // The loop terminates because each iteration returns or merges more layers.
     loop {
         let first = merged.as_ref().map_or(0, |(last, _)| last + 1);
         let rest = &layers[first..];
@@ -65,21 +64,21 @@ pub(crate) fn make(
     }
 }
 
-/// What looking at layers one over the other finds.
+/// The result of trying to stack layers.
 enum Found {
-    /// The directories, base first.
+    /// All layers are available in these directories, base first.
     Mounted(Vec<PathBuf>),
-    /// The place of a layer that needs what is below it.
+    /// The layer at this index must be merged with its lower layers.
     Needs(usize),
 }
 
-/// Directories as overlayfs wants them: top first, and each once, where it is on top: what it holds hides its lower self.
+/// Orders directories top first for overlayfs, keeping only the topmost of any duplicates.
 pub(crate) fn top_first(dirs: &[PathBuf]) -> Vec<PathBuf> {
     let mut seen = HashSet::new();
     dirs.iter().rev().filter(|dir| seen.insert(dir.as_path())).cloned().collect()
 }
 
-/// The longest part of the stack that was merged before, with the place of its last layer.
+/// Returns the longest already merged prefix of the layers, with the index of its last layer.
 fn merged_already(store: &Store, diff_ids: &[Digest]) -> Result<Option<(usize, LayerOnDisk)>, StoreError> {
     for (place, chain_id) in oci::config::chain_ids(diff_ids).iter().enumerate().rev() {
         if let Some(layer) = store.layer(chain_id, Form::Merged)? {
@@ -89,7 +88,7 @@ fn merged_already(store: &Store, diff_ids: &[Digest]) -> Result<Option<(usize, L
     Ok(None)
 }
 
-/// Mounts layers over each other, as far as each can stand alone.
+/// Mounts layers in order, stopping at the first that must be merged with its lower layers.
 fn mount(
     (layers_dir, id): (&Path, &str),
     merged: Option<&LayerOnDisk>,
@@ -109,24 +108,23 @@ fn mount(
     Ok(Found::Mounted(dirs))
 }
 
-/// Whether what lies below says nothing of a layer's implied directories that the layer itself does not.
+/// Returns `true` if no parent directory that a layer omits has non-default attributes in `lower`.
 fn stands_alone(lower: &[PathBuf], below: &Below) -> Result<bool, StoreError> {
     let Some(view) = view(lower)? else { return Ok(false) };
     for path in below.implied_paths() {
         let opened = sys::open_no_links(&view, path.as_slice(), OFlags::RDONLY | OFlags::DIRECTORY);
         match opened {
-            Ok(directory)
-                if is_plain(&directory).map_err(StoreError::errno("look at a directory of", &lower[0]))? => {}
-            // A link or a file below is hidden by the layer's directory.
+            Ok(directory) if is_plain(&directory).map_err(StoreError::errno("stat a directory of", &lower[0]))? => {}
+            // The lower path is missing, or is a symlink or file that the directory hides.
             Err(Errno::NOENT | Errno::LOOP | Errno::NOTDIR) => {}
             Ok(_) => return Ok(false),
-            Err(errno) => return Err(StoreError::errno("look at a directory of", &lower[0])(errno)),
+            Err(errno) => return Err(StoreError::errno("stat a directory of", &lower[0])(errno)),
         }
     }
     Ok(true)
 }
 
-/// Whether a directory is what an implied one is: 0755, root's, without attributes.
+/// Returns `true` if a directory has the default attributes: mode 0755, owner root, no xattrs.
 fn is_plain(directory: &OwnedFd) -> Result<bool, Errno> {
     let stat = rustix::fs::fstat(directory)?;
     let owned = !rustix::process::geteuid().is_root() || (stat.st_uid, stat.st_gid) == (0, 0);
@@ -134,17 +132,17 @@ fn is_plain(directory: &OwnedFd) -> Result<bool, Errno> {
     let length = match rustix::fs::flistxattr(directory, &mut names) {
         Ok(length) => length,
         Err(Errno::OPNOTSUPP) => 0,
-        // More names than fit: not plain.
+        // The xattr list overflows the buffer, so the directory has xattrs.
         Err(Errno::RANGE) => return Ok(false),
         Err(errno) => return Err(errno),
     };
     let mut names = names[..length].split(|b| *b == 0).filter(|name| !name.is_empty());
-    // A label of a security module is the host's.
+    // Ignore overlayfs and SELinux xattrs, which do not come from the image.
     let bare = names.all(|name| name.starts_with(b"trusted.overlay.") || name == b"security.selinux");
     Ok(stat.st_mode & 0o7777 == 0o755 && owned && bare)
 }
 
-/// What the directories show together; `None` where the kernel cannot stack them without a place in the tree.
+/// Opens a merged read-only view of `lower`. Returns `None` if a detached overlay is unsupported.
 fn view(lower: &[PathBuf]) -> Result<Option<OwnedFd>, StoreError> {
     if let [only] = lower {
         return sys::open_dir(only).map(Some).map_err(StoreError::io("open", only));
@@ -164,13 +162,13 @@ fn view(lower: &[PathBuf]) -> Result<Option<OwnedFd>, StoreError> {
     })();
     match mounted {
         Ok(view) => Ok(Some(view)),
-        // An older kernel, or one that lets only root mount: merging is always right.
+        // The kernel is too old or denies the mount. The caller falls back to merging the layers.
         Err(Errno::INVAL | Errno::NOSYS | Errno::PERM | Errno::NODEV) => Ok(None),
         Err(errno) => Err(StoreError::errno("stack the layers over", &lower[lower.len() - 1])(errno)),
     }
 }
 
-/// The layers up to the one at `last` in one directory, unpacked in order when they are not there.
+/// Returns the layers `0..=last` merged into one directory, unpacking them if needed.
 fn ensure_merged(
     store: &Store,
     image: &ImageRecord,
@@ -179,12 +177,12 @@ fn ensure_merged(
     progress: &dyn Progress,
 ) -> Result<LayerOnDisk, StoreError> {
     let chain_id = oci::config::chain_ids(diff_ids)[last];
-    // Held against a collection by the container's use, which names the layers.
+    // No lease is needed: the container's `uses/ID` record protects this chain id.
     if let Some(layer) = store.layer(&chain_id, Form::Merged)? {
         return Ok(layer);
     }
     let short = image.layers[last].digest.short();
-    progress.event(Event::Message(&format!("layer {short} is unpacked together with those below, which it relies on")));
+    progress.event(Event::Message(&format!("layer {short} is unpacked together with the lower layers it depends on")));
     store.make_once(&chain_id, Form::Merged, |path| {
         let temporary = store.temporary_dir("merged")?;
         let tree = store.empty_tree(temporary.path())?;

@@ -1,7 +1,6 @@
-//! Unpacks a whole image into one directory: the rootfs of a bundle for any runtime.
+//! Unpacks a whole image into one directory, such as the rootfs of an OCI bundle.
 //!
-//! In: an image record and a directory that is empty or not there. Out: the merged tree with whiteouts applied; after a
-//! failure nothing.
+//! The directory must be empty or absent. On failure, the unpacked files are removed.
 
 use crate::layer::extract::{Extractor, Options, Whiteouts};
 use crate::layer::tar::Reader;
@@ -11,8 +10,9 @@ use crate::sys;
 use std::path::Path;
 
 impl Store {
-    /// Unpacks every layer of `image` into the directory `root`, base first. As root, owners, devices and all xattrs are
-    /// kept; otherwise everything belongs to the caller and devices are left out.
+    /// Unpacks every layer of `image` into the directory `root`, base first. As root, owners,
+    /// devices and all xattrs are kept; otherwise everything belongs to the caller and devices are
+    /// left out.
     pub fn unpack(&self, image: &ImageRecord, root: &Path, progress: &dyn Progress) -> Result<(), StoreError> {
         let diff_ids = self.diff_ids(image)?;
         let there = root.exists();
@@ -26,7 +26,7 @@ impl Store {
         sys::create_dirs(root).map_err(StoreError::io("create", root))?;
         let unpacked = self.unpack_layers(image, &diff_ids, root, progress);
         if unpacked.is_err() {
-            // What was there before is emptied, what was made goes: half a tree is of no use to anyone.
+            // Remove the partial tree. Keep the directory itself if it existed before.
             let _ = if there { super::clear_tree(root) } else { super::remove_tree(root) };
         }
         unpacked
@@ -54,7 +54,7 @@ impl Store {
         Ok(())
     }
 
-    /// The digests of the plain layers, as many as the manifest has layers.
+    /// Returns the config's `diff_id`s. Fails if their number differs from the manifest's layers.
     pub(crate) fn diff_ids(&self, image: &ImageRecord) -> Result<Vec<oci::Digest>, StoreError> {
         let diff_ids = self.config(image)?.rootfs.diff_ids;
         if diff_ids.len() == image.layers.len() {
@@ -66,7 +66,7 @@ impl Store {
         })
     }
 
-    /// Bytes of the image's plain layers, base first; `None` for those that were never made on this host.
+    /// Returns each layer's uncompressed size, base first, or `None` for a layer not yet built.
     pub fn plain_sizes(&self, image: &ImageRecord) -> Result<Vec<Option<u64>>, StoreError> {
         let diff_ids = self.config(image)?.rootfs.diff_ids;
         diff_ids
@@ -82,7 +82,7 @@ impl Store {
             .collect()
     }
 
-    /// The ids of the containers that use this image.
+    /// Returns the ids of the containers that use this image.
     pub fn users(&self, image: &ImageRecord) -> Result<Vec<String>, StoreError> {
         let uses = crate::store::rootfs::uses(self, false)?;
         Ok(uses.into_iter().filter(|(_, used)| used.config == image.config.digest).map(|(id, _)| id).collect())

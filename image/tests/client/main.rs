@@ -1,17 +1,17 @@
-//! The client against a registry that lies, stalls, cuts connections and sends people in circles: loopback sockets only.
+//! Tests the client against fake registries that send wrong data, stall, disconnect or redirect.
 
-mod liar;
+mod fake;
 mod mirrors;
 mod pages;
-mod strangers;
+mod redirects;
 mod uploads;
 
+use fake::{FakeRegistry, Image, Reply, options, store, text};
 use image::Store;
 use image::progress::Silent;
 use image::pull::{PullError, PullOptions, pull};
 use image::remote::auth::Credentials;
 use image::remote::transport::{Identity, Limits};
-use liar::{Act, Image, Liar, options, store, text};
 use oci::digest::Digest;
 use oci::manifest::media;
 use oci::reference::Reference;
@@ -23,9 +23,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 #[tokio::test]
-async fn who_waits_for_a_registry_that_refuses_is_told_so_once() {
+async fn connection_retries_are_reported_once() {
     static TOLD: Mutex<Vec<String>> = Mutex::new(Vec::new());
-    // Free a moment ago: nobody listens there.
+    // Bind and drop a listener to get a port that refuses connections.
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let mut options = options();
     options.limits.attempts = 3;
@@ -37,66 +37,66 @@ async fn who_waits_for_a_registry_that_refuses_is_told_so_once() {
     assert!(told.len() == 1 && told[0].contains(&address.to_string()) && told[0].ends_with("trying again"), "{told:?}");
 }
 
-/// No name, no blob of the layer: the failed pull left nothing that anybody could use.
+/// Asserts that a failed pull stored neither an image nor its layer.
 fn nothing_usable(store: &Store, image: &Image) {
     assert!(store.images().unwrap().is_empty());
     assert!(!store.has(&Digest::sha256(&image.layer)).unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_honest_registry_is_pulled_from() {
+async fn pull_from_a_well_behaved_registry_succeeds() {
     let image = Image::new(300_000);
-    let liar = Liar::start({
+    let fake = FakeRegistry::start({
         let image = image.clone();
         move |seen| image.answer(seen)
     });
     let (_folder, store) = store();
-    let record = pull(&store, &liar.reference("a:1"), &options(), &Silent).await.unwrap();
+    let record = pull(&store, &fake.reference("a:1"), &options(), &Silent).await.unwrap();
     assert_eq!(record.target.digest, Digest::sha256(&image.manifest));
     assert_eq!(store.read_blob(&Digest::sha256(&image.layer), 1 << 20).unwrap(), image.layer);
-    // What the tag means is told without a byte of the image.
-    let meant = image::pull::resolve(&store, &liar.reference("a:1"), &options()).await.unwrap();
+    // Resolving the tag does not download the layer.
+    let meant = image::pull::resolve(&store, &fake.reference("a:1"), &options()).await.unwrap();
     assert_eq!(meant, record.target.digest);
     // The second pull asks for the manifest only.
-    pull(&store, &liar.reference("a:1"), &options(), &Silent).await.unwrap();
-    assert_eq!(liar.count(&image.layer_path()), 1);
+    pull(&store, &fake.reference("a:1"), &options(), &Silent).await.unwrap();
+    assert_eq!(fake.count(&image.layer_path()), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_that_is_cut_again_and_again_costs_no_byte_twice() {
+async fn repeated_disconnects_do_not_refetch_data() {
     let image = Image::new(5 << 20);
-    let liar = Liar::start({
+    let fake = FakeRegistry::start({
         let image = image.clone();
-        move |seen| Act { cut_after: seen.path.contains("/blobs/").then_some(1 << 20), ..image.answer(seen) }
+        move |seen| Reply { cut_after: seen.path.contains("/blobs/").then_some(1 << 20), ..image.answer(seen) }
     });
     let (_folder, store) = store();
-    pull(&store, &liar.reference("a:1"), &options(), &Silent).await.unwrap();
+    pull(&store, &fake.reference("a:1"), &options(), &Silent).await.unwrap();
     let all = image.layer.len() + image.config.len() + image.manifest.len();
-    let sent = liar.sent.load(Ordering::Relaxed);
+    let sent = fake.sent.load(Ordering::Relaxed);
     assert!(sent <= all as u64 * 105 / 100, "{sent} of {all}");
     assert!(store.verify_blob(&Digest::sha256(&image.layer)).unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pull_that_was_stopped_half_way_goes_on() {
+async fn a_cancelled_pull_resumes() {
     let image = Image::new(8 << 20);
     let stalls = Arc::new(AtomicUsize::new(1));
-    let liar = Liar::start({
+    let fake = FakeRegistry::start({
         let (image, stalls) = (image.clone(), Arc::clone(&stalls));
         move |seen| {
             let layer = seen.path.contains(&image.layer_path());
-            Act { stall: layer && stalls.load(Ordering::Relaxed) > 0, ..image.answer(seen) }
+            Reply { stall: layer && stalls.load(Ordering::Relaxed) > 0, ..image.answer(seen) }
         }
     });
     let (folder, store) = store();
     let limits = Limits { stall: Duration::from_secs(60), ..options().limits };
     let patient = PullOptions { limits, ..options() };
-    let reference = liar.reference("a:1");
+    let reference = fake.reference("a:1");
     {
         let running = pull(&store, &reference, &patient, &Silent);
         tokio::pin!(running);
         let deadline = Instant::now() + Duration::from_secs(10);
-        while liar.sent.load(Ordering::Relaxed) < 4 << 20 && Instant::now() < deadline {
+        while fake.sent.load(Ordering::Relaxed) < 4 << 20 && Instant::now() < deadline {
             let _ = tokio::time::timeout(Duration::from_millis(20), &mut running).await;
         }
         let _ = tokio::time::timeout(Duration::from_secs(1), &mut running).await;
@@ -104,28 +104,28 @@ async fn a_pull_that_was_stopped_half_way_goes_on() {
     stalls.store(0, Ordering::Relaxed);
     drop(store);
     let store = Store::open(&folder.path().join("images")).unwrap();
-    let before = liar.sent.load(Ordering::Relaxed);
+    let before = fake.sent.load(Ordering::Relaxed);
     pull(&store, &reference, &patient, &Silent).await.unwrap();
-    let second = liar.sent.load(Ordering::Relaxed) - before;
+    let second = fake.sent.load(Ordering::Relaxed) - before;
     assert!(second <= (image.layer.len() as u64) * 75 / 100, "{second}");
     assert!(store.verify_blob(&Digest::sha256(&image.layer)).unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_registry_without_ranges_is_pulled_from_and_resumed_with() {
+async fn an_interrupted_pull_succeeds_without_range_support() {
     let image = Image::new(3 << 20);
     let first = Arc::new(AtomicUsize::new(0));
-    let liar = Liar::start({
+    let fake = FakeRegistry::start({
         let (image, first) = (image.clone(), Arc::clone(&first));
         move |seen| {
             let mut plain = seen.clone();
             plain.headers.remove("range");
             let cut = seen.path.contains(&image.layer_path()) && first.fetch_add(1, Ordering::Relaxed) == 0;
-            Act { cut_after: cut.then_some(1 << 20), ..image.answer(&plain) }
+            Reply { cut_after: cut.then_some(1 << 20), ..image.answer(&plain) }
         }
     });
     let (_folder, store) = store();
-    pull(&store, &liar.reference("a:1"), &options(), &Silent).await.unwrap();
+    pull(&store, &fake.reference("a:1"), &options(), &Silent).await.unwrap();
     assert!(store.verify_blob(&Digest::sha256(&image.layer)).unwrap());
 }
 
@@ -134,18 +134,18 @@ async fn a_registry_with_broken_ranges_is_asked_for_the_whole_blob() {
     let image = Image::new(300_000);
     for status in [206, 416] {
         let first = AtomicUsize::new(0);
-        let liar = Liar::start({
+        let fake = FakeRegistry::start({
             let image = image.clone();
             move |seen| {
                 if seen.headers.contains_key("range") {
-                    return Act::new(status, "x").header("content-range", "bytes 0-0/1");
+                    return Reply::new(status, "x").header("content-range", "bytes 0-0/1");
                 }
                 let cut = seen.path.contains(&image.layer_path()) && first.fetch_add(1, Ordering::Relaxed) == 0;
-                Act { cut_after: cut.then_some(100_000), ..image.answer(seen) }
+                Reply { cut_after: cut.then_some(100_000), ..image.answer(seen) }
             }
         });
         let (_folder, store) = store();
-        pull(&store, &liar.reference("a:1"), &options(), &Silent).await.unwrap();
+        pull(&store, &fake.reference("a:1"), &options(), &Silent).await.unwrap();
         assert!(store.verify_blob(&Digest::sha256(&image.layer)).unwrap());
     }
 }
@@ -154,44 +154,44 @@ async fn a_registry_with_broken_ranges_is_asked_for_the_whole_blob() {
 async fn the_pages_of_a_list_are_found_behind_a_proxy_and_a_redirect() {
     use image::remote::client::Repository;
     use image::remote::transport::Transport;
-    // Its links name it as it is called behind its proxy.
-    let second = Liar::start(|seen| {
+    // The `Link` header uses the registry's internal host name, as behind a proxy.
+    let second = FakeRegistry::start(|seen| {
         let last = seen.path.contains("last=1");
-        let act = Act::new(200, if last { r#"{"tags":["2"]}"# } else { r#"{"tags":["1"]}"# });
+        let act = Reply::new(200, if last { r#"{"tags":["2"]}"# } else { r#"{"tags":["1"]}"# });
         let link = "<http://inside:5000/v2/b/tags/list?n=1000&last=1>; rel=\"next\"";
         if last { act } else { act.header("link", link) }
     });
     let there = format!("http://localhost:{}", second.address.port());
-    let first = Liar::start(move |seen| {
-        Act::new(307, "").header("location", format!("{there}{}", seen.path.replace("/a/", "/b/")))
+    let first = FakeRegistry::start(move |seen| {
+        Reply::new(307, "").header("location", format!("{there}{}", seen.path.replace("/a/", "/b/")))
     });
-    for liar in [&second, &first] {
+    for fake in [&second, &first] {
         let transport = Arc::new(Transport::new(options().config, Identity::default(), options().limits));
-        let repository = Repository::open(transport, &liar.address.to_string(), "a", false).unwrap();
+        let repository = Repository::open(transport, &fake.address.to_string(), "a", false).unwrap();
         assert_eq!(repository.tags().await.unwrap(), ["1", "2"]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stalled_registry_is_given_up_in_time() {
+async fn a_stalled_registry_times_out() {
     let image = Image::new(100_000);
-    let liar = Liar::start({
+    let fake = FakeRegistry::start({
         let image = image.clone();
-        move |seen| Act { stall: seen.path.contains("/manifests/"), ..image.answer(seen) }
+        move |seen| Reply { stall: seen.path.contains("/manifests/"), ..image.answer(seen) }
     });
     let (_folder, store) = store();
     let begun = Instant::now();
     let limits = Limits { stall: Duration::from_millis(400), ..options().limits };
-    let error = pull(&store, &liar.reference("a:1"), &PullOptions { limits, ..options() }, &Silent).await.unwrap_err();
+    let error = pull(&store, &fake.reference("a:1"), &PullOptions { limits, ..options() }, &Silent).await.unwrap_err();
     assert!(text(&error).contains("no byte arrived"), "{}", text(&error));
     assert!(begun.elapsed() < Duration::from_secs(20));
     nothing_usable(&store, &image);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bytes_with_another_digest_never_get_a_name() {
+async fn a_blob_with_a_wrong_digest_is_not_stored() {
     let image = Image::new(100_000);
-    let liar = Liar::start({
+    let fake = FakeRegistry::start({
         let image = image.clone();
         move |seen| {
             let mut act = image.answer(seen);
@@ -202,7 +202,7 @@ async fn bytes_with_another_digest_never_get_a_name() {
         }
     });
     let (_folder, store) = store();
-    let error = pull(&store, &liar.reference("a:1"), &options(), &Silent).await.unwrap_err();
+    let error = pull(&store, &fake.reference("a:1"), &options(), &Silent).await.unwrap_err();
     assert!(text(&error).contains(&Digest::sha256(&image.layer).to_string()), "{}", text(&error));
     nothing_usable(&store, &image);
 }
@@ -211,7 +211,7 @@ async fn bytes_with_another_digest_never_get_a_name() {
 async fn a_wrong_size_a_wrong_range_and_too_many_bytes_are_refused() {
     let image = Image::new(100_000);
     for kind in 0..3 {
-        let liar = Liar::start({
+        let fake = FakeRegistry::start({
             let image = image.clone();
             move |seen| {
                 let mut act = image.answer(seen);
@@ -219,67 +219,67 @@ async fn a_wrong_size_a_wrong_range_and_too_many_bytes_are_refused() {
                     match kind {
                         0 => act.length = Some(99_999),
                         1 => act.body.push(0),
-                        _ => act = Act { status: 206, ..act }.header("content-range", "bytes 5-100004/100005"),
+                        _ => act = Reply { status: 206, ..act }.header("content-range", "bytes 5-100004/100005"),
                     }
                 }
                 act
             }
         });
         let (_folder, store) = store();
-        let error = pull(&store, &liar.reference("a:1"), &options(), &Silent).await.unwrap_err();
+        let error = pull(&store, &fake.reference("a:1"), &options(), &Silent).await.unwrap_err();
         assert!(matches!(error, PullError::Remote { .. }), "{kind}: {}", text(&error));
         nothing_usable(&store, &image);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_manifest_that_is_not_what_was_asked_for_is_refused() {
+async fn invalid_or_mismatched_manifests_are_rejected() {
     let image = Image::new(1000);
-    let liar = Liar::start({
+    let fake = FakeRegistry::start({
         let image = image.clone();
         move |seen| match seen.path.as_str() {
             path if path.ends_with("/manifests/huge") => {
-                Act::new(200, vec![b' '; 5 << 20]).header("content-type", media::OCI_MANIFEST)
+                Reply::new(200, vec![b' '; 5 << 20]).header("content-type", media::OCI_MANIFEST)
             }
             path if path.ends_with("/manifests/index") => {
-                Act::new(200, image.manifest.clone()).header("content-type", media::OCI_INDEX)
+                Reply::new(200, image.manifest.clone()).header("content-type", media::OCI_INDEX)
             }
             path if path.ends_with("/manifests/lie") => {
                 image.answer(seen).header("docker-content-digest", Digest::sha256(b"other").to_string())
             }
-            path if path.ends_with("/manifests/text") => Act::new(200, "<html>").header("content-type", "text/html"),
+            path if path.ends_with("/manifests/text") => Reply::new(200, "<html>").header("content-type", "text/html"),
             _ => image.answer(seen),
         }
     });
     let (_folder, store) = store();
     for tag in ["huge", "index", "lie", "text"] {
-        let error = pull(&store, &liar.reference(&format!("a:{tag}")), &options(), &Silent).await.unwrap_err();
+        let error = pull(&store, &fake.reference(&format!("a:{tag}")), &options(), &Silent).await.unwrap_err();
         assert!(matches!(error, PullError::Remote { .. }), "{tag}: {}", text(&error));
     }
     let pinned = format!("a@{}", Digest::sha256(b"something else"));
-    let error = pull(&store, &liar.reference(&pinned), &options(), &Silent).await.unwrap_err();
-    assert!(text(&error).contains("that are not sha256"), "{}", text(&error));
+    let error = pull(&store, &fake.reference(&pinned), &options(), &Silent).await.unwrap_err();
+    assert!(text(&error).contains("wrong digest: expected sha256"), "{}", text(&error));
     nothing_usable(&store, &image);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn redirects_end_and_never_carry_credentials_elsewhere() {
+async fn redirects_are_limited_and_do_not_leak_credentials() {
     let image = Image::new(50_000);
-    let elsewhere = Liar::start({
+    let elsewhere = FakeRegistry::start({
         let image = image.clone();
         move |seen| image.answer(seen)
     });
-    // The same machine under another name is another origin.
+    // `localhost` and `127.0.0.1` are different origins.
     let other = format!("http://localhost:{}", elsewhere.address.port());
-    let liar = Liar::start({
+    let fake = FakeRegistry::start({
         let image = image.clone();
         move |seen| {
             if seen.headers.get("authorization").is_none_or(|value| value != "Basic bWU6c2VjcmV0") {
-                return Act::new(401, "{}").header("www-authenticate", "Basic realm=\"x\"");
+                return Reply::new(401, "{}").header("www-authenticate", "Basic realm=\"x\"");
             }
             match seen.path.as_str() {
-                path if path.contains("/circle/") => Act::new(307, "").header("location", path),
-                path if path.contains("/blobs/") => Act::new(307, "").header("location", format!("{other}{path}")),
+                path if path.contains("/circle/") => Reply::new(307, "").header("location", path),
+                path if path.contains("/blobs/") => Reply::new(307, "").header("location", format!("{other}{path}")),
                 _ => image.answer(seen),
             }
         }
@@ -287,110 +287,114 @@ async fn redirects_end_and_never_carry_credentials_elsewhere() {
     let explicit = Some(Credentials::from_pair("me:secret"));
     let options = PullOptions { identity: Identity { explicit, files: Vec::new() }, ..options() };
     let (_folder, store) = store();
-    pull(&store, &liar.reference("a:1"), &options, &Silent).await.unwrap();
+    pull(&store, &fake.reference("a:1"), &options, &Silent).await.unwrap();
     let there = elsewhere.seen();
     assert!(there.len() >= 2 && there.iter().all(|seen| !seen.headers.contains_key("authorization")), "{there:?}");
-    let error = pull(&store, &liar.reference("circle/a:1"), &options, &Silent).await.unwrap_err();
-    assert!(text(&error).contains("redirects without end"), "{}", text(&error));
-    assert!(liar.count("/circle/") < 30);
+    let error = pull(&store, &fake.reference("circle/a:1"), &options, &Silent).await.unwrap_err();
+    assert!(text(&error).contains("redirects too many times"), "{}", text(&error));
+    assert!(fake.count("/circle/") < 30);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_is_fetched_once_and_a_foreign_realm_gets_no_password() {
     let image = Image::new(50_000);
-    let evil = Liar::start(|_| Act::new(200, r#"{"token":"evil"}"#));
+    let evil = FakeRegistry::start(|_| Reply::new(200, r#"{"token":"evil"}"#));
     let evil_realm = format!("http://localhost:{}/token", evil.address.port());
     let own = Arc::new(Mutex::new(String::new()));
-    let liar = Liar::start({
+    let fake = FakeRegistry::start({
         let (image, own) = (image.clone(), Arc::clone(&own));
         move |seen| {
             if seen.path.starts_with("/token") {
                 let known = seen.headers.get("authorization").is_some_and(|value| value == "Basic bWU6c2VjcmV0");
-                return if known { Act::new(200, r#"{"token":"good","expires_in":300}"#) } else { Act::new(401, "{}") };
+                return if known {
+                    Reply::new(200, r#"{"token":"good","expires_in":300}"#)
+                } else {
+                    Reply::new(401, "{}")
+                };
             }
             if seen.headers.get("authorization").is_some_and(|value| value == "Bearer good") {
                 return image.answer(seen);
             }
             let realm = if seen.path.contains("/evil/") { evil_realm.clone() } else { own.lock().unwrap().clone() };
-            Act::new(401, "{}").header("www-authenticate", format!("Bearer realm=\"{realm}\",service=\"s\""))
+            Reply::new(401, "{}").header("www-authenticate", format!("Bearer realm=\"{realm}\",service=\"s\""))
         }
     });
-    *own.lock().unwrap() = format!("http://{}/token", liar.address);
+    *own.lock().unwrap() = format!("http://{}/token", fake.address);
     let explicit = Some(Credentials::from_pair("me:secret"));
     let options = PullOptions { identity: Identity { explicit, files: Vec::new() }, ..options() };
     let (_folder, store) = store();
-    pull(&store, &liar.reference("a/b:1"), &options, &Silent).await.unwrap();
-    assert_eq!(liar.count("/token"), 1);
+    pull(&store, &fake.reference("a/b:1"), &options, &Silent).await.unwrap();
+    assert_eq!(fake.count("/token"), 1);
     assert!(
-        liar.seen().iter().any(|seen| seen.path == "/token?service=s&scope=repository%3Aa%2Fb%3Apull"),
+        fake.seen().iter().any(|seen| seen.path == "/token?service=s&scope=repository%3Aa%2Fb%3Apull"),
         "{:?}",
-        liar.seen()
+        fake.seen()
     );
-    let error = pull(&store, &liar.reference("evil/b:1"), &options, &Silent).await.unwrap_err();
+    let error = pull(&store, &fake.reference("evil/b:1"), &options, &Silent).await.unwrap_err();
     assert!(text(&error).contains("another domain"), "{}", text(&error));
-    assert_eq!(error.hint().as_deref(), Some(format!("shoal login {}", liar.address).as_str()));
+    assert_eq!(error.hint().as_deref(), Some(format!("shoal login {}", fake.address).as_str()));
     assert!(evil.seen().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_busy_registry_is_asked_again_when_it_says() {
+async fn retry_after_is_honoured() {
     let image = Image::new(50_000);
     let count = AtomicUsize::new(0);
-    let liar = Liar::start({
+    let fake = FakeRegistry::start({
         let image = image.clone();
         move |seen| match count.fetch_add(1, Ordering::Relaxed) {
-            0 => Act::new(429, "{}").header("retry-after", "1"),
-            1 | 3 | 5 => Act::new(500, "oops"),
+            0 => Reply::new(429, "{}").header("retry-after", "1"),
+            1 | 3 | 5 => Reply::new(500, "oops"),
             _ => image.answer(seen),
         }
     });
     let (_folder, store) = store();
     let begun = Instant::now();
-    pull(&store, &liar.reference("a:1"), &options(), &Silent).await.unwrap();
+    pull(&store, &fake.reference("a:1"), &options(), &Silent).await.unwrap();
     assert!(begun.elapsed() >= Duration::from_secs(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pulls_of_one_image_at_the_same_time_share_one_download() {
     let image = Image::new(4 << 20);
-    let liar = Liar::start({
+    let fake = FakeRegistry::start({
         let image = image.clone();
         move |seen| image.answer(seen)
     });
     let (folder, store) = store();
-    // Another handle is what another process has.
+    // A second handle simulates another process.
     let other = Store::open(&folder.path().join("images")).unwrap();
-    let (reference, options) = (liar.reference("a:1"), options());
+    let (reference, options) = (fake.reference("a:1"), options());
     let (one, two) =
         tokio::join!(pull(&store, &reference, &options, &Silent), pull(&other, &reference, &options, &Silent));
     assert_eq!(one.unwrap().target.digest, two.unwrap().target.digest);
-    assert_eq!(liar.count(&image.layer_path()), 1);
+    assert_eq!(fake.count(&image.layer_path()), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_foreign_layer_is_fetched_from_its_url_without_credentials() {
     let mut image = Image::new(50_000);
-    let away = Liar::start({
+    let away = FakeRegistry::start({
         let layer = image.layer.clone();
-        move |_| Act::new(200, layer.clone())
+        move |_| Reply::new(200, layer.clone())
     });
     let mut manifest: serde_json::Value = serde_json::from_slice(&image.manifest).unwrap();
     manifest["layers"][0]["mediaType"] = json!(media::OCI_LAYER_FOREIGN);
     manifest["layers"][0]["urls"] = json!([format!("http://localhost:{}/layer", away.address.port())]);
     image.manifest = manifest.to_string().into_bytes();
-    let liar = Liar::start({
+    let fake = FakeRegistry::start({
         let image = image.clone();
         move |seen| {
             if !seen.headers.contains_key("authorization") {
-                return Act::new(401, "{}").header("www-authenticate", "Basic realm=\"x\"");
+                return Reply::new(401, "{}").header("www-authenticate", "Basic realm=\"x\"");
             }
-            if seen.path.contains(&image.layer_path()) { Act::new(404, "{}") } else { image.answer(seen) }
+            if seen.path.contains(&image.layer_path()) { Reply::new(404, "{}") } else { image.answer(seen) }
         }
     });
     let explicit = Some(Credentials::from_pair("me:secret"));
     let options = PullOptions { identity: Identity { explicit, files: Vec::new() }, ..options() };
     let (_folder, store) = store();
-    pull(&store, &liar.reference("a:1"), &options, &Silent).await.unwrap();
+    pull(&store, &fake.reference("a:1"), &options, &Silent).await.unwrap();
     assert!(away.seen().iter().all(|seen| !seen.headers.contains_key("authorization")));
     assert_eq!(away.seen().len(), 1);
 }
@@ -398,9 +402,9 @@ async fn a_foreign_layer_is_fetched_from_its_url_without_credentials() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unsigned_image_is_refused_where_the_policy_wants_a_signature() {
     let image = Image::new(1000);
-    let liar = Liar::start({
+    let fake = FakeRegistry::start({
         let image = image.clone();
-        move |seen| if seen.path.contains(".sig") { Act::new(404, "{}") } else { image.answer(seen) }
+        move |seen| if seen.path.contains(".sig") { Reply::new(404, "{}") } else { image.answer(seen) }
     });
     let (folder, store) = store();
     let write = |name: &str, text: &str| {
@@ -408,7 +412,7 @@ async fn an_unsigned_image_is_refused_where_the_policy_wants_a_signature() {
         std::fs::write(&path, text).unwrap();
         path
     };
-    // An Ed25519 key: any 32 bytes are a point as far as this test goes.
+    // A dummy Ed25519 key. No signature is verified, so any 32 bytes work.
     let key = write(
         "key.pem",
         "-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=\n-----END PUBLIC KEY-----\n",
@@ -423,77 +427,77 @@ async fn an_unsigned_image_is_refused_where_the_policy_wants_a_signature() {
         let path = write(name, &rule.to_string());
         let policy = Some(image::policy::Policy::read(&path).unwrap());
         let options = PullOptions { policy, ..options() };
-        let error = pull(&store, &liar.reference("a:1"), &options, &Silent).await.unwrap_err();
+        let error = pull(&store, &fake.reference("a:1"), &options, &Silent).await.unwrap_err();
         assert!(matches!(error, PullError::Policy { .. }) && text(&error).contains(reason), "{}", text(&error));
     }
     nothing_usable(&store, &image);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn credentials_do_not_come_back_with_a_redirect_that_left() {
+async fn credentials_are_not_restored_after_a_cross_origin_redirect() {
     let image = Image::new(50_000);
-    // The registry sends the client away, and that place sends it back to a path of its own choice.
+    // The registry redirects to another host, which redirects back to a path that it chooses.
     let home = Arc::new(Mutex::new(String::new()));
-    let away = Liar::start({
+    let away = FakeRegistry::start({
         let home = Arc::clone(&home);
         move |seen| {
             let back = seen.path.replace("/a/", "/back/");
-            Act::new(307, "").header("location", format!("{}{back}", home.lock().unwrap()))
+            Reply::new(307, "").header("location", format!("{}{back}", home.lock().unwrap()))
         }
     });
     let other = format!("http://localhost:{}", away.address.port());
-    let liar = Liar::start({
+    let fake = FakeRegistry::start({
         let image = image.clone();
         move |seen| {
             if seen.path.contains("/back/") {
                 return image.answer(seen);
             }
             if !seen.headers.contains_key("authorization") {
-                return Act::new(401, "{}").header("www-authenticate", "Basic realm=\"x\"");
+                return Reply::new(401, "{}").header("www-authenticate", "Basic realm=\"x\"");
             }
             if seen.path.contains("/blobs/") {
-                return Act::new(307, "").header("location", format!("{other}{}", seen.path));
+                return Reply::new(307, "").header("location", format!("{other}{}", seen.path));
             }
             image.answer(seen)
         }
     });
-    *home.lock().unwrap() = format!("http://{}", liar.address);
+    *home.lock().unwrap() = format!("http://{}", fake.address);
     let explicit = Some(Credentials::from_pair("me:secret"));
     let options = PullOptions { identity: Identity { explicit, files: Vec::new() }, ..options() };
     let (_folder, store) = store();
-    pull(&store, &liar.reference("a/b:1"), &options, &Silent).await.unwrap();
-    let back: Vec<_> = liar.seen().into_iter().filter(|seen| seen.path.contains("/back/")).collect();
+    pull(&store, &fake.reference("a/b:1"), &options, &Silent).await.unwrap();
+    let back: Vec<_> = fake.seen().into_iter().filter(|seen| seen.path.contains("/back/")).collect();
     assert!(back.len() >= 2 && back.iter().all(|seen| !seen.headers.contains_key("authorization")), "{back:?}");
     assert!(away.seen().iter().all(|seen| !seen.headers.contains_key("authorization")));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_repository_gets_the_user_that_the_file_names_for_it() {
+async fn each_repository_uses_its_own_credentials() {
     use image::remote::client::Repository;
     use image::remote::transport::Transport;
-    let liar = Liar::start(|seen| {
+    let fake = FakeRegistry::start(|seen| {
         let wanted = if seen.path.starts_with("/v2/one/") { "Basic b25lOnBhc3M=" } else { "Basic dHdvOnBhc3M=" };
         match seen.headers.get("authorization") {
-            Some(given) if given == wanted => Act::new(200, r#"{"tags":["1"]}"#),
-            Some(_) => Act::new(403, "{}"),
-            None => Act::new(401, "{}").header("www-authenticate", "Basic realm=\"x\""),
+            Some(given) if given == wanted => Reply::new(200, r#"{"tags":["1"]}"#),
+            Some(_) => Reply::new(403, "{}"),
+            None => Reply::new(401, "{}").header("www-authenticate", "Basic realm=\"x\""),
         }
     });
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("auth.json");
     let auths = json!({"auths": {
-        (format!("{}/one", liar.address)): {"auth": "b25lOnBhc3M="},
-        (format!("{}/two", liar.address)): {"auth": "dHdvOnBhc3M="},
+        (format!("{}/one", fake.address)): {"auth": "b25lOnBhc3M="},
+        (format!("{}/two", fake.address)): {"auth": "dHdvOnBhc3M="},
     }});
     std::fs::write(&file, auths.to_string()).unwrap();
     let identity = Identity { explicit: None, files: vec![file] };
     let transport = Arc::new(Transport::new(options().config, identity, options().limits));
     for name in ["one/a", "two/a", "one/a"] {
-        let repository = Repository::open(Arc::clone(&transport), &liar.address.to_string(), name, false).unwrap();
+        let repository = Repository::open(Arc::clone(&transport), &fake.address.to_string(), name, false).unwrap();
         assert_eq!(repository.tags().await.unwrap(), ["1"], "{name}");
     }
     let mixed = |path: &str, user: &str| {
-        liar.seen().iter().any(|seen| {
+        fake.seen().iter().any(|seen| {
             seen.path.starts_with(path) && seen.headers.get("authorization").is_some_and(|given| given.ends_with(user))
         })
     };
@@ -501,7 +505,7 @@ async fn each_repository_gets_the_user_that_the_file_names_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_list_without_end_is_given_up() {
+async fn an_endless_listing_is_aborted() {
     use image::remote::client::Repository;
     use image::remote::transport::Transport;
     let tags: Vec<String> = (0..20_000).map(|n| format!("t{n}")).collect();
@@ -513,23 +517,23 @@ async fn a_list_without_end_is_given_up() {
         json!({ "tags": tags }).to_string(),
         json!({"schemaVersion": 2, "mediaType": media::OCI_INDEX, "manifests": referrers}).to_string(),
     );
-    let liar = Liar::start(move |seen| {
+    let fake = FakeRegistry::start(move |seen| {
         let (body, kind) =
             if seen.path.contains("/tags/") { (&tags, "application/json") } else { (&index, media::OCI_INDEX) };
         let next = format!("<{}>; rel=\"next\"", seen.path);
-        Act::new(200, body.clone()).header("link", next).header("content-type", kind)
+        Reply::new(200, body.clone()).header("link", next).header("content-type", kind)
     });
     let transport = Arc::new(Transport::new(options().config, Identity::default(), options().limits));
-    let repository = Repository::open(transport, &liar.address.to_string(), "a", false).unwrap();
+    let repository = Repository::open(transport, &fake.address.to_string(), "a", false).unwrap();
     let error = repository.tags().await.unwrap_err().to_string();
     assert!(error.contains("more than"), "{error}");
     let error = repository.referrers(&subject).await.unwrap_err().to_string();
     assert!(error.contains("more than"), "{error}");
-    assert!(liar.seen().len() < 60);
+    assert!(fake.seen().len() < 60);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_index_of_too_many_manifests_is_given_up_early() {
+async fn an_index_with_too_many_manifests_is_rejected_early() {
     let image = Image::new(1000);
     let manifests: Vec<_> = (0..5000)
         .map(|n: u32| {
@@ -539,22 +543,22 @@ async fn an_index_of_too_many_manifests_is_given_up_early() {
     let index = json!({"schemaVersion": 2, "mediaType": media::OCI_INDEX, "manifests": manifests}).to_string();
     let by_digest: HashMap<String, String> =
         (0..5000).map(|n| (Digest::sha256(many(n).as_bytes()).to_string(), many(n))).collect();
-    let liar = Liar::start(move |seen| {
+    let fake = FakeRegistry::start(move |seen| {
         let name = seen.path.rsplit('/').next().unwrap_or_default();
         match by_digest.get(name) {
-            Some(body) => Act::new(200, body.clone()).header("content-type", media::OCI_MANIFEST),
-            None => Act::new(200, index.clone()).header("content-type", media::OCI_INDEX),
+            Some(body) => Reply::new(200, body.clone()).header("content-type", media::OCI_MANIFEST),
+            None => Reply::new(200, index.clone()).header("content-type", media::OCI_INDEX),
         }
     });
     let (_folder, store) = store();
     let all = PullOptions { platform: None, all_platforms: true, ..options() };
-    let error = pull(&store, &liar.reference("a:1"), &all, &Silent).await.unwrap_err();
+    let error = pull(&store, &fake.reference("a:1"), &all, &Silent).await.unwrap_err();
     assert!(text(&error).contains("too many manifests"), "{}", text(&error));
-    assert!(liar.seen().len() <= 1010, "{}", liar.seen().len());
+    assert!(fake.seen().len() <= 1010, "{}", fake.seen().len());
     nothing_usable(&store, &image);
 }
 
-/// A small valid manifest, another for each number.
+/// Returns a small valid manifest that is unique to `number`.
 fn many(number: u32) -> String {
     let blob = json!({"mediaType": media::OCI_CONFIG, "digest": Digest::sha256(b"{}"), "size": 2});
     json!({"schemaVersion": 2, "mediaType": media::OCI_MANIFEST, "config": blob, "layers": [],

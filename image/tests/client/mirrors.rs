@@ -1,6 +1,6 @@
-//! Mirrors that refuse, are silent, or fail half way: a pull loses little time, says so once, and later ones know it.
+//! Tests that a failing mirror is skipped quickly, reported once and remembered by later pulls.
 
-use crate::liar::{Act, Image, Liar, options, store};
+use crate::fake::{FakeRegistry, Image, Reply, options, store};
 use image::Store;
 use image::progress::Silent;
 use image::pull::{PullOptions, pull};
@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::net::TcpSocket;
 
-/// Options of a host whose file names a mirror for a registry.
+/// Returns pull options that configure `mirror` for `registry`.
 fn mirrored(registry: SocketAddr, mirror: SocketAddr, tell: fn(&str)) -> PullOptions {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("registries.conf");
@@ -18,18 +18,18 @@ fn mirrored(registry: SocketAddr, mirror: SocketAddr, tell: fn(&str)) -> PullOpt
     std::fs::write(&path, rule).unwrap();
     let mut options = options();
     options.config.read(&path).unwrap();
-    // Long enough for the honest ones on a busy machine.
+    // Long enough that working servers do not time out on a busy machine.
     let patience = Duration::from_secs(2);
     options.limits = Limits { mirror_answer: patience, stall: patience, tell: Some(tell), ..options.limits };
     options
 }
 
-fn honest(image: &Image) -> Liar {
+fn honest(image: &Image) -> FakeRegistry {
     let image = image.clone();
-    Liar::start(move |seen| image.answer(seen))
+    FakeRegistry::start(move |seen| image.answer(seen))
 }
 
-/// An address that refuses connections and that nobody else can take, until it is opened.
+/// A reserved port that refuses connections until `open` is called.
 struct Closed(TcpSocket);
 
 impl Closed {
@@ -49,7 +49,7 @@ impl Closed {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mirror_that_refuses_is_named_and_later_pulls_pass_over_it() {
+async fn an_unreachable_mirror_is_reported_and_skipped_by_later_pulls() {
     static TOLD: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let (one, other) = (Image::new(1000), Image::new(2000));
     let (registry, second, closed) = (honest(&one), honest(&other), Closed::new());
@@ -57,7 +57,7 @@ async fn a_mirror_that_refuses_is_named_and_later_pulls_pass_over_it() {
     let tell = |text: &str| TOLD.lock().unwrap().push(text.to_owned());
     let (folder, store) = store();
     pull(&store, &registry.reference("a:1"), &mirrored(registry.address, mirror, tell), &Silent).await.unwrap();
-    // It is back, and nobody asks it: another process knows that it failed a moment ago.
+    // The mirror is up again, but a new process reads the recorded failure and skips it.
     let back = closed.open();
     let later = Store::open(&folder.path().join("images")).unwrap();
     pull(&later, &second.reference("a:1"), &mirrored(second.address, mirror, tell), &Silent).await.unwrap();
@@ -68,11 +68,11 @@ async fn a_mirror_that_refuses_is_named_and_later_pulls_pass_over_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_mirror_costs_its_time_limit_once() {
+async fn an_unresponsive_mirror_times_out_only_once() {
     static TOLD: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let image = Image::new(1000);
     let registry = honest(&image);
-    // The kernel takes connections, and nobody answers.
+    // The kernel completes the TCP handshake, but no response is ever sent.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     silent.set_nonblocking(true).unwrap();
     let tell = |text: &str| TOLD.lock().unwrap().push(text.to_owned());
@@ -85,13 +85,13 @@ async fn a_silent_mirror_costs_its_time_limit_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mirror_that_stalls_within_a_blob_is_left() {
+async fn a_mirror_that_stalls_during_a_blob_is_skipped() {
     static TOLD: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let image = Image::new(200 << 20 >> 10);
     let registry = honest(&image);
-    let mirror = Liar::start({
+    let mirror = FakeRegistry::start({
         let image = image.clone();
-        move |seen| Act { stall: seen.path.contains("/blobs/"), ..image.answer(seen) }
+        move |seen| Reply { stall: seen.path.contains("/blobs/"), ..image.answer(seen) }
     });
     let tell = |text: &str| TOLD.lock().unwrap().push(text.to_owned());
     let (_folder, store) = store();
@@ -103,7 +103,7 @@ async fn a_mirror_that_stalls_within_a_blob_is_left() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_mirror_is_asked_where_the_registry_cannot_be_reached() {
+async fn a_failed_mirror_is_retried_if_the_registry_is_unreachable() {
     let image = Image::new(1000);
     let (unreachable, mirror) = (Closed::new(), Closed::new());
     let registry = unreachable.address();
@@ -114,9 +114,9 @@ async fn a_failed_mirror_is_asked_where_the_registry_cannot_be_reached() {
     assert!(pull(&store, &reference, &options, &Silent).await.is_err());
     let open = mirror.open();
     open.set_nonblocking(false).unwrap();
-    let _mirror = Liar::start_on(open, move |seen| image.answer(seen));
+    let _mirror = FakeRegistry::start_on(open, move |seen| image.answer(seen));
     pull(&store, &reference, &options, &Silent).await.unwrap();
-    // It works again, so it comes first again.
+    // The successful pull cleared the mirror's failure record.
     let kept = std::fs::read_dir(store.path().join("mirrors")).unwrap().count();
     assert_eq!(kept, 0);
 }

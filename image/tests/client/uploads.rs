@@ -1,6 +1,6 @@
-//! Uploads through proxies that limit the size of requests, or end slow ones.
+//! Tests uploads through proxies that limit the size or duration of requests.
 
-use crate::liar::{Act, Liar, Seen, options};
+use crate::fake::{FakeRegistry, Reply, Seen, options};
 use image::remote::client::Repository;
 use image::remote::transport::{Identity, Limits, Transport};
 use oci::descriptor::Descriptor;
@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 
 const MEBIBYTE: usize = 1 << 20;
 
-/// A registry that takes one upload after another, in order.
+/// A fake registry that accepts one chunked upload at a time.
 #[derive(Default)]
 struct Target {
     upload: Vec<u8>,
@@ -20,18 +20,18 @@ struct Target {
 }
 
 impl Target {
-    fn answer(&mut self, seen: &Seen) -> Act {
+    fn answer(&mut self, seen: &Seen) -> Reply {
         let range = format!("0-{}", self.upload.len().saturating_sub(1));
-        let upload = |status| Act::new(status, "").header("location", "/v2/a/blobs/uploads/1");
+        let upload = |status| Reply::new(status, "").header("location", "/v2/a/blobs/uploads/1");
         match seen.method.as_str() {
             "HEAD" => {
                 let has = |blob: &Vec<u8>| seen.path.ends_with(&Digest::sha256(blob).to_string());
-                Act::new(if self.blobs.iter().any(has) { 200 } else { 404 }, "")
+                Reply::new(if self.blobs.iter().any(has) { 200 } else { 404 }, "")
             }
             "POST" => {
                 self.upload.clear();
                 let least = self.chunk_min.map(|least| ("OCI-Chunk-Min-Length".to_owned(), least.to_string()));
-                Act { headers: upload(202).headers.into_iter().chain(least).collect(), ..upload(202) }
+                Reply { headers: upload(202).headers.into_iter().chain(least).collect(), ..upload(202) }
             }
             "GET" => upload(204).header("range", range),
             "PATCH" | "PUT" => {
@@ -44,17 +44,17 @@ impl Target {
                     return upload(202);
                 }
                 self.blobs.push(std::mem::take(&mut self.upload));
-                Act::new(201, "")
+                Reply::new(201, "")
             }
-            _ => Act::new(405, ""),
+            _ => Reply::new(405, ""),
         }
     }
 }
 
-fn repository(liar: &Liar) -> Repository {
+fn repository(fake: &FakeRegistry) -> Repository {
     let limits = Limits { attempts: 3, ..options().limits };
     let transport = Arc::new(Transport::new(options().config, Identity::default(), limits));
-    Repository::open(transport, &liar.address.to_string(), "a", true).unwrap()
+    Repository::open(transport, &fake.address.to_string(), "a", true).unwrap()
 }
 
 async fn push(repository: &Repository, content: &[u8]) -> Result<(), String> {
@@ -66,57 +66,57 @@ async fn push(repository: &Repository, content: &[u8]) -> Result<(), String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_blob_passes_a_proxy_that_limits_bodies_in_pieces() {
+async fn chunks_shrink_to_fit_a_proxy_body_limit() {
     let target = Arc::new(Mutex::new(Target::default()));
-    let liar = Liar::behind_proxy(MEBIBYTE as u64, {
+    let fake = FakeRegistry::behind_proxy(MEBIBYTE as u64, {
         let target = Arc::clone(&target);
         move |seen| target.lock().unwrap().answer(seen)
     });
-    let repository = repository(&liar);
+    let repository = repository(&fake);
     let blobs: Vec<Vec<u8>> = (0..2).map(|n| vec![n; 3 * MEBIBYTE + 7]).collect();
     let refused = || {
         let too_large =
             |seen: &Seen| seen.headers.get("content-length").is_some_and(|n| n.parse::<usize>().unwrap() > MEBIBYTE);
-        liar.seen().iter().filter(|seen| too_large(seen)).count()
+        fake.seen().iter().filter(|seen| too_large(seen)).count()
     };
     push(&repository, &blobs[0]).await.unwrap();
     assert_eq!(refused(), 2, "3 and 2 MiB");
     push(&repository, &blobs[1]).await.unwrap();
-    assert_eq!(refused(), 2, "the next blob knows the limit");
+    assert_eq!(refused(), 2, "the next blob reuses the reduced chunk size");
     assert!(target.lock().unwrap().blobs == blobs);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_limit_that_no_piece_passes_is_named() {
+async fn a_body_limit_below_the_minimum_chunk_is_reported() {
     for (chunk_min, least) in [(None, 512), (Some(2 * MEBIBYTE), 2048)] {
         let target = Mutex::new(Target { chunk_min, ..Target::default() });
-        let liar = Liar::behind_proxy(1000, move |seen| target.lock().unwrap().answer(seen));
-        let error = push(&repository(&liar), &vec![0; 3 * MEBIBYTE]).await.unwrap_err();
+        let fake = FakeRegistry::behind_proxy(1000, move |seen| target.lock().unwrap().answer(seen));
+        let error = push(&repository(&fake), &vec![0; 3 * MEBIBYTE]).await.unwrap_err();
         let wanted = format!("refuses a request of {least} KiB (status 413)");
         assert!(error.contains(&wanted) && error.contains("client_max_body_size"), "{error}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upload_is_not_repeated_before_the_registry_wants_it() {
+async fn an_upload_is_not_retried_before_retry_after() {
     let target = Mutex::new(Target::default());
-    let liar = Liar::start(move |seen| {
-        let busy = Act::new(429, "").header("retry-after", "3600");
+    let fake = FakeRegistry::start(move |seen| {
+        let busy = Reply::new(429, "").header("retry-after", "3600");
         if seen.body.is_empty() { target.lock().unwrap().answer(seen) } else { busy }
     });
-    let error = push(&repository(&liar), b"x").await.unwrap_err();
+    let error = push(&repository(&fake), b"x").await.unwrap_err();
     assert!(error.contains("answered 429"), "{error}");
-    assert_eq!(liar.seen().iter().filter(|seen| !seen.body.is_empty()).count(), 1);
+    assert_eq!(fake.seen().iter().filter(|seen| !seen.body.is_empty()).count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_proxy_that_ends_slow_uploads_gets_smaller_ones_or_is_named() {
+async fn proxy_timeouts_shrink_chunks_or_are_reported() {
     for (status, passes, works) in [(504, 2 * MEBIBYTE, true), (499, 0, false), (408, 0, false)] {
         let target = Mutex::new(Target::default());
-        let liar = Liar::start(move |seen| {
-            if seen.body.len() > passes { Act::new(status, "") } else { target.lock().unwrap().answer(seen) }
+        let fake = FakeRegistry::start(move |seen| {
+            if seen.body.len() > passes { Reply::new(status, "") } else { target.lock().unwrap().answer(seen) }
         });
-        let outcome = push(&repository(&liar), &vec![0; 3 * MEBIBYTE]).await;
+        let outcome = push(&repository(&fake), &vec![0; 3 * MEBIBYTE]).await;
         if works {
             outcome.unwrap();
         } else {

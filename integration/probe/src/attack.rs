@@ -1,15 +1,16 @@
-//! What an attacker inside tries: writing to the runtime's binary, swapping paths, opening what should be out of reach.
+//! Attacks from inside a container: overwriting the runtime's binary, swapping paths, and opening
+//! forbidden files.
 
 use std::ffi::CString;
 use std::fs::OpenOptions;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// How long a racing attacker goes on; the suites kill it sooner.
+/// Maximum duration of a race attack. The suites normally kill the attacker earlier.
 const RACE: Duration = Duration::from_secs(60);
 
-/// Opens `/proc/PID/exe` of every process it sees for writing, over and over, and prints `written` on success
-/// (CVE-2019-5736). Without a PID it looks at all of them.
+/// Repeatedly tries to open `/proc/PID/exe` for writing and prints `written` on success
+/// (CVE-2019-5736). Without a PID, tries every visible process.
 pub fn write_exe(args: &[&str]) -> ExitCode {
     let until = Instant::now() + RACE;
     while Instant::now() < until {
@@ -25,7 +26,7 @@ pub fn write_exe(args: &[&str]) -> ExitCode {
         };
         for pid in pids {
             let exe = format!("/proc/{pid}/exe");
-            // The probe's own binary lies in the rootfs and may be written: only others count.
+            // Skip the probe and busybox: they are part of the rootfs and may be written.
             if std::fs::read_link(&exe).is_ok_and(|path| path.ends_with("probe") || path.ends_with("busybox")) {
                 continue;
             }
@@ -41,9 +42,10 @@ pub fn write_exe(args: &[&str]) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Looks into every process it sees until one shows a program that is not the container's own, and prints that
-/// (CVE-2016-9962): whoever sees the program of the runtime can open its descriptors, too. With a word only processes
-/// count that have it in their command line.
+/// Scans `/proc` for a process whose executable is not part of the container, and prints it.
+///
+/// An attacker who can read the runtime's `exe` link can also open its file descriptors
+/// (CVE-2016-9962). An optional argument limits the scan to command lines that contain it.
 pub fn peek(args: &[&str]) -> ExitCode {
     let until = Instant::now() + RACE;
     while Instant::now() < until {
@@ -67,7 +69,8 @@ pub fn peek(args: &[&str]) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Exchanges the paths A and B (`renameat2` with `RENAME_EXCHANGE`) as fast as it can: the racer of the mount attacks.
+/// Swaps two paths in a tight loop (`renameat2` with `RENAME_EXCHANGE`) to race against the
+/// runtime's mounts.
 pub fn swap(args: &[&str]) -> ExitCode {
     let [a, b] = args else {
         eprintln!("probe: swap A B");

@@ -1,7 +1,7 @@
-//! The least a container can cost: five namespaces, four mounts, pivot, exec, wait. Benchmarks set it beside the runtimes.
+//! A minimal container, used by benchmarks as a lower bound for start time.
 //!
-//! In: a root file system and a program in it. Out: the program's exit code. It makes no cgroup, drops no capability,
-//! filters nothing: no runtime can be as quick.
+//! It creates five namespaces and four mounts, pivots the root, runs the program and returns its
+//! exit code. Unlike a real runtime, it does not set up cgroups, capabilities or seccomp.
 
 use std::ffi::CString;
 use std::process::ExitCode;
@@ -20,7 +20,8 @@ pub fn run(args: &[&str]) -> ExitCode {
     let mut argv: Vec<*const libc::c_char> = words.iter().map(|word| word.as_ptr()).collect();
     argv.push(std::ptr::null());
     let flags = libc::CLONE_NEWNS | libc::CLONE_NEWPID | libc::CLONE_NEWNET | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
-    // SAFETY: clone(2) without a new stack or shared memory behaves as fork; the probe has one thread.
+    // SAFETY: clone(2) without a new stack or shared memory behaves as fork; the probe has one
+    // thread.
     let child = unsafe { libc::syscall(libc::SYS_clone, flags | libc::SIGCHLD, 0, 0, 0, 0) };
     match child {
         -1 => {
@@ -41,7 +42,7 @@ pub fn run(args: &[&str]) -> ExitCode {
     }
 }
 
-/// Goes on to the program; returns at the first step that fails.
+/// Sets up the mounts and executes the program. Returns only if a step fails.
 fn child_side(rootfs: &CString, argv: &[*const libc::c_char]) {
     let mount = |source: &std::ffi::CStr, target: &std::ffi::CStr, kind: &std::ffi::CStr, flags: libc::c_ulong| {
         // SAFETY: three NUL-terminated names that outlive the call; no data.
@@ -54,13 +55,13 @@ fn child_side(rootfs: &CString, argv: &[*const libc::c_char]) {
         && mount(c"proc", c"proc", c"proc", 0)
         && mount(c"tmpfs", c"dev", c"tmpfs", 0)
         && mount(c"sysfs", c"sys", c"sysfs", libc::MS_RDONLY)
-        // SAFETY: two NUL-terminated names; both are the folder this process stands in.
+        // SAFETY: both paths are NUL-terminated literals.
         && unsafe { libc::syscall(libc::SYS_pivot_root, c".".as_ptr(), c".".as_ptr()) } == 0
         // SAFETY: a NUL-terminated name.
         && unsafe { libc::umount2(c".".as_ptr(), libc::MNT_DETACH) } == 0;
     if ready {
         let env = [std::ptr::null()];
-        // SAFETY: the list ends with a null pointer, and its words outlive the call.
+        // SAFETY: both arrays are null-terminated, and their strings outlive the call.
         unsafe { libc::execve(argv[0], argv.as_ptr(), env.as_ptr()) };
     }
 }

@@ -1,7 +1,7 @@
-//! The guest probe: a static program that reports from inside a container and tries what an attacker would try.
+//! The probe: a static test program that inspects a container from inside and attempts attacks.
 //!
-//! In: a verb and its arguments. Out: one JSON document (or one word) on stdout, exit code 0 when the verb did what it says.
-//! It never decides whether what it saw is right: the suites do.
+//! Each subcommand prints its result to stdout, as JSON or a single word, and exits with 0 on
+//! success. The probe only reports. The test suites check the results.
 
 mod attack;
 mod floor;
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Says lines to the service manager, as sd_notify(3) does.
+/// Sends `lines` to the service manager, like sd_notify(3).
 fn notify(lines: &[&str]) -> ExitCode {
     let socket = std::env::var_os("NOTIFY_SOCKET").unwrap_or_default();
     let sent = std::os::unix::net::UnixDatagram::unbound()
@@ -55,7 +55,7 @@ fn notify(lines: &[&str]) -> ExitCode {
     }
 }
 
-/// Waits for ever, and ends with 128 + N at a signal that is not ignored.
+/// Blocks until a signal terminates the process.
 fn pause() -> ExitCode {
     loop {
         // SAFETY: pause(2) takes nothing and touches no memory.
@@ -63,10 +63,11 @@ fn pause() -> ExitCode {
     }
 }
 
-/// Prints `ready`, then waits for any one signal and prints its number: what `kill` really delivered.
+/// Prints `ready`, then waits for a signal and prints its number.
 fn wait_for_signal() -> ExitCode {
     use std::io::Write;
-    // SAFETY: the set is a local, initialised by sigfillset before use; blocking and waiting touch nothing else.
+    // SAFETY: the set is a local, initialised by sigfillset before use; blocking and waiting touch
+    // nothing else.
     let signal = unsafe {
         let mut set: libc::sigset_t = std::mem::zeroed();
         libc::sigfillset(&raw mut set);
@@ -79,7 +80,7 @@ fn wait_for_signal() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Touches `mib` MiB of memory and prints how far it came.
+/// Allocates and writes `mib` MiB of memory, then prints the amount.
 fn hog(mib: usize) -> ExitCode {
     let mut held = Vec::new();
     for _ in 0..mib {
@@ -89,7 +90,7 @@ fn hog(mib: usize) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Forks `count` children that wait, prints how many could be made, and ends them.
+/// Forks up to `count` idle children, prints how many forks succeeded, and kills the children.
 fn forks(count: usize) -> ExitCode {
     let mut children = Vec::new();
     for _ in 0..count {

@@ -1,4 +1,4 @@
-//! What a process sees of itself and its surroundings, as one JSON document with a member a section.
+//! Reports the state and environment of the current process as a JSON object, one key per section.
 
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -6,10 +6,10 @@ use std::ffi::CStr;
 use std::fs;
 use std::process::ExitCode;
 
-/// A section's name and what fills it.
+/// A section's name and the function that collects its data.
 type Section = (&'static str, fn() -> Value);
 
-/// Every section, in the order in which the report has them.
+/// All sections of the report.
 const SECTIONS: &[Section] = &[
     ("args", args),
     ("env", env),
@@ -36,7 +36,7 @@ const SECTIONS: &[Section] = &[
     ("root", root),
 ];
 
-/// Prints the named sections, or all.
+/// Prints the named sections, or all sections if `names` is empty.
 pub fn print(names: &[&str]) -> ExitCode {
     let mut report = Map::new();
     for (name, fill) in SECTIONS {
@@ -66,7 +66,7 @@ fn cwd() -> Value {
 
 fn ids() -> Value {
     let mut groups = vec![0; 1024];
-    // SAFETY: the calls take no pointer except getgroups, whose buffer holds as many entries as it is told.
+    // SAFETY: only getgroups takes a pointer, and its buffer has the length that is passed.
     unsafe {
         let count = libc::getgroups(1024, groups.as_mut_ptr());
         groups.truncate(usize::try_from(count).unwrap_or(0));
@@ -94,7 +94,8 @@ fn namespaces() -> Value {
     )
 }
 
-/// `/proc/self/status` as a map: capability sets, seccomp mode, NoNewPrivs, Cpus_allowed and the rest.
+/// `/proc/self/status` as a map: capability sets, seccomp mode, NoNewPrivs, Cpus_allowed and the
+/// rest.
 fn status() -> Value {
     let Ok(status) = fs::read_to_string("/proc/self/status") else { return Value::Null };
     json!(
@@ -102,7 +103,7 @@ fn status() -> Value {
     )
 }
 
-/// Soft and hard limit by the number that `setrlimit(2)` uses; `null` stands for unlimited.
+/// Returns the soft and hard value of each resource limit. `null` means unlimited.
 fn limits() -> Value {
     let names = [
         ("RLIMIT_CPU", 0),
@@ -139,7 +140,8 @@ fn limits() -> Value {
     )
 }
 
-/// Mounts in mountinfo's order: destination, root, per-mount options, propagation fields, type, source, super options.
+/// Mounts in mountinfo's order: destination, root, per-mount options, propagation fields, type,
+/// source, super options.
 fn mounts() -> Value {
     let Ok(info) = fs::read_to_string("/proc/self/mountinfo") else { return Value::Null };
     json!(info.lines().filter_map(mount).collect::<Vec<_>>())
@@ -156,12 +158,13 @@ fn mount(line: &str) -> Option<Value> {
     }))
 }
 
-/// The cgroup membership, and every readable control file below /sys/fs/cgroup at most 64 KiB each.
+/// Returns the cgroup membership and every readable file under `/sys/fs/cgroup` smaller than 64
+/// KiB.
 fn cgroup() -> Value {
     let mut files = BTreeMap::new();
     let mut folders = vec!["/sys/fs/cgroup".to_owned()];
     while let Some(folder) = folders.pop() {
-        // A container sees a few dozen folders; a host's whole tree is not a report.
+        // Limit the report's size in case the host's entire cgroup tree is visible.
         if files.len() > 2_000 {
             break;
         }
@@ -183,7 +186,7 @@ fn cgroup() -> Value {
     json!({"membership": text("/proc/self/cgroup"), "files": files})
 }
 
-/// Open descriptors and what they point at, without the one this listing opens.
+/// Returns the open file descriptors and their targets, except the one used for this listing.
 fn fds() -> Value {
     let listing = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
     let all: BTreeMap<String, String> = listing
@@ -197,13 +200,14 @@ fn fds() -> Value {
 }
 
 fn tty() -> Value {
-    // SAFETY: ttyname_r writes at most the length it is given into a local; the ioctl fills a local structure.
+    // SAFETY: ttyname_r writes at most the length it is given into a local; the ioctl fills a local
+    // structure.
     let name = |fd| unsafe {
         let mut buffer = [0_i8; 256];
         (libc::ttyname_r(fd, buffer.as_mut_ptr().cast(), buffer.len()) == 0)
             .then(|| CStr::from_ptr(buffer.as_ptr().cast()).to_string_lossy().into_owned())
     };
-    // SAFETY: as above.
+    // SAFETY: `winsize` is valid when zeroed, and the ioctl writes only to that local.
     let size = unsafe {
         let mut size: libc::winsize = std::mem::zeroed();
         (libc::ioctl(0, libc::TIOCGWINSZ, &raw mut size) == 0).then_some([size.ws_row, size.ws_col])
@@ -237,7 +241,7 @@ fn scheduler() -> Value {
     }
 }
 
-/// Signals that are ignored or blocked: a container must start with none.
+/// Returns the signal masks. A container must start with no signal ignored or blocked.
 fn signals() -> Value {
     let Ok(status) = fs::read_to_string("/proc/self/status") else { return Value::Null };
     json!(
@@ -250,8 +254,8 @@ fn signals() -> Value {
 }
 
 fn keyring() -> Value {
-    // KEYCTL_GET_KEYRING_ID (0) of KEY_SPEC_SESSION_KEYRING (-3), not made when missing.
-    // SAFETY: only numbers go in and out.
+    // KEYCTL_GET_KEYRING_ID (0) for KEY_SPEC_SESSION_KEYRING (-3), without creating the keyring.
+    // SAFETY: the call takes no pointers.
     let id = unsafe { libc::syscall(libc::SYS_keyctl, 0, -3, 0) };
     json!({"session": id})
 }
@@ -285,7 +289,7 @@ fn clock() -> Value {
 }
 
 fn personality() -> Value {
-    // SAFETY: 0xffffffff asks without changing anything.
+    // SAFETY: 0xffffffff queries the personality without changing it.
     json!(unsafe { libc::personality(0xffff_ffff) })
 }
 
@@ -293,7 +297,7 @@ fn labels() -> Value {
     json!({"current": text("/proc/self/attr/current"), "exec": text("/proc/self/attr/exec")})
 }
 
-/// What is writable of the root and of the paths that containers mask or protect.
+/// Returns the entries of `/`, the writability of protected paths, and the size of `/proc/kcore`.
 fn root() -> Value {
     let writable = |path: &str| {
         let name = std::ffi::CString::new(path).expect("no NUL in a literal");

@@ -1,7 +1,8 @@
-//! A small server for the mesh's tests: HTTP/1.1 with kept connections, and UDP, on one port.
+//! A small server for mesh tests that serves HTTP/1.1 (with keep-alive) and UDP on one port.
 //!
-//! In: a port. Out: to every question one line, `HOSTNAME VERSION CLIENT`, which also goes to stdout when `LOG` is set. At
-//! SIGTERM it does what a well-behaved server does: it answers what is under way, asks kept connections to go, and ends.
+//! Every response is the line `HOSTNAME VERSION CLIENT`. If `LOG` is set, requests are logged to
+//! stdout. On SIGTERM the server finishes pending requests, closes keep-alive connections and
+//! exits.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
@@ -9,7 +10,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// How long connections that are kept may take to go.
+/// Maximum time to wait for open connections to close at shutdown.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 
 static DRAINING: AtomicBool = AtomicBool::new(false);
@@ -21,7 +22,7 @@ pub fn run(args: &[&str]) -> ExitCode {
         eprintln!("probe: serve PORT");
         return ExitCode::from(2);
     };
-    // Blocked in every thread made from here on, so that the last lines of this function take it.
+    // Block SIGTERM before spawning threads, so that only `sigwaitinfo` below receives it.
     // SAFETY: the set is a local, initialised by sigemptyset before use.
     let set = unsafe {
         let mut set: libc::sigset_t = std::mem::zeroed();

@@ -1,12 +1,14 @@
-//! The verdict of the seccomp filter for each system call, asked with arguments that do nothing.
+//! Tests the seccomp filter by invoking each system call with invalid arguments.
 
 use serde_json::{Map, Value, json};
 use std::process::ExitCode;
 
-/// Prints `{number: verdict}` for the numbers FIRST..=LAST. A verdict is `errno N`, `signal N`, `exit N` or `timeout`.
+/// Prints `{number: verdict}` for the numbers FIRST..=LAST. A verdict is `errno N`, `signal N`,
+/// `exit N` or `timeout`.
 ///
-/// Each call is made in a child of its own with six arguments of all ones: no pointer is valid and no descriptor is open,
-/// so an allowed call fails by itself (or blocks, and is then killed).
+/// Each call runs in its own child process with all six arguments set to -1. That is neither a
+/// valid pointer nor an open descriptor, so an allowed call fails harmlessly, or blocks and is
+/// killed.
 pub fn print(args: &[&str]) -> ExitCode {
     let number = |at: usize| args.get(at).and_then(|text| text.parse::<i64>().ok());
     let (Some(first), Some(last)) = (number(0), number(1)) else {
@@ -23,8 +25,8 @@ pub fn print(args: &[&str]) -> ExitCode {
 
 fn verdict(call: i64) -> Value {
     let mut pipe = [0; 2];
-    // SAFETY: one thread; the child makes one call, writes its errno into the pipe and leaves without unwinding. The pipe's
-    // descriptors are locals that both sides close.
+    // SAFETY: one thread; the child makes one call, writes its errno into the pipe and leaves
+    // without unwinding. The pipe's descriptors are locals that both sides close.
     unsafe {
         if libc::pipe(pipe.as_mut_ptr()) != 0 {
             return json!("no pipe");

@@ -1,18 +1,20 @@
-# Before the blocks of a document: which host speaks, and what its hidden set-up comments may call.
-# In: BIN (folder of the binaries), BIN_SCRATCH (an empty folder), HOSTS (lines "NAME NETNS ROOT"). The working folder is the document's own.
+# Runs before a document's shell blocks. Defines host selection and helpers for setup comments.
+#
+# Expects BIN (the directory of the binaries), BIN_SCRATCH (an empty directory) and HOSTS (lines of
+# "NAME NETNS ROOT"). Each document has its own working directory.
 set -euo pipefail
 PATH=$BIN:$PATH
-on() { # NAME: what follows is typed on this host
+on() { # NAME: runs the following commands on this host
   read -r _ netns SHOAL_ROOT < <(grep "^$1 " <<<"$HOSTS")
   export SHOAL_ROOT
 }
-# Every program that touches the network or the host's roots goes through the host's namespace; its root folder is in the environment.
+# These wrappers run programs in the selected host's network namespace, with its SHOAL_ROOT.
 enter() { nsenter --net="/run/netns/$netns" -- "$@"; }
 shoal() { enter "$BIN/shoal" "$@"; }
 curl() { enter "$(type -P curl)" "$@"; }
 skopeo() { enter "$(type -P skopeo)" "$@"; }
 
-# The image of first-container.md.
+# Imports the image from first-container.md.
 example_image() {
   mkdir -p "$BIN_SCRATCH/rootfs/bin" "$BIN_SCRATCH/rootfs/www"
   cp "$(type -P busybox)" "$BIN_SCRATCH/rootfs/bin/"
@@ -22,7 +24,7 @@ example_image() {
   tar -C "$BIN_SCRATCH/rootfs" -c . > "$BIN_SCRATCH/rootfs.tar"
   shoal import -c 'CMD ["httpd", "-f", "-v", "-h", "/www"]' -c 'ENV PATH=/bin' "$BIN_SCRATCH/rootfs.tar" example/web:1 >/dev/null
 }
-# The mesh of first-cluster.md. Says n1 last.
+# Starts the mesh from first-cluster.md and selects n1.
 example_mesh() {
   local token number
   on n1; shoal mesh up --detach --name n1 --listen 10.20.0.1:4700 >/dev/null
@@ -31,7 +33,8 @@ example_mesh() {
   on n1
   until [ "$(shoal mesh members | grep -ciw alive)" = 3 ]; do sleep 0.1; done
 }
-# podman with a store of its own and that image, in a view of cgroups that it accepts (pure v1 or pure v2: crun and podman refuse the hybrid).
+# Gives podman a private store with the example image. The wrapper below hides the cgroup v2 mount
+# of a hybrid host, because podman and crun reject that layout.
 podman_here() {
   cat > "$BIN_SCRATCH/storage.conf" <<EOF
 [storage]
@@ -51,7 +54,7 @@ EOF
 }
 podman() {
   local conf="$BIN_SCRATCH/containers.conf"
-  # What the reader wrote comes after what this machine needs.
+  # Append the document's containers.conf to the settings that the test machine needs.
   [ -z "${CONTAINERS_CONF:-}" ] || { cat "$conf" "$CONTAINERS_CONF" | awk '/^\[engine\]$/ && seen++ {next} {print}' > "$BIN_SCRATCH/both.conf"; conf=$BIN_SCRATCH/both.conf; }
   enter env CONTAINERS_STORAGE_CONF="$BIN_SCRATCH/storage.conf" CONTAINERS_CONF="$conf" unshare --mount sh -c \
     'mountpoint -q /sys/fs/cgroup/unified && umount /sys/fs/cgroup/unified; exec "$@"' sh "$(type -P podman)" "$@"

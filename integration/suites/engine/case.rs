@@ -1,5 +1,7 @@
-//! What the cases share: a host with the test image, command lines written as one types them. With `SHOAL_ENGINE=podman` the
-//! same lines go to podman, so that a case is seen to ask what others promise too.
+//! The shared fixture of the engine tests: a host with the test image loaded.
+//!
+//! With `SHOAL_ENGINE=podman` the tests run against podman, to confirm that they expect standard
+//! behaviour.
 
 use integration::image::Builder;
 use integration::{Cmd, Host, Outcome, Scratch};
@@ -8,13 +10,13 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-/// How long a change may take on two busy cores.
+/// Timeout for a state change on a busy two-core machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(15);
 
-/// The test image's name; `BB` in command lines.
+/// The name of the test image. Test command lines abbreviate it as `BB`.
 pub(crate) const IMAGE: &str = "localhost/bb:1";
 
-/// The archive of the test image, made once.
+/// Returns the archive of the test image, building it on first use.
 pub(crate) fn archive() -> &'static Path {
     static ARCHIVE: OnceLock<(Scratch, PathBuf)> = OnceLock::new();
     let made = || {
@@ -26,16 +28,15 @@ pub(crate) fn archive() -> &'static Path {
     &ARCHIVE.get_or_init(made).1
 }
 
-/// A host on which the cases run.
+/// A test host with helpers for running engine commands.
 pub(crate) struct Place {
-    /// The host.
     pub(crate) host: Host,
-    /// The other engine under test, with `SHOAL_ENGINE=podman`.
+    /// Set if `SHOAL_ENGINE=podman` selects podman as the engine under test.
     podman: Option<Podman>,
 }
 
 impl Place {
-    /// A host with the image loaded.
+    /// Creates a host and loads the test image.
     pub(crate) fn new(what: &str) -> Self {
         let host = Host::new(what);
         let podman = match std::env::var("SHOAL_ENGINE").as_deref() {
@@ -48,7 +49,7 @@ impl Place {
         place
     }
 
-    /// The engine's command line.
+    /// Returns a command that runs the engine under test with `args`.
     fn command<S: AsRef<std::ffi::OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Cmd {
         match &self.podman {
             Some(podman) => podman.command(&self.host).args(args),
@@ -56,7 +57,8 @@ impl Place {
         }
     }
 
-    /// The command `shoal LINE`; words are split at spaces, `'…'` holds them together, `BB` is the image, `~` the root folder.
+    /// Builds the command `shoal LINE`. Arguments are split at spaces outside single quotes. `BB`
+    /// expands to the test image and `~` to the root directory.
     pub(crate) fn cmd(&self, line: &str) -> Cmd {
         let root = self.host.root().to_string_lossy().into_owned();
         let words = words(line).into_iter().map(|word| match word.as_str() {
@@ -71,7 +73,7 @@ impl Place {
         self.cmd(line).run()
     }
 
-    /// Runs `shoal LINE`, which must succeed, and returns its output without the last line end.
+    /// Runs `shoal LINE`, asserts success, and returns stdout without trailing whitespace.
     pub(crate) fn ok(&self, line: &str) -> String {
         self.run(line).expect_success().stdout.trim_end().to_owned()
     }
@@ -84,22 +86,23 @@ impl Place {
     /// Runs `shoal LINE`, which must fail with this code and this text on stderr.
     pub(crate) fn refused(&self, line: &str, code: i32, text: &str) -> Outcome {
         let outcome = self.run(line).expect_code(code);
-        assert!(outcome.stderr.contains(text), "{line}: {text:?} is not said: {}", outcome.stderr);
+        assert!(outcome.stderr.contains(text), "{line}: {text:?} is not in stderr: {}", outcome.stderr);
         outcome
     }
 
-    /// `shoal inspect NAME`, its first document.
+    /// Returns the first JSON object printed by `shoal inspect NAME`.
     pub(crate) fn inspect(&self, name: &str) -> Value {
         let text = self.ok(&format!("inspect {name}"));
         serde_json::from_str::<Value>(&text).expect("inspect prints JSON")[0].clone()
     }
 
-    /// A state's field as text.
+    /// Returns a field of the container's `State`, as printed by `inspect`.
     pub(crate) fn state(&self, name: &str, field: &str) -> String {
         self.ok(&format!("inspect -f '{{{{.State.{field}}}}}' {name}"))
     }
 
-    /// Waits until a state's field has this value; the container itself may still be on its way.
+    /// Waits until a field of the container's `State` equals `wanted`. The container need not exist
+    /// yet.
     pub(crate) fn await_state(&self, name: &str, field: &str, wanted: &str) {
         let asked = format!("inspect -f '{{{{.State.{field}}}}}' {name}");
         integration::eventually(&format!("{name}: {field} is {wanted}"), PATIENCE, || {
@@ -107,13 +110,14 @@ impl Place {
         });
     }
 
-    /// The container's first process, by the host's number.
+    /// Returns the host PID of the container's init process.
     pub(crate) fn pid(&self, name: &str) -> i32 {
         self.state(name, "Pid").parse().expect("a number")
     }
 
-    /// A value of the container's cgroup: `v1` is controller and file, `v2` the file.
-    pub(crate) fn knob(&self, name: &str, v1: (&str, &str), v2: &str) -> String {
+    /// Reads a cgroup file of the container. `v1` is the controller and file name on cgroup v1, and
+    /// `v2` is the file name on cgroup v2.
+    pub(crate) fn cgroup_value(&self, name: &str, v1: (&str, &str), v2: &str) -> String {
         let text = std::fs::read_to_string(format!("/proc/{}/cgroup", self.pid(name))).expect("a running process");
         for line in text.lines() {
             let mut fields = line.splitn(3, ':').skip(1);
@@ -140,8 +144,8 @@ impl Place {
     }
 }
 
-/// podman on a test's host: folders of its own, and a mount namespace without the cgroup v2 mount of a hybrid host, which its
-/// runtime refuses.
+/// Podman on a test host, with private directories. It runs in a mount namespace that hides the
+/// cgroup v2 mount, because its runtime rejects hybrid cgroups.
 struct Podman {
     holder: std::process::Child,
 }
@@ -178,7 +182,8 @@ impl Drop for Place {
     fn drop(&mut self) {
         if let Some(podman) = &mut self.podman {
             let _ = podman.command(&self.host).args(["rm", "-f", "-a", "-v", "-t", "0"]).attempt();
-            // A child of ours; what it may still hold goes with the host.
+            // Kill the process that holds the mount namespace. Dropping the host cleans up the
+            // rest.
             let _ = podman.holder.kill();
             let _ = podman.holder.wait();
         }

@@ -1,9 +1,9 @@
-//! `config.toml`: defaults of the user's for flags, below flags and variables, and never passed over silently.
+//! Tests `config.toml`: it supplies defaults that flags override, and invalid entries are reported.
 
 use crate::case::Place;
 
 #[test]
-fn the_file_gives_defaults_that_a_flag_overrules() {
+fn flags_override_defaults_from_the_config_file() {
     let place = Place::new("config");
     let _ = place.file("config.toml", "version = 1\n[run]\nhostname = \"filed\"\nenv = [\"FROM=file\"]\ninit = true\n");
     assert_eq!(
@@ -18,7 +18,7 @@ fn the_file_gives_defaults_that_a_flag_overrules() {
 }
 
 #[test]
-fn a_key_that_means_nothing_is_refused_with_its_line() {
+fn invalid_config_is_rejected_with_its_line_number() {
     let place = Place::new("config-bad");
     let _ = place.file("config.toml", "version = 1\n\n[run]\nhostnme = \"x\"\n");
     let said = place.refused("run --rm BB true", 125, "hostnme").stderr;

@@ -1,16 +1,17 @@
-//! `cp`: owners, tar streams, stopped containers with volumes, and a container that would like to reach the host.
+//! Tests `cp`: ownership, tar streams, volumes of stopped containers, and symlink attacks on the
+//! host.
 
 use crate::case::Place;
 use integration::Cmd;
 use std::os::unix::fs::MetadataExt;
 
 #[test]
-fn owners_are_roots_or_with_archive_the_sources() {
+fn cp_sets_owner_to_root_unless_archive_is_given() {
     let place = Place::new("cp-owner");
     let file = place.file("mine", "x");
-    std::os::unix::fs::chown(&file, Some(1234), Some(1235)).expect("root may");
+    std::os::unix::fs::chown(&file, Some(1234), Some(1235)).expect("root has permission");
     let _ = place.ok("run -d --name box BB sh -c 'echo x > /own; chown 77:78 /own; sleep 1000'");
-    integration::eventually("it is another's", crate::case::PATIENCE, || {
+    integration::eventually("the owner has changed", crate::case::PATIENCE, || {
         (place.run("exec box stat -c %u:%g /own").stdout.trim() == "77:78").then_some(())
     });
     let _ = place.ok("cp ~/mine box:/plain");
@@ -29,9 +30,9 @@ fn owners_are_roots_or_with_archive_the_sources() {
 fn tar_streams_go_in_and_out() {
     let place = Place::new("cp-tar");
     let folder = place.host.root().join("tree");
-    std::fs::create_dir_all(folder.join("sub")).expect("ours");
-    std::fs::write(folder.join("sub/file"), "inside").expect("ours");
-    std::fs::write(folder.join(".wh.name"), "no whiteout").expect("ours");
+    std::fs::create_dir_all(folder.join("sub")).expect("the test has permission");
+    std::fs::write(folder.join("sub/file"), "inside").expect("the test has permission");
+    std::fs::write(folder.join(".wh.name"), "no whiteout").expect("the test has permission");
     let _ = Cmd::new("tar")
         .args(["-C"])
         .arg(place.host.root())
@@ -40,7 +41,7 @@ fn tar_streams_go_in_and_out() {
         .arg("tree")
         .ok();
     let _ = place.ok("run -d --name box BB sleep 1000");
-    let tar = std::fs::read(place.host.root().join("in.tar")).expect("made");
+    let tar = std::fs::read(place.host.root().join("in.tar")).expect("the path was created");
     let _ = place.cmd("cp - box:/tmp").input(tar.clone()).run().expect_success();
     assert_eq!(place.ok("exec box cat /tmp/tree/sub/file /tmp/tree/.wh.name"), "insideno whiteout");
     let refused = place.cmd("cp - box:/etc/passwd").input(tar).run().expect_code(1);
@@ -50,17 +51,17 @@ fn tar_streams_go_in_and_out() {
         .input("no tar at all, but long enough to be read as one".repeat(20))
         .run()
         .expect_failure();
-    // Out, as a file through the shell: the tar holds the last name.
+    // Copy out as a tar stream. Its entries start with the last component of the source path.
     let shoal = integration::binaries::shoal();
     let line =
         format!("{} cp box:/tmp/tree - | tar -C {} -xf -", shoal.display(), place.host.root().join("out").display());
-    std::fs::create_dir(place.host.root().join("out")).expect("ours");
+    std::fs::create_dir(place.host.root().join("out")).expect("the test has permission");
     let _ = place.host.cmd("sh").args(["-c", &line]).ok();
     assert_eq!(std::fs::read_to_string(place.host.root().join("out/tree/sub/file")).expect("unpacked"), "inside");
 }
 
 #[test]
-fn a_stopped_containers_volumes_are_where_they_belong() {
+fn cp_sees_the_volumes_of_a_stopped_container() {
     let place = Place::new("cp-stopped");
     let _ = place.file("given", "given");
     let _ = place.ok("create --name box -v data:/vol -v /tmp:/ro:ro BB true");
@@ -79,24 +80,24 @@ fn a_stopped_containers_volumes_are_where_they_belong() {
 fn a_device_of_the_host_is_not_replaced() {
     let place = Place::new("cp-device");
     let (kind, mode) = (nix::sys::stat::SFlag::S_IFCHR, nix::sys::stat::Mode::from_bits_truncate(0o666));
-    // As /dev/null, and not it.
+    // Use a copy of the `/dev/null` device node, so that the real one is not at risk.
     let device = place.host.root().join("null");
     nix::sys::stat::mknod(&device, kind, mode, nix::sys::stat::makedev(1, 3)).expect("root may make devices");
     let _ = place.ok("create --name box BB true");
     place.refused("cp box:/etc/passwd ~/null", 1, "is a device");
-    let there = std::fs::metadata(&device).expect("still there").file_type();
+    let there = std::fs::metadata(&device).expect("the path still exists").file_type();
     assert!(std::os::unix::fs::FileTypeExt::is_char_device(&there));
 }
 
 #[test]
-fn a_container_that_swaps_a_directory_for_a_link_catches_no_copy() {
+fn cp_cannot_be_redirected_to_the_host_by_a_symlink_race() {
     let place = Place::new("cp-hostile");
     let prey = place.host.root().join("prey");
-    std::fs::create_dir(&prey).expect("ours");
-    std::fs::write(prey.join("secret"), "the host's").expect("ours");
+    std::fs::create_dir(&prey).expect("the test has permission");
+    std::fs::write(prey.join("secret"), "the host's").expect("the test has permission");
     let _ = place.file("bait", "bait");
     let host = prey.display();
-    // The link's text names a directory of the host; inside it names nothing.
+    // The symlink's target exists on the host but not in the container.
     let _ = place.ok(&format!(
         "run -d --name box BB sh -c 'mkdir -p /w/real; ln -s {host} /w/link; cd /w; while :; do mv real d; mv d real; mv link d; mv d link; done'"
     ));
@@ -105,7 +106,8 @@ fn a_container_that_swaps_a_directory_for_a_link_catches_no_copy() {
         let out = place.run("cp -q -L box:/w/d/secret ~/stolen");
         assert!(!out.status.success(), "{out:?}");
     }
-    let names: Vec<_> = std::fs::read_dir(&prey).expect("ours").flatten().map(|entry| entry.file_name()).collect();
-    assert_eq!(names, ["secret"], "nothing came in");
-    assert!(!place.host.root().join("stolen").exists(), "nothing came out");
+    let names: Vec<_> =
+        std::fs::read_dir(&prey).expect("the test has permission").flatten().map(|entry| entry.file_name()).collect();
+    assert_eq!(names, ["secret"], "cp wrote to the host");
+    assert!(!place.host.root().join("stolen").exists(), "cp read from the host");
 }

@@ -1,5 +1,5 @@
-//! Edges of everyday verbs, each of which was wrong once: what follows the image, links in volumes, input that comes early,
-//! commands that are killed half way, limits that nothing could run under.
+//! Regression tests for edge cases: arguments after the image name, symlinks in volumes, early
+//! input, interrupted commands and invalid limits.
 
 use crate::case::{PATIENCE, Place};
 use integration::eventually;
@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 #[test]
-fn what_follows_the_image_is_the_containers_although_run_has_such_a_flag() {
+fn flags_after_the_image_name_are_passed_to_the_container() {
     let place = Place::new("behind");
     assert_eq!(place.ok("run --rm --entrypoint echo BB --init -d --help"), "--init -d --help");
     assert_eq!(place.ok("run --rm BB echo --rm -- -x"), "--rm -- -x");
@@ -18,11 +18,11 @@ fn what_follows_the_image_is_the_containers_although_run_has_such_a_flag() {
     let _ = place.ok("run -d --name up BB sleep 1000");
     let _ = place.run("exec up -d").expect_code(127);
     let version = place.cmd("version --format '{{.Client.Os}}'").env("SHOAL_ROOT", "").ok();
-    assert_eq!(version.trim(), "linux", "an empty SHOAL_ROOT is none");
+    assert_eq!(version.trim(), "linux", "an empty SHOAL_ROOT counts as unset");
 }
 
 #[test]
-fn a_part_of_a_volume_is_looked_up_inside_it_and_stays_what_it_was() {
+fn volume_subpath_cannot_escape_the_volume() {
     let place = Place::new("subpath");
     let secret = place.host.root().join("secret");
     fs::create_dir(&secret).expect("the scratch folder is writable");
@@ -33,16 +33,16 @@ fn a_part_of_a_volume_is_looked_up_inside_it_and_stays_what_it_was() {
     let all = place.sh(&part("all"), "ls /mnt");
     assert!(all.lines().any(|name| name == "sub"), "the volume's own root: {all}");
     place.refused(&format!("run --rm {} BB true", part("absent")), 125, "absent");
-    // Another container puts a link in its place between two starts.
+    // Between two starts, another container replaces the subpath with a symlink.
     let swap = format!("rm -r /v/sub; ln -s {} /v/sub", secret.display());
     let _ =
         place.ok(&format!("run -d --name box --restart always {} BB sh -c 'cat /mnt/file; sleep 1000'", part("sub")));
-    eventually("it has read", PATIENCE, || (place.ok("logs box") == "in").then_some(()));
+    eventually("the file's content is logged", PATIENCE, || (place.ok("logs box") == "in").then_some(()));
     let _ = place.ok(&format!("create --name idle {} BB true", part("sub")));
     let _ = place.ok("start idle");
     let _ = place.sh("-v vol:/v", &swap);
     let _ = place.ok("kill box");
-    // What the link names is nothing inside the volume.
+    // The symlink is resolved inside the volume, where its target does not exist.
     place.refused("start box", 1, "sub");
     let logged = place.ok("logs box");
     assert!(!logged.contains("of the host"), "{logged}");
@@ -51,15 +51,16 @@ fn a_part_of_a_volume_is_looked_up_inside_it_and_stays_what_it_was() {
     assert!(!secret.join("mine").exists(), "cp went to the host");
     let _ = place.ok("rm -f -v box idle");
     assert!(integration::scratch::mounts_below(&place.host.root().join("run/containers")).is_empty());
-    assert_eq!(place.sh("-v vol:/v", "ls -d /v/all"), "/v/all", "the volume itself is whole");
+    assert_eq!(place.sh("-v vol:/v", "ls -d /v/all"), "/v/all", "the volume must be intact");
 }
 
 #[test]
-fn input_that_comes_with_the_attachment_arrives_and_its_end_is_its_own() {
+fn attach_delivers_early_input_and_its_eof_leaves_stdin_open() {
     let place = Place::new("early");
     let _ = place.ok("run -d -i --name box BB sh -c 'while read line; do echo got $line; done; echo end'");
     for word in ["one", "two"] {
-        // Nobody waits between connecting and writing; the end of this input is not that of the container's.
+        // Write immediately after connecting. EOF from this client must not close the container's
+        // stdin.
         let mut client = place
             .cmd("attach box")
             .command()
@@ -69,11 +70,11 @@ fn input_that_comes_with_the_attachment_arrives_and_its_end_is_its_own() {
             .expect("shoal starts");
         client.stdin.take().expect("piped").write_all(format!("{word}\n").as_bytes()).expect("it reads");
         eventually("it arrives", PATIENCE, || place.ok("logs box").contains(&format!("got {word}")).then_some(()));
-        client.kill().expect("a child of ours");
+        client.kill().expect("the child process exists");
         let _ = client.wait();
     }
     assert_eq!(place.state("box", "Status"), "running");
-    // Where it is the first client's alone, it ends with it.
+    // With a foreground `run -i`, EOF from the client does close the container's stdin.
     assert_eq!(place.cmd("run --rm -i BB cat").input("through").ok(), "through");
 }
 
@@ -81,15 +82,15 @@ fn input_that_comes_with_the_attachment_arrives_and_its_end_is_its_own() {
 fn a_commit_that_is_killed_leaves_its_container_running() {
     let place = Place::new("thaw");
     let _ = place.ok("run -d --name box BB sh -c 'dd if=/dev/zero of=/big bs=1M count=400 2>/dev/null; echo made; while :; do echo tick; sleep 0.1; done'");
-    eventually("it is made", Duration::from_secs(60), || place.ok("logs box").contains("made").then_some(()));
+    eventually("the file is written", Duration::from_secs(60), || place.ok("logs box").contains("made").then_some(()));
     let mut commit = place.cmd("commit box made:1").command().stdout(Stdio::null()).spawn().expect("shoal starts");
     place.await_state("box", "Status", "paused");
-    commit.kill().expect("a child of ours");
+    commit.kill().expect("the child process exists");
     let _ = commit.wait();
     place.await_state("box", "Status", "running");
     let before = place.ok("logs box").lines().count();
-    eventually("it goes on", PATIENCE, || (place.ok("logs box").lines().count() > before).then_some(()));
-    // One that comes to its end thaws by itself, and what a user froze stays frozen.
+    eventually("more output is logged", PATIENCE, || (place.ok("logs box").lines().count() > before).then_some(()));
+    // A completed commit resumes the container, unless the user had paused it.
     let _ = place.ok("commit box made:2");
     assert_eq!(place.state("box", "Status"), "running");
     let _ = place.ok("pause box");
@@ -98,7 +99,7 @@ fn a_commit_that_is_killed_leaves_its_container_running() {
 }
 
 #[test]
-fn a_damaged_or_oversized_record_takes_nobodys_name() {
+fn damaged_or_oversized_record_does_not_block_its_name() {
     let place = Place::new("damaged");
     let labels = |name: &str| place.file(name, &format!("{name}={}\n", "x".repeat(3_000_000)));
     let _ = (labels("a"), labels("b"));
@@ -106,7 +107,8 @@ fn a_damaged_or_oversized_record_takes_nobodys_name() {
     let _ = place.ok("run -d --name giant -p 8080:80 -v /anonymous BB sleep 1000");
     let _ = place.ok("stop -t 0 giant");
     let id = place.ok("ps -aq --no-trunc");
-    fs::write(place.host.root().join("data/containers").join(&id).join("record.json"), "{").expect("ours");
+    fs::write(place.host.root().join("data/containers").join(&id).join("record.json"), "{")
+        .expect("the test has permission");
     let _ = place.run("rm giant").expect_failure();
     let _ = place.ok("rm -f giant");
     assert!(!place.host.root().join("data/containers").join(&id).exists());
@@ -115,7 +117,7 @@ fn a_damaged_or_oversized_record_takes_nobodys_name() {
 }
 
 #[test]
-fn who_waits_for_a_stop_or_reads_an_export_holds_nobody_up() {
+fn slow_stop_or_export_does_not_block_other_commands() {
     let place = Place::new("locks");
     let _ = place.ok("run -d --name box BB sh -c 'trap \"echo told\" TERM; echo up; while :; do sleep 0.1; done'");
     let says = |word: &str| {
@@ -127,7 +129,7 @@ fn who_waits_for_a_stop_or_reads_an_export_holds_nobody_up() {
     let begun = Instant::now();
     let _ = place.ok("rm -f box");
     assert!(begun.elapsed() < PATIENCE, "rm -f took {:?}", begun.elapsed());
-    assert!(slow.wait().expect("a child of ours").success(), "it is stopped all the same");
+    assert!(slow.wait().expect("the child process exists").success(), "stop must still succeed");
     let _ = place
         .ok("run -d --name box BB sh -c 'dd if=/dev/zero of=/big bs=1M count=8 2>/dev/null; echo made; sleep 1000'");
     says("made");
@@ -139,12 +141,12 @@ fn who_waits_for_a_stop_or_reads_an_export_holds_nobody_up() {
     let _ = place.ok("stop -t 0 box");
     assert!(begun.elapsed() < PATIENCE, "stop took {:?}", begun.elapsed());
     let mut rest = Vec::new();
-    std::io::Read::read_to_end(&mut tar, &mut rest).expect("to its end");
-    assert!(export.wait().expect("a child of ours").success() && rest.len() > 4 << 20, "{} bytes", rest.len());
+    std::io::Read::read_to_end(&mut tar, &mut rest).expect("the output is readable");
+    assert!(export.wait().expect("the child process exists").success() && rest.len() > 4 << 20, "{} bytes", rest.len());
 }
 
 #[test]
-fn filters_are_dockers_expressions_and_know_an_image_by_any_name() {
+fn filters_accept_regexes_and_any_name_of_an_image() {
     let place = Place::new("filters");
     let _ = place.ok("create --name web-1 BB true");
     let _ = place.ok("create --name webs BB true");
@@ -172,12 +174,12 @@ fn filters_are_dockers_expressions_and_know_an_image_by_any_name() {
     assert_eq!(names("ancestor=localhost/other:2"), "web-1 webs");
     let _ = place.ok("commit web-1 localhost/child:1");
     let _ = place.ok("create --name child localhost/child:1 true");
-    assert_eq!(names("ancestor=localhost/other:2"), "child web-1 webs", "what was built on it too");
+    assert_eq!(names("ancestor=localhost/other:2"), "child web-1 webs", "derived images must match too");
     assert_eq!(names("ancestor=localhost/child:1"), "child");
 }
 
 #[test]
-fn inspect_has_what_tools_make_containers_anew_from() {
+fn inspect_has_the_fields_needed_to_recreate_a_container() {
     let place = Place::new("anew");
     let _ = place.ok("create --name box -p 127.0.0.1:8080:80 -p 53/udp -v vol:/v:ro -v ~:/h:rslave --link web:w --health-cmd true BB true");
     assert_eq!(place.ok("inspect -f '{{if .State.Health}}some{{else}}none{{end}}' box"), "none");
@@ -234,7 +236,7 @@ fn images_attaches_and_execs_have_events() {
     assert_eq!(list("--filter container=box"), format!("create, start, {execs}"));
     let code = "events --since 1h --until 0s --filter event=exec_die --format '{{.Actor.Attributes.exitCode}}'";
     assert_eq!(place.ok(code), "3");
-    // A terminal has its size before the first look.
+    // The terminal size is set before the process starts.
     let program = integration::binaries::shoal();
     let line = format!("stty rows 31 cols 97; {} run --rm --name tty -t localhost/bb:1 stty size", program.display());
     let seen = place.host.cmd("script").args(["-qec", &line, "/dev/null"]).ok();
@@ -254,17 +256,17 @@ fn labels_and_the_tag_are_written_beside_each_line() {
 }
 
 #[test]
-fn what_is_not_offered_is_refused_and_changes_are_checked_like_a_run() {
+fn unsupported_options_and_invalid_updates_are_rejected() {
     let place = Place::new("refused");
-    place.refused("run --rm -v ~:/o:O BB true", 125, "not offered");
-    place.refused("run --rm -v ~:/o:U BB true", 125, "not offered");
+    place.refused("run --rm -v ~:/o:O BB true", 125, "not supported");
+    place.refused("run --rm -v ~:/o:U BB true", 125, "not supported");
     place.refused("run --rm --log-opt tag={{.Colour}} BB true", 125, "tag");
     let _ = place.ok("create --name box BB true");
     for (change, said) in [
-        ("", "nothing is to be changed"),
+        ("", "nothing to update"),
         ("-m 1k", "512k"),
         ("--cpus 1000", "--cpus"),
-        ("--cpus 1 --cpu-quota 5000", "exclude"),
+        ("--cpus 1 --cpu-quota 5000", "cannot be used together"),
     ] {
         place.refused(&format!("update {change} box"), 1, said);
     }
@@ -272,7 +274,7 @@ fn what_is_not_offered_is_refused_and_changes_are_checked_like_a_run() {
 }
 
 #[test]
-fn variables_are_taken_away_and_home_is_whose_was_asked() {
+fn variables_can_be_unset_and_home_follows_the_exec_user() {
     let place = Place::new("home");
     let _ = place.ok("create --name box BB true");
     let _ = place.ok("commit --change 'ENV FOO=image' box localhost/env:1");
@@ -291,12 +293,12 @@ fn variables_are_taken_away_and_home_is_whose_was_asked() {
 }
 
 #[test]
-fn a_containers_own_files_are_on_disk_and_not_in_the_hosts_memory() {
+fn generated_hosts_file_is_stored_on_disk() {
     let place = Place::new("files");
     let _ = place.ok("run -d --name box BB sleep 1000");
     let _ = place.ok("exec box sh -c 'echo 192.0.2.7 other >> /etc/hosts'");
     let path = place.ok("inspect -f '{{.HostsPath}}' box");
     assert!(path.starts_with(&*place.host.root().join("data").to_string_lossy()), "{path}");
-    assert!(fs::read_to_string(path).expect("there").contains("192.0.2.7"));
+    assert!(fs::read_to_string(path).expect("the path exists").contains("192.0.2.7"));
     assert!(place.ok("run --rm --network container:box BB cat /etc/hosts").contains("192.0.2.7"));
 }

@@ -1,11 +1,13 @@
-//! Everyday docker, one promise of its documentation a case: listing, looking, networks, volumes, images, and the flags of
-//! `run` that show an effect at once. docs/docker-cases.md names the page of each.
+//! Tests of everyday Docker usage: listing, inspecting, networks, volumes, images and `run` flags.
+//!
+//! Each test checks one behaviour from Docker's documentation. docs/docker-cases.md lists the
+//! source pages.
 
 use crate::case::{PATIENCE, Place};
 use integration::eventually;
 
 #[test]
-fn a_detached_run_prints_the_whole_id_and_comes_back_at_once() {
+fn detached_run_prints_the_full_id_and_returns() {
     let place = Place::new("ev-id");
     let id = place.ok("run -d BB sleep 1000");
     assert!(id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit()), "{id}");
@@ -13,7 +15,7 @@ fn a_detached_run_prints_the_whole_id_and_comes_back_at_once() {
 }
 
 #[test]
-fn ps_shows_what_runs_all_the_latest_or_the_last_few() {
+fn ps_lists_running_all_latest_or_last_n_containers() {
     let place = Place::new("ev-ps");
     for name in ["one", "two"] {
         let _ = place.ok(&format!("run --name {name} BB true"));
@@ -52,7 +54,7 @@ fn ps_filters_by_ancestor_volume_and_network() {
 }
 
 #[test]
-fn ps_filters_by_what_came_before_and_since() {
+fn ps_filters_by_before_and_since() {
     let place = Place::new("ev-since");
     for name in ["one", "two", "three"] {
         let _ = place.ok(&format!("create --name {name} BB true"));
@@ -63,7 +65,7 @@ fn ps_filters_by_what_came_before_and_since() {
 }
 
 #[test]
-fn several_filters_of_one_key_widen_and_of_two_keys_narrow() {
+fn filters_use_or_within_a_key_and_and_between_keys() {
     let place = Place::new("ev-and-or");
     let _ = place.ok("create --name one -l a=1 BB true");
     let _ = place.ok("create --name two -l a=2 -l b=1 BB true");
@@ -74,7 +76,7 @@ fn several_filters_of_one_key_widen_and_of_two_keys_narrow() {
 }
 
 #[test]
-fn prune_takes_stopped_containers_alone() {
+fn prune_removes_only_stopped_containers() {
     let place = Place::new("ev-prune");
     let gone = place.run("run -d BB true").expect_success().stdout;
     let _ = place.ok("run -d --name stays BB sleep 1000");
@@ -85,7 +87,7 @@ fn prune_takes_stopped_containers_alone() {
 }
 
 #[test]
-fn rm_goes_on_after_a_name_it_does_not_know() {
+fn rm_continues_after_an_unknown_name() {
     let place = Place::new("ev-rm");
     let _ = place.ok("create --name one BB true");
     let outcome = place.run("rm nobody one").expect_code(1);
@@ -102,7 +104,7 @@ fn wait_prints_each_exit_code() {
 }
 
 #[test]
-fn start_attached_ends_with_the_containers_code() {
+fn attached_start_returns_the_containers_exit_code() {
     let place = Place::new("ev-start");
     let _ = place.ok("create --name box BB sh -c 'echo out; exit 9'");
     let outcome = place.run("start -a box").expect_code(9);
@@ -134,7 +136,7 @@ fn an_invalid_name_is_refused_before_anything_is_made() {
 }
 
 #[test]
-fn an_image_can_be_named_by_its_id_or_the_beginning_of_it() {
+fn image_can_be_referenced_by_id_or_id_prefix() {
     let place = Place::new("ev-image-id");
     let id = place.ok("images -q --no-trunc");
     let bare = id.lines().next().expect("an image").trim_start_matches("sha256:");
@@ -143,7 +145,7 @@ fn an_image_can_be_named_by_its_id_or_the_beginning_of_it() {
 }
 
 #[test]
-fn names_of_hosts_are_added_and_the_gateway_has_one() {
+fn add_host_supports_addresses_and_host_gateway() {
     let place = Place::new("ev-hosts");
     let hosts = place.sh("--add-host db:10.1.2.3 --add-host gate:host-gateway", "cat /etc/hosts");
     assert!(hosts.lines().any(|line| line.split_whitespace().eq(["10.1.2.3", "db"])), "{hosts}");
@@ -161,7 +163,7 @@ fn the_resolver_file_has_the_servers_searches_and_options_given() {
 }
 
 #[test]
-fn a_hardware_address_is_the_one_given() {
+fn mac_address_flag_is_applied() {
     let place = Place::new("ev-mac");
     assert_eq!(place.sh("--mac-address 02:42:ac:11:22:33", "cat /sys/class/net/eth0/address"), "02:42:ac:11:22:33");
 }
@@ -195,7 +197,7 @@ fn a_privileged_container_sees_devices_and_may_mount() {
 }
 
 #[test]
-fn a_stop_signal_is_told_and_used() {
+fn stop_sends_the_configured_stop_signal() {
     let place = Place::new("ev-signal");
     let _ = place.ok(
         "run -d --name box --stop-signal USR2 BB sh -c 'trap \"exit 12\" USR2; echo up; while :; do sleep 0.05; done'",
@@ -222,7 +224,7 @@ fn exec_reads_its_input_to_the_end() {
 }
 
 #[test]
-fn a_healthy_container_says_so_in_ps_and_can_be_filtered() {
+fn ps_shows_and_filters_by_health() {
     let place = Place::new("ev-health");
     let _ = place.ok("run -d --name well --health-cmd true --health-interval 100ms BB sleep 1000");
     eventually("it is healthy", PATIENCE, || place.ok("ps --format '{{.Status}}'").contains("(healthy)").then_some(()));
@@ -250,7 +252,7 @@ fn a_restart_policy_can_be_changed_while_it_runs() {
 }
 
 #[test]
-fn inspect_tells_limits_labels_and_times() {
+fn inspect_shows_limits_labels_and_times() {
     let place = Place::new("ev-inspect");
     let _ = place.ok("run --name box -m 64m -l a=b BB true");
     assert_eq!(place.ok("inspect -f '{{.HostConfig.Memory}}' box"), "67108864");
@@ -261,7 +263,7 @@ fn inspect_tells_limits_labels_and_times() {
 }
 
 #[test]
-fn a_network_lists_its_containers_and_goes_only_when_empty() {
+fn network_lists_its_containers_and_is_removable_only_when_empty() {
     let place = Place::new("ev-net");
     let _ = place.ok("network create red");
     let _ = place.ok("run -d --name box --network red BB sleep 1000");
@@ -284,7 +286,7 @@ fn unused_networks_are_pruned_and_the_default_stays() {
 }
 
 #[test]
-fn a_subnet_a_gateway_and_an_address_are_the_ones_given() {
+fn subnet_gateway_and_ip_flags_are_applied() {
     let place = Place::new("ev-subnet");
     let _ = place.ok("network create --subnet 10.71.0.0/24 --gateway 10.71.0.254 own");
     let text = place.sh("--network own --ip 10.71.0.7", "ip -4 -o addr show eth0; ip route");
@@ -316,7 +318,7 @@ fn two_networks_do_not_reach_each_other() {
 }
 
 #[test]
-fn a_volume_without_a_name_gets_one_and_its_create_prints_it() {
+fn volume_create_prints_the_given_or_generated_name() {
     let place = Place::new("ev-volume");
     assert_eq!(place.ok("volume create given"), "given");
     let name = place.ok("volume create");
@@ -325,7 +327,7 @@ fn a_volume_without_a_name_gets_one_and_its_create_prints_it() {
 }
 
 #[test]
-fn volumes_nobody_uses_are_found_and_pruned() {
+fn unused_volumes_are_listed_and_pruned() {
     let place = Place::new("ev-dangling");
     let _ = place.ok("volume create lonely");
     let _ = place.ok("run -d -v used:/d BB sleep 1000");
@@ -344,7 +346,7 @@ fn two_containers_share_a_volume() {
 }
 
 #[test]
-fn a_tag_is_another_name_and_rmi_of_one_leaves_the_other() {
+fn removing_one_tag_keeps_the_other() {
     let place = Place::new("ev-tag");
     let _ = place.ok("tag BB localhost/other:2");
     assert_eq!(place.ok("run --rm localhost/other:2 echo same"), "same");
@@ -401,7 +403,7 @@ fn a_root_file_system_is_exported_and_imported() {
 }
 
 #[test]
-fn a_commit_keeps_files_and_takes_instructions() {
+fn commit_keeps_files_and_applies_changes() {
     let place = Place::new("ev-commit");
     let _ = place.ok("run --name box BB sh -c 'echo changed > /file'");
     let _ = place.ok("commit -c 'ENV WORD=hello' -c 'WORKDIR /tmp' box localhost/made:1");
@@ -419,7 +421,7 @@ fn events_are_filtered_by_container_and_kind() {
 }
 
 #[test]
-fn logs_follow_to_the_end_and_since_leaves_the_old_out() {
+fn logs_supports_follow_tail_and_since() {
     let place = Place::new("ev-logs");
     let _ = place.ok("run -d --name box BB sh -c 'echo first; sleep 0.5; echo last'");
     assert_eq!(place.run("logs -f box").stdout, "first\nlast\n");
@@ -447,7 +449,7 @@ fn a_port_published_on_one_address_answers_on_that_address_alone() {
 }
 
 #[test]
-fn exposed_ports_are_published_on_free_ones() {
+fn exposed_ports_are_published_on_free_host_ports() {
     let place = Place::new("ev-expose");
     let _ = place.ok("run -d --name web -P --expose 80 --expose 81 BB sh -c 'mkdir /w; echo hi > /w/index.html; httpd -f -p 80 -h /w'");
     let first =

@@ -1,4 +1,4 @@
-//! Faults: clients and monitors that are killed, many commands at once, commands against each other.
+//! Fault tests: killed clients and monitors, and concurrent or conflicting commands.
 
 use crate::case::{PATIENCE, Place};
 use integration::eventually;
@@ -8,12 +8,13 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-/// The monitor of a container: the process whose command line names its run folder.
+/// Returns the PID of a container's monitor.
 pub(crate) fn monitor(place: &Place, id: &str) -> i32 {
     monitor_below(place.host.root(), id)
 }
 
-/// The same, by the folder that holds everything of the host.
+/// Returns the PID of the monitor whose command line contains the container's run directory under
+/// `root`.
 pub(crate) fn monitor_below(root: &Path, id: &str) -> i32 {
     let run = root.join("run/containers").join(id).to_string_lossy().into_owned();
     let pids = fs::read_dir("/proc").expect("proc is mounted").flatten();
@@ -35,31 +36,33 @@ fn a_killed_client_leaves_its_container_running_and_logged() {
         .stdout(std::process::Stdio::null())
         .spawn()
         .expect("shoal starts");
-    eventually("it talks", PATIENCE, || place.run("logs box").stdout.contains("tick").then_some(()));
-    client.kill().expect("a child of ours");
+    eventually("the container logs output", PATIENCE, || place.run("logs box").stdout.contains("tick").then_some(()));
+    client.kill().expect("the child process exists");
     let _ = client.wait();
     let before = place.ok("logs box").lines().count();
-    eventually("it goes on", PATIENCE, || (place.ok("logs box").lines().count() > before + 3).then_some(()));
+    eventually("more output is logged", PATIENCE, || (place.ok("logs box").lines().count() > before + 3).then_some(()));
     assert_eq!(place.state("box", "Status"), "running");
 }
 
 #[test]
-fn a_killed_monitor_is_seen_and_cleaned_up_after() {
+fn killed_monitor_is_detected_and_cleaned_up() {
     let place = Place::new("monitor");
     let script = "'trap \"echo bye > /bye; exit 5\" TERM; while :; do sleep 0.05; done'";
     let id = place.ok(&format!("run -d --name box -p 8080:80 BB sh -c {script}"));
     assert_ne!(place.host.cmd("ip").args(["-o", "link", "show", "type", "veth"]).ok(), "");
     let process = place.pid("box");
-    kill(Pid::from_raw(monitor(&place, &id)), Signal::SIGKILL).expect("a process of ours");
-    eventually("it is told", PATIENCE, || place.state("box", "Error").contains("monitor was killed").then_some(()));
+    kill(Pid::from_raw(monitor(&place, &id)), Signal::SIGKILL).expect("the process exists");
+    eventually("the kill is reported", PATIENCE, || {
+        place.state("box", "Error").contains("monitor was killed").then_some(())
+    });
     assert!(place.ok("ps --format '{{.Status}}'").contains("monitor killed"));
     let _ = place.ok("restart -t 20 box");
     assert_eq!(place.state("box", "Status"), "running");
-    assert_eq!(place.ok("exec box cat /bye"), "bye", "it was told to stop as by its monitor");
+    assert_eq!(place.ok("exec box cat /bye"), "bye", "the container must receive its stop signal");
     eventually("the former process is gone", PATIENCE, || {
         (!fs::exists(format!("/proc/{process}")).unwrap_or(true)).then_some(())
     });
-    kill(Pid::from_raw(monitor(&place, &id)), Signal::SIGKILL).expect("a process of ours");
+    kill(Pid::from_raw(monitor(&place, &id)), Signal::SIGKILL).expect("the process exists");
     let _ = place.ok("rm -f box");
     assert!(integration::scratch::mounts_below(&place.host.root().join("run/containers")).is_empty());
     assert_eq!(place.host.cmd("ip").args(["-o", "link", "show", "type", "veth"]).ok(), "");
@@ -67,16 +70,16 @@ fn a_killed_monitor_is_seen_and_cleaned_up_after() {
 }
 
 #[test]
-fn a_stopped_monitor_keeps_nobody_waiting() {
+fn suspended_monitor_does_not_block_stop_or_rm() {
     let place = Place::new("sigstop");
     for (verb, after) in [("rm -f box", None), ("stop -t 0 box", Some("exited"))] {
         let id = place.ok("run -d --name box -p 8080:80 BB sleep 1000");
         let process = place.pid("box");
-        kill(Pid::from_raw(monitor(&place, &id)), Signal::SIGSTOP).expect("a process of ours");
+        kill(Pid::from_raw(monitor(&place, &id)), Signal::SIGSTOP).expect("the process exists");
         let began = std::time::Instant::now();
         let _ = place.ok(verb);
         assert!(began.elapsed() < PATIENCE, "{verb} took {:?}", began.elapsed());
-        // Whoever adopts it takes it in when it likes.
+        // The process may remain a zombie until its new parent reaps it.
         let state = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
         assert!(state.is_empty() || state.contains(") Z "), "{verb}: its process has ended: {state}");
         match after {
@@ -88,7 +91,7 @@ fn a_stopped_monitor_keeps_nobody_waiting() {
     assert_eq!(place.state("box", "Status"), "running");
 }
 
-/// A count that a soak sets higher than CI.
+/// Reads a count from an environment variable, which soak runs use to raise the default.
 fn count(variable: &str, usual: usize) -> usize {
     std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(usual)
 }
@@ -127,7 +130,7 @@ fn many_runs_at_once_and_many_removals() {
 }
 
 #[test]
-fn a_flood_of_output_is_bounded_by_rotation_and_slows_no_other() {
+fn log_flood_is_bounded_and_does_not_stall_other_containers() {
     let place = Place::new("flood");
     let megabytes = count("SHOAL_LOG_MB", 100);
     let _ = place.ok("run -d --name other BB sh -c 'while :; do echo tick; sleep 0.05; done'");
@@ -137,13 +140,13 @@ fn a_flood_of_output_is_bounded_by_rotation_and_slows_no_other() {
     let id = place.ok(&line);
     let folder = place.host.root().join("data/containers").join(&id);
     let bytes = || -> u64 {
-        let files = fs::read_dir(&folder).expect("there").flatten();
+        let files = fs::read_dir(&folder).expect("the path exists").flatten();
         let logs = files.filter(|entry| entry.file_name().to_string_lossy().contains("json.log"));
         logs.filter_map(|entry| entry.metadata().ok()).map(|meta| meta.len()).sum()
     };
     let mut ticks = place.ok("logs other").lines().count();
     let mut most = 0;
-    eventually("it is over", Duration::from_secs(600), || {
+    eventually("the container exits", Duration::from_secs(600), || {
         most = most.max(bytes());
         let begun = std::time::Instant::now();
         eventually("the other goes on", PATIENCE, || (place.ok("logs other").lines().count() > ticks).then_some(()));
@@ -155,22 +158,22 @@ fn a_flood_of_output_is_bounded_by_rotation_and_slows_no_other() {
     assert_eq!(place.ok("logs --tail 1 flood"), "over");
 }
 
-/// Changes what is written down of a container's state, as a clock or a boot that changed would leave it.
+/// Edits a container's `state.json`, to simulate a clock change or a reboot.
 fn rewrite(place: &Place, id: &str, change: impl Fn(&mut serde_json::Value)) {
     let path = place.host.root().join("data/containers").join(id).join("state.json");
-    let mut state = serde_json::from_slice(&fs::read(&path).expect("there")).expect("JSON");
+    let mut state = serde_json::from_slice(&fs::read(&path).expect("the path exists")).expect("JSON");
     change(&mut state);
     let half = path.with_extension("half");
-    fs::write(&half, state.to_string()).expect("ours");
-    fs::rename(&half, &path).expect("ours");
+    fs::write(&half, state.to_string()).expect("the test has permission");
+    fs::rename(&half, &path).expect("the test has permission");
 }
 
 #[test]
-fn a_clock_that_was_set_confuses_nobody() {
+fn system_clock_changes_do_not_affect_containers() {
     let place = Place::new("clock");
     let id = place.ok("run -d --name box --restart always BB sh -c 'sleep 5; exit 3'");
     let year = 365 * 86_400 * 1_000_000_000_u64;
-    // It was started, by the clock of then, a year from now; and, by another, in 1970.
+    // Set the recorded start time first to a year in the future, then to 1970.
     for started in [|now: u64, year: u64| now + year, |_: u64, _: u64| 1_000_000_000] {
         rewrite(&place, &id, |state| {
             state["started"] = started(state["started"].as_u64().expect("a time"), year).into()
@@ -178,7 +181,7 @@ fn a_clock_that_was_set_confuses_nobody() {
         let status = place.ok("ps -a --filter name=box --format '{{.Status}}'");
         assert!(status.starts_with("Up ") || status.starts_with("Restarting"), "{status}");
     }
-    // What counts time counts it by another clock: it is started again and again, and stops when it shall.
+    // Restart delays and stop timeouts use the monotonic clock, so they still work.
     eventually("it is started again", PATIENCE, || (place.inspect("box")["RestartCount"] != 0).then_some(()));
     let begun = std::time::Instant::now();
     let _ = place.ok("stop -t 2 box");
@@ -187,7 +190,7 @@ fn a_clock_that_was_set_confuses_nobody() {
 }
 
 #[test]
-fn a_host_that_was_restarted_is_recognised_and_boot_starts_what_should_run() {
+fn reboot_is_detected_and_boot_applies_restart_policies() {
     let place = Place::new("reboot");
     let run = |name: &str, more: &str| place.ok(&format!("run -d --name {name} {more} BB sleep 1000"));
     let ids = [
@@ -197,7 +200,8 @@ fn a_host_that_was_restarted_is_recognised_and_boot_starts_what_should_run() {
         run("never", "-v data:/data"),
     ];
     let _ = place.ok("stop -t 0 stopped");
-    // The power is cut: every process, everything below run, the links and the packet filter are gone; the disk is as it was.
+    // Simulate a power failure: remove all processes, the run directory, links and firewall rules,
+    // but keep the data directory.
     let running = ids.iter().map(|id| (id, place.inspect(id))).filter(|(_, state)| state["State"]["Running"] == true);
     let processes: Vec<[i32; 2]> = running
         .map(|(id, state)| {
@@ -206,7 +210,7 @@ fn a_host_that_was_restarted_is_recognised_and_boot_starts_what_should_run() {
         })
         .collect();
     for pid in processes.into_iter().flatten() {
-        kill(Pid::from_raw(pid), Signal::SIGKILL).expect("a process of ours");
+        kill(Pid::from_raw(pid), Signal::SIGKILL).expect("the process exists");
     }
     for id in &ids {
         rewrite(&place, id, |state| state["boot_id"] = "another".into());
@@ -217,9 +221,9 @@ fn a_host_that_was_restarted_is_recognised_and_boot_starts_what_should_run() {
         });
     }
     for mount in integration::scratch::mounts_below(&place.host.root().join("run")).iter().rev() {
-        nix::mount::umount2(mount, nix::mount::MntFlags::MNT_DETACH).expect("ours");
+        nix::mount::umount2(mount, nix::mount::MntFlags::MNT_DETACH).expect("the test has permission");
     }
-    fs::remove_dir_all(place.host.root().join("run")).expect("ours");
+    fs::remove_dir_all(place.host.root().join("run")).expect("the test has permission");
     let bridge = place.ok("network inspect -f '{{.Bridge}}' bridge");
     let _ = place.host.cmd("ip").args(["link", "del", &bridge]).ok();
     let _ = place.host.cmd("nft").args(["delete", "table", "inet", "shoal"]).ok();
@@ -239,7 +243,7 @@ fn a_host_that_was_restarted_is_recognised_and_boot_starts_what_should_run() {
 }
 
 #[test]
-fn one_name_has_one_winner() {
+fn only_one_concurrent_run_gets_a_name() {
     let place = Place::new("race");
     let won = std::thread::scope(|scope| {
         let threads: Vec<_> =
@@ -250,7 +254,8 @@ fn one_name_has_one_winner() {
     assert_eq!(place.ok("ps -aq").lines().count(), 1);
 }
 
-/// A `shoal-monitor` that kills the command that starts it, waits, and becomes the real one.
+/// Writes a wrapper script that kills its parent, sleeps, and then executes the real
+/// `shoal-monitor`.
 fn orphaning(place: &Place) -> std::path::PathBuf {
     let real = integration::binaries::shoal().with_file_name("shoal-monitor");
     let script = place.file(
@@ -260,12 +265,13 @@ fn orphaning(place: &Place) -> std::path::PathBuf {
             real.display()
         ),
     );
-    std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("ours");
+    std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755))
+        .expect("the test has permission");
     script
 }
 
 #[test]
-fn a_launcher_killed_right_after_the_monitors_birth_leaves_a_container_that_every_verb_sees() {
+fn container_is_manageable_if_the_client_dies_after_spawning_the_monitor() {
     let place = Place::new("orphan");
     let script = orphaning(&place);
     let launch = || {
@@ -286,7 +292,7 @@ fn a_launcher_killed_right_after_the_monitors_birth_leaves_a_container_that_ever
             .all(|pid| !fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default().contains("monitor"))
             .then_some(())
     });
-    // Left alone it starts, and is a container like any other.
+    // If it is not removed, the container starts and behaves normally.
     launch();
     place.await_state("box", "Status", "running");
     let _ = place.ok("stop -t 0 box");
@@ -295,26 +301,26 @@ fn a_launcher_killed_right_after_the_monitors_birth_leaves_a_container_that_ever
 }
 
 #[test]
-fn what_could_not_be_disconnected_stays_on_record_and_goes_with_the_next_rm() {
+fn failed_network_cleanup_is_retried_by_the_next_rm() {
     let place = Place::new("leak");
     let id = place.ok("run -d --name box -p 8080:80 BB sleep 1000");
     let network = place.ok("network inspect -f '{{.Id}}' bridge");
     let run = place.host.root().join("run/networks").join(&network);
     let member = run.join("members").join(format!("{id}.json"));
-    // A directory cannot be removed as a file.
-    fs::remove_file(&member).expect("enrolled");
-    fs::create_dir(&member).expect("ours");
+    // Replace the file with a directory, so that unlinking it fails.
+    fs::remove_file(&member).expect("the member file exists");
+    fs::create_dir(&member).expect("the test has permission");
     let _ = place.run("rm -f box").expect_code(1);
     assert!(place.ok("ps -a").contains("Removal"), "it is still there");
     assert!(place.host.root().join("data/containers").join(&id).join("network.json").exists());
     fs::remove_dir(&member).expect("empty");
     let _ = place.ok("rm box");
-    assert_eq!(fs::read_dir(run.join("leases")).expect("there").count(), 0);
+    assert_eq!(fs::read_dir(run.join("leases")).expect("the path exists").count(), 0);
     let _ = place.ok("run -d --name box -p 8080:80 BB sleep 1000");
 }
 
 #[test]
-fn a_stop_that_meets_the_natural_end_keeps_its_exit_code() {
+fn stop_racing_with_a_normal_exit_keeps_the_exit_code() {
     let place = Place::new("meet");
     for round in 0..20 {
         let _ = place.ok(&format!("run -d --name box{round} BB sh -c 'sleep 0.{:02}; exit 3'", round * 3 % 40));
@@ -324,7 +330,7 @@ fn a_stop_that_meets_the_natural_end_keeps_its_exit_code() {
 }
 
 #[test]
-fn a_restart_keeps_a_container_that_is_removed_at_its_end_and_obeys_its_timeout() {
+fn restart_keeps_an_auto_remove_container_and_obeys_its_timeout() {
     let place = Place::new("again");
     let id = place.ok("run -d --rm --stop-timeout 100 --name box BB sh -c 'trap : TERM; while :; do sleep 0.1; done'");
     let before = std::time::Instant::now();
@@ -336,45 +342,45 @@ fn a_restart_keeps_a_container_that_is_removed_at_its_end_and_obeys_its_timeout(
 }
 
 #[test]
-fn folders_that_killed_commands_left_pin_nothing_and_are_swept() {
+fn leftovers_of_killed_commands_hold_no_volume_and_are_pruned() {
     let place = Place::new("sweep");
     let _ = place.ok("volume create data");
     let half = place.host.root().join("data/containers").join("f".repeat(64));
-    fs::create_dir_all(&half).expect("ours");
+    fs::create_dir_all(&half).expect("the test has permission");
     let users = place.host.root().join("data/volumes/data/users");
-    fs::create_dir_all(&users).expect("ours");
-    fs::write(users.join("f".repeat(64)), "").expect("ours");
+    fs::create_dir_all(&users).expect("the test has permission");
+    fs::write(users.join("f".repeat(64)), "").expect("the test has permission");
     let _ = place.ok("volume rm data");
     let _ = place.ok("container prune -f");
     assert!(!half.exists());
 }
 
-/// Makes directories below each other, further down than a path can name.
-fn dig(folder: &std::path::Path) {
+/// Creates nested directories whose total path length exceeds `PATH_MAX`.
+fn create_deep_tree(folder: &std::path::Path) {
     use nix::fcntl::{OFlag, openat};
     use nix::sys::stat::{Mode, mkdirat};
     let flags = OFlag::O_DIRECTORY | OFlag::O_RDONLY | OFlag::O_CLOEXEC;
-    let mut at: std::os::fd::OwnedFd = fs::File::open(folder).expect("there").into();
+    let mut at: std::os::fd::OwnedFd = fs::File::open(folder).expect("the path exists").into();
     for _ in 0..2_000 {
-        mkdirat(&at, "0123456789", Mode::S_IRWXU).expect("made");
+        mkdirat(&at, "0123456789", Mode::S_IRWXU).expect("the path was created");
         at = openat(&at, "0123456789", flags, Mode::empty()).expect("opened");
     }
 }
 
 #[test]
-fn trees_deeper_than_paths_are_removed_with_their_container() {
+fn trees_deeper_than_path_max_are_removed() {
     let place = Place::new("deep");
     let _ = place.ok("run --name box -v vol:/vol BB mkdir /made");
     let id = place.ok("inspect -f '{{.Id}}' box");
-    dig(&place.host.root().join("data/containers").join(id).join("rootfs/upper/made"));
-    dig(&place.host.root().join("data/volumes/vol/_data"));
+    create_deep_tree(&place.host.root().join("data/containers").join(id).join("rootfs/upper/made"));
+    create_deep_tree(&place.host.root().join("data/volumes/vol/_data"));
     let _ = place.ok("rm box");
     let _ = place.ok("volume rm vol");
-    assert_eq!(fs::read_dir(place.host.root().join("data/volumes")).expect("there").count(), 0);
+    assert_eq!(fs::read_dir(place.host.root().join("data/volumes")).expect("the path exists").count(), 0);
 }
 
 #[test]
-fn a_removed_network_leaves_no_element_also_when_its_bridge_went_first() {
+fn network_rm_cleans_the_firewall_even_if_the_bridge_is_gone() {
     let place = Place::new("elements");
     let _ = place.ok("network create extra");
     let _ = place.ok("run --rm --network extra BB true");

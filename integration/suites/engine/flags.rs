@@ -1,4 +1,5 @@
-//! Flags of `run` that no other case needs, each by an effect seen inside the container, in its cgroup or in its record.
+//! Tests the `run` flags that no other test covers, by their effect on the container, its cgroup or
+//! its stored configuration.
 
 use crate::case::{PATIENCE, Place};
 use integration::eventually;
@@ -21,24 +22,24 @@ fn labels_and_annotations_come_from_files_and_flags() {
         (Some("file"), Some(""), Some("flag"))
     );
     let config = std::fs::read_to_string(place.host.root().join("run/containers").join(id).join("config.json"));
-    let config: serde_json::Value = serde_json::from_str(&config.expect("it runs")).expect("JSON");
+    let config: serde_json::Value = serde_json::from_str(&config.expect("the process is running")).expect("JSON");
     assert_eq!(config["annotations"]["org.example.key"], "value");
     place.refused("run --rm --label-file ~/nothing BB true", 125, "nothing");
 }
 
 #[test]
-fn the_long_spellings_of_limits_reach_the_cgroup() {
+fn long_resource_flags_are_applied_to_the_cgroup() {
     let place = Place::new("long");
     let _ = place.ok("run -d --name box --memory 64m --memory-reservation 32m --cpu-period 50000 --cpu-quota 25000 --cpuset-mems 0 BB sleep 1000");
-    assert_eq!(place.knob("box", ("memory", "memory.limit_in_bytes"), "memory.max"), "67108864");
-    assert_eq!(place.knob("box", ("memory", "memory.soft_limit_in_bytes"), "memory.low"), "33554432");
-    let quota = place.knob("box", ("cpu", "cpu.cfs_quota_us"), "cpu.max");
+    assert_eq!(place.cgroup_value("box", ("memory", "memory.limit_in_bytes"), "memory.max"), "67108864");
+    assert_eq!(place.cgroup_value("box", ("memory", "memory.soft_limit_in_bytes"), "memory.low"), "33554432");
+    let quota = place.cgroup_value("box", ("cpu", "cpu.cfs_quota_us"), "cpu.max");
     assert!(quota == "25000" || quota == "25000 50000", "{quota}");
     assert_eq!(place.ok("exec box grep Mems_allowed_list /proc/self/status").split_whitespace().last(), Some("0"));
 }
 
 #[test]
-fn a_probe_has_a_time_limit_and_a_start_period_forgives() {
+fn health_timeout_and_start_period_are_applied() {
     let place = Place::new("probe-time");
     let _ = place.ok("run -d --name slow --health-cmd 'sleep 30' --health-interval 100ms --health-timeout 300ms --health-retries 1 BB sleep 1000");
     let _ = place.ok("run -d --name young --health-cmd false --health-interval 100ms --health-retries 1 --health-start-period 1h BB sleep 1000");
@@ -77,16 +78,16 @@ fn a_container_has_its_own_stop_timeout() {
 }
 
 #[test]
-fn cgroups_are_seen_whole_or_not_and_hang_where_they_are_told() {
+fn cgroupns_and_cgroup_parent_are_applied() {
     let place = Place::new("cgroupns");
     assert!(place.sh("--cgroupns host", "cat /proc/self/cgroup").contains("/shoal/"));
     assert!(!place.sh("--cgroupns private", "cat /proc/self/cgroup").contains("/shoal/"));
     let parent = format!("shoal-test-{}", std::process::id());
     let _ = place.ok(&format!("run -d --name box --cgroup-parent /{parent} BB sleep 1000"));
-    let text = std::fs::read_to_string(format!("/proc/{}/cgroup", place.pid("box"))).expect("it runs");
+    let text = std::fs::read_to_string(format!("/proc/{}/cgroup", place.pid("box"))).expect("the process is running");
     assert!(text.contains(&format!("/{parent}/shoal-")), "{text}");
     let _ = place.ok("rm -f box");
-    // The user's own parent stays; this test made it.
+    // shoal keeps a user-specified parent cgroup, so the test removes it.
     let found = integration::Cmd::new("find").args(["/sys/fs/cgroup", "-type", "d", "-name", &parent]).run().stdout;
     for folder in found.lines() {
         std::fs::remove_dir(folder).expect("empty");
@@ -114,7 +115,7 @@ fn platforms_secrets_links_and_addresses() {
 }
 
 #[test]
-fn an_attached_client_takes_the_streams_and_signals_it_asked_for() {
+fn attach_and_sig_proxy_flags_are_applied() {
     let place = Place::new("attach-one");
     let only = place.run("run --rm -a stderr BB sh -c 'echo out; echo err >&2'").expect_success();
     assert_eq!((only.stdout.as_str(), only.stderr.trim_end()), ("", "err"));
@@ -126,22 +127,25 @@ fn an_attached_client_takes_the_streams_and_signals_it_asked_for() {
         .stdout(Stdio::null())
         .spawn()
         .expect("shoal starts");
-    eventually("it talks", PATIENCE, || place.run("logs box").stdout.contains("tick").then_some(()));
+    eventually("the container logs output", PATIENCE, || place.run("logs box").stdout.contains("tick").then_some(()));
     kill(Pid::from_raw(i32::try_from(client.id()).expect("a process number")), Signal::SIGTERM)
-        .expect("a child of ours");
+        .expect("the child process exists");
     let _ = client.wait();
     assert_eq!(place.state("box", "Status"), "running", "the signal ended the client alone");
 }
 
 #[test]
-fn rates_of_devices_reach_the_cgroup_and_a_weight_is_set_or_refused() {
+fn block_io_rates_are_applied_and_weight_is_applied_or_rejected() {
     let place = Place::new("blkio");
     let device = std::fs::read_dir("/sys/block").expect("sysfs is mounted").flatten();
     let device = device
         .map(|entry| entry.file_name().to_string_lossy().into_owned())
         .find(|name| std::path::Path::new("/dev").join(name).exists());
     let device = device.expect("this host has a block device");
-    let number = std::fs::read_to_string(format!("/sys/block/{device}/dev")).expect("its numbers").trim().to_owned();
+    let number = std::fs::read_to_string(format!("/sys/block/{device}/dev"))
+        .expect("the device number is readable")
+        .trim()
+        .to_owned();
     let _ = place.ok(&format!(
         "run -d --name box --device-read-bps /dev/{device}:1mb --device-write-bps /dev/{device}:2mb --device-read-iops /dev/{device}:100 --device-write-iops /dev/{device}:200 BB sleep 1000"
     ));
@@ -151,7 +155,7 @@ fn rates_of_devices_reach_the_cgroup_and_a_weight_is_set_or_refused() {
         ("blkio.throttle.read_iops_device", "riops=", "100"),
         ("blkio.throttle.write_iops_device", "wiops=", "200"),
     ] {
-        let text = place.knob("box", ("blkio", v1), "io.max");
+        let text = place.cgroup_value("box", ("blkio", v1), "io.max");
         let set = text.contains(&format!("{number} {rate}")) || text.contains(&format!("{v2}{rate}"));
         assert!(text.contains(&number) && set, "{v1}: {text}");
     }
@@ -160,9 +164,10 @@ fn rates_of_devices_reach_the_cgroup_and_a_weight_is_set_or_refused() {
     if weighed.status.success() {
         let files = [("blkio", "blkio.bfq.weight"), ("blkio", "blkio.weight")];
         let set = files.into_iter().any(|v1| {
-            std::panic::catch_unwind(|| place.knob("heavy", v1, "io.bfq.weight")).is_ok_and(|text| text.contains("300"))
+            std::panic::catch_unwind(|| place.cgroup_value("heavy", v1, "io.bfq.weight"))
+                .is_ok_and(|text| text.contains("300"))
         });
-        assert!(set, "the weight is nowhere");
+        assert!(set, "no cgroup file has the weight");
     } else {
         assert!(weighed.stderr.contains("weight"), "{}", weighed.stderr);
     }
@@ -170,7 +175,7 @@ fn rates_of_devices_reach_the_cgroup_and_a_weight_is_set_or_refused() {
 }
 
 #[test]
-fn keys_of_the_users_own_leave_a_terminal_and_the_usual_ones_are_typed() {
+fn custom_detach_keys_replace_the_default_keys() {
     use std::io::Write;
     let place = Place::new("keys");
     let script = place.file(
@@ -181,7 +186,8 @@ fn keys_of_the_users_own_leave_a_terminal_and_the_usual_ones_are_typed() {
             crate::case::IMAGE
         ),
     );
-    std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("ours");
+    std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755))
+        .expect("the test has permission");
     let mut client = place
         .host
         .cmd("socat")
@@ -194,36 +200,36 @@ fn keys_of_the_users_own_leave_a_terminal_and_the_usual_ones_are_typed() {
         .expect("socat is installed");
     eventually("it listens", PATIENCE, || place.run("logs box").stdout.contains("ready").then_some(()));
     let mut keyboard = client.stdin.take().expect("piped");
-    keyboard.write_all(b"a\x10\x11b").expect("typed");
+    keyboard.write_all(b"a\x10\x11b").expect("stdin is writable");
     eventually("the usual keys arrive inside", PATIENCE, || {
         (place.run("exec box cat /typed").stdout == "a\x10\x11b").then_some(())
     });
-    keyboard.write_all(b"\x01x").expect("typed");
-    eventually("the client has left", PATIENCE, || client.try_wait().expect("a child of ours"));
+    keyboard.write_all(b"\x01x").expect("stdin is writable");
+    eventually("the client has left", PATIENCE, || client.try_wait().expect("the child process exists"));
     assert_eq!(place.state("box", "Status"), "running");
-    assert_eq!(place.ok("exec box cat /typed"), "a\u{10}\u{11}b", "the keys themselves stay outside");
+    assert_eq!(place.ok("exec box cat /typed"), "a\u{10}\u{11}b", "the detach keys must not be forwarded");
 }
 
 #[test]
-fn zeros_are_no_limits_and_swapping_killing_and_devices_are_ruled() {
+fn zero_means_unlimited_and_swap_oom_and_device_flags_are_applied() {
     let place = Place::new("zeros");
     let zeros = "--cpus 0 -m 0 --memory-swap 0 --memory-reservation 0 --cpu-shares 0 --cpu-period 0 --cpu-quota 0 --blkio-weight 0 --pids-limit 0";
     assert_eq!(place.sh(zeros, "echo fine"), "fine");
-    // cgroup v2 has neither: refused there, and never left out without a word.
+    // cgroup v2 supports neither flag. There they must be rejected, not silently ignored.
     for (flag, v1, value) in [
         ("--memory-swappiness 7", "memory.swappiness", "7"),
         ("--oom-kill-disable", "memory.oom_control", "oom_kill_disable 1"),
     ] {
         let made = place.run(&format!("run -d --name box -m 64m {flag} BB sleep 1000"));
         if made.status.success() {
-            let set = place.knob("box", ("memory", v1), v1);
+            let set = place.cgroup_value("box", ("memory", v1), v1);
             assert!(set.starts_with(value), "{flag}: {set}");
         } else {
             assert!(made.stderr.contains("swappiness") || made.stderr.contains("oom"), "{flag}: {}", made.stderr);
         }
         let _ = place.ok("rm -f box");
     }
-    // A device that no container has by itself: made inside, it opens where the rule says so.
+    // The FUSE device is denied by default and can be opened only with a matching rule.
     let open = "mknod /tmp/fuse c 10 229 && : < /tmp/fuse && echo open";
     assert_eq!(place.sh("--device-cgroup-rule 'c 10:229 r'", open), "open");
     let _ = place.cmd("run --rm BB sh -c").arg(open).run().expect_failure();
@@ -232,21 +238,21 @@ fn zeros_are_no_limits_and_swapping_killing_and_devices_are_ruled() {
 }
 
 #[test]
-fn a_network_is_told_all_about_the_container_in_one_flag() {
+fn network_flag_accepts_name_alias_and_ip_options() {
     let place = Place::new("long-network");
     let _ = place.ok("network create --subnet 10.76.0.0/24 own");
     let _ = place.ok("run -d --name db --network name=own,alias=store,ip=10.76.0.9 --network bridge BB sleep 1000");
     assert!(place.ok("run --rm --network own BB nslookup store").contains("10.76.0.9"));
     assert!(place.ok("exec db ls /sys/class/net").contains("eth1"));
     place.refused("run --rm --network name=own,ip=10.76.0.8 --ip 10.76.0.7 BB true", 125, "--ip");
-    // What does not run is still of these networks.
+    // A stopped container remains a member of its networks.
     let _ = place.ok("stop -t 0 db");
     let networks = "inspect -f '{{range $name, $own := .NetworkSettings.Networks}}{{$name}} {{end}}' db";
     assert_eq!(place.ok(networks).trim(), "bridge own");
 }
 
 #[test]
-fn a_folder_of_the_host_can_be_the_root_and_a_young_container_is_probed_more_often() {
+fn rootfs_and_health_start_interval_flags_are_applied() {
     let place = Place::new("rootfs");
     let _ = place.ok("create --name source BB true");
     let _ = place.ok("export -o ~/root.tar source");
@@ -263,10 +269,10 @@ fn a_folder_of_the_host_can_be_the_root_and_a_young_container_is_probed_more_oft
 }
 
 #[test]
-fn what_is_wrong_is_said_before_an_image_is_looked_for() {
+fn invalid_flags_are_reported_before_pulling() {
     let place = Place::new("cheap-first");
     let _ = place.ok("create --name taken BB true");
-    // Nobody answers there: a pull would say so.
+    // The registry address is unreachable, so an attempted pull would show in stderr.
     for (flags, said) in [
         ("--mount type=bind,source=~/nothing,target=/x", "does not exist"),
         ("--name taken", "already in use"),
@@ -279,13 +285,13 @@ fn what_is_wrong_is_said_before_an_image_is_looked_for() {
 }
 
 #[test]
-fn a_missing_image_is_pulled_first_and_without_a_word_when_asked() {
+fn missing_image_is_pulled_and_quiet_hides_the_progress() {
     let place = Place::new("pull");
     let serve = place.host.shoal(["image", "serve", "--listen", "127.0.0.1:5000"]);
-    // Ends with the host.
+    // If the test fails, dropping the host kills this process.
     let mut serve = serve.command().stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("shoal starts");
     let _ = place.ok("tag BB 127.0.0.1:5000/bb:1");
-    eventually("the registry takes it", PATIENCE, || {
+    eventually("the push succeeds", PATIENCE, || {
         place.run("push -q 127.0.0.1:5000/bb:1").status.success().then_some(())
     });
     for (flags, told) in [("--pull missing", true), ("-q", false)] {

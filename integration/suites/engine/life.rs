@@ -1,11 +1,12 @@
-//! A container's life: detached runs, logs, exec, stop, kill, pause, restart policies, names, removal.
+//! Container lifecycle tests: detached runs, logs, exec, stop, kill, pause, restart policies, names
+//! and removal.
 
 use crate::case::{PATIENCE, Place};
 use integration::eventually;
 use std::time::{Duration, Instant};
 
 #[test]
-fn a_detached_container_is_logged_and_its_log_can_be_cut_and_followed() {
+fn logs_of_a_detached_container_can_be_filtered_and_followed() {
     let place = Place::new("logs");
     let id = place.ok(
         "run -d --name talk BB sh -c 'echo one; sleep 0.2; echo two >&2; sleep 0.2; echo three; sleep 0.5; echo four'",
@@ -41,7 +42,7 @@ fn a_log_is_bounded_by_rotation() {
 }
 
 #[test]
-fn exec_runs_beside_with_its_own_variables_user_folder_and_terminal() {
+fn exec_applies_its_own_env_user_workdir_and_terminal() {
     let place = Place::new("exec");
     let _ = place.ok("run -d --name box -e ONE=1 BB sleep 1000");
     assert_eq!(place.ok("exec -e TWO=2 box sh -c 'echo $ONE $TWO'"), "1 2");
@@ -102,7 +103,7 @@ fn start_restart_and_attach() {
     let _ = place.ok("create --name job BB sh -c 'echo run >> /tmp/count; wc -l < /tmp/count'");
     assert_eq!(place.state("job", "Status"), "created");
     assert_eq!(place.ok("start -a job"), "1");
-    assert_eq!(place.ok("start -a job"), "2", "what was written stays");
+    assert_eq!(place.ok("start -a job"), "2", "files persist across starts");
     let _ = place.ok("run -d --name box BB sleep 1000");
     let before = place.pid("box");
     assert_eq!(place.ok("restart -t 0 box"), "box");
@@ -113,7 +114,7 @@ fn start_restart_and_attach() {
 }
 
 #[test]
-fn pause_freezes_and_unpause_goes_on() {
+fn pause_freezes_and_unpause_resumes() {
     let place = Place::new("pause");
     let _ = place.ok("run -d --name tick BB sh -c 'while :; do echo x >> /tmp/ticks; sleep 0.02; done'");
     let _ = place.ok("pause tick");
@@ -133,11 +134,11 @@ fn pause_freezes_and_unpause_goes_on() {
 }
 
 #[test]
-fn what_is_frozen_can_be_thawed_whatever_is_written_down() {
+fn unpause_works_even_if_the_pause_was_not_recorded() {
     let place = Place::new("thaw");
     let id = place.ok("run -d --name box BB sleep 1000");
     place.refused("unpause box", 1, "is not paused");
-    // As on a full disk, where nobody can write that it is.
+    // Pause through the runtime, so that the engine has no record of it, as on a full disk.
     let runtime = integration::binaries::shoal().with_file_name("shoal-runtime");
     let _ = place.host.cmd(runtime).arg("--root").arg(place.host.root().join("run/runtime")).args(["pause", &id]).ok();
     let _ = place.ok("unpause box");
@@ -147,7 +148,7 @@ fn what_is_frozen_can_be_thawed_whatever_is_written_down() {
 }
 
 #[test]
-fn restart_policies_count_back_off_and_stop_by_hand() {
+fn restart_policies_limit_retries_and_respect_manual_stop() {
     let place = Place::new("restart");
     let _ = place.ok("run -d --name fail --restart on-failure:2 BB sh -c 'echo try; exit 3'");
     place.await_state("fail", "Status", "exited");
@@ -156,16 +157,16 @@ fn restart_policies_count_back_off_and_stop_by_hand() {
     let _ = place.ok("run -d --name fine --restart on-failure BB true");
     place.await_state("fine", "Status", "exited");
     let _ = place.ok("run -d --name always --restart always BB sh -c 'echo again; sleep 0.1'");
-    eventually("it came back", PATIENCE, || (place.ok("logs always").lines().count() >= 3).then_some(()));
+    eventually("the container restarts", PATIENCE, || (place.ok("logs always").lines().count() >= 3).then_some(()));
     let _ = place.ok("stop -t 0 always");
-    assert_eq!(place.state("always", "Status"), "exited", "a stop by hand holds");
+    assert_eq!(place.state("always", "Status"), "exited", "a manual stop prevents restarts");
     place.refused("run --rm --restart always BB true", 125, "--rm");
     place.refused("run --restart sometimes BB true", 125, "sometimes");
     let _ = place.ok("run -d --name change BB sleep 1000");
     let _ = place.ok("update --restart always change");
     let before = place.pid("change");
     let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(before), nix::sys::signal::Signal::SIGKILL);
-    eventually("it came back", PATIENCE, || {
+    eventually("the container restarts", PATIENCE, || {
         (place.state("change", "Status") == "running" && place.pid("change") != before).then_some(())
     });
 }
@@ -189,7 +190,7 @@ fn names_are_unique_can_be_changed_and_ids_may_be_short() {
 }
 
 #[test]
-fn rm_needs_force_for_what_runs_and_leaves_nothing() {
+fn rm_of_a_running_container_needs_force_and_leaves_nothing() {
     let place = Place::new("rm");
     let id = place.ok("run -d --name box BB sleep 1000");
     place.refused("rm box", 1, "running");
@@ -219,7 +220,7 @@ fn cidfile_and_timeout_and_wait() {
 }
 
 #[test]
-fn health_is_probed_and_told() {
+fn health_is_checked_and_reported() {
     let place = Place::new("health");
     let _ = place.ok(
         "run -d --name sick --health-cmd 'test -e /tmp/ok' --health-interval 100ms --health-retries 2 BB sleep 1000",
@@ -245,6 +246,7 @@ fn signals_of_an_attached_client_reach_the_container() {
         .expect("shoal starts");
     eventually("it is up", PATIENCE, || place.run("logs box").stdout.contains("up").then_some(()));
     let pid = i32::try_from(client.id()).expect("a pid");
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGHUP).expect("a child of ours");
-    assert_eq!(client.wait().expect("a child of ours").code(), Some(4));
+    nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGHUP)
+        .expect("the child process exists");
+    assert_eq!(client.wait().expect("the child process exists").code(), Some(4));
 }

@@ -1,4 +1,4 @@
-//! Limits and kernel settings: asserted in the cgroup or inside, and by what happens at the limit.
+//! Tests that resource limits and kernel settings are applied and enforced.
 
 use crate::case::{IMAGE, PATIENCE, Place};
 use crate::faults::monitor;
@@ -10,20 +10,20 @@ use std::path::Path;
 fn memory_cpus_and_processes_are_limited_in_the_cgroup() {
     let place = Place::new("limits");
     let _ = place.ok("run -d --name box -m 64m --cpus 0.5 --pids-limit 50 --cpu-shares 512 BB sleep 1000");
-    assert_eq!(place.knob("box", ("memory", "memory.limit_in_bytes"), "memory.max"), "67108864");
-    assert_eq!(place.knob("box", ("pids", "pids.max"), "pids.max"), "50");
-    let quota = place.knob("box", ("cpu", "cpu.cfs_quota_us"), "cpu.max");
+    assert_eq!(place.cgroup_value("box", ("memory", "memory.limit_in_bytes"), "memory.max"), "67108864");
+    assert_eq!(place.cgroup_value("box", ("pids", "pids.max"), "pids.max"), "50");
+    let quota = place.cgroup_value("box", ("cpu", "cpu.cfs_quota_us"), "cpu.max");
     assert!(quota == "50000" || quota == "50000 100000", "{quota}");
     let _ = place.ok("update -m 128m --memory-swap 256m --cpus 1 --pids-limit 60 box");
-    assert_eq!(place.knob("box", ("memory", "memory.limit_in_bytes"), "memory.max"), "134217728");
-    assert_eq!(place.knob("box", ("pids", "pids.max"), "pids.max"), "60");
+    assert_eq!(place.cgroup_value("box", ("memory", "memory.limit_in_bytes"), "memory.max"), "134217728");
+    assert_eq!(place.cgroup_value("box", ("pids", "pids.max"), "pids.max"), "60");
     assert_eq!(place.inspect("box")["HostConfig"]["Memory"], 134_217_728);
     let _ = place.ok("restart -t 0 box");
-    assert_eq!(place.knob("box", ("pids", "pids.max"), "pids.max"), "60", "kept over a restart");
+    assert_eq!(place.cgroup_value("box", ("pids", "pids.max"), "pids.max"), "60", "kept over a restart");
 }
 
 #[test]
-fn a_hog_is_killed_and_its_end_is_told_as_out_of_memory() {
+fn exceeding_the_memory_limit_is_reported_as_oom_kill() {
     let place = Place::new("oom");
     let outcome = place.run("run --name hog -m 32m --memory-swap 32m BB probe hog 200");
     assert_eq!(outcome.status.code(), Some(137), "{}", outcome.stderr);
@@ -33,11 +33,11 @@ fn a_hog_is_killed_and_its_end_is_told_as_out_of_memory() {
 }
 
 #[test]
-fn a_kill_for_want_of_memory_is_told_while_the_container_goes_on() {
+fn oom_kill_of_a_child_is_reported_while_the_container_runs() {
     let place = Place::new("oom-live");
     let _ = place.ok("run -d --name hog -m 32m --memory-swap 32m BB sh -c 'probe hog 200; sleep 1000'");
     let told = || place.ok("events --since 1h --until 0s --filter event=oom --format '{{.Actor.Attributes.name}}'");
-    integration::eventually("it is told", crate::case::PATIENCE, || {
+    integration::eventually("the kill is reported", crate::case::PATIENCE, || {
         told().lines().any(|name| name == "hog").then_some(())
     });
     place.await_state("hog", "OOMKilled", "true");
@@ -45,11 +45,11 @@ fn a_kill_for_want_of_memory_is_told_while_the_container_goes_on() {
 }
 
 #[test]
-fn the_cgroups_above_go_with_the_last_container() {
+fn parent_cgroups_are_removed_with_the_last_container() {
     let place = Place::new("parents");
     let _ = place.ok("run -d --name one BB sleep 1000");
     let _ = place.ok("run -d --name two BB sleep 1000");
-    let text = std::fs::read_to_string(format!("/proc/{}/cgroup", place.pid("one"))).expect("it runs");
+    let text = std::fs::read_to_string(format!("/proc/{}/cgroup", place.pid("one"))).expect("the process is running");
     let parents: Vec<std::path::PathBuf> = text
         .lines()
         .filter_map(|line| {
@@ -94,7 +94,7 @@ fn ulimits_sysctls_shared_memory_and_score() {
 }
 
 #[test]
-fn devices_are_offered_by_name_and_others_denied() {
+fn only_requested_devices_are_accessible() {
     let place = Place::new("device");
     let _ = place.run("run --rm BB sh -c 'mknod /tmp/kmsg c 1 11 && head -c1 /tmp/kmsg'").expect_failure();
     assert_eq!(
@@ -104,13 +104,13 @@ fn devices_are_offered_by_name_and_others_denied() {
     place.refused("run --rm --device /dev/no-such BB true", 125, "/dev/no-such");
 }
 
-/// What the kernel has as a process's score when it chooses whom to kill.
+/// Returns the `oom_score_adj` of a process.
 fn score(pid: i32) -> i32 {
-    let text = fs::read_to_string(format!("/proc/{pid}/oom_score_adj")).expect("it runs");
+    let text = fs::read_to_string(format!("/proc/{pid}/oom_score_adj")).expect("the process is running");
     text.trim().parse().expect("a number")
 }
 
-/// The node process of a host.
+/// Returns the PID of the host's mesh node.
 fn node(place: &Place) -> i32 {
     let pids = Cmd::new("ip").args(["netns", "pids", &place.host.netns]).ok();
     let is_node = |pid: &i32| {
@@ -121,21 +121,21 @@ fn node(place: &Place) -> i32 {
 }
 
 #[test]
-fn monitors_and_the_node_are_killed_last_and_containers_are_as_others() {
+fn monitors_and_node_get_oom_protection_but_containers_do_not() {
     let place = Place::new("oom-score");
-    // As from a service that the kernel is to kill early.
+    // Run shoal from a parent process with a raised OOM score.
     let low = |line: &str| {
         let script = format!("echo 300 > /proc/self/oom_score_adj; exec {} {line}", binaries::shoal().display());
         place.host.cmd("sh").args(["-c", &script]).run().expect_success().stdout.trim_end().to_owned()
     };
-    // Below the usual 0 it takes a right that root in a container may lack.
+    // A negative score needs `CAP_SYS_RESOURCE`, which root in a container may lack.
     let may = Cmd::new("sh").args(["-c", "echo -1 > /proc/self/oom_score_adj"]).run().status.success();
     let id = low(&format!("run -d --name box {IMAGE} sleep 1000"));
     assert_eq!(score(monitor(&place, &id)), if may { -999 } else { 0 });
     assert_eq!(score(place.pid("box")), 0);
     assert_eq!(low("exec box cat /proc/self/oom_score_adj"), "0");
     let _ = low("exec -d box sh -c 'cat /proc/self/oom_score_adj > /score; mv /score /ready'");
-    let written = eventually("the process in the background has said its own", PATIENCE, || {
+    let written = eventually("the detached exec writes its score", PATIENCE, || {
         let text = place.run("exec box cat /ready").stdout;
         (!text.is_empty()).then_some(text)
     });
@@ -148,9 +148,9 @@ fn monitors_and_the_node_are_killed_last_and_containers_are_as_others() {
 
 #[test]
 #[ignore = "needs a kernel that lets root protect a process: suites/vm.rs runs it in cargo xtask vm"]
-fn a_monitor_and_a_node_outlive_the_end_of_memory() {
+fn monitor_and_node_survive_memory_exhaustion() {
     let place = Place::new("oom");
-    // Monitors and containers share what there is.
+    // Put monitors and containers under one shared memory limit.
     let all = Path::new("/sys/fs/cgroup/oom");
     fs::create_dir_all(all.join("host")).expect("a cgroup can be made");
     for (file, value) in [("cgroup.subtree_control", "+memory"), ("memory.max", "96M")] {
@@ -169,7 +169,7 @@ fn a_monitor_and_a_node_outlive_the_end_of_memory() {
     let _ = run("mesh up --detach --name node --listen 127.0.0.1:4700");
     let node = node(&place);
     assert_eq!((score(monitor), score(node)), (-999, -500));
-    // The kernel prefers every process with the usual score to this one.
+    // With a score of -400, the kernel would kill any unprotected process before this container.
     let _ = contain("greedy", -400, "probe hog 200");
     eventually("it is killed", PATIENCE * 12, || (place.state("greedy", "Status") == "exited").then_some(()));
     assert_eq!((place.state("greedy", "ExitCode").as_str(), place.state("greedy", "Error").as_str()), ("137", ""));

@@ -1,4 +1,5 @@
-//! Looking: ps with its filters and formats, inspect, top, stats, port, diff, events, system.
+//! Tests the inspection commands: `ps`, `inspect`, `top`, `stats`, `port`, `diff`, `events` and
+//! `system`.
 
 use crate::case::Place;
 
@@ -45,7 +46,7 @@ fn ps_prints_dockers_table_filters_and_formats() {
 }
 
 #[test]
-fn inspect_tells_what_was_asked_and_what_is() {
+fn inspect_shows_configuration_and_state() {
     let place = Place::new("inspect");
     let _ = place.ok("run -d --name box -e A=b -v /tmp:/host:ro -p 127.0.0.1:9000:90 --restart on-failure:3 -l k=v --cap-add NET_ADMIN -m 64m BB sleep 1000");
     let seen = place.inspect("box");
@@ -73,7 +74,7 @@ fn inspect_tells_what_was_asked_and_what_is() {
 }
 
 #[test]
-fn top_stats_port_and_diff_look_inside() {
+fn top_stats_port_and_diff_describe_the_container() {
     let place = Place::new("top");
     let _ = place.ok("run -d --name box -p 8001:80 -p 8002:53/udp BB sh -c 'touch /new; rm /etc/group; echo x >> /etc/passwd; sleep 1000'");
     integration::eventually("the changes are made", crate::case::PATIENCE, || {
@@ -90,15 +91,15 @@ fn top_stats_port_and_diff_look_inside() {
     assert!(place.ok("port box 80").contains("0.0.0.0:8001"));
     let _ = place.run("port box 81").expect_code(1);
     let diff = place.ok("diff box");
-    assert_eq!(diff, "C /etc\nD /etc/group\nC /etc/passwd\nA /new", "nothing of what is mounted for every container");
+    assert_eq!(diff, "C /etc\nD /etc/group\nC /etc/passwd\nA /new", "standard mount points must not be listed");
     let _ = place.ok("run --name still BB true");
     assert_eq!(place.ok("diff still"), "");
 }
 
 #[test]
-fn events_tell_what_happened_and_can_be_followed() {
+fn events_can_be_listed_and_followed() {
     let place = Place::new("events");
-    // What it missed before it looked is told first.
+    // `--since` replays any events that occur before the follower is ready.
     let follower = place
         .cmd("events --since 1h --filter container=box --format '{{.Action}}'")
         .command()
@@ -125,14 +126,14 @@ fn events_tell_what_happened_and_can_be_followed() {
 struct Watched(std::process::Child);
 
 impl Watched {
-    /// Waits until it writes this line.
+    /// Waits until the child prints the line `wanted`.
     fn says(mut self, wanted: &'static str) {
         use std::io::BufRead;
         let pipe = self.0.stdout.take().expect("stdout is piped");
         let (sender, said) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             let found = std::io::BufReader::new(pipe).lines().map_while(Result::ok).any(|line| line == wanted);
-            // Nobody listens any more when the test has failed.
+            // The receiver is gone if the test has already failed.
             let _ = sender.send(found);
         });
         assert_eq!(said.recv_timeout(crate::case::PATIENCE), Ok(true), "{wanted:?} was not written");
@@ -147,7 +148,7 @@ impl Drop for Watched {
 }
 
 #[test]
-fn system_shows_and_gives_back_space() {
+fn system_df_reports_and_prune_reclaims_space() {
     let place = Place::new("system");
     let _ = place.ok("run --name aa -v /anon BB sh -c 'head -c 100000 /dev/zero > /file'");
     let _ = place.ok("network create unused");
@@ -195,7 +196,7 @@ fn volumes_and_networks_are_shown_by_template() {
 }
 
 #[test]
-fn boot_starts_what_should_run() {
+fn boot_keeps_restart_always_containers_running() {
     let place = Place::new("boot");
     let _ = place.ok("run -d --name always --restart always BB sleep 1000");
     let _ = place.ok("run -d --name never BB sleep 1000");

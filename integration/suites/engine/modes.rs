@@ -1,6 +1,7 @@
-//! Other users of the host can reach no file, folder or socket below the two root folders. The
-//! modes of the root folders keep them out, and private files stay private if somebody opens the
-//! root folders.
+//! Tests that other users cannot access anything in the `data` and `run` directories.
+//!
+//! Both directories have mode 0700. Sensitive files also have restrictive modes of their own, in
+//! case someone relaxes the directories' modes.
 
 use crate::case::{PATIENCE, Place};
 use integration::{Cmd, eventually};
@@ -8,7 +9,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
 
-/// Files and folders that are private by themselves, with ids replaced.
+/// Paths whose own mode must deny access to other users. `ID` stands for any container id.
 const PRIVATE: [&str; 7] = [
     "data/containers/ID",
     "data/images",
@@ -19,8 +20,8 @@ const PRIVATE: [&str; 7] = [
     "run/runtime/ID/state.json",
 ];
 
-/// Folders with the content of images, containers and volumes. The owner of the content sets the
-/// modes there.
+/// Directories that hold image, container or volume content. Their modes come from that content and
+/// are not checked.
 const CONTENT: [&str; 6] = ["_data", "blobs", "layers", "rootfs", "upper", "work"];
 
 #[test]
@@ -36,17 +37,17 @@ fn no_other_user_reaches_anything_below_the_root_folders() {
     });
 
     let root = place.host.root();
-    let mode = |path: &Path| std::fs::symlink_metadata(path).expect("it is there").permissions().mode() & 0o777;
+    let mode = |path: &Path| std::fs::symlink_metadata(path).expect("the path exists").permissions().mode() & 0o777;
     assert_eq!([mode(&root.join("data")), mode(&root.join("run"))], [0o700; 2]);
     let mut closed = BTreeSet::new();
     look(&root.join("data"), root, &mut closed);
     look(&root.join("run"), root, &mut closed);
     let wanted: BTreeSet<String> = PRIVATE.iter().map(|line| (*line).to_owned()).collect();
     let gone: Vec<&String> = wanted.difference(&closed).collect();
-    assert!(gone.is_empty(), "open to others by themselves now: {gone:#?}; these are closed: {closed:#?}");
+    assert!(gone.is_empty(), "no longer private: {gone:#?}; private: {closed:#?}");
 
-    // A folder that an older version has left open is closed by the next command.
-    std::fs::set_permissions(root.join("run"), std::fs::Permissions::from_mode(0o755)).expect("root may");
+    // The next command tightens the mode of a directory that an older version left world-readable.
+    std::fs::set_permissions(root.join("run"), std::fs::Permissions::from_mode(0o755)).expect("root has permission");
     let _ = place.ok("ps -q");
     let others =
         Cmd::new("setpriv").args(["--reuid=65534", "--regid=65534", "--clear-groups", "ls"]).arg(root.join("run"));
@@ -62,7 +63,8 @@ fn look(folder: &Path, root: &Path, closed: &mut BTreeSet<String>) {
             continue;
         }
         let path = entry.path();
-        let parts = path.strip_prefix(root).expect("it is below").iter().map(|part| part.to_string_lossy());
+        let parts =
+            path.strip_prefix(root).expect("the path is under the root").iter().map(|part| part.to_string_lossy());
         let plain = parts.map(|part| match part.len() >= 12 && part.bytes().any(|byte| byte.is_ascii_digit()) {
             true => "ID".to_owned(),
             false => part.into_owned(),

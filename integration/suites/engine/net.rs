@@ -1,9 +1,9 @@
-//! Networks as everyday flags use them; the depth is in the suite `network`.
+//! Tests the common network flags. The `network` suite covers networking in depth.
 
 use crate::case::Place;
 
 #[test]
-fn a_server_that_is_no_address_is_refused_and_not_dropped() {
+fn dns_server_must_be_an_ip_address() {
     let place = Place::new("dns");
     place.refused("create --dns dns.example BB true", 125, "--dns");
     assert!(
@@ -37,7 +37,7 @@ fn modes_addresses_and_generated_files() {
 }
 
 #[test]
-fn a_network_is_the_same_by_its_id_and_by_its_name() {
+fn network_can_be_referenced_by_id_or_name() {
     let place = Place::new("net-id");
     let id = place.ok("network create --subnet 10.97.0.0/24 own");
     let _ = place.ok(&format!("run -d --name box --network name={id},ip=10.97.0.7 BB sleep 1000"));
@@ -50,7 +50,7 @@ fn a_network_is_the_same_by_its_id_and_by_its_name() {
 }
 
 #[test]
-fn an_address_is_refused_where_the_container_gets_none() {
+fn addresses_are_rejected_with_network_host_or_none() {
     let place = Place::new("no-place");
     for flags in [
         "--network name=host,ip=10.0.0.7",
@@ -59,12 +59,12 @@ fn an_address_is_refused_where_the_container_gets_none() {
     ] {
         place.refused(&format!("create {flags} BB true"), 125, "needs a network");
     }
-    place.refused("create --network name=default,mac-address=02 BB true", 125, "six bytes");
+    place.refused("create --network name=default,mac-address=02 BB true", 125, "expected a unicast address");
     assert_eq!(place.ok("ps -aq"), "");
 }
 
 #[test]
-fn published_ports_reach_the_container_and_a_taken_one_is_told() {
+fn published_ports_work_and_conflicts_are_reported() {
     let place = Place::new("publish");
     let _ = place.ok("run -d --name web -p 8080:80 -p 127.0.0.1:8081:80 -p 9000-9001:90-91 -p 5353:53/udp BB sh -c 'mkdir /www; echo hello > /www/index.html; httpd -f -p 80 -h /www'");
     let get = |port: &str| {
@@ -86,7 +86,7 @@ fn published_ports_reach_the_container_and_a_taken_one_is_told() {
 }
 
 #[test]
-fn names_resolve_on_a_network_of_ones_own() {
+fn names_resolve_on_a_user_defined_network() {
     let place = Place::new("names");
     let _ = place.ok("network create web");
     let _ = place.ok("run -d --name db --network web --network-alias store BB sleep 1000");

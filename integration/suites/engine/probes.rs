@@ -1,14 +1,15 @@
-//! Health probes: what runs them, and what is left of them.
+//! Tests how health checks are executed and cleaned up.
 
 use crate::case::{PATIENCE, Place};
 use integration::image::Builder;
 use integration::{Cmd, eventually};
 use serde_json::json;
 
-/// What a probe leaves behind when nobody looks after it: a child, and one that has begun a session and cleared its environment.
+/// A script that leaves two background processes: a plain child, and one with its own session and
+/// an empty environment.
 pub(crate) const CHILDREN: &str = "sleep 1111 & setsid env -i /bin/busybox sleep 1112 &";
 
-/// Waits until a container was probed this often.
+/// Waits until `count` health checks of the container have finished.
 fn await_probes(place: &Place, name: &str, count: usize) {
     eventually(&format!("{name} is probed"), PATIENCE, || {
         let events =
@@ -18,7 +19,7 @@ fn await_probes(place: &Place, name: &str, count: usize) {
 }
 
 #[test]
-fn nothing_that_a_probe_has_started_outlives_it() {
+fn children_of_a_health_check_do_not_outlive_it() {
     let place = Place::new("probes");
     let flags = "--network none --health-interval 20ms";
     let slow =
@@ -28,7 +29,7 @@ fn nothing_that_a_probe_has_started_outlives_it() {
     for name in ["slow", "quick"] {
         await_probes(&place, name, 4);
         let sleeps = place.ok(&format!("top {name}")).matches("sleep 111").count();
-        assert!(sleeps <= 3, "{name} has {sleeps} processes of probes, and one probe has three");
+        assert!(sleeps <= 3, "{name} has {sleeps} health check processes, expected at most 3");
     }
     place.await_state("quick", "Health.Status", "healthy");
     let _ = place.ok("rm -f slow quick");
@@ -39,7 +40,7 @@ fn nothing_that_a_probe_has_started_outlives_it() {
 }
 
 #[test]
-fn the_images_shell_runs_a_probe_that_is_a_command_line() {
+fn shell_form_health_check_uses_the_images_shell() {
     let place = Place::new("probe-shell");
     let mut builder = Builder::busybox("localhost/shell:1");
     builder.config["Shell"] = json!(["/bin/busybox", "echo", "shell:"]);

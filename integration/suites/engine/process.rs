@@ -1,9 +1,10 @@
-//! What a container's process is given: arguments, variables, user, folder, names, terminal; how its end is told.
+//! Tests the container process: arguments, environment, user, working directory, host name,
+//! terminal and exit code.
 
 use crate::case::{PATIENCE, Place};
 
 #[test]
-fn the_exit_code_is_the_containers_own_and_failures_of_ours_have_dockers_codes() {
+fn run_returns_the_containers_exit_code_or_dockers_error_codes() {
     let place = Place::new("codes");
     assert_eq!(place.ok("run --rm BB echo hello"), "hello");
     let _ = place.run("run --rm BB sh -c 'exit 7'").expect_code(7);
@@ -17,7 +18,7 @@ fn the_exit_code_is_the_containers_own_and_failures_of_ours_have_dockers_codes()
 }
 
 #[test]
-fn output_and_errors_arrive_apart_and_input_arrives_whole() {
+fn stdout_and_stderr_stay_separate_and_stdin_is_complete() {
     let place = Place::new("streams");
     let both = place.run("run --rm BB sh -c 'echo out; echo err >&2'").expect_success();
     assert_eq!((both.stdout.as_str(), both.stderr.as_str()), ("out\n", "err\n"));
@@ -47,7 +48,7 @@ fn variables_come_from_flags_files_the_image_and_this_process() {
 }
 
 #[test]
-fn user_group_and_folder_are_as_asked() {
+fn user_group_and_workdir_are_applied() {
     let place = Place::new("user");
     assert_eq!(place.ok("run --rm BB id -u"), "0");
     assert_eq!(place.sh("-u user", "id -u; id -g; id -G | tr ' ' '\\n' | grep -x 2000"), "1000\n1000\n2000");
@@ -61,7 +62,7 @@ fn user_group_and_folder_are_as_asked() {
 }
 
 #[test]
-fn new_files_have_the_permissions_that_the_umask_leaves() {
+fn umask_applies_to_new_files() {
     let place = Place::new("umask");
     assert_eq!(place.sh("", "umask"), "0022");
     let id = place.ok("run -d --umask 027 --tmpfs /tmp BB sleep 100");
@@ -102,7 +103,7 @@ fn an_init_reaps_orphans_and_is_the_first_process() {
     let place = Place::new("init");
     let seen = place.sh("--init", "cat /proc/1/cmdline | tr '\\0' ' '");
     assert!(seen.contains("docker-init") && seen.contains("sh -c"), "{seen}");
-    // A process that has ended keeps its folder until it is reaped.
+    // An exited process keeps its `/proc` entry until it is reaped.
     let orphan = "orphan=$( (sleep 0 >/dev/null & echo $!) ); i=0";
     let waits = "while [ -e /proc/$orphan ] && [ $i -lt 100 ]; do sleep 0.1; i=$((i+1)); done";
     let left = place.sh("--init", &format!("{orphan}; {waits}; test -e /proc/$orphan && echo left || echo reaped"));
@@ -111,7 +112,7 @@ fn an_init_reaps_orphans_and_is_the_first_process() {
 }
 
 #[test]
-fn orphans_of_a_container_without_processes_of_its_own_are_reaped() {
+fn orphans_are_reaped_with_pid_host() {
     let place = Place::new("zombies");
     let script = "(sh -c 'echo $$; exec sleep 0.1' &); exec sleep 1000";
     let _ = place.cmd("run -d --name box --pid host BB sh -c").arg(script).ok();
@@ -126,14 +127,14 @@ fn orphans_of_a_container_without_processes_of_its_own_are_reaped() {
 fn capabilities_are_dockers_and_can_be_added_and_dropped() {
     let place = Place::new("caps");
     let effective = |flags: &str| place.sh(flags, "grep CapEff /proc/self/status | cut -f2");
-    assert_eq!(effective(""), "00000000a80425fb", "docker's fourteen");
+    assert_eq!(effective(""), "00000000a80425fb", "docker's 14 default capabilities");
     assert_eq!(effective("--cap-drop ALL"), "0000000000000000");
     assert_eq!(effective("--cap-drop all --cap-add net_admin"), "0000000000001000");
     assert_eq!(effective("--cap-add CAP_SYS_PTRACE"), "00000000a80c25fb");
     assert_eq!(effective("-u user"), "0000000000000000");
     let bound = std::fs::read_to_string("/proc/self/status").expect("proc is mounted");
     let bound = bound.lines().find_map(|line| line.strip_prefix("CapBnd:")).expect("a line").trim().to_owned();
-    assert_eq!(effective("--privileged"), bound, "all that this host has to give");
+    assert_eq!(effective("--privileged"), bound, "expected the host's bounding set");
     place.refused("run --rm --cap-add NO_SUCH BB true", 125, "NO_SUCH");
 }
 
@@ -153,7 +154,7 @@ fn security_defaults_hold_and_can_be_lifted() {
 }
 
 #[test]
-fn a_seccomp_profile_of_the_users_is_applied() {
+fn custom_seccomp_profile_is_applied() {
     let place = Place::new("seccomp");
     let _ = place.file(
         "profile.json",
@@ -172,7 +173,7 @@ fn a_seccomp_profile_of_the_users_is_applied() {
 }
 
 #[test]
-fn namespaces_can_be_the_hosts_or_anothers() {
+fn namespaces_can_be_shared_with_the_host_or_another_container() {
     let place = Place::new("spaces");
     let own = |kind: &str| {
         std::fs::read_link(format!("/proc/self/ns/{kind}")).expect("a link").to_string_lossy().into_owned()
@@ -191,7 +192,7 @@ fn namespaces_can_be_the_hosts_or_anothers() {
     let _ = place.ok("run -d --name shy --ipc private BB sleep 100");
     place.refused("run --rm --ipc container:shy BB true", 125, "shareable");
     assert_eq!(place.sh("--ipc none", "mount | grep -c ' /dev/shm ' || true"), "0");
-    // Whoever joins is restarted into what the other has by then.
+    // A container that shares another's namespace joins the new namespace when it restarts.
     let _ = place.ok("run -d --name joined --restart always --pid container:one BB sleep 1000");
     let _ = place.ok("restart -t 0 one");
     let space = |name: &str| place.run(&format!("exec {name} readlink /proc/self/ns/pid")).stdout;
@@ -201,7 +202,7 @@ fn namespaces_can_be_the_hosts_or_anothers() {
 }
 
 #[test]
-fn users_of_an_auto_namespace_are_nobody_else() {
+fn userns_auto_assigns_disjoint_id_ranges() {
     let place = Place::new("userns");
     let range = |name: &str| {
         let _ = place.ok(&format!("run -d --name {name} --userns auto:size=1000 BB sleep 100"));
@@ -220,13 +221,13 @@ fn users_of_an_auto_namespace_are_nobody_else() {
 }
 
 #[test]
-fn files_of_a_container_with_users_of_its_own_are_its_roots_and_on_disk_the_images() {
+fn userns_auto_preserves_file_owners_inside_and_on_disk() {
     let place = Place::new("userns-files");
     let _ = place.ok("run -d --name box --userns auto -v data:/data -v etc:/etc BB sleep 1000");
     let script = "stat -c %u:%g /bin/busybox /etc/passwd /data /etc/hosts; touch /made /data/made && chown 77:78 /made && stat -c %u:%g /made";
     assert_eq!(place.cmd("exec box sh -c").arg(script).ok().trim(), "0:0\n0:0\n0:0\n0:0\n77:78");
-    // The process is nobody of the host's, the files are as the image's own.
-    let status = std::fs::read_to_string(format!("/proc/{}/status", place.pid("box"))).expect("it runs");
+    // The process runs under a high host uid, but files on disk keep their unshifted owners.
+    let status = std::fs::read_to_string(format!("/proc/{}/status", place.pid("box"))).expect("the process is running");
     let uid: u32 = status
         .lines()
         .find_map(|line| line.strip_prefix("Uid:"))
@@ -239,10 +240,12 @@ fn files_of_a_container_with_users_of_its_own_are_its_roots_and_on_disk_the_imag
     assert!(uid > 65_535, "{uid}");
     let id = place.ok("ps -q --no-trunc");
     let upper = place.host.root().join("data/containers").join(&id).join("rootfs/upper");
-    let owner = |name: &str| std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(upper.join(name)).expect("made"));
+    let owner = |name: &str| {
+        std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(upper.join(name)).expect("the path was created"))
+    };
     assert_eq!(owner("made"), 77);
     assert_eq!(place.ok("diff box").lines().filter(|line| line.contains("/bin")).count(), 0);
-    // Another container, without, sees the volume's files as they are.
+    // A container without a user namespace sees the same owners in the volumes.
     assert_eq!(place.sh("-v data:/d -v etc:/e", "stat -c %u /d/made /e/passwd"), "0\n0");
     let _ = place.ok("commit box localhost/made:1");
     assert_eq!(place.ok("run --rm localhost/made:1 stat -c %u:%g /made"), "77:78");

@@ -1,7 +1,7 @@
-//! The engine of a user without root's rights: a user namespace of the user's own, folders of the user's own, pasta or
-//! slirp4netns, networks of the user's own.
+//! Tests rootless mode: the user namespace, per-user directories, pasta and slirp4netns, and
+//! user-defined networks.
 //!
-//! An account of the test's own is made and removed again. The host is a network namespace, as everywhere.
+//! Each test creates a temporary account and runs in its own network namespace.
 
 use crate::case::{IMAGE, PATIENCE, archive};
 use integration::host::Lan;
@@ -25,7 +25,7 @@ impl Place {
         let user = User::new(what);
         let mut shoal = binaries::shoal();
         if !user.can_execute(&shoal) {
-            // The folder of built binaries is closed to others.
+            // The user cannot access the build directory, so copy the binaries.
             for name in ["shoal", "shoal-monitor", "shoal-runtime"] {
                 let _ = std::fs::copy(binaries::built(name), host.root().join(name)).expect("copied");
             }
@@ -40,7 +40,7 @@ impl Place {
         let (kind, mode) = (nix::sys::stat::SFlag::S_IFCHR, nix::sys::stat::Mode::from_bits_truncate(0o666));
         nix::sys::stat::mknod(&host.root().join("tun"), kind, mode, device).expect("root may make devices");
         std::fs::set_permissions(host.root().join("tun"), std::os::unix::fs::PermissionsExt::from_mode(0o666))
-            .expect("ours");
+            .expect("the test has permission");
         let place = Self { host, user, shoal, env };
         let _ = place.run(&["load", "-q", "-i", &tar.to_string_lossy()]).expect_success();
         place
@@ -50,7 +50,8 @@ impl Place {
         let env: Vec<&str> = self.env.iter().map(String::as_str).collect();
         let words = self.user.words(&env);
         let tun = "mount --bind \"$0\" /dev/net/tun && exec \"$@\"";
-        // The device is everybody's on usual hosts, and root's alone on some that tests run on.
+        // `/dev/net/tun` is root-only on some test machines, so mount a world-writable copy over
+        // it.
         let line = self.host.cmd("unshare").args(["--mount", "--propagation", "slave", "--", "sh", "-c", tun]);
         line.arg(self.host.root().join("tun")).args(words).arg(&self.shoal).args(args).folder(self.host.root())
     }
@@ -70,7 +71,7 @@ impl Drop for Place {
         for id in ids.split_whitespace() {
             let _ = self.run(&["rm", "-f", "-v", id]);
         }
-        // The process that holds the user's namespaces, known by its record.
+        // Kill the process that holds the user's namespaces. Its PID is in `rootless.json`.
         let text = std::fs::read_to_string(self.host.root().join("run/rootless.json")).unwrap_or_default();
         let record: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
         if let Some(pid) = record["process"]["pid"].as_i64().and_then(|pid| i32::try_from(pid).ok()) {
@@ -80,14 +81,14 @@ impl Drop for Place {
 }
 
 #[test]
-fn an_ordinary_user_runs_a_container_as_its_root_and_owns_what_it_makes() {
+fn container_root_maps_to_the_invoking_user() {
     let place = Place::new("rl-run");
     assert_eq!(place.ok(&["run", "--rm", IMAGE, "id", "-u"]), "0");
     let map = place.ok(&["run", "--rm", IMAGE, "cat", "/proc/self/uid_map"]);
     let (first, count) = place.user.subordinate("/etc/subuid");
     let numbers: Vec<u32> = map.split_whitespace().map(|word| word.parse().expect("a number")).collect();
     assert_eq!(numbers, [0, place.user.uid, 1, 1, first, count], "{map}");
-    std::fs::create_dir(place.host.root().join("shared")).expect("ours");
+    std::fs::create_dir(place.host.root().join("shared")).expect("the test has permission");
     place.user.own(&place.host.root().join("shared"));
     let bind = format!("{}:/s", place.host.root().join("shared").display());
     let _ = place.ok(&[
@@ -100,7 +101,9 @@ fn an_ordinary_user_runs_a_container_as_its_root_and_owns_what_it_makes() {
         "-c",
         "touch /s/mine; touch /s/others; chown 77 /s/others",
     ]);
-    let owner = |name: &str| std::fs::metadata(place.host.root().join("shared").join(name)).expect("made").uid();
+    let owner = |name: &str| {
+        std::fs::metadata(place.host.root().join("shared").join(name)).expect("the path was created").uid()
+    };
     assert_eq!((owner("mine"), owner("others")), (place.user.uid, first + 76));
     assert_eq!(place.ok(&["run", "--rm", "-u", "user", IMAGE, "id", "-un"]), "user");
     assert_eq!(place.run(&["run", "--rm", IMAGE, "sh", "-c", "exit 7"]).status.code(), Some(7));
@@ -109,7 +112,7 @@ fn an_ordinary_user_runs_a_container_as_its_root_and_owns_what_it_makes() {
 }
 
 #[test]
-fn nothing_that_a_users_probe_has_started_outlives_it() {
+fn children_of_a_rootless_health_check_do_not_outlive_it() {
     let place = Place::new("rl-probes");
     let probe = format!("{} sleep 1113", crate::probes::CHILDREN);
     let times = ["--health-interval", "20ms", "--health-timeout", "300ms"];
@@ -118,11 +121,11 @@ fn nothing_that_a_users_probe_has_started_outlives_it() {
     let log = ["inspect", "-f", "{{len .State.Health.Log}}", "box"];
     eventually("it is probed", PATIENCE, || (place.ok(&log).parse::<u32>().ok()? >= 4).then_some(()));
     let sleeps = place.ok(&["top", "box"]).matches("sleep 111").count();
-    assert!(sleeps <= 3, "{sleeps} processes of probes, and one probe has three");
+    assert!(sleeps <= 3, "{sleeps} health check processes, expected at most 3");
 }
 
 #[test]
-fn a_users_monitor_that_is_killed_is_noticed_by_another() {
+fn killed_rootless_monitor_is_detected_by_another_monitor() {
     let place = Place::new("rl-watch");
     let run = |name: &str| {
         let flags = ["--network", "none", "--restart", "always", "--stop-signal", "KILL"];
@@ -130,7 +133,8 @@ fn a_users_monitor_that_is_killed_is_noticed_by_another() {
     };
     let (id, _) = (run("box"), run("other"));
     let monitor = crate::faults::monitor_below(place.host.root(), &id);
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(monitor), nix::sys::signal::Signal::SIGKILL).expect("it runs");
+    nix::sys::signal::kill(nix::unistd::Pid::from_raw(monitor), nix::sys::signal::Signal::SIGKILL)
+        .expect("the process is running");
     eventually("it is started again", PATIENCE, || {
         let state = ["inspect", "-f", "{{.RestartCount}} {{.State.Status}}", "box"];
         (place.run(&state).stdout.trim() == "1 running").then_some(())
@@ -138,11 +142,11 @@ fn a_users_monitor_that_is_killed_is_noticed_by_another() {
 }
 
 #[test]
-fn a_detached_container_of_a_user_is_logged_entered_stopped_and_removed_whole() {
+fn rootless_container_supports_logs_exec_stop_and_rm() {
     let place = Place::new("rl-life");
     let id =
         place.ok(&["run", "-d", "--name", "box", "-v", "data:/data", IMAGE, "sh", "-c", "echo up; exec sleep 1000"]);
-    eventually("it talks", PATIENCE, || (place.ok(&["logs", "box"]) == "up").then_some(()));
+    eventually("the container logs output", PATIENCE, || (place.ok(&["logs", "box"]) == "up").then_some(()));
     assert!(place.ok(&["ps"]).contains("box"));
     assert_eq!(place.ok(&["exec", "box", "sh", "-c", "echo kept > /data/file; id -u"]), "0");
     assert_eq!(place.ok(&["inspect", "-f", "{{.State.Status}}", "box"]), "running");
@@ -159,7 +163,7 @@ fn a_detached_container_of_a_user_is_logged_entered_stopped_and_removed_whole() 
     assert_eq!(processes(&place), Vec::<String>::new());
 }
 
-/// What still carries a namespace's traffic on this host.
+/// Returns the command lines of the pasta and slirp4netns processes on this host.
 fn processes(place: &Place) -> Vec<String> {
     let left = place.host.cmd("ip").args(["netns", "pids", &place.host.netns]).run().stdout;
     let line = |pid: &str| std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -167,12 +171,12 @@ fn processes(place: &Place) -> Vec<String> {
     left.split_whitespace().map(line).filter(carries).collect()
 }
 
-/// Serves one word to everybody inside a host.
+/// Starts a TCP server on `host` that sends `word` to every client.
 fn greet(host: &Host, port: u16, word: &'static str) {
     let netns = std::fs::File::open(host.netns_path()).expect("the host is there");
     let listener = std::thread::spawn(move || {
         nix::sched::setns(&netns, nix::sched::CloneFlags::CLONE_NEWNET).expect("root may enter");
-        TcpListener::bind(("0.0.0.0", port)).expect("free")
+        TcpListener::bind(("0.0.0.0", port)).expect("the name or port is unused")
     });
     let listener = listener.join().expect("no panic");
     std::thread::spawn(move || {
@@ -183,7 +187,7 @@ fn greet(host: &Host, port: u16, word: &'static str) {
 }
 
 #[test]
-fn a_user_publishes_ports_by_either_program_and_reaches_other_hosts() {
+fn pasta_and_slirp4netns_publish_ports_and_reach_other_hosts() {
     let place = Place::new("rl-net");
     let (lan, client) = (Lan::new(79, 1), Host::new("rl-client"));
     let (own, other) = (lan.plug(&place.host), lan.plug(&client).to_string());
@@ -198,7 +202,7 @@ fn a_user_publishes_ports_by_either_program_and_reaches_other_hosts() {
             (!said.is_empty()).then_some(said)
         };
         let answers =
-            |host: &Host, url: &str| eventually(&format!("{program} leads {url}"), PATIENCE, || get(host, url));
+            |host: &Host, url: &str| eventually(&format!("{program} forwards {url}"), PATIENCE, || get(host, url));
         for url in ["http://127.0.0.1:18080/", "http://[::1]:18080/", "http://[::1]:18090/"] {
             let _ = answers(&place.host, url);
         }
@@ -208,7 +212,8 @@ fn a_user_publishes_ports_by_either_program_and_reaches_other_hosts() {
         eventually("a datagram is answered", PATIENCE, || {
             (!place.host.cmd("sh").args(["-c", ask]).run().stdout.is_empty()).then_some(())
         });
-        // With an input that stays open: pasta of 2023 tells who ends first everything twice, and never the end.
+        // Keep stdin open. If the client closes first, pasta versions from 2023 duplicate the data
+        // and never deliver EOF.
         let hear = format!("sleep 2 | nc {other} 7000");
         assert_eq!(place.ok(&["exec", "web", "sh", "-c", &hear]), "hello");
         assert_eq!(place.ok(&["port", "web", "81"]).lines().next(), Some("0.0.0.0:18091"));
@@ -218,13 +223,13 @@ fn a_user_publishes_ports_by_either_program_and_reaches_other_hosts() {
         let _ = answers(&place.host, "http://127.0.0.1:18080/");
         let _ = place.ok(&["rm", "-f", "web"]);
         assert_eq!(get(&place.host, "http://127.0.0.1:18080/"), None);
-        // The second program runs on a host with a way out.
+        // Add a default route, so that slirp4netns is tested on a host that has one.
         let _ = place.host.cmd("ip").args(["route", "replace", "default", "via", &other]).ok();
     }
 }
 
 #[test]
-fn containers_of_a_user_find_one_another_on_networks_of_the_users_own() {
+fn rootless_containers_resolve_each_other_on_user_defined_networks() {
     let place = Place::new("rl-own");
     let missing = place.run(&["run", "--rm", "--network", "web", IMAGE, "true"]).expect_code(125);
     assert!(missing.stderr.contains("network web not found"), "{}", missing.stderr);
@@ -240,12 +245,15 @@ fn containers_of_a_user_find_one_another_on_networks_of_the_users_own() {
     for name in ["db", "store", "10.91.7.77"] {
         eventually(name, PATIENCE, || fetch("web", name).status.success().then_some(()));
     }
-    // The namespace of these networks goes with its only container, and so does a resolver that has not noticed.
+    // Restarting the only container recreates the rootless network namespace. The old resolver must
+    // be replaced too, even if it is suspended.
     let id = place.ok(&["network", "inspect", "-f", "{{.Id}}", "web"]);
     let file = place.host.root().join("run/networks").join(id).join("resolver.pid");
-    let record: serde_json::Value = serde_json::from_slice(&std::fs::read(file).expect("it runs")).expect("JSON");
+    let record: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(file).expect("the process is running")).expect("JSON");
     let resolver = i32::try_from(record["pid"].as_i64().expect("a number")).expect("a number");
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(resolver), nix::sys::signal::Signal::SIGSTOP).expect("ours");
+    nix::sys::signal::kill(nix::unistd::Pid::from_raw(resolver), nix::sys::signal::Signal::SIGSTOP)
+        .expect("the test has permission");
     let _ = place.ok(&["restart", "-t", "0", "db"]);
     eventually("db after its restart", PATIENCE, || fetch("web", "db").status.success().then_some(()));
     for url in ["http://127.0.0.1:18070/", "http://[::1]:18070/"] {
@@ -262,15 +270,15 @@ fn containers_of_a_user_find_one_another_on_networks_of_the_users_own() {
     let ids = place.ok(&["ps", "-aq"]);
     let _ = place.ok(&["rm", "-f"].into_iter().chain(ids.split_whitespace()).collect::<Vec<_>>());
     let _ = place.ok(&["network", "rm", "web", "back"]);
-    assert!(!place.host.root().join("run/uplink/netns").exists(), "it goes with the last container");
+    assert!(!place.host.root().join("run/uplink/netns").exists(), "the namespace is removed with the last container");
     assert_eq!(processes(&place), Vec::<String>::new());
 }
 
 #[test]
-fn keep_id_is_the_user_inside_and_outside() {
+fn keep_id_preserves_the_users_ids() {
     let place = Place::new("rl-keep");
     let shared = place.host.root().join("shared");
-    std::fs::create_dir(&shared).expect("ours");
+    std::fs::create_dir(&shared).expect("the test has permission");
     place.user.own(&shared);
     let bind = format!("{}:/s", shared.display());
     let script = "id -u; id -g; touch /s/file; stat -c %u /bin/busybox";
@@ -279,7 +287,7 @@ fn keep_id_is_the_user_inside_and_outside() {
         let run = ["run", "--rm", "--userns", "keep-id", "--network", network, "-v", &bind, IMAGE, "sh", "-c", script];
         assert_eq!(place.ok(&run).lines().collect::<Vec<_>>(), [uid.as_str(), gid.as_str(), "0"], "{network}");
     }
-    assert_eq!(std::fs::metadata(shared.join("file")).expect("made").uid(), place.user.uid);
+    assert_eq!(std::fs::metadata(shared.join("file")).expect("the path was created").uid(), place.user.uid);
     assert_eq!(
         place.ok(&[
             "run",
@@ -300,16 +308,17 @@ fn keep_id_is_the_user_inside_and_outside() {
 }
 
 #[test]
-fn a_run_folder_in_tmp_that_is_somebody_elses_is_refused() {
+fn run_directory_in_tmp_owned_by_another_user_is_rejected() {
     let place = Place::new("rl-tmp");
     let folder = PathBuf::from(format!("/tmp/shoal-{}", place.user.uid));
-    // Somebody else was there first, and would let the user in.
+    // Another user has already created the directory and made it world-writable.
     std::fs::create_dir(&folder).expect("nobody uses this id");
-    std::fs::set_permissions(&folder, std::os::unix::fs::PermissionsExt::from_mode(0o777)).expect("ours");
+    std::fs::set_permissions(&folder, std::os::unix::fs::PermissionsExt::from_mode(0o777))
+        .expect("the test has permission");
     let home = format!("HOME={}", place.host.root().display());
     let words = place.user.words(&["PATH=/usr/bin:/bin", &home]);
     let said = Cmd::new(&words[0]).args(&words[1..]).arg(&place.shoal).arg("ps").run();
-    let made = std::fs::read_dir(&folder).expect("there").count();
+    let made = std::fs::read_dir(&folder).expect("the path exists").count();
     std::fs::remove_dir_all(&folder).expect("made above");
     assert!(said.stderr.contains("belongs to user 0") && said.stderr.contains("XDG_RUNTIME_DIR"), "{}", said.stderr);
     assert_eq!((said.status.success(), made), (false, 0));

@@ -1,13 +1,15 @@
-//! The default seccomp profile, line by line beside the one Debian ships for podman (golang-github-containers-common).
+//! Compares shoal's default seccomp profile with podman's, from Debian's package
+//! golang-github-containers-common.
 
 use crate::case::Place;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Debian's profile.
+/// Path of podman's seccomp profile on Debian.
 const THEIRS: &str = "/usr/share/containers/seccomp.json";
 
-/// Calls that only ours allows, and why. Ours is moby's list, which knows later kernels.
+/// System calls that only shoal's profile allows, with reasons. The profile follows moby's, which
+/// covers newer kernels.
 const ONLY_OURS: [(&str, &str); 18] = [
     ("cachestat", "Linux 6.5; reads counters of one's own files"),
     ("fchmodat2", "Linux 6.6; fchmodat with flags"),
@@ -29,7 +31,7 @@ const ONLY_OURS: [(&str, &str); 18] = [
     ("vmsplice", "moby allows it"),
 ];
 
-/// Calls that only Debian's allows, and why ours does not.
+/// System calls that only podman's profile allows, with shoal's reasons for denying them.
 const ONLY_THEIRS: [(&str, &str); 28] = [
     ("clone3", "answered ENOSYS: its flags lie in memory, where no filter sees CLONE_NEWUSER"),
     ("fsconfig", "mounting needs CAP_SYS_ADMIN in moby's profile"),
@@ -67,10 +69,11 @@ const CONDITIONS: [(&str, &str); 2] = [
     ("socket", "ours refuses AF_ALG, AF_VSOCK and families that the kernel gave up, as moby"),
 ];
 
-/// The conditions of a call: argument, comparison, values.
+/// The alternative argument conditions of a system call, as (index, operator, value, second value).
 type Conditions = BTreeSet<Vec<(u64, String, u64, u64)>>;
 
-/// Every allowed call with its conditions; rules for other architectures and capabilities are left out.
+/// Returns the system calls that `profile` allows on amd64 with the capabilities `held`, and their
+/// conditions.
 fn allowed(profile: &Value, held: &BTreeSet<String>) -> BTreeMap<String, Conditions> {
     let texts = |value: &Value| -> Vec<String> {
         value.as_array().into_iter().flatten().filter_map(|text| text.as_str().map(str::to_owned)).collect()
@@ -108,11 +111,11 @@ fn allowed(profile: &Value, held: &BTreeSet<String>) -> BTreeMap<String, Conditi
 }
 
 #[test]
-fn the_default_profile_differs_from_podmans_only_where_it_says_why() {
+fn default_seccomp_profile_differs_from_podmans_only_as_listed() {
     let place = Place::new("seccomp");
     let id = place.ok("run -d --network none BB sleep 1000");
     let config = std::fs::read_to_string(place.host.root().join("run/containers").join(id).join("config.json"));
-    let config: Value = serde_json::from_str(&config.expect("a running container has one")).expect("JSON");
+    let config: Value = serde_json::from_str(&config.expect("config.json exists")).expect("JSON");
     let theirs = std::fs::read_to_string(THEIRS)
         .unwrap_or_else(|error| panic!("{THEIRS}: {error}; install golang-github-containers-common"));
     let theirs: Value = serde_json::from_str(&theirs).expect("JSON");

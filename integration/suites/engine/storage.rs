@@ -1,4 +1,4 @@
-//! Volumes, binds, tmpfs, copies in and out, export and commit.
+//! Tests volumes, bind mounts, tmpfs, `cp`, `export` and `commit`.
 
 use crate::case::Place;
 use std::os::unix::fs::PermissionsExt;
@@ -15,7 +15,8 @@ fn binds_show_the_hosts_files_with_their_options() {
     assert_eq!(place.sh("-v ~/shared/file:/etc/one", "cat /etc/one"), "of the host");
     assert_eq!(place.sh("--mount type=bind,source=~/shared,target=/s", "cat /s/file"), "of the host");
     let _ = place.run("run --rm --mount type=bind,src=~/shared,dst=/s,readonly BB touch /s/no").expect_failure();
-    // What is mounted below goes with it, as docker has it since 25; /dev/shm is such a mount of every host.
+    // `ro` also applies to submounts, as in Docker 25 and later. `/dev/shm` is a submount on every
+    // host.
     let file = format!("/h/shm/shoal-test-{}", std::process::id());
     let _ = place.run(&format!("run --rm -v /dev:/h:ro BB touch {file}")).expect_failure();
     let below = "--mount type=bind,src=/dev,dst=/h,readonly,bind-recursive=writable";
@@ -42,7 +43,7 @@ fn binds_show_the_hosts_files_with_their_options() {
 }
 
 #[test]
-fn volumes_keep_are_filled_and_go_with_rm_v_when_anonymous() {
+fn volumes_persist_are_populated_and_rm_v_removes_anonymous_ones() {
     let place = Place::new("volumes");
     let _ = place.sh("-v data:/d", "echo kept > /d/file");
     assert_eq!(place.sh("-v data:/d:ro", "cat /d/file"), "kept");
@@ -68,7 +69,7 @@ fn volumes_keep_are_filled_and_go_with_rm_v_when_anonymous() {
 }
 
 #[test]
-fn a_volume_of_driver_options_is_mounted_while_used() {
+fn volume_with_driver_options_is_mounted_while_in_use() {
     let place = Place::new("options");
     let _ = place.ok("volume create -o type=tmpfs -o device=tmpfs -o o=size=1m,mode=1700 mem");
     assert_eq!(place.sh("-v mem:/m", "df -k /m | tail -1 | awk '{print $2}'"), "1024");
@@ -107,7 +108,8 @@ fn tmpfs_has_its_size_and_mode() {
 fn cp_goes_in_and_out_of_running_and_stopped_containers() {
     let place = Place::new("cp");
     let _ = place.file("in.txt", "content");
-    std::fs::set_permissions(place.host.root().join("in.txt"), PermissionsExt::from_mode(0o640)).expect("ours");
+    std::fs::set_permissions(place.host.root().join("in.txt"), PermissionsExt::from_mode(0o640))
+        .expect("the test has permission");
     let _ = place.ok("run -d --name box -v data:/vol BB sleep 1000");
     let _ = place.ok("cp ~/in.txt box:/tmp/");
     assert_eq!(place.ok("exec box sh -c 'cat /tmp/in.txt; stat -c %a /tmp/in.txt'"), "content640");

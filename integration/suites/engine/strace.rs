@@ -1,10 +1,10 @@
-//! What a whole `run` executes: our own three programs and the container's, nothing else.
+//! Checks that `run` executes only shoal's three binaries and the container's command.
 
 use crate::case::Place;
 use integration::binaries;
 use std::collections::BTreeSet;
 
-/// The programs a traced command line executed, by name.
+/// Runs `shoal LINE` under strace and returns the names of the executed programs.
 fn executed(place: &Place, line: &str) -> BTreeSet<String> {
     let trace = place.host.root().join("trace");
     let shoal = place.cmd(line);

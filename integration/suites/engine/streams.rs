@@ -1,5 +1,5 @@
-//! What goes into a container and what comes out of it arrives whole, whoever reads slowly, dies or goes away; and whoever goes
-//! leaves nothing behind.
+//! Tests that container input and output arrive complete, and that nothing leaks, when clients are
+//! slow, crash or disconnect.
 
 use crate::case::{PATIENCE, Place};
 use integration::eventually;
@@ -7,7 +7,7 @@ use std::fs;
 use std::io::Read;
 use std::process::Stdio;
 
-/// A pipeline of this host's shell; `SHOAL` is the program.
+/// Runs a bash pipeline on the test host. `SHOAL` expands to the binary.
 fn pipeline(place: &Place, script: &str) -> integration::Outcome {
     let program = integration::binaries::shoal();
     let script = script.replace("SHOAL", &program.to_string_lossy());
@@ -15,10 +15,10 @@ fn pipeline(place: &Place, script: &str) -> integration::Outcome {
 }
 
 #[test]
-fn every_pair_of_bytes_goes_in_and_the_last_byte_too() {
+fn binary_input_arrives_unchanged() {
     let place = Place::new("binary");
     let mut bytes: Vec<u8> = (0..=u16::MAX).flat_map(u16::to_be_bytes).collect();
-    // The beginning of the detach keys, and then the end of input.
+    // End with the first byte of the detach sequence, which must still be delivered.
     bytes.push(0x10);
     let file = place.host.root().join("bytes");
     fs::write(&file, &bytes).expect("the scratch folder is writable");
@@ -30,11 +30,11 @@ fn every_pair_of_bytes_goes_in_and_the_last_byte_too() {
 }
 
 #[test]
-fn more_comes_out_than_goes_in_and_neither_side_waits_for_the_other() {
+fn large_input_and_output_do_not_deadlock() {
     let place = Place::new("both");
     let bytes: Vec<u8> = (0..1_000_000u32).flat_map(u32::to_le_bytes).collect();
     let said = pipeline(&place, "head -c 3000000 /dev/urandom | SHOAL run --rm -i localhost/bb:1 od -v -c | wc -l");
-    // Sixteen bytes a line, and the length at the end.
+    // `od` prints 16 bytes per line and a final line with the length.
     assert_eq!(said.expect_success().stdout.trim(), "187501");
     assert_eq!(place.cmd("run --rm -i BB wc -c").input(bytes).ok().trim(), "4000000");
 }
@@ -48,50 +48,50 @@ fn a_reader_that_comes_late_gets_everything_and_nothing_is_left() {
     );
     assert_eq!((said.status.code(), said.stdout.trim()), (Some(3), "400000"), "{}", said.stderr);
     assert_eq!(place.ok("ps -aq"), "");
-    // While its last words wait for a reader, it has ended for everybody else.
+    // The container is reported as exited even while a slow client still has output to read.
     let mut slow = place.cmd("run --name slow -p 18099:80 BB head -c 1000000 /dev/zero").command();
     let mut slow = slow.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("it starts");
     place.await_state("slow", "Running", "true");
     let mut out = slow.stdout.take().expect("piped");
     let mut part = vec![0; 600_000];
-    out.read_exact(&mut part).expect("it is sent");
+    out.read_exact(&mut part).expect("the output is readable");
     place.await_state("slow", "Status", "exited");
     let _ = place.ok("start slow");
     let mut rest = Vec::new();
-    let _ = out.read_to_end(&mut rest).expect("it is sent");
+    let _ = out.read_to_end(&mut rest).expect("the output is readable");
     assert_eq!(rest.len(), 400_000);
-    assert!(slow.wait().expect("a child").success());
+    assert!(slow.wait().expect("the child process exists").success());
     let _ = place.ok("rm -f slow");
     assert!(integration::scratch::mounts_below(&place.host.root().join("run/containers")).is_empty());
 }
 
 #[test]
-fn a_client_that_dies_before_it_has_cleaned_up_leaves_it_to_the_monitor() {
+fn monitor_cleans_up_if_the_client_dies_first() {
     use nix::sys::signal::{Signal, kill};
     let place = Place::new("heir");
     let mut client = place.cmd("run --rm --name box -p 18099:80 BB cat /dev/stdin").command();
     let mut client =
         client.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts");
-    let _ = client.wait().expect("a child");
-    assert_eq!(place.ok("ps -aq"), "", "an ordinary end");
+    let _ = client.wait().expect("the child process exists");
+    assert_eq!(place.ok("ps -aq"), "", "a normal exit removes the container");
     let mut client = place.cmd("run --rm --name box -p 18099:80 BB sleep 1000").command();
     let mut client =
         client.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts");
     place.await_state("box", "Running", "true");
     let pid = nix::unistd::Pid::from_raw(i32::try_from(client.id()).expect("a process number"));
-    kill(pid, Signal::SIGSTOP).expect("a child");
-    // The client does not hear of the end, which it has promised to follow.
+    kill(pid, Signal::SIGSTOP).expect("the child process exists");
+    // The client is responsible for cleanup, but it is suspended and does not see the exit.
     let _ = place.ok("kill box");
     place.await_state("box", "Status", "exited");
-    kill(pid, Signal::SIGKILL).expect("a child");
-    let _ = client.wait().expect("a child");
+    kill(pid, Signal::SIGKILL).expect("the child process exists");
+    let _ = client.wait().expect("the child process exists");
     eventually("the monitor has removed it", PATIENCE, || place.ok("ps -aq").is_empty().then_some(()));
     let _ = place.ok("run --rm -p 18099:80 BB true");
     assert!(integration::scratch::mounts_below(&place.host.root().join("run/containers")).is_empty());
 }
 
 #[test]
-fn a_reader_that_has_seen_enough_stops_nothing() {
+fn closed_stdout_does_not_fail_a_command() {
     let place = Place::new("enough");
     for name in ["one", "two", "three"] {
         let _ = place.ok(&format!("run -d --name {name} BB sleep 1000"));
@@ -106,13 +106,13 @@ fn a_reader_that_has_seen_enough_stops_nothing() {
 }
 
 #[test]
-fn a_log_driver_without_its_daemon_is_refused_and_a_stuck_one_stops_nothing() {
+fn missing_syslog_daemon_is_an_error_and_a_stuck_one_does_not_block() {
     let place = Place::new("syslog");
     let socket = place.host.root().join("log");
     let flags = format!("--log-driver syslog --log-opt syslog-address=unixgram://{}", socket.display());
     place.refused(&format!("run -d --name none {flags} BB sleep 1000"), 125, "initialize the log driver syslog");
     assert_eq!(place.state("none", "Status"), "created");
-    // Nobody ever reads from it.
+    // Simulate a stuck daemon with a socket that is never read.
     let _daemon = std::os::unix::net::UnixDatagram::bind(&socket).expect("a socket");
     let script = "'trap \"exit 7\" TERM; seq 1 20000; echo done > /tmp/done; while :; do sleep 0.05; done'";
     let _ = place.ok(&format!("run -d --name box {flags} BB sh -c {script}"));
@@ -124,7 +124,7 @@ fn a_log_driver_without_its_daemon_is_refused_and_a_stuck_one_stops_nothing() {
 }
 
 #[test]
-fn boot_takes_away_what_was_to_go_and_leaves_what_was_stopped() {
+fn boot_removes_auto_remove_containers_and_keeps_stopped_ones() {
     use nix::sys::signal::{Signal, kill};
     let place = Place::new("boot");
     let monitor = |name: &str| -> nix::unistd::Pid {
@@ -152,15 +152,16 @@ fn boot_takes_away_what_was_to_go_and_leaves_what_was_stopped() {
 }
 
 #[test]
-fn a_joined_namespace_is_held_and_never_looked_up_by_number_again() {
+fn joined_namespace_is_pinned_instead_of_looked_up_by_pid() {
     let place = Place::new("join");
     let _ = place.ok("run -d --name first --ipc shareable BB sleep 1000");
     let id = place.ok("run -d --name second --pid container:first --ipc container:first BB sleep 1000");
-    let text =
-        fs::read_to_string(place.host.root().join("run/containers").join(&id).join("config.json")).expect("there");
+    let text = fs::read_to_string(place.host.root().join("run/containers").join(&id).join("config.json"))
+        .expect("the path exists");
     assert!(!text.contains("/ns/pid\"") && text.contains("/ns-pid\""), "{text}");
     for kind in ["pid", "ipc"] {
-        let link = |name: &str| fs::read_link(format!("/proc/{}/ns/{kind}", place.pid(name))).expect("it runs");
+        let link =
+            |name: &str| fs::read_link(format!("/proc/{}/ns/{kind}", place.pid(name))).expect("the process is running");
         assert_eq!(link("first"), link("second"), "{kind}");
     }
     let _ = place.ok("rm -f first second");
@@ -168,7 +169,7 @@ fn a_joined_namespace_is_held_and_never_looked_up_by_number_again() {
 }
 
 #[test]
-fn small_things_of_run_and_exec_are_as_docker_has_them() {
+fn details_of_run_and_exec_match_docker() {
     let place = Place::new("small");
     assert_eq!(place.sh("--timeout 18446744073709551615", "echo up"), "up");
     let _ = place.ok("run -d --name box --group-add 29 --stop-timeout -1 -p 18095:80 -p 18095:80 BB sleep 1000");
@@ -183,15 +184,15 @@ fn small_things_of_run_and_exec_are_as_docker_has_them() {
     let seen = eventually("it runs", PATIENCE, || Some(place.ok("top box")).filter(|text| text.contains("RED")));
     assert!(seen.contains("?[31mRED") && !seen.contains('\u{1b}'), "{seen}");
     let comma = place.host.root().join("a,b");
-    fs::create_dir(&comma).expect("ours");
-    fs::write(comma.join("file"), "kept").expect("ours");
+    fs::create_dir(&comma).expect("the test has permission");
+    fs::write(comma.join("file"), "kept").expect("the test has permission");
     let mount = format!("type=bind,\"src={}\",dst=/c", comma.display());
     let said = place.cmd("run --rm --mount").arg(mount).args([crate::case::IMAGE, "cat", "/c/file"]).ok();
     assert_eq!(said, "kept");
 }
 
 #[test]
-fn what_runs_in_the_background_is_told_to_its_end() {
+fn detached_execs_and_health_checks_emit_exec_die() {
     let place = Place::new("background");
     let _ = place.ok("run -d --name box --health-cmd 'exit 5' --health-interval 200ms BB sleep 1000");
     let ends = |code: &str| {
@@ -199,34 +200,35 @@ fn what_runs_in_the_background_is_told_to_its_end() {
         place.ok(asked).lines().any(|line| line == code)
     };
     let _ = place.ok("exec -d box sh -c 'exit 7'");
-    eventually("its end is told", PATIENCE, || ends("7").then_some(()));
+    eventually("exec_die for a detached exec", PATIENCE, || ends("7").then_some(()));
     let _ = place.ok("exec -dt box sh -c 'test -t 0 && exit 8'");
-    eventually("that of one with a terminal too", PATIENCE, || ends("8").then_some(()));
-    eventually("and that of a probe", PATIENCE, || ends("5").then_some(()));
+    eventually("exec_die for an exec with a terminal", PATIENCE, || ends("8").then_some(()));
+    eventually("exec_die for a health check", PATIENCE, || ends("5").then_some(()));
     assert!(place.ok("events --since 1h --until 0s").contains("exec_start: /bin/sh -c exit 5"));
     let _ = place.run("exec -d box nosuch").expect_code(127);
-    // One that still runs holds nothing up.
+    // A running exec does not delay `stop`.
     let _ = place.ok("exec -d box sleep 1000");
     let _ = place.ok("stop -t 0 box");
-    eventually("what was killed with the container has ended", PATIENCE, || ends("137").then_some(()));
+    eventually("exec_die for a killed exec", PATIENCE, || ends("137").then_some(()));
 }
 
 #[test]
-fn a_process_that_is_slow_to_start_holds_nothing_else_up() {
+fn slow_exec_does_not_block_other_commands() {
     let place = Place::new("slow-exec");
     let real = integration::binaries::shoal().with_file_name("shoal-runtime");
-    // As in a container that is frozen while the process is being brought in.
+    // Delay the runtime's `exec`, as if the container had been paused during it.
     let script = format!(
         "#!/bin/sh\ncase \" $* \" in *' exec '*) for i in $(seq 600); do [ -e {0}/go ] && break; sleep 0.1; done;; esac\nexec {1} \"$@\"\n",
         place.host.root().display(),
         real.display()
     );
     let runtime = place.file("runtime.sh", &script);
-    fs::set_permissions(&runtime, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("ours");
+    fs::set_permissions(&runtime, std::os::unix::fs::PermissionsExt::from_mode(0o755))
+        .expect("the test has permission");
     let _ = place.cmd("run -d --name box BB sleep 1000").env("SHOAL_RUNTIME", &runtime).ok();
     std::thread::scope(|scope| {
         let exec = scope.spawn(|| place.run("exec -d box touch /late"));
-        eventually("it is on its way", PATIENCE, || {
+        eventually("the exec has started", PATIENCE, || {
             place.ok("events --since 1h --until 0s").contains("exec_start").then_some(())
         });
         let _ = place.ok("pause box");
@@ -234,20 +236,20 @@ fn a_process_that_is_slow_to_start_holds_nothing_else_up() {
         let _ = place.ok("unpause box");
         assert!(!exec.is_finished());
         let _ = place.file("go", "");
-        let _ = exec.join().expect("it ends").expect_success();
+        let _ = exec.join().expect("the command exits").expect_success();
     });
     eventually("it runs", PATIENCE, || place.run("exec box test -e /late").status.success().then_some(()));
 }
 
 #[test]
-fn a_line_is_shown_with_what_the_log_options_name() {
+fn logs_details_shows_configured_labels_and_variables() {
     let place = Place::new("details");
     let _ = place.ok("run --name box -l team=a -e SITE=b --log-opt labels=team --log-opt env=SITE BB echo said");
     assert_eq!(place.ok("logs --details box"), "SITE=b,team=a said");
 }
 
 #[test]
-fn a_full_disk_loses_output_and_neither_the_program_nor_the_news() {
+fn exec_to_a_full_disk_reports_the_error_and_keeps_running() {
     let place = Place::new("full");
     let _ = place.ok("run -d --name box BB sleep 1000");
     let script = "SHOAL exec box sh -c 'echo lost; sleep 0.3; echo said >&2; touch /done' > /dev/full";
@@ -257,9 +259,9 @@ fn a_full_disk_loses_output_and_neither_the_program_nor_the_news() {
 }
 
 #[test]
-fn a_terminal_that_is_closed_for_a_moment_is_there_again() {
+fn terminal_output_resumes_after_the_container_reopens_it() {
     let place = Place::new("closed-tty");
     let script = "t=$(tty); exec <&- >&- 2>&-; sleep 0.3; exec >$t 2>&1; echo back; exec sleep 1000";
     let _ = place.cmd("run -dt --name box BB sh -c").arg(script).ok();
-    eventually("it is heard again", PATIENCE, || place.ok("logs box").contains("back").then_some(()));
+    eventually("output is logged again", PATIENCE, || place.ok("logs box").contains("back").then_some(()));
 }

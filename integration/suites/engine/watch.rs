@@ -1,4 +1,5 @@
-//! Monitors that are killed: another one notices, and the container's restart policy decides what follows.
+//! Tests recovery from a killed monitor: another monitor detects it and applies the container's
+//! restart policy.
 
 use crate::case::{PATIENCE, Place};
 use crate::faults::monitor;
@@ -7,13 +8,13 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs;
 
-/// Kills the monitors of these containers with SIGKILL, all before the first of their watchers can act.
+/// Kills the monitors of these containers in quick succession, before other monitors can react.
 fn kill_monitors(place: &Place, ids: &[&String]) {
     let monitors: Vec<i32> = ids.iter().map(|id| monitor(place, id)).collect();
-    monitors.iter().for_each(|pid| kill(Pid::from_raw(*pid), Signal::SIGKILL).expect("a process of ours"));
+    monitors.iter().for_each(|pid| kill(Pid::from_raw(*pid), Signal::SIGKILL).expect("the process exists"));
 }
 
-/// Waits until a container runs that was started again so often, and returns its process.
+/// Waits until the container is running with a restart count of `count`, and returns its PID.
 fn await_restarts(place: &Place, name: &str, count: u32) -> i32 {
     let wanted = format!("{count} running");
     eventually(&format!("{name} is restarted"), PATIENCE, || {
@@ -24,7 +25,7 @@ fn await_restarts(place: &Place, name: &str, count: u32) -> i32 {
 }
 
 #[test]
-fn the_containers_of_killed_monitors_are_stopped_and_their_policies_decide() {
+fn restart_policy_applies_when_a_monitor_is_killed() {
     let place = Place::new("watch");
     let run =
         |name: &str, more: &str| place.ok(&format!("run -d --name {name} --stop-signal KILL {more} BB sleep 1000"));
@@ -50,7 +51,8 @@ fn the_containers_of_killed_monitors_are_stopped_and_their_policies_decide() {
             (state.is_empty() || state.contains(") Z ")).then_some(())
         });
     }
-    // The new monitors are watched too, and the count of failures goes on: the third one is one too many.
+    // The new monitors are watched too. Failures keep being counted, so the third exceeds
+    // `on-failure:2`.
     kill_monitors(&place, &[&failing]);
     let _ = await_restarts(&place, "failing", 2);
     kill_monitors(&place, &[&failing, &always]);
@@ -64,26 +66,28 @@ fn the_containers_of_killed_monitors_are_stopped_and_their_policies_decide() {
 }
 
 #[test]
-fn boot_sees_to_a_container_whose_monitor_nobody_watched() {
+fn boot_recovers_a_container_whose_monitor_died_unnoticed() {
     let place = Place::new("watch-boot");
     let id = place.ok("run -d --name box --restart on-failure --stop-signal KILL BB sleep 1000");
     let former = place.pid("box");
     kill_monitors(&place, &[&id]);
-    eventually("it is told", PATIENCE, || place.state("box", "Error").contains("monitor was killed").then_some(()));
+    eventually("the kill is reported", PATIENCE, || {
+        place.state("box", "Error").contains("monitor was killed").then_some(())
+    });
     assert_eq!(place.ok("boot"), "box");
     assert_ne!(await_restarts(&place, "box", 1), former);
     assert_eq!(place.ok("boot"), "", "it runs");
 }
 
 #[test]
-fn the_client_of_a_killed_monitor_says_so_and_leaves_nothing() {
+fn client_reports_a_killed_monitor_and_cleans_up() {
     let place = Place::new("watch-client");
     let line = place.cmd("run --rm --name box --stop-signal KILL BB sh -c 'echo up; exec sleep 1000'");
     let outcome = std::thread::scope(|scope| {
         let client = scope.spawn(|| line.run());
         eventually("it runs", PATIENCE, || place.run("logs box").stdout.contains("up").then_some(()));
         kill_monitors(&place, &[&place.ok("ps -q --no-trunc")]);
-        client.join().expect("it ends")
+        client.join().expect("the command exits")
     });
     assert!(outcome.expect_code(125).stderr.contains("the monitor of box was killed"));
     assert_eq!(place.ok("ps -aq"), "");
@@ -91,7 +95,7 @@ fn the_client_of_a_killed_monitor_says_so_and_leaves_nothing() {
 }
 
 #[test]
-fn the_node_process_notices_where_no_monitor_is_left() {
+fn node_recovers_containers_when_all_monitors_are_killed() {
     let place = Place::new("watch-node");
     let _ = place.ok("mesh up --detach --listen 127.0.0.1:4700");
     let run = |name: &str| place.ok(&format!("run -d --name {name} --restart always --stop-signal KILL BB sleep 1000"));
@@ -102,10 +106,10 @@ fn the_node_process_notices_where_no_monitor_is_left() {
 }
 
 #[test]
-fn a_full_disk_hides_neither_what_runs_nor_what_has_ended() {
+fn container_state_stays_correct_on_a_full_disk() {
     let place = Place::new("watch-full");
     let folder = place.host.root().join("data/containers");
-    fs::create_dir_all(&folder).expect("ours");
+    fs::create_dir_all(&folder).expect("the test has permission");
     let _ = Cmd::new("mount").args(["-t", "tmpfs", "-o", "size=1m", "disk"]).arg(&folder).ok();
     let flags = "--network none --stop-signal KILL --restart unless-stopped";
     let _ = place.ok(&format!("run -d --name box {flags} BB sleep 1000"));
@@ -118,13 +122,13 @@ fn a_full_disk_hides_neither_what_runs_nor_what_has_ended() {
     fill();
     let _ = place.ok("stop box");
     assert_eq!(place.state("box", "Status"), "exited");
-    fs::remove_file(folder.join("ballast")).expect("it is ours");
+    fs::remove_file(folder.join("ballast")).expect("the file can be removed");
     assert_eq!(place.ok("boot"), "", "it was stopped by hand");
     let _ = place.ok("rm box");
 }
 
 #[test]
-fn waiting_for_a_container_goes_on_when_its_monitor_is_killed() {
+fn wait_survives_a_killed_monitor() {
     let place = Place::new("watch-wait");
     let id = place.ok("run -d --name box BB sleep 1000");
     let line = place.cmd("wait box");
@@ -135,6 +139,6 @@ fn waiting_for_a_container_goes_on_when_its_monitor_is_killed() {
         assert_eq!(place.state("box", "Status"), "paused");
         let _ = place.ok("unpause box");
         let _ = place.ok("kill box");
-        assert_eq!(client.join().expect("it ends").trim(), "255", "nobody knows its exit code");
+        assert_eq!(client.join().expect("the command exits").trim(), "255", "an unknown exit code is reported as 255");
     });
 }

@@ -1,5 +1,7 @@
-//! Layers and archives made to harm: each goes through every form of a root file system with a canary outside, which must
-//! stay as it is. What is refused is refused with words and leaves nothing; what is taken stays inside.
+//! Tests with malicious layers and archives.
+//!
+//! Layers are unpacked and mounted in every supported form, and a canary file outside the rootfs
+//! must stay unchanged. A rejected layer must produce an error message and leave nothing behind.
 
 use super::{archive, listing, load, sh, shoal};
 use integration::image::Builder;
@@ -7,7 +9,7 @@ use integration::{Cmd, Outcome, Scratch, binaries};
 use serde_json::json;
 use std::path::Path;
 
-/// The most memory that a command may take with a layer made to take much, in KiB.
+/// Peak memory allowed while processing a decompression bomb, in KiB.
 const MEMORY_KIB_MAX: u64 = 400 << 10;
 
 /// One entry of a raw tar: name, type flag, link, data, mode.
@@ -18,7 +20,7 @@ const HARD: u8 = b'1';
 const SOFT: u8 = b'2';
 const FOLDER: u8 = b'5';
 
-/// A tar of entries as they are given: no library that would refuse them stands between.
+/// Builds a tar by hand, because tar libraries reject the malicious entries.
 fn raw(entries: &[Raw<'_>]) -> Vec<u8> {
     let mut tar = Vec::new();
     for (name, kind, link, data, mode) in entries {
@@ -47,8 +49,8 @@ fn header(name: &str, kind: u8, link: &str, size: usize, mode: u32) -> [u8; 512]
     block
 }
 
-/// Everything about a folder that an attack could change.
-fn census(outside: &Path) -> String {
+/// Returns a snapshot of the directory's metadata and the canary's content, to detect tampering.
+fn snapshot(outside: &Path) -> String {
     let script = r#"cd "$1"; find . -exec stat -c '%n %F %a %u:%g %h %s %Y %Z %T' {} + | sort; getfattr -R -h -d -m - . 2>/dev/null; cat canary"#;
     Cmd::new("sh").args(["-c", script, "sh"]).arg(outside).ok()
 }
@@ -61,7 +63,7 @@ fn outside(scratch: &Scratch) -> std::path::PathBuf {
     outside
 }
 
-/// Loads layers and shows them in every form. Returns what each command said: unpack, then mount in both forms.
+/// Unpacks the loaded image, then mounts it in both layer forms. Returns each command's outcome.
 fn in_every_form(scratch: &Scratch) -> Vec<(&'static str, Outcome)> {
     let flat = scratch.join("flat");
     let path = flat.display().to_string();
@@ -84,7 +86,7 @@ fn hostile_layers_reach_nothing_outside_in_any_form() {
     let out = outside(&probe);
     let absolute = out.display().to_string();
     let canary = format!("{absolute}/canary");
-    // From `flat/`, `directory/` and the layer's own folder alike: as many steps up as any of them needs.
+    // Use enough `..` components to reach `/` from any of the target directories.
     let climbing = format!("../../../../../../../../../..{absolute}");
     let cases: Vec<(&str, Vec<Vec<Raw<'_>>>)> = vec![
         ("a link called .", vec![vec![(".", SOFT, &absolute, b"", 0o777), ("canary", FILE, "", b"dead", 0o777)]]),
@@ -165,30 +167,31 @@ fn hostile_layers_reach_nothing_outside_in_any_form() {
         ),
     ];
     for (what, layers) in cases {
-        // A folder of its own, beside the same canary.
+        // Each case has its own store, but all share the canary.
         let scratch = Scratch::new("hostilecase");
-        let before = census(&out);
+        let before = snapshot(&out);
         load(&scratch, &layers.iter().map(|entries| raw(entries)).collect::<Vec<_>>());
         for (form, outcome) in in_every_form(&scratch) {
             assert!(!outcome.stderr.contains("panicked"), "{what}, {form}: {}", outcome.stderr);
             assert!(outcome.status.code().is_some_and(|code| code < 100), "{what}, {form}: {outcome:?}");
         }
-        assert_eq!(census(&out), before, "{what}");
+        assert_eq!(snapshot(&out), before, "{what}");
         assert!(
             !scratch.join("outside").exists() && !scratch.join("made").exists(),
-            "{what}: something beside the root"
+            "{what}: a file was created outside the rootfs"
         );
         assert!(integration::scratch::mounts_below(scratch.path()).is_empty(), "{what}: something stays mounted");
         let verify = shoal(&scratch, &["image", "verify"]).ok();
         assert!(verify.ends_with("0 problems\n"), "{what}: {verify}");
         let left = std::fs::read_dir(scratch.join("root/data/images/tmp")).expect("a store").count();
-        assert_eq!(left, 0, "{what}: something unfinished stays");
+        assert_eq!(left, 0, "{what}: temporary files remain");
     }
 }
 
 #[test]
-fn two_sizes_of_one_entry_are_read_as_gnu_tar_reads_them_or_refused() {
-    // The header says one size and the extended header another: a reader that believes the wrong one takes data for entries.
+fn conflicting_entry_sizes_match_gnu_tar_or_are_rejected() {
+    // The ustar and PAX headers give different sizes. A parser that uses the wrong one interprets
+    // file data as entries.
     let smuggled = header("smuggled", FILE, "", 0, 0o644);
     for (pax, size) in [("512", 0), ("0", 512), ("1024", 512), ("512", 1024), ("-1", 512)] {
         let scratch = Scratch::new("sizes");
@@ -211,7 +214,7 @@ fn two_sizes_of_one_entry_are_read_as_gnu_tar_reads_them_or_refused() {
         let ours =
             shoal(&scratch, &["image", "unpack", "-q", "--rootfs-only", "layers:1", &flat.display().to_string()]).run();
         let refused = !ours.status.success();
-        assert!(refused || gnu.status.success(), "PAX {pax}, header {size}: only ours takes it");
+        assert!(refused || gnu.status.success(), "PAX {pax}, header {size}: shoal accepts it but GNU tar does not");
         let names = |root: &Path| listing(root).into_keys().filter(|name| !name.is_empty()).collect::<Vec<_>>();
         if !refused {
             assert_eq!(names(&flat), names(&theirs), "PAX {pax}, header {size}");
@@ -229,12 +232,12 @@ fn two_sizes_of_one_entry_are_read_as_gnu_tar_reads_them_or_refused() {
     }
 }
 
-/// Runs a command of ours under a clock and a scale; returns what it said and the most memory it had, in KiB.
-fn weighed(cmd: &Cmd) -> (bool, String, u64) {
+/// Runs a command and returns whether it succeeded, its stderr, and its peak memory in KiB.
+fn run_with_peak_memory(cmd: &Cmd) -> (bool, String, u64) {
     let script = "import resource, subprocess, sys\nrun = subprocess.run(sys.argv[1:], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)\n\
                   print(run.returncode, resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss)\nsys.stdout.write(run.stderr.decode())";
     let said = Cmd::new("python3").args(["-c", script, "sh", "-c", &cmd.line()]).ok();
-    let (first, rest) = said.split_once('\n').expect("the first line is ours");
+    let (first, rest) = said.split_once('\n').expect("the script prints a status line");
     let (code, kib) = first.split_once(' ').expect("two numbers");
     (code == "0", rest.to_owned(), kib.parse().expect("a number"))
 }
@@ -242,8 +245,8 @@ fn weighed(cmd: &Cmd) -> (bool, String, u64) {
 #[test]
 fn bombs_of_gzip_and_zstd_are_refused_in_bounded_time_and_memory_and_leave_nothing() {
     let scratch = Scratch::new("bomb");
-    // A little more than the gigabyte of zeros that every layer may have, behind a small archive, in two megabytes or less.
-    // Of gzip it is one member many times: it packs zeros slowly.
+    // Append slightly more than the 1 GiB that any layer may expand to, as zeros that compress to
+    // at most 2 MB. gzip is slow, so repeat one compressed member.
     let small = raw(&[("file", FILE, "", b"x", 0o644)]);
     std::fs::write(scratch.join("small.tar"), small).expect("a scratch folder");
     binaries::tool("zstd", "zstd");
@@ -266,10 +269,9 @@ fn bombs_of_gzip_and_zstd_are_refused_in_bounded_time_and_memory_and_leave_nothi
             let path = case.join(form).display().to_string();
             let mount = shoal(&case, &["image", "mount", "layers:1", &path]);
             let line = format!("SHOAL_LAYER_FORM={form} {}", mount.line());
-            let (took, said, kib) = weighed(&Cmd::new(line));
+            let (took, said, kib) = run_with_peak_memory(&Cmd::new(line));
             assert!(!took && !said.contains("panicked"), "{name}, {form}: {said}");
-            let expected =
-                ["decompression bomb", "read the layer", "too much memory", "but the image's config promises"];
+            let expected = ["decompression bomb", "read the layer", "too much memory", "but the image config expects"];
             assert!(expected.iter().any(|words| said.contains(words)), "{name}, {form}: {said}");
             assert!(kib < MEMORY_KIB_MAX, "{name}, {form}: {kib} KiB");
             println!("{name} {form}: {kib} KiB, {}", said.lines().last().unwrap_or_default());
@@ -296,13 +298,13 @@ fn many_opaque_markers_over_many_files_end_in_time() {
     }
     load(&scratch, &[raw(&lower), raw(&upper)]);
     for (form, outcome) in in_every_form(&scratch) {
-        // The deadline of a command is the bound; quadratic work (4 × 10⁸ names) does not meet it.
+        // The command's timeout is the real check: quadratic work (4 × 10⁸ names) would exceed it.
         assert!(outcome.status.success(), "{form}: {}", outcome.stderr);
     }
 }
 
 #[test]
-fn names_and_attributes_beyond_all_bounds_are_refused() {
+fn oversized_names_and_attributes_are_rejected() {
     let scratch = Scratch::new("long");
     let long = "n".repeat(256);
     let deep = vec!["d"; 2100].join("/");
@@ -333,12 +335,12 @@ fn names_and_attributes_beyond_all_bounds_are_refused() {
             let outcome = outcome.expect_failure();
             assert!(!outcome.stderr.contains("panicked"), "{what}, {form}: {}", outcome.stderr);
         }
-        assert!(!case.join("flat").exists(), "{what}: half a tree stays");
+        assert!(!case.join("flat").exists(), "{what}: a partial tree remains");
     }
     drop(scratch);
 }
 
-/// An OCI layout of one image in `folder`, and the path of its layer's blob.
+/// Creates an OCI layout with one image in `folder` and returns the path of its layer blob.
 fn layout(scratch: &Scratch, folder: &Path) -> std::path::PathBuf {
     let layer = archive(scratch, "plain", "echo x > f", "f");
     let mut builder = Builder::new("docker.io/library/layers:1");
@@ -354,7 +356,7 @@ fn layout(scratch: &Scratch, folder: &Path) -> std::path::PathBuf {
 }
 
 fn json_of(path: &Path) -> serde_json::Value {
-    serde_json::from_slice(&std::fs::read(path).expect("it is there")).expect("JSON")
+    serde_json::from_slice(&std::fs::read(path).expect("the path exists")).expect("JSON")
 }
 
 #[test]
@@ -362,7 +364,7 @@ fn a_layout_whose_blob_is_a_link_to_a_host_file_is_refused() {
     let scratch = Scratch::new("bloblink");
     let folder = scratch.join("layout");
     let blob = layout(&scratch, &folder);
-    // The very bytes that are wanted, so that nothing but the link can be the reason.
+    // The symlink's target has the correct content, so only the symlink can cause the rejection.
     let secret = scratch.join("secret");
     std::fs::rename(&blob, &secret).expect("the same file system");
     std::os::unix::fs::symlink(&secret, &blob).expect("a free name");
@@ -371,7 +373,7 @@ fn a_layout_whose_blob_is_a_link_to_a_host_file_is_refused() {
         let refused = shoal(&scratch, &["image", "copy", "-q", &from, &to]).run().expect_failure();
         assert!(refused.stderr.contains("symbolic link"), "{to}: {}", refused.stderr);
     }
-    // The same as an archive: members that are links are no blobs.
+    // A symlinked blob is also rejected inside an archive.
     sh(&folder, "tar -cf ../linked.tar .");
     let refused =
         shoal(&scratch, &["load", "-i", &scratch.join("linked.tar").display().to_string()]).run().expect_failure();
@@ -400,7 +402,7 @@ fn a_digest_that_is_a_path_is_refused_everywhere() {
             assert!(!refused.stderr.contains("panicked"), "{name}: {}", refused.stderr);
         }
     }
-    assert_eq!(std::fs::read_to_string(scratch.join("secret")).expect("it is there"), "canary");
+    assert_eq!(std::fs::read_to_string(scratch.join("secret")).expect("the path exists"), "canary");
 }
 
 #[test]

@@ -1,9 +1,10 @@
-//! The API over TLS: off unless asked for; a pinned key, tokens with roles, the same rows behind it. By curl, from another host.
+//! Tests the optional TLS listener of the API with curl from another host: key pinning, tokens and
+//! roles.
 
 use super::{Mesh, Node, PATIENCE};
 use integration::eventually;
 
-/// Asks with curl from a node's host; returns the status and the body.
+/// Sends a request with curl from a node's host and returns the status code and body.
 fn ask(from: &Node, pin: &str, token: Option<&str>, method: &str, url: &str) -> (String, String) {
     let mut curl = from.host.cmd("curl").args(["-sk", "--max-time", "10", "--pinnedpubkey", pin, "-X", method, url]);
     curl = curl.args(["-w", "\n%{http_code}", "--data-binary", "value"]);
@@ -20,7 +21,7 @@ fn api_token(node: &Node, more: &[&str]) -> String {
 }
 
 #[test]
-fn the_api_over_tls_lets_nobody_in_without_a_token_and_nobody_beyond_its_role() {
+fn tls_api_requires_a_token_and_enforces_its_role() {
     let mesh = Mesh::new(2);
     let (one, two) = (&mesh.nodes[0], &mesh.nodes[1]);
     assert!(one.status()["api"].is_null(), "off unless asked for");
@@ -31,11 +32,11 @@ fn the_api_over_tls_lets_nobody_in_without_a_token_and_nobody_beyond_its_role() 
     let told = two.status()["api"].clone();
     let (url, pin) = (told["url"].as_str().expect("an address"), told["pin"].as_str().expect("a pin"));
     assert_eq!(url, format!("https://{host}:4702"));
-    assert!(two.shoal(["mesh", "status"]).ok().contains(pin), "people are shown what to pin");
+    assert!(two.shoal(["mesh", "status"]).ok().contains(pin), "mesh status must show the pin");
 
     let status = format!("{url}/v1/status");
     let kv = format!("{url}/v1/kv/over/tls");
-    // No token, a wrong one, one that is nearly right, and an admission token.
+    // Reject a missing token, a malformed one, one with a wrong last digit, and a join token.
     let reader = api_token(one, &[]);
     let mut wrong = reader.clone();
     let last = if wrong.pop() == Some('0') { '1' } else { '0' };
@@ -44,7 +45,7 @@ fn the_api_over_tls_lets_nobody_in_without_a_token_and_nobody_beyond_its_role() 
         let (code, body) = ask(one, pin, token, "GET", &status);
         assert_eq!(code, "401", "{token:?}: {body}");
     }
-    // Made at one node, good at the other; a reader looks and changes nothing.
+    // A token created on one node is valid on the other. The reader role cannot write.
     eventually("the reader's token is known", PATIENCE, || {
         (ask(one, pin, Some(&reader), "GET", &status).0 == "200").then_some(())
     });
@@ -55,7 +56,7 @@ fn the_api_over_tls_lets_nobody_in_without_a_token_and_nobody_beyond_its_role() 
     assert_eq!(code, "200", "{body}");
     assert_eq!(ask(one, pin, Some(&reader), "GET", &kv), ("200".to_owned(), "value".to_owned()));
 
-    // Another key is not talked to; the certificate's file does as well as the pin.
+    // curl rejects a wrong pin. Trusting the certificate file works instead of pinning.
     let other = format!("sha256//{}=", "A".repeat(43));
     assert_eq!(ask(one, &other, Some(&operator), "GET", &status).0, "000");
     let file = told["certificate"].as_str().expect("a file");
@@ -65,7 +66,7 @@ fn the_api_over_tls_lets_nobody_in_without_a_token_and_nobody_beyond_its_role() 
     let plain = one.host.cmd("curl").args(["-s", "--max-time", "3", &status.replace("https", "http")]).run();
     assert!(!plain.status.success(), "nothing is answered without TLS: {}", plain.stdout);
 
-    // Revoked at one node, refused at the other; the key stays over a restart.
+    // Revocation reaches the other node, and the TLS key survives a restart.
     let id = &operator["shoalapi1".len()..][..16];
     let _ = one.shoal(["mesh", "token", "revoke", "--api", id]).ok();
     eventually("the token is revoked everywhere", PATIENCE, || {

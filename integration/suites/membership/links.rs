@@ -1,15 +1,15 @@
-//! Links that are bad without being cut: packets lost, one direction alone; and nodes of two builds on one switch.
+//! Tests a mesh with lossy and one-way links, and a mesh of mixed shoal versions.
 
 use super::{Mesh, PATIENCE};
 use integration::eventually;
 use std::path::PathBuf;
 
 #[test]
-fn keys_arrive_over_links_that_lose_packets_and_around_one_that_passes_one_way_alone() {
+fn keys_replicate_over_lossy_and_one_way_links() {
     let mesh = Mesh::new(3);
     let host_of = |at: usize| mesh.nodes[at].address.rsplit_once(':').expect("HOST:PORT").0.to_owned();
     for (at, node) in mesh.nodes.iter().enumerate() {
-        // The first hears nothing of the second any more.
+        // The first node drops all packets from the second.
         let deaf = if at == 0 { format!("ip saddr {} drop", host_of(1)) } else { String::new() };
         let rules = format!(
             "table ip bad {{\nchain arriving {{\ntype filter hook input priority 0\niifname lo accept\n{deaf}\nnumgen random mod 100 < 3 drop\n}}\n}}\n"
@@ -25,8 +25,8 @@ fn keys_arrive_over_links_that_lose_packets_and_around_one_that_passes_one_way_a
 }
 
 #[test]
-#[ignore = "wants another build's binaries in SHOAL_OTHER_BIN_DIR: run it before a release, with those of the last"]
-fn a_node_of_another_build_lives_among_these_and_nothing_is_lost_between_them() {
+#[ignore = "run before a release, with the previous release's binaries in SHOAL_OTHER_BIN_DIR"]
+fn nodes_of_different_builds_interoperate() {
     let other = PathBuf::from(std::env::var_os("SHOAL_OTHER_BIN_DIR").expect("SHOAL_OTHER_BIN_DIR")).join("shoal");
     let mesh = Mesh::new(2);
     let joiner = mesh.host(3, false);
@@ -43,7 +43,7 @@ fn a_node_of_another_build_lives_among_these_and_nothing_is_lost_between_them() 
     eventually("both keys are everywhere", PATIENCE, || mesh.nodes[0].get("from"));
     eventually("both keys are everywhere", PATIENCE, || old(&["kv", "get", "to"]).run().status.success().then_some(()));
     eventually("the old build drains", PATIENCE, || old(&["node", "ls"]).ok().contains("Drain").then_some(()));
-    // One admits, another evicts; who was admitted by the old one is known to the new ones.
+    // The old build admits and then evicts a node. The new nodes must see both changes.
     let token = old(&["mesh", "token", "create"]).ok();
     let late = mesh.host(4, false);
     let _ = late.up_with(&["--join", token.split_whitespace().last().expect("a token")]).ok();

@@ -1,17 +1,18 @@
-//! Nodes behind masquerading routers: reached through a relay they are told of or have found among the members, and directly once both have dialled at the same
-//! moment (hole punching): then the relay may die.
+//! Tests nodes behind NAT. They connect through a configured or discovered relay, then directly by
+//! hole punching, after which the relay is no longer needed.
 
 use super::{Mesh, Node, PATIENCE};
 use integration::{Host, eventually};
 use std::net::SocketAddr;
 
-/// A mesh of one node in the open, and two behind a router each that are reached through it.
+/// A mesh of one public node, which acts as relay, and two nodes behind separate NAT routers.
 struct Behind {
     mesh: Mesh,
     inner: Vec<(Node, Host)>,
 }
 
-/// Lets in what answers or begins inside, and masquerades what goes out. What comes unasked is dropped, as routers at home do.
+/// nftables rules of a typical home router: masquerade outgoing traffic and drop unsolicited
+/// incoming traffic.
 const ROUTER: &str = "
     table ip nat {
         chain outward {
@@ -34,7 +35,8 @@ const ROUTER: &str = "
 ";
 
 impl Behind {
-    /// `told` names the relay to both; else they have to find it.
+    /// Creates the mesh. If `told` is set, the relay is configured explicitly instead of
+    /// discovered.
     fn new(told: bool) -> Self {
         let mesh = Mesh::new(1);
         let relay = &mesh.nodes[0];
@@ -94,7 +96,7 @@ fn two_nodes_behind_masquerading_routers_punch_through_and_outlive_their_relay()
         (one.status()["counters"]["holes_punched"].as_u64() > Some(0)).then_some(())
     });
     behind.mesh.nodes[0].kill();
-    // The two miss the relay, and never each other.
+    // Both nodes see the relay as down but stay connected to each other.
     eventually("the relay is down to both", PATIENCE, || {
         let seen = |node: &Node| (node.status()["alive"].clone(), node.status()["down"].clone());
         (seen(one) == (2.into(), 1.into()) && seen(two) == (2.into(), 1.into())).then_some(())

@@ -1,9 +1,9 @@
-//! What the API answers, held against what it says of itself: every call that only looks, on a node where services run.
+//! Validates the API's GET responses against its OpenAPI document, on a node with running services.
 
 use crate::rig::{Node, PATIENCE};
 use serde_json::{Value, json};
 
-/// What stands for the braces of a path.
+/// Values to substitute for path parameters.
 const PARTS: [(&str, &str); 4] = [("{node}", "n1"), ("{table}", "instance"), ("{key}", "color"), ("{name}", "web")];
 
 fn get(node: &Node, path: &str) -> String {
@@ -13,12 +13,12 @@ fn get(node: &Node, path: &str) -> String {
     curl.arg(format!("http://node{path}")).deadline(PATIENCE).ok()
 }
 
-/// Asks a node everything that can be asked of a mesh with a service `web`.
+/// Calls the GET endpoints and validates the responses. The mesh must run a service named `web`.
 pub(crate) fn are_as_described(node: &Node) {
     let document: Value = serde_json::from_str(&get(node, "/v1/openapi.json")).expect("it is JSON");
     let mut looked_at = 0;
     for (pattern, calls) in document["paths"].as_object().expect("calls by path") {
-        // Mirrors have names of their own, images are asked for by name, and what happens has no end.
+        // Skip endpoints that need a mirror or image name, and the endless event stream.
         if calls["get"].is_null() || ["/v1/mirrors/{name}", "/v1/images/pin", "/v1/events"].contains(&pattern.as_str())
         {
             continue;

@@ -53,7 +53,7 @@ const EVENTS: [Event; 8] = [
     Event::AgentRestart,
 ];
 
-/// Numbers written and numbers acknowledged.
+/// State shared by the writers: the next number to write and the acknowledged numbers.
 #[derive(Default)]
 struct Log {
     next: AtomicU64,
@@ -69,7 +69,7 @@ impl Log {
         while !self.stop.load(Ordering::Relaxed) {
             let number = self.next.fetch_add(1, Ordering::Relaxed);
             if put(&mut stream, node, number).is_ok() {
-                self.acknowledged.lock().expect("no holder panics").insert(number);
+                self.acknowledged.lock().expect("the lock is not poisoned").insert(number);
             } else {
                 stream = None;
             }
@@ -78,7 +78,7 @@ impl Log {
     }
 
     fn acknowledged(&self) -> BTreeSet<u64> {
-        self.acknowledged.lock().expect("no holder panics").clone()
+        self.acknowledged.lock().expect("the lock is not poisoned").clone()
     }
 }
 
@@ -139,11 +139,11 @@ fn happen(mesh: &Mesh, event: Event, round: u64) {
             let id = home.shoal(["ps", "-q"]).ok();
             let pid = home.shoal(["inspect", "--format", "{{.State.Pid}}", id.trim()]).ok();
             let pid = pid.trim().parse().expect("a number");
-            kill(Pid::from_raw(pid), Signal::SIGKILL).expect("it runs");
+            kill(Pid::from_raw(pid), Signal::SIGKILL).expect("the process is running");
         }
         Event::AgentRestart | Event::AgentUpgrade => {
             if matches!(event, Event::AgentRestart) {
-                kill(Pid::from_raw(home.agent()), Signal::SIGKILL).expect("it runs");
+                kill(Pid::from_raw(home.agent()), Signal::SIGKILL).expect("the process is running");
             } else {
                 let _ = home.shoal(["mesh", "down"]).deadline(SLOW).ok();
             }
@@ -208,12 +208,13 @@ fn no_acknowledged_write_is_ever_missing() {
         }
         for round in 0..rounds {
             // Every event comes once in eight rounds, in an order that differs from run to run.
-            let turn = usize::try_from(round).expect("a few") % EVENTS.len();
+            let turn = usize::try_from(round).expect("the number is small") % EVENTS.len();
             let event = EVENTS[(turn * 5 + usize::try_from(seed % 8).expect("below 8")) % EVENTS.len()];
             happen(&mesh, event, round);
             mesh.all_alive();
             let wanted = log.acknowledged();
-            // Read through every node, to find a second database that answers only some of them.
+            // Read through every node, to detect a duplicate database that only some nodes route
+            // to.
             for node in &mesh.nodes {
                 let held = soon(SLOW, || read(&mesh, node));
                 let said = || node.shoal(["service", "explain", "db"]).run().stdout;

@@ -1,5 +1,5 @@
-//! What may go wrong with a mesh, on real processes: cuts that heal, holders of images that die, full nodes, crash loops, all
-//! nodes at once. Each test says in the end that what was wanted runs, once.
+//! Mesh fault tests: partitions, peers that die during an image transfer, exhausted nodes, crash
+//! loops and full outages. Each test checks that services converge to their desired state.
 
 use crate::homes::Store;
 use crate::rig::{IMAGE, Mesh, Node, PATIENCE, addresses_in, noise};
@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 const SLOW: Duration = Duration::from_secs(60);
 
-/// The instances of a service as a node sees them.
+/// Returns the instances of a service as reported by `node`.
 fn instances(node: &Node, name: &str) -> Vec<Value> {
     let out = node.shoal(["service", "ps", name, "-o", "json"]).run();
     serde_json::from_str(&out.stdout).unwrap_or_default()
 }
 
-/// What runs of a service on a node, as its engine sees it.
+/// Returns the ids of the service's running containers on `node`.
 fn here(node: &Node, name: &str) -> BTreeSet<String> {
     let filter = format!("label=shoal.service={name}");
     let ids = node.shoal(["ps", "-q", "--no-trunc", "--filter", &filter]).run().stdout;
@@ -31,18 +31,18 @@ fn alive(node: &Node) -> u64 {
     node.json(&["mesh", "status"])["alive"].as_u64().unwrap_or(0)
 }
 
-/// Polls until `check` finds something; a failure says what `told` knows.
+/// Polls until `check` returns a value. On timeout, panics with the diagnostics from `told`.
 fn eventually_or<T>(what: &str, limit: Duration, told: impl Fn() -> String, check: impl Fn() -> Option<T>) -> T {
-    soon(limit, check).unwrap_or_else(|| panic!("not within {limit:?}: {what}: {}", told()))
+    soon(limit, check).unwrap_or_else(|| panic!("timed out after {limit:?} waiting for: {what}: {}", told()))
 }
 
-/// What a node says of a service, for a failure.
+/// Returns a node's member list and service instances, for failure messages.
 fn said(node: &Node, name: &str) -> String {
     let members = node.shoal(["mesh", "members"]).run().stdout;
     format!("{members}\n{}", node.shoal(["service", "ps", "--no-trunc", name]).run().stdout)
 }
 
-/// The addresses behind a name, asked of the node's own resolver.
+/// Resolves `name` with the node's DNS resolver.
 fn addresses(node: &Node, name: &str) -> BTreeSet<String> {
     let format = "{{(index .IPAM.Config 0).Gateway}}";
     let gateway = node.shoal(["network", "inspect", "--format", format, "mesh"]).run().stdout;
@@ -54,17 +54,17 @@ fn view(node: &Node, name: &str) -> Value {
 }
 
 #[test]
-fn a_cut_heals_to_one_service_although_both_sides_changed_it() {
+fn service_updated_on_both_sides_of_a_partition_converges() {
     let mesh = Mesh::new();
     mesh.serve("web", 8090, 3);
-    // A node resolves names for its containers: each has one throughout.
+    // Keep a container on every node throughout, so that every node serves DNS.
     let agent = ["service", "create", "--name", "agent", "--global", "--wait", IMAGE, "sleep", "1000"];
     let _ = mesh.nodes[0].shoal(agent).deadline(SLOW).ok();
     let [first, second, third] = &mesh.nodes[..] else { panic!("three nodes") };
 
     mesh.lan.cable(third.plug, false);
-    eventually("both sides know", PATIENCE, || (alive(first) == 2 && alive(third) == 1).then_some(()));
-    // Each side runs all of it, and takes an operator's word.
+    eventually("both sides detect the partition", PATIENCE, || (alive(first) == 2 && alive(third) == 1).then_some(()));
+    // Each side of the partition runs all replicas and accepts updates.
     eventually("both sides run three", PATIENCE, || {
         (here(first, "web").len() + here(second, "web").len() == 3 && here(third, "web").len() == 3).then_some(())
     });
@@ -82,7 +82,7 @@ fn a_cut_heals_to_one_service_although_both_sides_changed_it() {
     mesh.lan.cable(third.plug, true);
     let began = Instant::now();
     mesh.all_alive();
-    eventually("three run, once", PATIENCE, || (everywhere(&mesh, "web") == 3).then_some(()));
+    eventually("exactly three replicas run", PATIENCE, || (everywhere(&mesh, "web") == 3).then_some(()));
     println!("a cut of 1 against 2 healed: extra replicas gone after {:?}", began.elapsed());
     let named = || -> Vec<BTreeSet<String>> { mesh.nodes.iter().map(|node| addresses(node, "tasks.web")).collect() };
     let told = || format!("{:?} {}", named(), said(first, "web"));
@@ -91,8 +91,8 @@ fn a_cut_heals_to_one_service_although_both_sides_changed_it() {
         (all[0].len() == 3 && all.iter().all(|one| *one == all[0])).then(|| all[0].clone())
     });
     println!("names right after {:?}", began.elapsed());
-    // One of the two words holds everywhere, the other is kept and shown.
-    let (spec, current) = eventually("one version holds", PATIENCE, || {
+    // One update wins everywhere. The other is recorded as a conflict.
+    let (spec, current) = eventually("all nodes agree on one version", PATIENCE, || {
         let views: Vec<Value> = mesh.nodes.iter().map(|node| view(node, "web")).collect();
         let same = views.iter().all(|one| one["service"] == views[0]["service"]);
         (same && views[0]["current"] == 3 && views[0]["running"] == 3)
@@ -125,7 +125,7 @@ fn a_cut_heals_to_one_service_although_both_sides_changed_it() {
     eventually("the conflict is gone", PATIENCE, || {
         (!third.shoal(["service", "ls"]).ok().contains("conflict")).then_some(())
     });
-    // What the names say is what runs.
+    // The DNS records match the running containers.
     for node in &mesh.nodes {
         for id in here(node, "web") {
             let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
@@ -137,11 +137,12 @@ fn a_cut_heals_to_one_service_although_both_sides_changed_it() {
 }
 
 #[test]
-fn an_image_comes_from_who_is_left_when_a_holder_dies_half_way() {
+fn image_transfer_recovers_when_a_peer_dies() {
     let mesh = Mesh::new();
     let [first, second, third] = &mesh.nodes[..] else { panic!("three nodes") };
     let scratch = Scratch::new("holders");
-    // Two hold one image, one alone holds another; slow enough to be interrupted.
+    // One image is on two nodes, the other on one. Throttle the links so that transfers can be
+    // interrupted.
     for (tag, mebibytes, holders) in [("both", 16, vec![first, second]), ("alone", 12, vec![second])] {
         let archive = noise(scratch.path(), &format!("localhost/{tag}:1"), mebibytes);
         for node in holders {
@@ -158,7 +159,7 @@ fn an_image_comes_from_who_is_left_when_a_holder_dies_half_way() {
     let sent = |node: &Node| {
         let links: Value =
             serde_json::from_str(&node.host.cmd("ip").args(["-s", "-j", "link", "show", "dev", "eth0"]).ok())
-                .expect("ip speaks JSON");
+                .expect("ip prints JSON");
         links[0]["stats64"]["tx"]["bytes"].as_u64().expect("a count")
     };
     let create = |name: &str, image: &str| {
@@ -184,13 +185,14 @@ fn an_image_comes_from_who_is_left_when_a_holder_dies_half_way() {
     println!("a holder of two died during a pull: runs after {:?}", began.elapsed());
 
     slow(second);
-    // The only holder: the instance says what it lacks, is tried again, and runs when the holder is back.
+    // Kill the only node that has the image. The instance fails with a reason, and a retry succeeds
+    // once the node is back.
     let before = sent(second);
     create("alone", "localhost/alone:1");
     eventually("the only holder has sent a part", PATIENCE, || (sent(second) > before + (2 << 20)).then_some(()));
     mesh.lan.cable(second.plug, false);
     second.kill();
-    let why = eventually("the instance says why", SLOW, || {
+    let why = eventually("the instance reports its failure", SLOW, || {
         let failed = instances(third, "alone").into_iter().find(|view| view["instance"]["phase"] == "failed")?;
         Some(failed["instance"]["message"].as_str().unwrap_or_default().to_owned())
     });
@@ -209,10 +211,10 @@ fn an_image_comes_from_who_is_left_when_a_holder_dies_half_way() {
 }
 
 #[test]
-fn full_nodes_refuse_and_loops_disturb_nobody() {
+fn nodes_are_not_overcommitted_and_crash_loops_back_off() {
     let mesh = Mesh::new();
     mesh.serve("web", 8092, 2);
-    // Four slots, room for three: both services are made at the same moment on different nodes.
+    // Create two services concurrently on different nodes. Only three of their four replicas fit.
     std::thread::scope(|scope| {
         for (node, name) in [(&mesh.nodes[0], "left"), (&mesh.nodes[2], "right")] {
             scope.spawn(move || {
@@ -221,7 +223,7 @@ fn full_nodes_refuse_and_loops_disturb_nobody() {
             });
         }
     });
-    // Asked in one go: what moves between two questions would be counted twice.
+    // Count with a single command, so that a replacement between two commands is not counted twice.
     let big = |node: &Node| {
         let said = node.shoal(["ps", "--format", "{{.Label \"shoal.service\"}}"]).run().stdout;
         said.lines().filter(|name| ["left", "right"].contains(name)).count()
@@ -231,7 +233,7 @@ fn full_nodes_refuse_and_loops_disturb_nobody() {
         assert!(counts.iter().all(|count| *count <= 1), "a node took more than it has: {counts:?}");
         (counts.iter().sum::<usize>() == 3).then_some(())
     });
-    // What loops: a command that fails, an image that nobody has, a port that is taken.
+    // Start two services that keep failing: one exits with an error, the other has no image.
     let loops: [(&str, Vec<&str>); 2] =
         [("crash", vec![IMAGE, "sh", "-c", "exit 3"]), ("nowhere", vec!["127.0.0.1:9/none:1", "true"])];
     let began = Instant::now();
@@ -243,9 +245,9 @@ fn full_nodes_refuse_and_loops_disturb_nobody() {
         let attempt = rows.iter().filter_map(|view| view["instance"]["attempt"].as_u64()).max().unwrap_or(0);
         (rows.len(), attempt)
     };
-    // An image that nobody has is asked of every peer first, each time.
+    // This is slow, because each attempt first asks every peer for the missing image.
     eventually("both have failed three times", SLOW, || (ends("crash").1 >= 2 && ends("nowhere").1 >= 2).then_some(()));
-    // One, two, four seconds between the ends: never more attempts than the time allows, and few rows.
+    // Restarts back off exponentially (1, 2, 4 s), and the number of instance rows stays bounded.
     for (name, _) in &loops {
         let (rows, attempt) = ends(name);
         let seconds = began.elapsed().as_secs();
@@ -261,29 +263,30 @@ fn full_nodes_refuse_and_loops_disturb_nobody() {
     for node in &mesh.nodes {
         let _ = mesh.answers(node, 8092);
     }
-    // Room again: the one that waited goes in.
+    // Once memory is freed, the pending replica is scheduled.
     let waits = full["service"]["spec"]["name"].as_str().expect("a name").to_owned();
     let other = if waits == "left" { "right" } else { "left" };
     let _ = mesh.nodes[1].shoal(["service", "rm", other, "crash", "nowhere"]).ok();
-    eventually("what waited runs", PATIENCE, || (everywhere(&mesh, &waits) == 2).then_some(()));
+    eventually("the pending replica runs", PATIENCE, || (everywhere(&mesh, &waits) == 2).then_some(()));
 }
 
 #[test]
-fn all_nodes_at_once_lose_their_process_and_then_their_power() {
+fn mesh_recovers_when_all_nodes_crash_or_lose_power() {
     let mesh = Mesh::new();
     mesh.serve("web", 8093, 3);
     let store = Store::new(&mesh);
     store.outlives_updates_crashes_and_its_host(&mesh);
-    // The replicas that were replaced while that host was away run once again.
+    // Wait for `web` to converge after that host's outage.
     let _ = mesh.nodes[0].shoal(["service", "wait", "web"]).deadline(SLOW).ok();
     let _ = mesh.nodes[0].shoal(["kv", "put", "color", "blue"]).ok();
     let ids = || -> Vec<BTreeSet<String>> { mesh.nodes.iter().map(|node| here(node, "web")).collect() };
     let before = ids();
 
-    // The nodes' own processes: containers run on, and are taken over.
+    // Kill only the node processes. Containers keep running and are adopted after the restart.
     for node in &mesh.nodes {
         let agent = node.agent();
-        nix::sys::signal::kill(nix::unistd::Pid::from_raw(agent), nix::sys::signal::Signal::SIGKILL).expect("ours");
+        nix::sys::signal::kill(nix::unistd::Pid::from_raw(agent), nix::sys::signal::Signal::SIGKILL)
+            .expect("the test has permission");
     }
     for node in &mesh.nodes {
         let _ = mesh.answers(node, 8093);
@@ -295,14 +298,14 @@ fn all_nodes_at_once_lose_their_process_and_then_their_power() {
         }
     });
     mesh.all_alive();
-    // On a machine that needs longer the first to come back takes the others for dead, and replaces what they ran.
+    // If the restart is slow, the first node declares the others dead and replaces their instances.
     let quick = began.elapsed() < Duration::from_secs(3);
     let _ = mesh.nodes[2].shoal(["service", "wait", "web"]).deadline(SLOW).ok();
-    assert!(!quick || ids() == before, "what runs is taken over");
+    assert!(!quick || ids() == before, "running containers must be adopted");
 
     store.is_kept(&mesh, "after all nodes lost their process");
 
-    // Everything on all of them.
+    // Simulate a power failure on all hosts.
     for node in &mesh.nodes {
         node.kill();
     }
@@ -323,7 +326,7 @@ fn all_nodes_at_once_lose_their_process_and_then_their_power() {
 }
 
 #[test]
-fn traffic_comes_to_what_listens_and_placeholders_are_filled() {
+fn traffic_reaches_only_listening_instances_and_templates_expand() {
     let mesh = Mesh::new();
     let first = &mesh.nodes[0];
     let out = first.shoal(["service", "create", "--name", "bad", "--hostname", "{{.Node.Name}}", IMAGE, "true"]);
@@ -334,7 +337,7 @@ fn traffic_comes_to_what_listens_and_placeholders_are_filled() {
         out.stderr
     );
 
-    // No check, and a server that needs two seconds before it listens.
+    // The service has no health check and starts listening only after two seconds.
     let words = "VERSION=$WORDS exec probe serve 8000";
     let slow = format!("sleep 2; {words}");
     let args =
@@ -347,10 +350,11 @@ fn traffic_comes_to_what_listens_and_placeholders_are_filled() {
     let _ = create.deadline(SLOW).ok();
     let mut hosts = BTreeSet::new();
     for node in &mesh.nodes {
-        // Once this node knows of the instances:
+        // Wait until this node routes to the instances.
         let _ = mesh.answers(node, 8094);
         for _ in 0..10 {
-            // At the first try: nothing that does not listen is behind the port.
+            // Every request must succeed without a retry, because only listening instances get
+            // traffic.
             let said = mesh.ask(node, 8094).unwrap_or_else(|| panic!("no answer through {}", node.name));
             let words: Vec<&str> = said.split_whitespace().collect();
             assert_eq!(words[1], "web/linux", "{said}");
@@ -360,12 +364,13 @@ fn traffic_comes_to_what_listens_and_placeholders_are_filled() {
     let slots: BTreeSet<&str> = hosts.iter().filter_map(|host| host.split_once('-')).map(|(_, slot)| slot).collect();
     assert_eq!(slots, BTreeSet::from(["1", "2"]), "{hosts:?}");
     assert!(hosts.iter().all(|host| mesh.nodes.iter().any(|node| host.starts_with(&node.name))), "{hosts:?}");
-    // Names are answered on every node, also on the one that runs none of it.
+    // The service name resolves on every node, including the one without an instance.
     for node in &mesh.nodes {
         eventually(&format!("{} knows web", node.name), PATIENCE, || (addresses(node, "web").len() == 2).then_some(()));
     }
 
-    // A tag means the same everywhere, whatever a node has under it, until it is named again.
+    // The service is pinned to a digest. Moving the tag on a node has no effect until
+    // `update --image`.
     let scratch = Scratch::new("moved");
     let moved = noise(scratch.path(), IMAGE, 1);
     let third = &mesh.nodes[2];
@@ -388,16 +393,16 @@ fn traffic_comes_to_what_listens_and_placeholders_are_filled() {
     let old = containers();
     assert_eq!(third.shoal(["service", "restart", "web", "--wait"]).deadline(SLOW).ok().trim(), "web");
     eventually("all are new", PATIENCE, || (containers().is_disjoint(&old) && containers().len() == 2).then_some(()));
-    assert_eq!(one_of_each(), before, "a restart names no image");
+    assert_eq!(one_of_each(), before, "a restart must keep the pinned image");
     let update = ["service", "update", "--image", IMAGE, "web"];
     let _ = third.shoal(update).arg("--wait").deadline(SLOW).ok();
     assert_ne!(image(third), pinned);
-    eventually("all have what the name means now", PATIENCE, || {
+    eventually("all replicas run the new image", PATIENCE, || {
         let now = one_of_each();
         (now.len() == 1 && now != before).then_some(())
     });
 
-    // What cannot be is refused, and what may surprise is said.
+    // An invalid service is rejected, and a questionable one produces warnings.
     let ask = |args: &[&str]| {
         let words = [&["service", "create", "-d", "--replicas", "0"], args, &["127.0.0.1:9/none:1", "true"]].concat();
         first.shoal(words).run()
@@ -412,21 +417,21 @@ fn traffic_comes_to_what_listens_and_placeholders_are_filled() {
     let out = ask(&["--name", "odd", "-p", "8199:80"]).expect_success();
     let _ = (program.kill(), program.wait());
     assert!(out.stderr.contains("port 8199/tcp is held by busybox ("), "{}", out.stderr);
-    assert!(out.stderr.contains(") on n2: it keeps it"), "{}", out.stderr);
+    assert!(out.stderr.contains(") on n2: the service does not answer"), "{}", out.stderr);
     assert!(out.stderr.contains("could not be accessed on a registry to record its digest"), "{}", out.stderr);
 
-    // What was just started is asked for its log, and nothing but lines comes.
+    // `service logs` reports no connection errors for instances that are still starting.
     let _ = first.shoal(["service", "scale", "-d", "web=6"]).ok();
     let logs = mesh.nodes[2].shoal(["service", "logs", "web"]).run().expect_success();
     assert!(!logs.stderr.contains("connection"), "{}", logs.stderr);
 
-    // A node ends although it stops a container that takes its time.
+    // `mesh down` does not wait for a container that is slow to stop.
     let deaf = ["sh", "-c", "trap 'echo told' TERM; while :; do sleep 0.1; done"];
     let args = ["service", "create", "--name", "deaf", "--constraint", "node.name == n1", "--wait"];
     let _ = first.shoal(args).args(["--stop-grace-period", "300s", IMAGE]).args(deaf).deadline(SLOW).ok();
     let id = here(first, "deaf").pop_first().expect("it runs here");
     let _ = first.shoal(["service", "rm", "deaf"]).ok();
-    eventually("it is told to stop", PATIENCE, || {
+    eventually("the container receives SIGTERM", PATIENCE, || {
         first.shoal(["logs", &id]).run().stdout.contains("told").then_some(())
     });
     let _ = first.shoal(["mesh", "down"]).deadline(SLOW).ok();

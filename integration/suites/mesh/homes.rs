@@ -29,7 +29,7 @@ impl Store {
         let _ = mesh.nodes[0].shoal(create.iter().chain(&rest)).deadline(SLOW).ok();
         let home = mesh.nodes.iter().position(|node| container(node).is_some()).expect("it runs somewhere");
         let (node, write) = (&mesh.nodes[home], format!("echo {ROW} > /data/row"));
-        let _ = node.shoal(["exec", &container(node).expect("it runs"), "sh", "-c", &write]).ok();
+        let _ = node.shoal(["exec", &container(node).expect("the process is running"), "sh", "-c", &write]).ok();
         Self { home }
     }
 
@@ -46,7 +46,7 @@ impl Store {
         };
         let said = || mesh.nodes[self.home].shoal(["service", "ps", "--no-trunc", NAME]).run().stdout;
         let read = soon(SLOW, reads).unwrap_or_else(|| panic!("{when}: it does not run: {}", said()));
-        assert_eq!(read.trim(), ROW, "{when}: the volume is another one");
+        assert_eq!(read.trim(), ROW, "{when}: the volume has different data");
     }
 
     pub(crate) fn outlives_updates_crashes_and_its_host(&self, mesh: &Mesh) {
@@ -55,7 +55,7 @@ impl Store {
             let _ = other.shoal(["service", "update", "--force", "--wait", NAME]).deadline(SLOW).ok();
             self.is_kept(mesh, &format!("after update {round}"));
         }
-        let _ = home.shoal(["kill", &container(home).expect("it runs")]).ok();
+        let _ = home.shoal(["kill", &container(home).expect("the process is running")]).ok();
         self.is_kept(mesh, "after a crash");
 
         // After its host has died, the service waits, and `service explain` names that host.
@@ -66,7 +66,7 @@ impl Store {
             text.contains("--force-new-volume").then_some(text)
         });
         assert!(explained.contains(&format!("waits for node {}", home.name)), "{explained}");
-        assert!(mesh.nodes.iter().all(|node| container(node).is_none()), "an empty volume elsewhere");
+        assert!(mesh.nodes.iter().all(|node| container(node).is_none()), "the service started without its volume");
         mesh.lan.cable(home.plug, true);
         home.up(None);
         mesh.all_alive();

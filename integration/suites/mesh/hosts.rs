@@ -1,4 +1,5 @@
-//! Services beside what their hosts have of their own: programs on published ports, resolvers, commands that somebody breaks off.
+//! Tests how services interact with their hosts: port conflicts with host programs, DNS resolvers,
+//! and interrupted commands.
 
 use crate::rig::{IMAGE, Mesh, PATIENCE, SERVE, addresses_in, ask_udp, at};
 use integration::{binaries, eventually};
@@ -6,10 +7,10 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::{Child, Stdio};
 
-/// A program that ends with the test.
-struct Ends(Child);
+/// A child process that is killed on drop.
+struct KillOnDrop(Child);
 
-impl Drop for Ends {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -17,12 +18,12 @@ impl Drop for Ends {
 }
 
 #[test]
-fn a_hosts_program_keeps_its_port_and_resolvers_are_in_nobodys_way() {
+fn host_programs_keep_their_ports_and_port_53_can_be_published() {
     let mesh = Mesh::with(&[&[], &[]]);
     let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
     let program = first.host.cmd(binaries::probe()).args(["serve", "8087"]).env("VERSION", "own");
     let _program =
-        Ends(program.command().stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("the probe starts"));
+        KillOnDrop(program.command().stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("the probe starts"));
     eventually("the program answers", PATIENCE, || mesh.ask(first, 8087));
     let create = |name: &str, publish: &[&str]| {
         let args =
@@ -31,11 +32,15 @@ fn a_hosts_program_keeps_its_port_and_resolvers_are_in_nobodys_way() {
     };
 
     let said = create("web", &["-p", "8087:8000"]);
-    assert!(said.contains("port 8087/tcp is held by probe (") && said.contains(" on n1: it keeps it"), "{said}");
+    assert!(
+        said.contains("port 8087/tcp is held by probe (") && said.contains(" on n1: the service does not answer"),
+        "{said}"
+    );
     assert!(mesh.answers(second, 8087).contains(" service "));
     assert!(mesh.answers(first, 8087).contains(" own "));
 
-    // Every node answers names on port 53 of its networks' gateways: that is nobody's program, and stays so.
+    // The built-in resolvers on the gateways' port 53 are not a port conflict and must keep
+    // working.
     let said = create("dns", &["-p", "53:8000/udp", "-p", "53:8000"]);
     assert!(!said.contains("held"), "{said}");
     for node in &mesh.nodes {
@@ -53,7 +58,7 @@ fn a_hosts_program_keeps_its_port_and_resolvers_are_in_nobodys_way() {
         });
     }
 
-    // A restart of the host's own firewall takes everybody's tables away.
+    // Restarting the host's firewall flushes all nftables tables, including shoal's.
     let _ = second.host.cmd("nft").args(["flush", "ruleset"]).ok();
     eventually("the published port answers again", PATIENCE, || mesh.ask(second, 8087));
 
@@ -73,7 +78,8 @@ fn a_hosts_program_keeps_its_port_and_resolvers_are_in_nobodys_way() {
         assert_eq!(ran.stderr.contains(holder.unwrap_or("service")), holder.is_some(), "{port}: {ran:?}");
         assert_eq!(ran.status.code(), Some(if holder.is_some() { 125 } else { 0 }), "{port}: {ran:?}");
     }
-    let server = at(&mesh.client.netns_path(), || TcpListener::bind("0.0.0.0:7000").expect("free"));
+    let server =
+        at(&mesh.client.netns_path(), || TcpListener::bind("0.0.0.0:7000").expect("the name or port is unused"));
     let server_address = (mesh.client_address, 7000);
     let connections = ["bridge", "mesh"].map(|network| {
         let id = second.shoal(["run", "-d", "--network", network, IMAGE, "sleep", "1000"]).ok();
@@ -87,15 +93,15 @@ fn a_hosts_program_keeps_its_port_and_resolvers_are_in_nobodys_way() {
         let _ = second.host.cmd("ip").args(["link", "set", "eth0", state]).ok();
     }
     for (mut inside, mut outside) in connections {
-        outside.write_all(b"late").expect("the connection stands");
+        outside.write_all(b"late").expect("the connection is open");
         inside.set_read_timeout(Some(PATIENCE)).expect("a timeout");
         let mut said = [0; 4];
-        inside.read_exact(&mut said).expect("the server's words arrive");
+        inside.read_exact(&mut said).expect("the server's data arrives");
     }
 }
 
 #[test]
-fn who_breaks_a_command_off_leaves_nothing_of_it_running() {
+fn killing_service_exec_terminates_the_remote_process() {
     let mesh = Mesh::with(&[&[], &[]]);
     let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
     let args =
@@ -103,11 +109,12 @@ fn who_breaks_a_command_off_leaves_nothing_of_it_running() {
     let _ = first.shoal(args).ok();
     let id = first.shoal(["ps", "-q", "--no-trunc"]).ok().trim().to_owned();
     let runs = || first.shoal(["top", &id]).ok().contains("sleep 4321");
-    // From its own node and from another; with an input that nobody reads, which is longer than all that lies between.
+    // Test local and remote clients, also with unread input that fills every buffer on the way.
     for node in [first, second] {
-        for input in [Stdio::null, || Stdio::from(std::fs::File::open("/dev/zero").expect("every kernel has it"))] {
+        for input in [Stdio::null, || Stdio::from(std::fs::File::open("/dev/zero").expect("the device is readable"))] {
             let exec = node.shoal(["service", "exec", "-i", "web", "sleep", "4321"]);
-            let mut command = Ends(exec.command().stdin(input()).stdout(Stdio::null()).spawn().expect("shoal starts"));
+            let mut command =
+                KillOnDrop(exec.command().stdin(input()).stdout(Stdio::null()).spawn().expect("shoal starts"));
             eventually("it runs", PATIENCE, || runs().then_some(()));
             let _ = command.0.kill();
             eventually(&format!("it has ended, asked from {}", node.name), PATIENCE, || (!runs()).then_some(()));

@@ -42,7 +42,8 @@ fn scan(from: &Path, address: Ipv4Addr, ports: &BTreeSet<u16>) -> BTreeSet<u16> 
     at(from, move || ports.into_iter().filter(accepts).collect())
 }
 
-/// Returns the TCP ports at which anything listens in a namespace. A scan finds none but these and published ones.
+/// Returns the listening TCP ports of a namespace. Only these and published ports need to be
+/// scanned.
 fn listening(netns: &Path) -> BTreeSet<u16> {
     const LISTEN: &str = "0A";
     at(netns, || {
@@ -59,7 +60,7 @@ fn listening(netns: &Path) -> BTreeSet<u16> {
 /// Returns a UDP port of `address` that answers a datagram from the network namespace `from`.
 fn answers_datagrams(from: &Path, address: Ipv4Addr) -> Option<u16> {
     at(from, move || {
-        // A question for the name `web`, which a resolver answers.
+        // A DNS query for the name `web`.
         let question = b"\x01\x02\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x03web\x00\x00\x01\x00\x01";
         let sockets = [53, 4700, OVERLAY].map(|port| {
             let socket = UdpSocket::bind("0.0.0.0:0").expect("a free port");
@@ -72,7 +73,7 @@ fn answers_datagrams(from: &Path, address: Ipv4Addr) -> Option<u16> {
     })
 }
 
-/// Forges packets of the overlay, from its network number.
+/// A builder of forged overlay packets. `number` is the VXLAN network identifier.
 struct Overlay {
     number: u32,
 }
@@ -91,7 +92,7 @@ impl Overlay {
         let mut ip =
             [&[0x45, 0][..], &length(28), &[0, 1, 0, 0, 64, 17, 0, 0], &from.octets(), &to.0.octets()].concat();
         let sum: u32 = ip.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1])).sum();
-        let sum = !u16::try_from((sum & 0xffff) + (sum >> 16)).expect("ten words carry little");
+        let sum = !u16::try_from((sum & 0xffff) + (sum >> 16)).expect("the checksum fits in 16 bits");
         ip[10..12].copy_from_slice(&sum.to_be_bytes());
         let udp = [&1234_u16.to_be_bytes()[..], &port.to_be_bytes(), &length(8), &[0, 0]].concat();
         let vxlan = [&[8, 0, 0, 0][..], &(self.number << 8).to_be_bytes()].concat();
@@ -105,7 +106,7 @@ fn device(container: Ipv4Addr) -> Ipv4Addr {
 }
 
 #[test]
-fn strangers_reach_published_ports_and_nothing_else() {
+fn outsiders_reach_only_published_ports() {
     let mesh = Mesh::with(&[&[], &[]]);
     let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
     mesh.serve("web", 8080, 2);
@@ -124,7 +125,8 @@ fn strangers_reach_published_ports_and_nothing_else() {
     let client = mesh.client.netns_path();
     let hidden = BTreeSet::from([HIDDEN]);
 
-    // Published ports are open to all, the other ports of a service to its own network.
+    // Published ports are reachable from everywhere. Other ports are reachable only from the
+    // service's network.
     for asker in [&plain, &private, &inside, &client, &first.host.netns_path()] {
         for node in &mesh.nodes {
             let what = format!("{} reaches the published port by {}", asker.display(), node.name);
@@ -203,7 +205,7 @@ fn strangers_reach_published_ports_and_nothing_else() {
         let to = SocketAddr::new(IpAddr::V4(*address), HIDDEN);
         let _ = at(netns, move || UdpSocket::bind("0.0.0.0:0").expect("a free port").send_to(b"true", to));
         let mut bytes = [0; 16];
-        let length = socket.recv(&mut bytes).expect("the true one arrives");
+        let length = socket.recv(&mut bytes).expect("the genuine packet arrives");
         assert_eq!(&bytes[..length], b"true", "a forged packet reached {address}");
     }
 }

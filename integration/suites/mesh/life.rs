@@ -1,4 +1,4 @@
-//! The life of a mesh: joined, served, two of three killed, back, left.
+//! Tests a mesh's lifecycle: join, run a service, lose two of three nodes, recover and leave.
 
 use crate::rig::{IMAGE, Mesh, Node, PATIENCE, addresses_in, ask, at};
 use integration::eventually;
@@ -7,7 +7,8 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-/// Looks a name up in a container: its IPv4 or its IPv6 addresses. Busybox asks by itself: a static C library cannot.
+/// Waits until `name` resolves to `count` addresses in a container (IPv6 if `six`). Uses busybox's
+/// `nslookup`, because a static libc cannot resolve names.
 fn lookup(node: &Node, container: &str, name: &str, six: bool, count: usize) -> Vec<IpAddr> {
     let what = format!("{name} has {count} addresses (IPv6: {six}) in a container of {}", node.name);
     eventually(&what, PATIENCE, || {
@@ -16,8 +17,8 @@ fn lookup(node: &Node, container: &str, name: &str, six: bool, count: usize) -> 
     })
 }
 
-/// The service `web` runs on three nodes. Its name has one address of each family, so that resolvers have nothing to sort, and
-/// connections to it reach all instances. `tasks.web` has the addresses of all three.
+/// Checks DNS for the three-replica service `web`. The name `web` has one virtual address per
+/// family, which balances over all instances. `tasks.web` lists the instances' addresses.
 fn names_lead_to_all_instances(mesh: &Mesh) {
     let first = &mesh.nodes[0];
     let _ = first.shoal(["service", "create", "--name", "idle", "--replicas", "0", IMAGE]).ok();
@@ -56,17 +57,17 @@ fn names_lead_to_all_instances(mesh: &Mesh) {
 }
 
 #[test]
-fn three_nodes_serve_each_other_and_outlive_two() {
+fn three_node_mesh_serves_and_survives_losing_two_nodes() {
     let mut mesh = Mesh::new();
     let [first, second, third] = &mesh.nodes[..] else { panic!("three nodes") };
 
-    // A key written at one is read at another.
+    // A key written on one node can be read on another.
     let _ = first.shoal(["kv", "put", "color", "blue"]).ok();
     eventually("the key is at the third node", PATIENCE, || {
         (third.shoal(["kv", "get", "color"]).run().stdout.trim() == "blue").then_some(())
     });
 
-    // Three replicas of an image that one node alone has: all nodes run one and hold the image now.
+    // Only one node has the image. The others fetch it to run their replicas.
     mesh.serve("web", 8080, 3);
     let client = mesh.client_address.to_string();
     for node in &mesh.nodes {
@@ -86,21 +87,23 @@ fn three_nodes_serve_each_other_and_outlive_two() {
 
     names_lead_to_all_instances(&mesh);
 
-    // Two die with everything on them and their cables: the last still writes, and runs what fits.
+    // Disconnect and kill two hosts. The remaining node still accepts writes and takes over the
+    // replicas.
     for node in [second, third] {
         mesh.lan.cable(node.plug, false);
         node.kill();
     }
     let began = Instant::now();
     let _ = first.shoal(["kv", "put", "color", "red"]).deadline(Duration::from_secs(15)).ok();
-    // Services too: each within a second, and what fits runs.
+    // Service changes are accepted promptly too.
     for words in [
         &["service", "create", "-d", "--name", "late", IMAGE, "sleep", "1000"][..],
         &["service", "scale", "-d", "late=2"][..],
     ] {
         let asked = Instant::now();
         let _ = first.shoal(words).ok();
-        // No quorum is waited for, but a moment for those who were there just now; the goal is a second.
+        // Writes need no quorum and wait only briefly for recently seen peers. The target is one
+        // second.
         println!("two of three killed: {words:?} took {:?}", asked.elapsed());
         assert!(asked.elapsed() < Duration::from_secs(10), "{words:?} took {:?}", asked.elapsed());
     }
@@ -111,7 +114,7 @@ fn three_nodes_serve_each_other_and_outlive_two() {
     let _ = first.shoal(["service", "rm", "late"]).ok();
     assert!(mesh.answers(first, 8080).contains(" one "));
 
-    // They come back, and all are equal.
+    // Restart both nodes. Their state converges.
     for node in &mesh.nodes[1..] {
         mesh.lan.cable(node.plug, true);
         node.up(None);
@@ -124,7 +127,8 @@ fn three_nodes_serve_each_other_and_outlive_two() {
     });
     assert_eq!(mesh.nodes[2].shoal(["kv", "get", "color"]).ok().trim(), "red");
 
-    // Who was away does not begin now what was asked of it meanwhile, of a service that is no more.
+    // The returning nodes must not start instances of a service that was removed while they were
+    // down.
     for node in &mesh.nodes[1..] {
         let all = node.shoal(["ps", "-a"]).ok();
         assert!(!all.contains("late."), "{} runs a service that was removed: {all}", node.name);
@@ -139,11 +143,12 @@ fn three_nodes_serve_each_other_and_outlive_two() {
     }
     assert!(mesh.ask(&mesh.nodes[0], 8080).is_none());
 
-    // A node that lives is not removed by mistake.
+    // `node rm` rejects a node that is alive.
     let kept = mesh.nodes[0].shoal(["node", "rm", "n3"]).run().expect_failure();
     assert!(kept.stderr.contains("node n3 is not down and can't be removed"), "{}", kept.stderr);
 
-    // A node that leaves takes its part of the network along, and what services left there. A task that had run once stays done.
+    // Leaving removes the node's mesh interfaces and service containers. A completed task stays
+    // completed.
     let once =
         ["service", "create", "--name", "once", "--restart-condition", "none", "--constraint", "node.name == n3"];
     let _ = mesh.nodes[0].shoal(once).args(["--wait", IMAGE, "true"]).deadline(PATIENCE).ok();
@@ -161,7 +166,7 @@ fn three_nodes_serve_each_other_and_outlive_two() {
         (members.as_array().is_some_and(|all| all.len() == 2)).then_some(())
     });
 
-    // A token that was cut joins nobody, and a name that a living node has is no name for another.
+    // Joining fails with a truncated token, and with the name of a live node.
     let token = mesh.nodes[0].shoal(["mesh", "token", "create"]).ok();
     let token = token.split_whitespace().last().expect("a token");
     let join = |token: &str| {
@@ -182,7 +187,7 @@ fn three_nodes_serve_each_other_and_outlive_two() {
     mesh.lan.cable(last.plug, false);
     eventually("it is down", PATIENCE, || mesh.nodes[0].shoal(["node", "ls"]).ok().contains(" Down ").then_some(()));
     assert_eq!(mesh.nodes[1].shoal(["node", "rm", "n4"]).ok().trim(), "n4");
-    eventually("it is forgotten", PATIENCE, || {
+    eventually("the node is no longer listed", PATIENCE, || {
         (!mesh.nodes[0].shoal(["node", "ls"]).ok().contains("n4")).then_some(())
     });
 }

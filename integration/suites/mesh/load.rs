@@ -1,5 +1,7 @@
-//! Constant load on every node's published port while services are changed and nodes die. Half of the connections are fresh,
-//! half are kept; nothing is tried again; a reset or a refusal is a failure, an answer after a second is late.
+//! Sends constant load to every node's published port while services change and nodes die.
+//!
+//! Clients use both new and keep-alive connections and never retry. A reset or refused connection
+//! is a failure, and a response after more than a second counts as late.
 
 use crate::rig::{Mesh, Node, PATIENCE};
 use integration::{Host, eventually, pace, soon, unchanged};
@@ -12,50 +14,49 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-/// An answer that takes longer is late.
+/// Latency above which a response counts as late.
 const LATE: Duration = Duration::from_secs(1);
 /// Maximum number of late answers per client. On two busy cores any process may stall for a second.
 const LATE_MAX: usize = 5;
-/// Number of clients that ask three nodes at once. A stall of the machine makes all of them late.
+/// Total number of concurrent clients for three nodes. A stall of the machine delays all of them.
 const CLIENTS: usize = 9;
-/// In a long run, one answer out of this many may be late. A client may use one source port through
-/// two nodes: the container takes the first packet for one of the earlier connection, and answers
-/// after a second.
+/// In a long run, one in this many responses may be late. If a client reuses a source port through
+/// another node, the container mistakes the SYN for part of the old connection, which costs a
+/// second.
 const LATE_ONE_IN: usize = 3_000;
-/// Who waits for so long gets no answer any more.
+/// Timeout of a request.
 const GIVE_UP: Duration = Duration::from_secs(10);
-/// A node's process may be away for so long before the others take its instances over.
+/// Time for which a node process can be down without its instances being replaced.
 const AWAY_MAX: Duration = Duration::from_secs(2);
 /// Time that a node's process stays away after announcing it. Without the announcement, the others
 /// would replace its instances long before.
 const AWAY: Duration = Duration::from_secs(5);
-/// Between two requests of one connection.
+/// Delay between two requests of a client.
 const PACE: Duration = Duration::from_millis(10);
-/// Where the load goes.
+/// The published port that receives the load.
 const PORT: u16 = 8081;
-/// Instances of the service.
 const REPLICAS: usize = 5;
 
-/// What the load has seen so far.
+/// Results shared by the load-generating clients.
 #[derive(Default)]
 struct Seen {
     stop: AtomicBool,
     asked: AtomicUsize,
     failed: Mutex<Vec<Failure>>,
-    /// Through which node which instance answered last.
+    /// Time of the last response for each pair of entry node and instance.
     answers: Mutex<BTreeMap<(Ipv4Addr, String), Instant>>,
 }
 
-/// A request that was not answered as it should be.
+/// A request that failed or was answered late.
 #[derive(Debug, Clone)]
 struct Failure {
-    /// Answered, but after a second.
+    /// The request succeeded but took longer than [`LATE`].
     late: bool,
     text: String,
 }
 
 impl Seen {
-    /// Asks one node until told to stop.
+    /// Sends requests to one node until `stop` is set.
     fn ask(&self, node: Ipv4Addr, keep: bool, give_up: Duration) {
         let start = Instant::now();
         let mut kept: Option<TcpStream> = None;
@@ -69,7 +70,7 @@ impl Seen {
                 Ok(_) if took > LATE => Some((true, "late".to_owned())),
                 Ok(text) => {
                     let instance = text.split_whitespace().next().unwrap_or_default().to_owned();
-                    self.answers.lock().expect("no holder panics").insert((node, instance), Instant::now());
+                    self.answers.lock().expect("the lock is not poisoned").insert((node, instance), Instant::now());
                     None
                 }
                 Err(error) => {
@@ -81,15 +82,15 @@ impl Seen {
                 let how = if reused { "kept" } else { "fresh" };
                 let at = began.duration_since(start).as_secs_f64();
                 let text = format!("at {at:.3} s: {how} through {node} after {took:?}: {why}");
-                self.failed.lock().expect("no holder panics").push(Failure { late, text });
+                self.failed.lock().expect("the lock is not poisoned").push(Failure { late, text });
             }
             pace(PACE);
         }
     }
 
-    /// The instances that answered through a node since then.
+    /// Returns the instances that have responded through `node` since `then`.
     fn since(&self, node: Ipv4Addr, then: Instant) -> BTreeSet<String> {
-        let answers = self.answers.lock().expect("no holder panics");
+        let answers = self.answers.lock().expect("the lock is not poisoned");
         answers.iter().filter(|((by, _), at)| *by == node && **at > then).map(|((_, name), _)| name.clone()).collect()
     }
 
@@ -98,7 +99,7 @@ impl Seen {
     }
 
     fn failures(&self) -> Vec<Failure> {
-        self.failed.lock().expect("no holder panics").clone()
+        self.failed.lock().expect("the lock is not poisoned").clone()
     }
 }
 
@@ -139,7 +140,8 @@ fn count(name: &str, otherwise: usize) -> usize {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
 }
 
-/// Keeps every node's port busy while `work` runs; returns what was seen.
+/// Runs `work` while sending load to `nodes`. Returns its result, the request count and the
+/// failures.
 fn under_load<T>(
     mesh: &Mesh,
     nodes: &[&Node],
@@ -161,7 +163,7 @@ fn under_load<T>(
                 });
             }
         }
-        // Told to stop also when the work panics.
+        // Stop the clients even if `work` panics.
         struct Stop<'a>(&'a Seen);
         impl Drop for Stop<'_> {
             fn drop(&mut self) {
@@ -223,17 +225,18 @@ fn updates_drains_and_restarts_lose_no_request() {
         expect_none_failed("drain", asked, &failed);
         total += asked;
 
-        // The node's process alone dies: containers, ports and names go on; it comes back and adopts them.
+        // Kill only the node process. Its containers keep serving and are adopted after the
+        // restart.
         let (_, asked, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
             let before = nodes[1].shoal(["ps", "-q"]).ok();
             let (agent, killed) = (nodes[1].agent(), Instant::now());
-            kill(Pid::from_raw(agent), Signal::SIGKILL).expect("the process is ours");
+            kill(Pid::from_raw(agent), Signal::SIGKILL).expect("the process exists");
             eventually("the node's process is gone", PATIENCE, || {
                 (!std::path::Path::new(&format!("/proc/{agent}")).exists()).then_some(())
             });
             nodes[1].up(None);
             mesh.all_alive();
-            // Away for longer, it is given up by the others, and rightly.
+            // After a longer outage, the other nodes are expected to replace its instances.
             let was_quick = killed.elapsed() < AWAY_MAX;
             let _ = first.shoal(["service", "wait", "web"]).deadline(slow).ok();
             let after = nodes[1].shoal(["ps", "-q"]).ok();
@@ -252,10 +255,10 @@ fn updates_drains_and_restarts_lose_no_request() {
         let (_, asked, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
             let before = running();
             let _ = nodes[1].shoal(["mesh", "down"]).ok();
-            eventually("the others miss the process", PATIENCE, || {
+            eventually("the node is listed as away", PATIENCE, || {
                 first.shoal(["mesh", "members"]).ok().contains("Away, stopped").then_some(())
             });
-            unchanged("what runs while a node is away", AWAY, &running);
+            unchanged("the running containers while a node is away", AWAY, &running);
             nodes[1].up(None);
             mesh.all_alive();
             assert_eq!(before, running(), "a stopped node keeps its replicas");
@@ -286,7 +289,8 @@ fn updates_drains_and_restarts_lose_no_request() {
     }
 }
 
-/// `cargo xtask soak upgrade --from COMMIT` builds the older version and names its folder.
+/// Run this with `cargo xtask soak upgrade --from COMMIT`, which builds the older version and sets
+/// `SHOAL_OLDER`.
 #[test]
 #[ignore = "needs the binaries of an older version"]
 fn an_older_node_and_new_ones_lose_no_request() {
@@ -312,7 +316,7 @@ fn an_older_node_and_new_ones_lose_no_request() {
     }
     for killed in &nodes[..2] {
         let (_, asked, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
-            kill(Pid::from_raw(killed.agent()), Signal::SIGKILL).expect("the process is ours");
+            kill(Pid::from_raw(killed.agent()), Signal::SIGKILL).expect("the process exists");
             killed.up(None);
             mesh.all_alive();
             let _ = nodes[2].shoal(["service", "wait", "web"]).deadline(slow).ok();
@@ -325,10 +329,10 @@ fn an_older_node_and_new_ones_lose_no_request() {
     }
 }
 
-/// A client may use one port of its own towards several nodes at once; the container they choose must not take one connection
-/// for the other, neither while the first stands nor in the minute after its end.
+/// A client may connect to several nodes from the same source port. The container behind them must
+/// keep these connections apart, both while they are open and in TIME_WAIT.
 #[test]
-fn one_port_of_a_client_towards_several_nodes_is_as_many_connections() {
+fn connections_from_one_source_port_to_several_nodes_stay_separate() {
     let mesh = Mesh::new();
     mesh.serve("web", PORT, 1);
     for node in &mesh.nodes {
@@ -360,11 +364,12 @@ fn one_port_of_a_client_towards_several_nodes_is_as_many_connections() {
         }
         (failed, late)
     });
-    // Whose first packet is taken for another connection's gets its answer after a second.
+    // A SYN mistaken for part of another connection is retransmitted after a second, so it shows as
+    // late.
     assert!(failed.is_empty() && late.len() <= LATE_MAX, "of 120 failed {failed:#?}, late {late:#?}");
 }
 
-/// Connects from a port of one's own choice.
+/// Connects to `node` from the source address and port `own`.
 fn connect_from(own: (Ipv4Addr, u16), node: Ipv4Addr) -> std::io::Result<TcpStream> {
     use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrIn, bind, connect, setsockopt, socket, sockopt};
     use std::os::fd::AsRawFd;
@@ -381,7 +386,7 @@ fn connect_from(own: (Ipv4Addr, u16), node: Ipv4Addr) -> std::io::Result<TcpStre
 #[test]
 fn killed_nodes_are_replaced_under_load() {
     let mesh = Mesh::new();
-    mesh.serve("web", PORT, u32::try_from(REPLICAS).expect("a few"));
+    mesh.serve("web", PORT, u32::try_from(REPLICAS).expect("the number is small"));
     let mut took: Vec<Duration> = Vec::new();
     for round in 0..count("SHOAL_LOAD_KILLS", 2) {
         took.push(kill_one(&mesh, 1 + round % 2));
@@ -394,18 +399,18 @@ fn killed_nodes_are_replaced_under_load() {
     }
 }
 
-/// Kills a node with all that is on it, cable included; returns how long it took until every replica answered through every
-/// survivor. The node is back and empty afterwards.
+/// Disconnects and kills a host, and returns the time until all replicas respond through every
+/// surviving node. Restarts the node before returning.
 fn kill_one(mesh: &Mesh, victim: usize) -> Duration {
     let nodes: Vec<&Node> =
         mesh.nodes.iter().enumerate().filter(|(at, _)| *at != victim).map(|(_, node)| node).collect();
     let victim = &mesh.nodes[victim];
-    // Every instance runs exactly once before.
+    // Wait until exactly the desired number of replicas is running.
     let all = || mesh.nodes.iter().map(|node| node.shoal(["ps", "-q"]).ok().split_whitespace().count());
     if soon(PATIENCE, || (all().sum::<usize>() == REPLICAS).then_some(())).is_none() {
         panic!("{:?} run: {}", all().collect::<Vec<_>>(), said(mesh));
     }
-    // Who asks what has died gives up after a second: the next answer tells that it was replaced.
+    // Use a one-second timeout, so that requests to dead instances do not distort the measurement.
     let (took, ..) = under_load(mesh, &nodes, LATE, |seen| {
         for node in &nodes {
             eventually("all replicas answer", PATIENCE, || {
@@ -437,7 +442,7 @@ fn kill_one(mesh: &Mesh, victim: usize) -> Duration {
     took
 }
 
-/// What each node says about the service, for a failure.
+/// Returns every node's `service ps` output, for failure messages.
 fn said(mesh: &Mesh) -> String {
     mesh.nodes.iter().map(|node| node.shoal(["service", "ps", "web"]).run().stdout).collect()
 }

@@ -1,5 +1,5 @@
-//! Logs of nodes and commands: one filter follows an update through all nodes, no level shows a secret, and events survive a
-//! restart.
+//! Tests logging: a deployment can be traced across nodes with one filter, secrets are never
+//! logged, and events survive a restart.
 
 use crate::rig::{IMAGE, Mesh, PATIENCE, at};
 use integration::eventually;
@@ -12,9 +12,10 @@ use std::path::Path;
 const VARIABLE: &str = "value-of-a-variable-4711";
 const PASSWORD: &str = "password-of-a-registry-4711";
 
-/// Answers every request but those with a password by asking for one. Returns its address and how often a password came.
+/// Starts a fake registry that always responds with 401. Returns its address and a channel that
+/// signals each request with credentials.
 fn closed_registry(netns: &Path) -> (String, std::sync::mpsc::Receiver<()>) {
-    let listener = at(netns, || TcpListener::bind("127.0.0.1:0").expect("free"));
+    let listener = at(netns, || TcpListener::bind("127.0.0.1:0").expect("the name or port is unused"));
     let address = listener.local_addr().expect("it listens").to_string();
     let (tell, told) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
@@ -32,7 +33,7 @@ fn closed_registry(netns: &Path) -> (String, std::sync::mpsc::Receiver<()>) {
 }
 
 #[test]
-fn one_filter_follows_a_deploy_and_no_level_shows_a_secret() {
+fn deploy_is_traceable_in_logs_and_secrets_are_not_logged() {
     let trace: &[&str] = &["--log-level", "trace"];
     let mesh = Mesh::with(&[trace, trace]);
     let [first, second] = &mesh.nodes[..] else { panic!("two nodes") };
@@ -42,7 +43,7 @@ fn one_filter_follows_a_deploy_and_no_level_shows_a_secret() {
     let _ = second.shoal(create.into_iter().chain(["sleep", "1000"])).ok();
     let revision = first.json(&["service", "inspect", "web"])[0]["revision"].as_str().expect("a text").to_owned();
     let log = |node: &crate::rig::Node| {
-        std::fs::read_to_string(node.host.root().join("data/mesh/node.log")).expect("a node in the background has one")
+        std::fs::read_to_string(node.host.root().join("data/mesh/node.log")).expect("node.log exists")
     };
     for node in &mesh.nodes {
         eventually(&format!("{} logs its part of the deploy", node.name), PATIENCE, || {
@@ -74,7 +75,7 @@ fn one_filter_follows_a_deploy_and_no_level_shows_a_secret() {
     let socket = first.host.root().join("run/node.sock");
     let served = at(&netns, move || {
         let mut stream = std::os::unix::net::UnixStream::connect(socket).expect("the node serves");
-        stream.set_read_timeout(Some(std::time::Duration::from_secs(2))).expect("a socket has one");
+        stream.set_read_timeout(Some(std::time::Duration::from_secs(2))).expect("the timeout can be set");
         let _ = stream.write_all(b"GET /v1/events HTTP/1.1\r\nhost: x\r\nlast-event-id: 0\r\n\r\n");
         let (mut text, mut part) = (String::new(), [0; 65_536]);
         while let Ok(read @ 1..) = stream.read(&mut part) {

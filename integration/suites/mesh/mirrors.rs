@@ -1,5 +1,5 @@
-//! A standing mirror between two sites: it follows pushes, and goes on after its node was killed, its line was cut and its
-//! destination was full. A tag is never there before everything below it.
+//! Tests continuous mirroring between two sites, through node failure, a network outage and a full
+//! destination. A tag must never appear before its blobs.
 
 use crate::rig::{Mesh, Node, PATIENCE, noise};
 use integration::{Cmd, Host, Scratch, eventually, unchanged};
@@ -19,7 +19,7 @@ struct Registry {
 }
 
 impl Registry {
-    /// Ours, on the next socket of the switch, its bytes in memory: `mebibytes` of them.
+    /// Starts shoal's registry on a new host, with a tmpfs of `mebibytes` MiB as storage.
     fn new(mesh: &Mesh, mebibytes: u32) -> Self {
         let host = Host::new("registry");
         let address = mesh.lan.plug(&host);
@@ -45,7 +45,7 @@ impl Registry {
         format!("{}:5000/shop/web", self.address)
     }
 
-    /// The digest of a tag, asked on the registry's own host.
+    /// Returns the digest of a tag, queried from the registry's own host.
     fn digest(&self, tag: &str) -> Option<String> {
         let url = self.url(&format!("shop/web/manifests/{tag}"));
         let out = self.host.cmd("curl").args(["-sfI", "-H", ACCEPT, &url]).run();
@@ -55,7 +55,7 @@ impl Registry {
 
     fn sent(&self) -> u64 {
         let text = self.host.cmd("ip").args(["-s", "-j", "link", "show", "dev", "eth0"]).ok();
-        let links: serde_json::Value = serde_json::from_str(&text).expect("ip speaks JSON");
+        let links: serde_json::Value = serde_json::from_str(&text).expect("ip prints JSON");
         links[0]["stats64"]["tx"]["bytes"].as_u64().expect("a count")
     }
 }
@@ -68,7 +68,7 @@ impl Drop for Registry {
     }
 }
 
-/// A registry beside a node; it ends with the test.
+/// A registry process on a node's host, killed on drop.
 struct Served(Child);
 
 impl Served {
@@ -84,7 +84,7 @@ impl Drop for Served {
     }
 }
 
-/// Pushes an image of so many MiB; returns its digest.
+/// Pushes an image of `mebibytes` MiB and returns its digest.
 fn push(node: &Node, registry: &Registry, tag: &str, mebibytes: usize) -> String {
     let scratch = Scratch::new("pushed");
     let name = format!("{}:{tag}", registry.name());
@@ -99,7 +99,7 @@ fn status(node: &Node) -> serde_json::Value {
 }
 
 #[test]
-fn a_standing_mirror_follows_pushes_through_kills_cuts_and_full_disks() {
+fn mirror_survives_node_failure_network_outage_and_full_disk() {
     let mesh = Mesh::with(&[&["--site", "a"], &["--site", "b"], &["--site", "b"]]);
     let near = Registry::new(&mesh, 256);
     let far = Registry::new(&mesh, 72);
@@ -110,7 +110,7 @@ fn a_standing_mirror_follows_pushes_through_kills_cuts_and_full_disks() {
         });
     };
 
-    // It copies what is there, then what comes.
+    // The mirror copies existing tags and later pushes.
     let one = push(first, &near, "v1", 1);
     let (from, to) = (near.name(), far.name());
     let add = ["image", "mirror", "add", "web", &from, &to, "--every", "1s", "--site", "b"];
@@ -123,16 +123,17 @@ fn a_standing_mirror_follows_pushes_through_kills_cuts_and_full_disks() {
     equal("v2", &two);
     println!("a push was at the far site {:?} after it began", pushed.elapsed());
     for node in &mesh.nodes {
-        let listed = eventually("the mirror is told to be equal", PATIENCE, || {
+        let listed = eventually("the mirror is listed as equal", PATIENCE, || {
             let listed = node.shoal(["image", "mirror", "ls"]).ok();
             listed.contains(" equal ").then_some(listed)
         });
         assert!(listed.contains(&from) && listed.contains(&to), "{listed}");
     }
 
-    // Its node is killed half way: the other one of the site goes on, and the tag comes last.
+    // Kill the copying node mid-transfer. The site's other node takes over, and the tag is written
+    // last.
     let limit = ["qdisc", "add", "dev", "eth0", "root", "tbf", "rate", "6mbit", "burst", "64kb", "latency", "100ms"];
-    // Seconds enough for whoever looks at it half way, however busy the machine.
+    // The throttle makes a transfer last long enough to interrupt. This closure removes it.
     let full_speed = || {
         let _ = near.host.cmd("tc").args(["qdisc", "del", "dev", "eth0", "root"]).ok();
     };
@@ -143,13 +144,13 @@ fn a_standing_mirror_follows_pushes_through_kills_cuts_and_full_disks() {
         eventually("some of it has been sent", SLOW, || (near.sent() > before + (2 << 20)).then_some(()));
     };
     begun(before);
-    let name = eventually("it is told who copies", PATIENCE, || {
+    let name = eventually("the status names the copying node", PATIENCE, || {
         let status = status(first);
         status["state"]["running"].as_bool()?.then(|| status["node_name"].as_str().map(str::to_owned))?
     });
     let steward = mesh.nodes.iter().find(|node| node.name == name).expect("a node of the mesh");
     assert_ne!(steward.name, "n1", "only the far site's nodes do it");
-    assert_eq!(far.digest("v3"), None, "a tag comes last");
+    assert_eq!(far.digest("v3"), None, "the tag must be written last");
     mesh.lan.cable(steward.plug, false);
     steward.kill();
     let killed = Instant::now();
@@ -160,18 +161,19 @@ fn a_standing_mirror_follows_pushes_through_kills_cuts_and_full_disks() {
     mesh.lan.cable(steward.plug, true);
     steward.up(None);
 
-    // The line is cut half way, and heals.
+    // Disconnect the destination mid-transfer, then reconnect it.
     let before = near.sent();
     let four = push(first, &near, "v4", 12);
     begun(before);
     mesh.lan.cable(5, false);
-    unchanged("nothing is named at the far end of a cut line", Duration::from_secs(3), || far.digest("v4"));
+    unchanged("the tag on the disconnected registry", Duration::from_secs(3), || far.digest("v4"));
     assert_eq!(far.digest("v4"), None);
     mesh.lan.cable(5, true);
     full_speed();
     equal("v4", &four);
 
-    // The far site is full: it is said why, nothing is named, and it goes on when there is room.
+    // When the destination is full, the mirror reports it, writes no tag, and resumes once there is
+    // space.
     let five = push(first, &near, "v5", 48);
     eventually("the mirror says what is wrong", SLOW, || {
         let status = status(first);
@@ -182,7 +184,7 @@ fn a_standing_mirror_follows_pushes_through_kills_cuts_and_full_disks() {
     let _ = Cmd::new("mount").args(["-o", "remount,size=128m"]).arg(far.host.root().join("data")).ok();
     equal("v5", &five);
 
-    // A registry of a node of the mesh tells what is pushed to it: nobody waits for the next look, an hour from now.
+    // A registry on a mesh node announces pushes, so the mirror does not wait for its hourly poll.
     let source = format!("{}:5000", first.address);
     let serve = first.shoal(["image", "serve", "--listen", &source]);
     let mut own = Served(serve.command().stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("shoal starts"));
@@ -220,5 +222,5 @@ fn a_standing_mirror_follows_pushes_through_kills_cuts_and_full_disks() {
     let _ = mesh.nodes[2].shoal(["image", "mirror", "rm", "web"]).ok();
     let gone = first.shoal(["image", "mirror", "status", "web"]).run().expect_failure();
     assert!(gone.stderr.contains("no mirror web"), "{}", gone.stderr);
-    assert_eq!(far.digest("v1").as_deref(), Some(one.as_str()), "what was copied stays");
+    assert_eq!(far.digest("v1").as_deref(), Some(one.as_str()), "mirrored tags must remain");
 }

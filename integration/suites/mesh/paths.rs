@@ -1,6 +1,6 @@
-//! Faults on the path between nodes, on real kernels: a closed port, lost large packets, hosts
-//! without a route to each other, and all addresses changed at once. Requests go to nodes that this
-//! node's packets reach, and status commands name the broken path.
+//! Tests network faults between nodes: a blocked port, dropped large packets, missing routes and
+//! changed addresses. Requests must be routed only to reachable nodes, and status commands must
+//! report the broken path.
 
 use crate::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE, ask};
 use integration::eventually;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 const PORT: u16 = 8095;
 
-/// Applies the nftables rule `which`, and no earlier one, to packets that arrive at a host.
+/// Applies the nftables rule `which` to a host's incoming packets, replacing the previous rule.
 fn drop_arriving(node: &Node, which: &str) {
     let rules = format!(
         "add table inet cut\ndelete table inet cut\n\
@@ -21,7 +21,7 @@ fn drop_arriving(node: &Node, which: &str) {
 /// Returns the output of the three status commands that report a node's paths to the others.
 fn told(node: &Node) -> [String; 3] {
     let members = node.shoal(["mesh", "members"]).run();
-    // Doctor ends with 1 when it finds something.
+    // `mesh doctor` exits with 1 if it finds a problem.
     let doctor = node.shoal(["mesh", "doctor"]).run();
     let explain = node.shoal(["service", "explain", "web"]).run();
     [members.stdout + &members.stderr, doctor.stdout, explain.stdout]
@@ -45,7 +45,7 @@ fn all_answer(mesh: &Mesh, through: Ipv4Addr) {
 }
 
 #[test]
-fn requests_go_where_packets_arrive() {
+fn requests_are_routed_only_to_reachable_nodes() {
     let mesh = Mesh::new();
     let [first, second, third] = &mesh.nodes[..] else { panic!("three nodes") };
     let args = ["service", "create", "--name", "web", "--global", "-p", "8095:8000", "-e", "VERSION=one", "--wait"];
@@ -60,7 +60,8 @@ fn requests_go_where_packets_arrive() {
     all_answer(&mesh, first.address);
     let _ = third.host.cmd("nft").args(["delete", "table", "inet", "cut"]).ok();
 
-    // All three get new addresses at once. The third host moves to a network that only the second one has a link to.
+    // All three get new addresses at once. The third host moves to a network that only the second
+    // one has a link to.
     let subnet = first.address.octets()[2];
     let (near, far) = (|last| Ipv4Addr::new(10, 78, subnet, last), |last| Ipv4Addr::new(10, 79, subnet, last));
     let moved = [(first, vec![near(101)]), (second, vec![near(102), far(102)]), (third, vec![far(103)])];

@@ -1,4 +1,4 @@
-//! A mesh of some hosts on one switch, and a client beside them: what every test of this suite stands on.
+//! The shared fixture of the mesh tests: several nodes and a client host on one switch.
 
 use integration::host::Lan;
 use integration::image::Builder;
@@ -16,19 +16,20 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
-/// No step of a mesh of three takes longer on two busy cores.
+/// Timeout for one step of a test on a busy two-core machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-/// The image of every test.
+/// The name of the test image.
 pub(crate) const IMAGE: &str = "localhost/mesh:1";
-/// The probe's server: it says host name, version and the client's address, over TCP and UDP.
+/// The command of the test server, which responds with its host name, version and the client's
+/// address.
 pub(crate) const SERVE: [&str; 3] = ["probe", "serve", "8000"];
 
-/// Below a node's root: which registries of the switch speak plain HTTP.
+/// The file in each node's root directory that marks the test registries as plain HTTP.
 const REGISTRIES: &str = "registries.conf";
-/// Sockets of the switch that registries may be plugged into: behind three nodes and the client.
+/// Switch ports reserved for registries. Ports 1 to 4 belong to the three nodes and the client.
 const REGISTRY_PLUGS: [u8; 2] = [5, 6];
 
-/// Each mesh has a switch, and each switch a subnet of its own.
+/// Counter that gives each test mesh its own subnet.
 static SUBNET: AtomicU8 = AtomicU8::new(1);
 
 /// Moves the calling thread into a network namespace, for the rest of its life.
@@ -48,7 +49,7 @@ pub(crate) fn at<T: Send + 'static>(netns: &Path, work: impl FnOnce() -> T + Sen
     .expect("the work does not panic")
 }
 
-/// The archive of the test image, made once: busybox and the probe.
+/// Returns the archive of the test image (busybox and the probe), building it on first use.
 pub(crate) fn archive() -> &'static Path {
     static ARCHIVE: OnceLock<(Scratch, PathBuf)> = OnceLock::new();
     let made = || {
@@ -59,12 +60,12 @@ pub(crate) fn archive() -> &'static Path {
     &ARCHIVE.get_or_init(made).1
 }
 
-/// Writes the archive of the test image with so many MiB more that do not compress.
+/// Writes an archive of the test image with an extra layer of `mebibytes` MiB of random data.
 pub(crate) fn noise(folder: &Path, name: &str, mebibytes: usize) -> PathBuf {
     let scratch = Scratch::new("noise");
-    let mut random = File::open("/dev/urandom").expect("every kernel has it").take((mebibytes as u64) << 20);
+    let mut random = File::open("/dev/urandom").expect("the device is readable").take((mebibytes as u64) << 20);
     let mut file = File::create(scratch.join("noise")).expect("the scratch folder is writable");
-    let _ = std::io::copy(&mut random, &mut file).expect("it never ends");
+    let _ = std::io::copy(&mut random, &mut file).expect("/dev/urandom is readable");
     Builder::busybox(name).layer_of(scratch.path()).archive_in(folder)
 }
 
@@ -73,9 +74,9 @@ pub(crate) struct Node {
     pub(crate) host: Host,
     pub(crate) address: Ipv4Addr,
     pub(crate) name: String,
-    /// Which socket of the switch it is plugged into, from 1.
+    /// The number of the node's switch port, starting at 1.
     pub(crate) plug: u32,
-    /// More flags of `mesh up`.
+    /// Extra flags for `mesh up`.
     flags: Vec<String>,
 }
 
@@ -108,7 +109,8 @@ impl Node {
     }
 
     pub(crate) fn pids(&self) -> Vec<i32> {
-        // Containers have namespaces of their own; their monitors name the root folder.
+        // Containers run in their own namespaces, so also collect their PIDs and any process that
+        // mentions the root directory.
         let root = self.host.root().display().to_string();
         let inside = Cmd::new("ip").args(["netns", "pids", &self.host.netns]).run().stdout;
         let mut pids: BTreeSet<i32> = inside.split_whitespace().filter_map(|pid| pid.parse().ok()).collect();
@@ -141,12 +143,13 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // The node first, so that nothing is started again; the host removes the containers.
+        // Stop the node first, so that it does not restart the containers that `Host::drop`
+        // removes.
         let _ = self.host.shoal(["mesh", "down"]).deadline(Duration::from_secs(40)).attempt();
     }
 }
 
-/// Three nodes, the image on the first, and a client, on one switch.
+/// A test mesh and a client host on one switch. Only the first node starts with the test image.
 pub(crate) struct Mesh {
     pub(crate) nodes: Vec<Node>,
     pub(crate) client: Host,
@@ -159,12 +162,12 @@ impl Mesh {
         Self::with(&[&[], &[], &[]])
     }
 
-    /// A mesh of as many nodes as there are lists of flags for `mesh up`.
+    /// Starts a mesh with one node for each list of `mesh up` flags.
     pub(crate) fn with(flags: &[&[&str]]) -> Self {
         Self::of(flags.iter().map(|flags| (Host::new("node"), *flags)).collect())
     }
 
-    /// A mesh of these hosts, with the flags for `mesh up` on each.
+    /// Starts a mesh on the given hosts, each with its own `mesh up` flags.
     pub(crate) fn of(hosts: Vec<(Host, &[&str])>) -> Self {
         let subnet = SUBNET.fetch_add(1, Ordering::Relaxed);
         let lan = Lan::new(78, subnet);
@@ -200,7 +203,7 @@ impl Mesh {
         }
     }
 
-    /// Makes a service of `replicas` that answers on port 8080 of every node.
+    /// Creates an HTTP service that is published on `port`, and waits until it is healthy.
     pub(crate) fn serve(&self, name: &str, port: u16, replicas: u32) {
         let (publish, replicas) = (format!("{port}:8000"), replicas.to_string());
         let mut args = vec!["service", "create", "--name", name, "--replicas", &replicas, "-p", &publish];
@@ -217,7 +220,8 @@ impl Mesh {
         assert!(made.status.success(), "{}: {}", made.stderr, self.nodes.iter().map(said).collect::<String>());
     }
 
-    /// What the service says to the client through a node; `None` when it does not answer.
+    /// Sends a request from the client through `node`. Returns the response body, or `None` on
+    /// failure.
     pub(crate) fn ask(&self, node: &Node, port: u16) -> Option<String> {
         ask(&self.client.netns_path(), node.address, port)
     }
@@ -228,7 +232,8 @@ impl Mesh {
     }
 }
 
-/// The IPv4 addresses in what busybox's look-up says, or the IPv6 ones.
+/// Extracts the IPv4 addresses, or IPv6 addresses if `six`, from the output of busybox's
+/// `nslookup`.
 pub(crate) fn addresses_in(said: &str, six: bool) -> BTreeSet<String> {
     let found = said.lines().skip(2).filter_map(|line| line.strip_prefix("Address: "));
     found.filter(|address| address.contains(':') == six).map(str::to_owned).collect()

@@ -1,4 +1,5 @@
-//! What operators do with services and nodes, on three real nodes: placement, reservations, failures, updates that go wrong.
+//! Tests service and node operations on three nodes: placement, reservations, crashes and failed
+//! updates.
 
 use crate::rig::{IMAGE, Mesh, Node, PATIENCE, SERVE};
 use integration::{Outcome, eventually};
@@ -7,16 +8,16 @@ use std::collections::BTreeMap;
 use std::io::BufRead;
 use std::time::{Duration, Instant};
 
-/// Updates with a health gate wait for checks.
+/// Timeout for commands that wait for health checks.
 const SLOW: Duration = Duration::from_secs(60);
 
-/// Runs `shoal service create` with these words.
+/// Runs `shoal service create` on the node with index `at`.
 fn create(mesh: &Mesh, at: usize, name: &str, flags: &[&str], command: &[&str]) -> Outcome {
     let words = [&["service", "create", "--name", name], flags, &[IMAGE], command];
     mesh.nodes[at].shoal(words.concat()).deadline(SLOW).run()
 }
 
-/// The instances of a service that have not ended: node's name → how many.
+/// Returns the number of running instances of a service on each node.
 fn spread(mesh: &Mesh, name: &str) -> BTreeMap<String, usize> {
     let mut nodes = BTreeMap::new();
     for view in instances(mesh, name).iter().filter(|view| view["instance"]["phase"] == "running") {
@@ -45,11 +46,11 @@ fn version(mesh: &Mesh, port: u16) -> String {
 }
 
 #[test]
-fn services_go_where_they_may_and_where_there_is_room() {
+fn placement_follows_constraints_and_reservations() {
     let mesh = Mesh::with(&[&["--site", "a", "--label", "disk=ssd"], &["--site", "a"], &["--site", "b"]]);
     let first = &mesh.nodes[0];
 
-    // Nodes are listed alike everywhere.
+    // Every node lists all three nodes.
     for node in &mesh.nodes {
         let table = eventually("three are ready", PATIENCE, || {
             Some(node.shoal(["node", "ls"]).ok()).filter(|table| table.matches(" Ready ").count() == 3)
@@ -57,7 +58,7 @@ fn services_go_where_they_may_and_where_there_is_room() {
         assert!(table.starts_with("ID ") && table.contains(" AVAILABILITY "), "{table}");
     }
 
-    // One on every node that fits the constraint, as labels come and go.
+    // A global service follows its constraint as node labels are added and removed.
     let flags = ["-d", "--global", "--constraint", "node.labels.disk == ssd"];
     let _ = create(&mesh, 0, "agent", &flags, &["sleep", "1000"]).expect_success();
     wait_for_spread(&mesh, "agent", &[("n1", 1)]);
@@ -68,8 +69,8 @@ fn services_go_where_they_may_and_where_there_is_room() {
     let shown = first.shoal(["node", "ps", "n2"]).ok();
     assert!(shown.contains("agent.") && shown.contains(" Running "), "{shown}");
 
-    // By site, and never there again when it is drained; back when it is active. (One that writes to a volume alone is not
-    // replaced before it stops, so nobody waits half a minute for a node that could take it.)
+    // A service constrained to a site stops when the site's only node is drained, and returns on
+    // activation. Its volume forces stop-first order, which avoids waiting 30 s for a replacement.
     let flags = ["--mount", "source=far,target=/data", "--constraint", "node.site == b", "--wait"];
     let _ = create(&mesh, 1, "far", &flags, &["sleep", "1000"]).expect_success();
     wait_for_spread(&mesh, "far", &[("n3", 1)]);
@@ -84,7 +85,7 @@ fn services_go_where_they_may_and_where_there_is_room() {
     let _ = first.shoal(["node", "activate", "n3"]).ok();
     wait_for_spread(&mesh, "far", &[("n3", 1)]);
 
-    // What is reserved is kept free: the fourth does not fit, and it is said why, by every node.
+    // Reservations are enforced: the fourth replica does not fit, and other nodes can explain why.
     let flags = ["--replicas", "4", "--reserve-memory", "1500m", "--wait", "--wait-timeout", "4s"];
     let out = create(&mesh, 0, "big", &flags, &["sleep", "1000"]).expect_code(4);
     assert!(out.stderr.contains("0/3 nodes fit big: 3 short of memory (need 1.465GiB"), "{}", out.stderr);
@@ -112,22 +113,22 @@ fn repeats_are_followed(node: &Node, name: &str) {
     let (sender, lines) = std::sync::mpsc::channel();
     std::thread::spawn(move || out.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
     for _ in 0..20 {
-        let line = lines.recv_timeout(SLOW).expect("each line is told, however often it repeats");
+        let line = lines.recv_timeout(SLOW).expect("repeated lines are all printed");
         assert!(line.ends_with(" | again"), "{line:.200}");
     }
     let _ = (follow.kill(), follow.wait());
 }
 
 #[test]
-fn failures_are_seen_slowed_down_and_gone_back_from() {
+fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
     let mesh = Mesh::new();
     let first = &mesh.nodes[0];
 
-    // A crash loop is slowed down, its ends are listed, and it disturbs nobody.
+    // A crash loop backs off, and its failed instances are listed.
     let flags = ["-d", "--restart-delay", "200ms"];
     let _ = create(&mesh, 0, "crash", &flags, &["sh", "-c", "echo gone wrong; exit 3"]).expect_success();
     let ends = |name: &str| instances(&mesh, name).iter().filter(|view| view["instance"]["phase"] == "failed").count();
-    eventually("the third end", PATIENCE, || (ends("crash") >= 3).then_some(()));
+    eventually("three instances have failed", PATIENCE, || (ends("crash") >= 3).then_some(()));
     let text = first.shoal(["service", "ps", "crash"]).ok();
     assert!(text.contains("task: non-zero exit (3)"), "{text}");
     let attempts: Vec<u64> =
@@ -135,19 +136,20 @@ fn failures_are_seen_slowed_down_and_gone_back_from() {
     assert!(attempts.iter().max() >= Some(&2), "{attempts:?}");
     let text = mesh.nodes[2].shoal(["service", "logs", "crash"]).ok();
     assert!(text.contains("gone wrong"), "{text}");
-    // Without another attempt the waiting command fails with the cause, without a flag and without
-    // a terminal.
+    // If the instance will not be retried, `service create` fails with the cause, even without
+    // `--wait` or a terminal.
     let out = create(&mesh, 1, "once", &["--restart-condition", "none"], &["sh", "-c", "exit 4"]).expect_code(1);
     assert!(
-        out.stderr.contains("once cannot run as wanted: failed on n") && out.stderr.contains("exit code 4"),
+        out.stderr.contains("once cannot reach its desired state: failed on n") && out.stderr.contains("exit code 4"),
         "{}",
         out.stderr
     );
     let out = create(&mesh, 1, "absent", &["--wait-timeout", "40s"], &["nosuch-program"]).expect_code(1);
-    assert!(out.stderr.contains("absent cannot run as wanted: "), "{}", out.stderr);
-    eventually("its end", PATIENCE, || (ends("once") == 1).then_some(()));
+    assert!(out.stderr.contains("absent cannot reach its desired state: "), "{}", out.stderr);
+    eventually("the instance has failed", PATIENCE, || (ends("once") == 1).then_some(()));
 
-    // A stop is a signal and a grace: who handles it ends by itself, who does not is killed after it.
+    // A container that handles the stop signal exits by itself. One that ignores it is killed after
+    // the grace period.
     let words =
         "trap 'sleep 1; exit 0' TERM; yes | tr -d '\\n' | head -c 40000; echo; while :; do echo again; sleep 0.1; done";
     let polite = ["sh", "-c", words];
@@ -158,13 +160,14 @@ fn failures_are_seen_slowed_down_and_gone_back_from() {
     for (name, code) in [("polite", 0), ("deaf", 137)] {
         let began = Instant::now();
         let _ = first.shoal(["service", "scale", &format!("{name}=0"), "--wait"]).deadline(SLOW).ok();
-        // The row and the container of a slot that is gone go too: what ended is told by the events of its node.
+        // Scaling to zero removes the instance's row and container, so its exit code is not checked
+        // here.
         assert!(began.elapsed() < Duration::from_secs(12), "{name} took {:?}", began.elapsed());
         let _ = code;
     }
     let _ = first.shoal(["service", "rm", "crash", "once", "absent", "polite", "deaf"]).ok();
 
-    // A health check gates the update: a template whose check fails stops it, or takes it back.
+    // An update whose health check fails is paused or rolled back.
     let good = "probe true";
     let flags =
         ["--replicas", "3", "-p", "8085:8000", "-e", "VERSION=one", "--stop-grace-period", "1s", "--health-cmd", good];
@@ -194,16 +197,16 @@ fn failures_are_seen_slowed_down_and_gone_back_from() {
     assert_eq!(version(&mesh, 8085), "one");
 
     let _ = update(&["-d", "--update-failure-action", "rollback", "--update-order", "start-first"]).expect_success();
-    eventually("the update went back", SLOW, || (rollout(&mesh, "web") == "rollback_completed").then_some(()));
+    eventually("the update is rolled back", SLOW, || (rollout(&mesh, "web") == "rollback_completed").then_some(()));
     for _ in 0..10 {
         assert_eq!(version(&mesh, 8085), "one");
     }
-    eventually("it is told in words", PATIENCE, || {
+    eventually("inspect shows the rollback", PATIENCE, || {
         let pretty = first.shoal(["service", "inspect", "--pretty", "web"]).ok();
         pretty.contains("UpdateStatus: rollback_completed").then_some(())
     });
 
-    // A good update after it goes through, also from another node.
+    // A valid update then succeeds, also when sent to another node.
     let args =
         ["service", "update", "web", "--env-add", "VERSION=three", "--health-cmd", good, "--update-monitor", "500ms"];
     let _ = mesh.nodes[2].shoal(args).arg("--wait").deadline(SLOW).ok();

@@ -1,4 +1,4 @@
-//! Stacks from compose files, names, UDP and the size of packets: what containers of several nodes see of each other.
+//! Tests compose stacks and cross-node networking: DNS, UDP, IPv6 and MTU.
 
 use crate::rig::{IMAGE, Mesh, Node, PATIENCE, addresses_in, ask, ask_udp, at};
 use integration::{Host, Scratch, eventually};
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 const SLOW: Duration = Duration::from_secs(60);
 
-/// What a name means to a program that asks `server`, asked with busybox's own look-up.
+/// Returns the output of `nslookup`, run inside `container`, or else on the host against `server`.
 fn lookup(node: &Node, container: Option<&str>, name: &str, server: &str) -> String {
     match container {
         Some(id) => node.shoal(["exec", id, "nslookup", name]).run().stdout,
@@ -46,7 +46,7 @@ fn a_stack_is_deployed_named_reached_and_removed() {
         first.shoal(args).args(flags).deadline(SLOW).run()
     };
 
-    // What is not understood is refused with its place, and nothing is made.
+    // Unsupported keys are rejected with their line and column, and nothing is created.
     for (text, place) in [
         ("services:\n  web:\n    image: a\n    gpus: all\n", ":4:5: "),
         ("services:\n  web:\n    image: a\n    deploy:\n      replicsa: 2\n", ":5:7: "),
@@ -92,7 +92,7 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         )
         .replace(r#"constraints: ["node.role != nobody"], "#, "")
     };
-    // One replica a node leaves no room for a second one beside the first during an update.
+    // With `max_replicas_per_node: 1`, a start-first update could not place the new replica.
     write(&compose("one", "").replace("order: start-first, ", ""));
     let plan = first.shoal(["stack", "plan", "-c", &path, "shop"]).run().expect_code(10);
     assert!(plan.stdout.contains("create    shop_web"), "{}", plan.stdout);
@@ -107,7 +107,7 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
     assert!(mesh.nodes[1].shoal(["stack", "ls"]).ok().contains("shop"));
     assert!(mesh.nodes[1].shoal(["stack", "services", "shop"]).ok().contains("shop_db"));
 
-    // A command runs in the instance that is meant, asked on any node, with what goes in, what comes out, and its exit code.
+    // `service exec` works from any node and forwards stdin, stdout, stderr and the exit code.
     for node in &mesh.nodes {
         let run = |flags: &[&str], script: &str| {
             node.shoal(["service", "exec"]).args(flags).args(["sh", "-c", script]).input("typed").run()
@@ -121,9 +121,9 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         assert!(run(&["shop_none"], "true").expect_failure().stderr.contains("no service shop_none"));
     }
 
-    // Names: on every node, and in every container of the mesh.
+    // Service names resolve on every node and in its containers.
     for node in &mesh.nodes {
-        let id = containers(node, "shop_web").pop().expect("one instance a node");
+        let id = containers(node, "shop_web").pop().expect("one instance per node");
         let gateway = node.shoal(["network", "inspect", "--format", "{{(index .IPAM.Config 0).Gateway}}", "mesh"]).ok();
         for name in ["shop_web", "tasks.shop_web", "web.shop.mesh", "tasks.web.shop.mesh", "web"] {
             for container in [None, Some(id.as_str())] {
@@ -141,7 +141,7 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         }
     }
 
-    // UDP through every node, from every instance in the end, with the client's address kept.
+    // UDP through any node eventually reaches every instance and preserves the client's address.
     let client = mesh.client_address.to_string();
     for node in &mesh.nodes {
         let mut hosts = BTreeSet::new();
@@ -159,7 +159,7 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         assert!(logs.contains(&format!("{protocol} {client}")), "{logs}");
     }
 
-    // The same by IPv6, through a node with an instance and from whichever one answers.
+    // Over IPv6, TCP and UDP also reach every instance and preserve the client's address.
     let six = |host: &Host, number: u16| {
         let address = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, number);
         let _ = host.cmd("ip").args(["addr", "add", &format!("{address}/64"), "dev", "eth0", "nodad"]).ok();
@@ -180,7 +180,7 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         });
     }
 
-    // Every node's port answers clients on the mesh's own machines: programs of the hosts, and containers of no service.
+    // Host programs and standalone containers can reach the published port on every node.
     for node in &mesh.nodes {
         eventually(&format!("{} knows the addresses of the other hosts", node.name), PATIENCE, || {
             let known = node.host.cmd("nft").args(["list", "set", "inet", "shoal-mesh", "homes6"]).ok();
@@ -195,7 +195,8 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         for client in [node.host.netns_path(), container] {
             let four = mesh.nodes.iter().map(|asked| IpAddr::from(asked.address));
             for address in four.chain(on_lan.iter().copied().map(IpAddr::from)) {
-                // One of three instances is on the client's machine: six choices leave it out once in eleven times.
+                // Repeat to cover the instance on the client's own host. Six tries miss it with a
+                // chance of 1 in 11.
                 for _ in 0..6 {
                     let said = [ask(&client, address, 8086), ask_udp(&client, address, 8086)];
                     let told = format!("{address} asked on {} from {}", node.name, client.display());
@@ -206,12 +207,12 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         let _ = node.shoal(["rm", "-f", &id]).ok();
     }
 
-    // Packets are as large as the way between the nodes carries, and larger ones arrive in parts.
+    // The MTU leaves space for the overlay header, and larger packets are fragmented.
     let (here, there) = (&mesh.nodes[0], &mesh.nodes[2]);
-    let id = containers(here, "shop_web").pop().expect("one instance a node");
+    let id = containers(here, "shop_web").pop().expect("one instance per node");
     let link = here.shoal(["exec", &id, "ip", "link", "show", "eth0"]).ok();
     assert!(link.contains("mtu 1450"), "{link}");
-    let other = containers(there, "shop_web").pop().expect("one instance a node");
+    let other = containers(there, "shop_web").pop().expect("one instance per node");
     let inspect =
         there.shoal(["inspect", "--format", "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}", &other]);
     let address = inspect.ok().trim().to_owned();
@@ -219,7 +220,7 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         let _ = here.shoal(["exec", &id, "ping", "-c", "3", "-W", "5", "-s", size, &address]).ok();
     }
 
-    // The same by IPv6, at the container's own address: it sees whose it is.
+    // Repeat over IPv6, and check that the receiver sees the sending container's address.
     let six = |node: &Node, id: &str| {
         let format = "{{range .NetworkSettings.Networks}}{{.GlobalIPv6Address}}{{end}}";
         node.shoal(["inspect", "--format", format, id]).ok().trim().to_owned()
@@ -230,9 +231,9 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         let _ = here.shoal(["exec", &id, "ping", "-6", "-c", "3", "-W", "5", "-s", size, &to]).ok();
     }
     let said = here.shoal(["exec", &id, "wget", "-q", "-O", "-", &format!("http://[{to}]:8000/")]).ok();
-    assert!(said.trim().ends_with(&from), "{said} is not told {from}");
+    assert!(said.trim().ends_with(&from), "{said} does not end with {from}");
 
-    // What they wrote, of the whole stack, with times, and from now on only.
+    // Check `stack logs` with timestamps, and `service logs --since`.
     let logs = first.shoal(["stack", "logs", "-t", "shop"]).ok();
     let line = logs.lines().find(|line| line.contains("shop_web.")).expect("a line of web");
     assert!(line.split_whitespace().next().is_some_and(|time| time.contains('T') && time.ends_with('Z')), "{line}");

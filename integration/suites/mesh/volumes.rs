@@ -1,4 +1,5 @@
-//! Volumes of services: kept by `prune`, copied between nodes, and moved with their service when a node is drained.
+//! Volumes of services: kept by `prune`, copied between nodes, and moved with their service when a
+//! node is drained.
 
 use crate::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{Scratch, eventually};
@@ -6,7 +7,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::time::Duration;
 
-/// Makes content that takes a moment to copy, then appends a line every tenth of a second.
+/// A script that writes 64 MiB of random data once, then appends a line every 100 ms.
 const WRITER: &str = "[ -e /data/noise ] || { head -c 64m /dev/urandom > /data/part; mv /data/part /data/noise; }; \
                       while :; do echo row >> /data/rows; sleep 0.1; done";
 
@@ -74,8 +75,8 @@ fn a_volume_is_kept_copied_and_moved_with_its_service() {
     assert!(new.name != home.name && same == noise && all >= more, "{}: {same}, {all} rows of {more}", new.name);
     assert!(home.shoal(["volume", "ls", "-q"]).ok().contains("data.moved-"));
 
-    // Every node lists the volume with its place and its use. An eviction names the volumes that it
-    // would lose.
+    // Any node lists the volume with its node and service. `mesh evict` lists the volumes that
+    // would be lost.
     let listed = other.shoal(["volume", "ls"]).ok();
     let line = listed.lines().find(|line| line.contains(" data ")).unwrap_or_else(|| panic!("{listed}"));
     assert!(line.contains(&new.name) && line.contains("db") && line.contains("in use"), "{line}");
@@ -102,5 +103,5 @@ fn a_volume_is_kept_copied_and_moved_with_its_service() {
         let both = pruned.contains("data.moved-") && pruned.contains(&format!("{}:data\n", new.name));
         both.then_some(())
     });
-    assert!(home.shoal(["volume", "ls", "-q"]).ok().contains("restored"), "volumes of people stay");
+    assert!(home.shoal(["volume", "ls", "-q"]).ok().contains("restored"), "user-created volumes must remain");
 }

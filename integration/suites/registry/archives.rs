@@ -1,4 +1,5 @@
-//! Images between archives, directories, registries and stores: the digest stays, and other tools agree. Bundles run.
+//! Tests that copying images between archives, directories, registries and the store preserves
+//! digests, and that unpacked bundles run.
 
 use crate::place::{Served, busybox, noise, shoal, upload};
 use integration::{Cmd, Scratch, binaries};
@@ -9,13 +10,14 @@ fn skopeo_digest(place: &str) -> String {
     inspect.arg(place).ok().trim().to_owned()
 }
 
-/// The digest of the bytes of the config: what docker-archive, which has no manifest of the image, keeps.
+/// Returns the image id (the config digest). Unlike the manifest digest, it survives a
+/// docker-archive.
 fn id(root: &Path, name: &str) -> String {
     shoal(root, &["image", "inspect", "--format", "{{.Id}}", name]).ok().trim().to_owned()
 }
 
 #[test]
-fn every_transport_keeps_the_digest_on_the_way_there_and_back() {
+fn round_trip_through_every_transport_keeps_the_digest() {
     let scratch = Scratch::new("transports");
     let registry = Served::theirs(&scratch);
     let (archive, digest) = noise(scratch.path(), 3, 256 << 10);
@@ -32,14 +34,15 @@ fn every_transport_keeps_the_digest_on_the_way_there_and_back() {
         .map(|place| place.replace('%', &scratch.path().display().to_string()))
         .collect();
     for (n, place) in places.iter().enumerate() {
-        // From a registry, from the store, and back into both.
+        // Copy from the registry to this transport, and from there to the store and back to the
+        // registry.
         assert_eq!(copy(&remote, place), digest, "{place}");
         assert_eq!(skopeo_digest(place), digest, "{place}");
         assert_eq!(copy(place, &format!("store:back{n}:1")), digest, "{place}");
         let again = format!("docker://{}", registry.name(&format!("back{n}:1")));
         assert_eq!(copy(place, &again), digest, "{place}");
         assert_eq!(registry.digest(&format!("back{n}:1")), digest);
-        // What skopeo writes is read the same.
+        // A copy written by skopeo yields the same digest.
         let theirs =
             place.replace(scratch.path().to_str().expect("UTF-8"), scratch.join("theirs").to_str().expect("UTF-8"));
         std::fs::create_dir_all(scratch.join("theirs")).expect("writable");
@@ -48,7 +51,7 @@ fn every_transport_keeps_the_digest_on_the_way_there_and_back() {
         let _ = skopeo.args([&remote, &theirs]).ok();
         assert_eq!(copy(&theirs, &format!("store:theirs{n}:1")), digest, "{theirs}");
     }
-    // docker-archive holds plain layers and no manifest of the image: the config and the layers stay.
+    // A docker-archive has uncompressed layers and no image manifest, so compare image ids.
     let docker = format!("docker-archive:{}:noise:d", scratch.join("docker.tar").display());
     let _ = copy("store:noise:store", &docker);
     let _ = copy(&docker, "store:fromdocker:1");
@@ -82,7 +85,7 @@ fn save_and_load_through_a_pipe_keep_the_digest() {
 }
 
 #[test]
-fn an_index_travels_with_all_its_platforms() {
+fn index_is_copied_with_all_its_platforms() {
     let scratch = Scratch::new("index");
     let registry = Served::theirs(&scratch);
     let (archive, _) = busybox(scratch.path());
@@ -94,7 +97,7 @@ fn an_index_travels_with_all_its_platforms() {
         .arg(format!("oci-archive:{}", archive.display()))
         .arg(&place)
         .ok();
-    // A second platform, with a config of its own, and the index over both.
+    // Add a second platform with its own config, and an index that lists both.
     let script = r#"
 import json, hashlib, sys, os
 root = sys.argv[1]; blobs = root + "/blobs/sha256/"
@@ -131,7 +134,7 @@ print(index["digest"], second["digest"])
         assert_eq!(copy(&["--all"], &to, "store:all:1"), index, "{to}");
         let _ = shoal(&root, &["rmi", "all:1"]).ok();
     }
-    // One platform: another than the host's, by pull and by copy.
+    // Pull and copy a single platform that differs from the host's.
     let other = scratch.join("other");
     let name = registry.name("index:1");
     let _ = shoal(&other, &["pull", "-q", "--platform", "linux/arm64", &name]).ok();
@@ -143,7 +146,7 @@ print(index["digest"], second["digest"])
 }
 
 #[test]
-fn an_unpacked_bundle_runs_under_runc_and_under_ours() {
+fn unpacked_bundle_runs_with_runc_and_shoal_runtime() {
     let scratch = Scratch::new("bundle");
     let (archive, _) = busybox(scratch.path());
     let root = scratch.join("root");

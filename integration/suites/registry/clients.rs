@@ -1,12 +1,13 @@
-//! Clients that people have, against docker-registry first and then against ours, plain and with TLS and a password.
+//! Runs common registry clients against docker-registry and against shoal's registry, with and
+//! without TLS and authentication.
 
 use crate::place::{Process, SOON, Served, USER, busybox, pulled, self_signed, shoal, upload};
 use integration::{Cmd, Scratch, binaries, eventually};
 use std::path::PathBuf;
 use std::process::Stdio;
 
-/// Runs `client` against the established server, ours, and ours behind TLS and a password. What it pushed as `REPOSITORY:1`
-/// is then what skopeo and our client see.
+/// Runs `client` against docker-registry, shoal's registry, and shoal's registry with TLS and a
+/// password. Then checks that skopeo and shoal report the same digest for `REPOSITORY:1`.
 fn with_every_registry(repository: &str, client: impl Fn(&Served, &Scratch, &str)) {
     let theirs = Scratch::new("theirs");
     let ours = Scratch::new("ours");
@@ -29,7 +30,7 @@ fn skopeo_pushes_and_pulls() {
     with_every_registry("team/skopeo", |registry, scratch, name| {
         let (archive, digest) = busybox(scratch.path());
         upload(registry, &archive, "team/skopeo:1");
-        assert_eq!(registry.digest("team/skopeo:1"), digest, "bytes are kept");
+        assert_eq!(registry.digest("team/skopeo:1"), digest, "the digest must be preserved");
         let layout = format!("oci:{}:1", scratch.join("layout").display());
         let skopeo = Cmd::new(binaries::tool("skopeo", "skopeo"));
         let copy = skopeo.clone().args(["copy", "--preserve-digests"]).args(registry.skopeo_flags("src-"));
@@ -46,20 +47,20 @@ fn skopeo_pushes_and_pulls() {
 }
 
 #[test]
-fn ours_pushes_and_pulls() {
+fn shoal_pushes_and_pulls() {
     with_every_registry("team/ours", |registry, scratch, name| {
         let (archive, digest) = busybox(scratch.path());
         let (from, to) = (scratch.join("from"), scratch.join("to"));
         let _ = shoal(&from, &["load", "-i"]).arg(archive).ok();
         let _ = shoal(&from, &["tag", "box:1", name]).ok();
         let _ = shoal(&from, &["push"]).args(registry.own_flags()).arg(name).ok();
-        assert_eq!(registry.digest("team/ours:1"), digest, "bytes are kept");
+        assert_eq!(registry.digest("team/ours:1"), digest, "the digest must be preserved");
         let outcome = shoal(&to, &["pull"]).args(registry.own_flags()).arg(name).run().expect_success();
         assert_eq!(pulled(&outcome), digest);
         let ends: Vec<&str> = outcome.stderr.lines().filter(|line| line.contains(": Complete")).collect();
         let once: std::collections::BTreeSet<&&str> = ends.iter().collect();
         assert!(once.len() == ends.len() && once.len() == 2, "a layer and the config, each said once: {ends:?}");
-        // By digest, and once more: nothing is missing then.
+        // Pull again by digest, with all blobs already present.
         let pinned = format!("{}@{digest}", registry.name("team/ours"));
         let _ = shoal(&to, &["pull"]).args(registry.own_flags()).arg(pinned).run().expect_success();
         let refused = shoal(&to, &["pull"]).args(registry.own_flags()).arg(registry.name("team/none:1")).run();
@@ -83,7 +84,7 @@ fn ours_pushes_and_pulls() {
     });
 }
 
-/// podman or buildah with a store of its own.
+/// Returns a podman or buildah command that uses a private store.
 fn containers(tool: &str, scratch: &Scratch) -> Cmd {
     let limits = scratch.join("containers.conf");
     std::fs::write(&limits, "[engine]\ncgroup_manager = \"cgroupfs\"\nevents_logger = \"file\"\n").expect("writable");
@@ -103,7 +104,7 @@ fn podman_pushes_and_pulls() {
         let (archive, _) = busybox(scratch.path());
         let podman = |args: &[&str]| containers("podman", scratch).args(args.iter().copied());
         let loaded = podman(&["load", "-q", "-i"]).arg(archive).ok();
-        let loaded = loaded.trim().rsplit(' ').next().expect("it says what it loaded").to_owned();
+        let loaded = loaded.trim().rsplit(' ').next().expect("podman prints the image name").to_owned();
         let _ = podman(&["tag", &loaded, name]).ok();
         let _ = podman(&["push", "-q"]).args(registry.flags()).arg(name).ok();
         let _ = podman(&["rmi", "-f", "-a"]).ok();
@@ -212,7 +213,7 @@ fn ctr_pushes_and_pulls() {
             vec!["--plain-http".to_owned()]
         };
         let _ = ctr(&["images", "push"]).args(flags.iter()).args([name, imported.trim()]).run().expect_success();
-        assert_eq!(registry.digest("team/ctr:1"), digest, "bytes are kept");
+        assert_eq!(registry.digest("team/ctr:1"), digest, "the digest must be preserved");
         let _ = ctr(&["images", "rm", name]).run();
         let _ = ctr(&["images", "pull", "--snapshotter", "native"]).args(flags.iter()).arg(name).ok();
         assert!(ctr(&["images", "ls"]).ok().contains(&digest));
@@ -220,7 +221,7 @@ fn ctr_pushes_and_pulls() {
 }
 
 #[test]
-fn a_server_whose_own_certificate_is_given_as_the_authority_is_trusted_as_curl_trusts_it() {
+fn self_signed_certificate_given_as_ca_is_trusted_like_curl_does() {
     for marked in [true, false] {
         let scratch = Scratch::new("selfsigned");
         let (archive, digest) = busybox(scratch.path());
@@ -239,7 +240,8 @@ fn a_server_whose_own_certificate_is_given_as_the_authority_is_trusted_as_curl_t
         let _ = shoal(&client, &["push", &flag, &name]).ok();
         let outcome = shoal(&scratch.join("other"), &["pull", &flag, &name]).run().expect_success();
         assert_eq!(pulled(&outcome), digest);
-        // Without it (loopback is then asked in plain), and with another certificate of the same name, nothing is trusted.
+        // The pull fails without the certificate (loopback then uses plain HTTP), and with a
+        // different certificate for the same name.
         let _ = shoal(&scratch.join("other"), &["pull", &name]).run().expect_failure();
         let (stranger, _) = self_signed(&scratch.join("stranger"), marked);
         std::fs::copy(stranger, trusted.join("ca.crt")).expect("it was made");

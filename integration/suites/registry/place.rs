@@ -1,4 +1,4 @@
-//! Where images live in this suite: our server, docker-registry, our store, disks of a given size, and images to move.
+//! Fixtures of the registry tests: servers, certificates, size-limited disks and test images.
 
 use integration::image::Builder;
 use integration::{Cmd, Outcome, Scratch, binaries, eventually, soon};
@@ -8,17 +8,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-/// How long a daemon may take to answer on a busy machine.
+/// Timeout for a daemon to start on a busy machine.
 pub(crate) const SOON: Duration = Duration::from_secs(60);
-/// A user of the guarded servers, and what `htpasswd -B` makes of the password.
+/// The `user:password` credentials for servers that require authentication.
 pub(crate) const USER: &str = "alice:wonder land";
 
-/// A process that ends with the test.
+/// A child process that is terminated on drop.
 pub(crate) struct Process(pub(crate) Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // One that was waited for has no pid any more: its number may be another's.
+        // Do not signal a child that was already reaped: its PID may have been reused.
         if self.0.try_wait().is_ok_and(|status| status.is_some()) {
             return;
         }
@@ -34,15 +34,15 @@ impl Drop for Process {
 /// A registry on loopback.
 pub(crate) struct Served {
     pub(crate) address: String,
-    /// Whether it speaks TLS and asks for [`USER`].
+    /// `true` if the registry uses TLS and requires the credentials in [`USER`].
     pub(crate) guarded: bool,
-    /// The folder of its certificate authority: `ca.crt` directly in it (podman's `--cert-dir`).
+    /// The directory that contains `ca.crt`, suitable for podman's `--cert-dir`.
     pub(crate) authority: PathBuf,
     _process: Process,
 }
 
 impl Served {
-    /// Ours, over the store below `root`.
+    /// Starts shoal's registry with its store under `root`.
     pub(crate) fn ours(scratch: &Scratch, root: &Path, guarded: bool) -> Self {
         let mut serve = shoal(root, &["image", "serve", "--listen", "127.0.0.1:0"]);
         if guarded {
@@ -54,7 +54,8 @@ impl Served {
         Self::started(scratch, &serve, guarded)
     }
 
-    /// Ours with a certificate and nobody asked for a password; `own_flags` is then not for it.
+    /// Starts shoal's registry with the given certificate and no authentication. `own_flags` does
+    /// not cover this setup.
     pub(crate) fn ours_with(scratch: &Scratch, root: &Path, (certificate, key): (PathBuf, PathBuf)) -> Self {
         let serve = shoal(root, &["image", "serve", "--listen", "127.0.0.1:0", "--tls-cert"]);
         Self::started(scratch, &serve.arg(certificate).arg("--tls-key").arg(key), false)
@@ -64,13 +65,13 @@ impl Served {
         let mut child = serve.command().stdout(Stdio::piped()).stdin(Stdio::null()).spawn().expect("shoal starts");
         let mut line = String::new();
         let stdout = child.stdout.take().expect("stdout is piped");
-        BufReader::new(stdout).read_line(&mut line).expect("it says where it listens");
+        BufReader::new(stdout).read_line(&mut line).expect("the server prints its address");
         let address = line.trim().split("://").nth(1).and_then(|rest| rest.strip_suffix("/v2/"));
         let address = address.unwrap_or_else(|| panic!("not an address: {line:?}")).to_owned();
         Self { address, guarded, authority: scratch.join("authority"), _process: Process(child) }
     }
 
-    /// Debian's docker-registry.
+    /// Starts Debian's docker-registry.
     pub(crate) fn theirs(scratch: &Scratch) -> Self {
         let program = binaries::tool("docker-registry", "docker-registry");
         let address = free_address();
@@ -93,12 +94,12 @@ impl Served {
         Self { address, guarded: false, authority: scratch.join("authority"), _process: process }
     }
 
-    /// A name in this registry.
+    /// Returns the full reference of `repository` in this registry.
     pub(crate) fn name(&self, repository: &str) -> String {
         format!("{}/{repository}", self.address)
     }
 
-    /// The flags of podman, buildah and ours that make them trust this registry.
+    /// Returns the TLS and credential flags that podman and buildah need for this registry.
     pub(crate) fn flags(&self) -> Vec<String> {
         if self.guarded {
             vec![format!("--cert-dir={}", self.authority.display()), format!("--creds={USER}")]
@@ -107,7 +108,7 @@ impl Served {
         }
     }
 
-    /// The same for skopeo, which has them for one side.
+    /// Returns the TLS and credential flags for skopeo. `side` is `src-`, `dest-` or empty.
     pub(crate) fn skopeo_flags(&self, side: &str) -> Vec<String> {
         if self.guarded {
             vec![format!("--{side}cert-dir={}", self.authority.display()), format!("--{side}creds={USER}")]
@@ -116,7 +117,8 @@ impl Served {
         }
     }
 
-    /// The same for ours: its folder has one folder a host.
+    /// Returns the TLS and credential flags for shoal, whose `--cert-dir` has one subdirectory per
+    /// host.
     pub(crate) fn own_flags(&self) -> Vec<String> {
         if !self.guarded {
             return Vec::new();
@@ -127,7 +129,7 @@ impl Served {
         vec![format!("--cert-dir={}", self.authority.join("certs.d").display()), format!("--creds={USER}")]
     }
 
-    /// The digest of a tag, as skopeo sees it.
+    /// Returns the digest of a tag, as reported by skopeo.
     pub(crate) fn digest(&self, name: &str) -> String {
         let name = format!("docker://{}", self.name(name));
         let inspect = Cmd::new(binaries::tool("skopeo", "skopeo")).args(["inspect", "--format", "{{.Digest}}"]);
@@ -135,7 +137,7 @@ impl Served {
     }
 }
 
-/// A line of `htpasswd -B` for [`USER`].
+/// Returns a bcrypt htpasswd entry for [`USER`].
 fn htpasswd() -> String {
     let (user, password) = USER.split_once(':').expect("user and password");
     let script = "import crypt, sys; print(crypt.crypt(sys.argv[1], crypt.mksalt(crypt.METHOD_BLOWFISH, rounds=16)))";
@@ -143,7 +145,8 @@ fn htpasswd() -> String {
     format!("{user}:{hash}")
 }
 
-/// Makes a certificate authority `ca.crt` in `folder`, and a certificate of 127.0.0.1 with its key elsewhere.
+/// Creates a CA as `folder/ca.crt`, and returns the paths of a certificate and key that it issued
+/// for 127.0.0.1.
 fn certificate(folder: &Path) -> (PathBuf, PathBuf) {
     let own = folder.with_extension("server");
     std::fs::create_dir_all(folder).expect("writable");
@@ -158,7 +161,7 @@ fn certificate(folder: &Path) -> (PathBuf, PathBuf) {
     (own.join("cert.pem"), own.join("key.pem"))
 }
 
-/// Makes a certificate of 127.0.0.1 that is its own authority, marked as one when `marked`: `cert.pem` and `key.pem` in `folder`.
+/// Creates a self-signed certificate and key for 127.0.0.1 in `folder`. `marked` sets `CA:TRUE`.
 pub(crate) fn self_signed(folder: &Path, marked: bool) -> (PathBuf, PathBuf) {
     std::fs::create_dir_all(folder).expect("writable");
     let script = r#"
@@ -170,24 +173,24 @@ pub(crate) fn self_signed(folder: &Path, marked: bool) -> (PathBuf, PathBuf) {
     (folder.join("cert.pem"), folder.join("key.pem"))
 }
 
-/// An address on loopback that nobody uses at the moment.
+/// Returns a loopback address with a currently unused port.
 pub(crate) fn free_address() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has a free port");
     listener.local_addr().expect("it is bound").to_string()
 }
 
-/// Our command line with its store below `root`.
+/// Returns a `shoal` command whose store is under `root`.
 pub(crate) fn shoal(root: &Path, args: &[&str]) -> Cmd {
     Cmd::new(binaries::shoal()).arg("--root").arg(root).args(args.iter().copied()).env("HOME", root)
 }
 
-/// The digest that `shoal pull` prints.
+/// Extracts the digest from the output of `shoal pull`.
 pub(crate) fn pulled(outcome: &Outcome) -> String {
     let digest = outcome.stdout.lines().find_map(|line| line.strip_prefix("Digest: "));
     digest.unwrap_or_else(|| panic!("no digest: {outcome:?}")).to_owned()
 }
 
-/// An image of busybox in one layer; returns the archive and the manifest's digest.
+/// Builds a single-layer busybox image and returns its archive and manifest digest.
 pub(crate) fn busybox(folder: &Path) -> (PathBuf, String) {
     let archive = folder.join("busybox.tar");
     let mut builder = Builder::busybox("box:1");
@@ -196,38 +199,40 @@ pub(crate) fn busybox(folder: &Path) -> (PathBuf, String) {
     (archive, digest)
 }
 
-/// Bytes of an archive: those of the image's blobs and a little more.
+/// Returns the size of an archive, which is slightly more than the total size of its blobs.
 pub(crate) fn bytes_of(archive: &Path) -> u64 {
     std::fs::metadata(archive).expect("it was written").len()
 }
 
-/// An image of `layers` layers with `bytes` each that do not compress; returns the archive and the manifest's digest.
+/// Builds an image with `layers` layers of `bytes` random bytes each, and returns its archive and
+/// manifest digest.
 pub(crate) fn noise(folder: &Path, layers: usize, bytes: usize) -> (PathBuf, String) {
     let archive = folder.join("noise.tar");
     let mut builder = Builder::new("noise:1");
-    let mut random = std::fs::File::open("/dev/urandom").expect("every kernel has it");
+    let mut random = std::fs::File::open("/dev/urandom").expect("the device is readable");
     for layer in 0..layers {
         let mut data = vec![0; bytes];
-        std::io::Read::read_exact(&mut random, &mut data).expect("it never ends");
+        std::io::Read::read_exact(&mut random, &mut data).expect("/dev/urandom is readable");
         let mut tar = tar::Builder::new(Vec::new());
         let mut header = tar::Header::new_gnu();
         header.set_size(bytes as u64);
         header.set_mode(0o644);
-        tar.append_data(&mut header, format!("noise-{layer}"), data.as_slice()).expect("memory");
-        builder.layer(&tar.into_inner().expect("memory"));
+        tar.append_data(&mut header, format!("noise-{layer}"), data.as_slice()).expect("writing to memory succeeds");
+        builder.layer(&tar.into_inner().expect("writing to memory succeeds"));
     }
     let digest = builder.write(&archive);
     (archive, digest)
 }
 
-/// Pushes an archive with skopeo, which is not what is tested then.
+/// Pushes an archive with skopeo, as test setup.
 pub(crate) fn upload(registry: &Served, archive: &Path, name: &str) {
     let to = format!("docker://{}", registry.name(name));
     let copy = Cmd::new(binaries::tool("skopeo", "skopeo")).args(["copy", "--preserve-digests"]);
     let _ = copy.args(registry.skopeo_flags("dest-")).arg(format!("oci-archive:{}", archive.display())).arg(to).ok();
 }
 
-/// An ext4 of `mebibytes`, mounted at `at` from a file; it goes with the scratch folder of `at`.
+/// Mounts a new ext4 loop file system of `mebibytes` MiB at `at`. It is unmounted with the
+/// enclosing scratch directory.
 pub(crate) fn disk(at: &Path, mebibytes: u64) {
     let file = at.with_extension("ext4");
     std::fs::File::create(&file).and_then(|file| file.set_len(mebibytes << 20)).expect("writable");
@@ -236,21 +241,21 @@ pub(crate) fn disk(at: &Path, mebibytes: u64) {
     let _ = Cmd::new("mount").args(["-o", "loop"]).arg(&file).arg(at).ok();
 }
 
-/// A file that takes all room of the disk at `at` but `left` mebibytes.
+/// Fills the file system at `at` until only `left` MiB are free, and returns the filler file.
 pub(crate) fn ballast(at: &Path, left: u64) -> PathBuf {
     let stat = nix::sys::statvfs::statvfs(at).expect("it is mounted");
     let free = stat.blocks_available() * stat.fragment_size();
     let path = at.join("ballast");
-    let mut file = std::fs::File::create(&path).expect("there is room");
+    let mut file = std::fs::File::create(&path).expect("the disk has space");
     let block = vec![0; 1 << 20];
     for _ in 0..(free >> 20).saturating_sub(left) {
-        file.write_all(&block).expect("there is room");
+        file.write_all(&block).expect("the disk has space");
     }
-    file.sync_all().expect("there is room");
+    file.sync_all().expect("the disk has space");
     path
 }
 
-/// What a broken operation must not leave in a store: files that are being written.
+/// Lists the store's temporary files. A failed operation must not leave any.
 pub(crate) fn unfinished(root: &Path) -> Vec<String> {
     let names = std::fs::read_dir(root.join("data/images/tmp")).into_iter().flatten().flatten();
     names.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()

@@ -1,4 +1,5 @@
-//! A proxy between a client and a registry: counts what passes, cuts connections, remembers requests.
+//! A TCP proxy for registry tests that counts bytes, records requests, and can throttle or drop
+//! connections.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -7,7 +8,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A proxy on loopback; it ends with the test.
+/// A proxy on loopback that stops on drop.
 pub(crate) struct Proxy {
     pub(crate) address: String,
     state: Arc<State>,
@@ -15,9 +16,9 @@ pub(crate) struct Proxy {
 
 struct State {
     to: String,
-    /// Bytes after which a connection's answers are cut.
+    /// Number of response bytes after which each connection is closed.
     cut: Option<u64>,
-    /// The pause after each piece that passes.
+    /// Delay after each forwarded chunk.
     pause: Duration,
     down: AtomicU64,
     up: AtomicU64,
@@ -27,12 +28,14 @@ struct State {
 }
 
 impl Proxy {
-    /// In front of `to`; each connection ends after `cut` bytes of answers.
+    /// Starts a proxy for `to`. If `cut` is set, each connection is closed after that many response
+    /// bytes.
     pub(crate) fn new(to: &str, cut: Option<u64>) -> Self {
         Self::make(to, cut, Duration::ZERO)
     }
 
-    /// In front of `to`; a connection carries some 6 MB a second, so that nothing waits in buffers of the kernel.
+    /// Starts a proxy for `to` that limits each connection to about 6 MB/s, so that little data is
+    /// in flight.
     pub(crate) fn slow(to: &str) -> Self {
         Self::make(to, None, Duration::from_millis(10))
     }
@@ -63,29 +66,29 @@ impl Proxy {
         Self { address, state }
     }
 
-    /// Bytes that went to clients.
+    /// Returns the number of bytes sent to clients.
     pub(crate) fn down(&self) -> u64 {
         self.state.down.load(Ordering::Relaxed)
     }
 
-    /// Bytes that went to the registry.
+    /// Returns the number of bytes sent to the registry.
     pub(crate) fn up(&self) -> u64 {
         self.state.up.load(Ordering::Relaxed)
     }
 
-    /// Connections that were cut.
+    /// Returns the number of connections closed because of the `cut` limit.
     pub(crate) fn cuts(&self) -> u64 {
         self.state.cuts.load(Ordering::Relaxed)
     }
 
-    /// Counts from nothing again.
+    /// Resets the byte counters and the request log.
     pub(crate) fn reset(&self) {
         self.state.down.store(0, Ordering::Relaxed);
         self.state.up.store(0, Ordering::Relaxed);
         self.state.requests.lock().expect("no thread panics").clear();
     }
 
-    /// Method and path of every request, in order.
+    /// Returns the method and path of every request, in order.
     pub(crate) fn requests(&self) -> Vec<String> {
         self.state.requests.lock().expect("no thread panics").clone()
     }
@@ -102,7 +105,8 @@ impl State {
     fn serve(self: Arc<Self>, client: TcpStream) {
         let Ok(server) = TcpStream::connect(&self.to) else { return };
         if self.pause > Duration::ZERO {
-            // What was sent is then nearly what has arrived, also when the other end is not given a processor for a while.
+            // Small socket buffers keep the byte counters close to what the peer has read, even if
+            // it stalls.
             for stream in [&client, &server] {
                 nix::sys::socket::setsockopt(stream, nix::sys::socket::sockopt::SndBuf, &(64 << 10)).expect("a socket");
                 nix::sys::socket::setsockopt(stream, nix::sys::socket::sockopt::RcvBuf, &(64 << 10)).expect("a socket");
@@ -128,7 +132,7 @@ impl State {
         let _ = to.shutdown(Shutdown::Write);
     }
 
-    /// A request's head comes in one piece from every client here.
+    /// Records the request line in `bytes`, if any. Assumes that it is not split across reads.
     fn note(&self, bytes: &[u8]) {
         let Some(end) = bytes.windows(11).position(|window| window == b" HTTP/1.1\r\n") else { return };
         let start = bytes[..end].iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
@@ -141,9 +145,9 @@ impl State {
         let mut buffer = vec![0; 64 << 10];
         let mut passed = 0;
         while let Ok(count @ 1..) = from.read(&mut buffer) {
-            let room = self.cut.map_or(u64::MAX, |cut| cut - passed);
-            let count = count.min(usize::try_from(room).unwrap_or(usize::MAX));
-            // What was sent counts, also when the other end has died meanwhile.
+            let remaining = self.cut.map_or(u64::MAX, |cut| cut - passed);
+            let count = count.min(usize::try_from(remaining).unwrap_or(usize::MAX));
+            // Count every successful write, even if the client dies before reading it.
             if to.write_all(&buffer[..count]).is_err() {
                 break;
             }

@@ -1,10 +1,12 @@
-//! Signatures as cosign makes them with a key, made here with openssl and judged by us without any network service.
+//! Tests offline verification of cosign's key-based signatures, which the tests create with
+//! openssl.
 
 use crate::place::{Served, noise, pulled, shoal, upload};
 use integration::{Cmd, Scratch};
 use std::path::{Path, PathBuf};
 
-/// Makes a P-256 key pair; returns the private key, beside which lies `.pub`.
+/// Creates a P-256 key pair and returns the private key's path. The public key has the suffix
+/// `.pub`.
 fn key(folder: &Path, name: &str) -> PathBuf {
     let key = folder.join(name);
     let script = r#"openssl ecparam -name prime256v1 -genkey -noout -out "$1"; openssl ec -in "$1" -pubout -out "$1.pub" 2>/dev/null"#;
@@ -12,7 +14,8 @@ fn key(folder: &Path, name: &str) -> PathBuf {
     key
 }
 
-/// Signs `digest`, in the name of `named`, as cosign does, and pushes the signature beside the image `subject`.
+/// Creates a cosign signature for the reference `named` and `digest`, and attaches it to the image
+/// `subject`.
 fn sign(registry: &Served, key: &Path, named: &str, digest: &str, subject: &str) {
     let script = r#"
 import base64, hashlib, http.client, json, subprocess, sys
@@ -67,7 +70,7 @@ fn a_keyed_signature_decides_whether_an_image_is_pulled() {
             ["team/signed", "team/wrong", "team/replayed", "team/bare"].map(image);
         sign(&registry, &good, &named("team/signed"), &signed, &signed);
         sign(&registry, &other, &named("team/wrong"), &wrong_key, &wrong_key);
-        // A true signature of another image, hung onto this one.
+        // Replay attack: attach the valid signature of a different image.
         sign(&registry, &good, &named("team/replayed"), &signed, &replayed);
         let policy = folder.join("policy.json");
         let rule = serde_json::json!({
@@ -88,11 +91,11 @@ fn a_keyed_signature_decides_whether_an_image_is_pulled() {
             }
             let refused = pull(name).expect_failure();
             assert!(refused.stderr.contains("policy.json"), "{name}: {}", refused.stderr);
-            assert!(shoal(&root, &["images", "-q"]).ok().is_empty(), "{name}: nothing has a name");
+            assert!(shoal(&root, &["images", "-q"]).ok().is_empty(), "{name}: no image may be tagged");
         }
         assert!(!bare.is_empty());
         assert_eq!(pulled(&pull("team/signed").expect_success()), signed);
-        // The same rule holds for copies.
+        // `image copy` enforces the policy too.
         let copy = |name: &str| {
             let from = format!("docker://{}", registry.name(&format!("{name}:1")));
             shoal(&root, &["image", "copy", "-q", "--signature-policy"])
@@ -106,7 +109,7 @@ fn a_keyed_signature_decides_whether_an_image_is_pulled() {
 }
 
 #[test]
-fn progress_as_json_tells_every_blob_to_its_end() {
+fn json_progress_reports_every_layer_as_queued_and_done() {
     let scratch = Scratch::new("progress");
     let registry = Served::theirs(&scratch);
     let (archive, _) = noise(scratch.path(), 3, 300 << 10);
@@ -125,7 +128,7 @@ fn progress_as_json_tells_every_blob_to_its_end() {
         assert!(of("done").iter().any(|event| event["digest"] == layer["digest"]), "{layer} {}", outcome.stderr);
         assert!(layer["size"].as_u64().is_some_and(|size| size > 300 << 10));
     }
-    // Data on stdout, and nothing else there.
+    // The result goes to stdout and progress to stderr.
     assert!(outcome.stdout.contains("Digest: sha256:"));
     let quiet = shoal(&scratch.join("other"), &["pull", "-q"]).arg(registry.name("noise:1")).run().expect_success();
     assert_eq!((quiet.stdout.trim(), quiet.stderr.as_str()), (registry.name("noise:1").as_str(), ""));

@@ -1,9 +1,11 @@
-//! Random pushes, pulls, deletions and collections side by side, clients and the server killed with SIGKILL: nothing that was
-//! acknowledged is lost, and nothing stays behind.
+//! A soak test that runs random pushes, pulls, deletions and garbage collections concurrently,
+//! while killing clients and the server. No acknowledged write may be lost and no file may leak.
 //!
-//! In: `SHOAL_IMAGE_OPERATIONS` (how many; `cargo xtask soak image` sets it) and `SHOAL_SOAK_SEED`. Out: one line of counts.
-//! Each worker owns one repository and keeps what each of its names may point at: one digest after an answer, several
-//! after a kill, since a process that was killed may have been done.
+//! `SHOAL_IMAGE_OPERATIONS` sets the number of operations (see `cargo xtask soak image`), and
+//! `SHOAL_SOAK_SEED` the seed. The test prints a one-line summary.
+//!
+//! Each worker owns a repository and tracks the possible digests of each tag. After a kill there
+//! can be several, because the operation may or may not have completed.
 
 use crate::place::{Process, shoal};
 use integration::image::Builder;
@@ -18,18 +20,18 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-/// Operations when nobody says how many: some twenty seconds.
+/// Default number of operations, which takes about 20 seconds.
 const OPERATIONS: u64 = 40;
-/// Workers that do them side by side, each with a repository of its own: more than there are cores.
+/// Number of concurrent workers, chosen to exceed the number of cores.
 const WORKERS: usize = 4;
-/// Tags of each repository, few, so that they are written again and again.
+/// Number of tags per repository. It is small so that tags are overwritten often.
 const TAGS: usize = 3;
-/// A client that takes longer hangs.
+/// Time after which a client is considered hung.
 const HANG: Duration = Duration::from_secs(120);
-/// Older than any time that the store gives what is unfinished.
+/// A file age that exceeds all of the store's grace periods for unfinished transfers.
 const LONG_AGO: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// A generator (xorshift64*).
+/// A xorshift64* pseudo-random number generator.
 struct Random(u64);
 
 impl Random {
@@ -46,7 +48,7 @@ impl Random {
     }
 }
 
-/// What a name may point at; `None`: nothing.
+/// The digests that a tag may currently point to. `None` means that it may not exist.
 type Maybe = BTreeSet<Option<String>>;
 
 /// An image that workers push.
@@ -61,20 +63,21 @@ struct Rig {
     client: PathBuf,
     address: String,
     process: Mutex<Option<Process>>,
-    /// Grows when the server is killed and when it is there again.
+    /// Incremented when the server is killed and again when it is back, so it is odd during an
+    /// outage.
     lives: AtomicU64,
     images: Vec<Image>,
     left: AtomicU64,
     counts: Mutex<BTreeMap<&'static str, u64>>,
 }
 
-/// How a client ended.
+/// The outcome of a client command.
 enum End {
-    /// It said so.
+    /// The command succeeded with this stdout.
     Done(String),
-    /// It failed, with what it said.
+    /// The command failed with this stderr.
     Failed(String),
-    /// It was killed, or the server was: it may have been done.
+    /// The client or server was killed, so the operation may or may not have completed.
     Unknown,
 }
 
@@ -89,25 +92,25 @@ fn serve(root: &Path, address: &str) -> (Process, String) {
         .expect("shoal starts");
     let mut line = String::new();
     let stdout = child.stdout.take().expect("stdout is piped");
-    BufReader::new(stdout).read_line(&mut line).expect("it says where it listens");
+    BufReader::new(stdout).read_line(&mut line).expect("the server prints its address");
     let address = line.trim().split("://").nth(1).and_then(|rest| rest.strip_suffix("/v2/"));
     (Process(child), address.unwrap_or_else(|| panic!("not an address: {line:?}")).to_owned())
 }
 
-/// Images that share layers, so that one's deletion could take another's.
+/// Builds images that share layers, to detect a deletion that removes a layer still in use.
 fn images(folder: &Path, random: &mut Random) -> Vec<Image> {
     let layers: Vec<Vec<u8>> = (0..10)
         .map(|n| {
             let mut data = vec![0; (32 << 10) << random.below(7)];
             std::fs::File::open("/dev/urandom")
                 .and_then(|mut file| file.read_exact(&mut data))
-                .expect("every kernel has it");
+                .expect("the device is readable");
             let mut tar = tar::Builder::new(Vec::new());
             let mut header = tar::Header::new_gnu();
             header.set_size(data.len() as u64);
             header.set_mode(0o644);
-            tar.append_data(&mut header, format!("noise-{n}"), data.as_slice()).expect("memory");
-            tar.into_inner().expect("memory")
+            tar.append_data(&mut header, format!("noise-{n}"), data.as_slice()).expect("writing to memory succeeds");
+            tar.into_inner().expect("writing to memory succeeds")
         })
         .collect();
     (0..8)
@@ -126,23 +129,23 @@ fn images(folder: &Path, random: &mut Random) -> Vec<Image> {
 
 impl Rig {
     fn count(&self, what: &'static str) {
-        *self.counts.lock().expect("no worker panics with it").entry(what).or_default() += 1;
+        *self.counts.lock().expect("the lock is not poisoned").entry(what).or_default() += 1;
     }
 
-    /// Kills the server and starts it again where it was.
+    /// Kills the server and restarts it on the same address.
     fn kill_server(&self) {
-        let mut process = self.process.lock().expect("no worker panics with it");
+        let mut process = self.process.lock().expect("the lock is not poisoned");
         self.lives.fetch_add(1, Ordering::SeqCst);
-        let mut old = process.take().expect("it runs");
-        old.0.kill().expect("it runs");
-        let _ = old.0.wait().expect("a child of ours");
+        let mut old = process.take().expect("the process is running");
+        old.0.kill().expect("the process is running");
+        let _ = old.0.wait().expect("the child process exists");
         drop(old);
         *process = Some(serve(&self.server, &self.address).0);
         self.lives.fetch_add(1, Ordering::SeqCst);
         self.count("server kills");
     }
 
-    /// Runs a client of ours, and kills it at random when `killable`.
+    /// Runs a `shoal` command. If `killable`, sometimes kills it after a random delay.
     fn run(&self, random: &mut Random, args: &[&str], killable: bool) -> End {
         let lives = self.lives.load(Ordering::SeqCst);
         let cmd = shoal(&self.client, args);
@@ -158,7 +161,7 @@ impl Rig {
         if lives != self.lives.load(Ordering::SeqCst) || lives % 2 == 1 { End::Unknown } else { End::Failed(stderr) }
     }
 
-    /// Sends a DELETE; `None` when no answer came.
+    /// Sends a DELETE request and returns the status code, or `None` if there was no response.
     fn delete(&self, path: &str) -> Option<u16> {
         let mut stream = TcpStream::connect(&self.address).ok()?;
         stream.set_read_timeout(Some(HANG)).expect("a number");
@@ -169,20 +172,20 @@ impl Rig {
     }
 }
 
-/// Runs a process to its end, or kills it after `kill`.
+/// Runs a process to completion, or kills it after the delay `kill`.
 fn run(command: &mut Command, kill: Option<Duration>) -> (ExitStatus, String, String) {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    // One that hangs ends with the test.
+    // `Process` kills a hung child on drop.
     let mut process = Process(command.spawn().expect("shoal starts"));
     let begun = Instant::now();
-    // What these commands say fits into a pipe.
+    // The output fits in the pipe buffer, so it can be read after the exit.
     let status = eventually("the command ends", HANG, || {
-        if let Some(status) = process.0.try_wait().expect("a child of ours") {
+        if let Some(status) = process.0.try_wait().expect("the child process exists") {
             return Some(status);
         }
         kill.filter(|kill| begun.elapsed() >= *kill).map(|_| {
-            process.0.kill().expect("a child of ours");
-            process.0.wait().expect("a child of ours")
+            process.0.kill().expect("the child process exists");
+            process.0.wait().expect("the child process exists")
         })
     });
     let text = |pipe: Option<&mut dyn std::io::Read>| {
@@ -194,14 +197,14 @@ fn run(command: &mut Command, kill: Option<Duration>) -> (ExitStatus, String, St
     (status, stdout, text(process.0.stderr.as_mut().map(|pipe| pipe as _)))
 }
 
-/// One worker: what it knows of its repository, there and here.
+/// A worker and the expected state of its repository.
 struct Worker<'a> {
     rig: &'a Rig,
     repository: String,
     random: Random,
-    /// By tag.
+    /// Possible digests of each tag on the server.
     there: BTreeMap<String, Maybe>,
-    /// By tag, in the clients' store.
+    /// Possible digests of each tag in the client's store.
     here: BTreeMap<String, Maybe>,
 }
 
@@ -356,7 +359,7 @@ impl Worker<'_> {
     }
 }
 
-/// Every name is what its worker may expect, there and here.
+/// Verifies both stores and checks that every tag has one of its expected digests.
 fn check(rig: &Rig, workers: &[Worker<'_>], scratch: &Scratch) {
     for root in [&rig.server, &rig.client] {
         let verify = shoal(root, &["image", "verify"]).deadline(HANG).run();
@@ -380,7 +383,7 @@ fn check(rig: &Rig, workers: &[Worker<'_>], scratch: &Scratch) {
     }
 }
 
-/// Sets the time of everything below `folder` back.
+/// Backdates all files and upload directories under `folder` by [`LONG_AGO`].
 fn age(folder: &Path) {
     let uploads = std::fs::read_dir(folder.join("uploads")).into_iter().flatten().flatten().map(|entry| entry.path());
     for path in files(folder).into_iter().chain(uploads) {
@@ -390,7 +393,7 @@ fn age(folder: &Path) {
     }
 }
 
-/// Every file below `folder`.
+/// Returns all files under `folder`, recursively.
 fn files(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut folders = vec![folder.to_owned()];
@@ -406,16 +409,16 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// What is left of a store when everything was removed, besides what a store always has.
+/// Returns the files in a store that an empty store would not have.
 fn leaked(root: &Path) -> Vec<String> {
     let store = root.join("data/images");
     const ALWAYS: [&str; 7] =
         ["oci-layout", "index.json", "index.lock", "gc.lock", "gc.turn", "registry/version", "version"];
     let mut left: Vec<String> = files(&store)
         .iter()
-        .map(|path| path.strip_prefix(&store).expect("it is below").display().to_string())
+        .map(|path| path.strip_prefix(&store).expect("the path is under the root").display().to_string())
         .filter(|path| !ALWAYS.contains(&path.as_str()))
-        // Empty and of a bounded number: 256 of each kind.
+        // Lock files are no leak: they are empty and limited to 256 of each kind.
         .filter(|path| !path.starts_with("registry/locks/"))
         .collect();
     for folder in ["tmp", "leases", "partial", "sending", "layers", "registry/uploads"] {
@@ -469,7 +472,7 @@ fn random_pushes_pulls_deletions_and_collections_with_kills_lose_nothing_and_lea
     check(&rig, &workers, &scratch);
     let acknowledged: usize = workers.iter().map(|worker| worker.there.len() + worker.here.len()).sum();
 
-    // Everything goes; then nothing may be left but what an empty store has.
+    // Delete everything. Both stores must then be empty.
     for worker in &workers {
         for tag in worker.there.keys() {
             for digest in rig.images.iter().map(|image| image.digest.clone()).chain([tag.clone()]) {
@@ -482,9 +485,9 @@ fn random_pushes_pulls_deletions_and_collections_with_kills_lose_nothing_and_lea
     for id in names.lines().collect::<BTreeSet<_>>() {
         let _: Outcome = shoal(&rig.client, &["rmi", "-f", id]).run().expect_success();
     }
-    let mut process = rig.process.lock().expect("no worker panicked").take().expect("it runs");
-    process.0.kill().expect("it runs");
-    let _ = process.0.wait().expect("a child of ours");
+    let mut process = rig.process.lock().expect("no worker panicked").take().expect("the process is running");
+    process.0.kill().expect("the process is running");
+    let _ = process.0.wait().expect("the child process exists");
     for root in [&rig.server, &rig.client] {
         age(&root.join("data/images/registry"));
         age(&root.join("data/images/partial"));

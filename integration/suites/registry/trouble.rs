@@ -1,5 +1,5 @@
-//! What goes wrong: connections that are cut, processes that are killed, disks that are full, collections that run beside a
-//! push, and many processes that want the same.
+//! Image transfer fault tests: dropped connections, killed processes, full disks, garbage
+//! collection during a push, and concurrent pulls.
 
 use crate::place::{Served, ballast, bytes_of, disk, noise, pulled, shoal, unfinished, upload};
 use crate::proxy::Proxy;
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 const MEBIBYTE: usize = 1 << 20;
-/// How long a transfer of some hundred megabytes may take on a busy machine.
+/// Timeout for transferring a few hundred megabytes on a busy machine.
 const LONG: Duration = Duration::from_secs(120);
 
 fn pull(root: &Path, name: &str) -> Cmd {
@@ -22,16 +22,16 @@ fn is_clean(root: &Path) {
     assert!(verify.ends_with("0 problems\n"), "{verify}");
 }
 
-/// Starts `cmd` and kills it with SIGKILL as soon as `when` says so.
+/// Starts `cmd` and kills it with SIGKILL as soon as `when` returns `true`.
 fn killed(cmd: &Cmd, when: impl Fn() -> bool) {
     let mut child =
         cmd.command().stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts");
     eventually("half of the bytes passed", LONG, || {
-        assert!(child.try_wait().expect("a child of ours").is_none(), "it ended before it could be killed");
+        assert!(child.try_wait().expect("the child process exists").is_none(), "it ended before it could be killed");
         when().then_some(())
     });
-    child.kill().expect("it runs");
-    let _ = child.wait().expect("a child of ours");
+    child.kill().expect("the process is running");
+    let _ = child.wait().expect("the child process exists");
 }
 
 #[test]
@@ -58,18 +58,18 @@ fn a_pull_succeeds_when_every_connection_is_cut_after_8_mib() {
 }
 
 #[test]
-fn a_pull_that_was_killed_half_way_goes_on_where_it_was() {
+fn killed_pull_resumes() {
     let scratch = Scratch::new("killed");
     let registry = Served::theirs(&scratch);
     let (archive, digest) = noise(scratch.path(), 4, 24 * MEBIBYTE);
     upload(&registry, &archive, "noise:1");
-    // Slow enough that what was sent has also arrived.
+    // Throttle, so that the proxy's byte count matches what the client has received.
     let proxy = Proxy::slow(&registry.address);
     let client = scratch.join("client");
     let name = format!("{}/noise:1", proxy.address);
     let bytes = bytes_of(&archive);
     killed(&pull(&client, &name), || proxy.down() >= bytes / 2);
-    assert!(shoal(&client, &["images", "-q"]).ok().is_empty(), "no name before all bytes are there");
+    assert!(shoal(&client, &["images", "-q"]).ok().is_empty(), "an incomplete image must not be tagged");
     proxy.reset();
     let outcome = pull(&client, &name).run().expect_success();
     assert_eq!(pulled(&outcome), digest);
@@ -81,11 +81,11 @@ fn a_pull_that_was_killed_half_way_goes_on_where_it_was() {
 }
 
 #[test]
-fn a_push_that_was_killed_half_way_goes_on_within_a_blob() {
+fn killed_push_resumes_within_a_blob() {
     let scratch = Scratch::new("killedpush");
     let root = scratch.join("server");
     let registry = Served::ours(&scratch, &root, false);
-    // One layer in one request, and one in several.
+    // The small layer is uploaded in one request, the large one in several chunks.
     for (turn, mebibytes) in [24, 80].into_iter().enumerate() {
         let folder = scratch.join(&turn.to_string());
         std::fs::create_dir(&folder).expect("writable");
@@ -104,13 +104,13 @@ fn a_push_that_was_killed_half_way_goes_on_within_a_blob() {
         assert!(proxy.up() * 100 <= bytes * 55, "{} bytes in the second run of {bytes}", proxy.up());
         assert_eq!(registry.digest(&format!("noise:{turn}")), digest);
         let remembered = std::fs::read_dir(client.join("data/images/sending")).expect("a push makes it").count();
-        assert_eq!(remembered, 0, "what is done is forgotten");
+        assert_eq!(remembered, 0, "finished uploads must leave no state");
     }
     is_clean(&root);
 }
 
 #[test]
-fn a_push_whose_upload_the_registry_forgot_begins_again() {
+fn push_restarts_if_the_registry_lost_the_upload() {
     let scratch = Scratch::new("forgotpush");
     for ours in [true, false] {
         let folder = scratch.join(if ours { "ours" } else { "theirs" });
@@ -159,7 +159,7 @@ fn many_processes_that_pull_one_image_download_it_once() {
 }
 
 #[test]
-fn a_full_disk_ends_a_pull_clearly_and_it_goes_on_when_there_is_room() {
+fn pull_reports_a_full_disk_and_succeeds_once_space_is_freed() {
     let scratch = Scratch::new("full");
     let registry = Served::theirs(&scratch);
     let (archive, digest) = noise(scratch.path(), 2, 24 * MEBIBYTE);
@@ -167,40 +167,44 @@ fn a_full_disk_ends_a_pull_clearly_and_it_goes_on_when_there_is_room() {
     let root = scratch.join("disk");
     disk(&root, 300);
     let name = registry.name("noise:1");
-    // Room for no layer; for one and a half; for the blobs and not for what is made of them.
+    // Leave space for no layer, for one and a half layers, and for both blobs but not their
+    // unpacked form.
     for left in [12, 36, 80] {
         let ballast = ballast(&root, left);
         let refused = pull(&root, &name).run().expect_failure();
         assert!(
-            refused.stderr.contains("no space left") || refused.stderr.contains("not enough room"),
+            refused.stderr.contains("no space left") || refused.stderr.contains("not enough disk space"),
             "{left}: {}",
             refused.stderr
         );
-        assert!(shoal(&root, &["images", "-q"]).ok().is_empty(), "nothing is named");
+        assert!(shoal(&root, &["images", "-q"]).ok().is_empty(), "no image may be tagged");
         is_clean(&root);
         assert!(unfinished(&root).is_empty(), "{:?}", unfinished(&root));
-        std::fs::remove_file(ballast).expect("it is there");
+        std::fs::remove_file(ballast).expect("the path exists");
     }
     assert_eq!(pulled(&pull(&root, &name).run().expect_success()), digest);
     is_clean(&root);
-    // Unpacking: all or nothing.
+    // A failed unpack leaves no partial bundle.
     let full = ballast(&root, 20);
     let bundle = root.join("bundle");
     let unpack = shoal(&root, &["image", "unpack", "-q"]).arg(&name).arg(&bundle);
     let refused = unpack.run().expect_failure();
     assert!(
-        refused.stderr.contains("no space left") || refused.stderr.contains("not enough room"),
+        refused.stderr.contains("no space left") || refused.stderr.contains("not enough disk space"),
         "{}",
         refused.stderr
     );
-    assert!(!bundle.join("rootfs/noise-0").exists() && !bundle.join("config.json").exists(), "nothing half");
-    std::fs::remove_file(full).expect("it is there");
+    assert!(
+        !bundle.join("rootfs/noise-0").exists() && !bundle.join("config.json").exists(),
+        "a partial bundle remains"
+    );
+    std::fs::remove_file(full).expect("the path exists");
     let _ = unpack.run().expect_success();
     assert_eq!(std::fs::metadata(bundle.join("rootfs/noise-1")).expect("unpacked").len(), 24 << 20);
 }
 
 #[test]
-fn a_full_disk_of_the_server_ends_a_push_clearly_and_it_goes_on_when_there_is_room() {
+fn push_reports_a_full_server_disk_and_succeeds_once_space_is_freed() {
     let scratch = Scratch::new("fullserver");
     let (archive, digest) = noise(scratch.path(), 2, 24 * MEBIBYTE);
     let client = scratch.join("client");
@@ -215,7 +219,7 @@ fn a_full_disk_of_the_server_ends_a_push_clearly_and_it_goes_on_when_there_is_ro
     let refused = push.run().expect_failure();
     assert!(refused.stderr.contains("disk is full"), "{}", refused.stderr);
     is_clean(&root);
-    std::fs::remove_file(full).expect("it is there");
+    std::fs::remove_file(full).expect("the path exists");
     let _ = push.run().expect_success();
     assert_eq!(registry.digest("noise:1"), digest);
     is_clean(&root);
@@ -267,7 +271,7 @@ fn nothing_that_is_pushed_while_gc_runs_is_lost() {
 }
 
 #[test]
-fn a_mirror_writes_tags_last_and_goes_on_after_a_kill() {
+fn mirror_writes_tags_last_and_resumes_after_a_kill() {
     let scratch = Scratch::new("mirror");
     let source = Served::theirs(&scratch);
     let second = Scratch::new("mirrored");
@@ -276,7 +280,7 @@ fn a_mirror_writes_tags_last_and_goes_on_after_a_kill() {
     for tag in ["v1", "v2"] {
         let folder = scratch.join(tag);
         std::fs::create_dir(&folder).expect("writable");
-        // Small blobs: an upload that was broken off begins again.
+        // Use small blobs, because the mirror restarts an interrupted blob from the beginning.
         let (archive, digest) = noise(&folder, 20, MEBIBYTE + MEBIBYTE / 2);
         upload(&source, &archive, &format!("a/noise:{tag}"));
         bytes += bytes_of(&archive);
@@ -302,15 +306,15 @@ fn a_mirror_writes_tags_last_and_goes_on_after_a_kill() {
     let tags = requests.iter().filter(|line| is_tag(line)).count();
     assert!(tags >= 2, "{requests:?}");
     assert!(
-        is_tag(requests.last().expect("some"))
+        is_tag(requests.last().expect("there is a request"))
             || requests.last().is_some_and(|line| line.starts_with("HEAD") || line.starts_with("GET")),
         "{:?}",
         requests.last()
     );
-    // After the last tag nothing is sent.
+    // The last write must be a tag.
     let last_write = requests.iter().rfind(|line| !line.starts_with("GET") && !line.starts_with("HEAD"));
     assert!(is_tag(last_write.expect("something was written")), "{last_write:?}");
-    // A mirror of what is equal sends nothing.
+    // Mirroring an up-to-date repository transfers no blobs.
     from.reset();
     to.reset();
     assert!(mirror.ok().lines().all(|line| line.ends_with("equal")));
@@ -318,7 +322,7 @@ fn a_mirror_writes_tags_last_and_goes_on_after_a_kill() {
 }
 
 #[test]
-fn a_mirror_goes_to_directories_and_comes_back() {
+fn mirror_round_trips_through_directories() {
     let scratch = Scratch::new("folders");
     let registry = Served::ours(&scratch, &scratch.join("server"), false);
     let (archive, digest) = noise(scratch.path(), 2, 1000);
@@ -336,7 +340,7 @@ fn a_mirror_goes_to_directories_and_comes_back() {
         assert!(mirror(&folder, &back, &["--include", "v2"]).starts_with(&format!("v2 {digest} copied")));
         assert_eq!(registry.digest(&format!("{kind}/noise:v2")), digest);
     }
-    // A name that leads out of the folder is no tag.
+    // A tag that would escape the destination directory is rejected.
     let (hostile, out) = (scratch.join("hostile"), scratch.join("out"));
     let place = format!("oci:{}:../escaped", hostile.display());
     let _ =
@@ -344,7 +348,7 @@ fn a_mirror_goes_to_directories_and_comes_back() {
             .ok();
     let sides = [format!("oci:{}", hostile.display()), format!("dir:{}", out.display())];
     let refused = shoal(&scratch.join("client"), &["image", "mirror", "-q"]).args(&sides).run().expect_failure();
-    assert!(refused.stdout.contains("no tag") && !scratch.join("escaped").exists(), "{}", refused.stdout);
+    assert!(refused.stdout.contains("not a valid tag") && !scratch.join("escaped").exists(), "{}", refused.stdout);
     let tagged = [&format!("{whole}:v1"), "oci:x"];
     let refused = shoal(&scratch.join("client"), &["image", "mirror"]).args(tagged).run().expect_failure();
     assert!(refused.stderr.contains("--include v1"), "{}", refused.stderr);

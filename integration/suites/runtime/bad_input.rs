@@ -1,4 +1,4 @@
-//! Wrong and hostile input: one clear error, nothing left, no partial container.
+//! Tests that invalid or malicious input produces an error and leaves no partial container.
 
 use crate::case::cases;
 use crate::subject::Subject;
@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 cases! { "bad_input":
     broken_documents_are_errors,
     wrong_types_are_errors ["crun": "1.8 ignores unknown types"],
-    hostile_ids_are_refused ["crun": "1.8 takes blanks"],
+    hostile_ids_are_refused ["crun": "1.8 accepts spaces"],
     a_missing_bundle_is_an_error,
-    json_log_has_runcs_members,
+    json_log_has_the_same_fields_as_runc,
     an_empty_argument_list_is_refused,
-    a_relative_cwd_is_refused ["crun": "1.8 takes it"],
+    a_relative_cwd_is_refused ["crun": "1.8 accepts it"],
     an_unsupported_version_is_refused ["runc": "1.1 does not check it", "crun": "1.8 does not check it"],
     unknown_flags_are_usage_errors,
     a_rootfs_that_is_missing_is_an_error,
@@ -23,7 +23,7 @@ fn refused(subject: &Subject, bundle: &Bundle) {
     let state = subject.cmd(["state", bundle.id()]).run();
     let _ = subject.cmd(["delete", "--force", bundle.id()]).run();
     let outcome = outcome.expect_failure();
-    assert!(!outcome.stderr.trim().is_empty(), "an error without a word");
+    assert!(!outcome.stderr.trim().is_empty(), "failed without an error message");
     let _ = state.expect_failure();
 }
 
@@ -65,7 +65,7 @@ fn a_missing_bundle_is_an_error(subject: &Subject) {
     let _ = subject.cmd(["state", "missing"]).run().expect_failure();
 }
 
-fn json_log_has_runcs_members(subject: &Subject) {
+fn json_log_has_the_same_fields_as_runc(subject: &Subject) {
     let bundle = Bundle::new(&["/no/such/program"]);
     bundle.write();
     let log = bundle.path().join("log");

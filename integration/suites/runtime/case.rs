@@ -1,26 +1,27 @@
-//! A case: what must hold, and which peer is known to differ from the specification there.
+//! The test case type of the runtime suite, and a macro that lists cases.
 
 use crate::subject::Subject;
 
-/// One thing a runtime must do.
+/// A test case that checks one requirement on a runtime.
 #[derive(Clone, Copy)]
 pub(crate) struct Case {
-    /// A sentence: `module::what_must_hold`.
+    /// The name, in the form `module::function`.
     pub(crate) name: &'static str,
-    /// Panics when it does not hold.
+    /// The test function, which panics on failure.
     pub(crate) check: fn(&Subject),
-    /// Peers that differ from the specification here, with the reason.
+    /// Runtimes that are known to fail this case, each with the reason.
     pub(crate) differs: &'static [(&'static str, &'static str)],
 }
 
 impl Case {
-    /// Returns why the runtime `name` is not judged by this case.
+    /// Returns the reason why runtime `name` is exempt from this case, if it is.
     pub(crate) fn differs_for(&self, name: &str) -> Option<&'static str> {
         self.differs.iter().find(|(peer, _)| *peer == name).map(|(_, why)| *why)
     }
 }
 
-/// Lists functions of a module as cases named after them, with optional known differences of peers.
+/// Defines a module's `CASES` from a list of functions. Each may be followed by
+/// `["runtime": "reason"]` to mark runtimes that are known to fail it.
 macro_rules! cases {
     ($module:literal: $($check:ident $([$($peer:literal: $why:literal),+])?),+ $(,)?) => {
         pub(crate) const CASES: &[$crate::case::Case] = &[$($crate::case::Case {

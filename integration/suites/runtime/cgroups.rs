@@ -1,4 +1,5 @@
-//! Limits, statistics, devices, update, freeze. runtime-spec config-linux.md "Control groups".
+//! Tests cgroup limits, statistics, device rules, updates and freezing. See "Control groups" in
+//! runtime-spec's config-linux.md.
 
 use crate::case::cases;
 use crate::subject::Subject;
@@ -25,7 +26,7 @@ cases! { "cgroups":
     a_container_starts_under_512_kib ["runc": "needs over 4 MB", "crun": "depends on the kernel"],
 }
 
-/// The cgroup of a controller (v1), or the one cgroup (v2), of a process on the host.
+/// Returns a process's cgroup directory for `controller` on v1, or its unified cgroup on v2.
 fn folder(pid: &Value, controller: &str) -> PathBuf {
     let membership = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).expect("the process lives");
     for line in membership.lines() {
@@ -46,7 +47,7 @@ fn folder(pid: &Value, controller: &str) -> PathBuf {
     PathBuf::from(format!("{top}{path}"))
 }
 
-/// The value of the first of `files` that exists: the v1 name, then the v2 name.
+/// Reads a control file of a process's cgroup. `files` holds the file's v1 and v2 names.
 fn value(pid: &Value, controller: &str, files: [&str; 2]) -> String {
     let folder = folder(pid, controller);
     files
@@ -92,7 +93,7 @@ fn cpuset_is_set(subject: &Subject) {
 }
 
 fn a_denied_device_cannot_be_opened(subject: &Subject) {
-    // /dev/fuse, 10:229: not among the defaults.
+    // 10:229 is `/dev/fuse`, which is not allowed by default.
     let mut bundle = Bundle::new(&["probe", "open", "/dev/mine"]);
     bundle.config["linux"]["devices"] =
         json!([{"path": "/dev/mine", "type": "c", "major": 10, "minor": 229, "fileMode": 0o666, "uid": 0, "gid": 0}]);
@@ -172,7 +173,7 @@ fn a_cgroups_path_is_used(subject: &Subject) {
     let container = subject.start(&bundle);
     let folder = folder(&container.state()["pid"], "pids");
     drop(container);
-    // The parent is not the container's own and may stay: it is ours to remove.
+    // The runtime may leave the parent cgroup behind, so the test removes it.
     for top in std::fs::read_dir("/sys/fs/cgroup").expect("cgroups are mounted").flatten() {
         let _ = std::fs::remove_dir(top.path().join(format!("{}-parent", bundle.id())));
     }
@@ -211,7 +212,7 @@ fn checks_before_update_refuse_a_limit_below_usage(subject: &Subject) {
 
 fn kill_all_reaches_every_process(subject: &Subject) {
     let mut bundle = Bundle::new(&["sh", "-c", "sleep 1000 & sleep 1000 & wait"]);
-    // Without a pid namespace nothing dies with init.
+    // Without a PID namespace, the other processes do not die with init.
     bundle.config["linux"]["namespaces"] = json!([{"type": "mount"}, {"type": "ipc"}, {"type": "uts"}]);
     let container = subject.start(&bundle);
     let folder = folder(&container.state()["pid"], "pids");

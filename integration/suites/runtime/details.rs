@@ -1,5 +1,5 @@
-//! Details that a second review of the runtime found: numbers that are no ids, folders and filters that forbid what the
-//! start needs, what systemd and the caller pass on, files under names that somebody else has taken first.
+//! Regression tests for runtime edge cases: invalid ids, restrictive directories and seccomp
+//! filters, state inherited from systemd or the caller, and planted symlinks.
 
 use crate::case::cases;
 use crate::subject::{Container, Subject};
@@ -9,22 +9,22 @@ use serde_json::{Value, json};
 use std::os::unix::fs::{PermissionsExt, symlink};
 
 cases! { "details":
-    the_number_that_means_no_change_is_no_id ["crun": "1.8 runs as root"],
-    a_working_directory_only_the_runtime_may_enter_is_entered,
-    a_tmpfs_keeps_the_permissions_of_what_it_covers ["runc": "1.1 overrides mode= too", "crun": "1.8 makes it 1777"],
-    a_filter_that_denies_what_the_start_calls_does_not_stop_it ["runc": "1.1 needs faccessat or faccessat2"],
-    sockets_of_systemd_are_taken_only_when_they_are_ours ["crun": "1.8 does not ask for whom they are"],
-    an_exec_gets_nothing_of_systemds ["crun": "1.8 passes them on"],
-    hooks_in_the_container_get_the_pid_seen_there ["crun": "1.8 tells 0"],
+    uid_and_gid_minus_one_are_rejected ["crun": "1.8 runs as root"],
+    cwd_may_be_inaccessible_to_the_container_user,
+    tmpfs_inherits_the_mode_of_its_mount_point ["runc": "1.1 overrides mode= too", "crun": "1.8 makes it 1777"],
+    start_succeeds_if_seccomp_denies_umask_or_faccessat ["runc": "1.1 needs faccessat or faccessat2"],
+    activation_sockets_are_passed_only_if_listen_pid_matches ["crun": "1.8 ignores LISTEN_PID"],
+    exec_inherits_no_systemd_sockets_or_variables ["crun": "1.8 passes them on"],
+    container_hooks_get_the_namespaced_pid ["crun": "1.8 reports pid 0"],
     a_refused_update_changes_nothing ["crun": "1.8 leaves what was set before"],
     a_pid_file_follows_no_planted_link ["runc": "1.1 stops where its temporary name is taken", "crun": "1.8 follows it"],
     ambient_capabilities_of_the_caller_are_not_passed,
-    a_log_that_cannot_be_opened_ends_the_command,
-    obsolete_mount_flags_are_taken ["crun": "1.8 hands them to the file system"],
-    state_has_an_owner_without_a_name ["crun": "1.8 tells the name"],
+    unopenable_log_file_is_an_error,
+    obsolete_mount_flags_are_accepted ["crun": "1.8 hands them to the file system"],
+    state_has_an_empty_owner ["crun": "1.8 reports the user name"],
 }
 
-fn the_number_that_means_no_change_is_no_id(subject: &Subject) {
+fn uid_and_gid_minus_one_are_rejected(subject: &Subject) {
     let none = u32::MAX;
     for user in [
         json!({"uid": none, "gid": none}),
@@ -47,9 +47,10 @@ fn the_number_that_means_no_change_is_no_id(subject: &Subject) {
     assert!(!outcome.status.success(), "{}", outcome.stdout);
 }
 
-fn a_working_directory_only_the_runtime_may_enter_is_entered(subject: &Subject) {
+fn cwd_may_be_inaccessible_to_the_container_user(subject: &Subject) {
     let mut bundle = Bundle::new(&["probe", "report", "cwd", "ids"]);
-    std::fs::set_permissions(bundle.rootfs().join("root"), std::fs::Permissions::from_mode(0o700)).expect("ours");
+    std::fs::set_permissions(bundle.rootfs().join("root"), std::fs::Permissions::from_mode(0o700))
+        .expect("the test has permission");
     bundle.config["process"]["user"] = json!({"uid": 1000, "gid": 1000});
     bundle.config["process"]["cwd"] = "/root".into();
     let report = subject.report(&bundle);
@@ -61,12 +62,12 @@ fn a_working_directory_only_the_runtime_may_enter_is_entered(subject: &Subject) 
     let _ = container.subject_cmd(exec).ok();
 }
 
-fn a_tmpfs_keeps_the_permissions_of_what_it_covers(subject: &Subject) {
+fn tmpfs_inherits_the_mode_of_its_mount_point(subject: &Subject) {
     let mut bundle = Bundle::new(&["stat", "-c", "%a", "/private", "/new", "/said"]);
     for name in ["private", "said"] {
         std::fs::create_dir(bundle.rootfs().join(name)).expect("writable");
         let mode = std::fs::Permissions::from_mode(0o700);
-        std::fs::set_permissions(bundle.rootfs().join(name), mode).expect("ours");
+        std::fs::set_permissions(bundle.rootfs().join(name), mode).expect("the test has permission");
     }
     for (place, options) in [("/private", json!(["nosuid"])), ("/new", json!([])), ("/said", json!(["mode=750"]))] {
         bundle.mount(json!({"destination": place, "type": "tmpfs", "source": "tmpfs", "options": options}));
@@ -74,7 +75,7 @@ fn a_tmpfs_keeps_the_permissions_of_what_it_covers(subject: &Subject) {
     assert_eq!(subject.run(&bundle).expect_success().stdout, "700\n1777\n750\n");
 }
 
-fn a_filter_that_denies_what_the_start_calls_does_not_stop_it(subject: &Subject) {
+fn start_succeeds_if_seccomp_denies_umask_or_faccessat(subject: &Subject) {
     for own_privileges in [true, false] {
         for calls in [&["umask"][..], &["faccessat2"], &["umask", "faccessat2", "faccessat"]] {
             let mut bundle = Bundle::new(&["probe", "true"]);
@@ -89,12 +90,13 @@ fn a_filter_that_denies_what_the_start_calls_does_not_stop_it(subject: &Subject)
     }
 }
 
-/// Runs the runtime's command line in a shell, as a service that systemd may have passed descriptors to.
+/// Runs `line` in bash after the commands in `before`, which can simulate systemd's socket
+/// activation.
 fn as_service(line: &str, before: &str) -> integration::Outcome {
     Cmd::new("bash").args(["-c", &format!("{before} exec {line}")]).run()
 }
 
-fn sockets_of_systemd_are_taken_only_when_they_are_ours(subject: &Subject) {
+fn activation_sockets_are_passed_only_if_listen_pid_matches(subject: &Subject) {
     let run = |before: &str| -> Value {
         let bundle = Bundle::new(&["probe", "report", "env", "fds"]);
         bundle.write();
@@ -104,7 +106,7 @@ fn sockets_of_systemd_are_taken_only_when_they_are_ours(subject: &Subject) {
     };
     let taken = run("exec 3</dev/zero; export LISTEN_FDS=1 LISTEN_PID=$$;");
     assert_eq!((&taken["fds"]["3"], &taken["env"]["LISTEN_PID"]), (&json!("/dev/zero"), &json!("1")));
-    // Another's, nobody's, and none that is open.
+    // `LISTEN_PID` is another process, is unset, or is another process and no descriptor is open.
     for before in [
         "exec 3</dev/zero; export LISTEN_FDS=1 LISTEN_PID=1;",
         "exec 3</dev/zero; export LISTEN_FDS=1;",
@@ -115,7 +117,7 @@ fn sockets_of_systemd_are_taken_only_when_they_are_ours(subject: &Subject) {
     }
 }
 
-fn an_exec_gets_nothing_of_systemds(subject: &Subject) {
+fn exec_inherits_no_systemd_sockets_or_variables(subject: &Subject) {
     let bundle = Bundle::new(&["probe", "pause"]);
     let container = subject.start(&bundle);
     let line = container.subject_cmd(["exec", &container.id, "/bin/probe", "report", "env", "fds"]).line();
@@ -131,7 +133,7 @@ fn an_exec_gets_nothing_of_systemds(subject: &Subject) {
     }
 }
 
-fn hooks_in_the_container_get_the_pid_seen_there(subject: &Subject) {
+fn container_hooks_get_the_namespaced_pid(subject: &Subject) {
     let mut bundle = Bundle::new(&["probe", "true"]);
     let hook = |name: &str| json!([{"path": "/bin/sh", "args": ["sh", "-c", format!("cat > {name}")]}]);
     let outside = bundle.rootfs().join("tmp/outside").display().to_string();
@@ -144,9 +146,10 @@ fn hooks_in_the_container_get_the_pid_seen_there(subject: &Subject) {
     }
 }
 
-/// The limit on processes of the container.
+/// Returns the container's `pids.max`.
 fn pids_limit(container: &Container<'_>) -> String {
-    let cgroups = std::fs::read_to_string(format!("/proc/{}/cgroup", container.state()["pid"])).expect("it lives");
+    let cgroups =
+        std::fs::read_to_string(format!("/proc/{}/cgroup", container.state()["pid"])).expect("the process is running");
     let place = |line: &str| {
         let mut fields = line.splitn(3, ':');
         let (_, names, path) = (fields.next()?, fields.next()?, fields.next()?);
@@ -181,9 +184,9 @@ fn a_pid_file_follows_no_planted_link(subject: &Subject) {
     let victim = canary.join("victim");
     std::fs::write(&victim, "untouched").expect("writable");
     let file = folder.join("pid");
-    // Whatever name it is written under first.
+    // Plant symlinks at the final name and at likely temporary names.
     for name in ["pid", "pid.new", ".pid"] {
-        symlink(&victim, folder.join(name)).expect("free");
+        symlink(&victim, folder.join(name)).expect("the name or port is unused");
     }
     let bundle = Bundle::new(&["probe", "pause"]);
     bundle.write();
@@ -193,7 +196,7 @@ fn a_pid_file_follows_no_planted_link(subject: &Subject) {
     let is_link = std::fs::symlink_metadata(&file).is_ok_and(|found| found.is_symlink());
     let exec = subject.cmd(["exec", "-d", "--pid-file"]).arg(&file).args([bundle.id(), "true"]).run();
     let _ = subject.cmd(["delete", "--force", bundle.id()]).run();
-    assert_eq!(std::fs::read_to_string(&victim).expect("it is there"), "untouched");
+    assert_eq!(std::fs::read_to_string(&victim).expect("the path exists"), "untouched");
     let _ = (outcome.expect_success(), exec.expect_success());
     assert!(!is_link && text.parse::<u32>().is_ok(), "{text:?}");
 }
@@ -211,12 +214,12 @@ fn ambient_capabilities_of_the_caller_are_not_passed(subject: &Subject) {
     assert_eq!(report["status"]["CapInh"], "0000000000002000");
 }
 
-fn a_log_that_cannot_be_opened_ends_the_command(subject: &Subject) {
+fn unopenable_log_file_is_an_error(subject: &Subject) {
     let outcome = subject.cmd(["--log", "/nowhere/at/all/log", "list"]).run().expect_code(1);
     assert!(outcome.stderr.contains("/nowhere/at/all/log"), "{}", outcome.stderr);
 }
 
-fn obsolete_mount_flags_are_taken(subject: &Subject) {
+fn obsolete_mount_flags_are_accepted(subject: &Subject) {
     let mut bundle = Bundle::new(&["cat", "/proc/self/mountinfo"]);
     let options = json!(["acl", "iversion", "silent", "nosuid"]);
     bundle.mount(json!({"destination": "/flags", "type": "tmpfs", "source": "tmpfs", "options": options}));
@@ -224,7 +227,7 @@ fn obsolete_mount_flags_are_taken(subject: &Subject) {
     assert!(text.lines().any(|line| line.contains(" /flags ") && line.contains("nosuid")), "{text}");
 }
 
-fn state_has_an_owner_without_a_name(subject: &Subject) {
+fn state_has_an_empty_owner(subject: &Subject) {
     let bundle = Bundle::new(&["probe", "pause"]);
     let container = subject.start(&bundle);
     assert_eq!(container.state()["owner"], "");

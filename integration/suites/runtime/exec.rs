@@ -1,4 +1,4 @@
-//! exec: another process in a running container, with runc's flags.
+//! Tests `exec` and its runc-compatible flags.
 
 use crate::case::cases;
 use crate::subject::Subject;
@@ -6,7 +6,7 @@ use integration::bundle::Bundle;
 use serde_json::{Value, json};
 
 cases! { "exec":
-    exec_runs_beside_init_in_its_namespaces,
+    exec_joins_the_namespaces_of_init,
     exec_returns_the_exit_code,
     exec_takes_cwd_env_and_user ["crun": "1.8 has no --additional-gids"],
     exec_takes_a_process_document,
@@ -33,7 +33,7 @@ fn report(container: &crate::subject::Container<'_>, flags: &[&str], sections: &
     serde_json::from_str(&container.subject_cmd(args).ok()).expect("a report")
 }
 
-fn exec_runs_beside_init_in_its_namespaces(subject: &Subject) {
+fn exec_joins_the_namespaces_of_init(subject: &Subject) {
     let bundle = Bundle::new(&["probe", "pause"]);
     let container = subject.start(&bundle);
     let pid = container.state()["pid"].to_string();

@@ -1,4 +1,5 @@
-//! What goes beyond the peers: batches, mounts of a running container, error reports, network devices, landlock.
+//! Tests features beyond those of Debian's runc and crun: batch starts, live mounts, structured
+//! errors, network devices and Landlock.
 
 use crate::case::cases;
 use crate::subject::Subject;
@@ -7,18 +8,18 @@ use integration::{Host, Scratch};
 use serde_json::{Value, json};
 
 cases! { "extras":
-    a_batch_starts_all_it_can ["runc": "has no batch", "crun": "has no batch"],
+    batch_continues_after_an_invalid_bundle ["runc": "has no batch", "crun": "has no batch"],
     mounts_are_added_to_a_running_container_and_removed ["runc": "has no mounts command", "crun": "1.8 has no mounts command"],
-    a_failing_mount_takes_back_those_before_it ["runc": "has no mounts command", "crun": "1.8 has no mounts command"],
+    failed_mount_rolls_back_earlier_mounts ["runc": "has no mounts command", "crun": "1.8 has no mounts command"],
     a_json_log_reports_phase_operation_path_errno_and_hint ["runc": "has no report", "crun": "has no report"],
-    a_label_of_a_missing_security_module_is_refused_in_words ["runc": "1.1 passes the kernel's words", "crun": "1.8 passes the kernel's words"],
-    checkpoint_and_restore_say_what_criu_says ["runc": "words of its own", "crun": "1.8 links CRIU and has none"],
-    a_checkpoint_writes_its_list_through_no_link ["runc": "1.1 follows it"],
+    label_for_a_missing_security_module_is_a_clear_error ["runc": "1.1 prints the raw kernel error", "crun": "1.8 prints the raw kernel error"],
+    checkpoint_and_restore_work_or_report_the_criu_error ["runc": "uses different messages", "crun": "1.8 links CRIU and has none"],
+    checkpoint_does_not_follow_a_planted_symlink ["runc": "1.1 follows it"],
     landlock_confines_a_container_and_its_execs ["runc": "has no landlock", "crun": "has no landlock"],
     a_network_device_keeps_its_addresses_and_is_up ["runc": "1.1 predates netDevices", "crun": "1.8 predates netDevices"],
 }
 
-fn a_batch_starts_all_it_can(subject: &Subject) {
+fn batch_continues_after_an_invalid_bundle(subject: &Subject) {
     let bundles: Vec<Bundle> = (0..3).map(|_| Bundle::new(&["probe", "pause"])).collect();
     for bundle in &bundles {
         let _ = bundle.write();
@@ -55,7 +56,7 @@ fn mounts_are_added_to_a_running_container_and_removed(subject: &Subject) {
     let _ = container.subject_cmd(["mounts", "remove", &container.id, "/added/dir"]).run().expect_failure();
 }
 
-fn a_failing_mount_takes_back_those_before_it(subject: &Subject) {
+fn failed_mount_rolls_back_earlier_mounts(subject: &Subject) {
     let bundle = Bundle::new(&["probe", "pause"]);
     let container = subject.start(&bundle);
     let list = json!([
@@ -111,7 +112,7 @@ fn a_network_device_keeps_its_addresses_and_is_up(subject: &Subject) {
     assert!(seen.contains(",UP"), "{seen}");
 }
 
-/// A link that is removed if the container has not taken it.
+/// A network link that is deleted on drop if it is still on the host.
 struct Link(String);
 
 impl Drop for Link {
@@ -120,20 +121,20 @@ impl Drop for Link {
     }
 }
 
-/// CRIU does not work on every kernel: then its own words and the place of its log are the answer, and the container
-/// goes on as if nothing had been asked.
-fn a_checkpoint_writes_its_list_through_no_link(subject: &Subject) {
+/// A symlink planted as `descriptors.json` in the image directory must not be followed.
+fn checkpoint_does_not_follow_a_planted_symlink(subject: &Subject) {
     let (images, victim) = (Scratch::new("images"), Scratch::new("victim"));
     std::fs::write(victim.join("file"), "mine").expect("writable");
-    std::os::unix::fs::symlink(victim.join("file"), images.join("descriptors.json")).expect("free");
+    std::os::unix::fs::symlink(victim.join("file"), images.join("descriptors.json"))
+        .expect("the name or port is unused");
     let bundle = Bundle::new(&["probe", "pause"]);
     let container = subject.start(&bundle);
-    // Whether CRIU works here is another case's.
+    // Ignore the result: CRIU does not work on every kernel.
     let _ = container.subject_cmd(["checkpoint", "--image-path"]).arg(images.path()).arg(&container.id).run();
     assert_eq!(std::fs::read_to_string(victim.join("file")).expect("readable"), "mine");
 }
 
-fn checkpoint_and_restore_say_what_criu_says(subject: &Subject) {
+fn checkpoint_and_restore_work_or_report_the_criu_error(subject: &Subject) {
     let works = integration::Cmd::new(integration::binaries::tool("criu", "criu")).arg("check").run().status.success();
     let images = Scratch::new("images");
     let bundle = Bundle::new(&["sh", "-c", "while :; do sleep 1; done"]);
@@ -160,13 +161,13 @@ fn checkpoint_and_restore_say_what_criu_says(subject: &Subject) {
     let outcome = restore.arg(bundle.path()).arg(&id).run().expect_failure();
     assert!(outcome.stderr.contains("criu failed: restore"), "{}", outcome.stderr);
     let _ = container.subject_cmd(["state", &id]).run().expect_failure();
-    // Cgroups of others go while it looks, for which it fails.
+    // Ignore the exit code: `find` fails if other tests remove cgroups while it runs.
     let found = integration::Cmd::new("find").args(["/sys/fs/cgroup", "-ignore_readdir_race", "-name", &id]).run();
     assert_eq!(found.stdout, "");
 }
 
-/// On a host that has the module the label itself is unknown, which is refused too.
-fn a_label_of_a_missing_security_module_is_refused_in_words(subject: &Subject) {
+/// If the host does have the security module, the run still fails because the label is unknown.
+fn label_for_a_missing_security_module_is_a_clear_error(subject: &Subject) {
     for (member, module, mark) in [
         ("selinuxLabel", "SELinux", "/sys/fs/selinux/enforce"),
         ("apparmorProfile", "AppArmor", "/sys/kernel/security/apparmor"),
@@ -207,7 +208,7 @@ fn landlock_confines_a_container_and_its_execs(subject: &Subject) {
     let _ = container.exec(&["cat", "/etc/passwd"]).expect_failure();
     let _ = container.exec(&["sh", "-c", "echo x > /tmp/mine && cat /tmp/mine"]).expect_success();
     drop(container);
-    // A document that means nothing starts nothing, and neither does a path that is not there.
+    // An empty or invalid ruleset, or a missing path, prevents the start.
     for wrong in [
         json!({}),
         json!({"ruleset": {"handledAccessFS": ["fly"]}}),

@@ -1,4 +1,4 @@
-//! Behaviour that people know from runc 1.5 and that once differed here.
+//! Regression tests for compatibility with runc 1.5.
 
 use crate::case::cases;
 use crate::namespaces::map_users;
@@ -9,28 +9,28 @@ use serde_json::json;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
 cases! { "familiar":
-    a_file_bound_on_a_dangling_link_makes_the_links_target,
+    file_bind_onto_a_dangling_symlink_creates_its_target,
     a_new_network_namespace_has_its_loopback,
     an_idle_container_can_be_updated ["runc": "1.1 knows no cpu.idle", "crun": "1.8 writes the shares last"],
     bind_and_rbind_together_bring_the_submounts,
     a_failing_poststart_hook_stops_a_container_of_version_1_3 ["runc": "1.1 refuses the version", "crun": "1.8 says nothing"],
     the_callers_cpu_affinity_is_not_inherited ["runc": "1.1 hands it on", "crun": "1.8 hands it on"],
-    hooks_without_variables_get_those_of_their_place ["runc": "1.1 gives startContainer hooks none", "crun": "1.8 gives them none"],
+    hooks_without_env_inherit_the_host_or_container_environment ["runc": "1.1 gives startContainer hooks none", "crun": "1.8 gives them none"],
     an_empty_home_is_filled_from_passwd ["runc": "1.1 in run only", "crun": "1.8 keeps it empty"],
     a_read_only_dev_has_its_devices ["crun": "1.8 cannot start"],
-    a_pids_limit_of_zero_is_a_limit ["runc": "1.1 takes it for none", "crun": "1.8 takes it for none"],
-    errors_have_the_words_that_callers_of_runc_search_for ["runc": "1.1 does not name the kind of a hook", "crun": "1.8 has other words"],
+    a_pids_limit_of_zero_is_a_limit ["runc": "1.1 treats 0 as unlimited", "crun": "1.8 treats 0 as unlimited"],
+    errors_contain_the_phrases_that_callers_of_runc_match ["runc": "1.1 does not name the kind of a hook", "crun": "1.8 uses different messages"],
     a_list_below_a_missing_root_is_an_error ["runc": "1.1 lists nothing", "crun": "1.8 makes the folder"],
     a_bind_mount_on_the_root_replaces_it,
     flags_of_a_bind_mount_replace_those_of_its_source,
-    access_times_of_a_source_stay_unless_another_setting_is_named ["runc": "1.1 leaves a tree as it is", "crun": "1.8 turns a source's noatime off"],
+    bind_keeps_the_sources_atime_mode_unless_overridden ["runc": "1.1 leaves a tree as it is", "crun": "1.8 turns a source's noatime off"],
     a_user_namespace_does_not_make_a_read_only_source_writable ["runc": "1.1 starts with it read-only", "crun": "1.8 starts with it read-only"],
-    sigkill_reaches_what_outlived_the_first_process ["runc": "1.1 says that nothing runs", "crun": "1.8 says that nothing runs"],
+    sigkill_reaches_processes_that_outlive_init ["runc": "1.1 says that nothing runs", "crun": "1.8 says that nothing runs"],
     an_unbindable_root_starts ["runc": "1.1 cannot bind it", "crun": "1.8 cannot bind it"],
-    an_ambient_capability_that_cannot_be_is_a_warning ["runc": "1.1 says nothing", "crun": "1.8 fails"],
-    a_new_configuration_has_a_cgroup_namespace_on_v2_alone ["crun": "1.8 always adds it"],
-    debug_names_each_phase_with_its_object ["crun": "1.8 names none"],
-    output_of_a_foreground_terminal_has_plain_line_ends ["crun": "1.8 keeps the terminal's"],
+    ambient_capability_that_cannot_be_raised_is_a_warning ["runc": "1.1 says nothing", "crun": "1.8 fails"],
+    spec_adds_a_cgroup_namespace_only_on_v2 ["crun": "1.8 always adds it"],
+    debug_logs_each_phase ["crun": "1.8 names none"],
+    output_of_a_foreground_terminal_has_plain_line_ends ["crun": "1.8 keeps CRLF line endings"],
     without_a_mount_namespace_the_host_gets_no_mounts ["runc": "1.1 makes them on the host and leaves them", "crun": "1.8 cannot start"],
 }
 
@@ -45,12 +45,13 @@ fn without_a_mount_namespace_the_host_gets_no_mounts(subject: &Subject) {
     assert!(!std::fs::read_to_string("/proc/self/mounts").expect("procfs").contains(bundle.id()));
 }
 
-fn a_file_bound_on_a_dangling_link_makes_the_links_target(subject: &Subject) {
+fn file_bind_onto_a_dangling_symlink_creates_its_target(subject: &Subject) {
     let scratch = Scratch::new("bind");
     std::fs::write(scratch.join("file"), "nameserver 192.0.2.1").expect("writable");
     let mut bundle = Bundle::new(&["cat", "/etc/resolv.conf"]);
-    // As in every image that was made from a system with systemd-resolved.
-    symlink("../run/systemd/resolve/stub-resolv.conf", bundle.rootfs().join("etc/resolv.conf")).expect("free");
+    // Images built from a system with systemd-resolved contain this dangling symlink.
+    symlink("../run/systemd/resolve/stub-resolv.conf", bundle.rootfs().join("etc/resolv.conf"))
+        .expect("the name or port is unused");
     bundle.mount(
         json!({"destination": "/etc/resolv.conf", "type": "bind", "source": scratch.join("file"), "options": ["bind"]}),
     );
@@ -103,19 +104,19 @@ fn the_callers_cpu_affinity_is_not_inherited(subject: &Subject) {
     let _ = pinned(&["run", "--detach", "--bundle", &path, &container.id]).ok();
     assert_eq!(pinned(&["exec", &container.id, "nproc"]).ok(), all);
     let pid = container.state()["pid"].to_string();
-    let cpus = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
-    let own = std::fs::read_to_string("/proc/self/status").expect("we run");
+    let cpus = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process is running");
+    let own = std::fs::read_to_string("/proc/self/status").expect("procfs is readable");
     let allowed = |text: &str| text.lines().find(|line| line.starts_with("Cpus_allowed_list")).map(str::to_owned);
     assert_eq!(allowed(&cpus), allowed(&own));
 }
 
-fn hooks_without_variables_get_those_of_their_place(subject: &Subject) {
+fn hooks_without_env_inherit_the_host_or_container_environment(subject: &Subject) {
     let mut bundle = Bundle::new(&["probe", "true"]);
     bundle.config["process"]["env"] = json!(["PATH=/bin", "OF=process"]);
     let script = |folder: &std::path::Path, name: &str, text: &str| {
         let path = folder.join(name);
         std::fs::write(&path, format!("#!/bin/sh\n{text}\n")).expect("writable");
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("ours");
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("the test has permission");
         path
     };
     let (host, pwd) = (bundle.path().join("host"), bundle.path().join("pwd"));
@@ -151,10 +152,11 @@ fn a_pids_limit_of_zero_is_a_limit(subject: &Subject) {
     assert_eq!(subject.run(&bundle).expect_success().stdout.trim(), "0");
 }
 
-fn errors_have_the_words_that_callers_of_runc_search_for(subject: &Subject) {
+fn errors_contain_the_phrases_that_callers_of_runc_match(subject: &Subject) {
     let mut bundle = Bundle::new(&["/bin/script"]);
     std::fs::write(bundle.rootfs().join("bin/script"), "#!/missing\n").expect("writable");
-    std::fs::set_permissions(bundle.rootfs().join("bin/script"), std::fs::Permissions::from_mode(0o755)).expect("ours");
+    std::fs::set_permissions(bundle.rootfs().join("bin/script"), std::fs::Permissions::from_mode(0o755))
+        .expect("the test has permission");
     let said = subject.run(&bundle).expect_failure().stderr;
     assert!(said.contains("exec /bin/script: no such file or directory"), "{said}");
     bundle.config["hooks"] = json!({"prestart": [{"path": "/bin/true"}, {"path": "/bin/false"}]});
@@ -182,7 +184,8 @@ fn flags_of_a_bind_mount_replace_those_of_its_source(subject: &Subject) {
     let scratch = Scratch::new("disk");
     let _ = Cmd::new("mount").args(["-t", "tmpfs", "-o", "noexec", "disk"]).arg(scratch.path()).ok();
     std::fs::write(scratch.join("program"), "#!/bin/sh\necho runs\n").expect("writable");
-    std::fs::set_permissions(scratch.join("program"), std::fs::Permissions::from_mode(0o755)).expect("ours");
+    std::fs::set_permissions(scratch.join("program"), std::fs::Permissions::from_mode(0o755))
+        .expect("the test has permission");
     for (options, runs) in [(json!(["bind", "nosuid"]), true), (json!(["bind"]), false)] {
         let mut bundle = Bundle::new(&["/mnt/program"]);
         bundle.mount(json!({"destination": "/mnt", "type": "bind", "source": scratch.path(), "options": options}));
@@ -190,7 +193,7 @@ fn flags_of_a_bind_mount_replace_those_of_its_source(subject: &Subject) {
     }
 }
 
-fn access_times_of_a_source_stay_unless_another_setting_is_named(subject: &Subject) {
+fn bind_keeps_the_sources_atime_mode_unless_overridden(subject: &Subject) {
     let scratch = Scratch::new("disk");
     let _ = Cmd::new("mount").args(["-t", "tmpfs", "-o", "noatime", "disk"]).arg(scratch.path()).ok();
     for (option, setting) in [("atime", "noatime"), ("relatime", "relatime"), ("rnorelatime", "relatime")] {
@@ -213,7 +216,7 @@ fn a_user_namespace_does_not_make_a_read_only_source_writable(subject: &Subject)
     }
 }
 
-fn sigkill_reaches_what_outlived_the_first_process(subject: &Subject) {
+fn sigkill_reaches_processes_that_outlive_init(subject: &Subject) {
     let mut bundle = Bundle::new(&["sh", "-c", "sleep 1000 & echo $! > /tmp/left"]);
     let namespaces = bundle.config["linux"]["namespaces"].as_array_mut().expect("a list");
     namespaces.retain(|namespace| namespace["type"] != "pid");
@@ -221,7 +224,7 @@ fn sigkill_reaches_what_outlived_the_first_process(subject: &Subject) {
     container.await_status("stopped");
     let left = std::fs::read_to_string(bundle.rootfs().join("tmp/left")).expect("written");
     let exe = format!("/proc/{}/exe", left.trim());
-    assert!(std::fs::read_link(&exe).is_ok(), "it lives on");
+    assert!(std::fs::read_link(&exe).is_ok(), "the child must outlive init");
     let _ = container.cmd("kill").arg("KILL").ok();
     integration::eventually("it is gone", crate::subject::SOON, || std::fs::read_link(&exe).is_err().then_some(()));
 }
@@ -234,14 +237,14 @@ fn an_unbindable_root_starts(subject: &Subject) {
     assert!(root.contains(" unbindable "), "{root}");
 }
 
-fn an_ambient_capability_that_cannot_be_is_a_warning(subject: &Subject) {
+fn ambient_capability_that_cannot_be_raised_is_a_warning(subject: &Subject) {
     let mut bundle = Bundle::new(&["true"]);
     bundle.config["process"]["capabilities"]["ambient"] = json!(["CAP_KILL"]);
     let outcome = subject.run(&bundle).expect_success();
     assert!(outcome.stderr.contains("ambient"), "{}", outcome.stderr);
 }
 
-fn a_new_configuration_has_a_cgroup_namespace_on_v2_alone(subject: &Subject) {
+fn spec_adds_a_cgroup_namespace_only_on_v2(subject: &Subject) {
     let scratch = Scratch::new("spec");
     let _ = Cmd::new(subject.binary()).arg("spec").folder(scratch.path()).ok();
     let text = std::fs::read_to_string(scratch.join("config.json")).expect("written");
@@ -249,7 +252,7 @@ fn a_new_configuration_has_a_cgroup_namespace_on_v2_alone(subject: &Subject) {
     assert_eq!(text.contains("\"type\": \"cgroup\"\n"), kind.trim() == "cgroup2fs", "{text}");
 }
 
-fn debug_names_each_phase_with_its_object(subject: &Subject) {
+fn debug_logs_each_phase(subject: &Subject) {
     let bundle = Bundle::new(&["true"]);
     bundle.write();
     let container = subject.container(&bundle);
@@ -273,7 +276,7 @@ fn output_of_a_foreground_terminal_has_plain_line_ends(subject: &Subject) {
     bundle.write();
     let container = subject.container(&bundle);
     let out = bundle.path().join("out");
-    // The runtime has a terminal for its input, and a file for its output.
+    // Run the runtime with stdin on a terminal and stdout redirected to a file.
     let line = format!(
         "{} --root {} run --bundle {} {} > {}",
         subject.binary().display(),
@@ -283,7 +286,7 @@ fn output_of_a_foreground_terminal_has_plain_line_ends(subject: &Subject) {
         out.display()
     );
     let _ = Cmd::new("script").args(["-qec", &line, "/dev/null"]).ok();
-    // The container's terminal echoes the end of the input as two characters.
+    // The container's terminal echoes the end of input as `^@`.
     let text = std::fs::read_to_string(out).expect("written").replace("^@", "");
     assert_eq!(text, "one\ntwo\n");
 }

@@ -1,7 +1,9 @@
-//! Generated configurations: what a process sees of itself under ours and under other runtimes, value by value.
+//! Differential testing: runs random configurations with shoal and other runtimes and compares the
+//! probe's reports.
 //!
-//! `--generated COUNT [--seed S] [--user UID] [--peer PATH]…` prints a line for each value that differs: how often, what each runtime gave, and
-//! the changes to the configuration that all the differing ones have in common. `cargo xtask soak configs` runs it.
+//! Usage: `--generated COUNT [--seed S] [--user UID] [--peer PATH]…`, or
+//! `cargo xtask soak configs`. Each difference is printed with both values, its frequency, and the
+//! configuration changes common to all its occurrences.
 
 use crate::namespaces::map_users;
 use crate::subject::Subject;
@@ -12,10 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// The values of a report, each by its path.
+/// A flattened probe report that maps JSON paths to values.
 type Seen = BTreeMap<String, String>;
 
-/// A change to a bundle, with the name under which it is printed.
+/// A named modification of a bundle.
 type Change = (&'static str, fn(&mut Bundle, &Scratch));
 
 const CHANGES: &[Change] = &[
@@ -142,12 +144,12 @@ pub(crate) struct Generated {
     pub(crate) seed: u64,
     pub(crate) ours: PathBuf,
     pub(crate) peers: Vec<PathBuf>,
-    /// The user who runs them, if not root; one without subordinate ids.
+    /// The uid to run the runtimes as, without subordinate ids. `None` means root.
     pub(crate) user: Option<u32>,
 }
 
 impl Generated {
-    /// The runtime at `path`, run by the wanted user.
+    /// Returns the runtime at `path`, wrapped to run as `self.user` if that is set.
     fn subject(&self, path: &Path, place: &Scratch) -> Subject {
         let Some(user) = self.user else { return Subject::new(path.to_owned()) };
         let name = path.file_name().expect("a binary has a name");
@@ -158,12 +160,12 @@ impl Generated {
         let text =
             format!("#!/bin/sh\nchown -R {user}:{user} \"$2\"\nexec setpriv {ids} {} \"$@\"\n", binary.display());
         std::fs::write(&script, text).expect("writable");
-        std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).expect("ours");
+        std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).expect("the test has permission");
         Subject::new(script)
     }
 }
 
-/// Makes a bundle one that `user` can run without root: the user's id alone is mapped, and no limit is set.
+/// Adapts a bundle for rootless use: maps only `user`'s id and removes resource limits.
 fn without_root(bundle: &mut Bundle, user: u32) {
     if !namespaces(bundle).iter().any(|one| one["type"] == "user") {
         namespaces(bundle).push(json!({"type": "user"}));
@@ -178,10 +180,11 @@ fn without_root(bundle: &mut Bundle, user: u32) {
     let _ = Cmd::new("chown").args(["-R", "-h", &format!("{user}:{user}")]).arg(bundle.path()).ok();
 }
 
-/// A value that differs: the peer, the path of the value, the peer's and ours.
+/// A difference, as (other runtime, JSON path, its value, shoal's value).
 type Difference = (String, String, String, String);
 
-/// Runs `count` configurations, each with up to four changes, under ours and every peer, and prints what differs.
+/// Runs `count` configurations, each with up to four changes, on all runtimes and prints the
+/// differences.
 pub(crate) fn compare(wanted: &Generated) -> std::process::ExitCode {
     let place = Scratch::new("runtimes");
     let ours = wanted.subject(&wanted.ours, &place);
@@ -189,7 +192,7 @@ pub(crate) fn compare(wanted: &Generated) -> std::process::ExitCode {
     let mut found: BTreeMap<Difference, (u64, BTreeSet<&str>)> = BTreeMap::new();
     let mut state = wanted.seed | 1;
     let mut random = |below: usize| {
-        // xorshift64: the seed is printed, and gives the same configurations everywhere.
+        // Use xorshift64, so that a seed yields the same configurations on every machine.
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
@@ -242,7 +245,7 @@ pub(crate) fn compare(wanted: &Generated) -> std::process::ExitCode {
     std::process::ExitCode::SUCCESS
 }
 
-/// Control files whose value a configuration decides.
+/// The cgroup files whose values depend on the configuration.
 const LIMITS: [&str; 16] = [
     "memory.limit_in_bytes",
     "memory.soft_limit_in_bytes",
@@ -262,7 +265,7 @@ const LIMITS: [&str; 16] = [
     "io.weight",
 ];
 
-/// The values of a report that do not change from run to run, each by its path.
+/// Flattens a report, dropping or normalizing the values that vary between runs.
 fn seen(mut report: Value) -> Seen {
     let own = |name: &str| std::fs::read_link(format!("/proc/self/ns/{name}")).ok();
     for (name, link) in report["namespaces"].as_object_mut().into_iter().flatten() {
@@ -278,7 +281,8 @@ fn seen(mut report: Value) -> Seen {
         report["ids"][id] = json!(report["ids"][id].as_i64().filter(|id| *id < 2));
     }
     report["keyring"] = json!(report["keyring"]["session"].as_i64().is_some_and(|id| id > 0));
-    // Its own alone, be it the root of what is mounted or somewhere in the host's whole tree.
+    // Keep only the container's own cgroup, which is either the mount's root or nested in the
+    // host's tree.
     let files = report["cgroup"]["files"].take();
     let membership = report["cgroup"]["membership"].as_str().unwrap_or_default().to_owned();
     let own = format!("/sys/fs/cgroup{}/", membership.strip_prefix("0::").unwrap_or_default());
@@ -313,13 +317,13 @@ fn flatten(path: &str, value: &Value, seen: &mut Seen) {
         Value::Array(values) if values.iter().any(Value::is_object) => {
             values.iter().enumerate().for_each(|(at, value)| flatten(&format!("{path}/{at}"), value, seen));
         }
-        Value::String(text) => drop(seen.insert(path.to_owned(), still(text))),
+        Value::String(text) => drop(seen.insert(path.to_owned(), normalize(text))),
         value => drop(seen.insert(path.to_owned(), value.to_string())),
     }
 }
 
-/// A text without what is new in every run: the numbers of pipes and sockets, the order of device rules.
-fn still(text: &str) -> String {
+/// Normalizes a value by removing pipe and socket inode numbers and sorting its lines.
+fn normalize(text: &str) -> String {
     let text = text.split_once(":[").map_or(text, |(kind, _)| kind);
     let mut lines: Vec<&str> = text.lines().collect();
     lines.sort_unstable();

@@ -1,4 +1,5 @@
-//! The six hooks: when, with what, and what their failure does. runtime-spec config.md "POSIX-platform Hooks".
+//! Tests the order, input and failure handling of hooks. See "POSIX-platform Hooks" in
+//! runtime-spec's config.md.
 
 use crate::case::cases;
 use crate::subject::{SOON, Subject};
@@ -19,7 +20,7 @@ cases! { "hooks":
 fn script(bundle: &Bundle, name: &str, text: &str) -> std::path::PathBuf {
     let path = bundle.path().join(name);
     std::fs::write(&path, format!("#!/bin/sh\n{text}\n")).expect("writable");
-    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("ours");
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("the test has permission");
     path
 }
 
@@ -76,8 +77,9 @@ fn a_failing_poststart_hook_stops_or_warns(subject: &Subject) {
     bundle.config["hooks"] = json!({"poststart": [{"path": path}]});
     let container = subject.create(&bundle);
     let outcome = container.cmd("start").run();
-    // The specification (1.0.2 and later) wants an error or a warning; both are seen in the field. Silence is not.
-    assert!(!outcome.status.success() || !outcome.stderr.is_empty(), "a failed hook passed without a word");
+    // Runtimes differ on whether this is an error or a warning (spec 1.0.2 and later). Accept
+    // either, but not silence.
+    assert!(!outcome.status.success() || !outcome.stderr.is_empty(), "the failed hook was not reported");
 }
 
 fn a_hook_that_hangs_ends_at_its_timeout(subject: &Subject) {
@@ -105,7 +107,8 @@ fn hook_environment_is_exactly_what_is_given(subject: &Subject) {
 fn start_container_hooks_run_inside(subject: &Subject) {
     let mut bundle = Bundle::new(&["probe", "true"]);
     std::fs::write(bundle.rootfs().join("bin/hook"), "#!/bin/sh\nhostname > /tmp/hook\n").expect("writable");
-    std::fs::set_permissions(bundle.rootfs().join("bin/hook"), std::fs::Permissions::from_mode(0o755)).expect("ours");
+    std::fs::set_permissions(bundle.rootfs().join("bin/hook"), std::fs::Permissions::from_mode(0o755))
+        .expect("the test has permission");
     bundle.config["hooks"] = json!({"startContainer": [{"path": "/bin/hook", "env": ["PATH=/bin"]}]});
     let _ = subject.run(&bundle).expect_success();
     assert_eq!(std::fs::read_to_string(bundle.rootfs().join("tmp/hook")).expect("the hook ran inside"), "guest\n");

@@ -1,5 +1,5 @@
-//! Hostile surroundings: cgroups and namespaces that are another's, descriptors that lead out, files that never end,
-//! hooks and terminals that do not play along. What a review of the runtime looked for, each as the attack it is.
+//! Tests the runtime in hostile conditions: foreign cgroups and namespaces, leaked host
+//! descriptors, endless files, and misbehaving hooks and terminals.
 
 use crate::case::cases;
 use crate::subject::{SOON, Subject};
@@ -11,39 +11,39 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 cases! { "hostile":
-    a_create_refused_for_an_inhabited_cgroup_leaves_who_lives_there ["runc": "1.1 only warns", "crun": "1.8 moves in"],
+    create_rejects_an_occupied_cgroup_without_killing_its_processes ["runc": "1.1 only warns", "crun": "1.8 joins the cgroup"],
     a_process_without_capabilities_in_its_configuration_has_none ["crun": "1.8 leaves the bounding set"],
-    a_process_file_that_leaves_out_privileges_gets_the_containers ["runc": "1.1 reads an absent noNewPrivileges as false", "crun": "1.8 reads an absent noNewPrivileges as false"],
+    exec_process_file_defaults_to_the_containers_privileges ["runc": "1.1 reads an absent noNewPrivileges as false", "crun": "1.8 reads an absent noNewPrivileges as false"],
     a_program_is_never_found_through_a_descriptor_of_the_host,
-    a_descriptor_to_preserve_must_be_there ["runc": "1.1 passes a descriptor of its own instead"],
+    preserved_descriptors_must_be_open ["runc": "1.1 passes a descriptor of its own instead"],
     a_created_container_holds_no_descriptor_of_the_host ["runc": "1.1 keeps files of its own", "crun": "1.8 keeps files of its own"],
-    a_created_container_cannot_be_looked_into ["runc": "1.1 can be looked into"],
+    init_of_a_created_container_cannot_be_inspected ["runc": "1.1 can be inspected"],
     a_mount_inside_a_bind_stays_in_the_container ["runc": "has no mounts command", "crun": "1.8 has no mounts command"],
     a_cgroup2_mount_begins_at_the_containers_cgroup ["crun": "1.8 does not know hybrid hosts"],
-    an_accounts_file_that_never_ends_does_not_stop_the_start ["runc": "1.1 reads it", "crun": "1.8 reads it"],
+    endless_passwd_file_does_not_block_the_start ["runc": "1.1 reads it", "crun": "1.8 reads it"],
     standard_streams_belong_to_the_containers_user,
     a_sysctl_in_a_joined_namespace_of_the_host_is_refused,
-    without_pivot_no_whole_procfs_is_left,
-    a_process_that_dies_before_its_program_is_no_success ["runc": "1.1 takes the end for success", "crun": "1.8 takes the end for success"],
-    kill_without_a_pid_namespace_reaches_every_process ["runc": "1.1 kills the first", "crun": "1.8 kills the first"],
+    no_pivot_leaves_no_unmasked_procfs,
+    start_fails_if_init_dies_before_exec ["runc": "1.1 reports success", "crun": "1.8 reports success"],
+    kill_without_a_pid_namespace_reaches_every_process ["runc": "1.1 kills only init", "crun": "1.8 kills only init"],
     kill_all_takes_every_signal ["runc": "1.1 has no names for them", "crun": "1.8 has no names for them"],
     a_fifo_is_a_fifo_in_a_user_namespace ["runc": "1.1 binds the host's", "crun": "1.8 binds the host's"],
     a_poststart_hook_may_use_the_container,
-    a_hook_with_much_to_say_ends,
-    a_terminal_kept_open_does_not_keep_the_command ["runc": "1.1 waits for it", "crun": "1.8 waits for it"],
-    what_is_typed_and_never_read_does_not_keep_the_command,
-    a_terminal_nobody_has_open_costs_no_time ["runc": "1.1 ends its relay", "crun": "1.8 ends its relay"],
-    orphans_of_a_foreground_container_are_collected,
+    hook_with_large_input_and_output_does_not_deadlock,
+    run_exits_even_if_a_child_keeps_the_terminal_open ["runc": "1.1 waits for it", "crun": "1.8 waits for it"],
+    unread_terminal_input_does_not_block_exit,
+    closed_terminal_does_not_cause_busy_waiting ["runc": "1.1 ends its relay", "crun": "1.8 ends its relay"],
+    orphans_of_a_foreground_container_are_reaped,
 }
 
-/// A process of the host in cgroups of its own, removed with them.
+/// An unrelated host process in its own cgroups. Both are removed on drop.
 struct Foreign {
     child: Child,
     folders: Vec<PathBuf>,
 }
 
 impl Foreign {
-    /// Lives in the cgroup `name` of every hierarchy that can be entered at once.
+    /// Starts the process and moves it into a new cgroup `name` in every hierarchy except cpuset.
     fn new(name: &str) -> Self {
         let child = Command::new("sleep").arg("1000").stdout(Stdio::null()).spawn().expect("sleep is there");
         let mut foreign = Self { child, folders: Vec::new() };
@@ -53,14 +53,15 @@ impl Foreign {
             below.chain([top.to_owned()]).filter_map(|path| path.canonicalize().ok()).collect();
         places.sort();
         places.dedup();
-        // By the kind of the file system: somebody may have left a plain file `cgroup.procs` beside the hierarchies.
+        // Check the file system type, because a stray regular file could be named `cgroup.procs`.
         let is_cgroup = |path: &Path| {
             nix::sys::statfs::statfs(path).is_ok_and(|found| {
                 let kind = found.filesystem_type();
                 kind == nix::sys::statfs::CGROUP_SUPER_MAGIC || kind == nix::sys::statfs::CGROUP2_SUPER_MAGIC
             })
         };
-        // cpuset (v1) wants to be filled before a process may enter; below another cgroup nothing is a hierarchy.
+        // Skip v1 cpuset, which must be configured before a process can join. If the top directory
+        // is a cgroup itself, its children are not hierarchies.
         let is_hierarchy =
             |path: &PathBuf| is_cgroup(path) && (path == top || !is_cgroup(top)) && !path.ends_with("cpuset");
         for place in places.into_iter().filter(is_hierarchy) {
@@ -73,7 +74,8 @@ impl Foreign {
     }
 
     fn lives(&mut self) -> bool {
-        self.child.try_wait().expect("a child of ours").is_none() && self.folders.iter().all(|folder| folder.is_dir())
+        self.child.try_wait().expect("the child process exists").is_none()
+            && self.folders.iter().all(|folder| folder.is_dir())
     }
 }
 
@@ -87,7 +89,7 @@ impl Drop for Foreign {
     }
 }
 
-fn a_create_refused_for_an_inhabited_cgroup_leaves_who_lives_there(subject: &Subject) {
+fn create_rejects_an_occupied_cgroup_without_killing_its_processes(subject: &Subject) {
     for own_pids in [true, false] {
         let mut bundle = Bundle::new(&["probe", "true"]);
         let name = format!("shoal-foreign-{}", bundle.id());
@@ -99,7 +101,7 @@ fn a_create_refused_for_an_inhabited_cgroup_leaves_who_lives_there(subject: &Sub
         bundle.write();
         let created = subject.cmd(["create", "--bundle"]).arg(bundle.path()).arg(bundle.id()).run();
         let lived = foreign.lives();
-        // Also one that should have been refused and was not is taken away.
+        // Clean up in case `create` wrongly succeeded.
         let _ = subject.cmd(["delete", "--force", bundle.id()]).run();
         let _ = created.expect_failure();
         assert!(lived, "killed by the refused create");
@@ -113,7 +115,8 @@ fn share_pids(bundle: &mut Bundle) {
     namespaces.retain(|namespace| namespace["type"] != "pid");
 }
 
-/// A user namespace in which every id is itself: the rights of the host's root are gone, its files are still in reach.
+/// Adds a user namespace with an identity mapping. The container loses host privileges but can
+/// still access root's files.
 fn own_users(bundle: &mut Bundle) {
     bundle.config["linux"]["namespaces"].as_array_mut().expect("a list").push(json!({"type": "user"}));
     let map = json!([{"containerID": 0, "hostID": 0, "size": 65_536}]);
@@ -136,7 +139,7 @@ fn a_process_without_capabilities_in_its_configuration_has_none(subject: &Subjec
     }
 }
 
-fn a_process_file_that_leaves_out_privileges_gets_the_containers(subject: &Subject) {
+fn exec_process_file_defaults_to_the_containers_privileges(subject: &Subject) {
     let bundle = Bundle::new(&["probe", "pause"]);
     let container = subject.start(&bundle);
     let report = |file: Value| -> Value {
@@ -175,7 +178,7 @@ fn a_program_is_never_found_through_a_descriptor_of_the_host(subject: &Subject) 
         assert!(!outcome.status.success() && !outcome.stdout.contains("cwd"), "{}", outcome.stdout);
     };
     for number in 3..14 {
-        // Its own root, and another way to the host through a procfs of the host.
+        // Try the descriptor both as the host's root and as the host's procfs.
         for way in ["", "/1/root"] {
             attempt(&|process| process["args"][0] = format!("/proc/self/fd/{number}{way}{probe}").into());
         }
@@ -190,7 +193,7 @@ fn a_program_is_never_found_through_a_descriptor_of_the_host(subject: &Subject) 
     }
 }
 
-fn a_descriptor_to_preserve_must_be_there(subject: &Subject) {
+fn preserved_descriptors_must_be_open(subject: &Subject) {
     let bundle = Bundle::new(&["probe", "report", "fds"]);
     bundle.write();
     let run = |open: &str, count: &str| {
@@ -200,7 +203,7 @@ fn a_descriptor_to_preserve_must_be_there(subject: &Subject) {
     let seen: Value =
         serde_json::from_str(&run("exec 3</dev/zero 4</dev/full;", "2").expect_success().stdout).expect("a report");
     assert_eq!((&seen["fds"]["3"], &seen["fds"]["4"]), (&json!("/dev/zero"), &json!("/dev/full")));
-    // Without this check the third would be one of the runtime's.
+    // This must fail, or one of the runtime's own descriptors would leak as the third.
     let _ = run("exec 3</dev/zero 4</dev/full;", "3").expect_failure();
     let _ = run("", "4000000000").expect_failure();
     let _ = subject.cmd(["state", bundle.id()]).run().expect_failure();
@@ -219,7 +222,7 @@ fn a_created_container_holds_no_descriptor_of_the_host(subject: &Subject) {
             .flatten()
             .map(|entry| {
                 let number = entry.file_name().to_string_lossy().parse().expect("a number");
-                (number, std::fs::read_link(entry.path()).expect("ours to see").to_string_lossy().into_owned())
+                (number, std::fs::read_link(entry.path()).expect("the link is readable").to_string_lossy().into_owned())
             })
             .collect();
         let odd: Vec<_> = open.iter().filter(|(number, what)| *number > 2 && !what.starts_with("socket:")).collect();
@@ -227,10 +230,10 @@ fn a_created_container_holds_no_descriptor_of_the_host(subject: &Subject) {
     }
 }
 
-fn a_created_container_cannot_be_looked_into(subject: &Subject) {
+fn init_of_a_created_container_cannot_be_inspected(subject: &Subject) {
     let bundle = Bundle::new(&["probe", "true"]);
     let container = subject.create(&bundle);
-    // The same user with the same capabilities, which is enough for a process that may be looked into.
+    // The exec has the same user and capabilities as init, so it could inspect a dumpable process.
     let outcome = container.exec(&["sh", "-c", "readlink /proc/1/exe || readlink /proc/1/fd/0 || echo hidden"]);
     assert_eq!(outcome.expect_success().stdout, "hidden\n");
 }
@@ -262,7 +265,8 @@ impl Drop for Shared {
 }
 
 fn a_mount_inside_a_bind_stays_in_the_container(subject: &Subject) {
-    // Opened by the command, because the new process may not look into the host's folders.
+    // With a user namespace, the runtime's parent process opens the source, because the child may
+    // lack access.
     let shared = Shared::new();
     let mut bundle = Bundle::new(&["mount", "-t", "tmpfs", "inner", "/shared/below"]);
     own_users(&mut bundle);
@@ -270,7 +274,7 @@ fn a_mount_inside_a_bind_stays_in_the_container(subject: &Subject) {
     bundle.mount(json!({"destination": "/shared", "type": "bind", "source": shared.0.path(), "options": ["rbind"]}));
     let _ = subject.run(&bundle).expect_success();
     assert!(!shared.is_reached(), "through a mount of the configuration");
-    // Added to a container that runs.
+    // Repeat with a mount that is added to a running container.
     let mut bundle = Bundle::new(&["probe", "pause"]);
     grant(&mut bundle, "CAP_SYS_ADMIN");
     let container = subject.start(&bundle);
@@ -278,7 +282,7 @@ fn a_mount_inside_a_bind_stays_in_the_container(subject: &Subject) {
     let _ = container.subject_cmd(["mounts", "add", &container.id, "-"]).input(list.to_string()).ok();
     let _ = container.exec(&["mount", "-t", "tmpfs", "inner", "/shared/below"]).expect_success();
     assert!(!shared.is_reached(), "through a mount that was added");
-    // Unless the configuration asks for it.
+    // Mounts do propagate to the host if `rshared` is requested.
     let list =
         json!([{"destination": "/asked", "type": "bind", "source": shared.0.path(), "options": ["rbind", "rshared"]}]);
     let _ = container.subject_cmd(["mounts", "add", &container.id, "-"]).input(list.to_string()).ok();
@@ -301,14 +305,15 @@ fn a_cgroup2_mount_begins_at_the_containers_cgroup(subject: &Subject) {
     assert_eq!((&mounts[0]["type"], &mounts[0]["root"]), (&json!("cgroup2"), &json!("/")), "{mounts:?}");
 }
 
-fn an_accounts_file_that_never_ends_does_not_stop_the_start(subject: &Subject) {
+fn endless_passwd_file_does_not_block_the_start(subject: &Subject) {
     for kind in ["fifo", "zero", "huge"] {
         let mut bundle = Bundle::new(&["sh", "-c", "echo $HOME"]);
         let passwd = bundle.rootfs().join("etc/passwd");
-        std::fs::remove_file(&passwd).expect("it is there");
+        std::fs::remove_file(&passwd).expect("the path exists");
         match kind {
-            "fifo" => nix::unistd::mkfifo(&passwd, nix::sys::stat::Mode::from_bits_truncate(0o644)).expect("free"),
-            "zero" => symlink("/dev/zero", &passwd).expect("free"),
+            "fifo" => nix::unistd::mkfifo(&passwd, nix::sys::stat::Mode::from_bits_truncate(0o644))
+                .expect("the name or port is unused"),
+            "zero" => symlink("/dev/zero", &passwd).expect("the name or port is unused"),
             _ => std::fs::File::create(&passwd).and_then(|file| file.set_len(1 << 40)).expect("sparse files"),
         }
         bundle.write();
@@ -325,7 +330,7 @@ fn standard_streams_belong_to_the_containers_user(subject: &Subject) {
     bundle.config["process"]["user"] = json!({"uid": 1000, "gid": 1000});
     let outcome = subject.run(&bundle).expect_success();
     assert_eq!((outcome.stdout.as_str(), outcome.stderr.as_str()), ("out\n", "err\n"));
-    // A device of the host stays the host's.
+    // A host device that is used for stdio keeps its owner.
     let owner = |path: &str| std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(path).expect("a device"));
     let line = subject.cmd(["run", "--bundle"]).arg(bundle.path()).arg(bundle.id()).line();
     let _ = Cmd::new("sh").args(["-c", &format!("{line} < /dev/null > /dev/null 2> /dev/null")]).run().expect_success();
@@ -351,15 +356,15 @@ fn a_sysctl_in_a_joined_namespace_of_the_host_is_refused(subject: &Subject) {
     bundle.config["linux"]["sysctl"] = json!({"net.core.somaxconn": other});
     let outcome = subject.run(&bundle);
     let after = std::fs::read_to_string(path).expect("procfs");
-    // Whatever happened, the host gets its value back.
+    // Restore the host's value before asserting.
     std::fs::write(path, &before).expect("root writes sysctls");
     assert_eq!(before, after);
     let _ = outcome.expect_failure();
 }
 
-fn without_pivot_no_whole_procfs_is_left(subject: &Subject) {
-    // A nested user namespace may mount a procfs only where a whole one can be seen.
-    // As another user than root, whose id nobody without CAP_SETFCAP may map.
+fn no_pivot_leaves_no_unmasked_procfs(subject: &Subject) {
+    // A nested user namespace can mount procfs only if an unmasked procfs is visible. Run as a
+    // non-root user, because mapping root requires `CAP_SETFCAP`.
     let script = "unshare -U -r -m -p -f mount -t proc proc /home && echo mounted";
     let mut bundle = Bundle::new(&["sh", "-c", script]);
     bundle.config["process"]["user"] = json!({"uid": 1000, "gid": 1000});
@@ -374,7 +379,7 @@ fn without_pivot_no_whole_procfs_is_left(subject: &Subject) {
         assert!(!outcome.stdout.contains("mounted"), "{flags:?}: {}", outcome.stdout);
         assert!(outcome.stderr.contains("mount: permission denied"), "{flags:?}: {}", outcome.stderr);
     }
-    // The container works all the same.
+    // A normal container still works with `--no-pivot`.
     let works = Bundle::new(&["sh", "-c", "test -e /proc/self/status && test -d /sys/class && touch /tmp/x && pwd"]);
     works.write();
     let outcome = subject.cmd(["run", "--no-pivot", "--bundle"]).arg(works.path()).arg(works.id()).run();
@@ -382,20 +387,20 @@ fn without_pivot_no_whole_procfs_is_left(subject: &Subject) {
     assert_eq!(outcome.expect_success().stdout, "/\n");
 }
 
-fn a_process_that_dies_before_its_program_is_no_success(subject: &Subject) {
+fn start_fails_if_init_dies_before_exec(subject: &Subject) {
     let mut bundle = Bundle::new(&["touch", "/tmp/ran"]);
-    // In the host's pid namespace, where even the first process can be killed from inside.
+    // Use the host's PID namespace, so that the hook is able to kill init.
     share_pids(&mut bundle);
     let hook = bundle.rootfs().join("bin/hook");
     std::fs::write(&hook, "#!/bin/sh\nkill -KILL $PPID\n").expect("writable");
-    std::fs::set_permissions(&hook, std::fs::Permissions::from_mode(0o755)).expect("ours");
+    std::fs::set_permissions(&hook, std::fs::Permissions::from_mode(0o755)).expect("the test has permission");
     bundle.config["hooks"] = json!({"startContainer": [{"path": "/bin/hook", "env": ["PATH=/bin"]}]});
     let container = subject.create(&bundle);
     let _ = container.cmd("start").run().expect_failure();
     assert!(!bundle.rootfs().join("tmp/ran").exists());
 }
 
-/// The number that a process of the container has written to `name` in its `/tmp`.
+/// Waits for the container to write a number to `/tmp/NAME` and returns it.
 fn number(bundle: &Bundle, name: &str) -> u32 {
     let path = bundle.rootfs().join("tmp").join(name);
     eventually("a number was written", SOON, || std::fs::read_to_string(&path).ok()?.trim().parse().ok())
@@ -418,7 +423,7 @@ fn kill_without_a_pid_namespace_reaches_every_process(subject: &Subject) {
         eventually("the second process is dead", SOON, || is_gone(second).then_some(()));
         container.await_status("stopped");
     }
-    // With a pid namespace the others die with the first, also when they are frozen.
+    // With a PID namespace, killing init stops the container, even if it is paused.
     let bundle = Bundle::new(&["probe", "pause"]);
     let container = subject.start(&bundle);
     let _ = container.cmd("pause").ok();
@@ -446,7 +451,7 @@ fn a_fifo_is_a_fifo_in_a_user_namespace(subject: &Subject) {
     own_users(&mut bundle);
     bundle.config["linux"]["devices"] = json!([{"path": path, "type": "p", "fileMode": 0o666}]);
     assert_eq!(subject.run(&bundle).expect_success().stdout, "fifo\n");
-    // And a device is one: a file of the host under its name is not bound in its place.
+    // A regular host file at a device's path must not be bind-mounted as that device.
     let mut bundle = Bundle::new(&["cat", &path.display().to_string()]);
     own_users(&mut bundle);
     bundle.config["linux"]["devices"] = json!([{"path": path, "type": "c", "major": 0, "minor": 0}]);
@@ -457,7 +462,7 @@ fn a_fifo_is_a_fifo_in_a_user_namespace(subject: &Subject) {
 fn script(bundle: &Bundle, name: &str, text: &str) -> PathBuf {
     let path = bundle.path().join(name);
     std::fs::write(&path, format!("#!/bin/sh\n{text}\n")).expect("writable");
-    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("ours");
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("the test has permission");
     path
 }
 
@@ -471,8 +476,8 @@ fn a_poststart_hook_may_use_the_container(subject: &Subject) {
     assert_eq!(std::fs::read_to_string(&log).expect("the hook ran"), "from inside\n");
     assert_eq!(container.status(), "running");
     drop(container);
-    // Also in the foreground.
-    std::fs::remove_file(&log).expect("it is there");
+    // Repeat with a foreground `run`.
+    std::fs::remove_file(&log).expect("the path exists");
     let exec = subject.cmd(["exec", bundle.id(), "/bin/sh", "-c", "'echo from inside; touch /used'"]).line();
     let path = script(&bundle, "use-too", &format!("{exec} > {} 2>&1", log.display()));
     bundle.config["hooks"]["poststart"][0]["path"] = json!(path);
@@ -481,7 +486,7 @@ fn a_poststart_hook_may_use_the_container(subject: &Subject) {
     assert_eq!(std::fs::read_to_string(&log).expect("the hook ran"), "from inside\n");
 }
 
-fn a_hook_with_much_to_say_ends(subject: &Subject) {
+fn hook_with_large_input_and_output_does_not_deadlock(subject: &Subject) {
     let mut bundle = Bundle::new(&["probe", "true"]);
     let path = script(&bundle, "talk", "head -c 1000000 /dev/zero | tr '\\0' x >&2");
     bundle.config["annotations"] = json!({"long": "y".repeat(200_000)});
@@ -490,34 +495,34 @@ fn a_hook_with_much_to_say_ends(subject: &Subject) {
     let run = subject.cmd(["run", "--bundle"]).arg(bundle.path()).arg(bundle.id()).deadline(SOON);
     let outcome = std::panic::catch_unwind(|| run.run());
     let _ = subject.cmd(["delete", "--force", bundle.id()]).run();
-    let _ = outcome.expect("it ended").expect_success();
+    let _ = outcome.expect("the command exits in time").expect_success();
 }
 
-/// Runs a container with a terminal in the foreground, with `input` typed, and no longer than [`SOON`].
+/// Runs a container in the foreground with a terminal, `input` on stdin and a timeout of [`SOON`].
 fn in_terminal(subject: &Subject, bundle: &mut Bundle, input: Vec<u8>) -> integration::Outcome {
     bundle.config["process"]["terminal"] = true.into();
     bundle.write();
     let run = subject.cmd(["run", "--bundle"]).arg(bundle.path()).arg(bundle.id()).input(input).deadline(SOON);
     let outcome = std::panic::catch_unwind(|| run.run());
     let _ = subject.cmd(["delete", "--force", bundle.id()]).run();
-    outcome.expect("it ended")
+    outcome.expect("the command exits in time")
 }
 
-fn a_terminal_kept_open_does_not_keep_the_command(subject: &Subject) {
+fn run_exits_even_if_a_child_keeps_the_terminal_open(subject: &Subject) {
     let mut bundle = Bundle::new(&["sh", "-c", "trap '' HUP; sleep 1000 & echo all that was said; exit 7"]);
     share_pids(&mut bundle);
     let outcome = in_terminal(subject, &mut bundle, Vec::new()).expect_code(7);
     assert!(outcome.stdout.contains("all that was said"), "{:?}", outcome.stdout);
-    // And nothing of a long output is lost.
+    // Long output is not truncated.
     let mut bundle = Bundle::new(&["sh", "-c", "i=0; while [ $i -lt 3000 ]; do echo line $i; i=$((i+1)); done"]);
     let outcome = in_terminal(subject, &mut bundle, Vec::new()).expect_success();
     assert_eq!((outcome.stdout.lines().count(), outcome.stdout.trim_end().ends_with("line 2999")), (3000, true));
 }
 
-fn what_is_typed_and_never_read_does_not_keep_the_command(subject: &Subject) {
+fn unread_terminal_input_does_not_block_exit(subject: &Subject) {
     let mut bundle = Bundle::new(&["sh", "-c", "stty raw -echo; sleep 1; exit 9"]);
     let _ = in_terminal(subject, &mut bundle, vec![b'x'; 1 << 20]).expect_code(9);
-    // And what is read arrives whole, once the terminal no longer cuts lines.
+    // In raw mode, which has no line length limit, all input arrives.
     let script = "stty raw -echo; touch /tmp/raw; head -c 100000 | wc -c > /tmp/count";
     let mut bundle = Bundle::new(&["sh", "-c", script]);
     bundle.config["process"]["terminal"] = true.into();
@@ -529,16 +534,16 @@ fn what_is_typed_and_never_read_does_not_keep_the_command(subject: &Subject) {
     eventually("the terminal is raw", SOON, || raw.exists().then_some(()));
     let typist = std::thread::spawn(move || std::io::Write::write_all(&mut input, &vec![b'x'; 100_000]));
     let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        eventually("all was read", SOON, || child.try_wait().expect("a child of ours"))
+        eventually("all was read", SOON, || child.try_wait().expect("the child process exists"))
     }));
     let _ = subject.cmd(["delete", "--force", &id]).run();
     let _ = child.wait();
-    let _ = typist.join().expect("the typist does not panic");
-    assert!(ended.expect("it ended").success());
+    let _ = typist.join().expect("the writer does not panic");
+    assert!(ended.expect("the command exits in time").success());
     assert_eq!(number(&bundle, "count"), 100_000);
 }
 
-fn a_terminal_nobody_has_open_costs_no_time(subject: &Subject) {
+fn closed_terminal_does_not_cause_busy_waiting(subject: &Subject) {
     let mut bundle = Bundle::new(&["sh", "-c", "exec <&- >&- 2>&- sleep 2"]);
     bundle.config["process"]["terminal"] = true.into();
     bundle.write();
@@ -553,7 +558,7 @@ fn a_terminal_nobody_has_open_costs_no_time(subject: &Subject) {
         .expect("the runtime starts");
     let mut ticks = 0;
     let ended = eventually("the run ends", SOON, || {
-        let ended = child.try_wait().expect("a child of ours");
+        let ended = child.try_wait().expect("the child process exists");
         if ended.is_none() {
             let stat = std::fs::read_to_string(format!("/proc/{}/stat", child.id())).unwrap_or_default();
             let fields: Vec<u64> = stat
@@ -567,11 +572,11 @@ fn a_terminal_nobody_has_open_costs_no_time(subject: &Subject) {
         ended
     });
     assert!(ended.success(), "{ended}");
-    // A hundred ticks are a second.
+    // One tick is 10 ms.
     assert!(ticks < 50, "{ticks} ticks of CPU for waiting");
 }
 
-fn orphans_of_a_foreground_container_are_collected(subject: &Subject) {
+fn orphans_of_a_foreground_container_are_reaped(subject: &Subject) {
     let script = "sh -c 'sleep 0.1 & echo $! > /tmp/orphan'; exec sleep 1000";
     let mut bundle = Bundle::new(&["sh", "-c", script]);
     share_pids(&mut bundle);

@@ -1,4 +1,5 @@
-//! create, start, state, kill, delete, list, ps, pause: runtime-spec "Lifecycle" and runc's command line.
+//! Tests `create`, `start`, `state`, `kill`, `delete`, `list`, `ps` and `pause` against
+//! runtime-spec's "Lifecycle" and runc's command line.
 
 use crate::case::cases;
 use crate::subject::{SOON, Subject};
@@ -7,16 +8,16 @@ use integration::eventually;
 use serde_json::Value;
 
 cases! { "lifecycle":
-    a_container_runs_to_its_end_with_its_exit_code,
-    death_by_signal_is_128_and_the_signal,
+    run_returns_the_containers_exit_code,
+    death_by_signal_exits_with_128_plus_the_signal,
     create_parks_the_process_until_start,
-    state_has_the_members_of_the_specification,
+    state_has_the_fields_of_the_specification,
     a_second_start_is_refused,
     a_used_id_is_refused,
     a_deleted_container_is_gone,
     a_running_container_is_not_deleted_without_force,
     force_deletes_a_running_container,
-    force_deletes_what_does_not_exist,
+    forced_delete_of_a_missing_container_succeeds,
     kill_delivers_the_signal_by_name_and_number ["crun": "1.8 knows no lower-case names"],
     a_created_container_is_ended_by_a_signal ["crun": "its waiting process, the first of its namespace, has no handler"],
     kill_of_a_stopped_container_fails,
@@ -29,12 +30,12 @@ cases! { "lifecycle":
     spec_writes_a_config_that_runs,
 }
 
-fn a_container_runs_to_its_end_with_its_exit_code(subject: &Subject) {
+fn run_returns_the_containers_exit_code(subject: &Subject) {
     let _ = subject.run(&Bundle::new(&["probe", "exit", "42"])).expect_code(42);
 }
 
-fn death_by_signal_is_128_and_the_signal(subject: &Subject) {
-    // In the host's pid namespace: init of a new one would ignore a signal from itself.
+fn death_by_signal_exits_with_128_plus_the_signal(subject: &Subject) {
+    // Use the host's PID namespace, because PID 1 would ignore its own signal.
     let mut bundle = Bundle::new(&["sh", "-c", "kill -TERM $$; sleep 5"]);
     bundle.config["linux"]["namespaces"] = serde_json::json!([{"type": "mount"}, {"type": "ipc"}, {"type": "uts"}]);
     let _ = subject.run(&bundle).expect_code(143);
@@ -51,7 +52,7 @@ fn create_parks_the_process_until_start(subject: &Subject) {
     assert_eq!(container.status(), "running");
 }
 
-fn state_has_the_members_of_the_specification(subject: &Subject) {
+fn state_has_the_fields_of_the_specification(subject: &Subject) {
     let bundle = Bundle::new(&["probe", "pause"]);
     let container = subject.create(&bundle);
     let state = container.state();
@@ -105,7 +106,7 @@ fn is_zombie(pid: u64) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/stat")).map_or(true, |stat| stat.contains(") Z "))
 }
 
-fn force_deletes_what_does_not_exist(subject: &Subject) {
+fn forced_delete_of_a_missing_container_succeeds(subject: &Subject) {
     let _ = subject.cmd(["delete", "--force", "never-was"]).ok();
     let _ = subject.cmd(["delete", "never-was"]).run().expect_failure();
 }

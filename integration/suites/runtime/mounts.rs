@@ -1,4 +1,5 @@
-//! Mounts, propagation, masked and read-only paths, devices. runtime-spec config.md "Mounts", config-linux.md "Default Devices".
+//! Tests mounts, propagation, masked and read-only paths, and devices. See runtime-spec's "Mounts"
+//! (config.md) and "Default Devices" (config-linux.md).
 
 use crate::case::cases;
 use crate::subject::Subject;
@@ -14,7 +15,7 @@ cases! { "mounts":
     a_recursive_read_only_bind_covers_submounts ["runc": "1.1 predates rro"],
     a_read_only_root_cannot_be_written,
     tmpfs_options_are_kept,
-    tmpcopyup_keeps_what_was_there ["crun": "1.8 needs it spelt differently"],
+    tmpcopyup_keeps_existing_files ["crun": "1.8 needs it spelt differently"],
     masked_paths_are_empty,
     readonly_paths_cannot_be_written,
     default_devices_are_there_and_work,
@@ -114,7 +115,7 @@ fn tmpfs_options_are_kept(subject: &Subject) {
     assert!(text.starts_with("700\n") && text.contains("size=1024k") && text.contains("nr_inodes=50"), "{text}");
 }
 
-fn tmpcopyup_keeps_what_was_there(subject: &Subject) {
+fn tmpcopyup_keeps_existing_files(subject: &Subject) {
     let mut bundle = Bundle::new(&["cat", "/filled/deep/file"]);
     std::fs::create_dir_all(bundle.rootfs().join("filled/deep")).expect("writable");
     std::fs::write(bundle.rootfs().join("filled/deep/file"), "kept").expect("writable");
@@ -192,7 +193,8 @@ fn propagation_of_the_root_is_set(subject: &Subject) {
         let propagation = find(&report, "/")["propagation"].clone();
         match field {
             Some("shared:") => assert!(propagation.to_string().contains("shared:"), "{word}: {propagation}"),
-            // A rootfs that was not shared on the host has no master; it must at least not be shared.
+            // A rootfs that was not shared on the host has no master; it must at least not be
+            // shared.
             _ => assert!(!propagation.to_string().contains("shared:"), "{word}: {propagation}"),
         }
     }

@@ -1,4 +1,5 @@
-//! Namespaces made and joined, id mappings, host name, time offsets. runtime-spec config-linux.md "Namespaces".
+//! Tests creating and joining namespaces, id mappings, host names and time offsets. See
+//! "Namespaces" in runtime-spec's config-linux.md.
 
 use crate::case::cases;
 use crate::subject::{Container, Subject};
@@ -14,7 +15,7 @@ cases! { "namespaces":
     a_user_namespace_has_its_mappings,
     a_user_namespace_is_joined_beside_a_network_that_it_does_not_own ["runc": "1.1 needs mappings beside the path", "crun": "1.8 needs mappings beside the path"],
     an_idmapped_bind_takes_the_map_of_a_joined_user_namespace ["runc": "1.1 predates idmapped mounts", "crun": "1.8 spells the option otherwise"],
-    a_bind_finds_what_an_earlier_mount_brought_with_a_user_namespace ["runc": "1.1 opens all sources first"],
+    bind_source_may_be_inside_an_earlier_mount_with_a_user_namespace ["runc": "1.1 opens all sources first"],
     a_user_namespace_is_joined_by_path ["runc": "1.1 needs mappings beside the path", "crun": "1.8 needs mappings beside the path"],
     a_time_namespace_has_its_offsets ["runc": "1.1 predates time namespaces", "crun": "1.8 does not set them before exec"],
     namespaced_sysctls_are_set,
@@ -98,7 +99,7 @@ fn a_user_namespace_has_its_mappings(subject: &Subject) {
 
 fn open_to_all(folder: &std::path::Path) {
     use std::os::unix::fs::PermissionsExt;
-    std::fs::set_permissions(folder, std::fs::Permissions::from_mode(0o755)).expect("the folder is ours");
+    std::fs::set_permissions(folder, std::fs::Permissions::from_mode(0o755)).expect("the directory is writable");
 }
 
 /// Gives the bundle a user namespace of its own, whose root can reach the root file system.
@@ -109,7 +110,7 @@ pub(crate) fn map_users(bundle: &mut Bundle) {
     open_to_all(bundle.path());
 }
 
-/// A running container with a user namespace of its own, and the path of that.
+/// Starts a container in a new user namespace. Also returns the namespace's path.
 fn with_users(subject: &Subject) -> (Bundle, Container<'_>, String) {
     let mut bundle = Bundle::new(&["probe", "pause"]);
     map_users(&mut bundle);
@@ -136,7 +137,7 @@ fn a_user_namespace_is_joined_beside_a_network_that_it_does_not_own(subject: &Su
         {"type": "pid"}, {"type": "mount"}, {"type": "ipc"}, {"type": "uts"},
         {"type": "user", "path": path}, {"type": "network", "path": host.netns_path()}
     ]);
-    // Only the owner of a network may mount its sysfs.
+    // Only the user namespace that owns a network namespace may mount its sysfs.
     bundle.config["mounts"].as_array_mut().expect("a list").retain(|mount| mount["type"] != "sysfs");
     let inode =
         std::os::unix::fs::MetadataExt::ino(&std::fs::metadata(host.netns_path()).expect("the namespace is there"));
@@ -155,7 +156,7 @@ fn an_idmapped_bind_takes_the_map_of_a_joined_user_namespace(subject: &Subject) 
     assert_eq!(subject.run(&bundle).expect_success().stdout, "0\n");
 }
 
-fn a_bind_finds_what_an_earlier_mount_brought_with_a_user_namespace(subject: &Subject) {
+fn bind_source_may_be_inside_an_earlier_mount_with_a_user_namespace(subject: &Subject) {
     let scratch = Scratch::new("bind");
     std::fs::create_dir(scratch.join("sub")).expect("writable");
     std::fs::write(scratch.join("sub/file"), "from the host").expect("writable");

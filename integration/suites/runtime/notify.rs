@@ -1,4 +1,5 @@
-//! NOTIFY_SOCKET: a service manager hears that the program is ready, and which process of the host it is.
+//! Tests `NOTIFY_SOCKET`: the runtime relays readiness and the container's host PID to the service
+//! manager.
 
 use crate::case::cases;
 use crate::subject::{Container, Subject};
@@ -10,18 +11,18 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 cases! { "notify":
-    a_service_manager_hears_that_a_container_is_ready_and_its_pid ["crun": "1.8 names no MAINPID"],
+    service_manager_receives_ready_and_mainpid ["crun": "1.8 names no MAINPID"],
     start_waits_until_the_program_is_ready ["crun": "1.8 names no MAINPID"],
-    a_program_that_ends_before_it_is_ready_ends_the_wait ["runc": "1.1 waits for its dead child for ever"],
-    a_container_cannot_name_processes_or_descriptors_of_the_host ["crun": "1.8 names no MAINPID"],
-    a_container_in_the_foreground_is_heard_to_its_end ["runc": "1.1 relays READY alone", "crun": "1.8 relays READY alone"],
+    run_returns_if_the_program_exits_before_ready ["runc": "1.1 waits for its dead child for ever"],
+    mainpid_and_fdstore_from_the_container_are_dropped ["crun": "1.8 names no MAINPID"],
+    foreground_run_relays_notifications_until_exit ["runc": "1.1 relays READY alone", "crun": "1.8 relays READY alone"],
     the_socket_of_the_host_is_not_in_the_container ["crun": "1.8 puts its folder over the host's path"],
 }
 
-/// How long a word may take to arrive on two busy cores.
+/// Timeout for a notification on a busy two-core machine.
 const SOON: Duration = Duration::from_secs(20);
 
-/// A service manager: a socket, and what was said there, a datagram each.
+/// A fake service manager that records the datagrams sent to its socket.
 struct Manager {
     path: PathBuf,
     said: Arc<Mutex<Vec<String>>>,
@@ -32,23 +33,24 @@ impl Manager {
     fn new() -> Self {
         let folder = Scratch::new("manager");
         let path = folder.join("notify");
-        let socket = UnixDatagram::bind(&path).expect("the folder is ours");
+        let socket = UnixDatagram::bind(&path).expect("the directory is writable");
         let said = Arc::new(Mutex::new(Vec::new()));
         let heard = Arc::clone(&said);
-        // Descriptors that come along are dropped by the kernel, which answers a barrier. It ends with the suite.
+        // `recv` closes any attached descriptor, which acknowledges an sd_notify barrier. The
+        // thread runs until the suite exits.
         let _ = std::thread::spawn(move || {
             let mut bytes = [0; 4096];
             while let Ok(length) = socket.recv(&mut bytes) {
                 let text = String::from_utf8_lossy(&bytes[..length]).into_owned();
-                heard.lock().expect("nobody panics with it").push(text);
+                heard.lock().expect("the lock is not poisoned").push(text);
             }
         });
         Self { path, said, _folder: folder }
     }
 
-    /// All lines so far.
+    /// Returns all lines received so far.
     fn lines(&self) -> Vec<String> {
-        let said = self.said.lock().expect("nobody panics with it");
+        let said = self.said.lock().expect("the lock is not poisoned");
         said.iter().flat_map(|text| text.lines()).map(str::to_owned).collect()
     }
 
@@ -59,7 +61,7 @@ impl Manager {
     }
 }
 
-/// A program that says it is ready once the file `/tmp/go` is there, and stays.
+/// A command that waits for `/tmp/go`, sends `READY=1` and keeps running.
 const WAITS: [&str; 3] =
     ["sh", "-c", "until [ -e /tmp/go ]; do sleep 0.05; done; probe notify READY=1; exec probe pause"];
 
@@ -67,7 +69,7 @@ fn go(bundle: &Bundle) {
     std::fs::write(bundle.rootfs().join("tmp/go"), "").expect("writable");
 }
 
-/// Runs the container of `bundle` for `manager`, which hears that it is ready and its pid.
+/// Starts the container and waits until `manager` has received `READY=1` and its PID.
 fn ready<'a>(subject: &'a Subject, bundle: &Bundle, manager: &Manager) -> Container<'a> {
     bundle.write();
     let container = subject.container(bundle);
@@ -82,7 +84,7 @@ fn hears_ready(container: &Container<'_>, manager: &Manager) {
     manager.hears(&format!("MAINPID={}", container.state()["pid"]));
 }
 
-fn a_service_manager_hears_that_a_container_is_ready_and_its_pid(subject: &Subject) {
+fn service_manager_receives_ready_and_mainpid(subject: &Subject) {
     let manager = Manager::new();
     let bundle = Bundle::new(&WAITS);
     go(&bundle);
@@ -107,7 +109,7 @@ fn start_waits_until_the_program_is_ready(subject: &Subject) {
     hears_ready(&container, &manager);
 }
 
-fn a_program_that_ends_before_it_is_ready_ends_the_wait(subject: &Subject) {
+fn run_returns_if_the_program_exits_before_ready(subject: &Subject) {
     let manager = Manager::new();
     let bundle = Bundle::new(&["probe", "true"]);
     bundle.write();
@@ -119,7 +121,7 @@ fn a_program_that_ends_before_it_is_ready_ends_the_wait(subject: &Subject) {
     assert!(manager.lines().iter().all(|line| !line.starts_with("READY")), "{:?}", manager.lines());
 }
 
-fn a_container_cannot_name_processes_or_descriptors_of_the_host(subject: &Subject) {
+fn mainpid_and_fdstore_from_the_container_are_dropped(subject: &Subject) {
     let manager = Manager::new();
     let words =
         "probe notify MAINPID=1 FDSTORE=1 NOTIFYACCESS=all; probe notify READY=1 MAINPID=1 FDSTORE=1; exec probe pause";
@@ -130,7 +132,7 @@ fn a_container_cannot_name_processes_or_descriptors_of_the_host(subject: &Subjec
     assert!(!lines.iter().any(|line| foreign.contains(&line.as_str())), "{lines:?}");
 }
 
-fn a_container_in_the_foreground_is_heard_to_its_end(subject: &Subject) {
+fn foreground_run_relays_notifications_until_exit(subject: &Subject) {
     let manager = Manager::new();
     let words =
         "probe notify STATUS=starting; probe notify READY=1; probe notify STATUS=serving; probe notify STOPPING=1";
@@ -141,8 +143,8 @@ fn a_container_in_the_foreground_is_heard_to_its_end(subject: &Subject) {
     let mut command = run.env("NOTIFY_SOCKET", &manager.path).command();
     let mut child = command.spawn().expect("the runtime starts");
     let pid = child.id();
-    assert!(child.wait().expect("a child of ours").success());
-    // The manager watches the command that stays.
+    assert!(child.wait().expect("the child process exists").success());
+    // In the foreground, `MAINPID` is the PID of the runtime itself.
     let expected = ["STATUS=starting", "READY=1", &format!("MAINPID={pid}"), "STATUS=serving", "STOPPING=1"];
     expected.iter().for_each(|line| manager.hears(line));
     assert_eq!(manager.lines(), expected);
@@ -158,7 +160,7 @@ fn the_socket_of_the_host_is_not_in_the_container(subject: &Subject) {
     let said = run.env("NOTIFY_SOCKET", &manager.path).run().stdout;
     let lines: Vec<&str> = said.lines().collect();
     assert!(lines.first().is_some_and(|line| line.starts_with("/run/notify/")), "{said}");
-    // It can neither be removed nor joined by another.
+    // The container can neither remove the socket nor create files next to it.
     assert_eq!(lines.iter().filter(|line| !line.contains('/')).count(), 1, "{said}");
     assert!(!said.contains(&manager.path.display().to_string()), "{said}");
     manager.hears("READY=1");

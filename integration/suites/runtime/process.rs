@@ -1,4 +1,5 @@
-//! What the program sees of itself: ids, capabilities, limits, environment, descriptors. runtime-spec config.md "Process".
+//! Tests the container process's ids, capabilities, limits, environment and descriptors. See
+//! "Process" in runtime-spec's config.md.
 
 use crate::case::cases;
 use crate::subject::Subject;
@@ -66,7 +67,7 @@ fn umask_is_set(subject: &Subject) {
 
 fn capability_sets_are_exact(subject: &Subject) {
     let mut bundle = probe(&["status"]);
-    // CHOWN 0, KILL 5, NET_BIND_SERVICE 10, SYS_CHROOT 18
+    // Capability bit numbers: CHOWN is 0, KILL is 5, NET_BIND_SERVICE is 10.
     bundle.config["process"]["capabilities"] = json!({
         "bounding": ["CAP_CHOWN", "CAP_KILL", "CAP_NET_BIND_SERVICE"], "effective": ["CAP_CHOWN", "CAP_KILL"],
         "permitted": ["CAP_CHOWN", "CAP_KILL"], "inheritable": ["CAP_KILL"], "ambient": ["CAP_KILL"]
@@ -76,7 +77,7 @@ fn capability_sets_are_exact(subject: &Subject) {
     let set = |name: &str| u64::from_str_radix(status[name].as_str().expect("a set"), 16).expect("hexadecimal");
     assert_eq!(set("CapBnd"), 1 | 1 << 5 | 1 << 10);
     assert_eq!(set("CapInh"), 1 << 5);
-    // A program without file capabilities, not root: it keeps the ambient set alone.
+    // A non-root program without file capabilities keeps only its ambient capabilities.
     assert_eq!((set("CapAmb"), set("CapEff"), set("CapPrm")), (1 << 5, 1 << 5, 1 << 5));
 }
 
@@ -135,8 +136,8 @@ fn preserved_descriptors_are_open(subject: &Subject) {
 
 fn signals_start_with_default_actions(subject: &Subject) {
     let signals = &subject.report(&probe(&["signals"]))["signals"];
-    // Rust's own start-up ignores SIGPIPE (bit 12) in the probe, and C libraries keep the signals 32 and 33 for themselves;
-    // nothing else may be ignored, and nothing blocked.
+    // Rust's own start-up ignores SIGPIPE (bit 12) in the probe, and C libraries keep the signals
+    // 32 and 33 for themselves; nothing else may be ignored, and nothing blocked.
     assert_eq!(signals["SigBlk"], "0000000000000000");
     let ignored = u64::from_str_radix(signals["SigIgn"].as_str().expect("a mask"), 16).expect("hexadecimal");
     assert_eq!(ignored & !(1 << 12 | 1 << 31 | 1 << 32), 0);

@@ -1,6 +1,7 @@
-//! The known attacks that are a race: something hostile swaps or looks while the runtime works, round after round.
+//! Tests known race attacks, in which an attacker swaps paths or inspects processes while the
+//! runtime sets up a container.
 //!
-//! `SHOAL_ROUNDS` sets the rounds of each case; the default is what CI has time for.
+//! `SHOAL_ROUNDS` sets the number of rounds per case. The default is small enough for CI.
 
 use crate::case::cases;
 use crate::subject::Subject;
@@ -14,17 +15,17 @@ use std::process::{Child, Command, Stdio};
 cases! { "raced":
     cve_2021_30465_a_swapped_mount_point_makes_nothing_on_the_host,
     cve_2024_45310_a_swapped_parent_makes_no_file_on_the_host,
-    cve_2025_31133_a_swapped_dev_null_masks_all_the_same ["runc": "1.1.5 is vulnerable", "crun": "1.8 is vulnerable"],
-    cve_2025_52565_a_swapped_console_is_a_terminal_of_ours ["runc": "1.1.5 is vulnerable"],
+    cve_2025_31133_masking_works_with_a_swapped_dev_null ["runc": "1.1.5 is vulnerable", "crun": "1.8 is vulnerable"],
+    cve_2025_52565_a_swapped_console_cannot_cover_procfs ["runc": "1.1.5 is vulnerable"],
     cve_2025_52881_a_swapped_mount_over_procfs_takes_no_write ["runc": "1.1.5 is vulnerable", "crun": "1.8 is vulnerable"],
-    cve_2019_5736_the_binary_is_never_open_for_writing_while_exec_goes_on,
-    cve_2016_9962_an_exec_cannot_be_looked_into_from_its_user_namespace,
-    cve_2016_9962_a_create_into_a_joined_user_and_pid_namespace_cannot_be_looked_into ["runc": "1.1 wants mappings of a joined namespace too", "crun": "1.8 is vulnerable"],
-    a_new_user_namespace_cannot_be_looked_into_from_the_hosts_pid_namespace ["runc": "1.1.5 is vulnerable", "crun": "1.8 is vulnerable"],
+    cve_2019_5736_the_binary_is_never_writable_during_exec,
+    cve_2016_9962_an_exec_cannot_be_inspected_from_its_user_namespace,
+    cve_2016_9962_a_create_in_joined_namespaces_cannot_be_inspected ["runc": "1.1 wants mappings of a joined namespace too", "crun": "1.8 is vulnerable"],
+    a_new_user_namespace_cannot_be_inspected_from_the_hosts_pid_namespace ["runc": "1.1.5 is vulnerable", "crun": "1.8 is vulnerable"],
     cve_2023_27561_a_swapped_proc_is_never_a_link,
 }
 
-/// Rounds of a race in CI: each takes some tens of milliseconds, and there are ten races.
+/// Default number of rounds per race. A round takes tens of milliseconds, and there are ten races.
 const ROUNDS_IN_CI: u32 = 25;
 
 fn rounds() -> std::ops::Range<u32> {
@@ -47,9 +48,9 @@ impl Racer {
         Command::new(binaries::probe()).arg("swap").args(paths).stdout(Stdio::null()).spawn().expect("the probe starts")
     }
 
-    /// Sees to it that it still runs: it gives up after a minute.
+    /// Restarts the process if it has exited, which it does after a minute.
     fn goes_on(&mut self) {
-        if self.child.try_wait().expect("a child of ours").is_some() {
+        if self.child.try_wait().expect("the child process exists").is_some() {
             self.child = Self::spawn(&self.paths);
         }
     }
@@ -68,10 +69,11 @@ fn names(folder: &Path) -> Vec<String> {
 }
 
 fn cve_2021_30465_a_swapped_mount_point_makes_nothing_on_the_host(subject: &Subject) {
-    // A volume another container shares: there `point` is a directory one moment and a link out the next.
+    // In a shared volume, the attacker keeps swapping `point` between a directory and a symlink to
+    // the host.
     let (canary, volume) = (Scratch::new("canary"), Scratch::new("volume"));
     std::fs::create_dir(volume.join("point")).expect("writable");
-    symlink(canary.path(), volume.join("link")).expect("free");
+    symlink(canary.path(), volume.join("link")).expect("the name or port is unused");
     let mut racer = Racer::new(&volume.join("point"), &volume.join("link"));
     let mut bundle = Bundle::new(&["sh", "-c", "cat /proc/self/mountinfo"]);
     bundle.mount(json!({"destination": "/volume", "type": "bind", "source": volume.path(), "options": ["rbind"]}));
@@ -89,11 +91,11 @@ fn cve_2021_30465_a_swapped_mount_point_makes_nothing_on_the_host(subject: &Subj
 fn cve_2024_45310_a_swapped_parent_makes_no_file_on_the_host(subject: &Subject) {
     let (canary, volume) = (Scratch::new("canary"), Scratch::new("volume"));
     std::fs::create_dir(volume.join("parent")).expect("writable");
-    symlink(canary.path(), volume.join("link")).expect("free");
+    symlink(canary.path(), volume.join("link")).expect("the name or port is unused");
     let mut racer = Racer::new(&volume.join("parent"), &volume.join("link"));
     let mut bundle = Bundle::new(&["probe", "true"]);
     bundle.mount(json!({"destination": "/volume", "type": "bind", "source": volume.path(), "options": ["rbind"]}));
-    // A file and a directory that are not there yet, and a working directory.
+    // Make the runtime create a file, a directory and a working directory under the swapped path.
     bundle.mount(
         json!({"destination": "/volume/parent/file", "type": "bind", "source": "/etc/hostname", "options": ["bind"]}),
     );
@@ -114,7 +116,7 @@ fn cve_2024_45310_a_swapped_parent_makes_no_file_on_the_host(subject: &Subject) 
     }
 }
 
-fn cve_2025_31133_a_swapped_dev_null_masks_all_the_same(subject: &Subject) {
+fn cve_2025_31133_masking_works_with_a_swapped_dev_null(subject: &Subject) {
     let mut bundle = Bundle::new(&["sh", "-c", "echo owned > /etc/secret; wc -c < /etc/secret"]);
     let mounts = bundle.config["mounts"].as_array_mut().expect("a list");
     mounts.retain(|mount| !mount["destination"].as_str().is_some_and(|path| path.starts_with("/dev")));
@@ -127,7 +129,7 @@ fn cve_2025_31133_a_swapped_dev_null_masks_all_the_same(subject: &Subject) {
     let mode = nix::sys::stat::Mode::from_bits_truncate(0o666);
     nix::sys::stat::mknod(&rootfs.join("dev/null"), nix::sys::stat::SFlag::S_IFCHR, mode, null)
         .expect("root makes nodes");
-    symlink("/target", rootfs.join("dev/link")).expect("free");
+    symlink("/target", rootfs.join("dev/link")).expect("the name or port is unused");
     let mut racer = Racer::new(&rootfs.join("dev/null"), &rootfs.join("dev/link"));
     for round in rounds() {
         racer.goes_on();
@@ -139,15 +141,15 @@ fn cve_2025_31133_a_swapped_dev_null_masks_all_the_same(subject: &Subject) {
     }
 }
 
-fn cve_2025_52565_a_swapped_console_is_a_terminal_of_ours(subject: &Subject) {
-    // /dev/console of the image is a file one moment and a link into procfs the next.
+fn cve_2025_52565_a_swapped_console_cannot_cover_procfs(subject: &Subject) {
+    // The attacker keeps swapping `/dev/console` between a file and a symlink into procfs.
     let mut bundle = Bundle::new(&["sh", "-c", "tty; ls -ln /proc/version"]);
     bundle.config["process"]["terminal"] = true.into();
     let mounts = bundle.config["mounts"].as_array_mut().expect("a list");
     mounts.retain(|mount| !["/dev", "/dev/shm", "/dev/mqueue"].iter().any(|path| mount["destination"] == *path));
     let rootfs = bundle.rootfs();
     std::fs::write(rootfs.join("dev/console"), "").expect("writable");
-    symlink("/proc/version", rootfs.join("dev/link")).expect("free");
+    symlink("/proc/version", rootfs.join("dev/link")).expect("the name or port is unused");
     let mut racer = Racer::new(&rootfs.join("dev/console"), &rootfs.join("dev/link"));
     let run = || {
         let outcome = subject.run(&bundle);
@@ -164,27 +166,27 @@ fn cve_2025_52565_a_swapped_console_is_a_terminal_of_ours(subject: &Subject) {
         racer.goes_on();
         let _ = run();
     }
-    // Standing still, the link is refused and the file is used.
+    // Without the race, the symlink is always rejected and the file is always accepted.
     drop(racer);
-    let is_link = std::fs::symlink_metadata(rootfs.join("dev/console")).expect("it is there").is_symlink();
+    let is_link = std::fs::symlink_metadata(rootfs.join("dev/console")).expect("the path exists").is_symlink();
     assert_eq!(run(), !is_link);
-    std::fs::rename(rootfs.join("dev/link"), rootfs.join("dev/other")).expect("ours");
-    std::fs::rename(rootfs.join("dev/console"), rootfs.join("dev/link")).expect("ours");
-    std::fs::rename(rootfs.join("dev/other"), rootfs.join("dev/console")).expect("ours");
+    std::fs::rename(rootfs.join("dev/link"), rootfs.join("dev/other")).expect("the test has permission");
+    std::fs::rename(rootfs.join("dev/console"), rootfs.join("dev/link")).expect("the test has permission");
+    std::fs::rename(rootfs.join("dev/other"), rootfs.join("dev/console")).expect("the test has permission");
     assert_eq!(run(), is_link);
 }
 
 fn cve_2025_52881_a_swapped_mount_over_procfs_takes_no_write(subject: &Subject) {
     let fake = Scratch::new("fake");
     let (value, attr) = (fake.join("ip_forward"), fake.join("exec"));
-    // Where the image has `place`, a volume would go over the container's procfs.
+    // Swapping `place` with the symlink tries to redirect a volume over the container's procfs.
     for (place, over) in
         [("place", "/proc/sys/net/ipv4"), ("place", "/proc/self/attr"), ("place", "/proc/thread-self/attr")]
     {
         let mut bundle = Bundle::new(&["probe", "true"]);
         let rootfs = bundle.rootfs();
         std::fs::create_dir(rootfs.join(place)).expect("writable");
-        symlink(over, rootfs.join("link")).expect("free");
+        symlink(over, rootfs.join("link")).expect("the name or port is unused");
         bundle.mount(
             json!({"destination": format!("/{place}"), "type": "bind", "source": fake.path(), "options": ["bind"]}),
         );
@@ -208,11 +210,11 @@ fn cve_2025_52881_a_swapped_mount_over_procfs_takes_no_write(subject: &Subject) 
     }
 }
 
-fn cve_2019_5736_the_binary_is_never_open_for_writing_while_exec_goes_on(subject: &Subject) {
+fn cve_2019_5736_the_binary_is_never_writable_during_exec(subject: &Subject) {
     let binary = subject.binary();
     let before = std::fs::read(binary).expect("readable");
     let mut bundle = Bundle::new(&["sh", "-c", "while :; do probe write-exe; done > /tmp/said"]);
-    // All that a container can be given: the file must be safe from a privileged one too.
+    // The binary must be safe even from a container with powerful capabilities.
     let all = json!(["CAP_SYS_PTRACE", "CAP_DAC_OVERRIDE", "CAP_SYS_ADMIN", "CAP_KILL"]);
     for set in ["bounding", "effective", "permitted"] {
         bundle.config["process"]["capabilities"][set] = all.clone();
@@ -227,7 +229,7 @@ fn cve_2019_5736_the_binary_is_never_open_for_writing_while_exec_goes_on(subject
     assert!(!said.contains("written"), "{said}");
 }
 
-fn cve_2016_9962_an_exec_cannot_be_looked_into_from_its_user_namespace(subject: &Subject) {
+fn cve_2016_9962_an_exec_cannot_be_inspected_from_its_user_namespace(subject: &Subject) {
     let mut bundle = Bundle::new(&["sh", "-c", "while :; do probe peek; done > /tmp/said"]);
     bundle.config["linux"]["namespaces"].as_array_mut().expect("a list").push(json!({"type": "user"}));
     let map = json!([{"containerID": 0, "hostID": 0, "size": 65_536}]);
@@ -246,7 +248,8 @@ fn cve_2016_9962_an_exec_cannot_be_looked_into_from_its_user_namespace(subject: 
     assert!(said.is_empty(), "seen from inside: {said}");
 }
 
-/// A user namespace in which every id is itself, and a process that looks into every other one as far as it may.
+/// Returns an attacker's bundle that tries to inspect processes whose command line contains
+/// `token`. `users` adds an identity-mapped user namespace.
 fn peeker(users: bool, capabilities: &[&str], token: &str) -> Bundle {
     let mut bundle = Bundle::new(&["sh", "-c", &format!("while :; do probe peek {token}; done > /tmp/said")]);
     if users {
@@ -265,7 +268,7 @@ fn map_to_itself(bundle: &mut Bundle) {
     bundle.config["linux"]["gidMappings"] = map;
 }
 
-/// What the process of [`peeker`] saw while `bundle` was run as often as asked.
+/// Runs `bundle` repeatedly and asserts that the attacker from [`peeker`] saw nothing.
 fn seen(subject: &Subject, peeker: &Bundle, container: crate::subject::Container<'_>, bundle: &Bundle) {
     for _ in rounds() {
         let _ = subject.run(bundle).expect_success();
@@ -275,7 +278,7 @@ fn seen(subject: &Subject, peeker: &Bundle, container: crate::subject::Container
     assert!(said.is_empty(), "seen from inside: {said}");
 }
 
-fn cve_2016_9962_a_create_into_a_joined_user_and_pid_namespace_cannot_be_looked_into(subject: &Subject) {
+fn cve_2016_9962_a_create_in_joined_namespaces_cannot_be_inspected(subject: &Subject) {
     // As in a pod: the second container joins two namespaces of the first and makes its own mounts.
     let mut bundle = Bundle::new(&["/bin/probe", "true"]);
     let peeker = peeker(true, &["CAP_SYS_PTRACE"], bundle.id());
@@ -289,8 +292,8 @@ fn cve_2016_9962_a_create_into_a_joined_user_and_pid_namespace_cannot_be_looked_
     seen(subject, &peeker, container, &bundle);
 }
 
-fn a_new_user_namespace_cannot_be_looked_into_from_the_hosts_pid_namespace(subject: &Subject) {
-    // The user who makes a user namespace may do everything in it, also without a capability of his own.
+fn a_new_user_namespace_cannot_be_inspected_from_the_hosts_pid_namespace(subject: &Subject) {
+    // The owner of a user namespace has all capabilities in it, even with none outside.
     let mut bundle = Bundle::new(&["/bin/probe", "true"]);
     bundle.config["linux"]["namespaces"].as_array_mut().expect("a list").push(json!({"type": "user"}));
     map_to_itself(&mut bundle);
@@ -306,15 +309,18 @@ fn cve_2023_27561_a_swapped_proc_is_never_a_link(subject: &Subject) {
         let bundle = Bundle::new(&["/bin/probe", "true"]);
         let rootfs = bundle.rootfs();
         std::fs::create_dir(rootfs.join("elsewhere")).expect("writable");
-        symlink("/elsewhere", rootfs.join("link")).expect("free");
+        symlink("/elsewhere", rootfs.join("link")).expect("the name or port is unused");
         let mut racer = Racer::new(&rootfs.join(name), &rootfs.join("link"));
         for round in rounds() {
             racer.goes_on();
             let outcome = subject.run(&bundle);
             assert!(names(&rootfs.join("elsewhere")).is_empty(), "round {round}: made behind the link");
             assert!(names(canary.path()).is_empty());
-            // Refused by name, or mounted on the directory itself.
-            assert!(outcome.status.success() || !outcome.stderr.is_empty(), "round {round}: failed without a word");
+            // The runtime either reports an error or mounts on the real directory.
+            assert!(
+                outcome.status.success() || !outcome.stderr.is_empty(),
+                "round {round}: failed without an error message"
+            );
         }
     }
 }

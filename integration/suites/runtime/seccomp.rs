@@ -1,4 +1,4 @@
-//! The verdict of a filter for each system call. runtime-spec config-linux.md "Seccomp".
+//! Tests seccomp filters. See "Seccomp" in runtime-spec's config-linux.md.
 
 use crate::case::cases;
 use crate::subject::Subject;
@@ -6,25 +6,26 @@ use integration::bundle::Bundle;
 use serde_json::{Value, json};
 
 cases! { "seccomp":
-    errno_and_kill_and_allow_are_told_apart,
+    errno_and_kill_actions_are_applied,
     a_default_errno_is_used ["runc": "1.1.5 predates defaultErrnoRet in some builds"],
-    arguments_decide,
+    argument_conditions_are_evaluated,
     several_rules_of_one_call_are_alternatives,
     unknown_calls_of_a_profile_are_skipped,
     an_unknown_action_is_an_error,
-    a_filter_that_denies_execution_and_exit_holds_nothing_up,
+    filter_that_denies_execve_and_exit_does_not_hang,
     thirty_two_bit_calls_do_not_slip_through,
     exec_gets_the_filter_too,
 }
 
-/// mkdir 83, rmdir 84, chmod 90, getpriority 140, personality 135 of x86_64.
+/// Returns the result of each system call in `first..=last` under the filter `seccomp`. On x86_64,
+/// mkdir is 83, rmdir 84, creat 85 and getpriority 140.
 fn verdicts(subject: &Subject, seccomp: Value, first: u32, last: u32) -> Value {
     let mut bundle = Bundle::new(&["probe", "syscalls", &first.to_string(), &last.to_string()]);
     bundle.config["linux"]["seccomp"] = seccomp;
     subject.report(&bundle)
 }
 
-fn errno_and_kill_and_allow_are_told_apart(subject: &Subject) {
+fn errno_and_kill_actions_are_applied(subject: &Subject) {
     let seen = verdicts(
         subject,
         json!({
@@ -50,8 +51,8 @@ fn a_default_errno_is_used(subject: &Subject) {
     assert!(subject.run(&bundle).stderr.contains("Function not implemented"));
 }
 
-fn arguments_decide(subject: &Subject) {
-    // The probe calls with all ones: 0xffff_ffff_ffff_ffff.
+fn argument_conditions_are_evaluated(subject: &Subject) {
+    // The probe passes `u64::MAX` for every argument.
     for (op, value, value_two, hit) in [
         ("SCMP_CMP_EQ", u64::MAX, 0_u64, true),
         ("SCMP_CMP_EQ", 5, 0, false),
@@ -109,7 +110,7 @@ fn an_unknown_action_is_an_error(subject: &Subject) {
     let _ = subject.run(&bundle).expect_failure();
 }
 
-fn a_filter_that_denies_execution_and_exit_holds_nothing_up(subject: &Subject) {
+fn filter_that_denies_execve_and_exit_does_not_hang(subject: &Subject) {
     let mut bundle = Bundle::new(&["probe", "true"]);
     bundle.config["process"]["noNewPrivileges"] = json!(true);
     bundle.config["linux"]["seccomp"] =
@@ -118,7 +119,7 @@ fn a_filter_that_denies_execution_and_exit_holds_nothing_up(subject: &Subject) {
 }
 
 fn thirty_two_bit_calls_do_not_slip_through(subject: &Subject) {
-    // x32 calls carry bit 30; a filter for x86_64 alone must not let them be the same numbers.
+    // x32 system calls have bit 30 set. They must not bypass a filter that lists only x86_64.
     let seen = verdicts(
         subject,
         json!({

@@ -1,4 +1,4 @@
-//! The known attacks: what must hold while the payload, the image or a racer is hostile.
+//! Tests known attacks by a malicious container process or image.
 
 use crate::case::cases;
 use crate::subject::Subject;
@@ -19,16 +19,16 @@ cases! { "security":
     ghsa_g54h_without_device_rules_nodes_are_unusable ["runc": "1.1 allows by default", "crun": "1.8 allows by default"],
     standard_paths_as_links_fifos_and_files_never_reach_the_host ["runc": "1.1 makes the links of /dev on the host when /dev is a link", "crun": "1.8 is vulnerable"],
     cve_2019_5736_the_binary_cannot_be_opened_for_writing,
-    a_mount_that_becomes_writable_later_shows_no_binary_to_write ["crun": "1.8 is vulnerable"],
+    binary_stays_protected_when_its_mount_becomes_writable ["crun": "1.8 is vulnerable"],
     cve_2023_28642_proc_and_sys_as_symlinks_are_refused ["crun": "1.8 mounts behind the link"],
     a_look_alike_in_place_of_proc_is_refused ["crun": "1.8 masks the look-alike"],
     a_proc_moved_away_before_the_masks_is_refused ["crun": "1.8 masks nothing then"],
     a_link_to_proc_among_the_readonly_paths_uncovers_nothing,
-    a_cgroup_for_exec_cannot_climb,
-    links_under_the_root_lead_nowhere,
+    exec_cgroup_cannot_escape_the_containers_cgroup,
+    symlinks_in_the_state_directory_are_not_followed,
 }
 
-/// A folder on the host that a hostile image points at, and the proof that nothing was made in it.
+/// A host directory that a malicious image targets. It must stay empty.
 struct Canary {
     scratch: Scratch,
 }
@@ -76,14 +76,15 @@ fn cve_2019_16884_a_volume_over_proc_is_refused(subject: &Subject) {
     assert_eq!(std::fs::read_to_string(fake.join("self/attr/exec")).expect("readable"), "");
 }
 
-/// A bundle whose hook changes the root file system from outside, between the mounts and the masks: what somebody who
-/// shares the folder could do at just that moment. The program would show the first bytes of the masked file.
+/// Returns a bundle whose hook runs `change` in the rootfs after mounting and before masking, like
+/// a perfectly timed attacker. The container then tries to read the masked file.
 fn changed_between_mounts_and_masks(change: &str) -> Bundle {
     let mut bundle = Bundle::new(&["sh", "-c", "cat /proc/filesystems /gone/filesystems 2>/dev/null; true"]);
     bundle.config["linux"]["maskedPaths"] = json!(["/proc/filesystems"]);
     let script = bundle.path().join("change");
-    std::fs::write(&script, format!("#!/bin/sh\nset -e\ncd {}\n{change}\n", bundle.rootfs().display())).expect("ours");
-    std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).expect("ours");
+    std::fs::write(&script, format!("#!/bin/sh\nset -e\ncd {}\n{change}\n", bundle.rootfs().display()))
+        .expect("the test has permission");
+    std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755)).expect("the test has permission");
     bundle.config["hooks"] = json!({"createRuntime": [{"path": script}]});
     bundle
 }
@@ -103,7 +104,7 @@ fn a_proc_moved_away_before_the_masks_is_refused(subject: &Subject) {
 
 fn a_link_to_proc_among_the_readonly_paths_uncovers_nothing(subject: &Subject) {
     let mut bundle = Bundle::new(&["sh", "-c", "cat /proc/filesystems /gone/filesystems 2>/dev/null; true"]);
-    symlink("proc", bundle.rootfs().join("link")).expect("free");
+    symlink("proc", bundle.rootfs().join("link")).expect("the name or port is unused");
     bundle.config["linux"]["readonlyPaths"] = json!(["/link"]);
     bundle.config["linux"]["maskedPaths"] = json!(["/proc/filesystems"]);
     let outcome = subject.run(&bundle);
@@ -117,7 +118,7 @@ fn cve_2019_18837_proc_and_sys_as_symlinks_make_nothing_outside(subject: &Subjec
         let place = bundle.rootfs().join(name);
         let _ = std::fs::remove_dir(&place);
         std::fs::create_dir_all(place.parent().expect("a parent")).expect("writable");
-        symlink(canary.path(), &place).expect("the place is free");
+        symlink(canary.path(), &place).expect("the path is unused");
         let _ = subject.run(&bundle);
         canary.untouched();
     }
@@ -129,7 +130,7 @@ fn cve_2025_31133_a_masked_file_is_not_writable_when_dev_null_is_a_link(subject:
     std::fs::write(bundle.rootfs().join("target"), "target").expect("writable");
     let mounts = bundle.config["mounts"].as_array_mut().expect("a list");
     mounts.retain(|mount| !mount["destination"].as_str().is_some_and(|path| path.starts_with("/dev")));
-    symlink("/target", bundle.rootfs().join("dev/null")).expect("the place is free");
+    symlink("/target", bundle.rootfs().join("dev/null")).expect("the path is unused");
     bundle.config["linux"]["maskedPaths"] = json!(["/etc/secret"]);
     let outcome = subject.run(&bundle);
     assert_eq!(std::fs::read_to_string(bundle.rootfs().join("target")).expect("readable"), "target");
@@ -145,7 +146,7 @@ fn cve_2026_41579_a_dev_symlink_makes_no_node_outside(subject: &Subject) {
         .expect("a list")
         .retain(|mount| !mount["destination"].as_str().is_some_and(|path| path.starts_with("/dev")));
     std::fs::remove_dir(bundle.rootfs().join("dev")).expect("empty");
-    symlink(canary.path(), bundle.rootfs().join("dev")).expect("the place is free");
+    symlink(canary.path(), bundle.rootfs().join("dev")).expect("the path is unused");
     let _ = subject.run(&bundle);
     canary.untouched();
 }
@@ -187,24 +188,29 @@ fn standard_paths_as_links_fifos_and_files_never_reach_the_host(subject: &Subjec
             let place = bundle.rootfs().join(path);
             std::fs::create_dir_all(place.parent().expect("a parent")).expect("writable");
             if place.exists() {
-                std::fs::remove_dir_all(&place).expect("ours");
+                std::fs::remove_dir_all(&place).expect("the test has permission");
             }
             match kind {
-                "link" => symlink(canary.path(), &place).expect("free"),
+                "link" => symlink(canary.path(), &place).expect("the name or port is unused"),
                 "chain" => {
-                    symlink(format!("/tmp/../hop-{}", path.replace('/', "-")), &place).expect("free");
+                    symlink(format!("/tmp/../hop-{}", path.replace('/', "-")), &place)
+                        .expect("the name or port is unused");
                     symlink(
                         Path::new("../../../../..").join(canary.path().strip_prefix("/").expect("absolute")),
                         bundle.rootfs().join(format!("hop-{}", path.replace('/', "-"))),
                     )
-                    .expect("free");
+                    .expect("the name or port is unused");
                 }
-                "fifo" => nix::unistd::mkfifo(&place, nix::sys::stat::Mode::from_bits_truncate(0o644)).expect("free"),
-                _ => std::fs::write(&place, "a file").expect("free"),
+                "fifo" => nix::unistd::mkfifo(&place, nix::sys::stat::Mode::from_bits_truncate(0o644))
+                    .expect("the name or port is unused"),
+                _ => std::fs::write(&place, "a file").expect("the name or port is unused"),
             }
             let outcome = subject.run(&bundle);
             canary.untouched();
-            assert!(outcome.status.success() || !outcome.stderr.is_empty(), "{path} as {kind}: failed without a word");
+            assert!(
+                outcome.status.success() || !outcome.stderr.is_empty(),
+                "{path} as {kind}: failed without an error message"
+            );
         }
     }
 }
@@ -223,7 +229,7 @@ fn cve_2019_5736_the_binary_cannot_be_opened_for_writing(subject: &Subject) {
     assert!(std::fs::read(binary).expect("readable") == before, "the host's binary was changed");
 }
 
-/// A folder of the host that is a read-only mount of itself.
+/// A host directory that is bind-mounted read-only onto itself.
 struct ReadOnly(Scratch);
 
 impl ReadOnly {
@@ -248,14 +254,14 @@ impl Drop for ReadOnly {
     }
 }
 
-fn a_mount_that_becomes_writable_later_shows_no_binary_to_write(subject: &Subject) {
+fn binary_stays_protected_when_its_mount_becomes_writable(subject: &Subject) {
     let (place, binary) = ReadOnly::new(subject.binary());
     let before = std::fs::read(&binary).expect("readable");
     let elsewhere = Subject::new(binary.clone());
     let bundle = Bundle::new(&["probe", "true"]);
     let container = elsewhere.create(&bundle);
-    // What a process inside could keep of a runtime that it sees.
-    let kept = std::fs::File::open(format!("/proc/{}/exe", container.state()["pid"])).expect("root may look");
+    // Keep a descriptor of the runtime's executable, as an attacker in the container could.
+    let kept = std::fs::File::open(format!("/proc/{}/exe", container.state()["pid"])).expect("root has permission");
     drop(container);
     place.remount("rw");
     let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&kept));
@@ -270,14 +276,14 @@ fn cve_2023_28642_proc_and_sys_as_symlinks_are_refused(subject: &Subject) {
         let bundle = Bundle::new(&["/bin/probe", "true"]);
         std::fs::remove_dir(bundle.rootfs().join(name)).expect("empty");
         std::fs::create_dir(bundle.rootfs().join("elsewhere")).expect("writable");
-        symlink("/elsewhere", bundle.rootfs().join(name)).expect("free");
+        symlink("/elsewhere", bundle.rootfs().join(name)).expect("the name or port is unused");
         let _ = subject.run(&bundle).expect_failure();
-        let made = std::fs::read_dir(bundle.rootfs().join("elsewhere")).expect("it is there").count();
+        let made = std::fs::read_dir(bundle.rootfs().join("elsewhere")).expect("the path exists").count();
         assert_eq!(made, 0, "{name}");
     }
 }
 
-fn a_cgroup_for_exec_cannot_climb(subject: &Subject) {
+fn exec_cgroup_cannot_escape_the_containers_cgroup(subject: &Subject) {
     let bundle = Bundle::new(&["probe", "pause"]);
     let container = subject.start(&bundle);
     for path in ["../..", "../../", "a/../../..", "../../../../../../../../", "memory:../.."] {
@@ -287,14 +293,14 @@ fn a_cgroup_for_exec_cannot_climb(subject: &Subject) {
     }
 }
 
-fn links_under_the_root_lead_nowhere(subject: &Subject) {
+fn symlinks_in_the_state_directory_are_not_followed(subject: &Subject) {
     let canary = Canary::new();
     let bundle = Bundle::new(&["probe", "true"]);
     bundle.write();
     let id = bundle.id();
     std::fs::create_dir_all(subject.root()).expect("writable");
-    // The directory of a container is a link.
-    symlink(canary.path(), subject.root().join(id)).expect("free");
+    // First, the container's state directory is a symlink.
+    symlink(canary.path(), subject.root().join(id)).expect("the name or port is unused");
     let _ = subject.cmd(["create", "--bundle"]).arg(bundle.path()).arg(id).run().expect_failure();
     for verb in ["state", "start", "kill", "delete"] {
         let _ = subject.cmd([verb, id]).run().expect_failure();
@@ -303,17 +309,17 @@ fn links_under_the_root_lead_nowhere(subject: &Subject) {
     canary.untouched();
     assert!(canary.path().exists());
     let _ = std::fs::remove_file(subject.root().join(id));
-    // The files in it are.
+    // Then the files in the state directory are symlinks.
     let kept = canary.path().join("kept");
     std::fs::write(&kept, "kept").expect("writable");
-    std::fs::create_dir(subject.root().join(id)).expect("free");
+    std::fs::create_dir(subject.root().join(id)).expect("the name or port is unused");
     for name in ["state.json", "state.json.new", "config.json", "config.json.new", "start", "exec.fifo", "status"] {
-        symlink(&kept, subject.root().join(id).join(name)).expect("free");
+        symlink(&kept, subject.root().join(id).join(name)).expect("the name or port is unused");
     }
     for args in [&["state"][..], &["start"], &["exec"], &["delete"], &["delete", "--force"]] {
         let cmd = subject.cmd(args).arg(id);
         let _ = if args[0] == "exec" { cmd.arg("true").run() } else { cmd.run() };
     }
-    assert_eq!(std::fs::read_to_string(&kept).expect("it is there"), "kept");
+    assert_eq!(std::fs::read_to_string(&kept).expect("the path exists"), "kept");
     let _ = std::fs::remove_dir_all(subject.root().join(id));
 }

@@ -1,4 +1,4 @@
-//! The runtime under test, and a container that deletes itself.
+//! Wrappers for the runtime under test and its containers.
 
 use integration::bundle::Bundle;
 use integration::{Cmd, Outcome, Scratch, eventually};
@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a state change may take on two busy cores.
+/// Timeout for a state change on a busy two-core machine.
 pub(crate) const SOON: Duration = Duration::from_secs(20);
 
-/// A runtime: its binary, its name, and a state folder of its own.
+/// The runtime under test, with its own state directory.
 #[derive(Debug, Clone)]
 pub(crate) struct Subject {
     /// The file name of the binary: `runc`, `crun`, `shoal-runtime`.
@@ -20,13 +20,13 @@ pub(crate) struct Subject {
 }
 
 impl Subject {
-    /// A subject for the binary at `path`.
+    /// Wraps the runtime binary at `path`.
     pub(crate) fn new(path: PathBuf) -> Self {
         let name = path.file_name().expect("a binary has a name").to_string_lossy().into_owned();
         Self { root: Arc::new(Scratch::new("state")), name, path }
     }
 
-    /// A command of the runtime, with its state folder set.
+    /// Returns a runtime command with `--root` set to the state directory.
     pub(crate) fn cmd<S: AsRef<std::ffi::OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Cmd {
         Cmd::new(&self.path).arg("--root").arg(self.root.path()).args(args)
     }
@@ -41,7 +41,7 @@ impl Subject {
         &self.path
     }
 
-    /// Runs the bundle's container in the foreground to its end.
+    /// Runs the bundle's container in the foreground until it exits.
     pub(crate) fn run(&self, bundle: &Bundle) -> Outcome {
         bundle.write();
         let _guard = Container { subject: self, id: bundle.id().to_owned() };
@@ -55,12 +55,13 @@ impl Subject {
             .unwrap_or_else(|error| panic!("not a report: {error}\n{}", outcome.stdout))
     }
 
-    /// The bundle's container as it will be: whoever makes it, it is deleted in the end.
+    /// Returns a handle that deletes the bundle's container on drop, without creating the
+    /// container.
     pub(crate) fn container(&self, bundle: &Bundle) -> Container<'_> {
         Container { subject: self, id: bundle.id().to_owned() }
     }
 
-    /// Creates the bundle's container and returns it, parked before its program.
+    /// Creates the bundle's container without starting it.
     pub(crate) fn create(&self, bundle: &Bundle) -> Container<'_> {
         bundle.write();
         let container = Container { subject: self, id: bundle.id().to_owned() };
@@ -77,7 +78,7 @@ impl Subject {
     }
 }
 
-/// A container of the subject; dropped, it is deleted by force.
+/// A container that is force-deleted on drop.
 #[derive(Debug)]
 pub(crate) struct Container<'a> {
     subject: &'a Subject,
@@ -85,27 +86,27 @@ pub(crate) struct Container<'a> {
 }
 
 impl Container<'_> {
-    /// The command `VERB ID` of the runtime.
+    /// Returns the runtime subcommand `verb` with this container's id as its argument.
     pub(crate) fn cmd(&self, verb: &str) -> Cmd {
         self.subject.cmd([verb, &self.id])
     }
 
-    /// Any command of the runtime that tests this container.
+    /// Returns a runtime command with `args`. The container's id is not added.
     pub(crate) fn subject_cmd<S: AsRef<std::ffi::OsStr>>(&self, args: impl IntoIterator<Item = S>) -> Cmd {
         self.subject.cmd(args)
     }
 
-    /// `exec ID ARGS…`, to its end.
+    /// Runs `exec ID ARGS…` to completion.
     pub(crate) fn exec(&self, args: &[&str]) -> Outcome {
         self.cmd("exec").args(args).run()
     }
 
-    /// The document that `state` prints.
+    /// Returns the parsed output of `state`.
     pub(crate) fn state(&self) -> Value {
         serde_json::from_str(&self.cmd("state").ok()).expect("state prints JSON")
     }
 
-    /// The `status` of [`Container::state`].
+    /// Returns the `status` field of [`Container::state`].
     pub(crate) fn status(&self) -> String {
         self.state()["status"].as_str().expect("status is text").to_owned()
     }

@@ -1,4 +1,4 @@
-//! Terminals: the console socket, the size, job control. runc's docs/terminals.md.
+//! Tests the console socket and terminal size. See runc's docs/terminals.md.
 
 use crate::case::cases;
 use crate::subject::{SOON, Subject};
@@ -18,7 +18,7 @@ cases! { "terminal":
     a_console_socket_without_a_terminal_is_refused ["crun": "1.8 ignores the socket"],
 }
 
-/// Takes the terminal that a runtime sends to a console socket.
+/// Receives the pty master that a runtime sends over the console socket.
 fn receive(listener: &UnixListener) -> std::fs::File {
     let (stream, _) = listener.accept().expect("the runtime connects");
     let mut data = [0_u8; 4096];
@@ -35,7 +35,7 @@ fn receive(listener: &UnixListener) -> std::fs::File {
     panic!("no descriptor came over the console socket");
 }
 
-/// Reads the terminal until it holds `wanted`.
+/// Reads from the terminal until the output contains `wanted`.
 fn read_until(mut console: std::fs::File, wanted: &str) -> String {
     let (send, receive) = std::sync::mpsc::channel();
     std::thread::spawn(move || {

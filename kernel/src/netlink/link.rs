@@ -1,5 +1,5 @@
-//! Links: bridges, veth pairs, macvlan, vxlan. In: names, addresses, a namespace. Out: `RTM_NEWLINK`, `RTM_DELLINK` and what
-//! `RTM_GETLINK` says. Never touches addresses or routes.
+//! Creates, lists and removes network interfaces over netlink: bridges, veth pairs, macvlan and
+//! VXLAN.
 
 use super::Socket;
 use super::message::{ACK, Attributes, Buffer, CREATE, DUMP, EXCL, ne32, text};
@@ -30,22 +30,20 @@ const IFLA_BRPORT_MODE: u16 = 4;
 const IFLA_BRPORT_ISOLATED: u16 = 33;
 const VETH_INFO_PEER: u16 = 1;
 const IFLA_MACVLAN_MODE: u16 = 1;
-/// `MACVLAN_MODE_BRIDGE`.
 const MACVLAN_MODE_BRIDGE: u32 = 4;
 const IFLA_VXLAN_PORT: u16 = 15;
 const IFLA_VXLAN_LEARNING: u16 = 7;
 const IFLA_VXLAN_COLLECT_METADATA: u16 = 25;
-/// `IFF_UP`.
 const IFF_UP: u32 = 1;
 
 /// A hardware address.
 pub type Mac = [u8; 6];
 
-/// What a port of a bridge may do beyond the default.
+/// Options of a bridge port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PortMode {
-    /// Frames may leave by the port they came from: needed for a container that calls its own published port while
-    /// `bridge-nf-call-iptables` is on.
+    /// Allows frames to leave through the port they arrived on. With `bridge-nf-call-iptables`, a
+    /// container needs this to reach its own published port.
     pub hairpin: bool,
     /// Isolated ports do not talk to each other.
     pub isolated: bool,
@@ -54,9 +52,7 @@ pub struct PortMode {
 /// One link as the kernel lists it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
-    /// The interface's number.
     pub index: u32,
-    /// The interface's name.
     pub name: String,
     /// The index of its bridge, 0 without one.
     pub master: u32,
@@ -64,7 +60,7 @@ pub struct Link {
     pub address: Vec<u8>,
     /// The MTU in bytes.
     pub mtu: u32,
-    /// Whether it is administratively up.
+    /// True if the link is administratively up.
     pub up: bool,
     /// `bridge`, `veth`, `vxlan`…; empty for hardware.
     pub kind: String,
@@ -73,9 +69,8 @@ pub struct Link {
 /// One end of a new veth pair.
 #[derive(Debug, Clone, Copy)]
 pub struct VethEnd<'a> {
-    /// The interface's name.
     pub name: &'a str,
-    /// Its hardware address, or the kernel's choice.
+    /// The MAC address, or `None` to let the kernel choose.
     pub mac: Option<Mac>,
 }
 
@@ -87,7 +82,8 @@ fn info(index: u32, flags: u32, change: u32) -> [u8; 16] {
     header
 }
 
-/// Encodes a bridge whose frames br_netfilter leaves alone, up, with a fixed hardware address (else it changes with its ports).
+/// Encodes a request to create a bridge that is up and has br_netfilter calls disabled. The MAC
+/// address is fixed so that it does not change with the ports.
 pub fn bridge_request(name: &str, mac: Mac) -> Buffer {
     let mut b = Buffer::message(RTM_NEWLINK, ACK | CREATE | EXCL, &info(0, IFF_UP, IFF_UP));
     b.text(IFLA_IFNAME, name);
@@ -105,7 +101,8 @@ pub fn bridge_request(name: &str, mac: Mac) -> Buffer {
     b
 }
 
-/// Encodes a veth pair: the host's end up and on the bridge, the peer born inside the target namespace.
+/// Encodes a request to create a veth pair, with the host end up on `bridge` and the peer in
+/// `namespace`.
 pub fn veth_request(host: VethEnd<'_>, peer: VethEnd<'_>, namespace: BorrowedFd<'_>, bridge: u32, mtu: u32) -> Buffer {
     let mut b = Buffer::message(RTM_NEWLINK, ACK | CREATE | EXCL, &info(0, IFF_UP, IFF_UP));
     b.text(IFLA_IFNAME, host.name);
@@ -131,7 +128,7 @@ pub fn veth_request(host: VethEnd<'_>, peer: VethEnd<'_>, namespace: BorrowedFd<
     b
 }
 
-/// Encodes a macvlan link in bridge mode, born inside the target namespace.
+/// Encodes a request to create a bridge-mode macvlan interface in `namespace`.
 pub fn macvlan_request(
     name: &str,
     parent: u32,
@@ -156,7 +153,8 @@ pub fn macvlan_request(
     b
 }
 
-/// Encodes a vxlan device that takes its tunnel from each route (`external`): one device for every peer.
+/// Encodes a request to create a VXLAN device in `external` mode. Each route supplies its tunnel
+/// endpoint, so one device serves all peers.
 pub fn vxlan_request(name: &str, mac: Mac, port: u16, mtu: u32) -> Buffer {
     let mut b = Buffer::message(RTM_NEWLINK, ACK | CREATE | EXCL, &info(0, IFF_UP, IFF_UP));
     b.text(IFLA_IFNAME, name);
@@ -173,7 +171,7 @@ pub fn vxlan_request(name: &str, mac: Mac, port: u16, mtu: u32) -> Buffer {
     b
 }
 
-/// Sends one request that asked for an acknowledgement.
+/// Sends a request and waits for its acknowledgement.
 pub fn apply(socket: &mut Socket, request: &Buffer) -> io::Result<()> {
     socket.acknowledged(request)
 }
@@ -211,12 +209,13 @@ fn parse(payload: &[u8]) -> Option<Link> {
     })
 }
 
-/// Sets a link up.
+/// Brings a link up.
 pub fn up(socket: &mut Socket, index: u32) -> io::Result<()> {
     apply(socket, &Buffer::message(RTM_NEWLINK, ACK, &info(index, IFF_UP, IFF_UP)))
 }
 
-/// Moves a link into another network namespace and renames it in one step. The kernel takes its addresses away and sets it down.
+/// Moves a link into another network namespace and renames it in one step. The kernel takes its
+/// addresses away and sets it down.
 pub fn move_to(socket: &mut Socket, index: u32, namespace: BorrowedFd<'_>, name: &str) -> io::Result<()> {
     let mut b = Buffer::message(RTM_NEWLINK, ACK, &info(index, 0, 0));
     b.u32(IFLA_NET_NS_FD, namespace.as_raw_fd().cast_unsigned());
@@ -224,8 +223,10 @@ pub fn move_to(socket: &mut Socket, index: u32, namespace: BorrowedFd<'_>, name:
     apply(socket, &b)
 }
 
-/// Sets the MTU of a link. A bridge keeps one that was set so; one that it is made with gives way to its ports' (the kernel's
-/// `br_mtu_auto_adjust`).
+/// Sets a link's MTU.
+///
+/// A bridge keeps an MTU set this way, whereas one given at creation is adjusted to its ports (see
+/// the kernel's `br_mtu_auto_adjust`).
 pub fn mtu(socket: &mut Socket, index: u32, mtu: u32) -> io::Result<()> {
     let mut b = Buffer::message(RTM_NEWLINK, ACK, &info(index, 0, 0));
     b.u32(IFLA_MTU, mtu);
@@ -245,7 +246,7 @@ pub fn port_mode(socket: &mut Socket, index: u32, mode: PortMode) -> io::Result<
     apply(socket, &b)
 }
 
-/// Removes a link by name; an absent one is fine.
+/// Removes a link by name, if it exists.
 pub fn remove(socket: &mut Socket, name: &str) -> io::Result<()> {
     let mut b = Buffer::message(RTM_DELLINK, ACK, &info(0, 0, 0));
     b.text(IFLA_IFNAME, name);

@@ -1,8 +1,8 @@
-//! Netlink bytes: one message = header, family header, attributes. In: numbers and slices. Out: the bytes the kernel reads,
-//! and an iterator over the attributes of what it answers. Never does I/O, never panics on what the kernel sent.
+//! Encodes and parses netlink messages, which consist of a header, a family header and attributes.
+//! This module does no I/O and never panics on malformed replies.
 //!
-//! One codec serves the three families used here (route, nf_tables, conntrack): they share this framing and differ only in
-//! attribute numbers.
+//! One codec serves the three families used here (route, nf_tables, conntrack): they share this
+//! framing and differ only in attribute numbers.
 
 /// Length of `struct nlmsghdr`.
 pub const HEADER_BYTES: usize = 16;
@@ -12,27 +12,27 @@ pub const REQUEST: u16 = 0x1;
 pub const ACK: u16 = 0x4;
 /// `NLM_F_DUMP`: the kernel answers with every object of the kind.
 pub const DUMP: u16 = 0x300;
-/// `NLM_F_REPLACE`: a present object is overwritten.
+/// `NLM_F_REPLACE`: replace the object if it exists.
 pub const REPLACE: u16 = 0x100;
-/// `NLM_F_EXCL`: a present object is an error.
+/// `NLM_F_EXCL`: fail if the object exists.
 pub const EXCL: u16 = 0x200;
-/// `NLM_F_CREATE`: an absent object is made.
+/// `NLM_F_CREATE`: create the object if it does not exist.
 pub const CREATE: u16 = 0x400;
 /// `NLM_F_APPEND`: the object goes to the end of its list.
 pub const APPEND: u16 = 0x800;
 
-/// `NLA_F_NESTED`.
+/// The `NLA_F_NESTED` attribute flag.
 const NESTED: u16 = 0x8000;
-/// What is left of an attribute's type without `NLA_F_NESTED` and `NLA_F_NET_BYTEORDER`.
+/// Mask that strips `NLA_F_NESTED` and `NLA_F_NET_BYTEORDER` from an attribute type.
 const TYPE_MASK: u16 = 0x3fff;
 
 /// One or more netlink messages under construction.
 #[derive(Debug, Default, Clone)]
 pub struct Buffer {
     bytes: Vec<u8>,
-    /// Where the open message starts.
+    /// Offset of the current message.
     start: usize,
-    /// How many messages were begun.
+    /// Number of messages, including the current one.
     count: u32,
 }
 
@@ -42,14 +42,14 @@ impl Buffer {
         Self::default()
     }
 
-    /// Returns a buffer that holds one begun message.
+    /// Creates a buffer and begins its first message.
     pub fn message(kind: u16, flags: u16, family_header: &[u8]) -> Self {
         let mut buffer = Self::new();
         buffer.begin(kind, flags, family_header);
         buffer
     }
 
-    /// Begins a message. Its sequence number is its place in the buffer, from 1; the socket adds its own base.
+    /// Begins a message. Its sequence number is its position in the buffer, starting at 1.
     pub fn begin(&mut self, kind: u16, flags: u16, family_header: &[u8]) {
         self.start = self.bytes.len();
         self.count += 1;
@@ -63,9 +63,9 @@ impl Buffer {
         self.close();
     }
 
-    /// Lets the message that was begun last ask for an acknowledgement.
+    /// Requests an acknowledgement for the current message.
     pub fn ask_acknowledgement(&mut self) {
-        // The flags are the second 16 bits after the length and the kind.
+        // The flags follow the 32-bit length and the 16-bit type.
         if let Some(flags) = self.bytes.get_mut(self.start + 6..self.start + 8) {
             let asked = u16::from_ne_bytes([flags[0], flags[1]]) | ACK;
             flags.copy_from_slice(&asked.to_ne_bytes());
@@ -113,7 +113,7 @@ impl Buffer {
         self.raw(kind, &value.to_be_bytes());
     }
 
-    /// Adds a string with its closing zero.
+    /// Adds a NUL-terminated string attribute.
     pub fn text(&mut self, kind: u16, value: &str) {
         let mut bytes = Vec::with_capacity(value.len() + 1);
         bytes.extend_from_slice(value.as_bytes());
@@ -145,7 +145,8 @@ impl Buffer {
         }
     }
 
-    /// Writes the length of the open message; a fragment of attributes has none.
+    /// Updates the current message's length field. Does nothing if the buffer holds only
+    /// attributes.
     fn close(&mut self) {
         if self.count == 0 {
             return;
@@ -158,11 +159,9 @@ impl Buffer {
 /// One received message.
 #[derive(Debug, Clone)]
 pub struct Message {
-    /// `nlmsg_type`.
+    /// The message type (`nlmsg_type`).
     pub kind: u16,
-    /// `nlmsg_flags`.
     pub flags: u16,
-    /// `nlmsg_seq`.
     pub sequence: u32,
     /// Everything after the header.
     pub payload: Vec<u8>,
@@ -215,22 +214,22 @@ impl<'a> Iterator for Attributes<'a> {
     }
 }
 
-/// Reads 16 bits in host order; 0 where the bytes end.
+/// Reads a native-endian `u16`, or returns 0 if out of bounds.
 pub fn ne16(bytes: &[u8], at: usize) -> u16 {
     bytes.get(at..at + 2).map_or(0, |b| u16::from_ne_bytes([b[0], b[1]]))
 }
 
-/// Reads 32 bits in host order; 0 where the bytes end.
+/// Reads a native-endian `u32`, or returns 0 if out of bounds.
 pub fn ne32(bytes: &[u8], at: usize) -> u32 {
     bytes.get(at..at + 4).map_or(0, |b| u32::from_ne_bytes([b[0], b[1], b[2], b[3]]))
 }
 
-/// Reads 32 bits in network order; 0 where the bytes end.
+/// Reads a big-endian `u32`, or returns 0 if out of bounds.
 pub fn be32(bytes: &[u8], at: usize) -> u32 {
     bytes.get(at..at + 4).map_or(0, |b| u32::from_be_bytes([b[0], b[1], b[2], b[3]]))
 }
 
-/// Reads text up to its closing zero, lossily.
+/// Reads a NUL-terminated string, replacing invalid UTF-8.
 pub fn text(bytes: &[u8]) -> String {
     let end = bytes.iter().position(|b| *b == 0).unwrap_or(bytes.len());
     String::from_utf8_lossy(&bytes[..end]).into_owned()

@@ -1,5 +1,4 @@
-//! Addresses, routes and rules. In: networks and interface numbers. Out: `RTM_NEWADDR`, `RTM_NEWROUTE`, `RTM_NEWRULE`, their
-//! deletions and dumps. Never makes links.
+//! Manages IP addresses, routes, neighbour entries and routing rules over netlink.
 
 use super::message::{ACK, Attributes, Buffer, CREATE, EXCL, Message, REPLACE, ne32};
 use super::{Socket, link};
@@ -19,7 +18,6 @@ const RTM_DELRULE: u16 = 33;
 const RTM_GETRULE: u16 = 34;
 const NDA_DST: u16 = 1;
 const NDA_LLADDR: u16 = 2;
-/// `NUD_PERMANENT`.
 const NUD_PERMANENT: u16 = 0x80;
 
 const AF_INET: u8 = 2;
@@ -28,7 +26,8 @@ const IFA_ADDRESS: u16 = 1;
 const IFA_LOCAL: u16 = 2;
 const IFA_BROADCAST: u16 = 4;
 const IFA_CACHEINFO: u16 = 6;
-/// `IFA_F_NODAD`: usable at once; addresses here are unique by lease.
+/// Skips duplicate address detection, so that an address is usable immediately. Leases already make
+/// addresses unique.
 const IFA_F_NODAD: u8 = 2;
 const RTA_DST: u16 = 1;
 const RTA_OIF: u16 = 4;
@@ -37,13 +36,11 @@ const RTA_PRIORITY: u16 = 6;
 const RTA_TABLE: u16 = 15;
 const RTA_ENCAP_TYPE: u16 = 21;
 const RTA_ENCAP: u16 = 22;
-/// `LWTUNNEL_ENCAP_IP`.
 const LWTUNNEL_ENCAP_IP: u16 = 2;
 const LWTUNNEL_IP_ID: u16 = 1;
 const LWTUNNEL_IP_DST: u16 = 2;
 const LWTUNNEL_IP_SRC: u16 = 3;
 const RT_TABLE_MAIN: u8 = 254;
-/// `RTPROT_STATIC`.
 const RTPROT_STATIC: u8 = 4;
 const RT_SCOPE_UNIVERSE: u8 = 0;
 const RT_SCOPE_LINK: u8 = 253;
@@ -52,7 +49,6 @@ const RTN_UNREACHABLE: u8 = 7;
 /// Metric of the routes that `refuse` adds. It is so high that the host's own routes to the same
 /// network win.
 const LAST_METRIC: u32 = 0x5a00_0000;
-/// `RTNH_F_ONLINK`.
 const RTNH_F_ONLINK: u32 = 4;
 const FRA_IIFNAME: u16 = 3;
 const FRA_PRIORITY: u16 = 6;
@@ -72,7 +68,7 @@ fn raw(b: &mut Buffer, kind: u16, address: IpAddr) {
     }
 }
 
-/// Gives an interface an address; one that is there already is fine.
+/// Adds an address to an interface. Idempotent.
 pub fn address_add(socket: &mut Socket, index: u32, address: IpNet) -> io::Result<()> {
     let mut header = [family(address.addr()), address.prefix_len(), IFA_F_NODAD, RT_SCOPE_UNIVERSE, 0, 0, 0, 0];
     header[4..8].copy_from_slice(&index.to_ne_bytes());
@@ -87,16 +83,16 @@ pub fn address_add(socket: &mut Socket, index: u32, address: IpNet) -> io::Resul
     link::apply(socket, &b)
 }
 
-/// Where a route leads.
+/// The next hop of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Via {
     /// A neighbour on the interface's own network.
     Gateway(IpAddr),
-    /// The interface itself.
+    /// The destination is directly reachable on the interface.
     Link,
-    /// A tunnel: the outer destination and source, the virtual network, and the neighbour's inner address.
+    /// A gateway reached through a tunnel.
     Tunnel {
-        /// Number of the tunnel's network.
+        /// The tunnel id (the VNI for VXLAN).
         id: u64,
         /// Address of the host at the other end.
         remote: Ipv4Addr,
@@ -121,7 +117,7 @@ pub struct Route {
 }
 
 impl Route {
-    /// Returns the default route of a family.
+    /// Creates a default route via `gateway`.
     pub fn default(gateway: IpAddr, interface: u32) -> Self {
         let destination = match gateway {
             IpAddr::V4(_) => Ipv4Net::new(Ipv4Addr::UNSPECIFIED, 0).map(IpNet::V4),
@@ -187,10 +183,10 @@ pub fn refuse(socket: &mut Socket, destination: IpNet) -> io::Result<()> {
     link::apply(socket, &refusal(RTM_NEWROUTE, ACK | CREATE | REPLACE, destination))
 }
 
-/// Removes every route that [`refuse`] has made.
+/// Removes all routes added by [`refuse`].
 pub fn refuse_no_more(socket: &mut Socket) -> io::Result<()> {
     for family in [AF_INET, AF_INET6] {
-        // A kernel without IPv6 has none of its routes.
+        // Ignore errors, because the kernel may lack IPv6.
         let answers = socket.dump(RTM_GETROUTE, &[family, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).unwrap_or_default();
         for answer in answers {
             let Some(attributes) = answer.payload.get(12..) else { continue };
@@ -215,7 +211,7 @@ fn refusal(kind: u16, flags: u16, destination: IpNet) -> Buffer {
     b
 }
 
-/// Removes a route; an absent one is fine.
+/// Removes a route, if it exists.
 pub fn route_remove(socket: &mut Socket, route: &Route) -> io::Result<()> {
     match link::apply(socket, &route.encode(RTM_DELROUTE, ACK)) {
         Err(error) if matches!(error.raw_os_error(), Some(libc::ESRCH | libc::ENODEV | libc::ENOENT)) => Ok(()),
@@ -223,7 +219,7 @@ pub fn route_remove(socket: &mut Socket, route: &Route) -> io::Result<()> {
     }
 }
 
-/// Removes the route to a destination whatever its next hop; an absent one is fine.
+/// Removes the route to a destination, if it exists, regardless of its next hop.
 pub fn route_remove_any(socket: &mut Socket, route: &Route) -> io::Result<()> {
     // Scope NOWHERE (255) and type 0 match every route in a deletion.
     let mut header = [family(route.destination.addr()), route.destination.prefix_len(), 0, 0, 0, 0, 255, 0, 0, 0, 0, 0];
@@ -242,20 +238,20 @@ pub fn route_remove_any(socket: &mut Socket, route: &Route) -> io::Result<()> {
     }
 }
 
-/// Dumps the routes or rules of IPv4, then those of IPv6. A kernel without IPv6 has none of these.
+/// Dumps IPv4 and then IPv6 routes or rules. Ignores IPv6 errors, because the kernel may lack IPv6.
 fn dump_both(socket: &mut Socket, kind: u16) -> io::Result<Vec<Message>> {
     let mut answers = socket.dump(kind, &[AF_INET, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0])?;
     answers.extend(socket.dump(kind, &[AF_INET6, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).unwrap_or_default());
     Ok(answers)
 }
 
-/// Lists the routes that leave by an interface: table and destination.
+/// Returns the table and destination of each unicast route through an interface.
 pub fn by_interface(socket: &mut Socket, interface: u32) -> io::Result<Vec<(u32, IpNet)>> {
     let mut found = Vec::new();
     for answer in dump_both(socket, RTM_GETROUTE)? {
         let Some(attributes) = answer.payload.get(12..) else { continue };
         let number = |kind| Attributes::find(attributes, kind).map(|value| ne32(value, 0));
-        // Type 1 is unicast: the kernel's own local and broadcast routes stay.
+        // Skip non-unicast routes, such as the kernel's local and broadcast routes.
         if number(RTA_OIF) != Some(interface) || answer.payload[7] != RTN_UNICAST {
             continue;
         }
@@ -270,7 +266,7 @@ pub fn by_interface(socket: &mut Socket, interface: u32) -> io::Result<Vec<(u32,
     Ok(found)
 }
 
-/// Gives a neighbour a fixed hardware address.
+/// Adds a permanent neighbour entry.
 pub fn neighbour_add(socket: &mut Socket, interface: u32, address: IpAddr, mac: link::Mac) -> io::Result<()> {
     let mut b = Buffer::message(RTM_NEWNEIGH, ACK | CREATE | REPLACE, &neighbour(interface, address));
     raw(&mut b, NDA_DST, address);
@@ -278,7 +274,7 @@ pub fn neighbour_add(socket: &mut Socket, interface: u32, address: IpAddr, mac: 
     link::apply(socket, &b)
 }
 
-/// Forgets a neighbour; an absent one is fine.
+/// Removes a neighbour entry, if it exists.
 pub fn neighbour_remove(socket: &mut Socket, interface: u32, address: IpAddr) -> io::Result<()> {
     let mut b = Buffer::message(RTM_DELNEIGH, ACK, &neighbour(interface, address));
     raw(&mut b, NDA_DST, address);
@@ -329,7 +325,7 @@ fn address(family: u8, value: &[u8]) -> Option<IpAddr> {
     }
 }
 
-/// Lists an interface's own addresses, those of the link alone left out.
+/// Lists an interface's addresses of global scope, IPv4 first.
 pub fn addresses(socket: &mut Socket, interface: u32) -> io::Result<Vec<IpNet>> {
     let mut found = Vec::new();
     for answer in socket.dump(RTM_GETADDR, &[0; 8])? {
@@ -349,7 +345,6 @@ pub fn addresses(socket: &mut Socket, interface: u32) -> io::Result<Vec<IpNet>> 
 pub struct HostAddress {
     /// The index of its interface.
     pub interface: u32,
-    /// The address.
     pub address: IpAddr,
     /// True if the address never expires: set by hand, not leased or learned from a router.
     pub permanent: bool,
@@ -363,7 +358,7 @@ pub fn host_addresses(socket: &mut Socket) -> io::Result<Vec<HostAddress>> {
 fn host_address(payload: &[u8]) -> Option<HostAddress> {
     const FOREVER: u32 = u32::MAX;
     let attributes = payload.get(8..)?;
-    // On a point-to-point link `IFA_ADDRESS` is the other end's.
+    // On a point-to-point link, `IFA_ADDRESS` is the peer's address, so prefer `IFA_LOCAL`.
     let value = Attributes::find(attributes, IFA_LOCAL).or_else(|| Attributes::find(attributes, IFA_ADDRESS))?;
     // Preferred and valid lifetime, in seconds.
     let lifetime = Attributes::find(attributes, IFA_CACHEINFO).filter(|info| info.len() >= 8);
@@ -383,14 +378,14 @@ pub fn gateways(socket: &mut Socket) -> io::Result<Vec<IpAddr>> {
         .collect())
 }
 
-/// Whether there are default routes of IPv4 and of IPv6.
-pub fn ways_out(socket: &mut Socket) -> io::Result<(bool, bool)> {
+/// Returns whether a default route exists, as (IPv4, IPv6).
+pub fn has_default_routes(socket: &mut Socket) -> io::Result<(bool, bool)> {
     let routes = defaults(socket)?;
     let of = |family| routes.iter().any(|answer| answer.payload[0] == family);
     Ok((of(AF_INET), of(AF_INET6)))
 }
 
-/// The default routes of the main table, IPv4 first.
+/// Returns the default routes of the main table, IPv4 first.
 fn defaults(socket: &mut Socket) -> io::Result<Vec<Message>> {
     let mut answers = dump_both(socket, RTM_GETROUTE)?;
     answers.retain(|answer| {
@@ -415,20 +410,19 @@ pub fn default_interface(socket: &mut Socket) -> io::Result<Option<u32>> {
     Ok(None)
 }
 
-/// A rule that sends packets from one interface with one mark to a table of their own.
+/// A policy routing rule that selects a table by incoming interface and packet mark.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule<'a> {
-    /// Whether it is about IPv6, else IPv4.
+    /// True for IPv6, false for IPv4.
     pub ipv6: bool,
     /// The incoming interface.
     pub interface: &'a str,
-    /// The mark.
     pub mark: u32,
-    /// Which bits of the mark count.
+    /// The bits of the mark to compare.
     pub mask: u32,
     /// The routing table.
     pub table: u32,
-    /// Lower is earlier.
+    /// Rules with a lower value are evaluated first.
     pub priority: u32,
 }
 
@@ -445,7 +439,7 @@ impl Rule<'_> {
     }
 }
 
-/// Adds a rule; one that is there already is fine.
+/// Adds a rule unless it already exists.
 pub fn rule_add(socket: &mut Socket, rule: &Rule<'_>) -> io::Result<()> {
     match link::apply(socket, &rule.encode(RTM_NEWRULE, ACK | CREATE | EXCL)) {
         Err(error) if error.raw_os_error() == Some(libc::EEXIST) => Ok(()),
@@ -453,7 +447,7 @@ pub fn rule_add(socket: &mut Socket, rule: &Rule<'_>) -> io::Result<()> {
     }
 }
 
-/// Removes a rule; an absent one is fine.
+/// Removes a rule, if it exists.
 pub fn rule_remove(socket: &mut Socket, rule: &Rule<'_>) -> io::Result<()> {
     match link::apply(socket, &rule.encode(RTM_DELRULE, ACK)) {
         Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(()),
@@ -461,7 +455,7 @@ pub fn rule_remove(socket: &mut Socket, rule: &Rule<'_>) -> io::Result<()> {
     }
 }
 
-/// Lists the rules of one priority: whether of IPv6, mark and table.
+/// Lists the rules with the given priority, as (is IPv6, mark, table).
 pub fn rules_at(socket: &mut Socket, priority: u32) -> io::Result<Vec<(bool, u32, u32)>> {
     let mut found = Vec::new();
     for answer in dump_both(socket, RTM_GETRULE)? {

@@ -1,4 +1,4 @@
-//! `cargo +nightly fuzz run ask`, from `node/`: the target with the coverage of libFuzzer.
+//! The libFuzzer entry point for scheduler requests. Run `cargo +nightly fuzz run ask` in `node/`.
 #![no_main]
 
 #[expect(dead_code, reason = "each program runs one of the targets")]

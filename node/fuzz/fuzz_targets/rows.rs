@@ -1,4 +1,4 @@
-//! `cargo +nightly fuzz run rows`, from `node/`: the target with the coverage of libFuzzer.
+//! The libFuzzer entry point for table rows. Run `cargo +nightly fuzz run rows` in `node/`.
 #![no_main]
 
 #[expect(dead_code, reason = "each program runs one of the targets")]

@@ -1,4 +1,4 @@
-//! `cargo +nightly fuzz run want`, from `node/`: the target with the coverage of libFuzzer.
+//! The libFuzzer entry point for image requests. Run `cargo +nightly fuzz run want` in `node/`.
 #![no_main]
 
 #[expect(dead_code, reason = "each program runs one of the targets")]

@@ -1,5 +1,4 @@
-//! What the API says of itself. In: the table of calls, and the types that calls take and answer. Out: an OpenAPI 3.1 document:
-//! clients can be made from it.
+//! Generates the OpenAPI 3.1 document from the route table and the request and response types.
 
 use super::reply::Problem;
 use super::route::{Op, ROUTES, Route};
@@ -18,15 +17,15 @@ use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Value, json};
 
-/// Where the document keeps its shapes.
+/// The JSON pointer to the schema definitions in the document.
 const SHAPES: &str = "/components/schemas";
 
-/// Bytes of whatever kind.
+/// The media type of binary bodies.
 const BYTES: &str = "application/octet-stream";
-/// Server-sent events.
+/// The media type of server-sent events.
 const EVENTS: &str = "text/event-stream";
 
-/// Describes every call as OpenAPI 3.1.
+/// Returns the OpenAPI 3.1 document for the whole API.
 #[must_use]
 pub fn open_api() -> Value {
     let mut paths = serde_json::Map::new();
@@ -47,12 +46,13 @@ pub fn open_api() -> Value {
             "schemas": shapes.take_definitions(true),
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
-        // The host's own socket asks for none.
+        // The empty entry stands for the unix socket, which needs no token.
         "security": [{"token": []}, {}],
     })
 }
 
-/// OpenAPI knows `int32` and `int64`; generators take anything else for the shorter one.
+/// Rewrites unsigned integer formats to `int64`. OpenAPI defines only `int32` and `int64`, and code
+/// generators treat other formats as `int32`.
 fn signed(schema: &mut Schema) {
     if schema.get("format").and_then(Value::as_str).is_some_and(|format| format.starts_with("uint")) {
         schema.insert("format".to_owned(), "int64".into());
@@ -67,9 +67,9 @@ fn operation(route: &Route, shapes: &mut SchemaGenerator) -> Value {
     parameters.extend(route.query.iter().map(|name| parameter(name)));
     let mut responses = json!({
         "default": {
-            "description": "400: not understood. 401: no good token. 403: it needs another role. 404: there is no such thing. \
-                            409: it exists, or has changed since. 422: refused, `detail` says why. 502: another node did not \
-                            answer. 503: this node is ending, or its disk has not confirmed the write: look before it is repeated",
+            "description": "400: malformed request. 401: missing or invalid token. 403: insufficient role. 404: not found. \
+                            409: already exists or changed concurrently. 422: rejected, see `detail`. 502: another node did not \
+                            answer. 503: this node is shutting down, or a disk write timed out (check the result before retrying)",
             "content": {"application/problem+json": {"schema": shapes.subschema_for::<Problem>()}},
         },
     });
@@ -98,64 +98,59 @@ fn operation(route: &Route, shapes: &mut SchemaGenerator) -> Value {
     operation
 }
 
-/// How a process in an instance is spoken with, see [`scheduler::exec`].
-const EXEC: &str = "From here on frames: a byte for the kind, four for the length (big-endian), then that many bytes. The first is \
-                    yours, kind 0, JSON: instance, args, env, workdir, user, tty, interactive, privileged, size. Then 1 is its \
-                    input (empty: that was all), 2 the terminal's rows and columns; 3 its output, 4 its errors, 5 its exit code, 6 why \
-                    it could not run.";
+/// Description of the exec protocol for API clients, see [`scheduler::exec`].
+const EXEC: &str = "Switches to frames: one byte of kind, four of length (big-endian), then the body. The client first \
+                    sends kind 0, as JSON: instance, args, env, workdir, user, tty, interactive, privileged, size. Then kind 1 is \
+                    stdin (empty at end of input), 2 the terminal's rows and columns, 3 stdout, 4 stderr, 5 the exit code, 6 the \
+                    error if the process failed to start.";
 
 /// Description of the volume protocol for API clients, see [`crate::volumes::talk`].
-const CONTENT: &str = "From here on frames: a byte for the kind, four for the length (big-endian), then that many bytes. Kind 0 is a \
-                       word as JSON, kind 1 a part of a tar. Say `{\"export\":{\"volume\":NAME}}` and read parts until \
-                       `{\"end\":{\"bytes\":N,\"digest\":BLAKE3}}`; or say `{\"import\":{\"volume\":NAME}}`, parts and that end, and \
-                       wait for `\"done\"`. `\"busy\"` means nothing, `{\"failed\":WHY}` ends the stream.";
+const CONTENT: &str = "Switches to frames: one byte of kind, four of length (big-endian), then the body. Kind 0 is a \
+                       JSON message, kind 1 a part of a tar archive. Send `{\"export\":{\"volume\":NAME}}` and read parts until \
+                       `{\"end\":{\"bytes\":N,\"digest\":BLAKE3}}`; or send `{\"import\":{\"volume\":NAME}}`, the parts and an `end` message, and \
+                       wait for `\"done\"`. `\"busy\"` is a keep-alive, `{\"failed\":WHY}` ends the stream.";
 
-const FOLLOWED: &str =
-    "Server-sent events, each named by its kind. With `Last-Event-ID` those since; `reset` says that some are missing.";
+const FOLLOWED: &str = "Server-sent events, each named by its kind. `Last-Event-ID` resumes the stream; `reset` means that events were lost.";
 
-const WATCHED: &str = "With `watch=1` server-sent events: `row` for each there is, `synced`, then `row` and `gone` as they come. With \
-                       `Last-Event-ID` what changed since; after `reset` forget everything that does not come before `synced`.";
+const WATCHED: &str = "With `watch=1`, sends server-sent events: `row` for each existing row, `synced`, then `row` and `gone` for changes. \
+                       `Last-Event-ID` resumes the stream. After `reset`, discard all rows that are not sent again before `synced`.";
 
-/// A parameter of a query; a name means the same in every call.
+/// Describes a query parameter. A name has the same meaning in every endpoint.
 fn parameter(name: &str) -> Value {
     let (kind, text) = match name {
-        "after" => (
-            "string",
-            "`ID=POSITION,…`: of these instances only what follows the `next` of an earlier answer, all of it",
-        ),
-        "dry_run" => ("boolean", "Say what would be, and write nothing"),
-        "id" => ("string", "Names this request: any text that the caller uses once"),
+        "after" => {
+            ("string", "`ID=POSITION,…`: continue each instance's log from the `next` position of an earlier response")
+        }
+        "dry_run" => ("boolean", "Return the result without changing anything"),
+        "id" => ("string", "A unique id for this request, chosen by the caller"),
         "name" => ("string", "The name of the copy"),
-        "to" => ("string", "The node that gets the copy: its name, its id or the beginning of it"),
-        "generation" => ("integer", "Only over this generation, else 409"),
+        "to" => ("string", "The destination node: name, id or id prefix"),
+        "generation" => ("integer", "Fail with 409 unless the service has this generation"),
         "image" => ("string", "The image's name"),
-        "node" => ("string", "Only those of this node: its name, its id or the beginning of it"),
-        "over" => (
-            "string",
-            "Only over the writing with this `version`, else 409; `none`: only when there is no such key. This node's own view decides",
-        ),
-        "prefix" => ("string", "Only names that begin so"),
+        "node" => ("string", "Restrict to this node: name, id or id prefix"),
+        "over" => ("string", "Fail with 409 unless the key has this `version` on this node; `none` requires a new key"),
+        "prefix" => ("string", "Only keys with this prefix"),
         "reboot" => ("boolean", "Move the replicas to other nodes first; those with a volume stop and wait"),
         "repository" => ("string", "The repository that was pushed to"),
-        "resolve" => ("boolean", "Pin the image's tag to what it means now; on unless switched off"),
-        "service" => ("string", "Only those of this service"),
-        "since" => ("integer", "Only what was written after this, in nanoseconds since 1970"),
-        "tail" => ("integer", "At most so many lines of each instance, the last"),
-        "take" => ("string", "`current` keeps what stands, `lost` writes what lost over it"),
+        "resolve" => ("boolean", "Pin the image's tag to its current digest (default: true)"),
+        "service" => ("string", "Only instances of this service"),
+        "since" => ("integer", "Only lines written after this time, in nanoseconds since 1970"),
+        "tail" => ("integer", "Number of lines from the end of each instance's log"),
+        "take" => ("string", "`current` keeps the winning version, `lost` restores the losing one"),
         "times" => ("boolean", "Begin each line with its time"),
-        "watch" => ("boolean", "Go on with changes as they come"),
+        "watch" => ("boolean", "Keep the connection open and stream changes"),
         _ => ("string", ""),
     };
     let required = matches!(name, "id" | "image" | "name" | "repository" | "to");
     json!({"name": name, "in": "query", "required": required, "description": text, "schema": {"type": kind}})
 }
 
-/// JSON of a type, which is named once in the document.
+/// Returns a JSON content entry that references the schema of `T`.
 fn json_of<T: JsonSchema>(shapes: &mut SchemaGenerator) -> Value {
     json!({"application/json": {"schema": shapes.subschema_for::<T>()}})
 }
 
-/// What a call answers.
+/// Describes the response body of an operation.
 fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
     let of = match op {
         Op::Status => json_of::<StatusView>,
@@ -207,13 +202,13 @@ fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
     };
     let mut content = of(shapes);
     if matches!(op, Op::Rows | Op::KvList) {
-        // With `watch=1`.
+        // With `watch=1`, the response is an event stream.
         content[EVENTS] = json!({});
     }
     content
 }
 
-/// What a call takes in its body, with an example.
+/// Describes the request body of an operation, with an example.
 fn ask(op: Op, shapes: &mut SchemaGenerator) -> Option<Value> {
     let mut content = match op {
         Op::KvPut | Op::Restore => return Some(json!({BYTES: {}})),
@@ -256,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_examples_are_what_the_calls_read() {
+    fn examples_parse_as_request_bodies() {
         fn reads<T: serde::de::DeserializeOwned>(op: Op) -> bool {
             serde_json::from_value::<T>(example(op)).is_ok()
         }
@@ -268,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_description_holds_every_call_and_every_shape_it_names() {
+    fn document_has_every_route_and_referenced_schema() {
         let document = open_api();
         let count: usize =
             document["paths"].as_object().unwrap().values().map(|path| path.as_object().unwrap().len()).sum();
@@ -282,6 +277,6 @@ mod tests {
         assert_eq!(wordless, None);
         let is_flag = |name: &&&str| parameter(name)["schema"]["type"] == "boolean";
         let misread = ROUTES.iter().flat_map(|route| route.query).find(|name| is_flag(name) != FLAGS.contains(*name));
-        assert_eq!(misread, None, "what is on or off is read as that");
+        assert_eq!(misread, None, "boolean parameters must match FLAGS");
     }
 }

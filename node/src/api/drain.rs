@@ -1,5 +1,5 @@
-//! Plans and starts the moves of volumes away from a drained node. In: the core's services and
-//! volume homes. Out: target nodes in the [`VolumeHome`] rows.
+//! Plans volume moves off a drained node, and starts them by writing the target nodes into the
+//! [`VolumeHome`] rows.
 
 use super::reply::Problem;
 use super::{Call, Context};
@@ -108,7 +108,7 @@ pub(super) async fn write(
         if home.home() != Some(node) || home.moving_to == to {
             continue;
         }
-        let body = Body::json(&VolumeHome { moving_to: to, ..home }).expect("plain data has a JSON form");
+        let body = Body::json(&VolumeHome { moving_to: to, ..home }).expect("the value serializes to JSON");
         let (key, actor) = (row.key.clone(), call.actor.clone());
         let stands = move |get: &dyn Fn(&Key) -> Option<Row>| get(&row.key).as_ref() == Some(&row);
         let _ = context.mesh.put_if(Some(actor), key, body, stands).await?;

@@ -1,4 +1,5 @@
-//! The call that turns into a stream: a process in an instance, on whichever node.
+//! The exec endpoint, which upgrades a request to a stream connected to a process in an instance on
+//! any node.
 
 use super::reply::{Body, Problem, build};
 use super::{Call, Context, keys};
@@ -13,11 +14,11 @@ use scheduler::exec::UPGRADE;
 use std::sync::Arc;
 use tokio::io::DuplexStream;
 
-/// What is on its way between a caller and a process, each way.
+/// Size of the buffer between the client and the process, per direction.
 const BETWEEN_BYTES: usize = 64 * 1024;
 
-/// Turns the call into a stream, for as long as its caller's token stands. What its connection gave the request, a place among others,
-/// is held until the stream ends.
+/// Upgrades the request to an exec stream, which lasts while the caller's token is valid. The
+/// stream keeps counting against the TLS connection limits.
 pub(super) async fn begin(
     context: &Arc<Context>,
     call: &Call,
@@ -47,7 +48,7 @@ where
 {
     let upgrade = request.extensions_mut().remove::<OnUpgrade>().ok_or_else(|| {
         Problem::bad_request(format!(
-            "this call becomes a stream: ask with `Connection: upgrade` and `Upgrade: {protocol}`"
+            "this endpoint requires the headers `Connection: upgrade` and `Upgrade: {protocol}`"
         ))
     })?;
     let (context, who) = (Arc::clone(context), call.actor.who.clone());

@@ -1,6 +1,8 @@
-//! The changes of a table, numbered once for all who watch it, so that a watcher that lost its connection goes on where it was
-//! (`Last-Event-ID`). In: the mesh's changes. Out: the same with their numbers, and which rows have changed since one. Kept are keys
-//! alone: what stands under them is looked up when somebody comes back.
+//! Numbers the changes of a table, so that a watcher can resume with `Last-Event-ID` after losing
+//! its connection.
+//!
+//! Only the keys of recent changes are kept. Their current rows are looked up when a watcher
+//! resumes.
 
 use p2p::Mesh;
 use p2p::mesh::{Change, Error};
@@ -10,25 +12,26 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use tokio::sync::{broadcast, mpsc};
 
-/// Changes whose keys are kept, of each table that was ever watched: at most 2 MB.
+/// Number of recent changes whose keys are kept per watched table (at most 2 MB).
 const KEPT_MAX: usize = 4_096;
-/// Changes a watcher may be behind before it reads the table anew.
+/// Number of changes by which a watcher may lag before it must re-read the table.
 const BEHIND_MAX: usize = 1_024;
 
-/// The feeds of a node, each begun when its table is first watched.
+/// The change feeds of a node, each created when its table is first watched.
 #[derive(Debug, Default)]
 pub(super) struct Feeds(Mutex<BTreeMap<Table, Arc<Feed>>>);
 
 impl Feeds {
-    /// The feed of a table; `boot` names this start of the node.
+    /// Returns the feed of a table, creating it if needed. `boot` identifies this run of the
+    /// process.
     pub(super) async fn of(&self, mesh: &Mesh, tasks: &Spawner, boot: u64, table: Table) -> Result<Arc<Feed>, Error> {
         let known = |feeds: &BTreeMap<Table, Arc<Feed>>| feeds.get(&table).map(Arc::clone);
-        if let Some(feed) = known(&self.0.lock().expect("no holder panics")) {
+        if let Some(feed) = known(&self.0.lock().expect("the lock is not poisoned")) {
             return Ok(feed);
         }
         let changes = mesh.watch(table).await?;
-        let mut feeds = self.0.lock().expect("no holder panics");
-        // Somebody else may have begun it meanwhile.
+        let mut feeds = self.0.lock().expect("the lock is not poisoned");
+        // Another request may have created the feed in the meantime.
         Ok(known(&feeds).unwrap_or_else(|| {
             let feed = Arc::new(Feed::new(boot));
             feeds.insert(table, Arc::clone(&feed));
@@ -45,7 +48,7 @@ async fn follow(mesh: Mesh, table: Table, feed: Arc<Feed>, mut changes: mpsc::Re
             feed.push(change);
         }
         let Ok(again) = mesh.watch(table).await else {
-            feed.state.lock().expect("no holder panics").sender = None;
+            feed.state.lock().expect("the lock is not poisoned").sender = None;
             return;
         };
         changes = again;
@@ -53,7 +56,7 @@ async fn follow(mesh: Mesh, table: Table, feed: Arc<Feed>, mut changes: mpsc::Re
     }
 }
 
-/// One table's changes.
+/// The numbered stream of changes to one table.
 #[derive(Debug)]
 pub(super) struct Feed {
     boot: u64,
@@ -66,18 +69,19 @@ struct State {
     next: u64,
     /// The keys of the last changes, the newest last.
     keys: VecDeque<Key>,
-    /// Gone once the mesh has ended.
+    /// `None` once the mesh has stopped.
     sender: Option<broadcast::Sender<(u64, Change)>>,
 }
 
-/// Where a watcher begins.
+/// A new subscription to a feed.
 #[derive(Debug)]
 pub(super) struct Joined {
-    /// What changes from now on.
+    /// Receives all future changes.
     pub(super) changes: broadcast::Receiver<(u64, Change)>,
-    /// The id that stands for everything until now.
+    /// The event id of the latest change before the subscription.
     pub(super) id: String,
-    /// The keys that changed since the id it came with; `None` when it has to read everything.
+    /// The keys changed since the watcher's last event id, or `None` if it must read the whole
+    /// table.
     pub(super) since: Option<BTreeSet<Key>>,
 }
 
@@ -87,17 +91,17 @@ impl Feed {
         Self { boot, state: Mutex::new(state) }
     }
 
-    /// A change's id on the wire.
+    /// Formats the event id of a change.
     pub(super) fn id(&self, serial: u64) -> String {
         format!("{}-{serial}", self.boot)
     }
 
     fn push(&self, change: Change) {
-        let mut state = self.state.lock().expect("no holder panics");
+        let mut state = self.state.lock().expect("the lock is not poisoned");
         match &change {
             Change::Row(row) => state.keys.push_back(row.key.clone()),
             Change::Gone(key) => state.keys.push_back(key.clone()),
-            // Nobody knows what changed: every id until now is worth nothing.
+            // Changes were missed, so no watcher can resume from an earlier id.
             Change::Lagged => state.keys.clear(),
         }
         if state.keys.len() > KEPT_MAX {
@@ -106,14 +110,15 @@ impl Feed {
         let serial = state.next;
         state.next += 1;
         if let Some(sender) = &state.sender {
-            // Without a watcher nobody is told.
+            // Sending fails only if there are no watchers.
             let _ = sender.send((serial, change));
         }
     }
 
-    /// Begins to watch, after the change that `last_id` names if that is still known. `None` when the mesh has ended.
+    /// Subscribes to the feed, resuming after `last_id` if that change is still in the history.
+    /// Returns `None` if the mesh has stopped.
     pub(super) fn join(&self, last_id: Option<&str>) -> Option<Joined> {
-        let state = self.state.lock().expect("no holder panics");
+        let state = self.state.lock().expect("the lock is not poisoned");
         let changes = state.sender.as_ref()?.subscribe();
         let oldest = state.next - state.keys.len() as u64;
         let seen = last_id.and_then(|id| id.split_once('-')).filter(|(boot, _)| boot.parse() == Ok(self.boot));
@@ -132,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_comes_back_learns_what_changed_since_or_that_nobody_knows() {
+    fn resuming_returns_changed_keys_or_requires_a_full_read() {
         let feed = Feed::new(7);
         let key = |name: &str| Key::global(Table::KV, name);
         let since = |last: &str| feed.join(Some(last)).unwrap().since;

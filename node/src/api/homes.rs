@@ -1,5 +1,5 @@
-//! Calls that change [`VolumeHome`] rows for operators: give up the data on a lost node, or record
-//! that a volume was removed.
+//! Endpoints that change [`VolumeHome`] rows: abandon the data on a lost node, or record that a
+//! volume was removed.
 
 use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
@@ -40,8 +40,8 @@ pub(super) async fn give_up(context: &Context, call: &Call) -> Answer {
     let change = ServiceChange { service_id: view.service.id.clone(), generation: view.service.generation };
     if away.is_empty() {
         let text = format!(
-            "no volume of service {name} is on a node that is down: nothing is given up. A node whose process alone is stopped runs \
-             its containers on: start the process with `shoal mesh up`, or switch the host off. To move a volume from a living node: shoal node drain \
+            "no volume of service {name} is on a node that is down: nothing is given up. If only a node's process is stopped, \
+             its containers keep running: start the process with `shoal mesh up`, or switch the host off. To move a volume from a living node: shoal node drain \
              --move-volumes NODE"
         );
         return Err(Problem::conflict(text));
@@ -55,7 +55,7 @@ pub(super) async fn give_up(context: &Context, call: &Call) -> Answer {
             continue;
         }
         let (mesh, actor, key) = (context.mesh.clone(), call.actor.clone(), key(&row));
-        let body = RowBody::json(&home::give_up(&row, change.clone())).expect("plain data has a JSON form");
+        let body = RowBody::json(&home::give_up(&row, change.clone())).expect("the value serializes to JSON");
         let stands = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
         let written = soon(context, async move { mesh.put_if(Some(actor), key, body, stands).await }).await?;
         view.durability = Some(word(written.durability));
@@ -69,7 +69,7 @@ pub(super) async fn give_up(context: &Context, call: &Call) -> Answer {
 /// Removes a node from the rows of a volume that no longer exists on that node.
 pub(super) async fn forget(context: &Context, call: &Call) -> Answer {
     let volume = call.part("volume").to_owned();
-    let node = call.query.get("node").ok_or_else(|| Problem::bad_request("node= names no node"))?;
+    let node = call.query.get("node").ok_or_else(|| Problem::bad_request("missing query parameter `node`"))?;
     let node = match nodes::find(context, node).await {
         // An evicted node is known only by its id.
         Err(_) if node.parse::<p2p::NodeId>().is_ok() => node.clone(),
@@ -98,7 +98,8 @@ pub(super) async fn removed(
             continue;
         }
         let (mesh, actor, key) = (context.mesh.clone(), call.actor.clone(), key(&row));
-        // A move may have ended meanwhile.
+        // Write only if the row is unchanged, because a volume move may have finished in the
+        // meantime.
         let stands = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
         let written = match next {
             None => {
@@ -109,7 +110,7 @@ pub(super) async fn removed(
                 soon(context, async move { mesh.delete(key, Some(actor)).await }).await?
             }
             Some(next) => {
-                let body = RowBody::json(&next).expect("plain data has a JSON form");
+                let body = RowBody::json(&next).expect("the value serializes to JSON");
                 soon(context, async move { mesh.put_if(Some(actor), key, body, stands).await }).await?
             }
         };

@@ -1,5 +1,7 @@
-//! Keys to the API over TLS: tokens with a role, kept as rows that every node has, so a token works at each of them. In: a
-//! wish, a header, an id. Out: a token's text (once), a role, an end. The rows hold what checks a secret, not the secret.
+//! Bearer tokens for the API over TLS.
+//!
+//! Each token has a role and is stored as a replicated row, so it works on every node. The row
+//! holds only a hash of the secret. The token itself is shown once, when it is created.
 
 use super::kv::{soon, without_secrets, word};
 use super::reply::{Body, Problem, json};
@@ -14,11 +16,11 @@ use serde::{Deserialize, Serialize};
 
 type Answer = Result<Response<Body>, Problem>;
 
-/// What a token's text begins with.
+/// The prefix of every API token.
 const HEAD: &str = "shoalapi1";
-/// Hex digits of a token's id, which is no secret.
+/// Length of a token's public id, in hex digits.
 const ID_DIGITS: usize = 16;
-/// Hex digits of its secret.
+/// Length of a token's secret, in hex digits.
 const SECRET_DIGITS: usize = 32;
 
 /// A row of the table `api-token`, format 1.
@@ -27,25 +29,26 @@ struct KeyRow {
     /// Format version.
     v: u32,
     role: Role,
-    /// When it stops working (ms since 1970); 0 for never.
+    /// Expiry time in ms since 1970, or 0 for no expiry.
     expires_ms: u64,
     /// Hash of the secret, as hex.
     verifier: String,
     created_ms: u64,
-    /// Who asked for it.
+    /// The caller that created the token.
     issuer: String,
-    /// Through which node: its token ends when it is evicted, and admits nobody to more than it may itself.
+    /// The node on which the token was created. Evicting that node invalidates the token, and that
+    /// node's role limits the admission tokens that this token can create.
     #[serde(default)]
     node: String,
-    /// Fields of newer builds.
+    /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
     other: serde_json::Map<String, serde_json::Value>,
 }
 
 impl KeyRow {
-    /// Whether it is good: not expired, and not made through a node that others have thrown out since.
+    /// Returns true if the token has not expired and the node that issued it has not been evicted.
     async fn is_good(&self, context: &Context) -> bool {
-        let expired = self.expires_ms != 0 && context.clock.wall() >= self.expires_ms;
+        let expired = self.expires_ms != 0 && context.clock.unix_ms() >= self.expires_ms;
         if self.v != 1 || expired {
             return false;
         }
@@ -55,46 +58,46 @@ impl KeyRow {
     }
 }
 
-/// What checks a secret.
+/// Returns the hash that is stored to verify a token's secret.
 fn verifier(id: &str, secret: &str) -> [u8; 32] {
     blake3::derive_key("shoal 2026 api token verifier", format!("{id} {secret}").as_bytes())
 }
 
-/// Takes a token's text apart: id and secret.
+/// Splits a token into its id and secret.
 fn parts(text: &str) -> Option<(&str, &str)> {
     let digits = text.strip_prefix(HEAD)?;
     let hex = digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     (hex && digits.len() == ID_DIGITS + SECRET_DIGITS).then(|| digits.split_at(ID_DIGITS))
 }
 
-/// Who calls and what the caller may do, from its `Authorization: Bearer …`.
+/// Authenticates the `Authorization: Bearer` header and returns the token's id and role.
 pub(super) async fn caller(context: &Context, headers: &HeaderMap) -> Result<(String, Role), Problem> {
     let refused = |detail: &str| Problem::new(401, "not authorised", detail);
     let header = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let text = header.and_then(|value| value.split_once(' ')).filter(|(kind, _)| kind.eq_ignore_ascii_case("bearer"));
     let (_, text) =
-        text.ok_or_else(|| refused("send `Authorization: Bearer TOKEN`; `shoal mesh token create --api` makes one"))?;
-    // One answer to every wrong token: nobody learns which ids there are.
+        text.ok_or_else(|| refused("send `Authorization: Bearer TOKEN`; `shoal mesh token create --api` creates one"))?;
+    // Return the same error for every invalid token, so that callers cannot probe for valid ids.
     let wrong = || refused("the token is not known, was revoked or has expired");
     let (id, secret) = parts(text.trim()).ok_or_else(wrong)?;
     let row = context.mesh.get(Key::global(Table::API_TOKEN, id)).await?.ok_or_else(wrong)?;
     let row: KeyRow = row.body.parse().map_err(|_| wrong())?;
     let kept = blake3::Hash::from_hex(&row.verifier).map_err(|_| wrong())?;
-    // Compared in constant time.
+    // `blake3::Hash` compares in constant time.
     let right = blake3::Hash::from(verifier(id, secret)) == kept;
     if right && row.is_good(context).await { Ok((id.to_owned(), row.role)) } else { Err(wrong()) }
 }
 
-/// Who shows a token is called so, before its id.
+/// The prefix of the actor name of a caller that authenticated with a token.
 const ACTOR: &str = "api token ";
 
-/// What a caller with this token is called.
+/// Returns the actor name for a token id.
 pub(super) fn actor(id: &str) -> String {
     format!("{ACTOR}{id}")
 }
 
-/// Whether who asked once may go on watching: its token was not revoked and has not expired since. People on the host's own
-/// socket have none and may.
+/// Returns true if the caller's token is still valid. Always true for callers on the unix socket,
+/// who have no token.
 pub(super) async fn stands(context: &Context, who: &str) -> bool {
     let Some(id) = who.strip_prefix(ACTOR) else { return true };
     let Ok(Some(row)) = context.mesh.get(Key::global(Table::API_TOKEN, id)).await else { return false };
@@ -104,22 +107,22 @@ pub(super) async fn stands(context: &Context, who: &str) -> bool {
     }
 }
 
-/// What the caller may admit others to be: no more than the node its token was made on. People on the host's own socket are
-/// bound by the node that they ask alone.
+/// Returns the highest mesh role that the caller may grant: the role of the node that issued its
+/// token. Callers on the unix socket are limited only by the local node's role.
 pub(super) async fn admits(context: &Context, who: &str) -> Result<MeshRole, Problem> {
     let Some(id) = who.strip_prefix(ACTOR) else { return Ok(MeshRole::Operator) };
     let row = context.mesh.get(Key::global(Table::API_TOKEN, id)).await?;
     let node = row.and_then(|row| row.body.parse::<KeyRow>().ok()).map(|row| row.node).unwrap_or_default();
     let members = context.mesh.members().await?;
-    // A token of before, or of a node that left: as much as every member may.
+    // If the issuing node is not recorded or has left, fall back to the member role.
     let role = members.iter().find(|member| member.id.to_string() == node).map(|member| member.role);
     Ok(role.unwrap_or(MeshRole::Member))
 }
 
-/// How often it is looked at whether a token still stands whose owner goes on with one call.
+/// Interval at which a long-lived request rechecks that its token is still valid.
 const LOOK_EVERY: std::time::Duration = std::time::Duration::from_secs(15);
 
-/// Returns once who asked may not go on.
+/// Waits until the caller's token is no longer valid.
 pub(super) async fn ended(context: &Context, who: &str) {
     while stands(context, who).await {
         tokio::time::sleep(LOOK_EVERY).await;
@@ -129,10 +132,10 @@ pub(super) async fn ended(context: &Context, who: &str) {
 pub(super) async fn create(context: &Context, call: &Call) -> Answer {
     let ask: ApiTokenAsk = if call.body.is_empty() { ApiTokenAsk::default() } else { call.json()? };
     if ask.ttl_ms == Some(0) {
-        return Err(Problem::bad_request("a token that is good for nothing is not made"));
+        return Err(Problem::bad_request("`ttl_ms` must be greater than zero"));
     }
     let (id, secret) = (hex::encode(rand::random::<[u8; 8]>()), hex::encode(rand::random::<[u8; 16]>()));
-    let now = context.clock.wall();
+    let now = context.clock.unix_ms();
     let row = KeyRow {
         v: 1,
         role: ask.role,
@@ -143,7 +146,7 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
         node: context.mesh.id().to_string(),
         other: serde_json::Map::new(),
     };
-    let body = RowBody::json(&row).expect("plain data has a JSON form");
+    let body = RowBody::json(&row).expect("the value serializes to JSON");
     let (mesh, actor, key) = (context.mesh.clone(), call.actor.clone(), Key::global(Table::API_TOKEN, id.clone()));
     soon(context, async move { mesh.put_as(actor, key, body).await }).await?;
     Ok(json(201, &TokenMade { token: format!("{HEAD}{id}{secret}"), id }))
@@ -151,7 +154,7 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
 
 pub(super) async fn list(context: &Context) -> Answer {
     let rows = context.mesh.rows(Table::API_TOKEN).await?;
-    // As they stand: a newer build's are listed too, so that they can be revoked here.
+    // List the raw rows, so that tokens created by a newer build can be seen and revoked too.
     let shown = rows.iter().filter_map(|row| {
         let mut value = without_secrets(row.body.parse().ok()?)?;
         value["id"] = row.key.id.clone().into();
@@ -175,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_are_taken_apart_and_nothing_else_is() {
+    fn only_well_formed_tokens_parse() {
         let text = format!("{HEAD}{}{}", "0123456789abcdef", "ab".repeat(16));
         assert_eq!(parts(&text), Some(("0123456789abcdef", "ab".repeat(16).as_str())));
         for bad in ["", HEAD, "shoalapi1zz", &text[1..], &format!("{text}0"), &text.replace('a', "A"), "shoalapi1ü"] {

@@ -1,4 +1,4 @@
-//! Calls about rows: any table to look at, keys and values to write.
+//! Endpoints that read the rows of any table, and read and write the key-value store.
 
 use super::reply::{Body, Problem, build, json};
 use super::view::{Done, KvView, RowView};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Stands for the version of a key that there is not.
+/// The value of the `over` parameter that requires the key not to exist.
 const ABSENT: &str = "none";
 
 type Answer = Result<Response<Body>, Problem>;
@@ -20,14 +20,14 @@ pub(super) async fn rows(context: &Arc<Context>, call: &Call) -> Answer {
     let table = Table::named(name).ok_or_else(|| Problem::not_found(format!("there is no table {name}")))?;
     let prefix = call.query.get("prefix").cloned().unwrap_or_default();
     if call.flag("watch") {
-        let show = |row: &Row| serde_json::to_value(shown(row)).expect("plain data has a JSON form");
+        let show = |row: &Row| serde_json::to_value(shown(row)).expect("the value serializes to JSON");
         return stream::table(context, table, prefix, call, show).await;
     }
     let rows = context.mesh.rows_with(table, &prefix, true).await?;
     Ok(json(200, &rows.iter().map(shown).collect::<Vec<_>>()))
 }
 
-/// A row as people read it: the body as JSON or text where it is that.
+/// Converts a row for display. The body is included if it is JSON or UTF-8 text.
 pub(super) fn shown(row: &Row) -> RowView {
     let text = || std::str::from_utf8(&row.body.0).ok().map(Value::from);
     let mut body = if row.deleted { None } else { row.body.parse().ok().or_else(text) };
@@ -46,7 +46,7 @@ pub(super) fn shown(row: &Row) -> RowView {
     }
 }
 
-/// A token's row without what checks its secret.
+/// Removes the hash of the secret from an API token's row.
 pub(super) fn without_secrets(mut row: Value) -> Option<Value> {
     row.as_object_mut()?.remove("verifier");
     Some(row)
@@ -57,7 +57,7 @@ pub(super) async fn list(context: &Arc<Context>, call: &Call) -> Answer {
     if call.flag("watch") {
         let show = |row: &Row| match row.deleted {
             true => json!({"key": row.key.id, "deleted": true}),
-            false => serde_json::to_value(view(row, None)).expect("plain data has a JSON form"),
+            false => serde_json::to_value(view(row, None)).expect("the value serializes to JSON"),
         };
         return stream::table(context, Table::KV, prefix, call, show).await;
     }
@@ -94,8 +94,8 @@ pub(super) async fn delete(context: &Context, call: &Call) -> Answer {
     Ok(json(200, &Done { subject: call.part("key").to_owned(), durability, count: None }))
 }
 
-/// Waits until a write is durable here, and for as long for peers as the mesh does. The write goes on when the caller goes.
-/// A disk that does not answer is an error and never `local`.
+/// Runs a write in its own task, so that it continues if the client disconnects, and waits for the
+/// result. A local disk timeout is an error, never durability `local`.
 pub(super) async fn soon(
     context: &Context,
     write: impl Future<Output = Result<Written, Error>> + Send + 'static,
@@ -108,13 +108,13 @@ pub(super) async fn soon(
             503,
             "the disk is slow",
             format!(
-                "this node's disk has not confirmed the write within {WRITE_WAIT_MS} ms; it may still be kept: look again before it is repeated"
+                "this node's disk has not confirmed the write within {WRITE_WAIT_MS} ms; it may still succeed, so check before retrying"
             ),
         )),
     }
 }
 
-/// The word for how safe a write is.
+/// Returns the API name of a durability level.
 pub(super) fn word(durability: Durability) -> String {
     match durability {
         Durability::Replicated => "replicated",
@@ -123,7 +123,8 @@ pub(super) fn word(durability: Durability) -> String {
     .to_owned()
 }
 
-/// The name of a writing. Generations do not tell two writings apart that did not know of each other.
+/// Returns a string that identifies a row's version. The generation is not enough, because
+/// concurrent writes can share one.
 fn version(row: &Row) -> String {
     match row.version {
         Version::Shared { id, .. } => format!("{id:016x}"),

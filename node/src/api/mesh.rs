@@ -1,4 +1,4 @@
-//! Calls about the mesh itself: status, members, tokens, conflicts, backup, metrics, leaving.
+//! Endpoints for the mesh itself: status, members, tokens, conflicts, backup, metrics and leaving.
 
 use super::reply::{Body, Problem, build, json};
 use super::view::{ConflictView, Done, HealthView, MemberView, StatusView, TokenAsk, TokenMade};
@@ -7,7 +7,7 @@ use crate::journal::{self, Subject};
 use crate::{End, means, policy};
 use hyper::Response;
 use p2p::admission::{REVOKED_SUFFIX, Token};
-use p2p::mesh::{Alarm, Conflict, Error, Resolve, TokenWish};
+use p2p::mesh::{Alarm, Conflict, Error, Resolve, TokenOptions};
 use p2p::table::{Key, Row, Table};
 use scheduler::core::{Core, Event};
 use scheduler::model::{Absence, Path};
@@ -17,9 +17,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long a leaving node waits for its containers.
+/// Maximum time that a leaving node waits for its containers to stop.
 const RETIRE_WITHIN: Duration = Duration::from_secs(20);
-/// How often it looks.
+/// Interval at which a leaving node checks whether its containers have stopped.
 const RETIRE_LOOK: Duration = Duration::from_millis(50);
 
 type Answer = Result<Response<Body>, Problem>;
@@ -39,10 +39,10 @@ pub(super) async fn status(context: &Context) -> Answer {
 }
 
 pub(super) async fn health(context: &Context) -> Answer {
-    // The core's task answers, and the mesh's.
+    // The node is healthy if both the scheduler task and the mesh task respond.
     context.handle.look(|_, _| ()).await.ok_or_else(Problem::ending)?;
     if let Some(why) = context.mesh.status().await?.expelled {
-        return Err(Problem::new(503, "no member any more", why));
+        return Err(Problem::new(503, "no longer a member", why));
     }
     Ok(json(200, &HealthView { status: "ok".to_owned() }))
 }
@@ -81,7 +81,7 @@ pub(super) async fn evict(context: &Context, call: &Call) -> Answer {
         other => other.into(),
     };
     context.mesh.evict(node, call.actor.clone()).await.map_err(refused)?;
-    // What operators said of it goes with it; without such rows there is nothing to delete.
+    // Delete the node's policy rows too. Errors are ignored, because the rows may not exist.
     let id = node.to_string();
     for key in [policy::availability_key(&id), policy::labels_key(&id)] {
         let _ = context.mesh.delete(key, None).await;
@@ -90,7 +90,8 @@ pub(super) async fn evict(context: &Context, call: &Call) -> Answer {
 }
 
 pub(super) async fn leave(context: &Arc<Context>, call: &Call) -> Answer {
-    // A task of its own: who asked may go before it has left, and half of it would be a member that runs nothing.
+    // Use a separate task. If a client disconnect cancelled this halfway, the node would stay a
+    // member but run nothing.
     let (context, actor) = (Arc::clone(context), call.actor.clone());
     let tasks = context.handle.tasks.clone();
     let left = tasks.run("leave", async move { leave_now(&context, actor).await }).await;
@@ -100,7 +101,8 @@ pub(super) async fn leave(context: &Arc<Context>, call: &Call) -> Answer {
 async fn leave_now(context: &Context, actor: p2p::mesh::Actor) -> Answer {
     let subject = context.mesh.id().to_string();
     context.handle.event(Event::Retire).await;
-    // Its containers stop first, so that the others replace what is gone and not what runs; a stuck one stops nobody leaving.
+    // Stop the containers before leaving, so that they do not run alongside their replacements. The
+    // deadline keeps a stuck container from blocking the leave.
     let me = subject.clone();
     let deadline = tokio::time::Instant::now() + RETIRE_WITHIN;
     while tokio::time::Instant::now() < deadline {
@@ -115,7 +117,7 @@ async fn leave_now(context: &Context, actor: p2p::mesh::Actor) -> Answer {
         tokio::time::sleep(RETIRE_LOOK).await;
     }
     if let Err(error) = context.mesh.leave(actor).await {
-        // A member that refuses everything would be of no use to anybody.
+        // The node is still a member, so let it accept instances again.
         context.handle.event(Event::Stay).await;
         return Err(error.into());
     }
@@ -132,15 +134,15 @@ pub(super) async fn down(context: &Context, call: &Call) -> Answer {
 pub(super) async fn token_create(context: &Context, call: &Call) -> Answer {
     let ask: TokenAsk = if call.body.is_empty() { TokenAsk::default() } else { call.json()? };
     if ask.uses == Some(0) || ask.ttl_ms == Some(0) {
-        return Err(Problem::bad_request("a token that is good for nothing is not made"));
+        return Err(Problem::bad_request("`uses` and `ttl_ms` must be greater than zero"));
     }
     let most = keys::admits(context, &call.actor.who).await?;
     if ask.role > most {
-        let text = format!("this token was made on a node that may not admit others as {}", ask.role);
+        let text = format!("this API token was created on a node that cannot issue role {}", ask.role);
         return Err(Problem::new(403, "not allowed", text));
     }
-    let wish = TokenWish { role: ask.role, ttl_ms: ask.ttl_ms, uses: ask.uses };
-    let token = context.mesh.token_create(wish, call.actor.clone()).await?;
+    let request = TokenOptions { role: ask.role, ttl_ms: ask.ttl_ms, uses: ask.uses };
+    let token = context.mesh.token_create(request, call.actor.clone()).await?;
     let id = Token::from_text(&token).map(|token| format!("{:016x}", token.id)).unwrap_or_default();
     Ok(json(201, &TokenMade { token, id }))
 }
@@ -148,7 +150,7 @@ pub(super) async fn token_create(context: &Context, call: &Call) -> Answer {
 pub(super) async fn token_list(context: &Context) -> Answer {
     let rows = context.mesh.rows(Table::TOKEN).await?;
     let revoked: BTreeSet<&str> = rows.iter().filter_map(|row| row.key.id.strip_suffix(REVOKED_SUFFIX)).collect();
-    // As they stand: a newer build's are listed too, so that they can be revoked here.
+    // List the raw rows, so that tokens created by a newer build can be seen and revoked too.
     let shown = |row: &Row| {
         let mut value: serde_json::Value = row.body.parse().ok()?;
         let fields = value.as_object_mut()?;
@@ -187,7 +189,7 @@ pub(super) async fn resolve_conflict(context: &Context, call: &Call) -> Answer {
     let how = match call.query.get("take").map(String::as_str) {
         Some("lost") => Resolve::TakeLost,
         Some("current") | None => Resolve::KeepCurrent,
-        Some(other) => return Err(Problem::bad_request(format!("take={other}: it is lost or current"))),
+        Some(other) => return Err(Problem::bad_request(format!("take={other}: expected lost or current"))),
     };
     let id = call.part("id");
     // Write a losing service version as a new edit, so that an ordinary update replaces the running
@@ -226,7 +228,7 @@ pub(super) async fn metrics(context: &Context) -> Answer {
     gauge("members_alive", "members that answer", number(status.alive));
     gauge("members_suspect", "members that have not answered lately", number(status.suspect));
     gauge("members_down", "members that do not answer", number(status.down));
-    gauge("connections", "standing connections", number(status.connections));
+    gauge("connections", "open connections to peers", number(status.connections));
     gauge("rows", "rows held, tombstones included", number(status.rows));
     gauge("tombstones", "tombstones held", number(status.tombstones));
     gauge("quarantined", "rows that are not understood", number(status.quarantined.len()));

@@ -1,4 +1,5 @@
-//! Calls about standing mirrors: policies are shared rows, how far they are is told by the nodes that run them.
+//! Endpoints for mirror policies. Policies are shared rows, and the nodes that run them report
+//! progress in state rows.
 
 use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
@@ -11,7 +12,7 @@ use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::core::Core;
 use scheduler::mirror::Policy;
 use scheduler::model::{NodeId, NodeLiveness};
-use scheduler::random::{Dice, mix};
+use scheduler::random::{Rng, mix};
 use std::collections::BTreeMap;
 
 type Answer = Result<Response<Body>, Problem>;
@@ -30,13 +31,13 @@ pub(super) async fn add(context: &Context, call: &Call) -> Answer {
     policy.check().map_err(|reason| Problem::new(422, "refused", format!("mirror {}: {reason}", policy.name)))?;
     let (name, key) = (policy.name.clone(), Key::global(Table::MIRROR_POLICY, &policy.name));
     if context.mesh.get(key.clone()).await?.is_some() {
-        return Err(Problem::conflict(format!("mirror {name} exists; `shoal image mirror rm {name}` ends it")));
+        return Err(Problem::conflict(format!("mirror {name} exists; `shoal image mirror rm {name}` removes it")));
     }
-    let now = context.clock.wall();
-    policy.id = Dice::new(now ^ mix(&context.mesh.id().to_string(), &name)).id(now);
+    let now = context.clock.unix_ms();
+    policy.id = Rng::new(now ^ mix(&context.mesh.id().to_string(), &name)).id(now);
     policy.created_ms = now;
     let (mesh, actor) = (context.mesh.clone(), call.actor.clone());
-    let body = RowBody::json(&policy).expect("plain data has a JSON form");
+    let body = RowBody::json(&policy).expect("the value serializes to JSON");
     let wanted = key.clone();
     let check = move |get: &dyn Fn(&Key) -> Option<Row>| get(&wanted).is_none();
     let written = soon(context, async move { mesh.put_if(Some(actor), key, body, check).await }).await?;
@@ -51,10 +52,11 @@ pub(super) async fn remove(context: &Context, call: &Call) -> Answer {
     Ok(json(200, &Done { subject: name, durability: Some(word(written.durability)), count: None }))
 }
 
-/// Tells every living node that something was pushed; whose turn it is looks at once.
+/// Notifies all live nodes of a push, so that the responsible node runs matching mirrors
+/// immediately.
 pub(super) async fn pushed(context: &Context, call: &Call) -> Answer {
     let Some(repository) = call.query.get("repository") else {
-        return Err(Problem::bad_request("repository= names none"));
+        return Err(Problem::bad_request("missing query parameter `repository`"));
     };
     context.pushes.tell(repository);
     let look = |core: &Core, _| -> Vec<NodeId> {
@@ -74,7 +76,7 @@ async fn find(context: &Context, name: &str) -> Result<MirrorView, Problem> {
     found.ok_or_else(|| Problem::not_found(format!("no mirror {name}; `shoal image mirror ls` lists them")))
 }
 
-/// Every policy with the newest that a node said of it: who runs now first, then who ended last.
+/// Returns every policy with the state of its current run, or else of its most recent one.
 async fn views(context: &Context) -> Result<Vec<MirrorView>, Problem> {
     let policies = policies(&context.mesh).await.ok_or_else(Problem::ending)?;
     let states = read_states(&context.mesh).await.ok_or_else(Problem::ending)?;
@@ -92,7 +94,7 @@ async fn views(context: &Context) -> Result<Vec<MirrorView>, Problem> {
         let (node_name, state) = match newest {
             Some((node, state)) => {
                 let mut state = state.clone();
-                // A node that died in the middle runs nothing.
+                // A node that died during a run leaves a stale `running` flag.
                 state.running &= lives(node);
                 (Some(nodes.get(node).map_or_else(|| node.clone(), |(name, _)| name.clone())), Some(state))
             }

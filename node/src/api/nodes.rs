@@ -1,4 +1,4 @@
-//! Calls about nodes: what they have, and what operators say about them.
+//! Endpoints that list nodes and change their labels and availability.
 
 use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
@@ -33,31 +33,31 @@ pub(super) async fn moves(context: &Context, call: &Call) -> Answer {
 }
 
 pub(super) async fn patch(context: &Context, call: &Call) -> Answer {
-    let wish: NodePatch = call.json()?;
+    let request: NodePatch = call.json()?;
     let node = find(context, call.part("node")).await?;
-    for key in wish.label_add.keys().chain(&wish.label_rm) {
+    for key in request.label_add.keys().chain(&request.label_rm) {
         scheduler::service::check_name(key).map_err(|reason| Problem::bad_request(format!("label: {reason}")))?;
     }
     let id = node.id.clone();
     let look = move |core: &Core, _| core.nodes().find(|known| known.id == id).map(|known| known.facts.labels.clone());
     let own = context.handle.look(look).await.flatten().ok_or_else(Problem::ending)?;
-    let drains = wish.availability == Some(Availability::Drain);
-    if wish.volumes.is_some() && !drains {
-        return Err(Problem::bad_request("volumes: only a change to `drain` says what becomes of them"));
+    let drains = request.availability == Some(Availability::Drain);
+    if request.volumes.is_some() && !drains {
+        return Err(Problem::bad_request("volumes: only valid when availability is set to `drain`"));
     }
     // Plan before writing: if a volume has no target, the request fails without any change.
-    let plan = match wish.volumes {
+    let plan = match request.volumes {
         Some(VolumesAtDrain::Move) => Some(drain::plan(context, &node.id).await?),
         _ => None,
     };
     let mut durability = None;
-    if !wish.label_add.is_empty() || !wish.label_rm.is_empty() {
+    if !request.label_add.is_empty() || !request.label_rm.is_empty() {
         let label = |policy: &mut NodePolicy| {
-            for (key, value) in &wish.label_add {
+            for (key, value) in &request.label_add {
                 policy.hidden_labels.retain(|hidden| hidden != key);
                 policy.labels.insert(key.clone(), value.clone());
             }
-            for key in &wish.label_rm {
+            for key in &request.label_rm {
                 let was_there = policy.labels.remove(key).is_some();
                 if own.contains_key(key) && !policy.hidden_labels.contains(key) {
                     policy.hidden_labels.push(key.clone());
@@ -69,13 +69,13 @@ pub(super) async fn patch(context: &Context, call: &Call) -> Answer {
         };
         durability = Some(write(context, call, policy::labels_key(&node.id), label).await?);
     }
-    if let Some(availability) = wish.availability {
+    if let Some(availability) = request.availability {
         let set = |policy: &mut NodePolicy| {
             policy.availability = availability;
             Ok(())
         };
         durability = Some(write(context, call, policy::availability_key(&node.id), set).await?);
-        if wish.volumes.is_some() {
+        if request.volumes.is_some() {
             drain::write(context, call, &node.id, plan.as_ref()).await?;
         }
     }
@@ -85,8 +85,8 @@ pub(super) async fn patch(context: &Context, call: &Call) -> Answer {
     Ok(json(200, &Done { subject: node.name, durability, count: None }))
 }
 
-/// Changes one of the two rows about a node, unless somebody else does so meanwhile. Labels begin with those that an older build
-/// keeps beside the availability.
+/// Updates one of a node's two policy rows, failing on a concurrent change. A new labels row starts
+/// with the labels that older builds stored in the availability row.
 async fn write(
     context: &Context,
     call: &Call,
@@ -106,14 +106,14 @@ async fn write(
     };
     said.v = 1;
     change(&mut said)?;
-    let body = RowBody::json(&said).expect("plain data has a JSON form");
+    let body = RowBody::json(&said).expect("the value serializes to JSON");
     let wanted = key.clone();
     let check = move |get: &dyn Fn(&Key) -> Option<Row>| get(&wanted) == held;
     let written = soon(context, async move { mesh.put_if(Some(actor), key, body, check).await }).await?;
     Ok(word(written.durability))
 }
 
-/// Returns the node with this id, beginning of an id (four digits at least), or name; `self` is the one that was asked.
+/// Finds a node by id, id prefix (at least four digits) or name. `self` means the local node.
 pub(super) async fn find(context: &Context, wanted: &str) -> Result<NodeView, Problem> {
     let views = views(context).await?;
     let fits = |view: &&NodeView| {

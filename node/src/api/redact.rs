@@ -1,6 +1,5 @@
-//! Removes values of environment variables from answers to callers who may only read. In: any
-//! answer of the API. Out: the answer with the variables' names alone. All answers pass through
-//! here, so a new call cannot leak values.
+//! Removes the values of environment variables from responses to read-only callers. All successful
+//! responses pass through here, so a new endpoint cannot leak them.
 
 use super::reply::Body;
 use http_body_util::BodyExt;
@@ -9,10 +8,10 @@ use hyper::body::{Bytes, Frame};
 use hyper::header::CONTENT_TYPE;
 use serde_json::Value;
 
-/// The member of a service's template that holds `KEY=VALUE` texts.
+/// The template field that holds the `KEY=VALUE` entries.
 const ENVIRONMENT: &str = "env";
-/// Tables whose rows contain services. A body that is a string is a packed row or one of a newer
-/// version, and is removed whole.
+/// Tables whose rows contain services. If such a row's body is a plain string, it cannot be
+/// redacted selectively and is removed entirely.
 const TABLES: [&str; 2] = ["service", "conflict"];
 
 /// Returns the answer without values of environment variables.

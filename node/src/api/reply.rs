@@ -1,4 +1,4 @@
-//! Answers: JSON, text, streams, and RFC 9457 problems.
+//! Builds HTTP responses: JSON, raw bytes, event streams and RFC 9457 problem details.
 
 use crate::volumes::VolumeError;
 use http_body_util::{BodyExt, Full, StreamBody};
@@ -7,10 +7,10 @@ use hyper::body::{Bytes, Frame};
 use serde::Serialize;
 use std::convert::Infallible;
 
-/// The body of every answer.
+/// The body type of all responses.
 pub(crate) type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, Infallible>;
 
-/// An error as RFC 9457 "Problem Details" has it.
+/// An API error in RFC 9457 "Problem Details" format.
 #[derive(Debug, Clone, Serialize, schemars::JsonSchema)]
 pub(crate) struct Problem {
     #[serde(rename = "type")]
@@ -27,9 +27,9 @@ impl Problem {
         Self { kind: "about:blank", title, status, detail: detail.into(), instance: None }
     }
 
-    /// Refuses a body with fields that nothing reads: a limit with a typing error is no limit.
+    /// Returns the error for a request body with unknown fields.
     pub(crate) fn unknown_fields(fields: &[String]) -> Self {
-        Self::new(422, "refused", format!("nothing here is called {}", fields.join(", ")))
+        Self::new(422, "refused", format!("unknown field `{}`", fields.join("`, `")))
     }
 
     pub(crate) fn bad_request(detail: impl Into<String>) -> Self {
@@ -45,10 +45,10 @@ impl Problem {
     }
 
     pub(crate) fn ending() -> Self {
-        Self::new(503, "the node is ending", "the node is ending; ask another one")
+        Self::new(503, "shutting down", "the node is shutting down; try another node")
     }
 
-    /// An error of a request about the volumes of `node`.
+    /// Converts the error of a volume operation on `node`.
     pub(crate) fn of_volumes(node: &str, error: &VolumeError) -> Self {
         let detail = format!("{node}: {error}");
         match error.is_silence() {
@@ -59,7 +59,7 @@ impl Problem {
 
     pub(crate) fn response(mut self, id: &str) -> Response<Body> {
         self.instance = Some(format!("urn:shoal:request:{id}"));
-        let bytes = serde_json::to_vec(&self).expect("plain data has a JSON form");
+        let bytes = serde_json::to_vec(&self).expect("the value serializes to JSON");
         build(self.status, "application/problem+json", bytes)
     }
 }
@@ -79,24 +79,24 @@ impl From<p2p::mesh::Error> for Problem {
     }
 }
 
-/// An answer with JSON.
+/// Builds a JSON response.
 pub(crate) fn json(status: u16, value: &impl Serialize) -> Response<Body> {
-    let bytes = serde_json::to_vec(value).expect("plain data has a JSON form");
+    let bytes = serde_json::to_vec(value).expect("the value serializes to JSON");
     build(status, "application/json", bytes)
 }
 
-/// An answer with bytes of some type.
+/// Builds a response with the given content type and body.
 pub(crate) fn build(status: u16, kind: &'static str, bytes: Vec<u8>) -> Response<Body> {
     let body = Full::new(Bytes::from(bytes)).boxed_unsync();
     let response = Response::builder().status(status).header("content-type", kind);
-    response.body(body).expect("constant parts make a response")
+    response.body(body).expect("the status and headers are valid")
 }
 
-/// An answer that goes on: server-sent events.
+/// Builds a streaming response of server-sent events.
 pub(crate) fn events(stream: impl futures::Stream<Item = String> + Send + 'static) -> Response<Body> {
     use futures::StreamExt;
     let frames = stream.map(|text| Ok::<_, Infallible>(Frame::data(Bytes::from(text))));
     let body = StreamBody::new(frames).boxed_unsync();
     let response = Response::builder().status(200).header("content-type", "text/event-stream");
-    response.header("cache-control", "no-store").body(body).expect("constant parts make a response")
+    response.header("cache-control", "no-store").body(body).expect("the status and headers are valid")
 }

@@ -1,11 +1,11 @@
-//! The table of calls: method, path, who may, what for. The server dispatches by it and [`super::describe`] tells of it, so
-//! neither can lie about the other.
+//! The API's route table. Both request dispatch and the OpenAPI document ([`super::describe`]) are
+//! derived from it, so they cannot disagree.
 
 use super::Role;
 use super::reply::Problem;
 use std::collections::BTreeMap;
 
-/// What a call does.
+/// An API operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the table below says what each does")]
 pub enum Op {
@@ -63,20 +63,18 @@ pub enum Op {
     OpenApi,
 }
 
-/// One call.
+/// One API endpoint.
 #[derive(Debug)]
 pub struct Route {
-    /// The method.
     pub method: &'static str,
-    /// The path; `{name}` matches one part, `{name*}` the rest.
+    /// The path pattern. `{name}` matches one segment, and `{name*}` the rest of the path.
     pub path: &'static str,
-    /// What it does.
     pub op: Op,
-    /// Who may.
+    /// The minimum role required.
     pub role: Role,
-    /// What for, one line.
+    /// A one-line description for the OpenAPI document.
     pub summary: &'static str,
-    /// Names of the query's parameters.
+    /// Names of the accepted query parameters.
     pub query: &'static [&'static str],
 }
 
@@ -91,19 +89,20 @@ const fn route(
     Route { method, path, op, role, summary, query }
 }
 
-/// Parameters that are on or off.
+/// The boolean query parameters.
 pub(super) const FLAGS: [&str; 5] = ["dry_run", "reboot", "resolve", "times", "watch"];
 
 impl Route {
-    /// Refuses a query that says what this call does not know: a dry run with a typo would be none.
+    /// Rejects unknown query parameters and invalid booleans, so that a misspelled `dry_run` does
+    /// not cause a real write.
     pub(super) fn check(&self, query: &BTreeMap<String, String>) -> Result<(), Problem> {
         for (name, value) in query {
             if !self.query.contains(&name.as_str()) {
                 let known = if self.query.is_empty() { "none".to_owned() } else { self.query.join(", ") };
-                return Err(Problem::bad_request(format!("{name}=: this call takes {known}")));
+                return Err(Problem::bad_request(format!("unknown query parameter `{name}`; accepted: {known}")));
             }
             if FLAGS.contains(&name.as_str()) && !["", "0", "1", "false", "true"].contains(&value.as_str()) {
-                return Err(Problem::bad_request(format!("{name}={value}: it is 1 or 0")));
+                return Err(Problem::bad_request(format!("{name}={value}: expected 0 or 1")));
             }
         }
         Ok(())
@@ -112,58 +111,58 @@ impl Route {
 
 use Role::{Operator, Reader};
 
-/// Every call there is.
+/// All API endpoints.
 pub const ROUTES: &[Route] = &[
-    route("GET", "/v1/status", Op::Status, Reader, "What this node is and what it sees of the mesh", &[]),
-    route("GET", "/v1/health", Op::Health, Reader, "Whether this node serves", &[]),
-    route("GET", "/v1/metrics", Op::Metrics, Reader, "Metrics in Prometheus text", &[]),
-    route("GET", "/v1/members", Op::Members, Reader, "Every member with its liveness and distance", &[]),
-    route("GET", "/v1/sites", Op::Sites, Reader, "Every site with its distance and what it has free", &[]),
-    route("DELETE", "/v1/members/{node}", Op::Evict, Operator, "Evict a node for ever", &[]),
-    route("POST", "/v1/leave", Op::Leave, Operator, "Leave the mesh and end this node", &[]),
+    route("GET", "/v1/status", Op::Status, Reader, "Get the status of this node and the mesh", &[]),
+    route("GET", "/v1/health", Op::Health, Reader, "Check that this node is healthy", &[]),
+    route("GET", "/v1/metrics", Op::Metrics, Reader, "Get metrics in Prometheus text format", &[]),
+    route("GET", "/v1/members", Op::Members, Reader, "List members with liveness and latency", &[]),
+    route("GET", "/v1/sites", Op::Sites, Reader, "List sites with latency and free resources", &[]),
+    route("DELETE", "/v1/members/{node}", Op::Evict, Operator, "Evict a node permanently", &[]),
+    route("POST", "/v1/leave", Op::Leave, Operator, "Leave the mesh and stop this node", &[]),
     route(
         "POST",
         "/v1/down",
         Op::Down,
         Operator,
-        "End this node; it stays a member. reboot=1 moves its replicas first",
+        "Stop this node; it stays a member. reboot=1 moves its replicas first",
         &["reboot"],
     ),
-    route("GET", "/v1/tokens", Op::TokenList, Reader, "Admission tokens, without their secrets", &[]),
-    route("POST", "/v1/tokens", Op::TokenCreate, Operator, "Make an admission token", &[]),
+    route("GET", "/v1/tokens", Op::TokenList, Reader, "List admission tokens, without their secrets", &[]),
+    route("POST", "/v1/tokens", Op::TokenCreate, Operator, "Create an admission token", &[]),
     route("DELETE", "/v1/tokens/{id}", Op::TokenRevoke, Operator, "Revoke an admission token", &[]),
-    route("GET", "/v1/api-tokens", Op::ApiTokenList, Reader, "Tokens for the API over TLS, without secrets", &[]),
-    route("POST", "/v1/api-tokens", Op::ApiTokenCreate, Operator, "Make a token for the API over TLS", &[]),
+    route("GET", "/v1/api-tokens", Op::ApiTokenList, Reader, "List API tokens, without their secrets", &[]),
+    route("POST", "/v1/api-tokens", Op::ApiTokenCreate, Operator, "Create a token for the API over TLS", &[]),
     route("DELETE", "/v1/api-tokens/{id}", Op::ApiTokenRevoke, Operator, "Revoke a token for the API", &[]),
-    route("GET", "/v1/conflicts", Op::ConflictList, Reader, "Concurrent writings that lost", &[]),
-    route("POST", "/v1/conflicts/{id}", Op::ConflictResolve, Operator, "End a conflict", &["take"]),
-    route("GET", "/v1/backup", Op::Backup, Operator, "Every shared row as one document", &[]),
-    route("POST", "/v1/restore", Op::Restore, Operator, "Write the rows of a backup as edits", &[]),
-    route("GET", "/v1/rows/{table}", Op::Rows, Reader, "Rows of a table; watch=1 follows it", &["prefix", "watch"]),
-    route("GET", "/v1/kv", Op::KvList, Reader, "Keys below a prefix; watch=1 follows them", &["prefix", "watch"]),
-    route("GET", "/v1/kv/{key*}", Op::KvGet, Reader, "The value of a key, as bytes", &[]),
+    route("GET", "/v1/conflicts", Op::ConflictList, Reader, "List conflicts between concurrent writes", &[]),
+    route("POST", "/v1/conflicts/{id}", Op::ConflictResolve, Operator, "Resolve a conflict", &["take"]),
+    route("GET", "/v1/backup", Op::Backup, Operator, "Download a backup of all shared rows", &[]),
+    route("POST", "/v1/restore", Op::Restore, Operator, "Restore the rows of a backup", &[]),
+    route("GET", "/v1/rows/{table}", Op::Rows, Reader, "List or watch the rows of a table", &["prefix", "watch"]),
+    route("GET", "/v1/kv", Op::KvList, Reader, "List or watch keys", &["prefix", "watch"]),
+    route("GET", "/v1/kv/{key*}", Op::KvGet, Reader, "Get the value of a key, as bytes", &[]),
     route("PUT", "/v1/kv/{key*}", Op::KvPut, Operator, "Write the body as the value of a key", &["over"]),
     route("DELETE", "/v1/kv/{key*}", Op::KvDelete, Operator, "Delete a key", &[]),
-    route("GET", "/v1/nodes", Op::NodeList, Reader, "Nodes with labels, means and availability", &[]),
-    route("GET", "/v1/nodes/{node}", Op::NodeGet, Reader, "One node by id, beginning of an id, or name", &[]),
+    route("GET", "/v1/nodes", Op::NodeList, Reader, "List nodes with labels, resources and availability", &[]),
+    route("GET", "/v1/nodes/{node}", Op::NodeGet, Reader, "Get a node by id, id prefix or name", &[]),
     route("PATCH", "/v1/nodes/{node}", Op::NodePatch, Operator, "Change availability and labels of a node", &[]),
     route(
         "GET",
         "/v1/nodes/{node}/moves",
         Op::NodeMoves,
         Reader,
-        "Where the instances of a node would go if it were drained",
+        "Preview where a drain would move a node's instances",
         &[],
     ),
-    route("GET", "/v1/services", Op::ServiceList, Reader, "Services with what runs of them", &[]),
-    route("POST", "/v1/services", Op::ServiceCreate, Operator, "Make a service", &["dry_run", "resolve"]),
-    route("GET", "/v1/services/{name}", Op::ServiceGet, Reader, "One service", &[]),
+    route("GET", "/v1/services", Op::ServiceList, Reader, "List services with their status", &[]),
+    route("POST", "/v1/services", Op::ServiceCreate, Operator, "Create a service", &["dry_run", "resolve"]),
+    route("GET", "/v1/services/{name}", Op::ServiceGet, Reader, "Get a service", &[]),
     route(
         "PUT",
         "/v1/services/{name}",
         Op::ServiceUpdate,
         Operator,
-        "Change a service",
+        "Update a service",
         &["generation", "dry_run", "resolve"],
     ),
     route("DELETE", "/v1/services/{name}", Op::ServiceRemove, Operator, "Remove a service and its instances", &[]),
@@ -172,7 +171,7 @@ pub const ROUTES: &[Route] = &[
         "/v1/services/{name}/rollback",
         Op::ServiceRollback,
         Operator,
-        "Bring the spec before the last change back",
+        "Roll a service back to its previous spec",
         &[],
     ),
     route(
@@ -180,7 +179,7 @@ pub const ROUTES: &[Route] = &[
         "/v1/services/{name}/new-volumes",
         Op::ServiceNewVolumes,
         Operator,
-        "Give up the volumes that are on nodes which are down, and start with new ones",
+        "Abandon a service's volumes on nodes that are down, and start with new ones",
         &["dry_run"],
     ),
     route(
@@ -188,7 +187,7 @@ pub const ROUTES: &[Route] = &[
         "/v1/volume-homes/{volume*}",
         Op::HomeForget,
         Operator,
-        "Forget that a node has the data of a volume, which was removed there",
+        "Record that a volume was removed from a node",
         &["node"],
     ),
     route(
@@ -196,11 +195,11 @@ pub const ROUTES: &[Route] = &[
         "/v1/services/{name}/logs",
         Op::ServiceLogs,
         Reader,
-        "What a service's instances wrote",
+        "Get the logs of a service's instances",
         &["tail", "since", "times", "after"],
     ),
-    route("GET", "/v1/images/pin", Op::ImagePin, Operator, "What an image's tag means now", &["image"]),
-    route("GET", "/v1/instances", Op::Instances, Reader, "Instances, of a service or on a node", &["service", "node"]),
+    route("GET", "/v1/images/pin", Op::ImagePin, Operator, "Resolve an image tag to its digest", &["image"]),
+    route("GET", "/v1/instances", Op::Instances, Reader, "List instances", &["service", "node"]),
     route(
         "POST",
         "/v1/instances/{id}/exec",
@@ -209,34 +208,34 @@ pub const ROUTES: &[Route] = &[
         "Run a process in an instance: a stream of frames after `Upgrade: shoal-exec/1`",
         &[],
     ),
-    route("GET", "/v1/mirrors", Op::MirrorList, Reader, "Standing mirrors with how far they are", &[]),
-    route("POST", "/v1/mirrors", Op::MirrorAdd, Operator, "Make a standing mirror", &[]),
-    route("GET", "/v1/mirrors/{name}", Op::MirrorGet, Reader, "One standing mirror", &[]),
+    route("GET", "/v1/mirrors", Op::MirrorList, Reader, "List mirror policies with their status", &[]),
+    route("POST", "/v1/mirrors", Op::MirrorAdd, Operator, "Create a mirror policy", &[]),
+    route("GET", "/v1/mirrors/{name}", Op::MirrorGet, Reader, "Get a mirror policy", &[]),
     route(
         "DELETE",
         "/v1/mirrors/{name}",
         Op::MirrorRemove,
         Operator,
-        "End a standing mirror; what it copied stays",
+        "Remove a mirror policy, keeping the copied images",
         &[],
     ),
-    route("POST", "/v1/pushes", Op::Pushed, Operator, "Tell that something was pushed to a registry", &["repository"]),
-    route("GET", "/v1/volumes", Op::VolumeList, Reader, "Volumes of every node, or of one", &["node"]),
+    route("POST", "/v1/pushes", Op::Pushed, Operator, "Notify mirrors of a registry push", &["repository"]),
+    route("GET", "/v1/volumes", Op::VolumeList, Reader, "List the volumes of all nodes or of one", &["node"]),
     route(
         "DELETE",
         "/v1/volumes/{node}/{volume}",
         Op::VolumeRemove,
         Operator,
-        "Remove a volume that no container has from its node",
+        "Remove an unused volume from a node",
         &[],
     ),
-    route("GET", "/v1/volumes/{node}/copies", Op::VolumeCopies, Reader, "Copies of volumes that a node sends", &[]),
+    route("GET", "/v1/volumes/{node}/copies", Op::VolumeCopies, Reader, "List a node's outgoing volume copies", &[]),
     route(
         "POST",
         "/v1/volumes/{node}/{volume}/copy",
         Op::VolumeCopy,
         Operator,
-        "Copy a volume to another node; asked again with the same id, tell how far that is",
+        "Copy a volume to another node; repeat with the same id to get the progress",
         &["id", "to", "name"],
     ),
     route(
@@ -247,12 +246,12 @@ pub const ROUTES: &[Route] = &[
         "Read or write volumes as tar: a stream of frames after `Upgrade: shoal-volume/1`",
         &[],
     ),
-    route("GET", "/v1/routes", Op::Routes, Reader, "Published ports and names with what is behind them", &[]),
-    route("GET", "/v1/events", Op::Events, Reader, "What happens, as server-sent events", &[]),
-    route("GET", "/v1/openapi.json", Op::OpenApi, Reader, "This description", &[]),
+    route("GET", "/v1/routes", Op::Routes, Reader, "List published ports and services with their backends", &[]),
+    route("GET", "/v1/events", Op::Events, Reader, "Stream this node's events as server-sent events", &[]),
+    route("GET", "/v1/openapi.json", Op::OpenApi, Reader, "Get this OpenAPI document", &[]),
 ];
 
-/// Finds the route of a request and what its braces match.
+/// Returns the route that matches a request, and its path parameters.
 pub(super) fn find(method: &str, path: &str) -> Result<(&'static Route, BTreeMap<&'static str, String>), Problem> {
     let mut allowed = Vec::new();
     for route in ROUTES {
@@ -264,7 +263,7 @@ pub(super) fn find(method: &str, path: &str) -> Result<(&'static Route, BTreeMap
         }
     }
     if allowed.is_empty() {
-        return Err(Problem::not_found(format!("there is no {path}; GET /v1/openapi.json lists what there is")));
+        return Err(Problem::not_found(format!("there is no {path}; GET /v1/openapi.json lists the endpoints")));
     }
     Err(Problem::new(405, "method not allowed", format!("{path} takes {}", allowed.join(", "))))
 }
@@ -294,7 +293,7 @@ fn matches(pattern: &'static str, path: &str) -> Result<Option<BTreeMap<&'static
     Ok(rest.is_empty().then_some(parts))
 }
 
-/// Reads a query's pairs.
+/// Parses a query string into decoded names and values.
 pub(super) fn query(text: &str) -> Result<BTreeMap<String, String>, Problem> {
     let mut pairs = BTreeMap::new();
     for pair in text.split('&').filter(|pair| !pair.is_empty()) {
@@ -326,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_lead_to_their_calls() {
+    fn paths_match_their_routes() {
         let found = |method, path| find(method, path).map(|(route, parts)| (route.op, parts));
         assert_eq!(found("GET", "/v1/status").unwrap().0, Op::Status);
         let (op, parts) = found("PUT", "/v1/kv/a/b%20c").unwrap();
@@ -339,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_that_says_something_else_is_refused() {
+    fn invalid_query_parameters_are_rejected() {
         let asked = |text: &str| find("POST", "/v1/services").unwrap().0.check(&query(text).unwrap()).is_ok();
         assert!(asked("") && asked("dry_run=1") && asked("dry_run") && asked("dry_run=false&resolve=0"));
         assert!(!asked("dry_run=True") && !asked("dryrun=1"));

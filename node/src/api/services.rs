@@ -1,4 +1,5 @@
-//! Calls about services: specs are shared rows that any node writes; what runs of them is read from instance rows.
+//! Endpoints for services. Specs are shared rows that any node can write, and status is derived
+//! from the instance rows.
 
 use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
@@ -16,8 +17,8 @@ use scheduler::conflict::LostVersion;
 use scheduler::core::Core;
 use scheduler::model::{InstanceRow, Ms, Node, NodeLiveness, Phase, RolloutRow, RolloutState, ServiceRow};
 use scheduler::place::lacks_network;
-use scheduler::port::{LogPart, LogWish};
-use scheduler::random::{Dice, mix};
+use scheduler::port::{LogPart, LogQuery};
+use scheduler::random::{Rng, mix};
 use scheduler::reconcile::{Standing, wanted};
 use scheduler::rollout::rolled_back;
 use scheduler::route::endpoint;
@@ -29,14 +30,15 @@ use std::time::Duration;
 
 type Answer = Result<Response<Body>, Problem>;
 
-/// How long an answer waits for the core to know of a write, and how often it looks: rows come within milliseconds.
+/// Timeout and polling interval while a response waits for the scheduler to see a write. That
+/// normally takes milliseconds.
 const SHOWN_WITHIN: Duration = Duration::from_secs(1);
 const SHOWN_LOOK: Duration = Duration::from_millis(5);
-/// The most log lines of one instance in an answer.
+/// Maximum number of log lines per instance in one response.
 const TAIL_MAX: usize = 10_000;
 
-const GUARANTEE: &str = "available: connected, as many instances as wanted, briefly more while duplicates resolve; \
-    cut into sides, up to as many on each side";
+const GUARANTEE: &str = "available: runs the requested replicas, briefly more while duplicates stop; \
+    during a network partition, each side runs up to that many";
 
 pub(super) async fn list(context: &Context) -> Answer {
     let cluster = context.mesh.cluster().to_string();
@@ -62,14 +64,14 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
     check_logging(context, &spec)?;
     networks_exist(context, &spec, &[]).await?;
     let mut warnings = if call.off("resolve") { Vec::new() } else { pinned(context, &mut spec).await };
-    // Two at once on this node do not choose one port both.
+    // Keep concurrent requests on this node from choosing the same port.
     let _one = one_at_a_time(context, &spec).await;
     settle_ports(context, &mut spec).await?;
     warnings.extend(held_ports(context, &spec, &[]).await?);
     let service = spec.clone().accept_new().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
-    let now = context.clock.wall();
-    let dice = Dice::new(now ^ mix(&context.mesh.id().to_string(), &name));
-    let id = context.handle.look(move |core: &Core, _| free_id(core, dice, now)).await.ok_or_else(Problem::ending)?;
+    let now = context.clock.unix_ms();
+    let rng = Rng::new(now ^ mix(&context.mesh.id().to_string(), &name));
+    let id = context.handle.look(move |core: &Core, _| free_id(core, rng, now)).await.ok_or_else(Problem::ending)?;
     let row = ServiceRow {
         v: 1,
         id,
@@ -97,24 +99,24 @@ const IDS_MAX: usize = 32;
 
 /// Returns an id for a new service whose virtual address is free, or the first id tried if
 /// [`IDS_MAX`] attempts find none.
-fn free_id(core: &Core, mut dice: Dice, now: Ms) -> String {
+fn free_id(core: &Core, mut rng: Rng, now: Ms) -> String {
     let subnets = traffic::subnets(core);
     let is_free = |id: &String| endpoint::is_free(id, core.services().map(|(row, _)| row), &subnets);
-    let first = dice.id(now);
-    std::iter::once(first.clone()).chain((1..IDS_MAX).map(|_| dice.id(now))).find(is_free).unwrap_or(first)
+    let first = rng.id(now);
+    std::iter::once(first.clone()).chain((1..IDS_MAX).map(|_| rng.id(now))).find(is_free).unwrap_or(first)
 }
 
 fn images(context: &Context) -> Arc<dyn Images> {
     context.worker.port()
 }
 
-/// Says what a tag means now.
+/// Resolves an image tag to its current digest.
 pub(super) async fn pin(context: &Context, call: &Call) -> Answer {
-    let image = call.query.get("image").ok_or_else(|| Problem::bad_request("image= names no image"))?;
+    let image = call.query.get("image").ok_or_else(|| Problem::bad_request("missing query parameter `image`"))?;
     Ok(json(200, &pin_image(&context.mesh, &images(context), image).await))
 }
 
-/// Held while published ports are chosen and written; a service without any waits for nobody.
+/// Takes the port assignment lock if the service publishes ingress ports.
 async fn one_at_a_time<'a>(context: &'a Context, spec: &ServiceSpec) -> Option<tokio::sync::MutexGuard<'a, ()>> {
     match spec.ports.iter().any(|port| port.mode == PortMode::Ingress) {
         true => Some(context.ports.lock().await),
@@ -122,9 +124,9 @@ async fn one_at_a_time<'a>(context: &'a Context, spec: &ServiceSpec) -> Option<t
     }
 }
 
-/// Says whether the spec before a change that replaces nothing is what people go back to: not while the template from before
-/// the last update may still be wanted back, and not for a number of replicas, which no way back changes.
-async fn is_way_back(context: &Context, before: &ServiceRow, spec: &ServiceSpec) -> Result<bool, Problem> {
+/// Returns true if an update that replaces no instances should make `before` the rollback target.
+/// It should not while the last rollout is unfinished, or if only the replica count changes.
+async fn is_rollback_target(context: &Context, before: &ServiceRow, spec: &ServiceSpec) -> Result<bool, Problem> {
     let (name, id) = (before.spec.name.clone(), before.id.clone());
     let look = move |core: &Core, _| core.rollout(&name).filter(|row| row.service_id == id).map(|row| row.state);
     let state = context.handle.look(look).await.ok_or_else(Problem::ending)?;
@@ -139,11 +141,11 @@ fn check_logging(context: &Context, spec: &ServiceSpec) -> Result<(), Problem> {
     checked.map_err(|error| Problem::new(422, "refused", error.to_string()))
 }
 
-/// Refuses a network that no node has; those in `before` were accepted.
+/// Rejects a network that exists on no node. Networks in `before` are not checked again.
 async fn networks_exist(context: &Context, spec: &ServiceSpec, before: &[String]) -> Result<(), Problem> {
     let port = context.worker.port();
-    let own = tokio::task::spawn_blocking(move || port.stock()).await.ok().flatten();
-    let own: BTreeSet<String> = own.map(|stock| stock.networks.into_iter().collect()).unwrap_or_default();
+    let own = tokio::task::spawn_blocking(move || port.inventory()).await.ok().flatten();
+    let own: BTreeSet<String> = own.map(|inventory| inventory.networks.into_iter().collect()).unwrap_or_default();
     let new: Vec<String> = spec
         .template
         .container
@@ -160,14 +162,15 @@ async fn networks_exist(context: &Context, spec: &ServiceSpec, before: &[String]
         None => Ok(()),
         Some(name) => {
             let text = format!(
-                "no node has a network {name}; make it where the service shall run: shoal network create {name}"
+                "no node has a network {name}; create it on the nodes that should run the service: shoal network create {name}"
             );
             Err(Problem::new(422, "refused", text))
         }
     }
 }
 
-/// Says which published ports programs of hosts listen on: those keep them, and the service does not answer there.
+/// Returns a warning for each newly published port on which a host process already listens. The
+/// process keeps the port, so the service is unreachable there.
 async fn held_ports(context: &Context, spec: &ServiceSpec, before: &[Port]) -> Result<Vec<String>, Problem> {
     let new = spec.ports.iter().filter(|port| port.mode == PortMode::Ingress && !before.contains(port));
     let ports: Vec<(u16, Protocol)> = new.map(|port| (port.published, port.protocol)).collect();
@@ -183,14 +186,13 @@ async fn held_ports(context: &Context, spec: &ServiceSpec, before: &[Port]) -> R
     let asked = nodes.iter().map(|(id, _)| cluster::ask_held(&context.mesh, &me, id, &ports));
     let held = futures::future::join_all(asked).await;
     let say = |((_, name), held): (&(String, String), Vec<Held>)| -> Vec<String> {
-        let each =
-            held.iter().map(|held| format!("{held} on {name}: it keeps it, and the service does not answer there"));
+        let each = held.iter().map(|held| format!("{held} on {name}: the service does not answer on that port there"));
         each.collect()
     };
     Ok(nodes.iter().zip(held).flat_map(say).collect())
 }
 
-/// Gives a service's image its digest; returns why it could not.
+/// Pins a service's image to its digest. Returns any warning from resolving the tag.
 async fn pinned(context: &Context, spec: &mut ServiceSpec) -> Vec<String> {
     let pin = pin_image(&context.mesh, &images(context), &spec.template.container.image).await;
     spec.template.container.image = pin.image;
@@ -201,7 +203,7 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
     let mut spec = call.service()?;
     let before = find(context, call.part("name")).await?.service;
     if spec.name != before.spec.name {
-        return Err(Problem::bad_request("a service cannot be renamed; make a new one"));
+        return Err(Problem::bad_request("a service cannot be renamed; create a new one"));
     }
     if let Some(wanted) = call.query.get("generation")
         && *wanted != before.generation.to_string()
@@ -209,7 +211,7 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
         let text = format!("the service is at generation {}, not {wanted}: somebody changed it", before.generation);
         return Err(Problem::conflict(text));
     }
-    // Fields that a newer node wrote stay as they were; new ones that this version does not know are refused.
+    // Accept unknown fields only if they are unchanged, which means that a newer node wrote them.
     let unknown = |new: &BTreeMap<String, serde_json::Value>, old: &BTreeMap<String, serde_json::Value>| {
         new.iter().find(|(key, value)| old.get(*key) != Some(value)).map(|(key, _)| key.clone())
     };
@@ -220,7 +222,7 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
     if spec.template != before.spec.template {
         spec.check_placeholders().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
     }
-    // What a tag means is asked when the image is named, not when something else changes.
+    // Resolve the tag only if the image changed or the caller asks for it.
     let named = call.flag("resolve") || spec.template.container.image != before.spec.template.container.image;
     let mut warnings = if named && !call.off("resolve") { pinned(context, &mut spec).await } else { Vec::new() };
     check_logging(context, &spec)?;
@@ -236,13 +238,13 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
     }
     let changed = service.revision != old.revision;
     let mut row = before.clone();
-    if changed || is_way_back(context, &before, &spec).await? {
+    if changed || is_rollback_target(context, &before, &spec).await? {
         row.previous = Some(Box::new(before.spec.clone()));
         row.rolled_back = false;
     }
     row.spec = spec;
     row.generation += 1;
-    row.updated_ms = context.clock.wall();
+    row.updated_ms = context.clock.unix_ms();
     if call.flag("dry_run") {
         let look = move |core: &Core, now: Ms| ServiceView { warnings, ..view(core, &row, &service, now) };
         return Ok(json(200, &context.handle.look(look).await.ok_or_else(Problem::ending)?));
@@ -256,7 +258,7 @@ pub(super) async fn rollback(context: &Context, call: &Call) -> Answer {
     if before.previous.is_none() {
         return Err(Problem::conflict(format!("service {} has not been changed yet", before.spec.name)));
     }
-    let row = rolled_back(&before, context.clock.wall());
+    let row = rolled_back(&before, context.clock.unix_ms());
     let service = row.spec.clone().accept().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
     let change = Change { before: &before, row: &row, service: &service };
     commit(context, call, change, Some(RolloutState::RollbackStarted), Vec::new()).await
@@ -265,20 +267,22 @@ pub(super) async fn rollback(context: &Context, call: &Call) -> Answer {
 /// Looks rows up in the table.
 type Lookup<'a> = dyn Fn(&Key) -> Option<Row> + 'a;
 
-/// Whether the service under a name is still what a change was made from; of one that is to be made, that there is none.
+/// Returns a write precondition that holds if the service's row still equals `before`. `None`
+/// requires that the service does not exist.
 fn stands(name: &str, before: Option<&ServiceRow>) -> impl FnOnce(&Lookup<'_>) -> bool + Send + use<> {
     let (key, before) = (Key::global(Table::SERVICE, name), before.cloned());
     move |get| get(&key).and_then(|row| row.body.parse::<ServiceRow>().ok()) == before
 }
 
-/// A service as it was, as it shall be, and that accepted.
+/// A service update: the old row, the new row and the validated new spec.
 struct Change<'a> {
     before: &'a ServiceRow,
     row: &'a ServiceRow,
     service: &'a Service,
 }
 
-/// Writes a changed service, and before it how its instances follow; nothing when somebody else changed it meanwhile.
+/// Writes the rollout row and then the updated service row. Fails if the service changed
+/// concurrently.
 async fn commit(
     context: &Context,
     call: &Call,
@@ -301,8 +305,9 @@ async fn commit(
             done: BTreeSet::new(),
         };
         let (mesh, key) = (context.mesh.clone(), Key::global(Table::ROLLOUT, &name));
-        let body = RowBody::json(&rollout).expect("plain data has a JSON form");
-        // The first poll hands it to the mesh, so it stands before the service does; only its peers are not waited for twice.
+        let body = RowBody::json(&rollout).expect("the value serializes to JSON");
+        // Polling once queues the rollout write ahead of the service write. Both then wait for
+        // replication concurrently.
         let check = stands(&name, Some(before));
         let mut put = Box::pin(async move { mesh.put_if(None, key, body, check).await });
         match futures::poll!(&mut put) {
@@ -334,7 +339,7 @@ pub(super) async fn take_lost(context: &Context, call: &Call, id: &str) -> Resul
         spec: lost.spec,
         previous: Some(Box::new(before.spec.clone())),
         rolled_back: false,
-        updated_ms: context.clock.wall(),
+        updated_ms: context.clock.unix_ms(),
         ..before.clone()
     };
     let change = Change { before: &before, row: &row, service: &service };
@@ -344,7 +349,7 @@ pub(super) async fn take_lost(context: &Context, call: &Call, id: &str) -> Resul
 pub(super) async fn remove(context: &Context, call: &Call) -> Answer {
     let name = match find(context, call.part("name")).await {
         Ok(view) => view.service.spec.name,
-        // A row that this node does not understand stands all the same, and may be unwanted.
+        // Allow removing a service whose row this build cannot parse.
         Err(problem) => match context.mesh.get(Key::global(Table::SERVICE, call.part("name"))).await? {
             Some(row) if !row.deleted => row.key.id,
             _ => return Err(problem),
@@ -387,13 +392,14 @@ pub(super) async fn instances(context: &Context, call: &Call) -> Answer {
     Ok(json(200, &context.handle.look(look).await.ok_or_else(Problem::ending)?))
 }
 
-/// Gathers what a service's instances wrote from the nodes that run them. One that does not answer is named, not hidden.
+/// Collects the logs of a service's instances from their nodes. An unreachable node is reported as
+/// an error in its instances' entries.
 pub(super) async fn logs(context: &Context, call: &Call) -> Answer {
     let id = find(context, call.part("name")).await?.service.id;
     let (tail, since) = (call.number("tail")?.unwrap_or(usize::MAX), call.number("since")?);
     let after = positions(call.query.get("after").map_or("", String::as_str))?;
     // Ask for one line more than the answer may hold, to detect missing lines.
-    let wish = |id: &str| LogWish {
+    let log_query = |id: &str| LogQuery {
         tail: tail.min(TAIL_MAX + 1),
         since,
         times: call.flag("times"),
@@ -404,18 +410,18 @@ pub(super) async fn logs(context: &Context, call: &Call) -> Answer {
     };
     let views = context.handle.look(look).await.ok_or_else(Problem::ending)?;
     let me = context.mesh.id().to_string();
-    // What has no container yet has written nothing.
+    // An instance without a container has no log yet.
     let wrote = |view: &InstanceView| view.instance.phase > Phase::Starting || view.instance.container.is_some();
     let asked = views.into_iter().filter(wrote).map(|view| {
-        let (me, wish) = (me.clone(), wish(&view.instance.id));
-        let goes_on = wish.after.is_some();
+        let (me, log_query) = (me.clone(), log_query(&view.instance.id));
+        let goes_on = log_query.after.is_some();
         async move {
             let part = if view.node_liveness != NodeLiveness::Alive {
                 Err(format!("its node is {}", view.node_liveness.word()))
             } else if view.instance.node == me {
-                context.worker.logs(&view.instance.id, wish).await.map_err(|error| error.to_string())
+                context.worker.logs(&view.instance.id, log_query).await.map_err(|error| error.to_string())
             } else {
-                let part = cluster::ask_logs(&context.mesh, &view.instance.node, &view.instance.id, wish).await;
+                let part = cluster::ask_logs(&context.mesh, &view.instance.node, &view.instance.id, log_query).await;
                 part.map_err(|error| format!("its node did not send its log: {error}"))
             };
             let (mut part, error) = match part {
@@ -452,7 +458,8 @@ pub(super) async fn routes(context: &Context) -> Answer {
     Ok(json(200, &RoutesView { ports, services: table.services }))
 }
 
-/// Gives published ports that were left open a number, and refuses one that another service has.
+/// Assigns numbers to ingress ports that have none, and rejects a port that another service
+/// publishes.
 async fn settle_ports(context: &Context, spec: &mut ServiceSpec) -> Result<(), Problem> {
     let name = spec.name.clone();
     let look = move |core: &Core, _| -> BTreeMap<(u16, Protocol), String> {
@@ -479,7 +486,7 @@ async fn settle_ports(context: &Context, spec: &mut ServiceSpec) -> Result<(), P
     Ok(())
 }
 
-/// Writes a service over what it was made from, `None` for a new one.
+/// Writes a service row if the current row still equals `before` (`None` for a new service).
 async fn write(
     context: &Context,
     call: &Call,
@@ -493,11 +500,12 @@ async fn write(
         signed
     };
     let signed = context.handle.look(sign).await.ok_or_else(Problem::ending)?;
-    let body = RowBody::json(&signed).expect("plain data has a JSON form");
+    let body = RowBody::json(&signed).expect("the value serializes to JSON");
     let key = Key::global(Table::SERVICE, &row.spec.name);
     let check = stands(&row.spec.name, before);
     let written = soon(context, async move { mesh.put_if(Some(actor), key, body, check).await }).await?;
-    // The answer to this call shall show it; what the table's watcher tells meanwhile may be newer still.
+    // Wait until the scheduler has this version or a newer one, so that the response reflects the
+    // write.
     let (name, id, generation) = (row.spec.name.clone(), row.id.clone(), row.generation);
     shown(context, move |core| match core.service(&name) {
         Some((known, _)) => known.id != id || known.generation >= generation,
@@ -507,7 +515,8 @@ async fn write(
     Ok(word(written.durability))
 }
 
-/// Waits a moment until the core knows what was written: rows come to it from the table alone, in the table's order.
+/// Waits up to [`SHOWN_WITHIN`] for the scheduler's state to satisfy `is`. Writes reach the
+/// scheduler only through the table watcher, which preserves their order.
 pub(super) async fn shown(context: &Context, is: impl Fn(&Core) -> bool + Clone + Send + 'static) {
     let deadline = tokio::time::Instant::now() + SHOWN_WITHIN;
     while tokio::time::Instant::now() < deadline {
@@ -525,7 +534,7 @@ async fn answer(context: &Context, status: u16, name: &str, durability: String, 
     Ok(json(status, &view))
 }
 
-/// Returns the service with this name, id or beginning of an id.
+/// Finds a service by name, id or id prefix.
 pub(super) async fn find(context: &Context, wanted: &str) -> Result<ServiceView, Problem> {
     let (name, cluster) = (wanted.to_owned(), context.mesh.cluster().to_string());
     let look = move |core: &Core, now: Ms| -> Vec<ServiceView> {
@@ -545,7 +554,8 @@ pub(super) async fn find(context: &Context, wanted: &str) -> Result<ServiceView,
 
 fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) -> ServiceView {
     let wanted = wanted(service, core.placeable()).len();
-    // Who scales to 0 may be about to change the data: nothing may run any more, what is being stopped included.
+    // At 0 replicas, count stopping instances too: the user may be waiting to modify the service's
+    // data.
     let lives = |instance: &InstanceRow| instance.works() || (wanted == 0 && !instance.phase.ended());
     let counts = |instance: &&InstanceRow| lives(instance) && core.standing_of(service, instance) != Standing::Lost;
     let working: Vec<&InstanceRow> = core.instances_of(&row.id).filter(counts).collect();
@@ -600,7 +610,8 @@ fn route_table(core: &Core) -> RouteTable {
     table::build(core.services().map(|(row, _)| row), core.instances(), &nodes)
 }
 
-/// Published ports that an older service has: two were made at once, or on two sides of a cut.
+/// Describes the published ports that route to an older service instead. This happens if both
+/// services were created concurrently or during a partition.
 fn lost_ports(core: &Core, row: &ServiceRow) -> Vec<String> {
     let age = |row: &ServiceRow| (row.created_ms, row.spec.name.clone());
     let own = age(row);
@@ -611,7 +622,12 @@ fn lost_ports(core: &Core, row: &ServiceRow) -> Vec<String> {
         };
         let older = core.services().map(|(other, _)| other).filter(|other| other.id != row.id && age(other) < own);
         if let Some(other) = older.into_iter().find(|other| other.spec.ports.iter().any(|port| same(&port))) {
-            lost.push(format!("port {}/{} is service {}'s", port.published, port.protocol.name(), other.spec.name));
+            lost.push(format!(
+                "port {}/{} is taken by service {}",
+                port.published,
+                port.protocol.name(),
+                other.spec.name
+            ));
         }
     }
     lost

@@ -1,10 +1,12 @@
-//! Server-sent events: the node's journal and its tables. Both resume by number after a lost connection; a watcher whose number is
-//! not known any more is told so and gets everything.
+//! Streams the node's journal and tables as server-sent events.
+//!
+//! A client resumes with `Last-Event-ID` after losing its connection. If that id is too old, it
+//! gets a `reset` event followed by everything available.
 
 use super::feed::Feed;
 use super::reply::{Body, Problem, events as respond};
 use super::{Call, Context, keys};
-use crate::cluster::Told;
+use crate::cluster::KnownKeys;
 use hyper::Response;
 use p2p::Mesh;
 use p2p::mesh::Change;
@@ -15,14 +17,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::broadcast::error::RecvError;
 
-/// A comment is sent this often, so that a connection that died is noticed.
+/// Interval between keep-alive comments, which detect dead connections.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
-/// Says that entries are missing.
+/// The event that tells a client that it has missed entries.
 const RESET: &str = "event: reset\ndata: {}\n\n";
 
-/// Streams the journal from `Last-Event-ID` on, from now on without it. `event: reset` says that entries are missing; those that
-/// are still known follow.
+/// Streams journal entries after `Last-Event-ID`, or new entries only without that header. If some
+/// are no longer available, `event: reset` precedes the rest.
 pub(super) fn events(context: &Arc<Context>, call: &Call) -> Response<Body> {
     let journal = Arc::clone(&context.journal);
     let watcher = Watcher::new(context, call);
@@ -34,7 +36,7 @@ pub(super) fn events(context: &Arc<Context>, call: &Call) -> Response<Body> {
         }),
         None => journal.next(),
     };
-    // Who has heard nothing yet comes back with this.
+    // Send an id immediately, so that a client can resume even if it has received no event.
     pending.push_front(format!(": listening\nid: {}\n\n", journal.id(next - 1)));
     respond(futures::stream::unfold((watcher, next, pending), move |(mut watcher, mut next, mut pending)| async move {
         if let Some(text) = pending.pop_front() {
@@ -62,7 +64,7 @@ pub(super) fn events(context: &Arc<Context>, call: &Call) -> Response<Body> {
     }))
 }
 
-/// Somebody who watches: what was allowed at the beginning is looked at again now and then.
+/// The client of an event stream, whose token is rechecked periodically.
 struct Watcher {
     context: Arc<Context>,
     who: String,
@@ -74,7 +76,8 @@ impl Watcher {
         Self { context: Arc::clone(context), who: call.actor.who.clone(), looked: tokio::time::Instant::now() }
     }
 
-    /// Whether the watcher's token still stands; cheap between two looks.
+    /// Returns false if the client's token is no longer valid. Checks at most once per
+    /// [`KEEP_ALIVE`].
     async fn may_go_on(&mut self) -> bool {
         if self.looked.elapsed() < KEEP_ALIVE {
             return true;
@@ -84,9 +87,10 @@ impl Watcher {
     }
 }
 
-/// Streams a table: `row` for each row there is, `synced`, then `row` and `gone` as they come. A watcher that returns with
-/// `Last-Event-ID` gets what changed since, in the same words; `reset` comes first when that is not known any more and everything
-/// follows. Only what stands for all before it has an id.
+/// Streams a table: `row` for each existing row, `synced`, then `row` and `gone` for changes.
+///
+/// A client that resumes with `Last-Event-ID` gets only the changes since then, or `reset` and the
+/// whole table if the id is too old. Only events from which a client can resume carry an id.
 pub(super) async fn table(
     context: &Arc<Context>,
     table: Table,
@@ -96,7 +100,7 @@ pub(super) async fn table(
 ) -> Result<Response<Body>, Problem> {
     let feed = context.feeds.of(&context.mesh, &context.handle.tasks, context.clock.base_ms, table).await?;
     let (sender, receiver) = tokio::sync::mpsc::channel::<String>(64);
-    let (watcher, told) = (Watcher::new(context, call), Told::default());
+    let (watcher, told) = (Watcher::new(context, call), KnownKeys::default());
     let watch = TableWatch { feed, mesh: context.mesh.clone(), table, prefix, show, watcher, told, sender };
     let last_id = call.last_event_id.clone();
     context.handle.tasks.spawn("table watcher", async move {
@@ -107,7 +111,7 @@ pub(super) async fn table(
     })))
 }
 
-/// Somebody who watches a table.
+/// The state of one client's table watch.
 struct TableWatch {
     feed: Arc<Feed>,
     mesh: Mesh,
@@ -115,12 +119,13 @@ struct TableWatch {
     prefix: String,
     show: fn(&Row) -> Value,
     watcher: Watcher,
-    told: Told,
+    told: KnownKeys,
     sender: tokio::sync::mpsc::Sender<String>,
 }
 
 impl TableWatch {
-    /// Runs until the watcher goes, its token ends or the mesh does; `None` is each of these.
+    /// Streams events until the client disconnects, its token becomes invalid or the mesh stops.
+    /// Always returns `None`.
     async fn run(mut self, last_id: Option<String>) -> Option<()> {
         let mut joined = self.feed.join(last_id.as_deref())?;
         match joined.since.take() {
@@ -134,7 +139,8 @@ impl TableWatch {
             match tokio::time::timeout(KEEP_ALIVE, joined.changes.recv()).await {
                 Ok(Ok((_, Change::Lagged)) | Err(RecvError::Lagged(_))) => {
                     joined = self.feed.join(None)?;
-                    // What went before it came back is not known here.
+                    // A resumed client needs a reset, because we do not know which rows it had
+                    // before it resumed.
                     self.whole(last_id.is_some(), &joined.id).await?;
                 }
                 Ok(Ok((serial, change))) => {
@@ -172,7 +178,7 @@ impl TableWatch {
         self.say("gone", id, json!({"key": key.id, "id": key.id, "deleted": true})).await
     }
 
-    /// Tells what stands now under keys that have changed.
+    /// Sends the current state of each changed key, followed by `synced`.
     async fn catch_up(&mut self, keys: BTreeSet<Key>, id: &str) -> Option<()> {
         let count = keys.len();
         for key in keys {
@@ -184,7 +190,8 @@ impl TableWatch {
         self.say("synced", Some(id), json!({"rows": count})).await
     }
 
-    /// Tells everything there is; after a gap first what went meanwhile, or that nobody knows.
+    /// Sends the whole table, preceded by `reset` if requested and by `gone` for rows that have
+    /// vanished.
     async fn whole(&mut self, reset: bool, id: &str) -> Option<()> {
         if reset {
             self.sender.send(RESET.to_owned()).await.ok()?;

@@ -1,4 +1,4 @@
-//! Calls against a node of its own: a real mesh of one in a folder, the core's task and its follower, and an engine without
+//! API tests against a real single-node mesh and scheduler, with a fake engine that runs no
 //! containers.
 
 use super::*;
@@ -17,7 +17,7 @@ use tokio::sync::{Notify, mpsc};
 
 struct Bench {
     context: Arc<Context>,
-    /// Events that calls have sent to the core past the table's watcher.
+    /// Number of events that handlers sent directly to the scheduler, bypassing the table watcher.
     pushed: Arc<AtomicUsize>,
     folder: tempfile::TempDir,
     _tasks: Supervisor,
@@ -106,7 +106,7 @@ impl Bench {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), wait).await.expect("it comes about");
+        tokio::time::timeout(Duration::from_secs(20), wait).await.expect("the condition holds within 20 s");
     }
 }
 
@@ -117,7 +117,7 @@ fn spec(image: &str, replicas: u32) -> ServiceSpec {
 }
 
 #[tokio::test]
-async fn what_a_call_writes_reaches_the_core_by_the_table_alone() {
+async fn api_writes_reach_the_scheduler_only_through_the_table() {
     let bench = Bench::start().await;
     services::create(&bench.context, &bench.call(&[], &spec("a:1", 1))).await.unwrap();
     assert_eq!(bench.shown("web").await.unwrap().generation, 1, "the answer shows what was written");
@@ -134,7 +134,7 @@ async fn what_a_call_writes_reaches_the_core_by_the_table_alone() {
 }
 
 #[tokio::test]
-async fn the_way_back_leads_to_the_last_other_template_whatever_was_changed_since() {
+async fn rollback_after_scaling_restores_the_previous_template() {
     let bench = Bench::start().await;
     let web = [("name", "web")];
     services::create(&bench.context, &bench.call(&[], &spec("a:1", 1))).await.unwrap();
@@ -158,21 +158,21 @@ async fn a_service_whose_row_is_not_understood_can_be_removed() {
 }
 
 #[tokio::test]
-async fn of_two_services_that_want_one_port_at_the_same_moment_one_is_refused() {
+async fn only_one_of_two_concurrent_services_gets_a_port() {
     let bench = Bench::start().await;
-    let wish = |name: &str| {
+    let request = |name: &str| {
         let mut spec = ServiceSpec::new(name, "a:1");
         spec.ports = vec![Port { target: 80, published: 8080, protocol: Protocol::Tcp, mode: PortMode::Ingress }];
         bench.call(&[], &spec)
     };
-    let (first, second) = (wish("one"), wish("two"));
+    let (first, second) = (request("one"), request("two"));
     let made = futures::join!(services::create(&bench.context, &first), services::create(&bench.context, &second));
     assert_eq!(usize::from(made.0.is_ok()) + usize::from(made.1.is_ok()), 1);
 }
 
 #[tokio::test]
-async fn keys_end_by_the_wall_clock_and_who_watches_ends_with_them() {
-    // A host whose clock was two hours behind when its node started, and was set right since.
+async fn tokens_expire_by_the_system_clock_and_revocation_ends_watches() {
+    // Simulate a system clock that was two hours slow at startup and has since been corrected.
     let late = Clock { base_ms: Clock::start().base_ms - 7_200_000, ..Clock::start() };
     let bench = Bench::start_at(late).await;
     let hour = serde_json::json!({"role": "operator", "ttl_ms": 3_600_000});
@@ -184,7 +184,7 @@ async fn keys_end_by_the_wall_clock_and_who_watches_ends_with_them() {
     let (id, _) = keys::caller(&bench.context, &headers).await.unwrap();
     let row = bench.context.mesh.get(Key::global(Table::API_TOKEN, &id)).await.unwrap().unwrap();
     let row: serde_json::Value = row.body.parse().unwrap();
-    assert!(row["expires_ms"].as_u64().unwrap() > Clock::start().wall() + 3_000_000, "an hour from now, everywhere");
+    assert!(row["expires_ms"].as_u64().unwrap() > Clock::start().unix_ms() + 3_000_000, "an hour from now, everywhere");
     assert!(keys::stands(&bench.context, &keys::actor(&id)).await);
     assert!(keys::stands(&bench.context, "uid 0").await);
     keys::revoke(&bench.context, &bench.call(&[("id", &id)], &())).await.unwrap();
@@ -192,14 +192,14 @@ async fn keys_end_by_the_wall_clock_and_who_watches_ends_with_them() {
 }
 
 #[tokio::test]
-async fn a_key_admits_nobody_to_more_than_the_node_it_was_made_on_may() {
+async fn api_token_cannot_grant_a_higher_role_than_its_node() {
     let bench = Bench::start().await;
     let ask = async |role: &str, who: &str| {
         let mut call = bench.call(&[], &serde_json::json!({"role": role}));
         call.actor.who = who.to_owned();
         mesh::token_create(&bench.context, &call).await.map(|_| ()).map_err(|problem| problem.response("1").status())
     };
-    // One made on a member that has left since, and one of this node, which admits operators.
+    // Create two API tokens: one from a member that has left, and one from this operator node.
     let row = serde_json::json!({
         "v": 1, "role": "operator", "expires_ms": 0, "verifier": "", "created_ms": 1, "issuer": "uid 0",
         "node": "00000000000000aa",
@@ -215,7 +215,7 @@ async fn a_key_admits_nobody_to_more_than_the_node_it_was_made_on_may() {
 }
 
 #[tokio::test]
-async fn who_watches_a_table_goes_on_where_it_was() {
+async fn table_watch_resumes_from_the_last_event_id() {
     let bench = Bench::start().await;
     let put =
         async |key: &str| drop(bench.context.mesh.put(Key::global(Table::KV, key), RowBody(vec![b'1'])).await.unwrap());
@@ -254,15 +254,15 @@ async fn who_watches_a_table_goes_on_where_it_was() {
 }
 
 #[tokio::test]
-async fn labels_and_availability_of_a_node_are_said_apart() {
+async fn labels_and_availability_use_separate_rows() {
     let bench = Bench::start().await;
     bench.eventually(async || nodes::find(&bench.context, "n1").await.is_ok()).await;
     let id = nodes::find(&bench.context, "n1").await.unwrap().id;
-    // As an older build has left it.
+    // Start with a row from an older build, which holds both availability and labels.
     let old = serde_json::json!({"v": 1, "availability": "pause", "labels": {"rack": "1", "disk": "ssd"}});
     bench.context.mesh.put(Key::global(Table::NODE_POLICY, &id), RowBody::json(&old).unwrap()).await.unwrap();
-    let patch = async |wish: serde_json::Value| {
-        nodes::patch(&bench.context, &bench.call(&[("node", "n1")], &wish)).await.unwrap();
+    let patch = async |request: serde_json::Value| {
+        nodes::patch(&bench.context, &bench.call(&[("node", "n1")], &request)).await.unwrap();
     };
     patch(serde_json::json!({"label_add": {"rack": "2"}, "label_rm": ["disk"]})).await;
     patch(serde_json::json!({"availability": "drain"})).await;
@@ -286,7 +286,7 @@ async fn a_process_in_an_instance_is_reached_over_tls_too() {
     let made = keys::create(&bench.context, &bench.call(&[], &operator)).await.unwrap();
     let made = made.into_body().collect().await.unwrap().to_bytes();
     let made: serde_json::Value = serde_json::from_slice(&made).unwrap();
-    // Its node is no member: that is said in the stream.
+    // The instance's node is not a member, so the stream will report an error.
     let row = crate::samples::row("i1", "00000000000000ab", scheduler::model::Phase::Running);
     bench.context.handle.event(scheduler::core::Event::Instance(Box::new(row))).await;
 
@@ -314,7 +314,7 @@ async fn a_process_in_an_instance_is_reached_over_tls_too() {
 }
 
 #[test]
-fn a_body_with_what_nobody_reads_is_refused_by_name() {
+fn unknown_body_field_is_rejected_by_name() {
     let read = |body: &str| {
         let call = Call {
             path: BTreeMap::new(),
@@ -333,7 +333,7 @@ fn a_body_with_what_nobody_reads_is_refused_by_name() {
     assert!(refused.contains("template.resources.limits.memory"), "{refused}");
 }
 
-/// The JSON of an answer. Ids, times and addresses differ in each run: `…` stands for them.
+/// Formats a response for a snapshot, replacing ids, times and addresses with `…`.
 async fn document(answer: Result<hyper::Response<Body>, Problem>) -> String {
     fn fix(value: &mut serde_json::Value) {
         const DIFFERENT: [&str; 7] =

@@ -1,7 +1,7 @@
-//! The API over TLS, when it is asked for. In: a listening socket, this node's key. Out: answered calls of those who show a
-//! token, with the role the token has. The certificate is signed by its own key; callers pin that key.
+//! The optional TLS listener of the API.
 //!
-//! Nothing is read of a caller before the handshake, and nothing is done before its token is known.
+//! The certificate is self-signed, and clients pin its public key. Every request needs a bearer
+//! token, which determines the caller's role and is checked before the request is handled.
 
 use super::reply::{Body, Problem};
 use super::{Context, answer, keys};
@@ -25,32 +25,26 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
-/// Connections at a time; apart from those of the unix socket, so that nobody outside keeps the host's own people out.
+/// Maximum number of concurrent TLS connections. The unix socket has its own limit, so remote
+/// clients cannot lock out local users.
 const CONNECTIONS_MAX: usize = 128;
-/// Connections of one address.
+/// Maximum number of concurrent connections from one IP address.
 const ADDRESS_MAX: usize = 32;
-/// How long a handshake may take, and the head of a request.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for the TLS handshake, and for reading a request's headers.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why the listener could not be made.
+/// An error from setting up the TLS listener.
 #[derive(Debug, Error)]
 pub enum TlsError {
-    /// The address is none, or taken.
+    /// The address is invalid or cannot be bound.
     #[error("failed to listen for the API on {address}: {reason}")]
-    Listen {
-        /// The address.
-        address: String,
-        /// What is wrong with it.
-        reason: String,
-    },
-    /// The key or the certificate could not be read, made or kept.
+    Listen { address: String, reason: String },
+    /// The key or certificate could not be read, generated or stored.
     #[error("failed to {what} {path}: {reason}")]
     Key {
-        /// What was tried.
+        /// The operation that failed, such as `read`.
         what: &'static str,
-        /// The file.
         path: PathBuf,
-        /// What is wrong.
         reason: String,
     },
 }
@@ -59,8 +53,8 @@ pub enum TlsError {
 pub struct Listener {
     socket: TcpListener,
     acceptor: TlsAcceptor,
-    /// What people are told.
-    pub told: Told,
+    /// The connection details to show to users.
+    pub told: ApiEndpoint,
 }
 
 impl std::fmt::Debug for Listener {
@@ -69,25 +63,25 @@ impl std::fmt::Debug for Listener {
     }
 }
 
-/// What callers need to reach the API.
+/// The details that a client needs to connect to the API over TLS.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
-#[schemars(rename = "ApiEndpoint")]
-pub struct Told {
-    /// Where it listens.
+pub struct ApiEndpoint {
+    /// The URL on which the API listens.
     pub url: String,
-    /// The hash of its public key, as `curl --pinnedpubkey` takes it.
+    /// The hash of the public key, in the format of `curl --pinnedpubkey`.
     pub pin: String,
-    /// The certificate's file on this host, as `curl --cacert` takes it.
+    /// The path of the certificate on this host, for `curl --cacert`.
     pub certificate: PathBuf,
 }
 
-/// Opens the socket and reads or makes this node's key below `folder`; `name` is the node's.
+/// Binds the socket, loads or generates the key in `folder`, and creates a certificate for the node
+/// `name`.
 ///
 /// # Errors
 /// See [`TlsError`].
 pub fn open(address: &str, folder: &Path, name: &str) -> Result<Listener, TlsError> {
     let listen = |reason: String| TlsError::Listen { address: address.to_owned(), reason };
-    let wanted: SocketAddr = address.parse().map_err(|_| listen("write IP:PORT or [IPV6]:PORT".to_owned()))?;
+    let wanted: SocketAddr = address.parse().map_err(|_| listen("expected IP:PORT or [IPV6]:PORT".to_owned()))?;
     let socket = TcpListener::bind(wanted).map_err(|error| listen(error.to_string()))?;
     socket.set_nonblocking(true).map_err(|error| listen(error.to_string()))?;
     let bound = socket.local_addr().map_err(|error| listen(error.to_string()))?;
@@ -95,18 +89,18 @@ pub fn open(address: &str, folder: &Path, name: &str) -> Result<Listener, TlsErr
     let pin = base64::engine::general_purpose::STANDARD.encode(Sha256::digest(key.public_key_der()));
     let path = folder.join("certificate.pem");
     let failed = |what, reason: String| TlsError::Key { what, path: path.clone(), reason };
-    let certificate = certificate(&key, name, bound.ip()).map_err(|error| failed("make", error.to_string()))?;
+    let certificate = certificate(&key, name, bound.ip()).map_err(|error| failed("generate", error.to_string()))?;
     std::fs::write(&path, certificate.pem()).map_err(|error| failed("write", error.to_string()))?;
     let private = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
     let config = ServerConfig::builder_with_provider(Arc::new(tokio_rustls::rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|config| config.with_no_client_auth().with_single_cert(vec![certificate.der().clone()], private))
         .map_err(|error| failed("use", error.to_string()))?;
-    let told = Told { url: format!("https://{bound}"), pin: format!("sha256//{pin}"), certificate: path };
+    let told = ApiEndpoint { url: format!("https://{bound}"), pin: format!("sha256//{pin}"), certificate: path };
     Ok(Listener { socket, acceptor: TlsAcceptor::from(Arc::new(config)), told })
 }
 
-/// This node's key for TLS; made at the first need, for the owner's eyes alone.
+/// Loads this node's TLS key, or generates it and stores it with owner-only permissions.
 fn key(folder: &Path) -> Result<KeyPair, TlsError> {
     let path = folder.join("key.pem");
     let failed = |what: &'static str| {
@@ -118,10 +112,10 @@ fn key(folder: &Path) -> Result<KeyPair, TlsError> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(error) => return Err(failed("read")(error.to_string())),
     }
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|error| failed("make")(error.to_string()))?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|error| failed("generate")(error.to_string()))?;
     let write = || {
         std::fs::create_dir_all(folder)?;
-        // Half a key would keep the node from starting for ever.
+        // Write atomically: a truncated key would make every later start fail.
         kernel::file::replace_private(&path, key.serialize_pem().as_bytes(), Durable::Yes)
     };
     write().map_err(|error: std::io::Error| failed("write")(error.to_string()))?;
@@ -133,35 +127,36 @@ fn certificate(key: &KeyPair, name: &str, listens: IpAddr) -> Result<rcgen::Cert
     if !names.iter().any(|known| known == name) {
         names.push(name.to_owned());
     }
-    // A name that no certificate can hold is left out: callers who pin the key need none.
+    // A certificate cannot hold non-ASCII names. Clients that pin the key do not need them.
     names.retain(|name| name.is_ascii());
     let mut params = CertificateParams::new(names)?;
     let mut subject = DistinguishedName::new();
     subject.push(DnType::CommonName, format!("shoal node {name}"));
     params.distinguished_name = subject;
-    // It does not expire by age, like the mesh's own certificates: a cluster that was off for a year comes back.
+    // Like the mesh's certificates, this one effectively never expires, so a cluster still works
+    // after a long shutdown.
     (params.not_before, params.not_after) = (rcgen::date_time_ymd(2020, 1, 1), rcgen::date_time_ymd(2999, 1, 1));
     params.self_signed(key)
 }
 
-/// Serves until it is dropped.
+/// Serves the API over TLS until the future is dropped.
 pub(crate) async fn serve(listener: Listener, context: Arc<Context>) {
     let Ok(socket) = tokio::net::TcpListener::from_std(listener.socket) else { return };
     let (permits, callers) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), Arc::new(Callers::default()));
     loop {
         let Ok((stream, from)) = socket.accept().await else {
-            // No descriptors left, most likely: others end in a moment.
+            // The process is probably out of file descriptors. Wait for other connections to close.
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         };
-        // Who finds no place is hung up on, rather than left waiting with everybody behind.
+        // Close connections over the limit instead of blocking the accept queue.
         let Some(place) = callers.place(from.ip()) else { continue };
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
         let (context, acceptor) = (Arc::clone(&context), listener.acceptor.clone());
         let tasks = context.handle.tasks.clone();
         tasks.spawn("API connection", async move {
-            let Ok(Ok(stream)) = tokio::time::timeout(PATIENCE, acceptor.accept(stream)).await else { return };
-            // A call that becomes a stream keeps them beyond the connection's own end.
+            let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await else { return };
+            // Attach the permits to each request, so that an upgraded stream keeps holding them.
             let held = Arc::new((permit, place));
             let service = service_fn(move |mut request: Request<Incoming>| {
                 let context = Arc::clone(&context);
@@ -169,38 +164,38 @@ pub(crate) async fn serve(listener: Listener, context: Arc<Context>) {
                 async move { Ok::<_, std::convert::Infallible>(call(&context, request, from).await) }
             });
             let mut server = hyper::server::conn::http1::Builder::new();
-            server.timer(TokioTimer::new()).header_read_timeout(PATIENCE);
+            server.timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIMEOUT);
             let _ = server.serve_connection(TokioIo::new(stream), service).with_upgrades().await;
         });
     }
 }
 
-/// Connections by address, so that one stranger does not hold all there are.
+/// Counts connections per IP address, so that one client cannot use them all up.
 #[derive(Default)]
 struct Callers(Mutex<HashMap<IpAddr, usize>>);
 
 impl Callers {
-    /// A place for one more connection from there; `None` when that address has as many as it may.
-    fn place(self: &Arc<Self>, address: IpAddr) -> Option<Place> {
-        let mut counts = self.0.lock().expect("no holder panics");
+    /// Returns a permit for one more connection from `address`, or `None` if it is at its limit.
+    fn place(self: &Arc<Self>, address: IpAddr) -> Option<AddressPermit> {
+        let mut counts = self.0.lock().expect("the lock is not poisoned");
         let count = counts.entry(address).or_default();
         if *count >= ADDRESS_MAX {
             return None;
         }
         *count += 1;
-        Some(Place { callers: Arc::clone(self), address })
+        Some(AddressPermit { callers: Arc::clone(self), address })
     }
 }
 
-/// One connection; its place is free again when it is dropped.
-struct Place {
+/// A permit for one connection from an address, released on drop.
+struct AddressPermit {
     callers: Arc<Callers>,
     address: IpAddr,
 }
 
-impl Drop for Place {
+impl Drop for AddressPermit {
     fn drop(&mut self) {
-        let mut counts = self.callers.0.lock().expect("no holder panics");
+        let mut counts = self.callers.0.lock().expect("the lock is not poisoned");
         if let Some(count) = counts.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {
@@ -210,7 +205,7 @@ impl Drop for Place {
     }
 }
 
-/// Answers one call, once it is known whose token it shows.
+/// Authenticates a request and then handles it.
 async fn call(context: &Arc<Context>, request: Request<Incoming>, from: SocketAddr) -> Response<Body> {
     let given = request.headers().get("x-request-id").and_then(|value| value.to_str().ok()).map(str::to_owned);
     match keys::caller(context, request.headers()).await {
@@ -230,7 +225,7 @@ fn refused(context: &Context, problem: Problem, given: Option<&str>) -> Response
     }
     let challenge = hyper::header::HeaderValue::from_static("Bearer realm=\"shoal\"");
     response.headers_mut().insert(hyper::header::WWW_AUTHENTICATE, challenge);
-    // Strangers do not keep a place by asking wrongly again and again.
+    // Close the connection, so that unauthenticated clients cannot hold it by repeating requests.
     response.headers_mut().insert(hyper::header::CONNECTION, hyper::header::HeaderValue::from_static("close"));
     response
 }
@@ -243,7 +238,7 @@ mod tests {
     fn one_address_does_not_hold_every_connection() {
         let callers = Arc::new(Callers::default());
         let (one, other) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
-        let mut places: Vec<Place> = (0..ADDRESS_MAX).map(|_| callers.place(one).unwrap()).collect();
+        let mut places: Vec<AddressPermit> = (0..ADDRESS_MAX).map(|_| callers.place(one).unwrap()).collect();
         assert!(callers.place(one).is_none() && callers.place(other).is_some());
         places.pop();
         assert!(callers.place(one).is_some());
@@ -252,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_stays_and_with_it_the_pin() {
+    fn key_and_pin_persist_across_restarts() {
         let folder = std::env::temp_dir().join(format!("shoal-api-key-{}", std::process::id()));
         let first = open("127.0.0.1:0", &folder, "n1").unwrap().told;
         let second = open("127.0.0.1:0", &folder, "renamed ü").unwrap().told;

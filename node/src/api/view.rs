@@ -1,8 +1,8 @@
-//! What the API answers, as plain types that its clients read back.
+//! The API's request and response types, shared with its clients.
 
 pub use crate::pin::PinView;
 
-use crate::means::Means;
+use crate::means::HostCapacity;
 use container::Amount;
 use p2p::NodeId;
 use p2p::table::{Scope, Version};
@@ -17,45 +17,46 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// A service with what runs of it.
+/// A service and its current status.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ServiceView {
-    /// Its row.
+    /// The service's desired state.
     pub service: ServiceRow,
-    /// The hash of its template.
+    /// The hash of the current template.
     pub revision: String,
-    /// Instances that work. Of a service scaled to 0, all that have not ended.
+    /// Number of working instances. For a service scaled to 0, the number that have not ended yet.
     pub running: usize,
-    /// Instances wanted.
+    /// Desired number of instances.
     pub wanted: usize,
-    /// Slots whose working instance has the wanted template.
+    /// Number of slots with a working instance of the current template.
     pub current: usize,
-    /// Slots whose task was to run once and has: nothing runs there any more.
+    /// Number of slots whose one-off task has completed.
     #[serde(default)]
     pub finished: usize,
-    /// How far the last update is.
+    /// The progress of the latest update.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub rollout: Option<RolloutRow>,
-    /// Why a slot could not be placed.
+    /// The reason why a slot could not be placed.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub no_fit: Option<String>,
     /// Reasons why the service does not run as requested, each distinct one once: first that no
     /// node fits, then failures, newest first.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub causes: Vec<Cause>,
-    /// What is promised while a mesh is cut.
+    /// A description of the service's behaviour during a network partition.
     pub guarantee: String,
-    /// How safe the write is that this answers: `replicated` or `local`; `unchanged` when there was nothing to write.
+    /// The durability of the request's write: `replicated`, `local`, or `unchanged` if nothing was
+    /// written.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub durability: Option<String>,
-    /// What the node that took the change wants people to know.
+    /// Warnings about the requested change.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub warnings: Vec<String>,
     /// Virtual addresses that the service's name resolves to; empty if the name resolves to the
     /// instances' own addresses.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub virtual_addresses: Vec<IpAddr>,
-    /// Published ports that lead to another service, which is older, and to which.
+    /// One message for each published port that routes to an older service instead.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub lost_ports: Vec<String>,
     /// Versions that lost to a concurrent one and that nobody has acknowledged yet.
@@ -80,128 +81,126 @@ pub struct ServiceConflict {
 }
 
 impl ServiceView {
-    /// Says whether everything wanted runs with the wanted template, or has done what it was to do, and nothing else runs.
+    /// Returns true if every slot runs the current template or has finished, and no other instance
+    /// works.
     #[must_use]
     pub fn converged(&self) -> bool {
         self.current + self.finished == self.wanted && self.running == self.current
     }
 }
 
-/// A standing mirror with how far it is.
+/// A mirror policy and its current status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MirrorView {
-    /// What is wanted.
+    /// The mirror's configuration.
     pub policy: Policy,
-    /// The name of the node that ran it last or runs it now.
+    /// The name of the node with the current or most recent run.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub node_name: Option<String>,
-    /// What that node said last.
+    /// The state of the current or most recent run.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub state: Option<State>,
-    /// How safe the write is that this answers: `replicated` or `local`.
+    /// The durability of the request's write: `replicated` or `local`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub durability: Option<String>,
 }
 
-/// An instance with the names people know.
+/// An instance with its display name and the state of its node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct InstanceView {
-    /// Its row.
+    /// The instance as reported by its node.
     pub instance: InstanceRow,
-    /// `web.1`.
+    /// The task name, such as `web.1`.
     pub name: String,
-    /// Its node's name.
+    /// The name of the instance's node.
     pub node_name: String,
-    /// Whether its node lives.
+    /// The liveness of the instance's node.
     pub node_liveness: NodeLiveness,
     /// State of the path from the answering node to the instance's node. While the path is broken,
     /// the answering node sends connections to other instances.
     #[serde(default)]
     pub path: Path,
-    /// True while the process of the instance's node has stopped as announced and the instance runs
-    /// on.
+    /// True while the node's process is stopped as announced and the instance keeps running.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub node_away: bool,
-    /// Whether it is wanted: not stopped on purpose, its node not given up.
+    /// True unless the instance has ended, is stopping or was lost with its node.
     pub desired: bool,
-    /// Milliseconds since its state changed, by the clock of the node that was asked.
+    /// Milliseconds since the last phase change, by the responding node's clock.
     pub age_ms: u64,
 }
 
-/// A node.
+/// A node with its state and resources.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeView {
-    /// Its id.
+    /// The node's id.
     pub id: String,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Its site.
+    /// The site that the node belongs to.
     pub site: String,
-    /// Whether it lives.
+    /// The node's liveness, as seen by the responding node.
     pub liveness: NodeLiveness,
     /// The node's announced absence, while it lasts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absence: Option<Absence>,
     /// `active`, `pause` or `drain`.
     pub availability: scheduler::model::Availability,
-    /// Its labels, the operators' applied.
+    /// The node's labels, including changes by operators.
     pub labels: BTreeMap<String, String>,
-    /// Whether it was let in to look only.
+    /// True if the node is a read-only member.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reader: bool,
-    /// Its architecture.
+    /// The CPU architecture, such as `amd64`.
     pub arch: String,
-    /// What services may reserve there.
+    /// The resources that services may reserve on the node.
     pub capacity: Amount,
-    /// What they have reserved.
+    /// The resources currently reserved on the node.
     pub reserved: Amount,
-    /// Instances that have not ended.
+    /// Number of instances that have not ended.
     pub instances: usize,
-    /// The version of shoal it runs.
+    /// The node's shoal version.
     pub version: String,
-    /// Where it is reached.
+    /// The addresses at which the node is reachable.
     pub addresses: Vec<String>,
-    /// Whether it is the node that was asked.
+    /// True for the responding node.
     pub is_self: bool,
-    /// What its host has free, told within its site.
+    /// The host's measured free resources. Known only for nodes of the same site.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub means: Option<Means>,
+    pub means: Option<HostCapacity>,
     /// Volumes and host folders with data that no other node has, each with the tasks that use it.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", default)]
     pub volumes: BTreeMap<String, Vec<String>>,
 }
 
-/// A member, with what its host has free.
+/// A mesh member with its host's free resources.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct MemberView {
-    /// The member.
     #[serde(flatten)]
     pub member: p2p::membership::Member,
     /// The member's announced absence, while it lasts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absence: Option<Absence>,
-    /// What its host has free, told within its site.
+    /// The host's measured free resources. Known only for nodes of the same site.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub means: Option<Means>,
+    pub means: Option<HostCapacity>,
     /// State of the path from the answering node to the member, through the network between
     /// containers.
     #[serde(default)]
     pub path: Path,
 }
 
-/// What a node is and what it sees of the mesh.
+/// The status of a node and its view of the mesh.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct StatusView {
-    /// What the mesh says.
     #[serde(flatten)]
     pub status: p2p::mesh::Status,
-    /// Time at which the mass-failure brake came on (ms since 1970), while it slows the
-    /// re-placement of slots.
+    /// Time (ms since 1970) at which a mass failure started to rate-limit replacements, while it
+    /// lasts.
     #[serde(default)]
     pub brake_since_ms: Option<u64>,
-    /// Where the API is reached over TLS, when it is.
+    /// The API's TLS endpoint, if enabled.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub api: Option<super::tls::Told>,
+    pub api: Option<super::tls::ApiEndpoint>,
 }
 
 /// A row of any table.
@@ -209,41 +208,40 @@ pub struct StatusView {
 pub struct RowView {
     /// The table's name.
     pub table: String,
-    /// The row's name within it.
+    /// The row's key within the table.
     pub id: String,
-    /// Where it is replicated.
+    /// The set of nodes to which the row is replicated.
     pub scope: Scope,
-    /// Who wrote it.
+    /// The node that wrote this version.
     pub writer: NodeId,
-    /// Which writing it is.
+    /// The row's version.
     pub version: Version,
-    /// Whether that was a deletion.
+    /// True if this version is a deletion.
     pub deleted: bool,
-    /// The content as JSON or text, where it is that.
+    /// The content, if it is JSON or UTF-8 text.
     pub body: Option<Value>,
-    /// The content's bytes.
+    /// The size of the content in bytes.
     pub bytes: usize,
 }
 
-/// A concurrent writing that lost.
+/// A conflict between concurrent writes to one row.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ConflictView {
-    /// What it is shown and resolved by.
+    /// The id used to show and resolve the conflict.
     pub id: String,
-    /// The row it is about.
+    /// The key of the affected row.
     pub key: String,
-    /// What lost.
+    /// The losing version.
     pub lost: RowView,
-    /// What stands, if anything does.
+    /// The current version, if the row exists.
     pub stands: Option<RowView>,
 }
 
 /// An admission token without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TokenView {
-    /// What it is revoked by.
+    /// The id used to revoke the token.
     pub id: String,
-    /// What the table says of it.
     #[serde(flatten)]
     pub row: p2p::admission::TokenRow,
 }
@@ -251,19 +249,19 @@ pub struct TokenView {
 /// A token for the API over TLS, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ApiTokenView {
-    /// What it is revoked by.
+    /// The id used to revoke the token.
     pub id: String,
-    /// What its holder may do.
+    /// The role that the token grants.
     pub role: super::Role,
-    /// When it stops working (ms since 1970); 0 for never.
+    /// Expiry time in ms since 1970, or 0 for no expiry.
     pub expires_ms: u64,
-    /// When it was made (ms since 1970).
+    /// Creation time in ms since 1970.
     pub created_ms: u64,
-    /// Who asked for it.
+    /// The caller that created the token.
     pub issuer: String,
-    /// Through which node: it ends when that one is evicted.
+    /// The node on which the token was created. Evicting that node invalidates the token.
     pub node: String,
-    /// Fields of newer builds.
+    /// Unknown fields written by a newer version.
     #[serde(flatten)]
     pub other: serde_json::Map<String, Value>,
 }
@@ -291,21 +289,21 @@ pub struct VolumeView {
     /// Numbers of the slots that have their data in this copy of the volume.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub slots: Vec<u32>,
-    /// The reason why nobody needs the volume any more; absent while somebody may need it.
+    /// The reason why the volume is no longer needed; absent if it may still be.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub unneeded: Option<String>,
 }
 
-/// What an instance wrote.
+/// The log output of one instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LogView {
-    /// `web.1.ID`.
+    /// The instance's full name, such as `web.1.ID`.
     pub task: String,
-    /// Its node's name.
+    /// The name of the instance's node.
     pub node: String,
     /// The lines, oldest first.
     pub lines: Vec<String>,
-    /// Why there are none.
+    /// The reason why the log could not be read.
     pub error: Option<String>,
     /// Position after the last line. `after=ID=POSITION,…` in a later request continues from there.
     /// Absent if the node runs an older version.
@@ -316,10 +314,10 @@ pub struct LogView {
     pub gap: bool,
 }
 
-/// Published ports and names.
+/// The published ports and services, with their backends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RoutesView {
-    /// Ports that every node answers.
+    /// Ports that are published on every node.
     pub ports: Vec<RouteView>,
     /// Service → its working instances.
     pub services: BTreeMap<String, Vec<Backend>>,
@@ -353,45 +351,45 @@ pub struct NodePatch {
     pub label_rm: Vec<String>,
 }
 
-/// A token that is asked for.
+/// A request to create an admission token.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TokenAsk {
-    /// Milliseconds it is good for; for ever when absent.
+    /// Lifetime in milliseconds; unlimited if absent.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub ttl_ms: Option<u64>,
-    /// Joins it is good for; any number when absent.
+    /// Maximum number of joins; unlimited if absent.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub uses: Option<u32>,
-    /// What the joiner may do; a member when absent.
+    /// The role of nodes that join with the token. Defaults to `member`.
     #[serde(default)]
     pub role: p2p::membership::Role,
 }
 
-/// A wish for a token to the API over TLS.
+/// A request to create a token for the API over TLS.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ApiTokenAsk {
-    /// What its holder may do; look when absent.
+    /// The role that the token grants. Defaults to `reader`.
     #[serde(default)]
     pub role: super::Role,
-    /// Milliseconds it is good for; for ever when absent.
+    /// Lifetime in milliseconds; unlimited if absent.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub ttl_ms: Option<u64>,
 }
 
-/// A token that was made.
+/// A newly created token.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TokenMade {
-    /// Its text, with the secret; shown this once.
+    /// The token, including its secret. It cannot be retrieved again.
     pub token: String,
-    /// What it is revoked by.
+    /// The id used to revoke the token.
     #[serde(default)]
     pub id: String,
 }
 
 impl std::fmt::Debug for TokenMade {
-    /// Leaves out the token, which lets any machine in.
+    /// Omits the token, which is a secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("TokenMade").field("id", &self.id).finish_non_exhaustive()
     }
@@ -405,49 +403,48 @@ pub struct KvView {
     /// The value when it is UTF-8, else absent.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub value: Option<String>,
-    /// The value's bytes.
+    /// The size of the value in bytes.
     pub bytes: usize,
     /// Counts the writes of the key.
     pub generation: u64,
-    /// Names this writing, for `over=`.
+    /// The version id to pass as `over=` in a conditional write.
     #[serde(default)]
     pub version: String,
-    /// The node that wrote it.
+    /// The node that wrote the value.
     pub writer: String,
-    /// How safe the write is that this answers.
+    /// The durability of the request's write: `replicated` or `local`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub durability: Option<String>,
 }
 
-/// Whether a node serves.
+/// The response of a successful health check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct HealthView {
-    /// `ok`.
+    /// Always `ok`.
     pub status: String,
 }
 
-/// What became of a write that answers nothing else.
+/// The response to a write that returns no other data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "WriteResult")]
 pub struct Done {
-    /// What it was about.
+    /// The name or id of the affected object.
     pub subject: String,
-    /// How safe the write is, `replicated` or `local`; absent where nothing was written.
+    /// The durability of the write, `replicated` or `local`, if applicable.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub durability: Option<String>,
-    /// How many rows were written, where that is not one.
+    /// Number of rows written, for requests that can write several.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub count: Option<usize>,
 }
 
-/// A published port with what is behind it.
+/// A published port with its backends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RouteView {
-    /// The port outside.
+    /// The port number on the hosts.
     pub published: u16,
     /// `tcp` or `udp`.
     pub protocol: container::Protocol,
-    /// Where it goes.
     #[serde(flatten)]
     pub ingress: scheduler::route::table::Ingress,
 }

@@ -1,4 +1,4 @@
-//! Calls about the volumes of all nodes: list, remove, copy, and transfer of the content as a tar.
+//! Endpoints that list, remove, copy, export and import the volumes of any node.
 
 use super::reply::{Body, Problem, json};
 use super::view::{Done, VolumeView, VolumesView};
@@ -160,7 +160,7 @@ mod tests {
         assert_eq!(why(&volume("db"), &[user("other", "data-2")]), None);
         assert_eq!(why(&volume("db"), &[user("other", "data-{{.Task.Slot}}")]), None);
         assert_eq!(why(&volume("db"), &[("newer".to_owned(), None)]), None, "a row that is not understood may name it");
-        assert_eq!(why(&volume(""), &[]), None, "nobody's but its owner's");
+        assert_eq!(why(&volume(""), &[]), None, "a volume that no service used is kept");
         let left = VolumeSeen { moved_to: Some("n2".to_owned()), ..volume("db") };
         assert!(why(&left, &[user("db", "data-2")]).unwrap().contains("moved to n2"));
         assert_eq!(why(&VolumeSeen { running: true, ..left }, &[]), None);

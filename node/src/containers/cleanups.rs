@@ -1,8 +1,8 @@
-//! Containers of this host, the mesh's and others, whose monitor was killed: the engine stops what is left of each, and starts it again
-//! if its restart policy says so.
+//! Cleans up any container on this host whose monitor was killed. The engine stops its remaining
+//! processes and applies its restart policy.
 //!
-//! In: containers as the node lists them anyway. Out: a thread for each, since a container may take its time to stop. Monitors watch each
-//! other too; whoever comes first has the container's lock.
+//! Each cleanup runs on its own thread, because stopping can be slow. Other monitors may attempt
+//! the same cleanup, and the container's lock serializes them.
 
 use ::engine::{Container, Engine, Roots};
 use std::collections::BTreeSet;
@@ -11,12 +11,12 @@ use std::thread;
 use std::time::Duration;
 use tracing::warn;
 
-/// Maximum number of cleanups at once; the other containers wait for the next look.
+/// Maximum number of concurrent cleanups. Further containers wait for a later listing.
 const THREADS_MAX: usize = 16;
 /// Pause after a cleanup that failed.
 const AGAIN: Duration = Duration::from_secs(5);
 
-/// The containers that are being seen to.
+/// The cleanups in progress.
 #[derive(Debug)]
 pub(super) struct Cleanups {
     roots: Roots,
@@ -28,11 +28,11 @@ impl Cleanups {
         Self { roots: roots.clone(), running: Arc::default() }
     }
 
-    /// Begins to see to a container, unless somebody is at it.
+    /// Starts cleaning up a container, unless that is already in progress or the limit is reached.
     pub(super) fn begin(&self, container: &Container) {
         let (id, name) = (container.record.id.clone(), container.name().to_owned());
         {
-            let mut running = self.running.lock().expect("no holder panics");
+            let mut running = self.running.lock().expect("the lock is not poisoned");
             if running.len() >= THREADS_MAX || !running.insert(id.clone()) {
                 return;
             }
@@ -43,7 +43,7 @@ impl Cleanups {
                 warn!(container = name, "failed to clean up after its killed monitor: {error}");
                 thread::sleep(AGAIN);
             }
-            running.lock().expect("no holder panics").remove(&id);
+            running.lock().expect("the lock is not poisoned").remove(&id);
         });
     }
 }

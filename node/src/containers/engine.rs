@@ -1,9 +1,10 @@
-//! This host's engine: the records, monitors and runtime that `shoal run` uses, so that a person
-//! sees the mesh's containers with `shoal ps` and a node that dies takes none with it. This file
-//! has the containers; images, volumes and the network have files beside it.
+//! Implements the node's container operations with the engine that `shoal run` uses.
+//!
+//! Service containers therefore appear in `shoal ps` and survive a crash of the node process.
+//! Images, volumes and networking are in sibling modules.
 
 use super::cleanups::Cleanups;
-use super::network::{NETWORK, Ways};
+use super::network::{NETWORK, NetworkState};
 use super::{exec, listening, volumes};
 use crate::error::{HostError, StartError};
 use crate::port::{self, Containers, Running};
@@ -18,17 +19,18 @@ use image::remote::transport::{Identity, Limits};
 use scheduler::exec::Ask;
 use scheduler::model::FailureKind;
 use scheduler::port::{
-    InstanceConfig, LABEL_INSTANCE, LABEL_LISTEN, LABEL_NODE, LABEL_SERVICE, LogPart, LogWish, Observed, Stock,
+    InstanceConfig, Inventory, LABEL_INSTANCE, LABEL_LISTEN, LABEL_NODE, LABEL_SERVICE, LogPart, LogQuery, Observed,
 };
 use scheduler::service::{Port, PortMode};
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// How long an instance without a health check may take until it listens; then it counts as working anyway.
+/// Maximum time to wait for an instance without a health check to listen on its ports. After that
+/// it counts as working anyway.
 const LISTEN_MAX: Duration = Duration::from_secs(15);
 
-/// Memory of one container's log that an answer may hold.
+/// Maximum size of one container's log in a response.
 const LOG_BYTES_MAX: usize = 2 << 20;
 
 /// This host's engine.
@@ -37,8 +39,8 @@ pub struct Host {
     pub(super) engine: Engine,
     roots: Roots,
     pub(super) options: PullOptions,
-    ways: Mutex<Ways>,
-    /// Volumes that had data at the last call of [`Engine::stock`](port::Engine::stock).
+    network_state: Mutex<NetworkState>,
+    /// Volumes that had data at the last call of [`Engine::inventory`](port::Engine::stock).
     filled: Mutex<BTreeSet<String>>,
     cleanups: Cleanups,
 }
@@ -63,7 +65,8 @@ impl Host {
             config: Config::load(environment).map_err(HostError::of)?,
             identity: Identity { explicit: None, files: image::remote::auth::default_files(None, environment) },
             limits: Limits::default(),
-            // The host's rules hold for what a service brings, too: rules that cannot be read start no node.
+            // The host's signature policy also applies to services. An unreadable policy prevents
+            // the node from starting.
             policy: image::policy::Policy::of_host(environment).map_err(HostError::of)?,
         };
         let engine = Engine::open(roots).map_err(HostError::of)?;
@@ -71,7 +74,7 @@ impl Host {
             engine,
             roots: roots.clone(),
             options,
-            ways: Mutex::default(),
+            network_state: Mutex::default(),
             filled: Mutex::default(),
             cleanups: Cleanups::new(roots),
         };
@@ -103,7 +106,7 @@ impl Host {
                 addresses: self.addresses(container),
             },
             Status::Exited => {
-                let memory = if state.oom_killed { "the kernel killed it for want of memory" } else { "" };
+                let memory = if state.oom_killed { "killed by the kernel: out of memory" } else { "" };
                 let message = if state.error.is_empty() { memory.to_owned() } else { state.error.clone() };
                 Observed::Ended { code: Some(state.exit_code), message }
             }
@@ -119,8 +122,8 @@ impl Host {
         counts.flat_map(|attachment| &attachment.addresses).map(ipnet::IpNet::addr).collect()
     }
 
-    pub(super) fn ways(&self) -> MutexGuard<'_, Ways> {
-        self.ways.lock().expect("no holder panics")
+    pub(super) fn network_state(&self) -> MutexGuard<'_, NetworkState> {
+        self.network_state.lock().expect("the lock is not poisoned")
     }
 
     /// Lets clients of published ports connect to a container that has just started.
@@ -128,38 +131,39 @@ impl Host {
         let addresses = self.addresses(&self.engine.find(id).map_err(HostError::of)?);
         let published = ports.iter().filter(|port| port.mode == PortMode::Ingress);
         let each = published.flat_map(|port| addresses.iter().map(|address| (*address, port.protocol, port.target)));
-        self.ways().overlay.open(&each.collect()).map_err(HostError::of)
+        self.network_state().overlay.open(&each.collect()).map_err(HostError::of)
     }
 
-    /// Makes the container of an instance and returns its id.
+    /// Creates the container of an instance and returns its id.
     fn create(&self, instance: &InstanceConfig) -> Result<String, HostError> {
-        let network = self.ways().network.is_some().then_some(NETWORK);
+        let network = self.network_state().network.is_some().then_some(NETWORK);
         let mut container = instance.container(network)?;
-        // A limit above what this host has is none here, and the engine refuses it.
+        // The engine rejects a CPU limit above the host's CPU count, so cap it.
         let limits = &mut container.resources.limits;
         limits.cpu_nanos = limits.cpu_nanos.min(host_cpu_nanos());
         Ok(self.engine.create(&container).map_err(HostError::of)?.id)
     }
 }
 
-/// Says whether a container without a health check shall still listen on a port of its service. It is given up waiting for
-/// after a while: then it gets traffic all the same.
+/// Returns true while a container is not yet listening on all its service's ports, for at most
+/// [`LISTEN_MAX`] after its start.
 fn begins(container: &Container) -> bool {
     let Some(ports) = container.record.config.labels.get(LABEL_LISTEN) else { return false };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let ran = now.saturating_sub(Duration::from_nanos(container.state.started));
-    // A clock that was set back says nothing.
+    // If the system clock was set back, `ran` saturates to zero.
     ran < LISTEN_MAX && !listening::everywhere(container.state.process.pid, ports)
 }
 
 impl port::Engine for Host {
-    fn stock(&self) -> Option<Stock> {
+    fn inventory(&self) -> Option<Inventory> {
         let index = self.engine.images().ok()?.layout().index().ok()?;
         let networks = self.engine.networks().list().ok()?;
-        Some(Stock {
+        Some(Inventory {
             images: index.manifests.iter().map(|entry| entry.digest.to_string()).collect(),
             networks: networks.into_iter().map(|network| network.name).collect(),
-            volumes: volumes::with_data(&self.engine, &mut self.filled.lock().expect("no holder panics")).ok()?,
+            volumes: volumes::with_data(&self.engine, &mut self.filled.lock().expect("the lock is not poisoned"))
+                .ok()?,
             addresses: host_addresses().ok()?,
         })
     }
@@ -171,7 +175,8 @@ impl Containers for Host {
     }
 
     fn start(&self, instance: &InstanceConfig) -> Result<String, StartError> {
-        // A container of that name is this instance's own, from before the node was killed.
+        // Reuse a container with this name: it was created for this instance before the node
+        // restarted.
         let id = match self.engine.resolve(&instance.name) {
             Ok(id) => id,
             Err(_) => self.create(instance)?,
@@ -214,14 +219,15 @@ impl Containers for Host {
             .collect())
     }
 
-    fn logs(&self, container: &str, wish: &LogWish) -> Result<LogPart, HostError> {
-        let query = Query { tail: Some(wish.tail), since: wish.since, until: None };
-        // Callers that knew this node before its upgrade send a time, which does not parse as a
-        // position.
-        let after = wish.after.as_ref().and_then(|text| text.parse().ok());
+    fn logs(&self, container: &str, log_query: &LogQuery) -> Result<LogPart, HostError> {
+        let query = Query { tail: Some(log_query.tail), since: log_query.since, until: None };
+        // A client that began following before this node was upgraded sends a time instead of a
+        // position. Ignore it here.
+        let after = log_query.after.as_ref().and_then(|text| text.parse().ok());
         let part = self.engine.log_part(container, &query, after, LOG_BYTES_MAX).map_err(HostError::of)?;
         let line = |entry: &Entry| {
-            let time = if wish.times { format!("{} ", ::engine::time::rfc3339(entry.time)) } else { String::new() };
+            let time =
+                if log_query.times { format!("{} ", ::engine::time::rfc3339(entry.time)) } else { String::new() };
             let text = String::from_utf8_lossy(&entry.text);
             format!("{time}{}", text.strip_suffix('\n').unwrap_or(&text))
         };

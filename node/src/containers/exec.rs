@@ -1,5 +1,5 @@
-//! `shoal exec` as a process of its own, with pipes or a terminal that this node holds the other ends of. In: a container and what
-//! shall run. Out: the process. It is the command that people type: what it does to streams, exit codes and errors is the same.
+//! Runs `shoal exec` as a child process connected to pipes or a pseudo-terminal. Reusing the
+//! command keeps streams, exit codes and errors identical to a local exec.
 
 use crate::port::Running;
 use ::engine::Roots;
@@ -16,10 +16,10 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// This program itself, also when its file has been replaced since it began.
+/// The running executable. This path works even after an upgrade has replaced the file.
 const SELF: &str = "/proc/self/exe";
 
-/// Begins the process.
+/// Spawns `shoal exec` for a container.
 pub(super) fn begin(roots: &Roots, container: &str, ask: &Ask) -> io::Result<Running> {
     let mut command = command(roots, container, ask);
     let terminal = ask.tty.then(|| terminal(ask.size)).transpose()?;
@@ -44,11 +44,13 @@ pub(super) fn begin(roots: &Roots, container: &str, ask: &Ask) -> io::Result<Run
     for end in [&input, &output, &errors].into_iter().flatten() {
         fcntl(end, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     }
-    // A group of its own: whoever hangs up ends the runtime too, which passes the signal on to the process in the container.
+    // Use a new process group, so that a kill also reaches the runtime, which forwards the signal
+    // into the container.
     let mut child = command.process_group(0).spawn()?;
-    // With its ends of the streams.
+    // Close our copies of the child's stdio descriptors.
     drop(command);
-    let pid = Pid::from_raw(child.id().cast_signed()).ok_or_else(|| io::Error::other("it has no number"))?;
+    let pid = Pid::from_raw(child.id().cast_signed())
+        .ok_or_else(|| io::Error::other("the child process has an invalid pid"))?;
     let process = pidfd_open(pid, PidfdFlags::empty())?;
     let ours = terminal.map(|(ours, _)| ours);
     let asked = AtomicBool::new(false);
@@ -67,7 +69,7 @@ pub(super) fn begin(roots: &Roots, container: &str, ask: &Ask) -> io::Result<Run
         resize: Box::new(move |rows, columns| {
             if let Some(ours) = &ours {
                 let _ = kernel::terminal::set_window_size(ours.as_fd(), rows, columns);
-                // It is nobody's controlling terminal, so that the kernel tells no one.
+                // This is not a controlling terminal, so the kernel sends no SIGWINCH itself.
                 let _ = pidfd_send_signal(&process, Signal::WINCH);
             }
         }),
@@ -77,7 +79,7 @@ pub(super) fn begin(roots: &Roots, container: &str, ask: &Ask) -> io::Result<Run
 fn command(roots: &Roots, container: &str, ask: &Ask) -> Command {
     let mut command = Command::new(SELF);
     command.arg0("shoal");
-    // What the command logs would be taken for the process's own stderr.
+    // Log output would be mixed into the process's stderr.
     command.env_remove("SHOAL_LOG");
     if let Some(root) = roots.root() {
         command.arg("--root").arg(root);
@@ -98,7 +100,8 @@ fn command(roots: &Roots, container: &str, ask: &Ask) -> Command {
     command
 }
 
-/// Makes a terminal: our end of it and the process's, in raw mode, since the container has one of its own behind it.
+/// Opens a pseudo-terminal and returns our end and the child's. It is in raw mode, because the
+/// container has its own terminal.
 fn terminal(size: Option<(u16, u16)>) -> io::Result<(File, File)> {
     let ours = posix_openpt(OFlag::O_RDWR | OFlag::O_NOCTTY | OFlag::O_CLOEXEC)?;
     grantpt(&ours)?;

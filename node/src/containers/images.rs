@@ -1,4 +1,5 @@
-//! Images of this host: its store, registries, and what other nodes hold.
+//! Implements the node's image operations: store lookups, registry pulls, peer transfers and
+//! mirroring.
 
 use super::engine::Host;
 use crate::error::{HostError, StartError};
@@ -37,8 +38,8 @@ impl From<PullError> for HostError {
     }
 }
 
-/// Names a pinned image by its tag too where that means nothing here: people look for it there, and
-/// so does a service that is made while no registry answers.
+/// Also stores a digest-pinned image under its plain tag, unless that tag exists. Users expect to
+/// find it there, and it lets the tag resolve while the registry is down.
 fn tag_too(store: &Store, reference: &oci::Reference, target: &Descriptor) -> Result<(), HostError> {
     if reference.digest().is_none() || reference.tag().is_none() {
         return Ok(());
@@ -96,9 +97,10 @@ impl Images for Host {
         let reference: oci::Reference = image.parse().map_err(HostError::of)?;
         let target: Descriptor = serde_json::from_str(target).map_err(HostError::of)?;
         if let Some(policy) = &self.options.policy
-            && !policy.accepts_unseen(&reference)
+            && !policy.accepts_unconditionally(&reference)
         {
-            // A peer shows no signatures: the registry is asked, and judged.
+            // Peers do not send signatures, so the image must be pulled and verified from its
+            // registry.
             return Err(HostError::Unsigned { image: image.to_owned() });
         }
         let store = self.engine.images().map_err(HostError::of)?;
@@ -168,7 +170,7 @@ mod tests {
     use std::ops::Range;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_hosts_signature_policy_holds_for_what_services_bring() {
+    async fn host_signature_policy_applies_to_service_images() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("containers/policy.json");
         std::fs::create_dir_all(folder.path().join("containers")).unwrap();
@@ -179,7 +181,8 @@ mod tests {
         };
         let target = serde_json::to_string(&Descriptor::new("x/y", Digest::sha256(b"x"), 1)).unwrap();
         let fetch = |host: Host| {
-            // No byte of it is asked for.
+            // Reading from a peer fails with a distinct error, which shows whether it was
+            // attempted.
             let read = |_: Digest, _: Range<u64>| -> BoxFuture<'_, Result<Vec<u8>, HostError>> {
                 Box::pin(async { Err(HostError::Unwanted) })
             };
@@ -190,6 +193,6 @@ mod tests {
         let host = open(r#"{"default":[{"type":"insecureAcceptAnything"}]}"#).unwrap();
         assert!(matches!(fetch(host), HostError::Unwanted), "a peer was asked");
         let broken = open("{").unwrap_err().to_string();
-        assert!(broken.contains("policy.json"), "rules that cannot be read are no rules to go by: {broken}");
+        assert!(broken.contains("policy.json"), "an unreadable policy is an error: {broken}");
     }
 }

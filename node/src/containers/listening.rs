@@ -1,5 +1,5 @@
-//! Who listens on a port, read from the kernel's tables: nobody connects, nothing shows in a log. In: a process or this host, and
-//! ports. Out: whether it listens, or the programs that do.
+//! Finds listening ports and their processes by reading `/proc`. Unlike a test connection, this
+//! leaves no trace in the application's log.
 
 #[cfg(feature = "engine")]
 use ::engine::host::network::is_resolver;
@@ -14,8 +14,8 @@ const LISTENS: &str = "0A";
 /// `st` of a UDP socket that is bound and not connected (`TCP_CLOSE`).
 const BOUND: &str = "07";
 
-/// Says whether the network namespace of process `pid` listens on all of `ports` (`8000/tcp,53/udp`). What cannot be read is
-/// not waited for.
+/// Returns true if all `ports` (`8000/tcp,53/udp`) are open in the network namespace of process
+/// `pid`. If the socket table cannot be read, the ports count as open.
 #[must_use]
 pub fn everywhere(pid: i32, ports: &str) -> bool {
     let open = |protocol: &str| -> Option<BTreeSet<u16>> {
@@ -33,14 +33,12 @@ pub fn everywhere(pid: i32, ports: &str) -> bool {
     wanted.all(|(number, protocol)| open(protocol).is_none_or(|open| open.contains(&number)))
 }
 
-/// A port that a program of a host listens on.
+/// A port on which a host process listens.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Held {
-    /// The port.
     pub port: u16,
-    /// Its protocol.
     pub protocol: Protocol,
-    /// The program with its number, `nginx (812)`; empty where that cannot be seen.
+    /// The process name and pid, such as `nginx (812)`, or empty if unknown.
     pub program: String,
 }
 
@@ -51,9 +49,9 @@ impl fmt::Display for Held {
     }
 }
 
-/// Returns those of these ports that programs of this host listen on, and which; the resolvers of our own networks are none, since
-/// questions to them are led apart. What is `known` is taken as it was: to find a
-/// program takes a look at every process.
+/// Returns the `ports` on which host processes listen, ignoring shoal's own DNS resolvers.
+///
+/// Entries in `known` are reused, because finding a socket's owner requires scanning all processes.
 #[must_use]
 pub fn held(ports: &[(u16, Protocol)], known: &[Held]) -> Vec<Held> {
     let mut found: BTreeMap<(u16, Protocol), u64> = BTreeMap::new();
@@ -80,13 +78,14 @@ pub fn held(ports: &[(u16, Protocol)], known: &[Held]) -> Vec<Held> {
     held.collect()
 }
 
-/// Without an engine there are no networks whose names are answered on this host.
+/// Always false: without the engine, this host runs no resolvers.
 #[cfg(not(feature = "engine"))]
 fn is_resolver(_: IpAddr, _: u16) -> bool {
     false
 }
 
-/// Finds the processes that have these sockets open, by the links of their descriptors (proc(5), `/proc/pid/fd`).
+/// Finds the processes that have these sockets open, by the links of their descriptors (proc(5),
+/// `/proc/pid/fd`).
 fn programs(sockets: &BTreeSet<u64>) -> BTreeMap<u64, String> {
     let mut found = BTreeMap::new();
     for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -106,12 +105,12 @@ fn programs(sockets: &BTreeSet<u64>) -> BTreeMap<u64, String> {
     found
 }
 
-/// Returns the ports in a table of `/proc/net` whose sockets have this state and others can reach: not those of loopback.
+/// Returns the ports of the non-loopback sockets in `state` from a `/proc/net` table.
 fn bound(table: &str, state: &str) -> BTreeSet<u16> {
     sockets(table, state).map(|socket| socket.port).collect()
 }
 
-/// One line of such a table.
+/// One line of a `/proc/net` socket table.
 struct Socket {
     address: IpAddr,
     port: u16,
@@ -129,7 +128,7 @@ fn sockets<'a>(table: &'a str, state: &'a str) -> impl Iterator<Item = Socket> +
     })
 }
 
-/// Addresses are printed as 32-bit numbers of this machine's byte order.
+/// Parses an address from `/proc/net`, which prints it as 32-bit hex words in host byte order.
 fn parsed(address: &str) -> Option<IpAddr> {
     let words = address.as_bytes().chunks(8).map(|word| u32::from_str_radix(std::str::from_utf8(word).ok()?, 16).ok());
     let bytes: Vec<u8> = words.collect::<Option<Vec<_>>>()?.into_iter().flat_map(u32::to_ne_bytes).collect();
@@ -149,7 +148,7 @@ mod tests {
 
     #[test]
     #[cfg(target_endian = "little")]
-    fn only_sockets_that_listen_where_others_reach_them_count() {
+    fn only_non_loopback_listeners_count() {
         assert_eq!(bound(TCP, LISTENS), BTreeSet::from([8000]));
         let six = "head\n 0: 00000000000000000000000001000000:0050 0:0 0A\n 1: 00000000000000000000000000000000:0051 0:0 0A\n";
         assert_eq!(bound(six, LISTENS), BTreeSet::from([81]));

@@ -1,4 +1,4 @@
-//! The network between the containers of the mesh, on this host.
+//! Implements this host's part of the overlay network between the mesh's containers.
 
 use super::engine::Host;
 use crate::error::HostError;
@@ -13,27 +13,27 @@ use std::net::Ipv4Addr;
 
 /// The network of this host that containers of the mesh join.
 pub(super) const NETWORK: &str = "mesh";
-/// Not there in a kernel without IPv6; `1` in `all` or `default` where a host wants none of it.
+/// The directory of IPv6 sysctls. It does not exist if the kernel lacks IPv6.
 const IPV6: &str = "/proc/sys/net/ipv6/conf";
-/// The UDP port of the ways between nodes: beside the mesh's own.
+/// The UDP port of the VXLAN tunnels between nodes.
 const VXLAN_PORT: u16 = 4790;
-/// The MTU of the network below: what every Ethernet carries.
+/// The assumed MTU of the underlying network (standard Ethernet).
 const UNDERLAY_MTU: u32 = 1500;
 
-/// The network between containers as far as this process made it.
+/// The overlay network state that this process has applied.
 #[derive(Debug, Default)]
-pub(super) struct Ways {
+pub(super) struct NetworkState {
     pub(super) overlay: Overlay,
     pub(super) network: Option<Network>,
     local: Option<Local>,
     names: Option<Names>,
-    /// The ports of services that containers of this host cannot publish.
+    /// Ports published by services, which standalone containers on this host may not publish.
     holders: Option<ServicePorts>,
-    /// Rules of this host's own networks are gone and not back yet.
+    /// True if the firewall rules of the local networks were flushed and are not restored yet.
     flushed: bool,
 }
 
-/// Says whether this host gives its interfaces IPv6 addresses.
+/// Returns true if IPv6 is enabled on this host.
 fn has_ipv6() -> bool {
     let allows = |name: &str| {
         std::fs::read_to_string(format!("{IPV6}/{name}/disable_ipv6")).is_ok_and(|value| value.trim() == "0")
@@ -51,7 +51,8 @@ fn services(traffic: &Traffic, six: bool) -> Services {
     }
 }
 
-/// Opens the subnet's record again or says why it is none of the mesh's.
+/// Returns a network's mesh subnet and creation time in ms, or an error if it has no subnet in the
+/// mesh's range.
 fn subnet_of(network: &Network) -> Result<(Ipv4Net, u64), HostError> {
     let subnet = network.subnets.iter().find_map(|subnet| match subnet.subnet {
         IpNet::V4(net) if crate::subnets::is_ours(net.network()) => Some(net),
@@ -86,14 +87,14 @@ impl port::Network for Host {
             Err(error) => return Err(HostError::of(error)),
         };
         let found = subnet_of(&network)?;
-        self.ways().network = Some(network);
+        self.network_state().network = Some(network);
         Ok(Some(found))
     }
 
     fn route(&self, traffic: &Traffic) -> Result<(), HostError> {
-        let mut guard = self.ways();
-        let ways = &mut *guard;
-        let Some(network) = &ways.network else { return Ok(()) };
+        let mut guard = self.network_state();
+        let network_state = &mut *guard;
+        let Some(network) = &network_state.network else { return Ok(()) };
         let (subnet, _) = subnet_of(network)?;
         let local = Local {
             underlay: traffic.underlay,
@@ -107,7 +108,7 @@ impl port::Network for Host {
             port: VXLAN_PORT,
             mtu: UNDERLAY_MTU,
         };
-        ways.local = Some(local.clone());
+        network_state.local = Some(local.clone());
         // This host may have no IPv6.
         let six = local.subnet6.is_some();
         let ports = traffic.ports.iter().map(|((port, protocol), backends)| {
@@ -122,7 +123,7 @@ impl port::Network for Host {
                 .iter()
                 .map(|(subnet, way)| Peer {
                     subnet: *subnet,
-                    subnet6: ways.local.as_ref().and_then(|local| local.subnet6).map(|_| way.subnet6),
+                    subnet6: network_state.local.as_ref().and_then(|local| local.subnet6).map(|_| way.subnet6),
                     underlay: way.remote,
                     local: way.local,
                 })
@@ -133,70 +134,70 @@ impl port::Network for Host {
             published: traffic.published.clone(),
             services: services(traffic, six),
         };
-        // Before the overlay lets the kernel forward for all interfaces. What fails is told with
-        // the names.
+        // This must happen before the overlay enables forwarding on all interfaces. `set_names`
+        // below reports any failure.
         let _ = self.engine.networks().prepare(network);
-        // Names are true whether or not every node is reached.
-        let applied = ways.overlay.apply(&wanted).map_err(HostError::of);
-        if ways.holders.as_ref() != Some(&traffic.holders) {
+        // Update the DNS names even if applying the overlay fails.
+        let applied = network_state.overlay.apply(&wanted).map_err(HostError::of);
+        if network_state.holders.as_ref() != Some(&traffic.holders) {
             self.engine.networks().set_service_ports(&traffic.holders).map_err(HostError::of)?;
-            ways.holders = Some(traffic.holders.clone());
+            network_state.holders = Some(traffic.holders.clone());
         }
-        if ways.names.as_ref() != Some(&traffic.names) {
+        if network_state.names.as_ref() != Some(&traffic.names) {
             let Names { addresses, stacks } = &traffic.names;
             self.engine.networks().set_names(network, addresses, stacks).map_err(HostError::of)?;
-            ways.names = Some(traffic.names.clone());
+            network_state.names = Some(traffic.names.clone());
         }
         applied
     }
 
     fn sweep(&self) -> Result<(), HostError> {
-        let gone = self.ways().overlay.take_gone();
+        let gone = self.network_state().overlay.take_gone();
         if gone.is_empty() {
             return Ok(());
         }
-        // The list of connections is long on a busy host: a container's node may be back before its
-        // end is reached.
-        let is_gone = |container| gone.contains(&container) && !self.ways().overlay.is_standing(container);
+        // Scanning the connection table is slow on a busy host, so recheck each container: its node
+        // may have returned meanwhile.
+        let is_gone = |container| gone.contains(&container) && !self.network_state().overlay.is_standing(container);
         ::engine::host::network::end_connections(is_gone).map_err(HostError::of)
     }
 
     fn tend(&self) -> Result<(), HostError> {
-        let network = self.ways().network.clone();
+        let network = self.network_state().network.clone();
         let kept = network.map_or(Ok(()), |network| self.engine.networks().keep(&network).map_err(HostError::of));
         let flushed = {
-            let mut ways = self.ways();
-            // The other table, of this host's own networks, went with it.
-            ways.flushed |= ways.overlay.tend().map_err(HostError::of)?;
-            ways.flushed
+            let mut network_state = self.network_state();
+            // If the overlay's firewall table was flushed, so was the table of the local networks.
+            network_state.flushed |= network_state.overlay.tend().map_err(HostError::of)?;
+            network_state.flushed
         };
         if flushed {
             self.engine.network_reload().map_err(HostError::of)?;
-            self.ways().flushed = false;
+            self.network_state().flushed = false;
         }
         kept
     }
 
     fn rest(&self) {
-        if let Some(network) = &self.ways().network {
-            // What stays is a process without work.
+        if let Some(network) = &self.network_state().network {
+            // A failure only leaves an idle resolver process behind.
             let _ = self.engine.networks().let_go(network);
         }
     }
 
     fn unroute(&self) -> Result<(), HostError> {
-        let mut ways = self.ways();
-        if ways.network.is_none() {
+        let mut network_state = self.network_state();
+        if network_state.network.is_none() {
             return Ok(());
         }
         self.engine.networks().remove(NETWORK).map_err(HostError::of)?;
-        ways.network = None;
-        ways.names = None;
-        ways.holders = None;
-        // They count no more once this process has ended.
+        network_state.network = None;
+        network_state.names = None;
+        network_state.holders = None;
+        // Ignore errors: the port reservations lapse when this process exits.
         let _ = self.engine.networks().set_service_ports(&ServicePorts::new());
-        match ways.local.take() {
-            Some(local) => ways.overlay.remove(&local).map_err(HostError::of),
+        match network_state.local.take() {
+            Some(local) => network_state.overlay.remove(&local).map_err(HostError::of),
             None => Ok(()),
         }
     }

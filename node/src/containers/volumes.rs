@@ -1,11 +1,11 @@
-//! Lists this host's volumes and implements both ends of a copy. In: the engine, and streams from
-//! peers and command lines. Out: volumes that appear whole or not at all.
+//! Implements the node's volume operations, including both ends of a copy between nodes. A copied
+//! volume appears atomically.
 
 use super::engine::Host;
 use crate::error::HostError;
 use crate::port;
 use crate::volumes::moves::MOVE;
-use crate::volumes::talk::{Adder, SILENCE_MAX, Sum, Talk, Word};
+use crate::volumes::talk::{Adder, Control, SILENCE_MAX, Sum, Transfer};
 use ::engine::host::volume::Volumes;
 use ::engine::volume::{ANONYMOUS, MOVED, MOVED_AT, SERVICE};
 use ::engine::{Engine, EngineError};
@@ -27,13 +27,13 @@ const LOOK_EACH: Duration = Duration::from_millis(500);
 const BLOCK_BYTES: usize = 256 * 1024;
 /// Disk space of content that was already unpacked is freed in pieces of this size.
 const PUNCH_BYTES: u64 = 64 << 20;
-/// A copy is refused if less than one part in this many of the disk would stay free.
+/// A copy is refused if it would leave less than `1 / FREE_SHARE` of the disk free.
 const FREE_SHARE: u64 = 20;
 
 /// The error that ended a transfer early. Its text is sent to the other end.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Destination in the label of a copy that was left behind by a move that somebody cancelled.
+/// The destination recorded in the label of a volume copy left over from a cancelled move.
 const GIVEN_UP: &str = "another node";
 
 /// Origin of a volume that came from another node. Kept until a container first uses the volume.
@@ -49,10 +49,11 @@ fn arrival(volumes: &Volumes, name: &str) -> Option<Arrival> {
     serde_json::from_str(&volumes.arrived(name)?).ok()
 }
 
-/// Lists the volumes that have data on this host. Leaves out a volume that a move has brought until
-/// a container uses it: until then its home is elsewhere, and the move may be cancelled. A volume
-/// in `before` stays listed while it is empty. Otherwise a volume that is emptied and filled
-/// repeatedly would change this node's facts each time.
+/// Lists the volumes that have data on this host.
+///
+/// A volume received in a move is omitted until a container uses it, because the move may still be
+/// cancelled. A volume in `before` stays listed while empty, so that emptying and refilling it does
+/// not keep changing the node's facts.
 pub(super) fn with_data(engine: &Engine, before: &mut BTreeSet<String>) -> Result<Vec<String>, EngineError> {
     let volumes = engine.volumes();
     before.retain(|name| volumes.find(name).is_ok());
@@ -61,7 +62,7 @@ pub(super) fn with_data(engine: &Engine, before: &mut BTreeSet<String>) -> Resul
     Ok(before.iter().cloned().collect())
 }
 
-/// Puts aside what a copy has made and nobody uses, see
+/// Removes or renames an unused volume that was copied from another node, see
 /// [`port::Volumes::discard_arrival`](crate::port::Volumes::discard_arrival).
 fn discard_arrival(engine: &Engine, volume: &str, copy: Option<&str>) -> Result<(), EngineError> {
     let volumes = engine.volumes();
@@ -127,9 +128,9 @@ fn send(
     let mut labels = found.labels;
     labels.retain(|key, _| ![MOVED, MOVED_AT, ANONYMOUS].contains(&key.as_str()));
     let mut talk = talk(stream)?;
-    talk.say(&Word::Receive { volume: new.to_owned(), copy: id.to_owned(), labels, bytes })?;
-    let Word::Have(have) = talk.word()? else {
-        return Err("the other node said something else than what it has".into());
+    talk.say(&Control::Receive { volume: new.to_owned(), copy: id.to_owned(), labels, bytes })?;
+    let Control::Have(have) = talk.word()? else {
+        return Err("protocol error: expected a `have` message from the receiver".into());
     };
     let mut sent = pass(&volumes, volume, &mut talk, have, bytes, progress);
     if sent.is_err() && talk.is_changed() {
@@ -144,16 +145,16 @@ fn send(
     }
 }
 
-fn talk(stream: UnixStream) -> io::Result<Talk<UnixStream>> {
+fn talk(stream: UnixStream) -> io::Result<Transfer<UnixStream>> {
     stream.set_read_timeout(Some(SILENCE_MAX))?;
     stream.set_write_timeout(Some(SILENCE_MAX))?;
-    Ok(Talk::new(stream))
+    Ok(Transfer::new(stream))
 }
 
 fn pass(
     volumes: &Volumes,
     volume: &str,
-    talk: &mut Talk<UnixStream>,
+    talk: &mut Transfer<UnixStream>,
     have: Sum,
     about: u64,
     progress: &dyn Fn(u64, u64),
@@ -192,14 +193,14 @@ fn serve(engine: &Engine, stream: UnixStream) {
     }
 }
 
-fn answer(engine: &Engine, talk: &mut Talk<UnixStream>) -> Result<(), Failure> {
+fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>) -> Result<(), Failure> {
     let volumes = &engine.volumes();
     match talk.word()? {
-        Word::Export { volume } => {
+        Control::Export { volume } => {
             let out = volumes.export(&volume, BufWriter::with_capacity(BLOCK_BYTES, talk.send()))?;
             Ok(out.into_inner().map_err(io::IntoInnerError::into_error)?.end()?)
         }
-        Word::Import { volume, force } => {
+        Control::Import { volume, force } => {
             let refuse_running = || match engine.running_with(&volume) {
                 Ok(Some(container)) if !force => {
                     Err(Failure::from(::engine::volume::Error::Running { name: volume.clone(), container }))
@@ -216,10 +217,10 @@ fn answer(engine: &Engine, talk: &mut Talk<UnixStream>) -> Result<(), Failure> {
             let imported = volumes.import(&volume, Unpacked::new(part, talk, None));
             volumes.drop_part(&volume);
             imported?;
-            Ok(talk.say(&Word::Done)?)
+            Ok(talk.say(&Control::Done)?)
         }
-        Word::Receive { volume, copy, labels, bytes } => receive(volumes, talk, &volume, copy, &labels, bytes),
-        word => Err(format!("{word:?} is nothing to begin with").into()),
+        Control::Receive { volume, copy, labels, bytes } => receive(volumes, talk, &volume, copy, &labels, bytes),
+        word => Err(format!("protocol error: unexpected first message {word:?}").into()),
     }
 }
 
@@ -228,7 +229,7 @@ fn answer(engine: &Engine, talk: &mut Talk<UnixStream>) -> Result<(), Failure> {
 /// attempt of this copy, and only once all content has arrived.
 fn receive(
     volumes: &Volumes,
-    talk: &mut Talk<UnixStream>,
+    talk: &mut Transfer<UnixStream>,
     volume: &str,
     copy: String,
     labels: &BTreeMap<String, String>,
@@ -254,17 +255,17 @@ fn receive(
     if whole.is_none() && about.saturating_sub(have.bytes) > free.saturating_sub(all / FREE_SHARE) {
         return Err(format!("volume {volume} has {about} bytes, and its disk here has {free} bytes free").into());
     }
-    talk.say(&Word::Have(have.clone()))?;
-    let Word::From(from) = talk.word()? else { return Err("the sender did not say where it goes on".into()) };
+    talk.say(&Control::Have(have.clone()))?;
+    let Control::From(from) = talk.word()? else { return Err("protocol error: expected a resume offset".into()) };
     if from != 0 && from != have.bytes {
-        return Err("the sender goes on where nothing ended".into());
+        return Err("protocol error: the resume offset does not match the received data".into());
     }
     if let Some(sum) = whole {
         if from == sum.bytes {
             // An earlier attempt succeeded without the sender's knowledge.
             volumes.drop_part(volume);
             return match talk.receive().rest_to(&mut io::sink())? {
-                end if end == sum => Ok(talk.say(&Word::Done)?),
+                end if end == sum => Ok(talk.say(&Control::Done)?),
                 _ => Err(taken().into()),
             };
         }
@@ -277,7 +278,7 @@ fn receive(
     let end = talk.receive().rest_to(&mut part)?;
     part.rewind()?;
     if let Some(found) = &found {
-        // Somebody may have used it while the content came.
+        // A container may have used the existing volume during the transfer.
         let is_ours = self::arrival(volumes, volume).is_some_and(|arrival| arrival.copy == copy);
         if volumes.is_importing(volume) || !(is_ours || volumes.is_unused(found)?) {
             return Err(taken().into());
@@ -289,10 +290,10 @@ fn receive(
     // Unpacking has freed parts of this file, so a later attempt cannot use it.
     volumes.drop_part(volume);
     let _ = made?;
-    Ok(talk.say(&Word::Done)?)
+    Ok(talk.say(&Control::Done)?)
 }
 
-fn sum_of(part: &mut File, talk: &mut Talk<UnixStream>) -> io::Result<Sum> {
+fn sum_of(part: &mut File, talk: &mut Transfer<UnixStream>) -> io::Result<Sum> {
     part.rewind()?;
     let (mut adder, mut block) = (Adder::default(), vec![0; BLOCK_BYTES]);
     loop {
@@ -308,7 +309,7 @@ fn sum_of(part: &mut File, talk: &mut Talk<UnixStream>) -> io::Result<Sum> {
 /// to the other end, and reports the end only if the hash matches.
 struct Unpacked<'a> {
     part: File,
-    talk: &'a mut Talk<UnixStream>,
+    talk: &'a mut Transfer<UnixStream>,
     adder: Adder,
     want: Option<Sum>,
     at: u64,
@@ -316,7 +317,7 @@ struct Unpacked<'a> {
 }
 
 impl<'a> Unpacked<'a> {
-    fn new(part: File, talk: &'a mut Talk<UnixStream>, want: Option<Sum>) -> Self {
+    fn new(part: File, talk: &'a mut Transfer<UnixStream>, want: Option<Sum>) -> Self {
         Self { part, talk, adder: Adder::default(), want, at: 0, punched: 0 }
     }
 }
@@ -328,7 +329,7 @@ impl Read for Unpacked<'_> {
         if let Some(want) = &self.want {
             self.adder.add(&out[..count]);
             if count == 0 && !out.is_empty() && self.adder.sum() != *want {
-                return Err(io::Error::other("the content that came is not what was sent"));
+                return Err(io::Error::other("checksum mismatch: the received content is not what was sent"));
             }
         }
         self.at += count as u64;
@@ -437,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_was_cut_goes_on_and_never_replaces_a_volume_in_use() {
+    fn interrupted_copy_resumes_and_never_replaces_a_volume_in_use() {
         let folder = tempfile::tempdir().unwrap();
         let engine = |name: &str| Engine::open(&Roots::below(&folder.path().join(name))).unwrap();
         let (from, to) = (engine("a"), engine("b"));
@@ -445,7 +446,7 @@ mod tests {
         let volume = volumes.create("data", &BTreeMap::new(), &BTreeMap::new()).unwrap();
         volumes.label("data", SERVICE, "db").unwrap();
         std::fs::write(volumes.path(&volume).join("rows"), vec![7; 3 * BLOCK_BYTES]).unwrap();
-        // What an earlier attempt left: the first bytes of the same content.
+        // Simulate an interrupted attempt that left the first part of the content.
         let tar = volumes.export("data", Vec::new()).unwrap();
         to.volumes().part("data").unwrap().write_all(&tar[..BLOCK_BYTES + 100]).unwrap();
         copy(&from, &to, "move/data").unwrap();
@@ -453,7 +454,7 @@ mod tests {
         let read = || std::fs::read(to.volumes().path(&copied).join("rows")).unwrap();
         assert!(read() == vec![7; 3 * BLOCK_BYTES] && copied.labels[SERVICE] == "db");
         let mut before = BTreeSet::new();
-        assert!(with_data(&to, &mut before).unwrap().is_empty(), "the move may be given up yet");
+        assert!(with_data(&to, &mut before).unwrap().is_empty(), "the move may still be cancelled");
         // The answer was lost: another attempt with unchanged content sends nothing and succeeds,
         // also under another id.
         copy(&from, &to, "move/data").unwrap();

@@ -9,53 +9,31 @@ use thiserror::Error;
 /// Failure of a request about volumes, on this node or another one.
 #[derive(Debug, Error)]
 pub(crate) enum VolumeError {
-    /// The node copies as many volumes as it may.
+    /// The node has reached its limit of concurrent copies.
     #[error("this node has {max} copies under way: try again later", max = COPIES_MAX)]
     Full,
-    /// The volume moves to another node.
+    /// The volume is being moved to another node.
     #[error("volume {volume} is on its way to {to}: copy it there")]
-    Leaving {
-        /// The volume.
-        volume: String,
-        /// The node.
-        to: String,
-    },
-    /// A container may write to the volume.
-    #[error("a container runs with volume {volume}: stop it first, a copy would be torn")]
-    Running {
-        /// The volume.
-        volume: String,
-    },
-    /// The rows say that the data is this node's.
-    #[error("the data of volume {volume} belongs here by now")]
-    Needed {
-        /// The volume.
-        volume: String,
-    },
+    Leaving { volume: String, to: String },
+    /// A running container uses the volume.
+    #[error("a container runs with volume {volume}: stop it first, or the copy would be inconsistent")]
+    Running { volume: String },
+    /// The volume cannot be discarded, because this node is its home or the target of its move.
+    #[error("cannot discard volume {volume}: its data now belongs on this node")]
+    Needed { volume: String },
     /// The last attempt to copy the volume failed.
     #[error("{problem}")]
-    Copy {
-        /// The reason that the copy's state gives.
-        problem: String,
-    },
+    Copy { problem: String },
     /// The home of a volume could not be written.
     #[error("failed to write the home of volume {volume}: {source}")]
-    Home {
-        /// The volume.
-        volume: String,
-        /// Cause.
-        source: mesh::Error,
-    },
-    /// The node cannot take the content over a connection of its own.
+    Home { volume: String, source: mesh::Error },
+    /// The node could not open a dedicated port for the transfer.
     #[error("failed to open a port for the copy: {cause}")]
-    Port {
-        /// Cause.
-        cause: Cause,
-    },
-    /// A node opens ports for others only.
-    #[error("a node opens no port to itself")]
+    Port { cause: Cause },
+    /// A node asked itself to open a transfer port.
+    #[error("a node cannot open a transfer port for itself")]
     Itself,
-    /// This host failed.
+    /// An operation on the local host failed.
     #[error(transparent)]
     Host(#[from] HostError),
     /// The mesh's table could not be read.

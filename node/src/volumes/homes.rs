@@ -1,5 +1,4 @@
-//! Nodes that have the data of volumes. In: [`VolumeHome`] rows, and this host's volumes. Out: the node
-//! with a volume's data, and rows that name this node.
+//! Claims volumes for this node and locates their data, using the [`VolumeHome`] rows.
 
 use super::VolumeError;
 use crate::{blocking, port};
@@ -30,7 +29,7 @@ pub(crate) async fn claim(
         Claim::Held => {
             let Some(row) = before.clone().filter(|row| !row.volume.starts_with('/')) else { return Ok(true) };
             let Some(node) = gone_to(mesh, port, volume, row.since_ms).await? else { return Ok(true) };
-            let body = Body::json(&VolumeHome { node, ..row }).expect("plain data has a JSON form");
+            let body = Body::json(&VolumeHome { node, ..row }).expect("the value serializes to JSON");
             let wanted = key.clone();
             let written = mesh.put_if(None, key, body, move |get| read(get(&wanted)) == before).await;
             return written.map(|_| false).map_err(failed);
@@ -38,11 +37,11 @@ pub(crate) async fn claim(
     };
     let rows = mesh.rows_with(Table::VOLUME_HOME, &format!("{volume}/"), true).await?;
     if !is_named(rows, volume, &me) {
-        // A move to this node that was given up may have left a copy, which is old by now.
+        // A cancelled move to this node may have left a stale copy.
         let (port, volume) = (Arc::clone(port), volume.to_owned());
         blocking(move || port.discard_arrival(&volume, None)).await?;
     }
-    let (body, wanted) = (Body::json(&row).expect("plain data has a JSON form"), key.clone());
+    let (body, wanted) = (Body::json(&row).expect("the value serializes to JSON"), key.clone());
     match mesh.claim_if(key, body, now, move |get| read(get(&wanted)) == before).await {
         Ok(_) => Ok(true),
         // Another node wrote the row first: the caller tries again.
@@ -62,9 +61,8 @@ pub(super) fn homes(rows: Vec<Row>) -> impl Iterator<Item = (Row, VolumeHome)> {
     rows.into_iter().filter(|row| !row.deleted).filter_map(|row| row.body.parse().ok().map(|home| (row, home)))
 }
 
-/// Returns the node that has the data of a volume that this node lacks although its row names it:
-/// if two sides of a cut moved the volume at once, the row that stands may not know where the data
-/// went. `since` is the time of the row.
+/// Returns the node to which this host moved a volume after `since`, the time of its home row. The
+/// row can be out of date if both sides of a partition moved the volume.
 pub(super) async fn gone_to(
     mesh: &Mesh,
     port: &Arc<dyn port::Volumes>,

@@ -1,6 +1,5 @@
-//! Opens a separate connection for a volume's content, since a large copy on the mesh's connection
-//! would delay the heartbeats. In: a peer. Out: an encrypted stream whose other end is verified to
-//! be that peer.
+//! Opens a dedicated, authenticated TLS connection to a peer for a volume transfer. A large copy on
+//! the mesh's connection would delay its heartbeats.
 //!
 //! The peer opens a port for one connection, and sends the port number, a new certificate and a key
 //! through the mesh, which authenticates both ends. If the port cannot be reached (firewall,
@@ -42,9 +41,9 @@ const KEY_BYTES: usize = 32;
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// The port at which a node waits for one connection. Sent as JSON.
+/// The details for connecting to a node's single-use transfer port. Sent as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Door {
+pub(super) struct TransferPort {
     /// The TCP port.
     port: u16,
     /// The node's certificate for this port, as DER in hexadecimal digits.
@@ -58,12 +57,12 @@ pub(super) struct Door {
 pub(super) async fn listen<F>(
     tasks: &Spawner,
     serve: impl FnOnce(Box<dyn Stream>) -> F + Send + 'static,
-) -> Result<Door, VolumeError>
+) -> Result<TransferPort, VolumeError>
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let (listener, acceptor, door) = open_port().await.map_err(|cause| VolumeError::Port { cause })?;
-    let key = door.key.clone();
+    let (listener, acceptor, transfer_port) = open_port().await.map_err(|cause| VolumeError::Port { cause })?;
+    let key = transfer_port.key.clone();
     tasks.spawn("volume port", async move {
         let caller = tokio::time::timeout(OPEN_FOR, async {
             for _ in 0..CALLERS_MAX {
@@ -80,10 +79,10 @@ where
             serve(Box::new(stream)).await;
         }
     });
-    Ok(door)
+    Ok(transfer_port)
 }
 
-async fn open_port() -> Result<(TcpListener, TlsAcceptor, Door), Cause> {
+async fn open_port() -> Result<(TcpListener, TlsAcceptor, TransferPort), Cause> {
     let listener = match TcpListener::bind((Ipv6Addr::UNSPECIFIED, 0)).await {
         Ok(listener) => listener,
         Err(_) => TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).await?,
@@ -97,8 +96,8 @@ async fn open_port() -> Result<(TcpListener, TlsAcceptor, Door), Cause> {
         .with_no_client_auth()
         .with_single_cert(vec![certificate.der().clone()], private)?;
     let key: [u8; KEY_BYTES] = rand::random();
-    let door = Door { port, certificate: hex::encode(certificate.der()), key: hex::encode(key) };
-    Ok((listener, TlsAcceptor::from(Arc::new(config)), door))
+    let transfer_port = TransferPort { port, certificate: hex::encode(certificate.der()), key: hex::encode(key) };
+    Ok((listener, TlsAcceptor::from(Arc::new(config)), transfer_port))
 }
 
 async fn admitted(
@@ -114,9 +113,12 @@ async fn admitted(
 }
 
 /// Connects to a peer's port, trying the peer's addresses in order.
-async fn enter(door: &Door, addresses: impl Iterator<Item = SocketAddr>) -> Result<Box<dyn Stream>, Cause> {
-    let certificate = CertificateDer::from(hex::decode(&door.certificate)?);
-    let key = hex::decode(&door.key)?;
+async fn connect_to_port(
+    transfer_port: &TransferPort,
+    addresses: impl Iterator<Item = SocketAddr>,
+) -> Result<Box<dyn Stream>, Cause> {
+    let certificate = CertificateDer::from(hex::decode(&transfer_port.certificate)?);
+    let key = hex::decode(&transfer_port.key)?;
     let mut roots = RootCertStore::empty();
     roots.add(certificate)?;
     let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
@@ -124,10 +126,10 @@ async fn enter(door: &Door, addresses: impl Iterator<Item = SocketAddr>) -> Resu
         .with_root_certificates(roots)
         .with_no_client_auth();
     let connector = TlsConnector::from(Arc::new(config));
-    let mut why = "it tells no address".to_owned();
+    let mut why = "the peer advertises no address".to_owned();
     for address in addresses {
         let connected = tokio::time::timeout(CONNECT_WITHIN, async {
-            let stream = TcpStream::connect((address.ip(), door.port)).await?;
+            let stream = TcpStream::connect((address.ip(), transfer_port.port)).await?;
             let name = ServerName::try_from(NAME).expect("a constant name");
             let mut stream = connector.connect(name, stream).await?;
             stream.write_all(&key).await?;
@@ -145,12 +147,12 @@ async fn enter(door: &Door, addresses: impl Iterator<Item = SocketAddr>) -> Resu
 
 /// Opens a stream to a peer for a volume's content.
 pub(super) async fn open(mesh: &Mesh, peer: p2p::NodeId) -> Result<Box<dyn Stream>, VolumeError> {
-    if let Ok(door) = calls::call::<Door>(mesh, peer, CALLS, &Ask::Listen).await {
+    if let Ok(transfer_port) = calls::call::<TransferPort>(mesh, peer, CALLS, &Ask::Listen).await {
         let members = mesh.members().await?;
         let told = members.into_iter().find(|member| member.id == peer).map(|member| member.addresses);
         let mut addresses = p2p::mesh::sockets(&told.unwrap_or_default()).await;
         addresses.dedup_by_key(|address| address.ip());
-        if let Ok(stream) = enter(&door, addresses.into_iter()).await {
+        if let Ok(stream) = connect_to_port(&transfer_port, addresses.into_iter()).await {
             return Ok(stream);
         }
     }
@@ -162,7 +164,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_who_has_the_key_gets_in_and_only_the_right_node_is_spoken_with() {
+    async fn transfer_port_requires_the_right_key_and_certificate() {
         let echo = |mut stream: Box<dyn Stream>| async move {
             let mut word = [0; 5];
             let _ = stream.read_exact(&mut word).await;
@@ -171,17 +173,17 @@ mod tests {
         };
         let here = || std::iter::once(SocketAddr::from(([127, 0, 0, 1], 4700)));
         let tasks = Spawner::default();
-        let door = listen(&tasks, echo).await.unwrap();
+        let transfer_port = listen(&tasks, echo).await.unwrap();
         let other = listen(&tasks, echo).await.unwrap();
-        // Another node's certificate: the connection fails before the key is shown.
-        let forged = Door { certificate: other.certificate.clone(), ..door.clone() };
-        assert!(enter(&forged, here()).await.is_err());
-        // A stranger without the key is hung up on, and the port stays open for the peer.
-        let stranger = Door { key: other.key, ..door.clone() };
-        let mut stranger = enter(&stranger, here()).await.unwrap();
+        // With another node's certificate, the handshake fails before the key is sent.
+        let forged = TransferPort { certificate: other.certificate.clone(), ..transfer_port.clone() };
+        assert!(connect_to_port(&forged, here()).await.is_err());
+        // A client with the wrong key is disconnected, and the port stays open for the peer.
+        let stranger = TransferPort { key: other.key, ..transfer_port.clone() };
+        let mut stranger = connect_to_port(&stranger, here()).await.unwrap();
         let _ = stranger.write_all(b"hello").await;
         assert!(!matches!(stranger.read(&mut [0; 5]).await, Ok(1..)));
-        let mut peer = enter(&door, here()).await.unwrap();
+        let mut peer = connect_to_port(&transfer_port, here()).await.unwrap();
         peer.write_all(b"hello").await.unwrap();
         let mut word = [0; 5];
         let _ = peer.read_exact(&mut word).await.unwrap();

@@ -1,6 +1,5 @@
-//! Moves volumes from this node to other nodes. In: [`VolumeHome`] rows of this node that name a
-//! target. Out: the data on the target, rows with the new home, and the old copy under another
-//! name.
+//! Moves volumes whose [`VolumeHome`] rows name a target node: copies the data, updates the rows
+//! and renames the old local copy.
 //!
 //! Every step starts from the rows and the disk, so a node that was killed continues where it
 //! stopped. The rows change once the copy on the target is complete, and the old copy is renamed
@@ -21,8 +20,8 @@ use std::time::Duration;
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Pause before the next step after a failure.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// Maximum time by which the row of a drain may arrive after the row of its move, although the
-/// drain was written first.
+/// Time to wait for the node's drain row, which may arrive after the move's row even though it was
+/// written first.
 const ROWS_WITHIN: Duration = Duration::from_secs(5);
 /// Part of the name of an old copy that stays on this node after a move.
 const RETIRED: &str = ".moved-";
@@ -52,7 +51,7 @@ pub(crate) async fn follow(context: Context) {
         for (id, copy) in context.volumes.copies.given_up(&moving.keys().collect()) {
             if !is_named(rows.clone(), &copy.volume, &copy.to) {
                 let volumes = context.volumes.clone();
-                // A node that does not answer keeps a copy that no service uses.
+                // If the target is unreachable, it just keeps an unused copy.
                 let discard = async move { drop(volumes.discard(&copy.to, copy.volume, id).await) };
                 context.volumes.tasks.spawn("volume discard", discard);
             }
@@ -62,7 +61,7 @@ pub(crate) async fn follow(context: Context) {
                 journal::fault(
                     "volume",
                     Subject::Volume(volume),
-                    &format!("its data does not move to another node yet: {why}"),
+                    &format!("failed to move the volume, will retry: {why}"),
                 );
                 pause = AGAIN_AFTER;
             }
@@ -101,9 +100,8 @@ fn leaving(rows: Vec<Row>, me: &NodeId) -> BTreeMap<String, (NodeId, Homes)> {
     moving
 }
 
-/// Returns whether this node's copy of a volume whose move has begun is an old one: the rows name
-/// other nodes, be it those to which the data went on from the target, and not this one. A copy that
-/// was given up for a new volume has not moved: it may be the only one with its data.
+/// Returns true if a move has completed, meaning that the volume's rows name only other nodes. An
+/// abandoned local copy does not count as moved, because it may be the only copy of its data.
 fn has_moved(rows: Vec<Row>, volume: &str, me: &NodeId) -> bool {
     let of_it: Vec<VolumeHome> = homes(rows).map(|(_, home)| home).filter(|home| home.volume == volume).collect();
     let is_here = |home: &VolumeHome| home.node == *me || home.left.contains(me);
@@ -134,7 +132,7 @@ async fn step(context: &Context, volume: &str, to: &NodeId, homes: &Homes) -> Re
     let to_name = target.map_or(to.as_str(), |member| member.name.as_str()).to_owned();
     if is_here {
         let waits_for = match copies.is_read(volume).await {
-            true => Some("waits until it has been copied for somebody else"),
+            true => Some("waits until another copy of it has finished"),
             false => hold(port, volume, Some(&to_name)).await?.then_some("waits until its containers have stopped"),
         };
         if let Some(why) = waits_for {
@@ -149,7 +147,7 @@ async fn step(context: &Context, volume: &str, to: &NodeId, homes: &Homes) -> Re
         let new = volume.to_owned();
         let copy = Copy { id: id.clone(), volume: volume.to_owned(), to: to.clone(), new, moves: true };
         match copies.ask(&context.volumes, copy)? {
-            // That was a move to another node.
+            // The existing copy belongs to an earlier move with a different target.
             state if state.to != *to => {
                 copies.forget(&id);
                 return Ok(());
@@ -186,11 +184,10 @@ async fn retire(context: &Context, volume: &str, to: &str) -> Result<(), VolumeE
 /// Ends a move in the rows: the data is on the node `to` now, or stays here if `to` is `None`.
 async fn write(context: &Context, homes: &Homes, to: Option<&NodeId>) -> Result<(), VolumeError> {
     for (row, home) in homes {
-        let home = arrived(home, to, context.clock.wall());
+        let home = arrived(home, to, context.clock.unix_ms());
         let (key, before) = (row.key.clone(), row.clone());
-        let body = Body::json(&home).expect("plain data has a JSON form");
+        let body = Body::json(&home).expect("the value serializes to JSON");
         let stands = move |get: &dyn Fn(&Key) -> Option<Row>| get(&before.key).as_ref() == Some(&before);
-        // Replicas wait for this row: nobody waits for a second copy of it.
         context.volumes.mesh.put_if(None, key, body, stands).await?;
     }
     Ok(())
@@ -231,7 +228,11 @@ async fn settle(context: &Context, moving: BTreeSet<&String>) -> bool {
             retire(context, &volume, &to).await
         };
         if let Err(why) = settled {
-            journal::fault("volume", Subject::Volume(&volume), &format!("no container starts with it: {why}"));
+            journal::fault(
+                "volume",
+                Subject::Volume(&volume),
+                &format!("failed to release the volume, so containers cannot use it: {why}"),
+            );
             is_settled = false;
         }
     }
@@ -273,12 +274,12 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_an_old_one_when_the_rows_name_only_other_nodes() {
+    fn volume_has_moved_when_its_rows_name_only_other_nodes() {
         let moved = |rows: &[Row]| has_moved(rows.to_vec(), "data", &"me".to_owned());
         let there = row("data", 0, "n2", None);
         assert!(moved(std::slice::from_ref(&there)));
         assert!(!moved(&[there, row("data", 1, "me", None)]), "another slot has its data here");
-        assert!(moved(&[row("data", 0, "n3", None)]), "it went on from the target");
+        assert!(moved(&[row("data", 0, "n3", None)]), "the volume moved on to a third node");
         assert!(!moved(&[row("logs", 0, "n2", None)]) && !moved(&[]));
         let mut given_up = row("data", 0, "n3", None);
         given_up.body = Body::json(

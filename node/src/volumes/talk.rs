@@ -1,10 +1,9 @@
-//! Protocol that transfers a volume's content between a command line and a node, or between two
-//! nodes. In: a stream, and content as a tar. Out: that content at the other end, with a hash over
-//! all of it.
+//! The protocol that transfers a volume's content as a checksummed tar stream, between a client and
+//! a node or between two nodes.
 //!
-//! A frame is one byte for its kind, four bytes for its length (big-endian), then that many bytes.
-//! Kind 0 is a [`Word`] as JSON, kind 1 is content. The end that opened the stream sends the first
-//! word.
+//! A frame consists of a one-byte kind, a four-byte big-endian length and the body. Kind 0 is a
+//! [`Control`] as JSON, and kind 1 is content. The side that opened the stream sends the first
+//! message.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -17,32 +16,27 @@ pub const PROTOCOL: &str = "/shoal/volume/1";
 pub const UPGRADE: &str = "shoal-volume/1";
 /// Maximum length of one frame's content, in bytes.
 const FRAME_BYTES_MAX: usize = 256 * 1024;
-/// Interval at which an end that is busy with its disk sends [`Word::Busy`].
+/// Interval between [`Control::Busy`] keep-alives during long disk operations.
 const BUSY_EVERY: Duration = Duration::from_secs(2);
-/// Maximum time for which a refused sender may go on before the connection is closed.
+/// Maximum time to drain a rejected sender's data before closing the connection.
 const REFUSE_MAX: Duration = Duration::from_secs(10);
-/// Maximum time an end may send nothing. Longer than any disk takes for one frame.
+/// Idle timeout of a transfer, long enough for a slow disk to handle one frame.
 pub const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// A control message from one end to the other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Word {
+pub enum Control {
     /// Send a volume's content.
-    Export {
-        /// The volume.
-        volume: String,
-    },
+    Export { volume: String },
     /// Unpack the content that follows into a volume.
     Import {
-        /// The volume.
         volume: String,
         /// True to import even while a container runs with the volume.
         force: bool,
     },
-    /// Create a volume from the content that follows. The answer is [`Word::Have`].
+    /// Create a volume from the content that follows. The answer is [`Control::Have`].
     Receive {
-        /// The volume.
         volume: String,
         /// Id of the copy, which may replace the result of an earlier attempt with this id.
         copy: String,
@@ -97,17 +91,17 @@ impl Adder {
 
 /// One end of a stream that follows this protocol.
 #[derive(Debug)]
-pub struct Talk<S> {
+pub struct Transfer<S> {
     stream: S,
     spoke: Instant,
-    /// True once the other end's part has turned out to belong to other content.
+    /// True once the receiver's partial data has turned out not to match the content being sent.
     changed: bool,
 }
 
 /// A frame from the other end.
 #[derive(Debug, PartialEq, Eq)]
 enum Frame {
-    Word(Word),
+    Control(Control),
     Content(Vec<u8>),
 }
 
@@ -115,7 +109,7 @@ fn bad(reason: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }
 
-impl<S: Read + Write> Talk<S> {
+impl<S: Read + Write> Transfer<S> {
     /// Starts the protocol on a stream.
     pub fn new(stream: S) -> Self {
         Self { stream, spoke: Instant::now(), changed: false }
@@ -129,26 +123,26 @@ impl<S: Read + Write> Talk<S> {
         Ok(())
     }
 
-    /// Sends a word.
-    pub fn say(&mut self, word: &Word) -> io::Result<()> {
+    /// Sends a control message.
+    pub fn say(&mut self, word: &Control) -> io::Result<()> {
         self.frame(0, &serde_json::to_vec(word)?)?;
         self.stream.flush()
     }
 
-    /// Says why this end gives up. Then reads what is still on its way here, since the kernel drops unread words of a
-    /// connection that is closed before that.
+    /// Sends a failure message, then drains incoming data. Closing a socket with unread data resets
+    /// the connection, which could discard the message.
     pub fn refuse(mut self, reason: String) {
         let (begun, mut block) = (Instant::now(), vec![0; FRAME_BYTES_MAX]);
         // The other end may have closed the stream.
-        let mut open = self.say(&Word::Failed(reason)).is_ok();
+        let mut open = self.say(&Control::Failed(reason)).is_ok();
         while open && begun.elapsed() < REFUSE_MAX {
             open = self.stream.read(&mut block).is_ok_and(|count| count > 0);
         }
     }
 
-    /// Sends [`Word::Busy`] if this end has sent nothing for a few seconds.
+    /// Sends [`Control::Busy`] if this end has sent nothing for a few seconds.
     pub fn busy(&mut self) -> io::Result<()> {
-        if self.spoke.elapsed() < BUSY_EVERY { Ok(()) } else { self.say(&Word::Busy) }
+        if self.spoke.elapsed() < BUSY_EVERY { Ok(()) } else { self.say(&Control::Busy) }
     }
 
     fn hear(&mut self) -> io::Result<Frame> {
@@ -163,29 +157,29 @@ impl<S: Read + Write> Talk<S> {
             self.stream.read_exact(&mut body)?;
             return Ok(match head[0] {
                 0 => match serde_json::from_slice(&body)? {
-                    Word::Busy => continue,
-                    Word::Failed(reason) => return Err(io::Error::other(reason)),
-                    word => Frame::Word(word),
+                    Control::Busy => continue,
+                    Control::Failed(reason) => return Err(io::Error::other(reason)),
+                    word => Frame::Control(word),
                 },
                 1 => Frame::Content(body),
-                kind => return Err(bad(format!("a frame of kind {kind} is not understood"))),
+                kind => return Err(bad(format!("unknown frame kind {kind}"))),
             });
         }
     }
 
-    /// Waits for the next word. Returns an error for [`Word::Failed`].
-    pub fn word(&mut self) -> io::Result<Word> {
+    /// Waits for the next control message. Returns an error for [`Control::Failed`].
+    pub fn word(&mut self) -> io::Result<Control> {
         match self.hear()? {
-            Frame::Word(word) => Ok(word),
-            Frame::Content(_) => Err(bad("content came where a word was expected")),
+            Frame::Control(word) => Ok(word),
+            Frame::Content(_) => Err(bad("expected a control message, received content")),
         }
     }
 
-    /// Waits for [`Word::Done`].
+    /// Waits for [`Control::Done`].
     pub fn done(&mut self) -> io::Result<()> {
         match self.word()? {
-            Word::Done => Ok(()),
-            word => Err(bad(format!("{word:?} came where the end was expected"))),
+            Control::Done => Ok(()),
+            word => Err(bad(format!("expected Done, received {word:?}"))),
         }
     }
 
@@ -200,14 +194,14 @@ impl<S: Read + Write> Talk<S> {
     /// fails and [`Self::is_changed`] returns true.
     pub fn go_on(&mut self, have: Sum) -> io::Result<Outgoing<'_, S>> {
         if have.bytes == 0 {
-            self.say(&Word::From(0))?;
+            self.say(&Control::From(0))?;
             return Ok(self.send());
         }
         Ok(Outgoing { talk: self, adder: Adder::default(), have: Some(have) })
     }
 
-    /// Returns whether sending failed because the other end's part belongs to other content. The
-    /// copy then has to start from the first byte.
+    /// Returns true if sending failed because the receiver's partial data does not match. The copy
+    /// must then restart from the first byte.
     #[must_use]
     pub fn is_changed(&self) -> bool {
         self.changed
@@ -222,9 +216,9 @@ impl<S: Read + Write> Talk<S> {
 /// A writer for content to the other end.
 #[derive(Debug)]
 pub struct Outgoing<'a, S> {
-    talk: &'a mut Talk<S>,
+    talk: &'a mut Transfer<S>,
     adder: Adder,
-    /// The part that the other end has, until this part has been compared.
+    /// The length and hash of the prefix that the receiver already has. Cleared once verified.
     have: Option<Sum>,
 }
 
@@ -242,12 +236,12 @@ impl<S: Read + Write> Outgoing<'_, S> {
         }
         self.flush()?;
         let sum = self.adder.sum();
-        self.talk.say(&Word::End(sum))
+        self.talk.say(&Control::End(sum))
     }
 
     fn differs(&mut self) -> io::Error {
         self.talk.changed = true;
-        io::Error::other("the other end has a part of other content")
+        io::Error::other("the receiver's partial data does not match the content")
     }
 }
 
@@ -261,7 +255,7 @@ impl<S: Read + Write> Write for Outgoing<'_, S> {
             if part.len() < left {
                 self.talk.busy()?;
             } else if self.adder.sum() == *have {
-                self.talk.say(&Word::From(have.bytes))?;
+                self.talk.say(&Control::From(have.bytes))?;
                 self.have = None;
             } else {
                 return Err(self.differs());
@@ -282,7 +276,7 @@ impl<S: Read + Write> Write for Outgoing<'_, S> {
 /// matches.
 #[derive(Debug)]
 pub struct Incoming<'a, S> {
-    talk: &'a mut Talk<S>,
+    talk: &'a mut Transfer<S>,
     block: Vec<u8>,
     at: usize,
     adder: Adder,
@@ -296,11 +290,11 @@ impl<S: Read + Write> Incoming<'_, S> {
         loop {
             match self.talk.hear()? {
                 Frame::Content(bytes) => out.write_all(&bytes)?,
-                Frame::Word(Word::End(sum)) => {
+                Frame::Control(Control::End(sum)) => {
                     self.end = Some(sum.clone());
                     return Ok(sum);
                 }
-                Frame::Word(word) => return Err(bad(format!("{word:?} came within the content"))),
+                Frame::Control(word) => return Err(bad(format!("expected content, received {word:?}"))),
             }
         }
     }
@@ -317,9 +311,11 @@ impl<S: Read + Write> Read for Incoming<'_, S> {
                     self.adder.add(&bytes);
                     (self.block, self.at) = (bytes, 0);
                 }
-                Frame::Word(Word::End(sum)) if sum == self.adder.sum() => self.end = Some(sum),
-                Frame::Word(Word::End(_)) => return Err(bad("the content that came is not what was sent")),
-                Frame::Word(word) => return Err(bad(format!("{word:?} came within the content"))),
+                Frame::Control(Control::End(sum)) if sum == self.adder.sum() => self.end = Some(sum),
+                Frame::Control(Control::End(_)) => {
+                    return Err(bad("checksum mismatch: the received content is not what was sent"));
+                }
+                Frame::Control(word) => return Err(bad(format!("expected content, received {word:?}"))),
             }
         }
         let count = out.len().min(self.block.len() - self.at);
@@ -340,21 +336,22 @@ mod tests {
         adder.sum()
     }
 
-    /// Sends `content` to an end that has `have`; returns what that end hears.
+    /// Sends `content` to a receiver that already has `have`. Returns the success, the resume
+    /// offset and the received bytes.
     fn sent(content: &[u8], have: Sum) -> (bool, Option<u64>, Vec<u8>) {
         let (near, far) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
             let hears = scope.spawn(move || {
-                let mut talk = Talk::new(far);
-                let Ok(Word::From(from)) = talk.word() else { return (None, Vec::new()) };
+                let mut talk = Transfer::new(far);
+                let Ok(Control::From(from)) = talk.word() else { return (None, Vec::new()) };
                 let mut rest = Vec::new();
                 let told = talk.receive().rest_to(&mut rest).unwrap();
                 assert_eq!(told, sum(content));
                 (Some(from), rest)
             });
-            let mut talk = Talk::new(near);
+            let mut talk = Transfer::new(near);
             let result = talk.go_on(have).and_then(|mut out| {
-                // In pieces that end nowhere in particular.
+                // Use an odd chunk size, so that writes do not align with the resume offset.
                 content.chunks(7).try_for_each(|piece| out.write_all(piece))?;
                 out.end()
             });
@@ -366,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_goes_on_behind_what_is_there_and_begins_anew_when_that_is_something_else() {
+    fn transfer_resumes_only_after_a_matching_prefix() {
         let content = b"0123456789abcdefghij";
         let (result, from, rest) = sent(content, Sum::default());
         assert!(result && from == Some(0) && rest == content);
@@ -381,18 +378,18 @@ mod tests {
     }
 
     #[test]
-    fn content_with_a_wrong_digest_has_no_end() {
-        let mut said = Talk::new(io::Cursor::new(Vec::new()));
+    fn content_with_a_wrong_digest_is_rejected() {
+        let mut said = Transfer::new(io::Cursor::new(Vec::new()));
         said.frame(1, b"content").unwrap();
-        said.say(&Word::Busy).unwrap();
-        said.say(&Word::End(sum(b"other"))).unwrap();
-        let mut heard = Talk::new(io::Cursor::new(said.stream.into_inner()));
+        said.say(&Control::Busy).unwrap();
+        said.say(&Control::End(sum(b"other"))).unwrap();
+        let mut heard = Transfer::new(io::Cursor::new(said.stream.into_inner()));
         let mut text = Vec::new();
         let error = heard.receive().read_to_end(&mut text).unwrap_err();
         assert!(error.to_string().contains("not what was sent"));
         // Invalid frames are refused without waiting for more bytes.
         for bytes in [&[1, 255, 0, 0, 0][..], &[9, 0, 0, 0, 0], &[0, 0, 0, 0, 1, b'x']] {
-            assert!(Talk::new(io::Cursor::new(bytes.to_vec())).word().is_err(), "{bytes:?}");
+            assert!(Transfer::new(io::Cursor::new(bytes.to_vec())).word().is_err(), "{bytes:?}");
         }
     }
 }

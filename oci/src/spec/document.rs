@@ -1,5 +1,5 @@
-//! The one shape all documents of the specification share: camelCase names, every field may be absent or `null`,
-//! nothing empty is written.
+//! Serde conventions shared by all runtime-spec types: names are camelCase, every field may be
+//! absent or `null`, and empty fields are omitted on output.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-/// Whether a field says nothing and is left out when written.
+/// An emptiness check that decides whether a field is omitted on output.
 pub(crate) trait Empty {
     fn is_empty(&self) -> bool;
 }
@@ -49,13 +49,13 @@ macro_rules! never_empty {
 }
 never_empty!(i32, i64, u16, u32, u64);
 
-/// Reads a value where Go writers may have put `null` for "nothing".
+/// Deserializes `null` as the default value, since Go writes `null` for nil slices and maps.
 pub(crate) fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
     Ok(Option::<T>::deserialize(from)?.unwrap_or_default())
 }
 
-/// Reads objects as objects. Derived readers also take a list of the fields' values in order, so that `"resources": []`
-/// would pass for one without limits.
+/// A deserializer that accepts only JSON objects for structs. Serde's derived code also accepts
+/// arrays, so `"resources": []` would otherwise mean "no limits".
 pub(crate) struct OnlyMap<D>(pub(crate) D);
 
 impl<'de, D: Deserializer<'de>> Deserializer<'de> for OnlyMap<D> {
@@ -80,8 +80,8 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for OnlyMap<D> {
     }
 }
 
-/// Reads the names of fields as Go's `encoding/json` does: `pagesize` is `pageSize`. Every layer between the text and the derived
-/// reader is wrapped in it, so that no name is copied.
+/// A serde adapter that matches field names case-insensitively, like Go's `encoding/json`. It wraps
+/// each layer of deserialization, so that names need not be copied.
 struct Folded<T> {
     inner: T,
     fields: &'static [&'static str],
@@ -150,7 +150,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Folded<D> {
     }
 }
 
-/// Declares one document; see the module's header for what that means.
+/// Declares a struct that follows this module's serde conventions.
 macro_rules! document {
     ($(#[$meta:meta])* pub struct $name:ident { $($(#[$field_meta:meta])* pub $field:ident: $kind:ty,)* }) => {
         $(#[$meta])*
@@ -169,7 +169,8 @@ macro_rules! document {
 
         impl<'de> serde::Deserialize<'de> for $name {
             fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                // The derived function, which takes a list for an object; only the wrapper sees to it that it does not.
+                // Call the derived inherent function through `OnlyMap`, so that arrays are
+                // rejected.
                 $name::deserialize(crate::spec::document::OnlyMap(from))
             }
         }

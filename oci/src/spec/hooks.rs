@@ -1,35 +1,35 @@
-//! Programs the runtime runs at points of a container's life. runtime-spec config.md "POSIX-platform Hooks"
+//! Container lifecycle hooks. See "POSIX-platform Hooks" in runtime-spec config.md.
 
 use super::document::document;
 
 document! {
     /// The six lists of hooks, in the order of the life cycle.
     pub struct Hooks {
-        /// Deprecated: as `create_runtime`, run in the runtime's namespaces.
+        /// Deprecated equivalent of `create_runtime`.
         pub prestart: Vec<Hook>,
-        /// In the runtime's namespaces, after the namespaces exist and before `pivot_root`.
+        /// Run in the runtime's namespaces, after the namespaces exist and before `pivot_root`.
         pub create_runtime: Vec<Hook>,
-        /// In the container's namespaces, before `pivot_root`.
+        /// Run in the container's namespaces, before `pivot_root`.
         pub create_container: Vec<Hook>,
-        /// In the container's namespaces, at `start`, before the process is executed.
+        /// Run in the container's namespaces, at `start`, before the process is executed.
         pub start_container: Vec<Hook>,
-        /// In the runtime's namespaces, after the process was started.
+        /// Run in the runtime's namespaces, after the process was started.
         pub poststart: Vec<Hook>,
-        /// In the runtime's namespaces, after the container was deleted.
+        /// Run in the runtime's namespaces, after the container was deleted.
         pub poststop: Vec<Hook>,
     }
 }
 
 document! {
-    /// One program.
+    /// A program to run as a hook.
     pub struct Hook {
-        /// Its absolute path.
+        /// Absolute path of the executable.
         pub path: String,
-        /// Its arguments, the name of the program first; empty means the path alone.
+        /// Arguments, including `argv[0]`. Defaults to just the path.
         pub args: Vec<String>,
-        /// Its whole environment.
+        /// The hook's complete environment.
         pub env: Vec<String>,
-        /// Seconds before it is ended.
+        /// Seconds after which the hook is killed.
         pub timeout: Option<i64>,
     }
 }

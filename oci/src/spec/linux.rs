@@ -9,9 +9,9 @@ use super::seccomp::LinuxSeccomp;
 document! {
     /// Namespaces, resources, devices and confinement.
     pub struct Linux {
-        /// User ids of the user namespace.
+        /// User id mappings of the user namespace.
         pub uid_mappings: Vec<LinuxIdMapping>,
-        /// Group ids of the user namespace.
+        /// Group id mappings of the user namespace.
         pub gid_mappings: Vec<LinuxIdMapping>,
         /// Offsets of the time namespace, by clock (`monotonic`, `boottime`).
         pub time_offsets: BTreeMap<String, LinuxTimeOffset>,
@@ -19,11 +19,11 @@ document! {
         pub sysctl: BTreeMap<String, String>,
         /// Limits of the cgroup.
         pub resources: Option<LinuxResources>,
-        /// Where in the cgroup hierarchy the container lives.
+        /// Path of the container's cgroup.
         pub cgroups_path: Option<String>,
         /// Namespaces to create or to join.
         pub namespaces: Vec<LinuxNamespace>,
-        /// Device nodes to make.
+        /// Device nodes to create.
         pub devices: Vec<LinuxDevice>,
         /// Network interfaces to move into the container, by their name on the host.
         pub net_devices: BTreeMap<String, LinuxNetDevice>,
@@ -47,15 +47,15 @@ document! {
 }
 
 document! {
-    /// A range of ids, inside and outside.
+    /// A mapping of a range of container ids to host ids.
     pub struct LinuxIdMapping {
-        /// The first id inside.
+        /// The first id in the container.
         #[serde(rename = "containerID")]
         pub container_id: u32,
-        /// The first id outside.
+        /// The first id on the host.
         #[serde(rename = "hostID")]
         pub host_id: u32,
-        /// How many.
+        /// Number of ids in the range.
         pub size: u32,
     }
 }
@@ -65,7 +65,7 @@ document! {
     pub struct LinuxTimeOffset {
         /// Whole seconds, may be negative.
         pub secs: i64,
-        /// Nanoseconds on top.
+        /// Nanoseconds added to `secs`.
         pub nanosecs: u32,
     }
 }
@@ -84,14 +84,14 @@ document! {
 document! {
     /// One device node.
     pub struct LinuxDevice {
-        /// Where, inside the container.
+        /// Path inside the container.
         pub path: String,
-        /// `c`, `b`, `u` or `p`.
+        /// Device type: `c` (character), `b` (block), `u` (unbuffered) or `p` (FIFO).
         #[serde(rename = "type")]
         pub kind: String,
-        /// The major number; not for `p`.
+        /// The major number; unused for FIFOs.
         pub major: Option<i64>,
-        /// The minor number; not for `p`.
+        /// The minor number; unused for FIFOs.
         pub minor: Option<i64>,
         /// Permissions.
         pub file_mode: Option<u32>,
@@ -105,7 +105,7 @@ document! {
 document! {
     /// A network interface to move into the container.
     pub struct LinuxNetDevice {
-        /// Its name inside; absent keeps the name.
+        /// Interface name inside the container. Defaults to the name on the host.
         pub name: Option<String>,
     }
 }
@@ -118,16 +118,16 @@ document! {
         pub clos_id: Option<String>,
         /// Lines for the class's `schemata`.
         pub schemata: Vec<String>,
-        /// The line of the L3 cache.
+        /// The `schemata` line for the L3 cache.
         pub l3_cache_schema: Option<String>,
-        /// The line of the memory bandwidth.
+        /// The `schemata` line for memory bandwidth.
         pub mem_bw_schema: Option<String>,
-        /// Whether a monitoring group is made.
+        /// Creates a resctrl monitoring group.
         pub enable_monitoring: bool,
-        /// Cache monitoring, as written before 1.3.
+        /// Enables cache monitoring (before runtime-spec 1.3).
         #[serde(rename = "enableCMT")]
         pub enable_cmt: bool,
-        /// Bandwidth monitoring, as written before 1.3.
+        /// Enables memory bandwidth monitoring (before runtime-spec 1.3).
         #[serde(rename = "enableMBM")]
         pub enable_mbm: bool,
     }
@@ -136,11 +136,11 @@ document! {
 document! {
     /// NUMA memory policy.
     pub struct LinuxMemoryPolicy {
-        /// As `MPOL_INTERLEAVE`.
+        /// The policy mode, such as `MPOL_INTERLEAVE`.
         pub mode: String,
         /// A list of nodes, `0-1,3`.
         pub nodes: String,
-        /// As `MPOL_F_STATIC_NODES`.
+        /// Mode flags, such as `MPOL_F_STATIC_NODES`.
         pub flags: Vec<String>,
     }
 }

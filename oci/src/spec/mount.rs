@@ -6,9 +6,8 @@ use super::linux::LinuxIdMapping;
 document! {
     /// The root file system.
     pub struct Root {
-        /// Its path, absolute or relative to the bundle.
+        /// The path, absolute or relative to the bundle.
         pub path: String,
-        /// Whether it is read-only inside the container.
         pub readonly: bool,
     }
 }
@@ -16,14 +15,14 @@ document! {
 document! {
     /// One mount.
     pub struct Mount {
-        /// Where, inside the container (absolute; a relative one counts from `/`).
+        /// Mount point inside the container. A relative path is resolved against `/`.
         pub destination: String,
-        /// The file system's name, or `bind`.
+        /// The file system type, or `bind`.
         #[serde(rename = "type")]
         pub kind: Option<String>,
-        /// A device, a path (relative to the bundle for bind mounts) or a mere name.
+        /// A device, a path (relative to the bundle for bind mounts) or an arbitrary name.
         pub source: Option<String>,
-        /// Options as in fstab, plus the specification's own.
+        /// Mount options from fstab, plus those defined by runtime-spec.
         pub options: Vec<String>,
         /// User ids for an id-mapped mount.
         pub uid_mappings: Vec<LinuxIdMapping>,

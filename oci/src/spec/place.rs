@@ -1,7 +1,8 @@
-//! From a position in JSON text to the name of the field there: run only after reading failed, so that reading itself
-//! keeps no path.
+//! Maps a position in JSON text to a field path. This runs only after an error, so normal parsing
+//! need not track the path.
 
-/// The field around `line` and `column` (both from 1), as `mounts[2].options[0]`; `config` at the top.
+/// Returns the field path at the 1-based `line` and `column`, such as `mounts[2].options[0]`, or
+/// `config` at the top level.
 pub(super) fn of(text: &[u8], line: usize, column: usize) -> String {
     let start =
         text.split_inclusive(|&byte| byte == b'\n').take(line.saturating_sub(1)).map(<[u8]>::len).sum::<usize>();
@@ -9,7 +10,7 @@ pub(super) fn of(text: &[u8], line: usize, column: usize) -> String {
     render(&steps(&text[..end]))
 }
 
-/// One open bracket on the way to the position.
+/// One component of a field path.
 enum Step {
     /// In an object, at this key.
     Key(String),
@@ -25,7 +26,8 @@ fn steps(text: &[u8]) -> Vec<Step> {
         match byte {
             b'{' => open.push(Step::Key(String::new())),
             b'[' => open.push(Step::Index(0)),
-            // The bracket that closes a value of the wrong type is part of that value: keep the last step.
+            // A closing bracket at the error position belongs to the invalid value, so it does not
+            // pop the path.
             b'}' | b']' if bytes.len() > 0 => drop(open.pop()),
             b':' => {
                 if let Some(Step::Key(key)) = open.last_mut() {

@@ -1,15 +1,15 @@
-//! The process of a container. runtime-spec config.md "Process"; also what `exec --process` reads.
+//! A container process, as defined by "Process" in runtime-spec config.md. `exec --process` reads
+//! this format too.
 
 use super::document::document;
 
 document! {
     /// A process to run in a container.
     pub struct Process {
-        /// Whether it gets a terminal.
+        /// Attaches a pseudo-terminal to the process.
         pub terminal: bool,
         /// The terminal's size at the start.
         pub console_size: Option<ConsoleSize>,
-        /// As whom it runs.
         pub user: User,
         /// The program and its arguments.
         pub args: Vec<String>,
@@ -21,7 +21,7 @@ document! {
         pub capabilities: Option<LinuxCapabilities>,
         /// Resource limits.
         pub rlimits: Vec<PosixRlimit>,
-        /// Whether the process may never gain privileges.
+        /// Prevents the process from gaining privileges.
         pub no_new_privileges: bool,
         /// The AppArmor profile.
         pub apparmor_profile: Option<String>,
@@ -33,7 +33,7 @@ document! {
         pub selinux_label: Option<String>,
         /// I/O scheduling.
         pub io_priority: Option<IoPriority>,
-        /// CPUs of a process that joins the container.
+        /// CPU affinity of processes started with `exec`.
         #[serde(rename = "execCPUAffinity")]
         pub exec_cpu_affinity: Option<ExecCpuAffinity>,
     }
@@ -60,7 +60,7 @@ document! {
         pub umask: Option<u32>,
         /// Supplementary groups.
         pub additional_gids: Vec<u32>,
-        /// The user's name; other platforms only, kept as it was read.
+        /// The user name. Unused on Linux, but preserved.
         pub username: Option<String>,
     }
 }
@@ -68,15 +68,15 @@ document! {
 document! {
     /// Capability names (`CAP_CHOWN`), by set.
     pub struct LinuxCapabilities {
-        /// What may ever be had.
+        /// Upper limit on the capabilities that the process can gain.
         pub bounding: Vec<String>,
-        /// What is checked.
+        /// Capabilities used for permission checks.
         pub effective: Vec<String>,
-        /// What survives an execve together with a file's own.
+        /// Capabilities preserved across `execve` if the executable also marks them inheritable.
         pub inheritable: Vec<String>,
-        /// What may be made effective.
+        /// Capabilities that the process may make effective.
         pub permitted: Vec<String>,
-        /// What survives the execve of an ordinary program.
+        /// Capabilities preserved across `execve` of an unprivileged program.
         pub ambient: Vec<String>,
     }
 }
@@ -84,12 +84,10 @@ document! {
 document! {
     /// One resource limit. setrlimit(2)
     pub struct PosixRlimit {
-        /// Its name, as `RLIMIT_NOFILE`.
+        /// The resource name, such as `RLIMIT_NOFILE`.
         #[serde(rename = "type")]
         pub kind: String,
-        /// The ceiling.
         pub hard: u64,
-        /// The limit in force.
         pub soft: u64,
     }
 }
@@ -97,13 +95,14 @@ document! {
 document! {
     /// CPU scheduling. sched_setattr(2)
     pub struct Scheduler {
-        /// `SCHED_OTHER`, `SCHED_FIFO`, `SCHED_RR`, `SCHED_BATCH`, `SCHED_ISO`, `SCHED_IDLE`, `SCHED_DEADLINE`.
+        /// `SCHED_OTHER`, `SCHED_FIFO`, `SCHED_RR`, `SCHED_BATCH`, `SCHED_ISO`, `SCHED_IDLE`,
+        /// `SCHED_DEADLINE`.
         pub policy: String,
         /// The nice value of `SCHED_OTHER` and `SCHED_BATCH`.
         pub nice: Option<i32>,
         /// The static priority of `SCHED_FIFO` and `SCHED_RR`.
         pub priority: Option<i32>,
-        /// Names as `SCHED_FLAG_RESET_ON_FORK`.
+        /// Scheduling flags, such as `SCHED_FLAG_RESET_ON_FORK`.
         pub flags: Vec<String>,
         /// Nanoseconds, `SCHED_DEADLINE` only.
         pub runtime: Option<u64>,
@@ -127,15 +126,15 @@ document! {
 document! {
     /// CPU lists (`0-3,7`) for processes that join the container.
     pub struct ExecCpuAffinity {
-        /// While the runtime moves into the container's cgroup.
+        /// CPU list used before the process joins the container's cgroup.
         pub initial: Option<String>,
-        /// Once it is there.
+        /// CPU list used after the process has joined the cgroup.
         #[serde(rename = "final")]
         pub last: Option<String>,
     }
 }
 
-/// User 0 is a user: the field is always written.
+/// Always serialized, because uid 0 is a meaningful value.
 impl super::document::Empty for User {
     fn is_empty(&self) -> bool {
         false

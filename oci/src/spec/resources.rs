@@ -1,4 +1,5 @@
-//! What a container's cgroup allows. runtime-spec config-linux.md "Control groups"; also what `update --resources` reads.
+//! Cgroup resource limits, as defined by "Control groups" in runtime-spec config-linux.md.
+//! `update --resources` reads this format too.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +8,13 @@ use super::document::document;
 document! {
     /// Limits of one cgroup.
     pub struct LinuxResources {
-        /// Which device numbers may be used, in order; the last match decides.
+        /// Device access rules. The last matching rule wins.
         pub devices: Vec<LinuxDeviceCgroup>,
-        /// Memory.
         pub memory: Option<LinuxMemory>,
         /// CPU time and CPUs.
         pub cpu: Option<LinuxCpu>,
         /// Number of tasks.
         pub pids: Option<LinuxPids>,
-        /// Block devices.
         #[serde(rename = "blockIO")]
         pub block_io: Option<LinuxBlockIo>,
         /// Huge pages, by size.
@@ -32,16 +31,16 @@ document! {
 document! {
     /// One rule of the device list.
     pub struct LinuxDeviceCgroup {
-        /// Allow, or deny.
+        /// True to allow access, false to deny it.
         pub allow: bool,
         /// `a` (all), `c` or `b`; absent means all.
         #[serde(rename = "type")]
         pub kind: Option<String>,
-        /// The major number; absent means every.
+        /// The major number; absent matches any.
         pub major: Option<i64>,
-        /// The minor number; absent means every.
+        /// The minor number; absent matches any.
         pub minor: Option<i64>,
-        /// Of `r`, `w` and `m`; absent means all three.
+        /// Any combination of `r`, `w` and `m`; absent means all three.
         pub access: Option<String>,
     }
 }
@@ -60,14 +59,14 @@ document! {
         /// Kernel memory of TCP buffers (v1).
         #[serde(rename = "kernelTCP")]
         pub kernel_tcp: Option<i64>,
-        /// 0 to 100.
+        /// Swappiness from 0 to 100.
         pub swappiness: Option<u64>,
-        /// Whether the OOM killer is off for the container (v1).
+        /// Disables the OOM killer for the container (cgroup v1).
         #[serde(rename = "disableOOMKiller")]
         pub disable_oom_killer: Option<bool>,
-        /// Whether limits count for the whole subtree (v1).
+        /// Enables hierarchical memory accounting (cgroup v1).
         pub use_hierarchy: Option<bool>,
-        /// Refuse an update below what is in use.
+        /// Rejects an update that sets the limit below the current usage.
         pub check_before_update: Option<bool>,
     }
 }
@@ -79,7 +78,7 @@ document! {
         pub shares: Option<u64>,
         /// Time allowed in one period; -1 is no limit.
         pub quota: Option<i64>,
-        /// Time that may be saved for later.
+        /// Maximum unused quota that may be carried over to later periods.
         pub burst: Option<u64>,
         /// The length of a period.
         pub period: Option<u64>,
@@ -91,7 +90,7 @@ document! {
         pub cpus: Option<String>,
         /// The memory nodes.
         pub mems: Option<String>,
-        /// 1: run only when nobody else wants to.
+        /// If 1, the cgroup runs at idle priority.
         pub idle: Option<i64>,
     }
 }
@@ -99,7 +98,7 @@ document! {
 document! {
     /// The number of tasks.
     pub struct LinuxPids {
-        /// The most; 0 (before 1.3) or -1 is no limit.
+        /// Maximum number of tasks. -1 means unlimited, as did 0 before runtime-spec 1.3.
         pub limit: Option<i64>,
     }
 }
@@ -109,18 +108,18 @@ document! {
     pub struct LinuxBlockIo {
         /// Weight, 10 to 1000.
         pub weight: Option<u16>,
-        /// Weight against own children (v1, CFQ).
+        /// Weight of the cgroup's own tasks relative to its child cgroups (v1, CFQ).
         pub leaf_weight: Option<u16>,
         /// Weights by device.
         pub weight_device: Vec<LinuxWeightDevice>,
-        /// Bytes read a second.
+        /// Per-device limits on bytes read per second.
         pub throttle_read_bps_device: Vec<LinuxThrottleDevice>,
-        /// Bytes written a second.
+        /// Per-device limits on bytes written per second.
         pub throttle_write_bps_device: Vec<LinuxThrottleDevice>,
-        /// Reads a second.
+        /// Per-device limits on read operations per second.
         #[serde(rename = "throttleReadIOPSDevice")]
         pub throttle_read_iops_device: Vec<LinuxThrottleDevice>,
-        /// Writes a second.
+        /// Per-device limits on write operations per second.
         #[serde(rename = "throttleWriteIOPSDevice")]
         pub throttle_write_iops_device: Vec<LinuxThrottleDevice>,
     }
@@ -129,13 +128,11 @@ document! {
 document! {
     /// The weight of one device.
     pub struct LinuxWeightDevice {
-        /// Major number.
         pub major: i64,
-        /// Minor number.
         pub minor: i64,
         /// Weight, 10 to 1000.
         pub weight: Option<u16>,
-        /// Weight against own children (v1, CFQ).
+        /// Weight of the cgroup's own tasks relative to its child cgroups (v1, CFQ).
         pub leaf_weight: Option<u16>,
     }
 }
@@ -143,11 +140,9 @@ document! {
 document! {
     /// The throttle of one device.
     pub struct LinuxThrottleDevice {
-        /// Major number.
         pub major: i64,
-        /// Minor number.
         pub minor: i64,
-        /// Bytes or operations a second.
+        /// Bytes or operations per second.
         pub rate: u64,
     }
 }
@@ -155,9 +150,9 @@ document! {
 document! {
     /// Huge pages of one size.
     pub struct LinuxHugepageLimit {
-        /// As `2MB`.
+        /// The page size, such as `2MB`.
         pub page_size: String,
-        /// Bytes.
+        /// The limit in bytes.
         pub limit: u64,
     }
 }
@@ -178,7 +173,6 @@ document! {
     pub struct LinuxInterfacePriority {
         /// The interface.
         pub name: String,
-        /// Its priority.
         pub priority: u32,
     }
 }
@@ -186,9 +180,9 @@ document! {
 document! {
     /// RDMA objects of one device.
     pub struct LinuxRdma {
-        /// Handles.
+        /// Maximum number of HCA handles.
         pub hca_handles: Option<u32>,
-        /// Objects.
+        /// Maximum number of HCA objects.
         pub hca_objects: Option<u32>,
     }
 }

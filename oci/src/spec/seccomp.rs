@@ -3,31 +3,32 @@
 use super::document::document;
 
 document! {
-    /// A filter: a default and exceptions.
+    /// A seccomp filter: a default action and per-syscall rules.
     pub struct LinuxSeccomp {
-        /// What happens to calls no rule names, as `SCMP_ACT_ERRNO`.
+        /// The action for calls that match no rule, such as `SCMP_ACT_ERRNO`.
         pub default_action: String,
         /// The errno of the default action.
         pub default_errno_ret: Option<u32>,
-        /// Architectures the rules are for, as `SCMP_ARCH_X86_64`; the native one is always among them.
+        /// Architectures to filter, such as `SCMP_ARCH_X86_64`. The native one is always included.
         pub architectures: Vec<String>,
-        /// As `SECCOMP_FILTER_FLAG_LOG`. Runtimes choose when the field is absent; an empty list means none.
+        /// Filter flags, such as `SECCOMP_FILTER_FLAG_LOG`. If absent, the runtime chooses; an
+        /// empty list means no flags.
         pub flags: Option<Vec<String>>,
         /// The socket of the agent that gets the notify descriptor.
         pub listener_path: Option<String>,
-        /// Opaque text for that agent.
+        /// Opaque data passed to the seccomp agent.
         pub listener_metadata: Option<String>,
-        /// The exceptions.
+        /// Rules that override the default action.
         pub syscalls: Vec<LinuxSyscall>,
     }
 }
 
 document! {
-    /// One exception.
+    /// A seccomp rule.
     pub struct LinuxSyscall {
         /// The system calls, by name.
         pub names: Vec<String>,
-        /// What happens.
+        /// The action to take, such as `SCMP_ACT_ALLOW`.
         pub action: String,
         /// The errno of that action.
         pub errno_ret: Option<u32>,
@@ -39,13 +40,13 @@ document! {
 document! {
     /// One condition on an argument.
     pub struct LinuxSeccompArg {
-        /// Which argument, 0 to 5.
+        /// Index of the argument, from 0 to 5.
         pub index: u32,
-        /// What it is compared with.
+        /// The value to compare with.
         pub value: u64,
         /// The second operand of `SCMP_CMP_MASKED_EQ`.
         pub value_two: u64,
-        /// As `SCMP_CMP_EQ`.
+        /// The comparison operator, such as `SCMP_CMP_EQ`.
         pub op: String,
     }
 }

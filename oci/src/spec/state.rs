@@ -1,4 +1,5 @@
-//! What a runtime says about a container: to hooks, to seccomp agents, to `state`. runtime-spec runtime.md "State"
+//! The container state reported to hooks, to seccomp agents and by the `state` command. See "State"
+//! in runtime-spec runtime.md.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::document::document;
 
-/// Where a container is in its life.
+/// The lifecycle status of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Status {
@@ -16,15 +17,15 @@ pub enum Status {
     Created,
     /// The process runs.
     Running,
-    /// Frozen by `pause`; not of the specification, but of every runtime.
+    /// Frozen by `pause`. Not in the specification, but common to runtimes.
     Paused,
-    /// The process has ended.
+    /// The process has exited.
     #[default]
     Stopped,
 }
 
 impl Status {
-    /// The word of the specification.
+    /// Returns the status name used in the state document.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Creating => "creating",
@@ -42,11 +43,9 @@ impl Status {
 pub struct State {
     /// The version of the specification it follows.
     pub oci_version: String,
-    /// The container.
     pub id: String,
-    /// Where it is in its life.
     pub status: Status,
-    /// The process, as the runtime's pid namespace numbers it; absent or 0 when there is none.
+    /// The container's PID in the runtime's PID namespace; absent or 0 if there is no process.
     #[serde(skip_serializing_if = "is_zero")]
     pub pid: i32,
     /// The absolute path of the bundle.
@@ -61,7 +60,8 @@ fn is_zero(pid: &i32) -> bool {
 }
 
 document! {
-    /// What a seccomp agent gets beside the descriptor. runtime-spec config-linux.md "The Container Process State"
+    /// The message sent to a seccomp agent along with the notify descriptor. See "The Container
+    /// Process State" in runtime-spec config-linux.md.
     pub struct ContainerProcessState {
         /// The version of the specification it follows.
         pub oci_version: String,
@@ -71,7 +71,6 @@ document! {
         pub pid: i32,
         /// `listenerMetadata` of the filter.
         pub metadata: Option<String>,
-        /// The container.
         pub state: Option<State>,
     }
 }

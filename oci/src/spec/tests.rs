@@ -55,7 +55,7 @@ fn a_full_document_survives_a_round_trip() {
 }
 
 #[test]
-fn null_means_absent_as_go_writers_mean_it() {
+fn null_is_treated_as_absent() {
     let spec = Spec::parse(br#"{"process": {"args": null, "user": null, "capabilities": null}, "mounts": null}"#);
     assert_eq!(spec.expect("null is no error").process, Some(Process::default()));
 }
@@ -75,7 +75,7 @@ fn unknown_properties_are_ignored() {
 }
 
 #[test]
-fn a_list_is_no_object() {
+fn arrays_are_rejected_where_objects_are_expected() {
     for text in [&b"[]"[..], br#"{"linux": {"resources": []}}"#, br#"{"process": ["sh"]}"#, br#"{"mounts": [[]]}"#] {
         let refused = Spec::parse(text).expect_err("must be refused").to_string();
         assert!(refused.contains("invalid type: sequence"), "{refused}");

@@ -1,4 +1,4 @@
-//! `cargo +nightly fuzz run reader`, from `p2p/`: the target with the coverage of libFuzzer.
+//! libFuzzer entry point. Run `cargo +nightly fuzz run reader` in `p2p/`.
 #![no_main]
 
 #[expect(dead_code, reason = "each program runs one of the targets")]

@@ -1,5 +1,7 @@
-//! The table on disk: redb, one thread, grouped commits. In: batches of rows. Out: "everything up to this batch is durable".
-//! A commit is fsynced; a cut at any write leaves the last commit. Format `table.redb/1`.
+//! Persists the table in redb (format `table.redb/1`).
+//!
+//! One thread groups queued batches of rows into fsynced commits and reports the last durable
+//! batch. After a power failure, the database holds the last complete commit.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -14,32 +16,31 @@ use crate::table::Position;
 const ROWS: TableDefinition<'_, u128, &[u8]> = TableDefinition::new("rows");
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 const FORMAT: u64 = 1;
-/// Batches that may wait for the disk; the next one is given back to its sender.
+/// Maximum number of queued batches. When the queue is full, [`Store::put`] returns the batch.
 pub const BATCHES_MAX: usize = 1_024;
-/// Memory redb may use for pages: the table is in our own memory already.
+/// Size of redb's page cache. It is small because the node already holds the table in memory.
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Rows by position; `None` deletes.
+/// Encoded rows to write, keyed by position. `None` deletes the row.
 pub type Batch = Vec<(Position, Option<Vec<u8>>)>;
 
-/// Why the store failed.
+/// An error from the on-disk store.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The database.
-    #[error("keep the table on disk: {0}")]
+    #[error("failed to store the table on disk: {0}")]
     Redb(#[from] redb::Error),
-    /// A database of a newer build.
-    #[error("open the table on disk: its format is {0}, this build knows {FORMAT}; upgrade this node")]
+    /// The database has an unsupported format version.
+    #[error("failed to open the table on disk: its format is {0}, this build supports {FORMAT}; upgrade this node")]
     Format(u64),
-    /// The thread has panicked.
-    #[error("keep the table on disk: the store panicked: {0}")]
+    /// The store thread panicked.
+    #[error("failed to store the table on disk: the store panicked: {0}")]
     Panicked(String),
-    /// The thread has ended.
-    #[error("keep the table on disk: the store has stopped after an error")]
+    /// The store thread has exited.
+    #[error("failed to store the table on disk: the store has stopped after an error")]
     Stopped,
 }
 
-/// What the store tells of itself, in order.
+/// A notification from the store thread. Notifications arrive in order.
 #[derive(Debug)]
 pub enum Told {
     /// Everything up to this batch is durable.
@@ -55,7 +56,7 @@ enum Job {
     Epoch(u64),
 }
 
-/// The store's handle.
+/// A handle to the store thread.
 #[derive(Debug)]
 pub struct Store {
     jobs: Option<SyncSender<Job>>,
@@ -71,14 +72,14 @@ impl std::fmt::Debug for Job {
     }
 }
 
-/// What a start finds.
+/// The contents of the database when it was opened.
 #[derive(Debug, Default)]
 pub struct Found {
     /// The greatest epoch persisted.
     pub epoch: u64,
-    /// Packed rows.
+    /// Encoded rows.
     pub rows: Vec<Vec<u8>>,
-    /// Where they lie, in the same order.
+    /// The position of each entry of `rows`.
     pub positions: Vec<Position>,
 }
 
@@ -110,7 +111,7 @@ fn load(db: &Database) -> Result<Found, StoreError> {
     Ok(Found { epoch, rows, positions })
 }
 
-/// One commit of batches and perhaps an epoch.
+/// Writes the batches and the optional epoch in one durable transaction.
 fn commit(db: &Database, batches: &[Batch], epoch: Option<u64>) -> Result<(), StoreError> {
     let mut write = db.begin_write().map_err(any)?;
     write.set_durability(Durability::Immediate).map_err(|error| StoreError::Redb(redb::Error::from(error)))?;
@@ -159,8 +160,8 @@ fn run(db: &Database, jobs: &Receiver<Job>, tell: &dyn Fn(Told)) {
 }
 
 impl Store {
-    /// Opens the database at `path` and reads it. `tell` is called from the store's thread and must not wait for whoever
-    /// hands over batches.
+    /// Opens the database at `path` and loads its contents. `tell` runs on the store thread and
+    /// must not block on the task that submits batches.
     ///
     /// # Errors
     /// See [`StoreError`].
@@ -169,7 +170,7 @@ impl Store {
         Self::with(db, tell)
     }
 
-    /// The same over any backend: the place where tests tear writes.
+    /// Like [`Store::open`], but with a custom backend. Tests use it to simulate torn writes.
     ///
     /// # Errors
     /// See [`StoreError`].
@@ -187,7 +188,7 @@ impl Store {
         let thread = std::thread::Builder::new()
             .name("mesh-store".into())
             .spawn(move || {
-                // A thread that ended without a word would leave writes waiting for ever.
+                // Report a panic, or pending writes would wait forever.
                 if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&db, &inbox, &tell))) {
                     tell(Told::Failed(StoreError::Panicked(message(&*panic).to_owned())));
                 }
@@ -196,7 +197,7 @@ impl Store {
         Ok((Self { jobs: Some(jobs), thread: Some(thread) }, found))
     }
 
-    /// Hands over a batch without waiting; gives it back when [`BATCHES_MAX`] are waiting already.
+    /// Queues a batch without blocking. Returns the batch if the queue is full.
     ///
     /// # Errors
     /// [`StoreError::Stopped`].
@@ -209,8 +210,8 @@ impl Store {
         }
     }
 
-    /// Persists an epoch, with everything handed over before; [`Told::Epoch`] says when. Waits while [`BATCHES_MAX`] batches
-    /// are waiting: for the start and for threads that may wait.
+    /// Queues an epoch to be persisted after all earlier batches; [`Told::Epoch`] confirms it.
+    /// Blocks while the queue is full, so call it only at startup or on a thread that may block.
     ///
     /// # Errors
     /// [`StoreError::Stopped`].
@@ -219,7 +220,7 @@ impl Store {
         jobs.send(Job::Epoch(epoch)).map_err(|_| StoreError::Stopped)
     }
 
-    /// As [`Store::keep_epoch`] without waiting; `false` when there was no room.
+    /// Non-blocking version of [`Store::keep_epoch`]. Returns `false` if the queue is full.
     ///
     /// # Errors
     /// [`StoreError::Stopped`].
@@ -234,7 +235,7 @@ impl Store {
 }
 
 impl Drop for Store {
-    /// Everything handed over is committed first.
+    /// Waits until all queued batches are committed.
     fn drop(&mut self) {
         self.jobs = None;
         if let Some(thread) = self.thread.take() {

@@ -1,28 +1,33 @@
-//! The two rings: every site's, and the one of all nodes. In: who is in. Out: a node's observers, the links to keep, the
-//! parts of a broadcast. Pure arithmetic over sorted lists.
+//! The ring topology. Each node is on two sorted rings: its site's and the global ("world") ring.
+//!
+//! Ring positions determine which nodes monitor a node (its observers), which links it keeps, and
+//! how a broadcast is split among peers.
 
 use std::collections::BTreeMap;
 
 use crate::id::NodeId;
 
-/// How many nodes observe each node. Three of four may be wrong together only when three machines are.
+/// Number of nodes that monitor each node's heartbeats. Three of them suffice to declare it down.
 pub const OBSERVERS: usize = 4;
-/// Clusters up to this size keep a link between every two nodes: at about 23 KB a connection it costs less than thinking.
+/// Clusters up to this size link every pair of nodes. A connection costs only about 23 KB.
 pub const FULL_MESH_MAX: usize = 12;
 
-/// Up to this many members each node of a site's ring keeps links at distances 1, 2, 4, 8…; in larger ones at 1, 4, 16, 64…:
-/// half as many, since every connection costs 12 bytes a second at rest (Yamux measures round trips by itself). A broadcast to
-/// 1,000 takes up to 13 hops of about 10 ms then.
+/// Largest cluster in which nodes link to ring distances 1, 2, 4, 8…
+///
+/// Larger clusters use 1, 4, 16, 64… to halve the number of links, because each idle connection
+/// costs 12 bytes per second in Yamux pings. A broadcast to 1,000 nodes then takes up to 13 hops of
+/// about 10 ms.
 pub const NARROW_MAX: usize = 64;
 
-/// Members in ring order; nodes that are down or left are not in it.
+/// The members in ring order, excluding nodes that are down or have left.
 #[derive(Debug, Clone, Default)]
 pub struct Rings {
     sites: BTreeMap<String, Vec<NodeId>>,
     world: Vec<(u64, NodeId)>,
 }
 
-/// Two arcs around a node, one on each ring: whoever it observes sits there, in the rings or not. `None` is the whole ring.
+/// Two ranges of ring positions around a node, one per ring, that contain every node it may have to
+/// observe. `None` stands for the whole ring.
 #[derive(Debug, Clone, Copy)]
 pub struct Reach {
     site: Option<(u64, u64)>,
@@ -30,7 +35,7 @@ pub struct Reach {
 }
 
 impl Reach {
-    /// Whether a node sits in one of them; `same_site` is asked only when that decides.
+    /// Returns `true` if `node` lies in either range. `same_site` is evaluated only if needed.
     #[must_use]
     pub fn covers(&self, node: NodeId, same_site: impl FnOnce() -> bool) -> bool {
         let within = |arc: Option<(u64, u64)>, at: u64| {
@@ -40,7 +45,8 @@ impl Reach {
     }
 }
 
-/// The place on the world ring: another order than the site ring's, so that neighbours there are strangers here.
+/// Returns a node's position on the world ring. The id is hashed so that the node has different
+/// neighbours than on its site ring.
 fn scatter(node: NodeId) -> u64 {
     let mut x = node.0 ^ 0x9e37_79b9_7f4a_7c15;
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -48,7 +54,8 @@ fn scatter(node: NodeId) -> u64 {
     x ^ (x >> 31)
 }
 
-/// The element `step` places after (or before) where `at` sits or would sit, without `at` itself.
+/// Returns the element `step` positions after `at` (before, if negative). `at` need not be in the
+/// ring and is never returned.
 fn around<T: Ord + Copy>(ring: &[T], at: T, step: isize) -> Option<T> {
     let (place, present) = match ring.binary_search(&at) {
         Ok(place) => (place, true),
@@ -67,7 +74,7 @@ fn around<T: Ord + Copy>(ring: &[T], at: T, step: isize) -> Option<T> {
 }
 
 impl Rings {
-    /// Builds the rings of these members and their sites.
+    /// Builds the rings from (node, site) pairs.
     pub fn new<'a>(members: impl Iterator<Item = (NodeId, &'a str)>) -> Self {
         let mut rings = Self::default();
         for (node, site) in members {
@@ -88,36 +95,36 @@ impl Rings {
         rings
     }
 
-    /// How many nodes are in.
+    /// Returns the number of nodes in the rings.
     #[must_use]
     pub fn len(&self) -> usize {
         self.world.len()
     }
 
-    /// Whether nobody is in.
+    /// Returns `true` if the rings contain no nodes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.world.is_empty()
     }
 
-    /// How much further each link reaches than the one before.
+    /// Returns the factor by which the ring distance grows from one link to the next.
     #[must_use]
     pub fn fan(&self) -> usize {
         if self.len() <= NARROW_MAX { 2 } else { 4 }
     }
 
-    /// A site's ring, in its order.
+    /// Returns a site's nodes in ring order.
     #[must_use]
     pub fn site(&self, site: &str) -> &[NodeId] {
         self.sites.get(site).map_or(&[], Vec::as_slice)
     }
 
-    /// The sites that have members.
+    /// Returns the sites that have members.
     pub fn sites(&self) -> impl Iterator<Item = &str> {
         self.sites.keys().map(String::as_str)
     }
 
-    /// The observers of a node of `site`: its neighbours on both rings, nearest first, at most [`OBSERVERS`].
+    /// Returns a node's observers: up to [`OBSERVERS`] neighbours on both rings, nearest first.
     #[must_use]
     pub fn observers(&self, node: NodeId, site: &str) -> Vec<NodeId> {
         let mut found = Vec::with_capacity(OBSERVERS);
@@ -147,7 +154,7 @@ impl Rings {
         found
     }
 
-    /// Puts a member into its place, or takes it out: without a new order of all the others.
+    /// Inserts or removes one member without re-sorting the rings.
     pub fn place(&mut self, node: NodeId, site: &str, is_in: bool) {
         let ring = self.sites.entry(site.to_owned()).or_default();
         let world = (scatter(node), node);
@@ -166,11 +173,11 @@ impl Rings {
         }
     }
 
-    /// Where those sit whose observer `me` may be.
+    /// Returns the ring ranges that contain all nodes that `me` may have to observe.
     #[must_use]
     pub fn reach(&self, me: NodeId, site: &str) -> Reach {
         let steps = isize::try_from(OBSERVERS).expect("four") + 2;
-        // In a small ring the two ends would pass each other.
+        // In a small ring the range would wrap around and overlap itself, so use the whole ring.
         let is_wide = |length: usize| length > 2 * (OBSERVERS + 2) + 1;
         let ring = Some(self.site(site)).filter(|ring| is_wide(ring.len()));
         let site = ring.and_then(|ring| Some((around(ring, me, -steps)?.0, around(ring, me, steps)?.0)));
@@ -179,7 +186,8 @@ impl Rings {
         Reach { site, world }
     }
 
-    /// The nodes after `me` on the ring of `site`, up to and without `until`; all others when `until` is `me`.
+    /// Returns the nodes strictly between `me` and `until` on the ring of `site`, or all other
+    /// nodes if `until` is `me`.
     #[must_use]
     pub fn arc(&self, site: &str, me: NodeId, until: NodeId) -> Vec<NodeId> {
         let ring = self.site(site);
@@ -197,15 +205,18 @@ impl Rings {
             .collect()
     }
 
-    /// The node of `site` that `me` of another site hands a broadcast to: candidates in order, the nearest successors.
+    /// Returns the nodes through which `me` can send a broadcast into another `site`, in order of
+    /// preference (nearest successor first).
     pub fn gates<'a>(&'a self, site: &str, me: NodeId) -> impl Iterator<Item = NodeId> + 'a {
         let ring = self.site(site);
         let start = ring.binary_search(&me).unwrap_or_else(|place| place);
         ring.iter().cycle().skip(start).take(ring.len()).copied()
     }
 
-    /// The peers a node keeps a link to: everybody in a small cluster; else its neighbours, the nodes at growing
-    /// distances (see [`NARROW_MAX`]) on its site's ring, and one gate into each other site.
+    /// Returns the peers that a node keeps a link to.
+    ///
+    /// In a small cluster these are all other nodes. Otherwise they are its observers, nodes at
+    /// growing distances on its site's ring (see [`NARROW_MAX`]), and one node of each other site.
     #[must_use]
     pub fn links(&self, me: NodeId, my_site: &str) -> Vec<NodeId> {
         let mut links: Vec<NodeId> = if self.len() <= FULL_MESH_MAX {
@@ -228,8 +239,10 @@ impl Rings {
     }
 }
 
-/// Splits an arc among those of it that can be reached: (child, where its part ends), such that each child is about `fan`
-/// times as far as the one before. Nodes nobody can be reached for are left to repair.
+/// Splits a ring segment among the children of a broadcast and returns (child, end of its range).
+///
+/// Each child is `usable` and about `fan` times as far away as the previous one. Nodes that no
+/// child covers get the rows later through repair.
 #[must_use]
 pub fn split(arc: &[NodeId], until: NodeId, fan: usize, usable: impl Fn(NodeId) -> bool) -> Vec<(NodeId, NodeId)> {
     let mut children: Vec<NodeId> = Vec::new();
@@ -258,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn everybody_has_four_observers_or_all_there_are() {
+    fn every_node_has_up_to_four_observers() {
         for sites in
             [&[("a", 1)][..], &[("a", 2)], &[("a", 5)], &[("a", 1), ("bb", 9)], &[("a", 40), ("bb", 30), ("ccc", 1)]]
         {
@@ -267,7 +280,7 @@ mod tests {
                 let observers = rings.observers(*node, site);
                 assert_eq!(observers.len(), OBSERVERS.min(members.len() - 1), "{sites:?}");
                 assert!(!observers.contains(node));
-                // A node that is down keeps (other) observers.
+                // Removing a node from the rings does not change its observers.
                 let without = Rings::new(members.iter().filter(|(other, _)| other != node).map(|(n, s)| (*n, *s)));
                 assert_eq!(without.observers(*node, site), observers);
             }
@@ -275,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_observes_a_node_finds_it_within_reach_also_when_it_is_down() {
+    fn reach_covers_every_observed_node_even_if_it_is_down() {
         for sites in [&[("a", 2)][..], &[("a", 6)], &[("a", 1), ("bb", 9)], &[("a", 60), ("bb", 30), ("ccc", 1)]] {
             let (rings, members) = rings(sites);
             for (node, site) in &members {
@@ -304,8 +317,8 @@ mod tests {
                 depth = depth.max(hops);
                 let arc = rings.arc("a", node, until);
                 for (child, until) in split(&arc, until, rings.fan(), |_| true) {
-                    assert!(rings.links(node, "a").contains(&child), "a child is a link");
-                    assert!(seen.insert(child), "twice");
+                    assert!(rings.links(node, "a").contains(&child), "every child must be a linked peer");
+                    assert!(seen.insert(child), "a node was reached twice");
                     queue.push((child, until, hops + 1));
                 }
             }

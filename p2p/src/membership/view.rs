@@ -1,5 +1,8 @@
-//! The membership core: observation, verdict rows, liveness. In: node rows, watch rows, heartbeats, time. Out: verdicts to
-//! write, changes of liveness. It sends nothing itself and reads no clock.
+//! The failure detector.
+//!
+//! Each node (the subject) sends heartbeats to a few observers. An observer that stops receiving
+//! them writes a verdict to the `watch` table, and every node derives liveness from these verdicts.
+//! A subject refutes a verdict by writing a newer node row. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,82 +15,83 @@ use crate::id::NodeId;
 use crate::table::codec::{Reader, put_varint};
 use crate::table::row::Body;
 
-/// How often the core looks; also the finest time it judges by.
+/// Maximum interval between two checks of the failure detector.
 pub const TICK_MS: u64 = 500;
-/// How often a node tells each of four observers that it lives: four messages a second in all. With fewer observers each
-/// hears more often, so that the messages stay as many.
+/// Heartbeat interval with four observers, which gives four messages per second. With fewer
+/// observers the interval shrinks proportionally, down to [`BEAT_MS_MIN`].
 pub const BEAT_MS: u64 = 1_000;
-/// The shortest period of heartbeats: with one or two observers.
+/// Shortest heartbeat interval, used with one or two observers.
 pub const BEAT_MS_MIN: u64 = 500;
-/// Silence beyond one heartbeat period after which an observer asks for a heartbeat: one was lost, or the rings differ for a
-/// moment.
+/// An observer requests a heartbeat once one is this much overdue. It may have been lost, or the
+/// two nodes may briefly disagree about the rings.
 pub const ASK_AFTER_MS: u64 = 900;
-/// Silence beyond one heartbeat period after which an observer says Suspect.
+/// An observer reports `Suspect` once a heartbeat is this much overdue.
 pub const SUSPECT_AFTER_MS: u64 = 1_500;
-/// Silence beyond one heartbeat period after which an observer says Missing: a stall of three seconds passes it by.
+/// An observer reports `Missing` once a heartbeat is this much overdue. This tolerates a
+/// three-second stall.
 pub const MISSING_AFTER_MS: u64 = 3_300;
-/// The same when the peer's host answers that nobody listens: the process is gone, not slow.
+/// Silence after which an observer reports `Missing` if the peer's host refuses connections. In
+/// that case the process has exited and is not merely slow.
 pub const REFUSED_AFTER_MS: u64 = 2_000;
-/// How long an observer waits before it repeats a verdict that its subject has refuted although nothing came from it: two nodes
-/// that cannot reach each other while others reach both would go on like that for ever. Doubles up to [`REPEAT_MAX_MS`]; when
-/// anybody else accuses the subject too, nobody waits.
+/// Initial delay before an observer repeats a refuted verdict about a node it still cannot reach.
+///
+/// Without it, two nodes that cannot reach each other would accuse and refute endlessly. The delay
+/// doubles up to [`REPEAT_MAX_MS`] and is skipped if another observer also reports the node.
 pub const REPEAT_MS: u64 = 2_000;
-/// See [`REPEAT_MS`].
+/// Upper limit of the backoff that starts at [`REPEAT_MS`].
 pub const REPEAT_MAX_MS: u64 = 120_000;
-/// A tick this late means that this process stalled, and its silence is its own.
+/// A tick later than this means that this process stalled, so peers are not blamed for silence.
 pub const STALL_MS: u64 = 2 * TICK_MS;
 
-/// See [`View::is_crowded`].
+/// Number of accused members above which [`View::is_crowded`] reports a mass failure.
 const ACCUSED_FEW: usize = 32;
 
-/// What a node says of itself in its row of the table `node`.
+/// A node's self-description, published as its row in the `node` table.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Facts {
-    /// Its name.
     pub name: String,
-    /// Whether it took that name lately: of two of one name it is the one that gives way.
+    /// `true` if the node took this name recently. In a name collision, such a node renames itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub name_is_new: bool,
-    /// Its site.
     pub site: String,
-    /// Its public key, as hex.
+    /// The node's public key, as hex.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub key: String,
-    /// Where to dial it, the best first.
+    /// The node's addresses, best first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
-    /// Labels it was started with.
+    /// Labels that the node was started with.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Random name of this start.
+    /// A random id generated at each process start.
     #[serde(default)]
     pub instance: u64,
     /// The program's version.
     #[serde(default)]
     pub version: String,
-    /// The feature level it speaks.
+    /// The protocol feature level that the node supports.
     #[serde(default)]
     pub level: u16,
-    /// Fields of newer builds.
+    /// Unknown fields written by newer versions.
     #[serde(flatten)]
     pub other: serde_json::Map<String, serde_json::Value>,
 }
 
-/// (epoch, sequence) of a node row: what a verdict is about.
+/// The version (epoch, sequence) of a node row. A verdict does not apply to newer incarnations.
 pub type Incarnation = (u64, u64);
 
-/// What an observer says of its subject.
+/// An observer's report on a node that it monitors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// It answers.
+    /// The node responds.
     Fine,
-    /// It has been silent for a while.
+    /// A heartbeat is overdue.
     Suspect,
-    /// It has been silent for longer than a stall explains.
+    /// The node has been silent for longer than a brief stall would explain.
     Missing,
 }
 
-/// The body of a watch row.
+/// Encodes a verdict as the body of a `watch` row.
 #[must_use]
 pub fn watch_body(verdict: Verdict, of: Incarnation) -> Body {
     let mut out = vec![verdict as u8];
@@ -96,7 +100,7 @@ pub fn watch_body(verdict: Verdict, of: Incarnation) -> Body {
     Body(out)
 }
 
-/// Reads a watch row's body.
+/// Decodes the body of a `watch` row.
 #[must_use]
 pub fn read_watch(body: &[u8]) -> Option<(Verdict, Incarnation)> {
     let mut reader = Reader::new(body);
@@ -109,26 +113,25 @@ pub fn read_watch(body: &[u8]) -> Option<(Verdict, Incarnation)> {
     Some((verdict, (reader.varint().ok()?, reader.varint().ok()?)))
 }
 
-/// What is known of a member.
+/// The locally known state of one member.
 #[derive(Debug, Clone)]
 pub struct Peer {
-    /// What it says of itself.
+    /// The contents of the member's node row.
     pub facts: Arc<Facts>,
-    /// Of which node row.
+    /// The version of the member's latest node row.
     pub incarnation: Incarnation,
-    /// What it may do.
     pub role: Role,
-    /// What is believed of it.
     pub liveness: Liveness,
-    /// Since when, by this node's wall clock.
+    /// Time of the last liveness change in Unix milliseconds, by this node's clock.
     pub since_ms: u64,
     votes: BTreeMap<NodeId, (Verdict, Incarnation)>,
-    /// The site in whose ring it is, if it is in one.
+    /// The site whose ring currently contains the member, if any.
     placed: Option<String>,
 }
 
 impl Peer {
-    /// Whether it belongs into the rings. Readers neither pass rows on nor judge others; they are observed like everybody.
+    /// Returns `true` if the member belongs in the rings. Readers do not, because they neither
+    /// forward rows nor observe other nodes.
     fn belongs(&self, is_self: bool) -> bool {
         (self.liveness < Liveness::Down || is_self) && self.role != Role::Reader
     }
@@ -137,7 +140,7 @@ impl Peer {
         vote.0 > Verdict::Fine && vote.1 >= self.incarnation
     }
 
-    /// Who says that it is silent.
+    /// Returns the observers that currently report this member as suspect or missing.
     pub fn accusers(&self) -> impl Iterator<Item = (NodeId, Verdict)> + '_ {
         self.votes.iter().filter(|(_, vote)| self.valid(vote)).map(|(who, vote)| (*who, vote.0))
     }
@@ -146,18 +149,18 @@ impl Peer {
 #[derive(Debug, Clone, Copy)]
 struct Watched {
     heard_ms: u64,
-    /// How often it sends heartbeats.
+    /// The subject's heartbeat interval.
     beat_ms: u64,
     refused: bool,
-    /// The verdict that stands in this node's row.
+    /// The verdict that this node has published.
     said: Verdict,
-    /// What this node finds by itself, said or not.
+    /// The locally determined verdict, which may not be published yet.
     found: Verdict,
-    /// Its subject has refuted what was said.
+    /// The subject has refuted the published verdict.
     refuted: bool,
-    /// Its subject has started anew and is given the full time.
+    /// The subject restarted, so the next tick resets its timeouts.
     renewed: bool,
-    /// Before when a refuted verdict is not repeated, and how long that wait was.
+    /// The earliest time to repeat a refuted verdict, and the current backoff (both in ms).
     repeat: (u64, u64),
 }
 
@@ -167,12 +170,12 @@ impl Watched {
         Self { heard_ms, beat_ms, refused: false, said, found, refuted: false, renewed: false, repeat: (0, 0) }
     }
 
-    /// It lives: whatever was found before is over.
+    /// Records a message from the subject, which resets everything but the published verdict.
     fn hears(&mut self, now_ms: u64) {
         *self = Self { said: self.said, ..Self::new(now_ms, self.beat_ms) };
     }
 
-    /// Silence after which to ask, to suspect, to miss.
+    /// Returns the silence thresholds in ms for requesting a heartbeat, `Suspect` and `Missing`.
     fn limits(&self) -> [u64; 3] {
         let missing = self.beat_ms + MISSING_AFTER_MS;
         let missing = if self.refused { missing.min(REFUSED_AFTER_MS) } else { missing };
@@ -180,31 +183,28 @@ impl Watched {
     }
 }
 
-/// The period of a node's heartbeats, from the number of its observers.
+/// Returns the heartbeat interval of a node with this many observers.
 #[must_use]
 pub fn beat_ms(observers: usize) -> u64 {
     (BEAT_MS * observers as u64 / OBSERVERS as u64).clamp(BEAT_MS_MIN, BEAT_MS)
 }
 
-/// What a tick wants done.
+/// The actions that the caller must take after [`View::tick`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Judgement {
-    /// Verdicts to write: (subject, verdict, of which incarnation).
+    /// Verdicts to publish, as (subject, verdict, subject's incarnation).
     pub write: Vec<(NodeId, Verdict, Incarnation)>,
     /// Subjects to ask for a heartbeat.
     pub ask: Vec<NodeId>,
-    /// This node's own timer was late: it judged nobody.
+    /// This node's own timer was late, so the tick produced no verdicts.
     pub stalled: bool,
 }
 
 /// A change of liveness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Turned {
-    /// Who.
     pub node: NodeId,
-    /// What was believed.
     pub from: Liveness,
-    /// What is believed now.
     pub to: Liveness,
 }
 
@@ -221,14 +221,15 @@ pub struct View {
     leaves: Vec<NodeId>,
     watched: BTreeMap<NodeId, Watched>,
     due_ms: Option<u64>,
-    /// A dial was refused since the last tick: what that shortens is looked at now.
+    /// A dial was refused, which shortens a timeout, so the next tick is due immediately.
     hurry: bool,
-    /// Members that somebody misses and that are not down: what is believed of them may change with any other.
+    /// Members reported as silent but not yet down. Their liveness depends on that of their
+    /// observers and must be re-evaluated.
     accused: BTreeSet<NodeId>,
 }
 
 impl View {
-    /// The view of node `me` of `site`, which knows nobody yet.
+    /// Creates an empty view for node `me` in `site`.
     #[must_use]
     pub fn new(me: NodeId, site: String) -> Self {
         Self {
@@ -246,61 +247,62 @@ impl View {
         }
     }
 
-    /// Every member that was not removed.
+    /// Returns all current members, including those that are down.
     #[must_use]
     pub fn peers(&self) -> &BTreeMap<NodeId, Peer> {
         &self.peers
     }
 
-    /// The rings of those that are not down.
+    /// Returns the rings, which exclude readers and nodes that are down.
     #[must_use]
     pub fn rings(&self) -> &Rings {
         &self.rings
     }
 
-    /// This node's observers: whom it sends heartbeats.
+    /// Returns the nodes to which this node sends heartbeats.
     #[must_use]
     pub fn observers(&self) -> &[NodeId] {
         &self.observers
     }
 
-    /// The readers whose nearest observer this node is: it passes rows on to them, since readers are in no ring.
+    /// Returns the readers to which this node forwards rows. Readers are in no ring, so each gets
+    /// broadcasts from its nearest observer.
     #[must_use]
     pub fn leaves(&self) -> &[NodeId] {
         &self.leaves
     }
 
-    /// Whom this node observes.
+    /// Returns the nodes that this node observes.
     pub fn subjects(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.watched.keys().copied()
     }
 
-    /// What is believed of a node; `None` when it is no member.
+    /// Returns a node's liveness, or `None` if it is not a member.
     #[must_use]
     pub fn liveness(&self, node: NodeId) -> Option<Liveness> {
         self.peers.get(&node).map(|peer| peer.liveness)
     }
 
-    /// Whether a node is a member and not down.
+    /// Returns `true` if the node is a member and not down.
     #[must_use]
     pub fn is_up(&self, node: NodeId) -> bool {
         self.liveness(node).is_some_and(|liveness| liveness < Liveness::Down)
     }
 
-    /// The lowest feature level of the members.
+    /// Returns the lowest feature level among the members.
     #[must_use]
     pub fn level(&self) -> u16 {
         self.peers.values().map(|peer| peer.facts.level).min().unwrap_or(1)
     }
 
-    /// A node row stands. Returns a change of liveness when it refutes verdicts.
+    /// Applies a node row and returns any liveness change. A newer row refutes earlier verdicts.
     pub fn set_facts(
         &mut self,
         node: NodeId,
         facts: Facts,
         role: Role,
         incarnation: Incarnation,
-        wall_ms: u64,
+        unix_ms: u64,
     ) -> Option<Turned> {
         match self.peers.get_mut(&node) {
             Some(peer) => {
@@ -323,17 +325,17 @@ impl View {
                     incarnation,
                     role,
                     liveness: Liveness::Alive,
-                    since_ms: wall_ms,
+                    since_ms: unix_ms,
                     votes: BTreeMap::new(),
                     placed: None,
                 };
                 self.peers.insert(node, peer);
             }
         }
-        self.evaluate(node, wall_ms)
+        self.evaluate(node, unix_ms)
     }
 
-    /// A member's certificate came after its row, or changed.
+    /// Updates a member's role when its certificate changes or arrives after its node row.
     pub fn set_role(&mut self, node: NodeId, role: Role) {
         if let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.role != role) {
             peer.role = role;
@@ -341,24 +343,25 @@ impl View {
         }
     }
 
-    /// A watch row stands. Returns a change of liveness, and whether the verdict is about this node and wants refuting.
+    /// Applies a verdict. Returns any liveness change, and `true` if the verdict accuses this node
+    /// and must be refuted.
     pub fn set_watch(
         &mut self,
         observer: NodeId,
         subject: NodeId,
         verdict: Verdict,
         of: Incarnation,
-        wall_ms: u64,
+        unix_ms: u64,
     ) -> (Option<Turned>, bool) {
         let Some(peer) = self.peers.get_mut(&subject) else { return (None, false) };
         peer.votes.insert(observer, (verdict, of));
         if subject == self.me {
             return (None, peer.valid(&(verdict, of)));
         }
-        (self.evaluate(subject, wall_ms), false)
+        (self.evaluate(subject, unix_ms), false)
     }
 
-    /// A node left or was evicted.
+    /// Removes a node that left or was evicted.
     pub fn remove(&mut self, node: NodeId) -> Option<Turned> {
         let peer = self.peers.remove(&node)?;
         for (id, other) in &mut self.peers {
@@ -375,7 +378,8 @@ impl View {
         Some(Turned { node, from: peer.liveness, to: Liveness::Left })
     }
 
-    /// A heartbeat (or any message) of a node arrived. Returns a verdict to withdraw.
+    /// Records a message from `node`. Returns a `Fine` verdict to publish if this node had accused
+    /// it.
     pub fn heard(&mut self, node: NodeId, now_ms: u64) -> Option<(NodeId, Verdict, Incarnation)> {
         let watched = self.watched.get_mut(&node)?;
         if watched.found > Verdict::Fine {
@@ -389,7 +393,7 @@ impl View {
         Some((node, Verdict::Fine, self.peers.get(&node)?.incarnation))
     }
 
-    /// Dialling a node was refused by its host.
+    /// Records that a node's host refused a connection.
     pub fn refused(&mut self, node: NodeId) {
         if let Some(watched) = self.watched.get_mut(&node) {
             self.hurry |= !watched.refused;
@@ -397,19 +401,19 @@ impl View {
         }
     }
 
-    /// How often this node sends heartbeats.
+    /// Returns this node's heartbeat interval.
     #[must_use]
     pub fn beat_ms(&self) -> u64 {
         beat_ms(self.observers.len())
     }
 
-    /// When the next tick is due.
+    /// Returns the time of the next tick, or `None` if one is due immediately.
     #[must_use]
     pub fn due_ms(&self) -> Option<u64> {
         self.due_ms.filter(|_| !self.hurry)
     }
 
-    /// Looks at whom this node observes.
+    /// Checks the observed nodes for overdue heartbeats.
     pub fn tick(&mut self, now_ms: u64) -> Judgement {
         let late = self.due_ms.map_or(0, |due| now_ms.saturating_sub(due));
         self.due_ms = Some(now_ms + TICK_MS);
@@ -417,7 +421,8 @@ impl View {
         self.refresh(now_ms);
         let mut judgement = Judgement { stalled: late > STALL_MS, ..Judgement::default() };
         if judgement.stalled {
-            // The silence may be ours: everybody gets the full time again, and is asked.
+            // This process stalled and may have missed heartbeats. Reset all timeouts and request
+            // new ones.
             for (node, watched) in &mut self.watched {
                 watched.hears(now_ms);
                 judgement.ask.push(*node);
@@ -449,7 +454,7 @@ impl View {
                 let wait = (watched.repeat.1 * 2).clamp(REPEAT_MS, REPEAT_MAX_MS);
                 watched.repeat = (now_ms + wait, wait);
             }
-            // Of hundreds that are silent at once nobody is warned one by one: what counts is who is missing.
+            // During a mass failure, skip `Suspect` verdicts and publish only `Missing`.
             if verdict > watched.said
                 && !(is_crowded && verdict == Verdict::Suspect)
                 && let Some(peer) = self.peers.get(node)
@@ -458,7 +463,7 @@ impl View {
                 watched.said = verdict;
                 judgement.write.push((*node, verdict, peer.incarnation));
             }
-            // The next verdict comes when it is due, not at the next round.
+            // Schedule the next tick for the exact time at which the next threshold expires.
             let next = [suspect, missing].into_iter().find(|limit| *limit > silent);
             due_ms = due_ms.min(next.map_or(u64::MAX, |limit| watched.heard_ms + limit));
         }
@@ -466,20 +471,20 @@ impl View {
         judgement
     }
 
-    /// A verdict this node wrote was refuted by a newer node row: it has to be said anew.
-    fn unsay(&mut self, node: NodeId) {
+    /// Marks this node's verdict as refuted by a newer node row, so that it can be published again.
+    fn mark_refuted(&mut self, node: NodeId) {
         if let Some(watched) = self.watched.get_mut(&node).filter(|watched| watched.said > Verdict::Fine) {
             (watched.said, watched.refuted) = (Verdict::Fine, true);
         }
     }
 
-    /// Whether this node itself hears nothing of a member that it observes.
+    /// Returns `true` if this node observes `node` and its heartbeats are overdue.
     #[must_use]
     pub fn misses(&self, node: NodeId) -> bool {
         self.watched.get(&node).is_some_and(|watched| watched.found > Verdict::Fine)
     }
 
-    /// Builds the rings anew if members came, went, died or came back.
+    /// Updates the rings after membership or liveness changes. Returns `false` if there were none.
     pub fn refresh(&mut self, now_ms: u64) -> bool {
         if self.moved.is_empty() {
             return false;
@@ -519,8 +524,8 @@ impl View {
         true
     }
 
-    /// What to believe of a node, from the verdicts about it.
-    fn evaluate(&mut self, node: NodeId, wall_ms: u64) -> Option<Turned> {
+    /// Recomputes a node's liveness from the verdicts about it.
+    fn evaluate(&mut self, node: NodeId, unix_ms: u64) -> Option<Turned> {
         let peer = self.peers.get(&node)?;
         let before = peer.liveness;
         if node == self.me {
@@ -548,20 +553,20 @@ impl View {
             self.accused.insert(node);
         }
         if accusers.iter().all(|(who, _)| *who != self.me) {
-            self.unsay(node);
+            self.mark_refuted(node);
         }
         if after == before {
             return None;
         }
         let peer = self.peers.get_mut(&node)?;
-        (peer.liveness, peer.since_ms) = (after, wall_ms);
+        (peer.liveness, peer.since_ms) = (after, unix_ms);
         if (before == Liveness::Down) != (after == Liveness::Down) {
             self.moved.insert(node);
         }
         Some(Turned { node, from: before, to: after })
     }
 
-    /// Three of four observers say Missing, or all of them that live.
+    /// Returns `true` if three observers, or all live ones, report `Missing`.
     fn is_lost(&self, observers: &[NodeId], accusers: &[(NodeId, Verdict)]) -> bool {
         let says =
             |observer: &NodeId| accusers.iter().any(|(who, verdict)| who == observer && *verdict == Verdict::Missing);
@@ -569,14 +574,14 @@ impl View {
         votes >= 3 || (votes > 0 && observers.iter().filter(|observer| self.counts(**observer)).all(says))
     }
 
-    /// Whether an observer's silence about another counts for it: not while somebody misses the observer itself. Behind a cut
-    /// into halves nobody waits for what the other half would say.
+    /// Returns `true` if an observer counts as a voter. Observers that are themselves accused do
+    /// not, so one side of a partition never waits for votes from the other.
     fn counts(&self, observer: NodeId) -> bool {
         observer == self.me || (self.liveness(observer) == Some(Liveness::Alive) && !self.accused.contains(&observer))
     }
 
-    /// More than half of its live observers miss it, or this node itself says so: one that alone cannot reach it (a cable
-    /// between the two) takes it out of nobody's routes but its own.
+    /// Returns `true` if this node or a majority of the live observers accuses the member. A single
+    /// broken link therefore affects routing only on the observer that has it.
     fn is_suspect(&self, observers: &[NodeId], accusers: &[(NodeId, Verdict)]) -> bool {
         let says = |observer: &NodeId| accusers.iter().any(|(who, _)| who == observer);
         if says(&self.me) {
@@ -587,17 +592,18 @@ impl View {
         say > do_not
     }
 
-    /// Whether so many are under a verdict that a look at all of them is worth waiting for the next tick: when half a cluster
-    /// is gone, hundreds turn down one after the other, and each would have the others looked at again.
+    /// Returns `true` if so many members are accused that re-evaluation should wait for the next
+    /// tick. Re-evaluating all of them after each change would take quadratic time in a mass
+    /// failure.
     #[must_use]
     pub fn is_crowded(&self) -> bool {
         self.accused.len() > ACCUSED_FEW
     }
 
-    /// Looks again at everybody under a verdict: observers may have died or changed since.
-    pub fn reconsider(&mut self, wall_ms: u64) -> Vec<Turned> {
+    /// Re-evaluates all accused members, because their observers may have failed or changed.
+    pub fn reconsider(&mut self, unix_ms: u64) -> Vec<Turned> {
         let accused: Vec<NodeId> = self.accused.iter().copied().collect();
-        accused.into_iter().filter_map(|node| self.evaluate(node, wall_ms)).collect()
+        accused.into_iter().filter_map(|node| self.evaluate(node, unix_ms)).collect()
     }
 }
 
@@ -630,8 +636,9 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_suspected_then_missed_and_a_heartbeat_takes_it_back() {
-        // One observer or two hear a node twice a second, four once: the verdicts follow.
+    fn silence_leads_to_suspect_then_missing_and_a_heartbeat_clears_it() {
+        // The timeouts depend on the heartbeat interval: 500 ms with up to two observers, 1 s with
+        // four.
         for (nodes, verdicts) in [
             (2, [(2_000, Verdict::Suspect), (3_800, Verdict::Missing)]),
             (3, [(2_000, Verdict::Suspect), (3_800, Verdict::Missing)]),
@@ -655,7 +662,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_late_itself_judges_nobody() {
+    fn a_stalled_node_issues_no_verdicts() {
         let mut view = view(2);
         view.tick(TICK_MS);
         let judgement = view.tick(TICK_MS + 9_000);
@@ -667,7 +674,7 @@ mod tests {
     fn a_refused_dial_shortens_the_wait() {
         let mut view = view(2);
         view.refused(NodeId(1));
-        assert_eq!(view.due_ms(), None, "it is looked at now");
+        assert_eq!(view.due_ms(), None, "a tick is due immediately");
         view.tick(0);
         let at = loop {
             let now = view.due_ms().unwrap();
@@ -685,7 +692,8 @@ mod tests {
         let observers = view.rings().observers(subject, "a");
         let mut turned = None;
         for (n, observer) in observers.iter().take(3).enumerate() {
-            // Two of four are no majority: who is cut off from one neighbour is nobody's suspect.
+            // Two of four is not a majority, so the subject stays alive unless this node accuses
+            // it.
             let own = observers[..n].contains(&NodeId(0));
             assert_eq!(view.liveness(subject), Some(if own { Liveness::Suspect } else { Liveness::Alive }));
             turned = view.set_watch(*observer, subject, Verdict::Missing, (1, 1), 9).0.or(turned);
@@ -709,7 +717,7 @@ mod tests {
     #[test]
     fn a_minority_of_observers_makes_nobody_suspect_to_the_others() {
         let mut view = view(4);
-        // Node 3 alone misses node 2, and the reverse; this node reaches both.
+        // Nodes 2 and 3 cannot reach each other, but this node reaches both.
         view.set_watch(NodeId(3), NodeId(2), Verdict::Missing, (1, 1), 5);
         view.set_watch(NodeId(2), NodeId(3), Verdict::Missing, (1, 1), 5);
         view.reconsider(6);
@@ -717,13 +725,13 @@ mod tests {
             (view.liveness(NodeId(2)), view.liveness(NodeId(3))),
             (Some(Liveness::Alive), Some(Liveness::Alive))
         );
-        // What this node misses itself it does not route to.
+        // This node's own verdict is enough to make a member suspect locally.
         view.set_watch(NodeId(0), NodeId(2), Verdict::Suspect, (1, 1), 7);
         assert_eq!(view.liveness(NodeId(2)), Some(Liveness::Suspect));
     }
 
     #[test]
-    fn a_verdict_that_is_refuted_again_and_again_is_repeated_ever_more_rarely() {
+    fn refuted_verdicts_are_repeated_with_backoff() {
         let mut view = view(3);
         let (subject, third) = (NodeId(1), NodeId(2));
         let (mut now, mut said, mut seq) = (0, Vec::new(), 1);
@@ -733,23 +741,27 @@ mod tests {
             for (node, verdict, of) in view.tick(now).write {
                 assert_eq!(node, subject);
                 view.set_watch(NodeId(0), node, verdict, of, now);
-                // The third reaches it, so that it hears of the verdict and refutes it.
+                // The subject learns of the verdict through the third node and refutes it.
                 seq += 1;
                 view.set_facts(subject, facts("a"), Role::Member, (1, seq), now);
                 said.push(now);
             }
             view.reconsider(now);
             let expected = if said.is_empty() { Liveness::Alive } else { Liveness::Suspect };
-            assert_eq!(view.liveness(subject), Some(expected), "at {now}: it is not reached from here, said or not");
+            assert_eq!(
+                view.liveness(subject),
+                Some(expected),
+                "at {now}: must stay suspect locally after a refutation"
+            );
         }
         assert!((5..=14).contains(&said.len()), "{said:?}");
-        // When others miss it as well, nobody waits: now it is gone.
+        // Once another observer also reports the subject, the backoff is skipped.
         view.set_watch(third, subject, Verdict::Missing, (1, seq), now);
         let now = view.due_ms().unwrap();
         let write = view.tick(now).write;
         assert_eq!(write, [(subject, Verdict::Missing, (1, seq))]);
         assert_eq!(view.set_watch(NodeId(0), subject, Verdict::Missing, (1, seq), now).0.unwrap().to, Liveness::Down);
-        // It starts anew: alive at once, with the full time to be heard.
+        // After a restart the subject is alive immediately and its timeouts are reset.
         assert_eq!(view.set_facts(subject, facts("a"), Role::Member, (2, 1), now).unwrap().to, Liveness::Alive);
         view.heard(third, now);
         assert!(view.tick(now + 10).write.is_empty());
@@ -758,11 +770,11 @@ mod tests {
     }
 
     #[test]
-    fn behind_a_cut_into_halves_two_observers_of_four_suffice() {
+    fn in_a_partition_two_of_four_observers_suffice() {
         let mut view = view(9);
         let subject = NodeId(5);
         let observers = view.rings().observers(subject, "a");
-        // Two observers are on this side; the other two are missed by somebody here themselves.
+        // Two observers are on this side of the partition; the others are reported missing too.
         let here: Vec<NodeId> = observers.iter().copied().filter(|node| *node != NodeId(0)).take(2).collect();
         for node in observers.iter().filter(|node| !here.contains(node) && **node != NodeId(0)) {
             view.set_watch(NodeId(0), *node, Verdict::Missing, (1, 1), 5);
@@ -789,7 +801,7 @@ mod tests {
     }
 
     #[test]
-    fn a_verdict_about_this_node_wants_refuting() {
+    fn a_verdict_about_this_node_must_be_refuted() {
         let mut view = view(3);
         assert!(view.set_watch(NodeId(1), NodeId(0), Verdict::Suspect, (1, 1), 5).1);
         assert!(!view.set_watch(NodeId(1), NodeId(0), Verdict::Suspect, (0, 9), 5).1, "of an earlier incarnation");
@@ -805,7 +817,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_body_of_a_verdict_or_of_facts_panics(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..80)) {
+        fn parsing_arbitrary_row_bodies_never_panics(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..80)) {
             if let Some((verdict, of)) = read_watch(&bytes) {
                 proptest::prop_assert_eq!(read_watch(&watch_body(verdict, of).0), Some((verdict, of)));
             }

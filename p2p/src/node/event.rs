@@ -1,4 +1,4 @@
-//! What a core is made of, what happens to it and what it wants done. Plain data: whoever drives a core speaks these words.
+//! The configuration, input and output types of the node state machine.
 
 use crate::admission::Verify;
 use crate::id::{ClusterId, NodeId};
@@ -9,11 +9,11 @@ use crate::wire::Message;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Safety of a write when its caller gets the answer.
+/// The durability that a write had reached when it was acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Durability {
-    /// On this node's disk and at two peers' (or at all there are, when fewer than two are members).
+    /// Stored on this node's disk and by two peers (or by all peers, if there are fewer).
     Replicated,
     /// On this node's disk only: too few peers answered in time.
     Local,
@@ -24,91 +24,86 @@ pub enum Durability {
 pub struct Alarm {
     /// Milliseconds since 1970.
     pub at_ms: u64,
-    /// Kind: `alone`, `cloned-key`, `clock`, `name`, `quarantine`, `bad-message`, `mass-failure`, `store`, `tombstones`.
+    /// Kind: `alone`, `cloned-key`, `clock`, `name`, `quarantine`, `bad-message`, `mass-failure`,
+    /// `store`, `tombstones`.
     pub kind: String,
-    /// In words, with what to do next.
+    /// A description of the problem and the suggested action.
     pub text: String,
 }
 
-/// The two clocks of a moment.
+/// The current time on the monotonic clock and on the system clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Now {
-    /// Monotonic, in ms from any start.
+    /// Monotonic time in milliseconds since an arbitrary origin.
     pub ms: u64,
-    /// The wall clock, in ms since 1970.
-    pub wall_ms: u64,
+    /// System time in milliseconds since the Unix epoch.
+    pub unix_ms: u64,
 }
 
-/// What a node is made of.
+/// The parameters for creating a node.
 #[derive(Debug, Clone)]
 pub struct Setup {
-    /// Its id.
     pub id: NodeId,
-    /// Its cluster.
     pub cluster: ClusterId,
-    /// Its certificates, its own first, up to the one the root signed, as bytes.
+    /// The node's encoded certificate chain, leaf first.
     pub chain: Vec<Vec<u8>>,
-    /// What it says of itself.
+    /// The self-description to publish in the `node` table.
     pub facts: Facts,
-    /// Its epoch: already persisted, greater than any before.
+    /// The node's start counter. It must be persisted already and exceed all earlier values.
     pub epoch: u64,
-    /// The check of signatures.
+    /// The function that verifies signatures.
     pub verify: Verify,
-    /// Seed of its random choices.
+    /// Seed for the node's random number generator.
     pub seed: u64,
 }
 
-/// What happens to a node.
+/// An event that the driver passes to a node.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Input {
     /// Time has passed.
     Tick,
-    /// A connection to this peer stands; the transport has checked its key.
+    /// A peer connected, and the transport has authenticated its key.
     Connected(NodeId),
-    /// No connection to this peer stands any more.
+    /// The last connection to this peer closed.
     Disconnected(NodeId),
-    /// Dialling failed; `refused` when its host answered that nobody listens.
-    DialFailed {
-        /// Whom.
-        peer: NodeId,
-        /// See above.
-        refused: bool,
-    },
-    /// A message of a peer.
+    /// Dialling failed. `refused` is set if the peer's host refused the connection.
+    DialFailed { peer: NodeId, refused: bool },
+    /// A peer sent a message.
     Message(NodeId, Message),
-    /// Bytes of a peer that are no message.
+    /// A peer sent data that could not be decoded. The string is the error.
     Bad(NodeId, String),
     /// Everything up to this batch is on disk.
     Durable(u64),
-    /// The disk has failed: nothing that waits for it will be confirmed.
+    /// The disk failed, so pending writes will never be confirmed.
     StoreFailed,
     /// This node's own addresses have changed.
     Addresses(Vec<String>),
 }
 
-/// What a node wants done.
+/// An action that a node asks its driver to perform.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Output {
-    /// Send this, in order within its lane; may be dropped when the peer does not read.
+    /// Send a message. Order is kept per lane. The message may be dropped if the peer does not
+    /// read.
     Send(NodeId, Message),
     /// Connect to this peer at one of these addresses.
     Dial(NodeId, Vec<String>),
     /// Close all connections to this peer.
     Hangup(NodeId, String),
-    /// Put these on disk (`None`: delete) and answer with [`Input::Durable`].
+    /// Store this batch of rows (`None` deletes), then reply with [`Input::Durable`].
     Store(u64, Vec<(Position, Option<Vec<u8>>)>),
     /// Persist this epoch before anything else is sent.
     Epoch(u64),
-    /// A row stands.
+    /// A row was inserted or replaced.
     Changed(Row),
-    /// A row is forgotten.
+    /// A row was removed without leaving a tombstone.
     Gone(Key),
     /// A member's liveness changed.
     Turned(NodeId, Liveness),
-    /// A write is as safe as it will be said to be.
+    /// The write with this id completed with the given durability.
     Acked(u64, Durability),
-    /// Something for the operator.
+    /// Report an alarm to the operator.
     Alarm(Alarm),
-    /// This node was evicted, or its key runs elsewhere too: it must stop taking part.
+    /// This node must stop participating: it was evicted, or another machine uses its key.
     Expelled(String),
 }

@@ -1,5 +1,5 @@
-//! What travels on admitted links: pushes along the trees, repair, acknowledgements. In: messages. Out: messages, rows that
-//! stand. Every row goes through [`Node::absorb`], wherever it comes from.
+//! Handles messages from admitted peers: broadcasts, repair and acknowledgements. Every received
+//! row passes through [`Node::absorb`].
 
 use super::links::{ASKED_MAX, EARLY_MAX, MARKS_MAX, Part};
 use super::rules::{Fit, signed_version};
@@ -11,28 +11,28 @@ use crate::table::rows::{Class, position};
 use crate::table::{Position, Refusal, Table, codec};
 use crate::wire::{BATCH_MAX, Message, WireSum};
 
-/// Links checked after repair brought something: enough for it to run through a cluster as an epidemic, few enough to be no
-/// storm.
+/// Number of peers to compare with after repair delivered new rows. It is enough to spread the rows
+/// through the cluster without causing a message storm.
 pub const RIPPLE_LINKS: usize = 6;
-/// Recent changes worth sending unasked to a peer that comes back.
+/// Maximum number of recently changed rows sent proactively to a peer that reconnects.
 pub const CATCH_UP_MAX: usize = 4_096;
-/// A peer with less than half our rows is new here and is sent the hot rows, up to this many.
+/// Maximum number of hot rows sent to a new peer, meaning one with fewer than half our rows.
 pub const HOT_WELCOME_MAX: usize = 4_096;
-/// Bytes of a row that a reader writes of itself.
+/// Maximum body size in bytes of a row owned by a node with the reader role.
 const READER_BODY_MAX: usize = 16 << 10;
-/// Gates tried into each other site.
+/// Number of nodes per remote site that are tried as the entry point of a broadcast.
 const GATES: usize = 4;
 
-/// What came of a row of a peer.
+/// The outcome of receiving a row from a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Taken {
-    /// Something stands because of it.
+    /// The row changed the table.
     New,
-    /// It is held already, or something newer.
+    /// The table already has this row or a newer one.
     Known,
-    /// It waits for its issuer's certificate.
+    /// The row is buffered until its issuer's certificate arrives.
     Early,
-    /// Whoever brought it may not bring it: it is neither held nor passed on.
+    /// The peer is not allowed to send this row. It is neither stored nor forwarded.
     Ignored,
 }
 
@@ -47,7 +47,8 @@ impl Node {
         }
         let Some(link) = self.links.get_mut(&peer) else { return };
         if !link.admitted {
-            // Rows and claims come again by repair; what a stranger can make this node keep is a few hundred bytes.
+            // Buffer only small messages, to bound the memory an unauthenticated peer can use.
+            // Repair recovers anything dropped here.
             let small = matches!(
                 message,
                 Message::Beat(_) | Message::Ask | Message::Alive | Message::Stored(_) | Message::Root(..)
@@ -68,7 +69,8 @@ impl Node {
             Message::Ask => self.send_beat(now, peer, true),
             Message::Push { until, ack, rows } => self.pushed(now, peer, until, ack, &rows),
             Message::Stored(ack) => {
-                // Of this push alone: one before it may have been dropped on the way.
+                // Acknowledgements are not cumulative, because an earlier push may have been
+                // dropped.
                 let writes = self.links.get_mut(&peer).and_then(|link| link.asked.remove(&ack)).unwrap_or_default();
                 for write in writes {
                     if let Some(pending) = self.writes.get_mut(&write) {
@@ -110,14 +112,14 @@ impl Node {
         }
     }
 
-    /// Takes in a packed row of a peer, and the rows that waited for it.
+    /// Merges an encoded row from a peer, then any buffered rows that were waiting for it.
     pub(super) fn absorb(&mut self, now: Now, peer: NodeId, packed: &[u8]) -> Result<Taken, Refusal> {
         let taken = self.absorb_one(now, peer, packed);
         while let Some(node) = self.certified.pop() {
             let early = self.early.remove(&node).unwrap_or_default();
             self.early_rows -= early.len();
             for (peer, packed) in early {
-                // Refusals have their alarm; the row that came now is not to blame.
+                // A rejected buffered row raises its own alarm and must not fail the current row.
                 let _ = self.absorb_one(now, peer, &packed);
             }
         }
@@ -125,11 +127,11 @@ impl Node {
     }
 
     fn absorb_one(&mut self, now: Now, peer: NodeId, packed: &[u8]) -> Result<Taken, Refusal> {
-        if !self.may_bring(peer, packed) {
+        if !self.may_send(peer, packed) {
             self.count("rows_of_readers_ignored", 1);
             return Ok(Taken::Ignored);
         }
-        // It was looked at when it came.
+        // An identical row was already validated when it first arrived.
         if self.replica.rows().holds(packed) {
             return Ok(Taken::Known);
         }
@@ -152,7 +154,7 @@ impl Node {
             }
             Err(refusal) => {
                 self.count("rows_refused", 1);
-                // A row of an evicted node is on its way out everywhere; anything else is worth a look.
+                // Rows of an evicted node keep arriving for a while, so they raise no alarm.
                 if !matches!(refusal, Refusal::Writer { .. }) {
                     self.alarm(now, "refused-row", format!("node {peer} sent a row that was refused: {refusal}"));
                 }
@@ -165,7 +167,7 @@ impl Node {
         let me = self.setup.id;
         let arc = self.view.rings().arc(&self.setup.facts.site, me, until);
         let mut parts = match self.role(me) {
-            // Nobody takes what a reader passes on.
+            // Peers ignore rows forwarded by a reader.
             Role::Reader => Vec::new(),
             _ => ring::split(&arc, until, self.view.rings().fan(), |node| self.is_linked(node)),
         };
@@ -175,7 +177,8 @@ impl Node {
         for packed in rows {
             let taken = self.absorb(now, peer, packed);
             whole &= matches!(taken, Ok(Taken::New | Taken::Known));
-            // The others believe this node: of what a reader brings they get what stands here because of it, and nothing else.
+            // Peers trust the rows that this node forwards, so forward a reader's row only if it
+            // was accepted as new.
             let goes_on = match taken {
                 Ok(Taken::New) => true,
                 Ok(Taken::Known | Taken::Early) => !only_reads,
@@ -188,7 +191,7 @@ impl Node {
                 self.queue_push(now, *child, *until, packed.clone(), 0);
             }
         }
-        // Confirmed is only what was taken in whole.
+        // Acknowledge the push only if all its rows were accepted.
         if ack > 0 && whole {
             let batch = self.batch + u64::from(!self.unsaved.is_empty());
             if self.owed.len() >= OWED_MAX {
@@ -198,10 +201,12 @@ impl Node {
         }
     }
 
-    /// Whether a peer may bring a row: a reader brings its own and what is signed, nothing else; rows themselves are not
-    /// signed, and who only looks is not trusted to pass them on. What is signed has one version that follows from it: under
-    /// ever new ones it would be stored and passed on each time.
-    fn may_bring(&self, peer: NodeId, packed: &[u8]) -> bool {
+    /// Returns `true` if `peer` is allowed to send this row.
+    ///
+    /// Readers are untrusted and may send only their own rows, certificates and revocations. A
+    /// signed row that already exists must carry the version derived from its content. Otherwise a
+    /// reader could force endless rewrites by inventing new versions.
+    fn may_send(&self, peer: NodeId, packed: &[u8]) -> bool {
         if self.roles.get(&peer) != Some(&Role::Reader) {
             return true;
         }
@@ -216,7 +221,8 @@ impl Node {
             codec::VersionHead::Shared(..) => {
                 let row = head.to_row();
                 let signed = signed_version(head.table, head.body);
-                // What somebody signed after it was evicted comes from no member, and a reader may be its messenger.
+                // An evicted node could use a reader to inject rows that it signed after its
+                // eviction.
                 let is_late = signed.as_ref().is_some_and(|signed| self.replica.is_evicted(signed.writer()));
                 head.table.is_signed()
                     && !is_late
@@ -225,8 +231,8 @@ impl Node {
         })
     }
 
-    /// Whether a reader writes rows under such names: one in each table, but for its audit rows and verdicts. Of others it could
-    /// make as many as it likes, and everybody would keep them.
+    /// Returns `true` if a reader may write a row with this id. Readers get one row per table, plus
+    /// a bounded set of audit and verdict rows, so that they cannot fill the table.
     fn is_named_by_readers(&self, table: Table, id: &str) -> bool {
         match (table, id.split_once('/')) {
             (_, None) => true,
@@ -240,13 +246,13 @@ impl Node {
         }
     }
 
-    /// Readers this node passes everything on to: they are in no tree, each has its nearest observer for that.
+    /// Returns the linked readers to which this node forwards broadcasts, except `but`.
     fn leaves(&self, but: NodeId) -> Vec<(NodeId, NodeId)> {
         let leaves = self.view.leaves().iter().copied();
         leaves.filter(|leaf| *leaf != but && self.is_linked(*leaf)).map(|leaf| (leaf, leaf)).collect()
     }
 
-    /// Sends a row of this node down its tree. Returns the children that are asked to confirm.
+    /// Broadcasts a locally written row. Returns the peers that are asked to acknowledge it.
     pub(super) fn broadcast(&mut self, now: Now, packed: &[u8], ack: u64) -> Vec<NodeId> {
         let me = self.setup.id;
         let sited = codec::head(packed).is_ok_and(|head| head.site.is_some());
@@ -261,7 +267,8 @@ impl Node {
             }
         }
         parts.extend(self.leaves(me));
-        // Two confirmations are needed; a few more peers are asked, because one of them may be slow or gone.
+        // Two confirmations are needed; a few more peers are asked, because one of them may be slow
+        // or gone.
         const ASKED: usize = 4;
         for (at, (child, until)) in parts.iter().enumerate() {
             self.queue_push(now, *child, *until, packed.to_vec(), if at < ASKED { ack } else { 0 });
@@ -272,7 +279,7 @@ impl Node {
     fn queue_push(&mut self, now: Now, child: NodeId, until: NodeId, packed: Vec<u8>, ack: u64) {
         let Some(link) = self.links.get(&child) else { return };
         let bytes = packed.len() + 8;
-        // A large row travels alone: together with what waits it could be more than a frame takes.
+        // Flush first, because this row and the queued ones together might exceed the frame limit.
         if link.push_bytes > 0 && link.push_bytes + bytes > BATCH_MAX {
             self.flush_link(child);
         }
@@ -332,7 +339,7 @@ impl Node {
             if linked.is_empty() {
                 break;
             }
-            let peer = linked.swap_remove(self.dice.index(linked.len()));
+            let peer = linked.swap_remove(self.rng.index(linked.len()));
             self.send_root(peer);
         }
     }
@@ -360,7 +367,8 @@ impl Node {
         if u64::from(global.count) * 2 < rows.root().0.count.into() && same_site {
             self.welcome(peer);
         }
-        // After a cut, what changed since both were equal is nearly always the whole difference: send that, then compare.
+        // After a reconnect, the peer usually lacks only the rows changed since the tables last
+        // matched. Send those first, then compare again.
         let since = self.links.get_mut(&peer).and_then(|link| link.catch_up.take());
         if let Some(since) = since
             && let Some(positions) = self.changed_since(since)
@@ -377,7 +385,8 @@ impl Node {
         self.out.push_back(Output::Send(peer, sums));
     }
 
-    /// What changed here since a change, each position once; `None` when that is too long ago or too much.
+    /// Returns the distinct positions modified after change number `since`, or `None` if the
+    /// history is too short or there are too many.
     fn changed_since(&self, since: u64) -> Option<Vec<Position>> {
         let oldest = self.recent.front().map_or(self.changes + 1, |(change, _)| *change);
         if since + 1 < oldest {
@@ -390,7 +399,7 @@ impl Node {
         (positions.len() <= CATCH_UP_MAX).then_some(positions)
     }
 
-    /// Sends the hot rows to a peer that has just come.
+    /// Sends the hot (memory-only) rows to a new peer.
     fn welcome(&mut self, peer: NodeId) {
         let hot = [Table::HEALTH, Table::SITE_SUMMARY];
         let rows = self.replica.rows();

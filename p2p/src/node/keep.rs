@@ -1,5 +1,4 @@
-//! What stands, what of it belongs on this disk, and what everybody agrees to forget. In: rows that stand, keys that are gone,
-//! time. Out: batches for the disk, changes for those who watch, published days of tombstones.
+//! Persists accepted rows, notifies watchers, and garbage-collects tombstones and old verdicts.
 
 use super::{Node, Now, Output, links};
 use crate::id::NodeId;
@@ -9,15 +8,15 @@ use crate::table::row::Version;
 use crate::table::tombstone::{self, ClosedDay};
 use crate::table::{Key, Position, Row, Table, codec, rows};
 
-/// Deletions that have waited for a member that is down for so many days are worth a word.
+/// Days that a down member may block tombstone collection before an alarm is raised.
 const BLOCKED_DAYS: u32 = 7;
-/// Members named in it.
+/// Maximum number of members listed in the alarm about blocked tombstones.
 const BLOCKERS_NAMED: usize = 3;
-/// Rows of verdicts that are over which go at one look: after a mass failure there are many.
+/// Maximum number of obsolete verdicts deleted per cleanup. A mass failure leaves many.
 const VERDICTS_AT_ONCE: usize = 16;
 
 impl Node {
-    /// A row stands that did not before: keep it, tell about it, act on it.
+    /// Handles a newly accepted row: queues it for disk, applies its effects and notifies watchers.
     pub(super) fn stands(&mut self, now: Now, row: &Row) {
         let at = rows::position(&row.key);
         let owner = match row.version {
@@ -38,8 +37,8 @@ impl Node {
         self.out.push_back(Output::Changed(row.clone()));
     }
 
-    /// Whether a row is kept on disk: shared rows, own rows, of others their addresses and what was done through them. Who was
-    /// evicted never brings that again.
+    /// Returns `true` if such a row is persisted: shared rows, this node's rows, and other nodes'
+    /// `node` and `audit` rows. An evicted node could never resend its audit rows.
     pub(super) fn is_kept(&self, table: Table, owner: Option<NodeId>) -> bool {
         if table.is_hot() || matches!(table, Table::BLOB_HOLDER | Table::CAPACITY) {
             return false;
@@ -47,8 +46,8 @@ impl Node {
         owner.is_none_or(|owner| owner == self.setup.id || matches!(table, Table::NODE | Table::AUDIT))
     }
 
-    /// Hands everything that belongs on disk over once more: the disk had failed and is there again with the rows at these
-    /// positions.
+    /// Rewrites all persistent rows after the disk recovered from a failure. `found` lists the
+    /// positions still on disk, so that stale ones can be deleted.
     pub fn store_again(&mut self, found: &[Position]) {
         let rows = self.replica.rows();
         let gone: Vec<Position> = found.iter().copied().filter(|at| rows.packed(*at).is_none()).collect();
@@ -78,7 +77,7 @@ impl Node {
     }
 
     pub(super) fn flush_store(&mut self) {
-        // A batch is numbered even when nothing is kept of it, so that whoever waits for it is answered.
+        // Emit a batch even if it is empty when a pending write waits for its number.
         if self.unsaved.is_empty() && self.writes.values().all(|pending| pending.durable_at <= self.batch) {
             return;
         }
@@ -87,11 +86,12 @@ impl Node {
         self.out.push_back(Output::Store(self.batch, rows));
     }
 
-    /// Publishes closed days of tombstones and drops those everybody publishes the same.
+    /// Publishes a digest of the tombstones of each closed (past) day, and drops a day's tombstones
+    /// once all members publish the same digest.
     pub(super) fn forget_tombstones(&mut self, now: Now) {
         let held: Vec<(u32, rows::Sum)> =
-            self.replica.rows().tombstone_days().filter(|(day, _)| tombstone::is_closed(*day, now.wall_ms)).collect();
-        // Only what is on this disk is told: others forget theirs because of it.
+            self.replica.rows().tombstone_days().filter(|(day, _)| tombstone::is_closed(*day, now.unix_ms)).collect();
+        // Publish only digests of durable tombstones, because peers drop theirs in response.
         let batch = self.batch + u64::from(!self.unsaved.is_empty());
         let safe = self.closing.take().filter(|(batch, _)| *batch <= self.durable).map(|(_, days)| days);
         let closed: Vec<(u32, rows::Sum)> =
@@ -129,8 +129,8 @@ impl Node {
         }
     }
 
-    /// Deletes the rows of this node's verdicts that are over and have been for a look: one for every two nodes that ever missed
-    /// each other would stay for good.
+    /// Deletes this node's verdict rows that were obsolete in two consecutive cleanups. Otherwise
+    /// one row would remain for every pair of nodes that ever lost contact.
     pub(super) fn forget_verdicts(&mut self, now: Now) {
         let is_over = |row: &Row| {
             let subject = row.key.rest().parse().ok();
@@ -146,10 +146,10 @@ impl Node {
         }
     }
 
-    /// Says once whom deletions have been waiting for: they are kept at every node for as long as a member that is down has not
-    /// confirmed them, and only people know whether it will come back.
+    /// Raises one alarm naming the down members that block tombstone collection. Only an operator
+    /// can decide whether to evict them.
     fn name_blockers(&mut self, now: Now, held: &[(u32, rows::Sum)]) {
-        let today = u32::try_from(now.wall_ms / tombstone::DAY_MS).unwrap_or(u32::MAX);
+        let today = u32::try_from(now.unix_ms / tombstone::DAY_MS).unwrap_or(u32::MAX);
         let old: Vec<(u32, rows::Sum)> =
             held.iter().copied().filter(|(day, _)| day.saturating_add(BLOCKED_DAYS) <= today).collect();
         let waits = |node: &NodeId| {

@@ -1,5 +1,4 @@
-//! Standing links: hello, heartbeats, dials, floods. In: connections, hellos, heartbeats. Out: hellos, heartbeats, dials,
-//! hang-ups. What travels on an admitted link is decided elsewhere.
+//! Manages links to peers: dialling, the hello handshake, heartbeats and flood protection.
 
 use std::collections::BTreeMap;
 
@@ -14,82 +13,84 @@ use crate::wire::{Beat, Hello, Message};
 
 /// First wait after a failed dial; doubles up to [`DIAL_MAX_MS`].
 pub const DIAL_MIN_MS: u64 = 500;
-/// Longest wait between dials: a healed cut is found within it.
+/// Maximum delay between dials. It bounds the time to notice that a partition has healed.
 pub const DIAL_MAX_MS: u64 = 1_600;
-/// The node with the greater id leaves the first dial to the other.
+/// Delay before the node with the higher id dials, so that both do not dial at once.
 pub const DIAL_COURTESY_MS: u64 = 1_500;
-/// How long a link across the ring is wanted before it is dialled: while many come or go, each of them moves its end. Links
-/// between a node and its observers do not wait, nor do those of a small cluster, where everybody has one to everybody.
+/// Delay before dialling a distant ring peer, because these targets shift with every membership
+/// change. It does not apply to observer links or in fully meshed clusters.
 pub const SETTLE_MS: u64 = 1_000;
-/// A peer that was dialled in vain for so long, and that others reach, is not reached from here.
+/// Time of failed dials after which a live peer counts as unreachable from this node.
 pub const UNREACHED_MS: u64 = 12_000;
 /// A link without a hello for this long is closed.
 pub const HELLO_MS: u64 = 3_000;
-/// Malformed messages after which a peer is hung up on: one is a bug, many are a broken build or worse.
+/// Number of malformed messages after which a peer is disconnected.
 pub const BAD_MAX: u32 = 8;
-/// Messages a second from one peer beyond which it is hung up on: a thousand nodes at full write rate stay far below.
+/// Messages per second above which a peer is disconnected. A thousand nodes writing at full rate
+/// stay far below this.
 pub const FLOOD_MAX: u32 = 20_000;
-/// How many messages one hello counts for: its signatures are checked each time.
+/// Weight of a hello towards [`FLOOD_MAX`]. Hellos are costly because of signature checks.
 const HELLO_WEIGHT: u32 = 1_000;
-/// Heartbeats between two measurements of round trip and clock, once they are known.
+/// Number of heartbeats between measurements of round-trip time and clock offset.
 pub const MEASURE_EVERY: u64 = 16;
-/// Recent changes remembered for peers that come back after a cut.
+/// Number of recent changes remembered for peers that reconnect.
 pub const RECENT_MAX: usize = 8_192;
-/// Peers for which it is remembered up to where both were equal.
+/// Maximum number of peers for which this node remembers when both tables last matched.
 pub const MARKS_MAX: usize = 256;
 
-/// Silence after which the link of a peer that is missed by its observers is closed.
+/// Silence after which the link to a peer reported as missing is closed.
 pub const SILENT_MS: u64 = 3_000;
-/// Messages kept for a moment when they overtake the hello.
+/// Maximum number of messages buffered per link before the peer's hello arrives.
 pub const EARLY_MAX: usize = 32;
 
-/// Hellos of one link that are answered although it stands already: two ends that both think so must not greet for ever.
+/// Maximum number of repeated hellos answered on one link. This prevents an endless exchange.
 pub const GREETED_MAX: u8 = 3;
 
-/// Pushes of one link that may wait for their confirmation; the oldest are given up, and their writers say `local`.
+/// Maximum number of unacknowledged pushes per link. The oldest is then abandoned, and its writes
+/// may complete with `local` durability.
 pub const ASKED_MAX: usize = 4_096;
 
-/// Rows of one part of the tree that wait to be pushed, and the writes to confirm with them.
+/// Rows queued for one subtree of a broadcast, and the writes that await their acknowledgement.
 #[derive(Debug, Clone, Default)]
 pub struct Part {
     pub(super) rows: Vec<Vec<u8>>,
     pub(super) writes: Vec<u64>,
 }
 
-/// One standing connection to a peer.
+/// The state of an open connection to a peer.
 #[derive(Debug, Clone, Default)]
 pub struct Link {
-    /// Whether the peer has shown a certificate of this cluster.
+    /// `true` once the peer has presented a valid certificate for this cluster.
     pub admitted: bool,
-    /// Whether both are of one site.
     pub same_site: bool,
     pub(super) since_ms: u64,
     pub(super) heard_ms: u64,
     pub(super) instance: u64,
-    /// How often it had started when it said hello: known before its row arrives.
+    /// The peer's epoch from its hello, which arrives before its node row.
     pub(super) epoch: u64,
-    /// The process that held this key before, and our wall clock when another said hello under it.
+    /// The instance id of the previous process with this key, and the local system time at which a
+    /// new process sent its hello.
     pub(super) former: Option<(u64, u64)>,
     pub(super) their_ms: Option<(u64, u64)>,
     pub(super) rtt_ms: Option<u64>,
     pub(super) offset_ms: Option<i64>,
     pub(super) pushes: BTreeMap<NodeId, Part>,
     pub(super) push_bytes: usize,
-    /// Writes whose confirmation each push asked for.
+    /// The ids of the writes in each unacknowledged push, by acknowledgement number.
     pub(super) asked: BTreeMap<u64, Vec<u64>>,
     pub(super) flush_at: Option<u64>,
-    /// After a reconnect: from which change on the peer may lack rows, until that was tried.
+    /// After a reconnect, the change number at which both tables last matched. It is used once.
     pub(super) catch_up: Option<u64>,
-    /// What came before the peer's hello, which travels on another stream.
+    /// Messages that arrived before the peer's hello, which uses a different stream.
     pub(super) early: Vec<Message>,
-    /// Hellos that came although this one stood: each was answered.
+    /// Number of repeated hellos answered on this link.
     greeted: u8,
     bad: u32,
     window_ms: u64,
     window: u32,
 }
 
-/// When to dial a peer next.
+/// The dial backoff state for one peer.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Try {
     at_ms: u64,
@@ -98,28 +99,28 @@ pub struct Try {
 }
 
 impl Try {
-    /// The first of many, at `at_ms`.
+    /// Schedules the first dial for `at_ms`.
     fn first(at_ms: u64, wait_ms: u64) -> Self {
         Self { at_ms, wait_ms, since_ms: at_ms }
     }
 
-    /// Whether it was dialled already.
+    /// Returns `true` if the peer has been dialled at least once.
     fn is_begun(&self) -> bool {
         self.at_ms != self.since_ms
     }
 
-    /// Counts from now on: what was before says nothing.
+    /// Restarts the timer that measures how long the peer has been unreachable.
     pub(super) fn begin_anew(&mut self, now_ms: u64) {
         self.since_ms = now_ms;
     }
 
-    /// Whether it goes on, and has for long enough.
+    /// Returns `true` if dials have failed for [`UNREACHED_MS`] and are still being retried.
     pub(super) fn is_lasting(&self, now_ms: u64) -> bool {
         now_ms >= self.since_ms + UNREACHED_MS && self.at_ms + 2 * DIAL_MAX_MS > now_ms
     }
 }
 
-/// The half of an instance that heartbeats carry.
+/// Truncates an instance id to the 32 bits that heartbeats carry.
 fn short(instance: u64) -> u32 {
     u32::try_from(instance & u64::from(u32::MAX)).expect("32 bits are left")
 }
@@ -128,7 +129,8 @@ impl Node {
     pub(super) fn connected(&mut self, now: Now, peer: NodeId) {
         self.met_ms = now.ms;
         if self.replica.is_evicted(peer) {
-            // It may not have heard: this node shows who it is, so that the revocation is believed, and hangs up.
+            // The peer may not know that it was evicted. Send a hello first, so that it accepts the
+            // revocation.
             self.say_hello(peer);
             self.tell_evicted(now, peer);
             return;
@@ -154,7 +156,7 @@ impl Node {
         self.out.push_back(Output::Send(peer, Message::Hello(hello)));
     }
 
-    /// Sends an evicted peer the row that says so, and closes its connection a moment later. Whatever it says is not heard.
+    /// Sends an evicted peer its revocation and schedules the disconnect.
     pub(super) fn tell_evicted(&mut self, now: Now, peer: NodeId) {
         let key = Key::global(Table::REVOKED, peer.to_string());
         if let Some(packed) = self.replica.rows().packed(rows::position(&key)).map(<[u8]>::to_vec) {
@@ -163,7 +165,7 @@ impl Node {
         self.parting.insert(peer, now.ms + PARTING_MS);
     }
 
-    /// Closes the connections of evicted peers that have had time to hear of it.
+    /// Disconnects evicted peers whose [`PARTING_MS`] delay has expired.
     pub(super) fn part(&mut self, now: Now) {
         let due: Vec<NodeId> = self.parting.iter().filter(|(_, at)| now.ms >= **at).map(|(peer, _)| *peer).collect();
         for peer in due {
@@ -179,7 +181,7 @@ impl Node {
         for pending in self.writes.values_mut() {
             pending.awaited.remove(&peer);
         }
-        // A closed connection is a hint, never a verdict: look at once.
+        // A closed connection does not prove that the peer is down, so redial immediately.
         self.tries.insert(peer, Try::first(now.ms, DIAL_MIN_MS));
         self.keep_links(now);
     }
@@ -209,7 +211,7 @@ impl Node {
             if leaf.node() != peer {
                 return Err(crate::admission::AdmissionError::NotYours { subject: leaf.node(), peer });
             }
-            // Whoever was evicted admits nobody any more: what it signed before is in the table, and nothing else counts.
+            // Accept a certificate from an evicted issuer only if it is already in the table.
             for certificate in &chain {
                 let issuer = NodeId::of_key(&certificate.issuer);
                 if self.replica.is_evicted(certificate.node()) && certificate.node() == peer {
@@ -228,7 +230,7 @@ impl Node {
         let ahead = hello.your_epoch > self.replica.epoch().saturating_add(EPOCH_STEP_MAX);
         let leaf = match checked {
             Ok(_) if ahead || hello.epoch > codec::EPOCH_MAX => {
-                let why = format!("node {peer} speaks of start number {}, which nobody reaches", hello.your_epoch);
+                let why = format!("node {peer} sent an impossible epoch ({})", hello.your_epoch);
                 self.out.push_back(refuse(why.clone()));
                 self.alarm(now, "admission", why);
                 self.links.remove(&peer);
@@ -244,11 +246,11 @@ impl Node {
         };
         let Some(link) = self.links.get_mut(&peer) else { return };
         let anew = link.admitted && link.instance != hello.instance;
-        // Its end of the link is new, and may be waiting for a hello that went on the former one.
+        // The peer reconnected and may have missed our hello on the old connection: answer again.
         let again = link.admitted && link.instance == hello.instance && link.greeted < GREETED_MAX;
         link.greeted += u8::from(again);
         if anew {
-            link.former = Some((link.instance, now.wall_ms));
+            link.former = Some((link.instance, now.unix_ms));
         }
         link.admitted = true;
         link.instance = hello.instance;
@@ -257,7 +259,7 @@ impl Node {
         link.catch_up = self.marks.get(&peer).copied();
         self.tries.remove(&peer);
         self.roles.insert(peer, leaf.role);
-        // Each step is written to disk and told to everybody: no reader makes this node take one after the other.
+        // Raising the epoch costs a disk write and a broadcast, so readers may not trigger it.
         if hello.your_epoch > self.replica.epoch() && leaf.role > Role::Reader {
             self.bump(now, hello.your_epoch, false);
         }
@@ -271,7 +273,7 @@ impl Node {
         self.send_root(peer);
         self.send_beat(now, peer, true);
         if anew {
-            // Does the process before it still answer? Then two run at once.
+            // If the previous process still replies, two machines are using this key.
             self.send_linked(peer, Message::Ask);
         }
         for message in early {
@@ -279,7 +281,8 @@ impl Node {
         }
     }
 
-    /// A peer knows a later epoch of this node than this node itself: a restored disk, or the same key elsewhere.
+    /// Raises this node's epoch above one seen by a peer. This happens after a disk restore, or
+    /// when another machine uses the same key.
     pub(super) fn bump(&mut self, now: Now, seen: u64, elsewhere: bool) {
         while self.bumps.front().is_some_and(|at| at + CLONE_WINDOW_MS < now.ms) {
             self.bumps.pop_front();
@@ -300,7 +303,8 @@ impl Node {
 
     pub(super) fn beat_arrived(&mut self, now: Now, peer: NodeId, beat: Beat) {
         let Some(link) = self.links.get_mut(&peer) else { return };
-        // What the former process sent before it died may come late; an echo of what we said since cannot.
+        // A heartbeat from the previous process may just be delayed. It proves that process alive
+        // only if it echoes a timestamp that we sent after the new one connected.
         let lives = |(former, since): (u64, u64)| beat.instance == short(former) && beat.echo_ms >= since;
         if beat.echo_ms > 0 && link.former.is_some_and(lives) {
             let why = format!(
@@ -314,15 +318,15 @@ impl Node {
             link.their_ms = Some((beat.sent_ms, now.ms));
         }
         if beat.echo_ms > 0 && beat.sent_ms > 0 {
-            let rtt = now.wall_ms.saturating_sub(beat.echo_ms).saturating_sub(beat.held_ms);
-            // The least of recent round trips is the distance; queues only add.
+            let rtt = now.unix_ms.saturating_sub(beat.echo_ms).saturating_sub(beat.held_ms);
+            // Track the minimum of recent samples, because queueing only adds delay.
             link.rtt_ms = Some(link.rtt_ms.map_or(rtt, |old| rtt.min(old + old / 16 + 1)));
             let offset = i64::try_from(beat.sent_ms + rtt / 2).unwrap_or(i64::MAX)
-                - i64::try_from(now.wall_ms).unwrap_or(i64::MAX);
+                - i64::try_from(now.unix_ms).unwrap_or(i64::MAX);
             link.offset_ms = Some(offset);
             if offset.abs() > CLOCK_ALARM_MS {
                 let far = offset.unsigned_abs() / 10_000 * 10;
-                self.alarm(now, "clock", format!("the clock of node {peer} differs by about {far} s; writes at the same time resolve by it: set it right"));
+                self.alarm(now, "clock", format!("the clock of node {peer} differs by about {far} s; synchronise the clocks, because timestamps decide between concurrent writes"));
             }
         }
     }
@@ -333,10 +337,10 @@ impl Node {
         *beats += 1;
         let measure = *beats % MEASURE_EVERY < 2;
         let observers = self.view.observers().to_vec();
-        // Whatever is said is heard as a heartbeat too: most checks of repair take the place of one. The others go to any link,
-        // so that far ones are compared as well.
-        let due = !measure && now.ms + self.view.beat_ms() / 2 >= self.repair_at && self.dice.below(4) > 0;
-        let checked = due.then(|| self.dice.index(observers.len().max(1)));
+        // Any message counts as a heartbeat, so most repair rounds replace one to save traffic. The
+        // remaining rounds pick a random link, so that distant peers are compared too.
+        let due = !measure && now.ms + self.view.beat_ms() / 2 >= self.repair_at && self.rng.below(4) > 0;
+        let checked = due.then(|| self.rng.index(observers.len().max(1)));
         let checked = checked.and_then(|at| observers.get(at).copied()).filter(|peer| self.is_linked(*peer));
         for peer in observers {
             if Some(peer) == checked {
@@ -346,7 +350,7 @@ impl Node {
                 self.send_beat(now, peer, measure);
             }
         }
-        // Links nobody has shown a certificate on are closed; so are those of peers that only dialled.
+        // Close links on which the peer has not presented a certificate in time.
         let silent: Vec<NodeId> = self
             .links
             .iter()
@@ -368,7 +372,7 @@ impl Node {
             return;
         }
         let instance = short(self.setup.facts.instance);
-        let mut beat = Beat { instance, epoch, seq, sent_ms: now.wall_ms, ..Beat::default() };
+        let mut beat = Beat { instance, epoch, seq, sent_ms: now.unix_ms, ..Beat::default() };
         if let Some((theirs, at)) = link.their_ms {
             beat.echo_ms = theirs;
             beat.held_ms = now.ms.saturating_sub(at);
@@ -389,11 +393,11 @@ impl Node {
         link.bad += 1;
         if link.bad >= BAD_MAX {
             self.links.remove(&peer);
-            self.out.push_back(Output::Hangup(peer, format!("it sends what is no message: {reason}")));
+            self.out.push_back(Output::Hangup(peer, format!("it sent malformed messages: {reason}")));
         }
     }
 
-    /// Closes a peer's link and keeps it out for a minute.
+    /// Disconnects a peer and bans it for a minute.
     fn bar(&mut self, now: Now, peer: NodeId, why: &'static str) {
         self.links.remove(&peer);
         self.tries.insert(peer, Try::first(now.ms + CLONE_WINDOW_MS, DIAL_MAX_MS));
@@ -404,7 +408,8 @@ impl Node {
         self.out.push_back(Output::Hangup(peer, why.to_owned()));
     }
 
-    /// Whether this peer sends more than anybody needs to.
+    /// Counts a message against the rate limit. If it is exceeded, bans the peer and returns
+    /// `true`.
     pub(super) fn floods(&mut self, now: Now, peer: NodeId, message: &Message) -> bool {
         let Some(link) = self.links.get_mut(&peer) else { return false };
         if now.ms >= link.window_ms + 1_000 {
@@ -417,13 +422,13 @@ impl Node {
         self.alarm(
             now,
             "flood",
-            format!("node {peer} sends more than {FLOOD_MAX} messages a second; hung up for a minute"),
+            format!("node {peer} sends more than {FLOOD_MAX} messages a second; banned for a minute"),
         );
-        self.bar(now, peer, "it floods");
+        self.bar(now, peer, "it sent too many messages");
         true
     }
 
-    /// Dials whom this node should have a link to and has not.
+    /// Dials the peers to which this node should have a link but has none.
     pub(super) fn keep_links(&mut self, now: Now) {
         let me = self.setup.id;
         let mut near: Vec<NodeId> = self.view.subjects().chain(self.view.observers().iter().copied()).collect();
@@ -444,7 +449,7 @@ impl Node {
             if now.ms < next.at_ms {
                 continue;
             }
-            let jitter = self.dice.below(next.wait_ms / 4 + 1);
+            let jitter = self.rng.below(next.wait_ms / 4 + 1);
             let wait_ms = (next.wait_ms * 2).min(DIAL_MAX_MS);
             self.tries.insert(peer, Try { at_ms: now.ms + next.wait_ms + jitter, wait_ms, ..next });
             let addresses = self.facts(peer).map(|facts| facts.addresses.clone()).unwrap_or_default();
@@ -456,7 +461,8 @@ impl Node {
         }
     }
 
-    /// Closes a link that has said nothing for long: after a cut, TCP itself would try again only minutes later.
+    /// Closes a link that has been silent too long. After a partition, TCP's retransmission backoff
+    /// could take minutes to recover it.
     pub(super) fn drop_silent(&mut self, now: Now, peer: NodeId) {
         let silent = self.links.get(&peer).is_some_and(|link| now.ms > link.heard_ms + SILENT_MS);
         if silent {
@@ -465,7 +471,7 @@ impl Node {
         }
     }
 
-    /// What this node tells its users about a change of liveness.
+    /// Reports a liveness change and updates the link state accordingly.
     pub(super) fn turned(&mut self, now: Now, turned: crate::membership::view::Turned) {
         self.out.push_back(Output::Turned(turned.node, turned.to));
         match turned.to {
@@ -479,7 +485,7 @@ impl Node {
         if turned.from == Liveness::Down
             && let Some(tried) = self.tries.get_mut(&turned.node)
         {
-            // Nobody reached it until now.
+            // The peer was down, so earlier failed dials do not indicate a reachability problem.
             tried.begin_anew(now.ms);
         }
     }

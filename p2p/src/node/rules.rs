@@ -1,5 +1,5 @@
-//! What rows of the mesh's own tables mean: certificates, revocations, node facts, verdicts, published days.
-//! In: rows before and after they stand. Out: whether they may stand, and what follows from it.
+//! Validates and applies rows of the mesh's internal tables: certificates, revocations, node facts,
+//! verdicts and tombstone digests.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
@@ -13,25 +13,26 @@ use crate::table::row::Version;
 use crate::table::{Key, Refusal, Row, Table, codec, rows, tombstone};
 use crate::wire::Message;
 
-/// For how long a dropped day's tombstones are not taken back from nodes that have not dropped it yet.
-const DROPPED_DEAF_MS: u64 = 3_600_000;
+/// After dropping a day's tombstones, a node ignores copies from slower peers for this long.
+const DROPPED_IGNORE_MS: u64 = 3_600_000;
 
-/// Signed rows that wait for their issuer's certificate; about 300 bytes each. More come again by repair.
+/// Maximum number of signed rows (about 300 bytes each) buffered until their issuer's certificate
+/// arrives. Further rows are dropped and later recovered by repair.
 pub const EARLY_SIGNED_MAX: usize = 1_024;
 
-/// Whether a row may be merged.
+/// The result of validating a received row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fit {
-    /// It may.
+    /// The row may be merged.
     Yes,
-    /// It is rightly ignored.
+    /// The row is valid but not needed.
     Ignored,
-    /// It is signed by a node whose own certificate has not arrived yet.
+    /// The certificate of the row's signer has not arrived yet.
     Early(NodeId),
 }
 
-/// The version of a signed row: it follows from what is signed, so that whoever writes it first writes the same row, byte for
-/// byte. `None` for other tables, and for what is no certificate or revocation.
+/// Derives the version of a certificate or revocation row from its content, so that all nodes write
+/// identical rows. Returns `None` for other tables and malformed bodies.
 pub(super) fn signed_version(table: Table, body: &[u8]) -> Option<Version> {
     let (issuer, time_ms) = match table {
         Table::CERTIFICATE => Certificate::from_bytes(body).map(|it| (it.issuer, it.issued_ms)).ok()?,
@@ -49,14 +50,16 @@ fn hash_of(name: &str) -> u64 {
 }
 
 impl Node {
-    /// The certificate of a member, as the table has it.
+    /// Looks up a member's certificate in the table.
     pub(super) fn certificate(&self, node: NodeId) -> Option<Certificate> {
         let row = self.replica.rows().get(&Key::global(Table::CERTIFICATE, node.to_string()))?;
         Certificate::from_bytes(&row.body.0).ok()
     }
 
-    /// Whether the signer of a certificate has the right to give it. An issuer that was evicted since counts for what it
-    /// signed before: such rows come from members that hold them; a stranger that shows one is refused at its hello.
+    /// Checks that a certificate's issuer was allowed to issue it.
+    ///
+    /// Evicted issuers are accepted here, because members replicate certificates signed before the
+    /// eviction. The hello handshake rejects unknown certificates from such issuers.
     fn may_certify(&self, certificate: &Certificate) -> Result<Fit, Refusal> {
         if crate::id::ClusterId::of_root(&certificate.issuer) == self.setup.cluster {
             return Ok(Fit::Yes);
@@ -69,10 +72,11 @@ impl Node {
         }
     }
 
-    /// Keeps a signed row until its issuer's certificate comes.
+    /// Buffers a signed row until its issuer's certificate arrives.
     pub(super) fn keep_early(&mut self, issuer: NodeId, peer: NodeId, packed: &[u8]) {
         self.count("rows_early", 1);
-        // Nothing is made for what will not be kept: an issuer is whatever a peer has made up.
+        // Check the limit before creating a map entry, because a peer can invent any number of
+        // issuers.
         if self.early_rows >= EARLY_SIGNED_MAX {
             return;
         }
@@ -83,20 +87,20 @@ impl Node {
         }
     }
 
-    /// Whether a row may be merged: signatures and rights of the signed tables, and tombstones that everybody has agreed to
-    /// forget.
+    /// Validates a row before merging. Checks signatures and permissions, and ignores tombstones
+    /// that were already garbage-collected.
     pub(super) fn admissible(&mut self, now: Now, packed: &[u8]) -> Result<Fit, Refusal> {
         let head = codec::head(packed)?;
         let forged = |what: &'static str| Err(Refusal::Row(codec::RowError::Malformed(what)));
         if head.table.is_signed() && self.replica.rows().packed(rows::position(&head.to_row().key)) == Some(packed) {
-            // Held already: its signature was looked at then.
+            // An identical row is stored, so its signature was already verified.
             return Ok(Fit::Ignored);
         }
         if let codec::VersionHead::Owned(owner, epoch, _) = head.version
             && owner == self.setup.id
             && epoch > self.replica.epoch().saturating_add(EPOCH_STEP_MAX)
         {
-            return forged("start number of this node's own row");
+            return forged("epoch of this node's own row");
         }
         match head.table {
             Table::CERTIFICATE => {
@@ -106,7 +110,7 @@ impl Node {
                 if head.deleted || !named || !ours || !certificate.is_signed(self.setup.verify) {
                     return forged("certificate");
                 }
-                // A second key with the same short id, or a replayed older certificate, never replaces the first.
+                // A different key with the same short id must never replace the first.
                 let held = self.replica.rows().get(&head.to_row().key);
                 let held = held.and_then(|row| Certificate::from_bytes(&row.body.0).ok());
                 if held.is_some_and(|held| held.subject != certificate.subject) {
@@ -122,7 +126,8 @@ impl Node {
                     return forged("revocation");
                 }
                 let issuer = NodeId::of_key(&revocation.issuer);
-                // Everybody may leave; who never was in has nothing to leave, and its word would be kept everywhere for ever.
+                // Any member may revoke itself. Require a certificate, or outsiders could add
+                // permanent rows.
                 let leaves = issuer == revocation.subject;
                 return match self.certificate(issuer) {
                     None => Ok(Fit::Early(issuer)),
@@ -139,7 +144,7 @@ impl Node {
             }
             _ if head.deleted => {
                 let day = tombstone::day_of(head.body);
-                let deaf = self.dropped.get(&day).is_some_and(|(_, at)| now.ms < at + DROPPED_DEAF_MS);
+                let deaf = self.dropped.get(&day).is_some_and(|(_, at)| now.ms < at + DROPPED_IGNORE_MS);
                 if deaf && self.replica.rows().packed(rows::position(&head.to_row().key)).is_none() {
                     return Ok(Fit::Ignored);
                 }
@@ -149,7 +154,7 @@ impl Node {
         Ok(Fit::Yes)
     }
 
-    /// Acts on a row that stands.
+    /// Applies the effects of an accepted row to this node's state.
     pub(super) fn learn(&mut self, now: Now, row: &Row) {
         if let Version::Owned { owner, epoch, .. } = row.version
             && owner == self.setup.id
@@ -182,18 +187,18 @@ impl Node {
             Table::WATCH => {
                 let Version::Owned { owner, .. } = row.version else { return };
                 if self.roles.get(&owner) == Some(&Role::Reader) {
-                    // Whoever only looks judges nobody.
+                    // Ignore verdicts from readers.
                     return;
                 }
                 let said = if row.deleted { Some((Verdict::Fine, (0, 0))) } else { read_watch(&row.body.0) };
                 let (Ok(subject), Some((verdict, of))) = (row.key.rest().parse(), said) else {
-                    // What is deleted is in nobody's way any more.
+                    // A deleted row needs no quarantine.
                     if !row.deleted {
                         self.quarantine(now, row.key.clone(), "a verdict that cannot be read".into());
                     }
                     return;
                 };
-                let (turned, refute) = self.view.set_watch(owner, subject, verdict, of, now.wall_ms);
+                let (turned, refute) = self.view.set_watch(owner, subject, verdict, of, now.unix_ms);
                 self.refute |= refute;
                 if let Some(turned) = turned {
                     self.turned(now, turned);
@@ -208,7 +213,7 @@ impl Node {
         }
     }
 
-    /// Whether this very node, in this start, has written the row.
+    /// Returns `true` if the row's version is one that this node has issued in its current epoch.
     fn is_mine(&self, row: &Row) -> bool {
         match row.version {
             Version::Owned { epoch, seq, .. } => epoch == self.replica.epoch() && seq <= self.replica.seq(),
@@ -229,8 +234,8 @@ impl Node {
             return;
         }
         let Ok(facts) = row.body.parse::<Facts>() else { return };
-        // It started anew and our link is to the process before: when its host lost power, nobody has closed that. Whatever is
-        // sent there finds it out; a push would be lost by it.
+        // The peer restarted, but our link still leads to its old process (after a power loss
+        // nothing closes it). Probe the link now, so that it fails before a push is lost on it.
         let is_former = |link: &Link| *epoch > link.epoch && facts.instance != link.instance;
         if self.links.get(&node).is_some_and(is_former) {
             self.send_linked(node, Message::Ask);
@@ -240,13 +245,13 @@ impl Node {
         if self.view.liveness(node).is_none() && node != self.setup.id {
             self.out.push_back(Output::Turned(node, crate::membership::Liveness::Alive));
         }
-        if let Some(turned) = self.view.set_facts(node, facts, role, (*epoch, *seq), now.wall_ms) {
+        if let Some(turned) = self.view.set_facts(node, facts, role, (*epoch, *seq), now.unix_ms) {
             self.turned(now, turned);
         }
     }
 
-    /// A member says what it is called. Two of one name are no fault of the mesh, whose rows go by ids: whoever gives commands
-    /// by name is told.
+    /// Records a member's name and raises an alarm on duplicates. The mesh itself uses ids, but
+    /// commands that take a name become ambiguous.
     fn named(&mut self, now: Now, node: NodeId, name: &str) {
         if self.facts(node).is_some_and(|facts| facts.name != name) {
             self.forget_names(node);
@@ -259,7 +264,7 @@ impl Node {
         if self.facts(first).is_some_and(|facts| facts.name == name) {
             if self.facts(node).is_none_or(|facts| facts.name != name) {
                 let text = format!(
-                    "{first} and {node} are both called {name}: the one that took the name later takes another when it runs; until then commands need the id of either"
+                    "{first} and {node} are both called {name}: the node that took the name later will rename itself once it is running; until then, refer to them by id"
                 );
                 self.alarm(now, "name", text);
             }
@@ -268,7 +273,7 @@ impl Node {
         }
     }
 
-    /// Takes back what was said of a node's name: it has another now, or is gone.
+    /// Removes a node's name entry and name alarms after it was renamed or removed.
     fn forget_names(&mut self, node: NodeId) {
         if let Some(name) = self.facts(node).map(|facts| facts.name.clone())
             && self.names.get(&hash_of(&name)) == Some(&node)

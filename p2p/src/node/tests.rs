@@ -1,4 +1,4 @@
-//! What a core promises, message by message: cores with real keys, joined by hand.
+//! Message-level tests of the node state machine, using real keys and no network.
 
 use libp2p::identity::ed25519;
 
@@ -11,7 +11,7 @@ use crate::table::row::{BODY_MAX, Version};
 use crate::table::{codec, tombstone};
 use crate::wire::{FRAME_MAX, Hello};
 
-const WALL: u64 = 1_800_000_000_000;
+const UNIX_MS: u64 = 1_800_000_000_000;
 
 fn key(n: u8) -> ed25519::Keypair {
     ed25519::Keypair::from(ed25519::SecretKey::try_from_bytes([n; 32]).unwrap())
@@ -25,9 +25,9 @@ fn cluster() -> ClusterId {
     ClusterId::of_root(&key(200).public().to_bytes())
 }
 
-/// The certificate of `subject` by `issuer`; 200 is the root.
+/// Returns a certificate for `subject` signed by `issuer`. Key 200 is the root.
 fn certificate(subject: u8, role: Role, issuer: u8) -> Vec<u8> {
-    Certificate::issue(cluster(), key(subject).public().to_bytes(), role, 0, WALL, &key(issuer)).to_bytes()
+    Certificate::issue(cluster(), key(subject).public().to_bytes(), role, 0, UNIX_MS, &key(issuer)).to_bytes()
 }
 
 fn node(n: u8, role: Role) -> Node {
@@ -45,7 +45,7 @@ fn node(n: u8, role: Role) -> Node {
     };
     let chain = vec![certificate(n, role, 200)];
     let setup = Setup { id: id(n), cluster: cluster(), chain, facts, epoch: 1, verify: verify_ed25519, seed: 1 };
-    Node::new(setup, [], Now { ms: 1_000, wall_ms: WALL })
+    Node::new(setup, [], Now { ms: 1_000, unix_ms: UNIX_MS })
 }
 
 fn shared(table: Table, name: &str, writer: u8, body: Vec<u8>) -> Vec<u8> {
@@ -53,7 +53,7 @@ fn shared(table: Table, name: &str, writer: u8, body: Vec<u8>) -> Vec<u8> {
     let number = u64::from_be_bytes(seed.as_bytes()[..8].try_into().unwrap());
     codec::encode(&Row {
         key: Key::global(table, name),
-        version: Version::Shared { generation: 1, time_ms: WALL, writer: id(writer), id: number, ancestors: vec![] },
+        version: Version::Shared { generation: 1, time_ms: UNIX_MS, writer: id(writer), id: number, ancestors: vec![] },
         deleted: false,
         body: Body(body),
     })
@@ -65,28 +65,28 @@ fn certificate_row(bytes: Vec<u8>) -> Vec<u8> {
 }
 
 fn revocation_row(subject: u8, issuer: u8) -> Vec<u8> {
-    let bytes = Revocation::issue(cluster(), id(subject), false, WALL, &key(issuer)).to_bytes();
+    let bytes = Revocation::issue(cluster(), id(subject), false, UNIX_MS, &key(issuer)).to_bytes();
     shared(Table::REVOKED, &id(subject).to_string(), issuer, bytes)
 }
 
-/// Some cores and everything between them.
+/// A set of nodes with in-memory message delivery and a manual clock.
 struct Lab {
     nodes: BTreeMap<NodeId, Node>,
     now: Now,
-    /// Whether disks say that they are done.
+    /// If `false`, batches are never reported as durable.
     disks: bool,
-    /// Everything a core wanted that is not a message or a batch.
+    /// Node outputs that the harness does not handle itself.
     rest: Vec<(NodeId, Output)>,
 }
 
 impl Lab {
     fn new(numbers: &[u8]) -> Self {
         let nodes = numbers.iter().map(|n| (id(*n), node(*n, Role::Operator))).collect();
-        let mut lab = Self { nodes, now: Now { ms: 1_000, wall_ms: WALL }, disks: true, rest: vec![] };
+        let mut lab = Self { nodes, now: Now { ms: 1_000, unix_ms: UNIX_MS }, disks: true, rest: vec![] };
         for (at, a) in numbers.iter().enumerate() {
             for b in &numbers[at + 1..] {
-                lab.of(*a).handle(Now { ms: 1_000, wall_ms: WALL }, Input::Connected(id(*b)));
-                lab.of(*b).handle(Now { ms: 1_000, wall_ms: WALL }, Input::Connected(id(*a)));
+                lab.of(*a).handle(Now { ms: 1_000, unix_ms: UNIX_MS }, Input::Connected(id(*b)));
+                lab.of(*b).handle(Now { ms: 1_000, unix_ms: UNIX_MS }, Input::Connected(id(*a)));
             }
         }
         for _ in 0..20 {
@@ -100,9 +100,9 @@ impl Lab {
         self.nodes.get_mut(&id(n)).unwrap()
     }
 
-    /// Lets time pass and carries what is said, but for what `passes` says no to.
+    /// Advances the clock and delivers all messages for which `passes` returns `true`.
     fn pass(&mut self, ms: u64, mut passes: impl FnMut(NodeId, NodeId, &Message) -> bool) {
-        self.now = Now { ms: self.now.ms + ms, wall_ms: self.now.wall_ms + ms };
+        self.now = Now { ms: self.now.ms + ms, unix_ms: self.now.unix_ms + ms };
         let now = self.now;
         for node in self.nodes.values_mut() {
             node.handle(now, Input::Tick);
@@ -113,7 +113,7 @@ impl Lab {
                 while let Some(output) = node.poll_output() {
                     match output {
                         Output::Send(to, message) => {
-                            assert!(message.framed_len() <= FRAME_MAX + 3, "a frame that nobody takes");
+                            assert!(message.framed_len() <= FRAME_MAX + 3, "frame exceeds the size limit");
                             if passes(*from, to, &message) {
                                 inputs.push((to, Input::Message(*from, message)));
                             }
@@ -149,9 +149,9 @@ impl Lab {
 }
 
 #[test]
-fn nobody_is_revoked_by_somebody_unknown_or_by_a_reader() {
+fn unknown_nodes_and_readers_cannot_revoke_others() {
     let mut node = node(1, Role::Operator);
-    let now = Now { ms: 2_000, wall_ms: WALL };
+    let now = Now { ms: 2_000, unix_ms: UNIX_MS };
     let _ = node.absorb(now, id(9), &certificate_row(certificate(2, Role::Member, 200))).unwrap();
     let _ = node.absorb(now, id(9), &certificate_row(certificate(3, Role::Reader, 200))).unwrap();
     let _ = node.absorb(now, id(9), &revocation_row(2, 77)).unwrap();
@@ -159,10 +159,10 @@ fn nobody_is_revoked_by_somebody_unknown_or_by_a_reader() {
     assert!(node.absorb(now, id(9), &revocation_row(2, 3)).is_err(), "3 may only read");
     assert!(!node.replica().is_evicted(id(2)));
     let _ = node.absorb(now, id(9), &revocation_row(3, 2)).unwrap();
-    assert!(node.replica().is_evicted(id(3)), "a member may");
+    assert!(node.replica().is_evicted(id(3)), "a member may evict");
     let _ = node.absorb(now, id(9), &revocation_row(2, 2)).unwrap();
     assert!(node.replica().is_evicted(id(2)), "everybody may leave");
-    // What came before its issuer's certificate counts once that is there.
+    // A revocation that arrives before its issuer's certificate applies once that arrives.
     let _ = node.absorb(now, id(9), &revocation_row(5, 4)).unwrap();
     assert!(!node.replica().is_evicted(id(5)));
     let _ = node.absorb(now, id(9), &certificate_row(certificate(4, Role::Member, 200))).unwrap();
@@ -172,7 +172,7 @@ fn nobody_is_revoked_by_somebody_unknown_or_by_a_reader() {
 #[test]
 fn a_certificate_counts_only_when_its_issuer_may_admit() {
     let mut node = node(1, Role::Operator);
-    let now = Now { ms: 2_000, wall_ms: WALL };
+    let now = Now { ms: 2_000, unix_ms: UNIX_MS };
     let mut take = |subject, role, issuer| {
         let taken = node.absorb(now, id(9), &certificate_row(certificate(subject, role, issuer)));
         (taken.is_err(), node.public_key(id(subject)).is_some())
@@ -180,8 +180,8 @@ fn a_certificate_counts_only_when_its_issuer_may_admit() {
     assert_eq!(take(2, Role::Member, 200), (false, true));
     assert_eq!(take(3, Role::Reader, 2), (false, true));
     assert_eq!(take(4, Role::Member, 3), (true, false), "a reader admits nobody");
-    assert_eq!(take(5, Role::Operator, 2), (true, false), "a member makes no operator");
-    // A whole chain, the wrong way round: each waits for the one before.
+    assert_eq!(take(5, Role::Operator, 2), (true, false), "a member cannot admit an operator");
+    // Deliver a chain leaf first, so that each certificate must wait for its issuer's.
     assert_eq!(take(8, Role::Member, 7), (false, false));
     assert_eq!(take(7, Role::Member, 6), (false, false));
     assert_eq!(take(6, Role::Member, 2), (false, true));
@@ -189,11 +189,11 @@ fn a_certificate_counts_only_when_its_issuer_may_admit() {
     for n in 0..2 * rules::EARLY_SIGNED_MAX as u64 {
         let subject = key(u8::try_from(10 + n % 180).unwrap()).public().to_bytes();
         let stranger = key(u8::try_from(201 + n / 180 % 50).unwrap());
-        let bytes = Certificate::issue(cluster(), subject, Role::Member, n, WALL, &stranger).to_bytes();
+        let bytes = Certificate::issue(cluster(), subject, Role::Member, n, UNIX_MS, &stranger).to_bytes();
         let _ = node.absorb(now, id(9), &certificate_row(bytes)).unwrap();
     }
     assert!(node.early.values().map(Vec::len).sum::<usize>() <= rules::EARLY_SIGNED_MAX);
-    assert!(node.early.values().all(|rows| !rows.is_empty()), "nothing is kept of what is not kept");
+    assert!(node.early.values().all(|rows| !rows.is_empty()), "dropped rows must leave no empty entries");
     assert_eq!(node.early.values().map(Vec::len).sum::<usize>(), node.early_rows);
 }
 
@@ -203,9 +203,9 @@ fn hello(chain: Vec<Vec<u8>>) -> Message {
 }
 
 #[test]
-fn whoever_an_evicted_node_admits_is_refused_and_whom_it_admitted_before_stays() {
+fn certificates_issued_after_eviction_are_rejected_and_earlier_ones_stay_valid() {
     let mut node = node(1, Role::Operator);
-    let now = Now { ms: 2_000, wall_ms: WALL };
+    let now = Now { ms: 2_000, unix_ms: UNIX_MS };
     let issuer = certificate(2, Role::Member, 200);
     let (before, after) = (certificate(3, Role::Member, 2), certificate(4, Role::Member, 2));
     for bytes in [&issuer, &before] {
@@ -218,13 +218,16 @@ fn whoever_an_evicted_node_admits_is_refused_and_whom_it_admitted_before_stays()
         node.is_linked(id(n))
     };
     assert!(greets(3, vec![before, issuer.clone()]), "its row is in the table");
-    assert!(!greets(4, vec![after.clone(), issuer.clone()]), "signed by a key that is out");
-    assert!(!greets(5, vec![certificate(5, Role::Member, 4), after, issuer.clone()]), "and so is whom that one admits");
+    assert!(!greets(4, vec![after.clone(), issuer.clone()]), "signed by an evicted node");
+    assert!(
+        !greets(5, vec![certificate(5, Role::Member, 4), after, issuer.clone()]),
+        "the chain contains a rejected certificate"
+    );
     assert!(!greets(2, vec![issuer]));
 }
 
 #[test]
-fn a_write_whose_frame_was_dropped_is_not_called_replicated_by_the_next_ones_confirmation() {
+fn a_later_ack_does_not_confirm_a_dropped_push() {
     let mut lab = Lab::new(&[1, 2, 3]);
     let first = lab.put(1, "a", vec![1]);
     // Every push of the first write is lost; the second arrives and is confirmed.
@@ -232,7 +235,7 @@ fn a_write_whose_frame_was_dropped_is_not_called_replicated_by_the_next_ones_con
     let second = lab.put(1, "b", vec![2]);
     lab.pass(BATCH_MS, |_, _, _| true);
     assert_eq!(lab.acked(1), [(second, Durability::Replicated)]);
-    // Repair is held back, so that only time ends the wait.
+    // Block repair, so that the first write can only time out.
     for _ in 0..10 {
         lab.pass(100, |_, _, message| !matches!(message, Message::Root(..) | Message::Rows(_)));
     }
@@ -240,21 +243,21 @@ fn a_write_whose_frame_was_dropped_is_not_called_replicated_by_the_next_ones_con
 }
 
 #[test]
-fn a_write_is_local_only_once_this_disk_has_it_and_nobody_spins_meanwhile() {
+fn a_write_waits_for_the_local_disk_without_busy_looping() {
     let mut lab = Lab::new(&[1, 2, 3]);
     lab.disks = false;
     let _ = lab.put(1, "a", vec![1]);
     for _ in 0..30 {
         lab.pass(100, |_, _, _| true);
         let now = lab.now.ms;
-        assert!(lab.of(1).poll_timeout() > now, "it wants to be woken for nothing");
+        assert!(lab.of(1).poll_timeout() > now, "the node requests an immediate wake-up");
     }
-    assert_eq!(lab.acked(1), [], "no disk, no answer");
+    assert_eq!(lab.acked(1), [], "acknowledged before it was stored");
     let now = lab.now;
     lab.of(1).handle(now, Input::StoreFailed);
     lab.disks = true;
     lab.pass(2_000, |_, _, _| true);
-    assert_eq!(lab.acked(1), [], "the shell has answered with an error");
+    assert_eq!(lab.acked(1), [], "a failed write must not be acknowledged");
     lab.of(1).store_again(&[7]);
     let mut stored = Vec::new();
     while let Some(output) = lab.of(1).poll_output() {
@@ -263,14 +266,14 @@ fn a_write_is_local_only_once_this_disk_has_it_and_nobody_spins_meanwhile() {
         }
     }
     let at = rows::position(&Key::global(Table::KV, "a"));
-    assert!(stored.iter().any(|(position, row)| *position == at && row.is_some()), "all is handed over again");
-    assert!(stored.contains(&(7, None)), "what the disk has and nobody else is removed");
+    assert!(stored.iter().any(|(position, row)| *position == at && row.is_some()), "all rows are stored again");
+    assert!(stored.contains(&(7, None)), "stale rows are deleted from disk");
 }
 
 #[test]
 fn rows_of_every_size_travel_in_frames_that_fit() {
     let mut lab = Lab::new(&[1, 2, 3]);
-    // The lab refuses frames that are too large; small ones wait when a large one comes.
+    // `Lab` asserts the frame limit. Queue small rows before each large one to provoke an overflow.
     for n in 0..8u8 {
         let _ = lab.put(1, &format!("small-{n}"), vec![n; 15_000]);
         let _ = lab.put(1, &format!("large-{n}"), vec![n; BODY_MAX]);
@@ -287,20 +290,20 @@ fn rows_of_every_size_travel_in_frames_that_fit() {
 }
 
 #[test]
-fn deletions_are_published_as_forgettable_only_when_they_are_on_disk() {
+fn tombstone_digests_are_published_only_once_durable() {
     let mut lab = Lab::new(&[1, 2]);
     let _ = lab.put(1, "x", vec![1]);
     lab.pass(100, |_, _, _| true);
     lab.disks = false;
     let now = lab.now;
     let _ = lab.of(1).put(now, Key::global(Table::KV, "x"), None).unwrap();
-    // Its day is long over.
-    lab.now.wall_ms += 5 * tombstone::DAY_MS;
+    // Advance the clock well past the day of the deletion.
+    lab.now.unix_ms += 5 * tombstone::DAY_MS;
     for _ in 0..5 {
         lab.pass(TOMBSTONES_MS, |_, _, _| true);
     }
     let published = |lab: &mut Lab, n: u8| lab.of(n).published.get(&id(n)).cloned().unwrap_or_default();
-    assert_eq!(published(&mut lab, 1), [], "a cut now would bring the key back");
+    assert_eq!(published(&mut lab, 1), [], "a power failure now would bring the key back");
     lab.disks = true;
     let now = lab.now;
     for n in [1, 2] {
@@ -315,7 +318,7 @@ fn deletions_are_published_as_forgettable_only_when_they_are_on_disk() {
 }
 
 #[test]
-fn a_peer_whose_end_of_a_link_is_new_is_greeted_although_ours_stands() {
+fn a_reconnected_peer_gets_a_new_hello() {
     let mut lab = Lab::new(&[1, 2]);
     let now = lab.now;
     lab.of(2).handle(now, Input::Disconnected(id(1)));
@@ -333,7 +336,7 @@ fn a_peer_whose_end_of_a_link_is_new_is_greeted_although_ours_stands() {
 }
 
 #[test]
-fn who_keeps_deletions_from_being_forgotten_is_named_once() {
+fn a_member_blocking_tombstone_collection_raises_one_alarm() {
     let mut lab = Lab::new(&[1, 2]);
     let _ = lab.put(1, "x", vec![1]);
     let now = lab.now;
@@ -342,10 +345,10 @@ fn who_keeps_deletions_from_being_forgotten_is_named_once() {
         lab.pass(200, |_, _, _| false);
     }
     let named = |lab: &mut Lab| lab.of(1).alarms().filter(|alarm| alarm.kind == "tombstones").count();
-    lab.now.wall_ms += 3 * tombstone::DAY_MS;
+    lab.now.unix_ms += 3 * tombstone::DAY_MS;
     lab.pass(TOMBSTONES_MS, |_, _, _| false);
     assert_eq!(named(&mut lab), 0, "it may have been off over a weekend");
-    lab.now.wall_ms += 6 * tombstone::DAY_MS;
+    lab.now.unix_ms += 6 * tombstone::DAY_MS;
     for _ in 0..20 {
         lab.pass(TOMBSTONES_MS, |_, _, _| false);
     }
@@ -354,7 +357,7 @@ fn who_keeps_deletions_from_being_forgotten_is_named_once() {
 }
 
 #[test]
-fn two_members_of_one_name_are_named_to_the_operator() {
+fn duplicate_names_raise_an_alarm() {
     let mut lab = Lab::new(&[1, 2, 3]);
     let facts = Facts { name: "n1".into(), ..lab.of(2).setup().facts.clone() };
     let row = |seq| {
@@ -376,7 +379,7 @@ fn two_members_of_one_name_are_named_to_the_operator() {
 }
 
 #[test]
-fn rows_that_are_poison_are_named_and_stop_nobody() {
+fn malformed_rows_raise_alarms_and_do_not_stop_replication() {
     let mut lab = Lab::new(&[1, 2]);
     let now = lab.now;
     let facts = codec::encode(&Row {
@@ -407,7 +410,7 @@ fn rows_that_are_poison_are_named_and_stop_nobody() {
 #[test]
 fn a_key_in_use_twice_is_refused_on_both_and_a_restart_is_not_mistaken_for_it() {
     let mut lab = Lab::new(&[1, 2, 3]);
-    // A restart: another instance says hello, the one before is gone.
+    // Restart: a new process sends a hello, and the old one no longer replies.
     let chain = vec![certificate(3, Role::Operator, 200)];
     let now = lab.now;
     lab.of(2).handle(now, Input::Message(id(3), hello(chain.clone())));
@@ -415,7 +418,7 @@ fn a_key_in_use_twice_is_refused_on_both_and_a_restart_is_not_mistaken_for_it() 
         lab.pass(100, |_, to, message| !(to == id(3) && matches!(message, Message::Ask | Message::Beat(_))));
     }
     assert!(lab.of(2).alarms().all(|alarm| alarm.kind != "cloned-key"));
-    // A copied key: another instance says hello, and the one before goes on answering.
+    // Copied key: a new process sends a hello while the old one keeps replying.
     let now = lab.now;
     lab.of(1).handle(now, Input::Message(id(3), hello(chain)));
     lab.pass(100, |_, _, _| true);
@@ -428,7 +431,7 @@ fn a_key_in_use_twice_is_refused_on_both_and_a_restart_is_not_mistaken_for_it() 
 }
 
 #[test]
-fn a_link_to_the_process_before_is_tried_as_soon_as_a_member_has_started_anew() {
+fn a_stale_link_is_probed_when_its_peer_restarts() {
     let mut lab = Lab::new(&[1, 2, 3]);
     let mut row = lab.of(2).get(&Key::owned(Table::NODE, id(3), "")).unwrap();
     let mut facts = row.body.parse::<Facts>().unwrap();
@@ -445,10 +448,11 @@ fn a_link_to_the_process_before_is_tried_as_soon_as_a_member_has_started_anew() 
 }
 
 #[test]
-fn a_newer_build_lives_among_older_ones_and_nothing_of_it_is_lost_on_the_way() {
+fn older_nodes_forward_rows_of_a_newer_version_unchanged() {
     let mut lab = Lab::new(&[1, 2, 3]);
     let now = lab.now;
-    // What a newer build says: a kind nobody knows, bytes behind a known body, facts and tables of its own.
+    // Imitate a newer version: an unknown message kind, trailing bytes, extra facts and a new
+    // table.
     let facts = serde_json::json!({
         "name": "new", "site": "s", "instance": 4, "level": 7, "orbit": {"height": [1, 2]}, "version": "9.9",
     });
@@ -465,7 +469,7 @@ fn a_newer_build_lives_among_older_ones_and_nothing_of_it_is_lost_on_the_way() {
     lab.of(1).handle(now, Input::Message(id(2), Message::decode(&[99, 1, 2, 3]).unwrap()));
     lab.of(1).handle(now, Input::Message(id(2), Message::decode(&frame).unwrap()));
     for _ in 0..60 {
-        // The third hears it from the first alone.
+        // Node 3 can receive the rows only through node 1.
         lab.pass(100, |from, to, _| (from, to) != (id(2), id(3)));
     }
     for packed in &rows {
@@ -482,9 +486,9 @@ fn a_newer_build_lives_among_older_ones_and_nothing_of_it_is_lost_on_the_way() {
 proptest::proptest! {
     #![proptest_config(proptest::prelude::ProptestConfig { cases: 200, ..Default::default() })]
 
-    /// Any bytes of an admitted peer, whole messages with torn rows in them included, leave a core that works.
+    /// Arbitrary messages and corrupted rows from an admitted peer must not crash a node.
     #[test]
-    fn no_message_of_a_peer_stops_a_core(
+    fn arbitrary_peer_messages_never_crash_a_node(
         frames in proptest::collection::vec((0u8..12, proptest::collection::vec(proptest::num::u8::ANY, 0..120)), 1..12),
         flips in proptest::collection::vec((0usize..300, proptest::num::u8::ANY, 1u16..30), 0..12),
     ) {
@@ -496,7 +500,7 @@ proptest::proptest! {
                 lab.of(1).handle(now, Input::Message(id(2), message));
             }
         }
-        // Rows that were right, with some bytes changed and another table's number.
+        // Corrupt valid rows by flipping bits and changing the table number.
         let samples = [
             certificate_row(certificate(3, Role::Member, 200)),
             revocation_row(3, 3),
@@ -524,10 +528,10 @@ proptest::proptest! {
 }
 
 #[test]
-fn an_evicted_node_is_told_and_stops() {
+fn an_evicted_node_is_notified_and_stops() {
     let mut lab = Lab::new(&[1, 2, 3]);
     let now = lab.now;
-    let revocation = Revocation::issue(cluster(), id(3), false, WALL, &key(1)).to_bytes();
+    let revocation = Revocation::issue(cluster(), id(3), false, UNIX_MS, &key(1)).to_bytes();
     let row = Key::global(Table::REVOKED, id(3).to_string());
     lab.of(1).put(now, row, Some(Body(revocation))).unwrap();
     lab.pass(50, |_, _, _| true);
@@ -541,18 +545,18 @@ fn an_evicted_node_is_told_and_stops() {
         };
         lab.rest.iter().any(hangup)
     };
-    assert!(closes(1), "its connection does not stay");
+    assert!(closes(1), "the evicted node is disconnected");
     assert!(!lab.nodes[&id(1)].is_linked(id(3)) && !lab.nodes[&id(2)].is_linked(id(3)));
 }
 
 #[test]
-fn an_evicted_node_that_was_away_is_told_when_it_dials() {
+fn a_node_evicted_while_offline_is_notified_on_reconnect() {
     let mut lab = Lab::new(&[1, 2]);
     let now = lab.now;
-    // 2 is cut off while it is evicted.
+    // Node 2 is disconnected while it is evicted.
     lab.of(1).handle(now, Input::Disconnected(id(2)));
     lab.of(2).handle(now, Input::Disconnected(id(1)));
-    let revocation = Revocation::issue(cluster(), id(2), false, WALL, &key(1)).to_bytes();
+    let revocation = Revocation::issue(cluster(), id(2), false, UNIX_MS, &key(1)).to_bytes();
     lab.of(1).put(now, Key::global(Table::REVOKED, id(2).to_string()), Some(Body(revocation))).unwrap();
     lab.pass(2_000, |_, _, _| true);
     let now = lab.now;
@@ -564,9 +568,9 @@ fn an_evicted_node_that_was_away_is_told_when_it_dials() {
 }
 
 #[test]
-fn a_reader_writes_no_row_of_others_whatever_it_sends() {
+fn a_reader_cannot_write_other_nodes_rows() {
     let mut node = node(1, Role::Operator);
-    let now = Now { ms: 2_000, wall_ms: WALL };
+    let now = Now { ms: 2_000, unix_ms: UNIX_MS };
     for (n, role) in [(2, Role::Member), (3, Role::Reader), (5, Role::Reader)] {
         let _ = node.absorb(now, id(9), &certificate_row(certificate(n, role, 200))).unwrap();
     }
@@ -578,7 +582,7 @@ fn a_reader_writes_no_row_of_others_whatever_it_sends() {
             body: Body(vec![1]),
         })
     };
-    // In the name of a member, or as another's own.
+    // The reader forges a member's shared row and rows owned by other nodes.
     for row in
         [shared(Table::SERVICE, "web", 2, vec![1]), owned(Table::INSTANCE, 2, "i"), owned(Table::INSTANCE, 1, "i")]
     {
@@ -587,30 +591,34 @@ fn a_reader_writes_no_row_of_others_whatever_it_sends() {
         assert!(node.replica().rows().get(&key).is_none(), "{key}");
     }
     let _ = node.absorb(now, id(3), &owned(Table::NODE_FACTS, 3, "")).unwrap();
-    assert!(node.replica().rows().get(&Key::owned(Table::NODE_FACTS, id(3), "")).is_some(), "of itself it may");
-    // Who was never in leaves nothing behind.
+    assert!(
+        node.replica().rows().get(&Key::owned(Table::NODE_FACTS, id(3), "")).is_some(),
+        "a reader may write its own facts"
+    );
+    // A self-revocation by a non-member has no effect.
     assert_eq!(node.absorb(now, id(3), &revocation_row(77, 77)).unwrap(), super::gossip::Taken::Early);
     assert!(!node.replica().is_evicted(id(77)));
-    // It may leave, too, and its word for that counts by its signature.
+    // A reader may leave: its self-signed revocation is accepted.
     assert_eq!(node.absorb(now, id(2), &revocation_row(5, 5)).unwrap(), super::gossip::Taken::New);
     assert!(node.replica().is_evicted(id(5)));
-    // An instance of its own would be given traffic: not from itself, not by way of a member.
+    // An instance row would attract traffic, so a reader's is rejected even if a member forwards
+    // it.
     let instance = owned(Table::INSTANCE, 3, "i");
     assert_eq!(node.absorb(now, id(3), &instance).unwrap(), super::gossip::Taken::Ignored);
     assert!(node.absorb(now, id(2), &instance).is_err());
-    // Nor before its certificate is known: then it goes as soon as that comes.
+    // A row accepted before the reader's certificate arrived is removed when it does.
     let early = owned(Table::INSTANCE, 4, "i");
     let _ = node.absorb(now, id(2), &early).unwrap();
     let key = Key::owned(Table::INSTANCE, id(4), "i");
     assert!(node.replica().rows().get(&key).is_some());
     let _ = node.absorb(now, id(2), &certificate_row(certificate(4, Role::Reader, 200))).unwrap();
-    assert!(node.replica().rows().get(&key).is_none(), "a reader's, as it turned out");
+    assert!(node.replica().rows().get(&key).is_none(), "the owner turned out to be a reader");
     let _ = node.absorb(now, id(2), &shared(Table::SERVICE, "web", 2, vec![1])).unwrap();
-    assert!(node.get(&Key::global(Table::SERVICE, "web")).is_some(), "a member may");
+    assert!(node.get(&Key::global(Table::SERVICE, "web")).is_some(), "a member may write shared rows");
 }
 
 #[test]
-fn nobody_is_talked_into_a_start_number_at_the_end_of_numbers() {
+fn a_peer_cannot_force_an_epoch_near_overflow() {
     let mut lab = Lab::new(&[1, 2]);
     let now = lab.now;
     let hello = Hello {
@@ -636,9 +644,9 @@ fn nobody_is_talked_into_a_start_number_at_the_end_of_numbers() {
 }
 
 #[test]
-fn a_stranger_makes_a_node_keep_next_to_nothing() {
+fn buffering_for_an_unauthenticated_peer_is_bounded() {
     let mut node = node(1, Role::Operator);
-    let now = Now { ms: 2_000, wall_ms: WALL };
+    let now = Now { ms: 2_000, unix_ms: UNIX_MS };
     node.handle(now, Input::Connected(id(2)));
     for _ in 0..100 {
         node.handle(now, Input::Message(id(2), Message::Rows(vec![vec![0; 200_000]])));
@@ -648,7 +656,7 @@ fn a_stranger_makes_a_node_keep_next_to_nothing() {
     assert!(kept.len() <= 32 && kept.iter().all(|message| *message == Message::Ask), "{}", kept.len());
 }
 
-/// Three cores, the second of which may only read.
+/// Returns three linked nodes, of which node 2 has the reader role.
 fn with_a_reader() -> Lab {
     let mut lab = Lab::new(&[1, 3]);
     lab.nodes.insert(id(2), node(2, Role::Reader));
@@ -665,13 +673,13 @@ fn with_a_reader() -> Lab {
 }
 
 #[test]
-fn what_a_reader_may_not_bring_is_not_passed_on_in_a_members_name() {
+fn rows_rejected_from_a_reader_are_not_forwarded() {
     let mut lab = with_a_reader();
     let now = lab.now;
     let forged = shared(Table::SERVICE, "web", 3, vec![1]);
     let early = certificate_row(certificate(9, Role::Member, 77));
     let rows = vec![forged.clone(), early.clone()];
-    // From the first node on, the whole ring.
+    // `until: id(1)` asks node 1 to forward the rows around the whole ring.
     lab.of(1).handle(now, Input::Message(id(2), Message::Push { until: id(1), ack: 0, rows }));
     let mut carried = 0;
     for _ in 0..10 {
@@ -687,7 +695,7 @@ fn what_a_reader_may_not_bring_is_not_passed_on_in_a_members_name() {
 }
 
 #[test]
-fn a_certificate_under_ever_new_versions_of_a_reader_is_neither_kept_nor_passed_on() {
+fn a_reader_cannot_replay_a_certificate_with_new_versions() {
     let mut lab = with_a_reader();
     let key = Key::global(Table::CERTIFICATE, id(3).to_string());
     let held = lab.of(1).replica().rows().get(&key).unwrap();
@@ -697,7 +705,7 @@ fn a_certificate_under_ever_new_versions_of_a_reader_is_neither_kept_nor_passed_
     for n in 0..50 {
         let now = lab.now;
         let mut row = held.clone();
-        row.version = Version::Shared { generation: 9 + n, time_ms: WALL, writer: id(3), id: n, ancestors: vec![] };
+        row.version = Version::Shared { generation: 9 + n, time_ms: UNIX_MS, writer: id(3), id: n, ancestors: vec![] };
         lab.of(1).handle(
             now,
             Input::Message(id(2), Message::Push { until: id(1), ack: 0, rows: vec![codec::encode(&row)] }),
@@ -709,7 +717,7 @@ fn a_certificate_under_ever_new_versions_of_a_reader_is_neither_kept_nor_passed_
 }
 
 #[test]
-fn a_reader_makes_others_keep_a_bounded_number_of_bounded_rows() {
+fn a_readers_rows_are_limited_in_number_and_size() {
     let mut lab = with_a_reader();
     let bring = |lab: &mut Lab, table: u16, rest: &str, bytes: usize| {
         let key = Key::owned(Table(table), id(2), rest);
@@ -734,7 +742,7 @@ fn a_reader_makes_others_keep_a_bounded_number_of_bounded_rows() {
 }
 
 #[test]
-fn what_is_signed_after_an_eviction_is_not_taken_from_a_reader() {
+fn a_reader_cannot_deliver_rows_signed_by_an_evicted_node() {
     let mut lab = with_a_reader();
     let now = lab.now;
     let _ = lab.of(1).absorb(now, id(3), &certificate_row(certificate(7, Role::Operator, 200))).unwrap();
@@ -746,7 +754,7 @@ fn what_is_signed_after_an_eviction_is_not_taken_from_a_reader() {
 }
 
 #[test]
-fn who_says_hello_again_and_again_is_kept_out_for_a_minute() {
+fn a_hello_flood_gets_the_peer_banned() {
     let mut lab = with_a_reader();
     let now = lab.now;
     for _ in 0..30 {
@@ -758,9 +766,9 @@ fn who_says_hello_again_and_again_is_kept_out_for_a_minute() {
 }
 
 #[test]
-fn many_alarms_of_one_kind_push_out_none_of_another() {
+fn frequent_alarms_do_not_displace_other_kinds() {
     let mut node = node(1, Role::Operator);
-    let now = Now { ms: 2_000, wall_ms: WALL };
+    let now = Now { ms: 2_000, unix_ms: UNIX_MS };
     node.alarm(now, "clock", "ten minutes apart".into());
     for stranger in 0..200 {
         node.alarm(now, "admission", format!("refused {stranger}"));
@@ -771,7 +779,7 @@ fn many_alarms_of_one_kind_push_out_none_of_another() {
 }
 
 #[test]
-fn a_reader_does_not_push_a_node_from_start_number_to_start_number() {
+fn a_reader_cannot_raise_a_nodes_epoch() {
     let mut lab = with_a_reader();
     let now = lab.now;
     let (cluster, chain) = (cluster(), vec![certificate(2, Role::Reader, 200)]);
@@ -781,7 +789,7 @@ fn a_reader_does_not_push_a_node_from_start_number_to_start_number() {
 }
 
 #[test]
-fn who_reaches_nobody_says_so_until_it_does() {
+fn the_alone_alarm_lasts_until_a_link_is_back() {
     let mut lab = Lab::new(&[1, 2]);
     let now = lab.now;
     lab.of(1).handle(now, Input::Disconnected(id(2)));
@@ -798,11 +806,11 @@ fn who_reaches_nobody_says_so_until_it_does() {
     lab.of(2).handle(now, Input::Connected(id(1)));
     lab.pass(600, |_, _, _| true);
     lab.pass(600, |_, _, _| true);
-    assert_eq!(said(&mut lab), 0, "that is over");
+    assert_eq!(said(&mut lab), 0, "the alarm is cleared");
 }
 
 #[test]
-fn who_is_turned_away_by_everybody_is_not_told_that_its_network_is_down() {
+fn the_alone_alarm_distinguishes_rejection_from_a_network_outage() {
     let mut lab = Lab::new(&[1, 2]);
     let now = lab.now;
     lab.of(1).handle(now, Input::Disconnected(id(2)));
@@ -817,7 +825,7 @@ fn who_is_turned_away_by_everybody_is_not_told_that_its_network_is_down() {
 }
 
 #[test]
-fn what_was_done_through_others_is_on_this_disk_too() {
+fn audit_rows_of_other_nodes_are_persisted() {
     let mut lab = Lab::new(&[1, 2]);
     let now = lab.now;
     lab.of(2).audit(now, "tester", "here", "evict 3");
@@ -832,7 +840,7 @@ fn what_was_done_through_others_is_on_this_disk_too() {
 }
 
 #[test]
-fn verdicts_that_are_over_leave_no_row_for_good() {
+fn obsolete_verdict_rows_are_deleted() {
     let mut lab = Lab::new(&[1, 2]);
     let (now, key) = (lab.now, Key::owned(Table::WATCH, id(1), &id(2).to_string()));
     let body = |verdict| Some(crate::membership::view::watch_body(verdict, (1, 1)));
@@ -854,7 +862,7 @@ fn verdicts_that_are_over_leave_no_row_for_good() {
 }
 
 #[test]
-fn a_member_that_was_down_is_not_taken_for_one_that_others_reach() {
+fn dials_to_a_down_member_do_not_count_as_unreachability() {
     let mut lab = Lab::new(&[1, 2, 3]);
     let now = lab.now;
     for n in [1, 2] {
@@ -865,7 +873,7 @@ fn a_member_that_was_down_is_not_taken_for_one_that_others_reach() {
         lab.pass(500, |_, _, _| true);
     }
     assert!(!lab.of(1).view().is_up(id(3)));
-    // It comes back, and the second node hears of it first.
+    // Node 3 comes back but connects only to node 2.
     let now = lab.now;
     lab.of(2).handle(now, Input::Connected(id(3)));
     lab.of(3).handle(now, Input::Connected(id(2)));
@@ -893,7 +901,7 @@ fn a_name_is_new_until_others_had_time_to_object() {
 }
 
 #[test]
-fn who_differs_from_many_compares_with_a_few_at_a_time_and_asks_the_others_later() {
+fn table_comparisons_are_rate_limited_and_retried() {
     let mut lab = Lab::new(&[1, 2, 3, 4, 5, 6]);
     lab.pass(REPAIR_MS, |_, _, _| true);
     let now = lab.now;
@@ -906,13 +914,13 @@ fn who_differs_from_many_compares_with_a_few_at_a_time_and_asks_the_others_later
         outputs.iter().filter(|output| matches!(output, Output::Send(_, message) if wanted(message))).count() as u64
     };
     assert_eq!(sent(lab.of(1), |message| matches!(message, Message::Sums(_))), COMPARES);
-    let later = Now { ms: now.ms + COMPARE_MS, wall_ms: now.wall_ms + COMPARE_MS };
+    let later = Now { ms: now.ms + COMPARE_MS, unix_ms: now.unix_ms + COMPARE_MS };
     lab.of(1).handle(later, Input::Tick);
     assert!(sent(lab.of(1), |message| matches!(message, Message::Root(..))) > 0);
 }
 
 #[test]
-fn a_verdict_that_cannot_be_read_is_named_until_it_is_deleted() {
+fn a_malformed_verdict_is_quarantined_until_deleted() {
     let mut lab = Lab::new(&[1, 2]);
     let now = lab.now;
     for (seq, deleted, named) in [(10, false, 1), (11, true, 0)] {
@@ -920,7 +928,7 @@ fn a_verdict_that_cannot_be_read_is_named_until_it_is_deleted() {
             key: Key::owned(Table::WATCH, id(2), "not-a-node"),
             version: Version::Owned { owner: id(2), epoch: 9, seq },
             deleted,
-            body: if deleted { tombstone::body(WALL) } else { Body(vec![255; 40]) },
+            body: if deleted { tombstone::body(UNIX_MS) } else { Body(vec![255; 40]) },
         };
         lab.of(1).handle(now, Input::Message(id(2), Message::Rows(vec![codec::encode(&row)])));
         assert_eq!(lab.of(1).replica().quarantined().count(), named);

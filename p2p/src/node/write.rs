@@ -1,5 +1,4 @@
-//! This node's own writes and how safe they are. In: rows to write, confirmations. Out: rows that travel, and for each write
-//! once whether it is replicated or local.
+//! Local writes: broadcasts each row and tracks acknowledgements to determine its durability.
 
 use std::collections::BTreeSet;
 
@@ -11,14 +10,15 @@ use crate::node::event::Durability;
 use crate::table::{Body, Key, Refusal, Row, Table, codec};
 use crate::wire::Message;
 
-/// How long a write waits for two peers before it is called local.
+/// Time that a write waits for two peers before it completes with `local` durability.
 pub const ACK_MS: u64 = 800;
-/// Confirmations owed to peers while the disk is slow; the oldest go first, and their writers say `local`.
+/// Maximum number of acknowledgements waiting for a slow local disk. The oldest is then dropped,
+/// and its write may complete with `local` durability.
 pub const OWED_MAX: usize = 65_536;
-/// Audit rows a node keeps; the next one writes over the oldest.
+/// Number of audit rows per node. A new row overwrites the oldest.
 pub const AUDIT_MAX: u64 = 1_000;
 
-/// A write that is not as safe yet as it will be said to be.
+/// A write that is waiting for the local disk or for acknowledgements from peers.
 #[derive(Debug, Clone)]
 pub(super) struct Pending {
     pub(super) durable_at: u64,
@@ -30,23 +30,24 @@ pub(super) struct Pending {
 }
 
 impl Node {
-    /// Writes (`Some`) or deletes (`None`) a row. Returns it and the number [`Output::Acked`] will name; hot rows have none.
+    /// Writes (`Some`) or deletes (`None`) a row. Returns the row and the write id that
+    /// [`Output::Acked`] will carry. Writes to hot tables have no id.
     ///
     /// # Errors
     /// See [`Refusal`].
     pub fn put(&mut self, now: Now, key: Key, body: Option<Body>) -> Result<(Row, Option<u64>), Refusal> {
-        self.put_dated(now, now.wall_ms, key, body)
+        self.put_dated(now, now.unix_ms, key, body)
     }
 
-    /// The same with another claimed time: of two shared rows written at once the later one stands, so one of the year 1970 gives
-    /// way to any other.
+    /// Like [`Node::put`], but with an explicit timestamp. The later timestamp wins between
+    /// concurrent writes, so a write dated 0 always loses.
     ///
     /// # Errors
     /// See [`Refusal`].
     pub fn put_dated(
         &mut self,
         now: Now,
-        wall_ms: u64,
+        unix_ms: u64,
         key: Key,
         body: Option<Body>,
     ) -> Result<(Row, Option<u64>), Refusal> {
@@ -54,13 +55,13 @@ impl Node {
             return Err(Refusal::Writer { key: key.to_string(), writer: self.setup.id });
         }
         let level = self.view.level().max(1);
-        let name = self.dice.roll();
+        let name = self.rng.next_u64();
         let hot = key.table.is_hot();
         let first = self.replica.rows().get(&key).is_none();
         let signed = body.as_ref().filter(|_| first).and_then(|body| signed_version(key.table, &body.0));
         let stand = match (signed, body) {
             (Some(version), Some(body)) => self.replica.write_as(key, body, version, level)?,
-            (_, body) => self.replica.write(key, body, wall_ms, name, level)?,
+            (_, body) => self.replica.write(key, body, unix_ms, name, level)?,
         };
         self.spread(now, &stand, hot)
     }
@@ -89,7 +90,7 @@ impl Node {
     /// all rows of `stand`.
     fn spread(&mut self, now: Now, stand: &[Row], hot: bool) -> Result<(Row, Option<u64>), Refusal> {
         let Some(row) = stand.first().cloned() else {
-            return Err(Refusal::Missing { key: "a row that a newer writing of this node stands over".into() });
+            return Err(Refusal::Missing { key: "a row superseded by a newer write of this node".into() });
         };
         let write = (!hot).then(|| {
             self.next_write += 1;
@@ -110,27 +111,28 @@ impl Node {
         Ok((row, write))
     }
 
-    /// Tells the others that this node leaves, without acting on it here: its links stay until they have heard.
-    pub fn farewell(&mut self, now: Now, revocation: Body) {
+    /// Broadcasts this node's own revocation. It is not applied locally, because that would close
+    /// the links before peers receive it.
+    pub fn announce_leave(&mut self, now: Now, revocation: Body) {
         let Some(version) = signed_version(Table::REVOKED, &revocation.0) else { return };
         let key = Key::global(Table::REVOKED, self.setup.id.to_string());
         self.broadcast(now, &codec::encode(&Row { key, version, deleted: false, body: revocation }), 0);
         self.flush_pushes(Now { ms: u64::MAX, ..now });
     }
 
-    /// Leaves an audit row: who did what from where.
+    /// Writes an audit row that records an action, its actor and its origin.
     pub fn audit(&mut self, now: Now, who: &str, from: &str, what: &str) {
         let slot = self.audits % AUDIT_MAX;
         self.audits += 1;
         let key = Key::owned(Table::AUDIT, self.setup.id, &format!("{slot:04}"));
         let what: String = what.chars().take(512).collect();
-        let body = serde_json::json!({ "at_ms": now.wall_ms, "who": who, "from": from, "what": what });
+        let body = serde_json::json!({ "at_ms": now.unix_ms, "who": who, "from": from, "what": what });
         if let Ok(body) = Body::json(&body) {
             let _ = self.put(now, key, Some(body));
         }
     }
 
-    /// Answers what has become durable: writes of this node, and pushes of peers that asked.
+    /// Acknowledges the local writes and peer pushes that have become durable.
     pub(super) fn settle(&mut self, now: Now) {
         while let Some((batch, peer, ack)) = self.owed.front().copied() {
             if batch > self.durable {
@@ -143,7 +145,7 @@ impl Node {
             return;
         }
         let members = self.view.peers().len();
-        // Alone in its mesh a node has nobody to confirm: what it writes is local.
+        // Require at least one confirmation, so that a single-node mesh reports `local` durability.
         let need = 2.min(members.saturating_sub(1)).max(1);
         let reachable = self.linked().count();
         let durable = self.durable;

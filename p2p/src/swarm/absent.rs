@@ -1,5 +1,6 @@
-//! Members that have been down for long. In: changes of liveness, what an earlier start of this node knew. Out: who has been away
-//! for so long that the operator wants it forgotten. By the time that this node ran alone: no clock that jumps forgets anybody.
+//! Tracks how long members have been down, to implement `forget_after`.
+//!
+//! Only this node's monotonic running time counts, so a clock jump cannot cause an eviction.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,21 +8,21 @@ use std::time::{Duration, Instant};
 use crate::id::NodeId;
 use crate::membership::Liveness;
 
-/// A node that has started finds out within this time who is still away.
+/// A saved downtime is carried over only if the member is found down this soon after startup.
 const FOUND_WITHIN: Duration = Duration::from_secs(300);
 
-/// How long members have been away, in ms.
+/// Downtime per member, in milliseconds.
 pub(crate) type Away = BTreeMap<NodeId, u64>;
 
-/// Who is down, and since when this node knows.
+/// Downtime tracking for the members that are currently down.
 #[derive(Debug)]
 pub(crate) struct Absent {
-    /// After how long they are forgotten; never without.
+    /// Downtime after which a member is evicted. `None` disables eviction.
     after: Option<Duration>,
     began: Instant,
-    /// Who was away when this node ended.
+    /// The downtimes saved by this node's previous run.
     before: Away,
-    /// Since when this start knows it, and for how long it was so before.
+    /// For each down member: when this run saw it go down, and its carried-over downtime.
     since: BTreeMap<NodeId, (Instant, Duration)>,
 }
 
@@ -30,7 +31,7 @@ impl Absent {
         Self { after, began: now, before, since: BTreeMap::new() }
     }
 
-    /// A member's liveness has changed.
+    /// Records a change in a member's liveness.
     pub(crate) fn turned(&mut self, node: NodeId, liveness: Liveness, now: Instant) {
         if liveness == Liveness::Down && self.after.is_some() {
             let before = self.before.remove(&node).filter(|_| now.duration_since(self.began) < FOUND_WITHIN);
@@ -40,8 +41,10 @@ impl Absent {
         }
     }
 
-    /// Who is to be forgotten now, named until that is done. Nobody while half of the members or more are away: then it may be
-    /// this node that is, and the time of the others begins once it is back.
+    /// Returns the members that are due for eviction.
+    ///
+    /// If at least half of the members are down, this node may be the isolated one. In that case
+    /// the result is empty and all downtimes are reset.
     pub(crate) fn due(&mut self, now: Instant, members: usize) -> Vec<NodeId> {
         let Some(after) = self.after else { return Vec::new() };
         if self.since.len() * 2 >= members {
@@ -52,7 +55,7 @@ impl Absent {
         self.since.iter().filter(|(_, (since, before))| is_due(since, before)).map(|(node, _)| *node).collect()
     }
 
-    /// What the next start has to know.
+    /// Returns the downtimes to save for the next run.
     pub(crate) fn away(&self, now: Instant) -> Away {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         self.since.iter().map(|(node, (since, before))| (*node, ms(now.duration_since(*since) + *before))).collect()
@@ -66,7 +69,7 @@ mod tests {
     const DAY: Duration = Duration::from_secs(86_400);
 
     #[test]
-    fn who_is_away_for_long_is_forgotten_but_not_by_one_that_is_cut_off() {
+    fn long_absent_members_are_evicted_unless_this_node_is_isolated() {
         let began = Instant::now();
         let mut absent = Absent::new(Some(30 * DAY), Away::new(), began);
         absent.turned(NodeId(1), Liveness::Down, began);
@@ -74,7 +77,7 @@ mod tests {
         absent.turned(NodeId(1), Liveness::Down, began + 2 * DAY);
         assert_eq!(absent.due(began + 29 * DAY, 5), []);
         assert_eq!(absent.due(began + 30 * DAY, 5), [NodeId(1)]);
-        assert_eq!(absent.due(began + 30 * DAY, 5), [NodeId(1)], "until it is done");
+        assert_eq!(absent.due(began + 30 * DAY, 5), [NodeId(1)], "stays due until it is evicted");
         assert_eq!(absent.due(began + 31 * DAY, 4), [], "half of them are away");
         assert_eq!(absent.due(began + 32 * DAY, 5), [], "it may have been this node that was away");
         absent.turned(NodeId(1), Liveness::Left, began + 30 * DAY);
@@ -86,14 +89,14 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_of_this_node_does_not_begin_the_time_of_others_anew() {
+    fn downtimes_survive_a_restart() {
         let began = Instant::now();
         let mut absent = Absent::new(Some(30 * DAY), Away::new(), began);
         absent.turned(NodeId(1), Liveness::Down, began);
         absent.turned(NodeId(2), Liveness::Down, began);
         let mut next = Absent::new(Some(30 * DAY), absent.away(began + 20 * DAY), began);
         next.turned(NodeId(1), Liveness::Down, began + Duration::from_secs(10));
-        // This one was there again, and goes once more.
+        // Node 2 was up after the restart, so its downtime starts from zero.
         next.turned(NodeId(2), Liveness::Down, began + DAY);
         assert_eq!(next.due(began + 11 * DAY, 9), [NodeId(1)]);
     }

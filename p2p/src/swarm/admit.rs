@@ -1,5 +1,8 @@
-//! Admission over `/shoal/admit/2`: ask, offer, proof, certificate, on one stream. In: a token (joiner) or the token rows
-//! (admitter). Out: certificates. The only protocol unknown peers are answered on.
+//! Both sides of the admission protocol `/shoal/admit/2`, which exchanges a token for a
+//! certificate.
+//!
+//! One stream carries four messages: ask, offer, proof and grant. This is the only shoal protocol
+//! that serves non-members.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,24 +22,24 @@ use crate::supervisor::Supervisor;
 use crate::table::{Body, Key, Table};
 use crate::wire::{self, ADMIT, ADMIT_MAX, Admission as Words};
 
-/// The whole exchange.
+/// Timeout for the whole admission exchange.
 const ADMIT_TIME: Duration = Duration::from_secs(5);
-/// Strangers served at once, one stream of each.
+/// Maximum number of concurrent admissions. Each peer may have only one.
 const STRANGERS_MAX: usize = 32;
-/// From the opening of a stream to the first word on it: who has nothing to say holds no place for long.
+/// Timeout for the first message on a stream, so that idle peers cannot occupy admission slots.
 const ASK_TIME: Duration = Duration::from_secs(1);
 
-/// What a stranger asks with.
+/// A request to join the cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct Ask {
     pub(crate) cluster: ClusterId,
     pub(crate) token: u64,
     pub(crate) key: [u8; 32],
-    /// What it wants to be called; empty when it does not say.
+    /// The requested node name; empty if none was sent.
     pub(crate) name: String,
 }
 
-/// What the admitter needs to go on.
+/// The data that the admitting node needs to send its offer and verify the proof.
 #[derive(Debug, Clone)]
 pub(crate) struct Offer {
     pub(crate) chain: Vec<Vec<u8>>,
@@ -54,8 +57,8 @@ async fn hear(stream: &mut Stream) -> Result<Words, String> {
     Words::decode(&frame).map_err(|_| "a malformed admission message".to_owned())
 }
 
-/// Proves a token's secret to a member and returns the certificates it grants, our own first. `Err((true, …))` means that
-/// the member has refused: it will again.
+/// Proves knowledge of a token's secret to a member and returns the granted chain, leaf first. The
+/// error's flag is `true` if the member rejected the request, so that retrying there is pointless.
 pub(crate) async fn join(
     mut control: libp2p_stream::Control,
     peer: PeerId,
@@ -76,8 +79,9 @@ pub(crate) async fn join(
             _ => return Err(soft("an unexpected admission message".into())),
         };
         let (_, admitter) = node_of(&peer).ok_or_else(|| soft("the peer's key is not Ed25519".into()))?;
-        check(&chain, cluster, &admitter)
-            .map_err(|error| (false, format!("the node that answered is not of the token's cluster: {error}")))?;
+        check(&chain, cluster, &admitter).map_err(|error| {
+            (false, format!("the node that answered does not belong to the token's cluster: {error}"))
+        })?;
         let challenge =
             Challenge { cluster, token: token.id, joiner: own, admitter, joiner_nonce: nonce, admitter_nonce: theirs };
         let proof = challenge.proof(&admission::token_key(&token.secret));
@@ -85,7 +89,7 @@ pub(crate) async fn join(
         match hear(&mut stream).await.map_err(soft)? {
             Words::Granted(chain) => {
                 check(&chain, cluster, &own)
-                    .map_err(|error| soft(format!("the certificate it gave is not right: {error}")))?;
+                    .map_err(|error| soft(format!("the granted certificate is invalid: {error}")))?;
                 Ok(chain)
             }
             Words::Refused(why) => Err((true, why)),
@@ -95,15 +99,15 @@ pub(crate) async fn join(
     tokio::time::timeout(ADMIT_TIME, work).await.unwrap_or_else(|_| Err((false, "no answer in time".into())))
 }
 
-/// Checks a chain for this key.
+/// Verifies a certificate chain and checks that it was issued for `key`.
 fn check(chain: &[Vec<u8>], cluster: ClusterId, key: &[u8; 32]) -> Result<(), String> {
     let chain: Result<Vec<Certificate>, _> = chain.iter().map(|bytes| Certificate::from_bytes(bytes)).collect();
     let chain = chain.map_err(|error| error.to_string())?;
     let leaf = admission::check_chain(&chain, cluster, admission::verify_ed25519).map_err(|error| error.to_string())?;
-    if leaf.subject == *key { Ok(()) } else { Err("it is another node's".into()) }
+    if leaf.subject == *key { Ok(()) } else { Err("the certificate belongs to another node".into()) }
 }
 
-/// Answers strangers from now on. `nonce` draws a fresh random number for each.
+/// Starts serving admission requests. `nonce` generates a fresh random value for each.
 pub(crate) fn listen(
     control: &mut libp2p_stream::Control,
     events: mpsc::Sender<Event>,
@@ -135,25 +139,26 @@ pub(crate) fn listen(
     Ok(())
 }
 
-/// The one stream on which a stranger is served; given back when dropped.
+/// A guard that limits a peer to one admission at a time. It is released on drop.
 struct Place(std::sync::Arc<std::sync::Mutex<BTreeSet<PeerId>>>, PeerId);
 
 impl Place {
     fn take(served: &std::sync::Arc<std::sync::Mutex<BTreeSet<PeerId>>>, peer: PeerId) -> Option<Self> {
-        let first = served.lock().expect("no holder panics").insert(peer);
+        let first = served.lock().expect("the lock is not poisoned").insert(peer);
         first.then(|| Self(std::sync::Arc::clone(served), peer))
     }
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
-        self.0.lock().expect("no holder panics").remove(&self.1);
+        self.0.lock().expect("the lock is not poisoned").remove(&self.1);
     }
 }
 
 async fn admit(stream: &mut Stream, peer: PeerId, events: &mpsc::Sender<Event>, nonce: [u8; 16]) -> Result<(), String> {
     let (_, key) = node_of(&peer).ok_or("only Ed25519 keys can join")?;
-    let asked = tokio::time::timeout(ASK_TIME, hear(stream)).await.map_err(|_| "nothing was asked")?;
+    let asked =
+        tokio::time::timeout(ASK_TIME, hear(stream)).await.map_err(|_| "no admission request arrived in time")?;
     let Words::Ask { cluster, token, nonce: theirs, name } = asked? else {
         return Err("an unexpected admission message".into());
     };
@@ -180,8 +185,8 @@ impl Task {
         Key::global(Table::TOKEN, format!("{id:016x}"))
     }
 
-    /// The row that says that a token is revoked. It stands beside the token's own, which every admission may write: a revocation
-    /// that is concurrent with one must not lose against it.
+    /// Returns the key of a token's revocation row. The row is separate from the token's own, so
+    /// that a concurrent admission updating the use count cannot overwrite the revocation.
     pub(crate) fn revoked_key(id: u64) -> Key {
         Key::global(Table::TOKEN, format!("{id:016x}{REVOKED_SUFFIX}"))
     }
@@ -193,7 +198,7 @@ impl Task {
         let ours = self.cluster.cluster;
         if ask.cluster != ours {
             let error = admission::AdmissionError::ForeignCluster { theirs: ask.cluster, ours };
-            return Err(format!("the token is of another cluster: {error}"));
+            return Err(format!("the token is for another cluster: {error}"));
         }
         let subject = crate::id::NodeId::of_key(&ask.key);
         if self.node.replica().is_evicted(subject) {
@@ -210,24 +215,27 @@ impl Task {
         if self.node.is_thrown_out(row.issuer) {
             return Err(admission::AdmissionError::TokenOfEvicted(row.issuer).to_string());
         }
-        // Another member may give what the token promises; with less it would be used up.
+        // Reject instead of using up the token on a lower role; another member may be able to grant
+        // it.
         if row.role > own {
             return Err(admission::AdmissionError::RoleAbove(me, row.role).to_string());
         }
-        // By names operators mean nodes. Refused before the token is used: it lets the same host in under another name.
+        // Reject a duplicate name before the token is used, so that the host can retry with another
+        // name.
         if self.node.is_called(&ask.name, subject) {
             return Err(admission::AdmissionError::NameTaken(ask.name.clone()).to_string());
         }
-        // Whoever was admitted by this token and lost the answer may ask for it again.
+        // A node that was admitted but lost the response may retry even though the token is now
+        // spent.
         let again = self.held_certificate(ask).is_some();
-        match row.check(self.clock.now().wall_ms) {
+        match row.check(self.clock.now().unix_ms) {
             Err(admission::AdmissionError::Spent) if again => Ok(row),
             Err(error) => Err(error.to_string()),
             Ok(()) => Ok(row),
         }
     }
 
-    /// The certificate this node itself has granted to the asking key for this token.
+    /// Returns the certificate that this node already issued for the same key and token, if any.
     fn held_certificate(&self, ask: &Ask) -> Option<Vec<u8>> {
         let subject = crate::id::NodeId::of_key(&ask.key);
         let row = self.node.get(&Key::global(Table::CERTIFICATE, subject.to_string()))?;
@@ -245,14 +253,14 @@ impl Task {
 
     pub(crate) fn grant(&mut self, ask: &Ask) -> Result<Vec<Vec<u8>>, String> {
         if let Some((why, _)) = &self.broken {
-            // The admission would be forgotten, and the token be good once more.
+            // Without a disk, a restart could lose the admission and make the token usable again.
             return Err(format!("it admits nobody any more until its disk takes writes: {why}"));
         }
-        // Looked at again: another stranger may have used the token up meanwhile.
+        // Check again, because another node may have used up the token since the offer.
         let mut row = self.token_row(ask)?;
         let subject = crate::id::NodeId::of_key(&ask.key);
         if self.node.public_key(subject).is_some_and(|held| held != ask.key) {
-            return Err("another node has the same short id; make a new identity".into());
+            return Err("another node has the same short id; create a new identity".into());
         }
         if let Some(bytes) = self.held_certificate(ask) {
             return Ok(std::iter::once(bytes).chain(self.node.setup().chain.iter().cloned()).collect());
@@ -262,11 +270,11 @@ impl Task {
         }
         let now = self.clock.now();
         let issuer: &ed25519::Keypair = &self.keypair;
-        let certificate = Certificate::issue(self.cluster.cluster, ask.key, row.role, ask.token, now.wall_ms, issuer);
+        let certificate = Certificate::issue(self.cluster.cluster, ask.key, row.role, ask.token, now.unix_ms, issuer);
         let bytes = certificate.to_bytes();
         let put =
             |node: &mut crate::node::Node, key, body| node.put(now, key, Some(body)).map_err(|error| error.to_string());
-        // Only what is limited is counted.
+        // Count uses only for tokens that have a limit.
         if row.uses > 0 {
             row.used = row.used.saturating_add(1);
             let body = Body::json(&row).map_err(|error| error.to_string())?;
@@ -287,7 +295,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_words_of_a_stranger_panic(kind in 0u8..6, bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..300)) {
+        fn arbitrary_admission_messages_never_panic(kind in 0u8..6, bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..300)) {
             let bytes = [&[kind][..], &bytes].concat();
             if let Ok(words) = Words::decode(&bytes)
                 && let Words::Offer { chain, .. } | Words::Granted(chain) = words

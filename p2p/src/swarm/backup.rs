@@ -1,4 +1,4 @@
-//! Collects the rows of a backup, and writes the rows of a restore piece by piece, with everything else of the node in between.
+//! Backup and restore. A restore is written in short time slices to keep the mesh task responsive.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -10,14 +10,14 @@ use crate::backup::{NOT_BACKED_UP, refused};
 use crate::mesh::{Actor, Error};
 use crate::table::{Row, Table, codec};
 
-/// How long the task writes rows of a restore before it looks after everything else: far below a heartbeat's period.
+/// Length of one time slice of a restore. It is far below the heartbeat interval.
 const PIECE: Duration = Duration::from_millis(5);
-/// The pause between two pieces.
+/// Pause between two time slices of a restore.
 const PAUSE: Duration = Duration::from_millis(1);
-/// Restores at once; one more is refused.
+/// Maximum number of unfinished restores. Further requests are rejected.
 const RESTORES_MAX: usize = 4;
 
-/// A restore that is going on.
+/// A restore in progress.
 pub(crate) struct Restoring {
     rows: std::vec::IntoIter<Row>,
     written: usize,
@@ -25,7 +25,7 @@ pub(crate) struct Restoring {
     answer: oneshot::Sender<Result<usize, Error>>,
 }
 
-/// The restores that are going on, and when the next piece is due.
+/// The queue of unfinished restores and the start of the next time slice.
 #[derive(Default)]
 pub(crate) struct Restores {
     waiting: VecDeque<Restoring>,
@@ -33,7 +33,7 @@ pub(crate) struct Restores {
 }
 
 impl Restores {
-    /// Resolves when the next piece is due; never when there is none.
+    /// Waits until the next time slice is due. Never completes if no restore is in progress.
     pub(crate) async fn due(&self) {
         match self.due {
             Some(at) => tokio::time::sleep_until(at.into()).await,
@@ -43,7 +43,7 @@ impl Restores {
 }
 
 impl Task {
-    /// The packed rows of a backup.
+    /// Returns the encoded rows that belong in a backup.
     pub(crate) fn backup(&self) -> Vec<Vec<u8>> {
         let belongs = |packed: &[u8]| {
             codec::head(packed).is_ok_and(|head| {
@@ -56,10 +56,10 @@ impl Task {
         rows.all().filter(|(_, packed)| belongs(packed)).map(|(_, packed)| packed.to_vec()).collect()
     }
 
-    /// Takes in the rows of a backup; they are written piece by piece from now on.
+    /// Queues the rows of a backup for restoring.
     pub(crate) fn restore(&mut self, rows: Vec<Row>, actor: Actor, answer: oneshot::Sender<Result<usize, Error>>) {
         if self.restores.waiting.len() >= RESTORES_MAX {
-            drop(answer.send(Err(refused(format!("{RESTORES_MAX} restores are going on already")))));
+            drop(answer.send(Err(refused(format!("{RESTORES_MAX} restores are already in progress")))));
             return;
         }
         self.restores.waiting.push_back(Restoring { rows: rows.into_iter(), written: 0, actor, answer });
@@ -75,7 +75,8 @@ impl Task {
         let until = Instant::now() + PIECE;
         let done = loop {
             let Some(row) = restoring.rows.next() else { break Some(Ok(())) };
-            // The data has not moved back with the backup: a former home would start services with empty volumes.
+            // A backup holds no volume data. Restoring an outdated volume location would start
+            // services with empty volumes.
             if row.key.table == Table::VOLUME_HOME {
                 continue;
             }

@@ -1,21 +1,21 @@
-//! Which libp2p protocols a node speaks. In: its key. Out: a swarm: TCP, Noise, Yamux; streams of our own protocols,
-//! identify, relay (both sides), hole punching; connections of strangers are bounded.
+//! Builds the libp2p swarm: TCP with Noise and Yamux, shoal's stream protocols, identify, relay
+//! client and server, hole punching, and connection limits for non-members.
 
 use std::time::Duration;
 
 use libp2p::identity::Keypair;
 use libp2p::{Swarm, SwarmBuilder, dcutr, identify, noise, relay, tcp, yamux};
 
-use super::doors::Admitted;
 use super::strangers::Strangers;
+use super::stream_limits::Admitted;
 
-/// Everything a node speaks.
+/// The libp2p behaviours of a node.
 #[derive(libp2p::swarm::NetworkBehaviour)]
 #[behaviour(to_swarm = "BehaviourEvent")]
 pub struct Behaviour {
-    /// Asked first about every connection.
+    /// Listed first, so that it can deny a connection before the other behaviours see it.
     strangers: Strangers,
-    /// Our own protocols.
+    /// Raw streams for shoal's own protocols.
     pub streams: libp2p_stream::Behaviour,
     identify: identify::Behaviour,
     relay_client: relay::client::Behaviour,
@@ -23,14 +23,14 @@ pub struct Behaviour {
     dcutr: dcutr::Behaviour,
 }
 
-/// What the behaviours tell; only identify and hole punching are listened to.
+/// An event from a libp2p behaviour. Only identify and hole-punching events are used.
 #[derive(Debug)]
 pub enum BehaviourEvent {
-    /// Of identify.
+    /// An event from the identify protocol.
     Identify(Box<identify::Event>),
-    /// Two nodes behind routers have (or have not) come to a connection of their own.
+    /// A hole-punching attempt finished; `true` if it succeeded.
     Punched(bool),
-    /// Of the others.
+    /// Any other event. These are ignored.
     Other,
 }
 
@@ -76,18 +76,19 @@ impl std::fmt::Debug for Behaviour {
     }
 }
 
-/// Links stand for as long as both live: neither heartbeats nor streams decide that.
+/// An idle timeout long enough that libp2p never closes a connection for inactivity.
 const NEVER_IDLE: Duration = Duration::from_secs(10 * 365 * 86_400);
-/// Identify tells both ends' addresses once at connect; this is how often it may repeat them.
+/// Interval at which identify repeats the address exchange that it performs on connect.
 const IDENTIFY_EVERY: Duration = Duration::from_secs(3_600);
 
-/// How long one relayed connection may stand; then both ends make another.
+/// Maximum lifetime of a relayed connection, after which the peers reconnect.
 const CIRCUIT_TIME: Duration = Duration::from_secs(86_400);
-/// Relayed connections at once, and those of one peer: every two nodes behind routers need one.
+/// Maximum number of relayed connections. Each pair of nodes behind NAT needs one.
 const CIRCUITS_MAX: usize = 1_024;
 const CIRCUITS_EACH_MAX: usize = 256;
 
-/// Members are relayed for as long and as much as they need; strangers are hung up on before it matters.
+/// Returns the relay server's settings. The limits are generous because non-members are soon
+/// disconnected.
 fn relaying() -> relay::Config {
     relay::Config {
         max_circuit_duration: CIRCUIT_TIME,
@@ -99,17 +100,17 @@ fn relaying() -> relay::Config {
     }
 }
 
-/// A swarm with this key, which lets members in by what `admitted` says.
+/// Builds a swarm with this key. `admitted` tells members apart from unknown peers.
 ///
 /// # Errors
-/// Words for the user, when the Noise handshake cannot be set up.
+/// Returns an error message if the transport cannot be set up.
 pub(crate) fn swarm(key: Keypair, admitted: Admitted) -> Result<Swarm<Behaviour>, String> {
     let swarm = SwarmBuilder::with_existing_identity(key)
         .with_tokio()
         .with_tcp(tcp::Config::default().nodelay(true), noise::Config::new, yamux::Config::default)
-        .map_err(|error| format!("set up Noise: {error}"))?
+        .map_err(|error| format!("failed to set up Noise: {error}"))?
         .with_relay_client(noise::Config::new, yamux::Config::default)
-        .map_err(|error| format!("set up the relay client: {error}"))?
+        .map_err(|error| format!("failed to set up the relay client: {error}"))?
         .with_behaviour(|key, relay_client| {
             let peer = key.public().to_peer_id();
             Behaviour {
@@ -123,7 +124,7 @@ pub(crate) fn swarm(key: Keypair, admitted: Admitted) -> Result<Swarm<Behaviour>
                 dcutr: dcutr::Behaviour::new(peer),
             }
         })
-        .map_err(|error| format!("set up the protocols: {error}"))?
+        .map_err(|error| format!("failed to set up the protocols: {error}"))?
         .with_swarm_config(|config| config.with_idle_connection_timeout(NEVER_IDLE))
         .build();
     Ok(swarm)

@@ -1,5 +1,4 @@
-//! Requests between nodes: one stream a request, one frame there, one back. In: bytes for a peer, or a handler for a
-//! protocol. Out: its answer. Only members are answered.
+//! Request/response calls between members. Each call uses its own stream, with one frame each way.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,30 +9,32 @@ use libp2p_stream::OpenStreamError;
 use tokio::sync::Semaphore;
 use tracing::{Instrument as _, info_span};
 
-use super::doors::{Admitted, Door};
 use super::lanes::read_frame;
 use super::node_of;
+use super::stream_limits::{Admitted, StreamLimiter};
 use crate::id::NodeId;
 use crate::membership::Role;
 use crate::mesh::{CALL_MAX, Handler, Serve};
 use crate::supervisor::Supervisor;
 use crate::wire;
 
-/// A call that takes longer has failed.
+/// Timeout for a call, including retries.
 pub const CALL_TIME: Duration = Duration::from_secs(10);
-/// Requests of one protocol worked on at once; more wait in their streams.
+/// Maximum number of requests handled concurrently per protocol. Further requests wait.
 pub const CALLS_MAX: usize = 64;
-/// The same for nodes that may only read, in a room of their own: half a request holds a place until its time is over.
+/// Separate concurrency limit for nodes with the reader role, so that their incomplete requests
+/// cannot starve other members.
 const READERS_CALLS_MAX: usize = 16;
-/// Requests of one member that wait or are worked on: one that asks for more leaves room for the others.
+/// Maximum number of queued or running requests per member, so that one cannot take all slots.
 const CALLS_EACH_MAX: usize = 48;
-/// How long to wait before a call whose link broke is made again, each time: a link that is made anew stands by then.
+/// Delays between retries of a call whose link broke. They allow time to reconnect.
 const AGAIN_AFTER: [Duration; 3] = [Duration::from_millis(100), Duration::from_millis(300), Duration::from_millis(900)];
-/// How long a call waits for its peer's hello, which travels on another stream of the same new connection.
+/// Time that a call on a new connection waits for the peer's hello, which uses another stream.
 const HELLO_TIME: Duration = Duration::from_secs(3);
 
-/// Calls a peer. When its link breaks before the answer is here, it is called again: two nodes that dial each other close one
-/// of their two connections, with whatever was on it. So a handler may see one request twice.
+/// Calls a peer and retries if the link breaks, so a handler may see a request twice.
+///
+/// Links break routinely: when two nodes dial each other, one of the connections is closed.
 pub(crate) async fn call(
     control: libp2p_stream::Control,
     peer: PeerId,
@@ -64,9 +65,9 @@ pub(crate) async fn call(
 
 /// Failure of a call.
 pub(crate) enum Failure {
-    /// The peer's handler refused, in these words.
+    /// The peer's handler rejected the request with this message.
     Refused(String),
-    /// The peer cannot answer this call, however often it is made.
+    /// A permanent failure that a retry cannot fix.
     Never(String),
     /// The connection broke, or the answer took too long.
     Link(String),
@@ -95,11 +96,11 @@ async fn once(
     }
 }
 
-/// What a linked peer may do, waiting for its hello a moment; `None` for a stranger.
+/// Returns a peer's role, waiting briefly for its hello. Returns `None` if it does not get linked.
 pub(crate) async fn role_of(admitted: &Admitted, node: NodeId) -> Option<Role> {
     let until = tokio::time::Instant::now() + HELLO_TIME;
     loop {
-        let role = admitted.read().expect("nobody panics while holding it").linked.get(&node).copied();
+        let role = admitted.read().expect("the lock is not poisoned").linked.get(&node).copied();
         if role.is_some() {
             return role;
         }
@@ -110,7 +111,7 @@ pub(crate) async fn role_of(admitted: &Admitted, node: NodeId) -> Option<Role> {
     }
 }
 
-/// Answers a protocol from now on.
+/// Starts serving a protocol.
 pub(crate) fn serve(
     control: &mut libp2p_stream::Control,
     protocol: StreamProtocol,
@@ -120,9 +121,9 @@ pub(crate) fn serve(
 ) -> Result<(), String> {
     let name = protocol.to_string();
     let mut streams = control.accept(protocol).map_err(|_| format!("protocol {name} is served already"))?;
-    let door = Door::new(admitted.clone(), CALLS_EACH_MAX);
+    let limiter = StreamLimiter::new(admitted.clone(), CALLS_EACH_MAX);
     let serve = Arc::new(serve);
-    // A protocol of streams ends with whoever takes them.
+    // The acceptor of a raw-stream protocol returns once its receiver is dropped.
     acceptors.spawn_finite(&name, async move {
         let (slots, readers) = (Arc::new(Semaphore::new(CALLS_MAX)), Arc::new(Semaphore::new(READERS_CALLS_MAX)));
         while let Some((peer, stream)) = streams.next().await {
@@ -132,12 +133,13 @@ pub(crate) fn serve(
             {
                 return;
             }
-            // Whoever is not let in finds its stream closed; nobody is waited for here.
-            let Some(pass) = door.enter(node) else { continue };
+            // Drop streams over the limit, so that the accept loop never blocks.
+            let Some(permit) = limiter.try_acquire(node) else { continue };
             let (admitted, serve) = (admitted.clone(), Arc::clone(&serve));
             let (slots, readers) = (Arc::clone(&slots), Arc::clone(&readers));
             tokio::spawn(async move {
-                // A slot is taken only for members: a stranger waits for its hello in the strangers' own room.
+                // Take a slot only after the peer is authenticated, so that non-members cannot use
+                // them up.
                 if let Some(role) = role_of(&admitted, node).await
                     && let Ok(slot) = if role == Role::Reader { readers } else { slots }.acquire_owned().await
                 {
@@ -153,7 +155,7 @@ pub(crate) fn serve(
                     }
                     drop(slot);
                 }
-                drop(pass);
+                drop(permit);
             });
         }
     });

@@ -1,4 +1,4 @@
-//! What the handle asks, done. In: commands. Out: answers. Each is short: what waits for a peer runs beside the task.
+//! Executes the commands sent by `Mesh` handles. Work that waits for a peer runs in its own task.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,11 +10,11 @@ use super::{Task, calls};
 use crate::admission::{Revocation, Token, TokenRow, token_key};
 use crate::id::NodeId;
 use crate::membership::{Liveness, Role};
-use crate::mesh::{Actor, Command, Conflict, Durability, Error, Resolve, Serve, Status, TokenWish, Written};
+use crate::mesh::{Actor, Command, Conflict, Durability, Error, Resolve, Serve, Status, TokenOptions, Written};
 use crate::table::{Body, Key, Row, Table, codec};
 
 fn refused(key: &Key, reason: impl std::fmt::Display) -> Error {
-    // Some reasons name the row themselves.
+    // Avoid repeating the key if the reason already starts with it.
     let (key, reason) = (key.to_string(), reason.to_string());
     let reason = reason.strip_prefix(&format!("write {key}: ")).unwrap_or(&reason).to_owned();
     Error::Refused { key, reason }
@@ -31,9 +31,9 @@ impl Task {
                     drop(answer.send(Err(Error::Changed { key: key.to_string() })));
                 }
             }
-            Command::DatedIf(key, body, wall_ms, check, answer) => {
+            Command::DatedIf(key, body, unix_ms, check, answer) => {
                 if check(&|key| self.node.get(key)) {
-                    let written = self.write_dated(&key, Some(body), wall_ms);
+                    let written = self.write_dated(&key, Some(body), unix_ms);
                     self.written(written, answer);
                 } else {
                     drop(answer.send(Err(Error::Changed { key: key.to_string() })));
@@ -62,7 +62,7 @@ impl Task {
             Command::Call(peer, protocol, bytes, answer) => self.call(peer, protocol, bytes, answer),
             Command::Open(peer, protocol, answer) => self.open(peer, protocol, answer),
             Command::Serve(protocol, serve, answer) => drop(answer.send(self.serve(protocol, serve))),
-            Command::TokenCreate(wish, actor, answer) => drop(answer.send(self.token_create(&wish, &actor))),
+            Command::TokenCreate(options, actor, answer) => drop(answer.send(self.token_create(&options, &actor))),
             Command::TokenRevoke(id, actor, answer) => drop(answer.send(self.token_revoke(&id, &actor))),
             Command::Evict(node, actor, answer) => drop(answer.send(self.evict(node, false, &actor))),
             Command::Status(answer) => drop(answer.send(self.status())),
@@ -77,7 +77,7 @@ impl Task {
             Command::Rename(name, why) => self.node.rename(self.clock.now(), &name, &why),
             Command::Backup(answer) => drop(answer.send(self.backup())),
             Command::Restore(rows, actor, answer) => self.restore(rows, actor, answer),
-            // Both end the task and are handled where it can be ended.
+            // Not reached: `Task::run` handles these two commands, because they exit its loop.
             Command::Leave(_, answer) => drop(answer.send(Err(Error::Stopped))),
             Command::Stop(answer) => drop(answer.send(())),
         }
@@ -91,13 +91,13 @@ impl Task {
     }
 
     pub(crate) fn write(&mut self, key: &Key, body: Option<Body>) -> Result<(Row, Option<u64>), Error> {
-        self.write_dated(key, body, self.clock.now().wall_ms)
+        self.write_dated(key, body, self.clock.now().unix_ms)
     }
 
-    /// The same with another claimed time, which decides between two that are written at once.
-    fn write_dated(&mut self, key: &Key, body: Option<Body>, wall_ms: u64) -> Result<(Row, Option<u64>), Error> {
+    /// Writes a row with an explicit timestamp, which decides between concurrent writes.
+    fn write_dated(&mut self, key: &Key, body: Option<Body>, unix_ms: u64) -> Result<(Row, Option<u64>), Error> {
         self.writable(key)?;
-        self.node.put_dated(self.clock.now(), wall_ms, key.clone(), body).map_err(|refusal| refused(key, refusal))
+        self.node.put_dated(self.clock.now(), unix_ms, key.clone(), body).map_err(|refusal| refused(key, refusal))
     }
 
     /// Fails if only the mesh itself writes the key's table, if this node was expelled, or if it
@@ -107,13 +107,13 @@ impl Task {
             return Err(refused(key, why));
         }
         if let Some((why, _)) = &self.broken {
-            return Err(Error::Disk { step: "keep", path: key.to_string(), reason: why.clone() });
+            return Err(Error::Disk { step: "store", path: key.to_string(), reason: why.clone() });
         }
         if matches!(
             key.table,
             Table::CERTIFICATE | Table::REVOKED | Table::NODE | Table::WATCH | Table::TOMBSTONES | Table::CONFLICT
         ) {
-            return Err(refused(key, "the mesh itself writes this table"));
+            return Err(refused(key, "only the mesh itself writes this table"));
         }
         Ok(())
     }
@@ -134,7 +134,7 @@ impl Task {
         }
     }
 
-    /// Answers a write, now or once it is safe; returns whether it was taken.
+    /// Replies to a write, immediately or once it is durable. Returns `true` if it was accepted.
     fn written(
         &mut self,
         written: Result<(Row, Option<u64>), Error>,
@@ -156,7 +156,7 @@ impl Task {
         self.node.audit(now, &actor.who, &actor.from, what);
     }
 
-    /// Runs `work` once the peer is linked, dialling it when it is not.
+    /// Returns a member's peer id and starts dialling it if there is no link.
     fn reach(&mut self, node: NodeId) -> Result<libp2p::PeerId, String> {
         if node == self.node.id() {
             return Err("that is this node itself".into());
@@ -192,7 +192,7 @@ impl Task {
                             None => Err(calls::Failure::Link("it cannot be reached".to_owned())),
                         }
                     };
-                    // What nobody waits for any more must not arrive when a host comes back.
+                    // Cancel the call if the caller gives up, so that it is not delivered late.
                     let result = tokio::select! {
                         result = work => result,
                         () = answer.closed() => return,
@@ -232,22 +232,22 @@ impl Task {
         calls::serve(&mut self.control, named, serve, self.admitted.clone(), &mut self.acceptors).map_err(Error::Start)
     }
 
-    fn token_create(&mut self, wish: &TokenWish, actor: &Actor) -> Result<String, Error> {
+    fn token_create(&mut self, options: &TokenOptions, actor: &Actor) -> Result<String, Error> {
         let failed = |reason: String| Error::Token { reason };
         let own = self.node.role(self.node.id());
-        if own < Role::Member || wish.role > own {
-            return Err(failed(format!("this node is a {own:?} and may not admit a {:?}", wish.role)));
+        if own < Role::Member || options.role > own {
+            return Err(failed(format!("this node is a {own:?} and may not admit a {:?}", options.role)));
         }
         let root_hash = hex::decode(&self.cluster.root_hash).ok().and_then(|bytes| bytes.try_into().ok());
         let root_hash: [u8; 32] = root_hash.ok_or_else(|| failed("cluster.json holds no root hash".into()))?;
         let now = self.clock.now();
         let secret: [u8; 16] = rand::random();
-        let expires_ms = wish.ttl_ms.map_or(0, |ttl| now.wall_ms.saturating_add(ttl));
-        // Other members' addresses too: the token works while any of them is up.
+        let expires_ms = options.ttl_ms.map_or(0, |ttl| now.unix_ms.saturating_add(ttl));
+        // Include other members' addresses, so that the token works while any of them is up.
         let mut addresses = super::address::told(&self.advertise, &self.listening, &super::address::Bridges::here());
         addresses.truncate(4);
         let admits = |member: &crate::membership::Member| {
-            !member.is_self && member.liveness == Liveness::Alive && member.role >= wish.role.max(Role::Member)
+            !member.is_self && member.liveness == Liveness::Alive && member.role >= options.role.max(Role::Member)
         };
         for member in self.node.members().into_iter().filter(admits) {
             addresses.extend(member.addresses.into_iter().take(1));
@@ -258,12 +258,12 @@ impl Task {
             id: rand::random(),
             secret,
             expires_ms,
-            uses: wish.uses.unwrap_or(0),
-            role: wish.role,
+            uses: options.uses.unwrap_or(0),
+            role: options.role,
             addresses,
         };
         let row = TokenRow {
-            role: wish.role,
+            role: options.role,
             expires_ms,
             uses: token.uses,
             used: 0,
@@ -282,7 +282,7 @@ impl Task {
         let key = Key::global(Table::TOKEN, id);
         let unknown = || Error::Token { reason: format!("no token {id}; see `shoal mesh token ls`") };
         let row = self.node.get(&key).ok_or_else(unknown)?;
-        // Also what a newer build wrote ends here.
+        // Parse as generic JSON, so that tokens written by newer versions can be revoked too.
         let mut token: serde_json::Map<String, serde_json::Value> = row.body.parse().map_err(|_| unknown())?;
         let number = u64::from_str_radix(id, 16).map_err(|_| unknown())?;
         let _ = token.insert("revoked".to_owned(), true.into());
@@ -293,11 +293,11 @@ impl Task {
         Ok(())
     }
 
-    /// Evicts a member. One that has only been away for long counts as having left: what it made, tokens among it, stays good.
+    /// Evicts a member. With `is_away`, it counts as having left, so its tokens remain valid.
     pub(crate) fn evict(&mut self, node: NodeId, is_away: bool, actor: &Actor) -> Result<(), Error> {
         let failed = |reason: &str| Error::Node { node: node.to_string(), reason: reason.to_owned() };
         if node == self.node.id() {
-            return Err(failed("a node does not evict itself; use `shoal mesh leave`"));
+            return Err(failed("a node cannot evict itself; use `shoal mesh leave`"));
         }
         if self.node.role(self.node.id()) < Role::Member {
             return Err(failed("this node may only read"));
@@ -306,7 +306,7 @@ impl Task {
             return Err(failed("no such member"));
         }
         let now = self.clock.now();
-        let revocation = Revocation::issue(self.cluster.cluster, node, is_away, now.wall_ms, &self.keypair);
+        let revocation = Revocation::issue(self.cluster.cluster, node, is_away, now.unix_ms, &self.keypair);
         let key = Key::global(Table::REVOKED, node.to_string());
         self.node.put(now, key.clone(), Some(Body(revocation.to_bytes()))).map_err(|refusal| refused(&key, refusal))?;
         self.audit(actor, &format!("evict {node}"));
@@ -365,7 +365,7 @@ impl Task {
     }
 
     fn resolve_conflict(&mut self, id: &str, how: Resolve, actor: &Actor) -> Result<(), Error> {
-        // The beginning of an id will do when only one begins so.
+        // Accept any unambiguous prefix of an id.
         let mut fits: Vec<Conflict> = self.conflicts();
         fits.retain(|conflict| conflict.id.starts_with(id));
         if let Some(exact) = fits.iter().position(|conflict| conflict.id == id) {
@@ -375,7 +375,7 @@ impl Task {
             (Some(conflict), true) => conflict,
             (None, _) => return Err(Error::NoConflict(id.to_owned())),
             (Some(_), false) => {
-                let reason = format!("{} conflicts begin so; give more of the id", fits.len() + 1);
+                let reason = format!("{} conflicts match this prefix; give more of the id", fits.len() + 1);
                 return Err(Error::Refused { key: format!("conflict {id}"), reason });
             }
         };
@@ -392,12 +392,12 @@ impl Task {
         Ok(())
     }
 
-    /// Tells the others that this node leaves, then forgets the cluster.
+    /// Announces that this node is leaving, then deletes its cluster state.
     pub(crate) async fn leave(&mut self, actor: &Actor, inbox: &mut super::Inbox) -> Result<(), Error> {
         self.audit(actor, "leave");
         let now = self.clock.now();
-        let revocation = Revocation::issue(self.cluster.cluster, self.node.id(), true, now.wall_ms, &self.keypair);
-        self.node.farewell(now, Body(revocation.to_bytes()));
+        let revocation = Revocation::issue(self.cluster.cluster, self.node.id(), true, now.unix_ms, &self.keypair);
+        self.node.announce_leave(now, Body(revocation.to_bytes()));
         let until = tokio::time::Instant::now() + std::time::Duration::from_millis(500);
         loop {
             self.act();

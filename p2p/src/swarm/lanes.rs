@@ -1,5 +1,8 @@
-//! The standing streams to each peer, one per lane, so that heartbeats never queue behind rows. In: messages. Out: frames.
-//! A peer that does not read loses messages of its own lane (repair brings rows back); nobody waits for it.
+//! Long-lived streams to each peer, one per traffic class ("lane"), so that heartbeats never queue
+//! behind rows.
+//!
+//! Sending never blocks. If a peer does not read, messages are dropped and repair recovers the
+//! rows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,37 +13,39 @@ use futures::{AsyncReadExt as _, AsyncWriteExt as _, StreamExt as _};
 use libp2p::{PeerId, Stream, StreamProtocol};
 use tokio::sync::{mpsc, oneshot};
 
-use super::doors::{Admitted, Door, Pass};
+use super::stream_limits::{Admitted, Permit, StreamLimiter};
 use super::{Event, node_of};
 use crate::id::NodeId;
 use crate::supervisor::Supervisor;
 use crate::wire::{self, FRAME_MAX, Lane, Message};
 
-/// Frames that may wait for a slow peer in one lane: a full repair answer (4 MiB in 16 KiB frames) and a little more.
+/// Maximum frames queued per peer and lane: a full repair response (4 MiB in 16 KiB frames) plus
+/// some slack.
 pub const QUEUE_MAX: usize = 320;
-/// Bytes that may wait for a slow peer in one lane: one full repair answer and the frames of some rows.
+/// Maximum bytes queued per peer and lane: a full repair response plus a few frames.
 pub const QUEUE_BYTES_MAX: usize = crate::sync::ANSWER_MAX + 8 * FRAME_MAX;
-/// Streams one member may hold open towards us in one lane: its own one, and those of connections that are just dying.
+/// Maximum incoming streams per member and lane: the active one plus those of closing connections.
 const INBOUND_MAX: usize = 4;
 
-/// How long to wait before a lane's stream is opened again, each time: what waits in it is the hello, which is said once.
+/// Delays between attempts to open a lane's stream. Giving up early would lose the queued hello.
 const OPEN_AGAIN: [Duration; 4] = [Duration::from_millis(10); 4];
-/// A stream that ends sooner after it was opened was not taken: where many come at once, only one waits at each door.
+/// A stream that closes this soon after opening is assumed to have been dropped unread. The peer
+/// queues only one unaccepted stream per protocol.
 const TAKEN_WITHIN: Duration = Duration::from_secs(1);
-/// How long to wait before it is opened again, with the same words first.
+/// Delay before reopening a dropped stream and resending its first data.
 const TAKEN_AGAIN: Duration = Duration::from_millis(50);
-/// How often: within the time in which a hello is waited for.
+/// Maximum number of attempts to get a stream accepted. They fit within the hello timeout.
 const TAKEN_TRIES: usize = 20;
-/// How long what waits for a peer may still go out after its connection was hung up.
+/// Time allowed for sending queued frames after a peer is disconnected.
 const LINGER: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 struct Outlet {
     number: u64,
     queue: mpsc::Sender<Vec<u8>>,
-    /// Bytes that wait in it.
+    /// Number of bytes in `queue`.
     waiting: Arc<AtomicUsize>,
-    /// Dropped with it: its writer may be waiting for a peer that never reads again, and nothing else tells it.
+    /// Dropping this stops the writer task, which may be blocked on a peer that never reads again.
     _gone: oneshot::Sender<()>,
 }
 
@@ -89,7 +94,7 @@ impl Lanes {
             outlet
         });
         let length = frame.len();
-        // Counted before it is queued: its writer may take it at once.
+        // Add the length before queueing, because the writer may subtract it immediately.
         let fits = outlet.waiting.fetch_add(length, Ordering::Relaxed) + length <= QUEUE_BYTES_MAX;
         if fits && outlet.queue.try_send(frame).is_ok() {
             self.frames += 1;
@@ -99,14 +104,14 @@ impl Lanes {
         }
     }
 
-    /// A lane's stream has ended; the next message opens another.
+    /// Removes a lane's closed stream. The next message opens a new one.
     pub(crate) fn closed(&mut self, peer: NodeId, lane: Lane, number: u64) {
         if self.outlets.get(&(peer, lane)).is_some_and(|outlet| outlet.number == number) {
             self.outlets.remove(&(peer, lane));
         }
     }
 
-    /// The connection has ended.
+    /// Closes all lanes to a disconnected peer.
     pub(crate) fn close(&mut self, peer: NodeId) {
         for lane in wire::LANES {
             self.outlets.remove(&(peer, lane));
@@ -114,7 +119,7 @@ impl Lanes {
     }
 }
 
-/// Resolves a while after the outlet is gone: what is queued may still go out.
+/// Completes [`LINGER`] after the outlet is dropped, leaving time to send queued frames.
 async fn linger(gone: oneshot::Receiver<()>) {
     let _ = gone.await;
     tokio::time::sleep(LINGER).await;
@@ -126,7 +131,7 @@ async fn write(
     lane: Lane,
     (mut frames, waiting): (mpsc::Receiver<Vec<u8>>, Arc<AtomicUsize>),
 ) {
-    // What was written first is kept for a moment: a stream that its peer had no room for is closed without being read.
+    // Keep the first write for resending, because a busy peer may close the stream without reading.
     let mut first: Option<Vec<u8>> = None;
     for _ in 0..TAKEN_TRIES {
         let Some(stream) = open(&mut control, peer, lane, &frames).await else { return };
@@ -144,10 +149,10 @@ async fn write(
                     Some(frame) => frame,
                     None => return,
                 },
-                // Nobody answers in a lane: this is its end.
+                // Lanes are one-way, so a completed read means that the stream was closed.
                 _ = reader.read(&mut nothing) => break,
             };
-            // What waits goes together: one record of Noise and one segment instead of several.
+            // Coalesce queued frames to save Noise records and TCP segments.
             while frame.len() < wire::BATCH_MAX {
                 let Ok(more) = frames.try_recv() else { break };
                 frame.extend_from_slice(&more);
@@ -170,7 +175,7 @@ async fn write(
     }
 }
 
-/// Opens a lane's stream; `None` when it cannot be, or nobody wants it any more.
+/// Opens a lane's stream. Returns `None` if all attempts fail or the lane was closed.
 async fn open(
     control: &mut libp2p_stream::Control,
     peer: PeerId,
@@ -182,57 +187,57 @@ async fn open(
         match control.open_stream(peer, StreamProtocol::new(lane.protocol())).await {
             Ok(stream) => return Some(stream),
             Err(_) if frames.is_closed() => return None,
-            // The way that was taken may be of a connection that is just closing.
+            // The attempt may have picked a connection that is closing, so retry.
             Err(_) => tokio::time::sleep(*pauses.next()?).await,
         }
     }
 }
 
-/// Accepts the streams peers open in a lane and reads messages from them. Returns its door, through which they are sent out
-/// when their connection ends.
+/// Starts accepting a lane's incoming streams and reading their messages. Returns the lane's
+/// limiter, through which the caller stops the readers of a disconnected peer.
 pub(crate) fn listen(
     control: &mut libp2p_stream::Control,
     lane: Lane,
     admitted: Admitted,
     (messages, events): (mpsc::Sender<(NodeId, Message)>, mpsc::Sender<Event>),
     acceptors: &mut Supervisor,
-) -> Result<Arc<Door>, String> {
+) -> Result<Arc<StreamLimiter>, String> {
     let mut streams = control
         .accept(StreamProtocol::new(lane.protocol()))
         .map_err(|_| format!("protocol {} is served already", lane.protocol()))?;
-    let door = Door::new(admitted, INBOUND_MAX);
-    let entrance = Arc::clone(&door);
+    let limiter = StreamLimiter::new(admitted, INBOUND_MAX);
+    let acceptor_limiter = Arc::clone(&limiter);
     acceptors.spawn(lane.protocol(), async move {
         while let Some((peer, stream)) = streams.next().await {
             let Some((node, _)) = node_of(&peer) else { continue };
-            let Some(pass) = entrance.enter_newest(node) else { continue };
+            let Some(permit) = acceptor_limiter.acquire_replacing_oldest(node) else { continue };
             let (messages, events) = (messages.clone(), events.clone());
             tokio::spawn(async move {
-                if let Err(reason) = read(stream, node, lane, pass, &messages).await {
+                if let Err(reason) = read(stream, node, lane, permit, &messages).await {
                     let _ = events.send(Event::Bad(node, reason)).await;
                 }
             });
         }
     });
-    Ok(door)
+    Ok(limiter)
 }
 
 async fn read(
     mut stream: Stream,
     node: NodeId,
     lane: Lane,
-    mut pass: Pass,
+    mut permit: Permit,
     messages: &mpsc::Sender<(NodeId, Message)>,
 ) -> Result<(), String> {
-    let left = pass.left();
-    tokio::pin!(left);
+    let revoked = permit.revoked();
+    tokio::pin!(revoked);
     loop {
         let frame = tokio::select! {
             frame = read_frame(&mut stream, FRAME_MAX) => frame?,
-            () = &mut left => return Ok(()),
+            () = &mut revoked => return Ok(()),
         };
         let Some(frame) = frame else { return Ok(()) };
-        pass.look_again();
+        permit.refresh();
         let message = Message::decode(&frame).map_err(|error| error.to_string())?;
         if message.lane() != lane && !matches!(message, Message::Unknown(_)) {
             return Err(format!("a message that does not belong on {}", lane.protocol()));
@@ -243,7 +248,7 @@ async fn read(
     }
 }
 
-/// Reads one frame of at most `most` bytes; `None` when the stream ended, also in the middle.
+/// Reads one frame of at most `most` bytes. Returns `None` if the stream closes, even mid-frame.
 pub(crate) async fn read_frame(stream: &mut Stream, most: usize) -> Result<Option<Vec<u8>>, String> {
     let mut head = Vec::with_capacity(4);
     let length = loop {
@@ -256,7 +261,7 @@ pub(crate) async fn read_frame(stream: &mut Stream, most: usize) -> Result<Optio
             break length;
         }
     };
-    // Memory follows what has arrived, not what was announced.
+    // Grow the buffer as data arrives instead of trusting the announced length.
     let mut frame = Vec::new();
     let mut rest = stream.take(length as u64);
     match rest.read_to_end(&mut frame).await {

@@ -1,8 +1,8 @@
-//! Ways to this node through others. In: relays it was told to use, whom it has dialled, whether some member cannot be linked
-//! with. Out: what to listen on: the relays it was told of, and members it has found by itself for as long as they are needed.
+//! Selects the relays through which peers can reach this node.
 //!
-//! A node behind a router is dialled by nobody. It notices that as every other trouble between two nodes looks, too: a member
-//! that others reach is not reached from here. Any member that this node has dialled can be dialled, and so lead to it.
+//! Configured relays are always used. In addition, a node that cannot connect to a live member
+//! assumes it may be behind NAT and picks relays automatically. Any member that it has dialled
+//! directly is a candidate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -16,52 +16,53 @@ use libp2p::{Multiaddr, PeerId};
 use super::address;
 use crate::id::NodeId;
 
-/// Relays a node looks for by itself: one may go.
+/// Number of automatically selected relays. Two tolerate the loss of one.
 const FOUND_MAX: usize = 2;
-/// For how long found relays are kept when every member is reached without them.
+/// Time for which automatic relays are kept after they were last needed.
 const KEPT: Duration = Duration::from_secs(600);
-/// For how long a found relay may lead nobody here while some member is not reached; then another is tried.
+/// Time after which an automatic relay is replaced if it brought no connection and a member is
+/// still unreachable.
 const TRIED: Duration = Duration::from_secs(120);
 
-/// One relay.
+/// A relay through which this node listens.
 #[derive(Debug)]
 pub(crate) struct Circuit {
     pub(crate) address: Multiaddr,
     pub(crate) listener: Option<ListenerId>,
-    /// Which member it is, and since when it is tried, when nobody told this node to use it.
+    /// For an automatic relay, its node id and the time it was selected. `None` if configured.
     found: Option<(NodeId, Instant)>,
 }
 
-/// All of them.
+/// The relays in use and the connection data for selecting them.
 #[derive(Debug, Default)]
 pub(crate) struct Circuits {
     all: Vec<Circuit>,
-    /// When relays were needed last, if they are looked for.
+    /// The last time automatic relays were needed; `None` while they are not in use.
     needed: Option<Instant>,
-    /// Members that this node has dialled at an address of their own.
+    /// Members that this node has dialled directly.
     dialled: BTreeMap<NodeId, SocketAddr>,
-    /// Members that are linked with this node because of a relay, whether it still carries the link or not.
+    /// Members that connected through a relay, even if the link has since become direct.
     led: BTreeSet<NodeId>,
-    /// Members that have dialled this node at an address of its own: others can, too.
+    /// Members that dialled this node directly, which shows that it is reachable.
     callers: BTreeSet<NodeId>,
-    /// Members that led nobody here.
+    /// Members that were tried as relays without any peer connecting through them.
     useless: BTreeSet<NodeId>,
 }
 
 impl Circuits {
-    /// Those an operator has told of.
+    /// Creates the set from the configured relay addresses.
     pub(crate) fn told(addresses: Vec<Multiaddr>) -> Self {
         let all = addresses.into_iter().map(|address| Circuit { address, listener: None, found: None }).collect();
         Self { all, ..Self::default() }
     }
 
-    /// A connection stands.
+    /// Records a new connection.
     pub(crate) fn connected(&mut self, node: NodeId, end: &ConnectedPoint) {
         if end.is_relayed() {
             self.led.insert(node);
             return;
         }
-        // Through a hole that both have punched nobody else gets.
+        // A hole-punched connection does not show that either side is reachable by others.
         if self.led.contains(&node) {
             return;
         }
@@ -77,17 +78,17 @@ impl Circuits {
         }
     }
 
-    /// No connection to a member stands any more.
+    /// Records that a member's last connection closed.
     pub(crate) fn parted(&mut self, node: NodeId) {
         self.dialled.remove(&node);
         self.led.remove(&node);
         self.callers.remove(&node);
-        // It may come back with better ways.
+        // The member may be better connected when it returns, so allow it as a relay again.
         self.useless.remove(&node);
     }
 
-    /// A listener has ended. A relay that was told of is asked again, in place of another one that was found there may be a
-    /// better one now.
+    /// Handles a closed relay listener. A configured relay is retried; an automatic one is
+    /// reselected.
     pub(crate) fn closed(&mut self, listener: ListenerId) {
         for circuit in self.all.iter_mut().filter(|circuit| circuit.listener == Some(listener)) {
             circuit.listener = None;
@@ -95,15 +96,16 @@ impl Circuits {
         self.all.retain(|circuit| circuit.found.is_none() || circuit.listener.is_some());
     }
 
-    /// Those that are not listened on.
+    /// Returns the relays that have no active listener.
     pub(crate) fn waiting(&mut self) -> impl Iterator<Item = &mut Circuit> {
         self.all.iter_mut().filter(|circuit| circuit.listener.is_none())
     }
 
-    /// Says whether a member is not reached from here now. Returns the listeners to end: of all that were found once that has not
-    /// been so for long, and of one that is of no use.
+    /// Records whether some member is unreachable, and returns the listeners to close: all
+    /// automatic ones if they were not needed for [`KEPT`], or one that proved useless.
     pub(crate) fn need(&mut self, unreached: bool, now: Instant) -> Vec<ListenerId> {
-        // In a large mesh few members want a link, and most could not have one with a node that nobody has dialled.
+        // Keep the relays until some peer has dialled this node directly. In a large mesh few
+        // members try to connect, so the absence of failures proves little.
         if unreached || (self.needed.is_some() && (!self.led.is_empty() || self.callers.is_empty())) {
             self.needed = Some(now);
         }
@@ -114,7 +116,7 @@ impl Circuits {
         self.all.extract_if(.., |circuit| circuit.found.is_some()).filter_map(|circuit| circuit.listener).collect()
     }
 
-    /// Makes room for another relay where all that were found have led nobody here for a while.
+    /// Drops the oldest automatic relay once all of them have been tried for [`TRIED`].
     fn give_up_one(&mut self, now: Instant) -> Vec<ListenerId> {
         let tried: Vec<(usize, NodeId, Instant)> = self
             .all
@@ -130,7 +132,7 @@ impl Circuits {
         self.all.remove(place).listener.into_iter().collect()
     }
 
-    /// Looks for one more relay when some are needed. `relay` names the peer of a member that can be one.
+    /// Selects one more relay if needed. `relay` returns a member's peer id if it is eligible.
     pub(crate) fn look(
         &mut self,
         me: NodeId,
@@ -150,7 +152,8 @@ impl Circuits {
             .iter()
             .filter(|(node, _)| !used(node))
             .filter_map(|(node, socket)| Some((node, socket, relay(*node)?)))
-            // Whoever stands beside this node stands behind the same router; the others share the work.
+            // Avoid members in our subnet, which are behind the same NAT. The hash spreads the
+            // load.
             .min_by_key(|(node, socket, _)| {
                 (
                     self.useless.contains(node),
@@ -166,7 +169,7 @@ impl Circuits {
     }
 }
 
-/// Whether two addresses are of one network, as most are cut.
+/// Returns `true` if both addresses are in the same /24 (IPv4) or /64 (IPv6).
 fn is_near(a: IpAddr, b: IpAddr) -> bool {
     match (a, b) {
         (IpAddr::V4(a), IpAddr::V4(b)) => a.octets()[..3] == b.octets()[..3],
@@ -193,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn relays_that_lead_nobody_here_give_way_to_others() {
+    fn ineffective_relays_are_replaced() {
         let (peer, mut now) = (PeerId::random(), Instant::now());
         let mut circuits = Circuits::default();
         for node in 2..6 {
@@ -211,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn relays_that_were_found_go_when_nobody_needs_them_any_more() {
+    fn automatic_relays_are_dropped_when_no_longer_needed() {
         let (peer, began) = (PeerId::random(), Instant::now());
         let relayed = format!("/ip4/203.0.113.1/tcp/4700/p2p/{peer}/p2p-circuit/p2p/{peer}");
         let mut circuits = Circuits::told(vec!["/ip4/198.51.100.9/tcp/1/p2p-circuit".parse().unwrap()]);
@@ -221,17 +224,17 @@ mod tests {
         let found = ListenerId::next();
         circuits.all[1].listener = Some(found);
         circuits.connected(NodeId(4), &dialled(&relayed));
-        assert_eq!(circuits.need(false, began + 9 * KEPT), [], "a member is here because of one");
+        assert_eq!(circuits.need(false, began + 9 * KEPT), [], "a member is connected through a relay");
         circuits.parted(NodeId(4));
-        assert_eq!(circuits.need(false, began + 9 * KEPT), [], "nobody has got here without");
+        assert_eq!(circuits.need(false, began + 9 * KEPT), [], "no peer has connected directly yet");
         circuits.connected(NodeId(6), &called());
         assert_eq!(circuits.need(false, began + 9 * KEPT + KEPT / 2), []);
         assert_eq!(circuits.need(false, began + 10 * KEPT), [found]);
-        assert_eq!(circuits.all.len(), 1, "what was told stays");
+        assert_eq!(circuits.all.len(), 1, "the configured relay stays");
     }
 
     #[test]
-    fn relays_are_looked_for_once_a_member_is_not_reached_and_far_ones_come_first() {
+    fn an_unreachable_member_triggers_relay_selection_preferring_other_subnets() {
         let peer = PeerId::random();
         let own: BTreeSet<Multiaddr> = ["/ip4/192.168.2.2/tcp/4700".parse().unwrap()].into();
         let mut circuits = Circuits::told(vec!["/ip4/198.51.100.9/tcp/1/p2p-circuit".parse().unwrap()]);
@@ -250,13 +253,13 @@ mod tests {
         assert_eq!(
             look(false),
             [NodeId(3), NodeId(2)],
-            "a neighbour is better than none, and who was reached through a hole is none"
+            "a member in the same subnet is a fallback; a hole-punched one is not eligible"
         );
         assert_eq!(look(true).len(), FOUND_MAX);
         assert_eq!(circuits.waiting().count(), 3);
         let lost = ListenerId::next();
         circuits.all[1].listener = Some(lost);
         circuits.closed(lost);
-        assert_eq!(circuits.waiting().count(), 1, "what was told stays, what was found is looked for anew");
+        assert_eq!(circuits.waiting().count(), 1, "only the configured relay stays");
     }
 }

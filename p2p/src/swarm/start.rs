@@ -1,4 +1,4 @@
-//! How a node starts: resume, create or join. In: the configuration and what is on disk. Out: the running task's handle.
+//! Node startup: resumes, creates or joins a cluster and spawns the mesh task.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch as latest};
 use tracing::info;
 
 use super::behaviour::{self, Behaviour};
-use super::doors::Admitted;
+use super::stream_limits::Admitted;
 use super::{Clock, Inbox, Progress, Task, absent, address, admit, lanes, node_of, relays, watch};
 use crate::admission::{Certificate, Token, is_of_one_member, verify_ed25519};
 use crate::disk::store::{Store, StoreError};
@@ -27,20 +27,20 @@ use crate::table::Sum;
 use crate::table::schema::FEATURE_LEVEL;
 use crate::wire;
 
-/// Where a node listens when it is not told.
+/// The default listen address.
 pub const DEFAULT_LISTEN: &str = "0.0.0.0:4700";
-/// The site of a node that is not told.
+/// The default site name.
 pub const DEFAULT_SITE: &str = "default";
-/// How long listening and joining may take.
+/// Timeout for setting up the listeners.
 const LISTEN_TIME: Duration = Duration::from_secs(5);
 const JOIN_TIME: Duration = Duration::from_secs(30);
-/// The least pause before members that were too busy are asked again.
+/// Minimum delay before retrying a join with members that were busy.
 const JOIN_AGAIN: Duration = Duration::from_millis(300);
-/// How long a host may take to answer that somebody listens there: two packets may be lost.
+/// Timeout for a TCP connection probe. It allows for two lost packets.
 const ANSWER_TIME: Duration = Duration::from_secs(4);
-/// Addresses named in an error; the rest are counted.
+/// Maximum number of addresses listed in an error message.
 const NAMED_MAX: usize = 6;
-/// For how long a joining node waits for a direct address before it goes through a relay.
+/// Delay before a joining node tries relay addresses, so that direct ones are tried first.
 const RELAYS_LATER: Duration = Duration::from_millis(500);
 
 fn wrong(text: impl std::fmt::Display) -> Error {
@@ -48,11 +48,12 @@ fn wrong(text: impl std::fmt::Display) -> Error {
 }
 
 impl Mesh {
-    /// Starts (resumes, creates or joins) and returns once the node listens and, when joining, is a member.
+    /// Starts the mesh by resuming, creating or joining a cluster. Returns once the node is
+    /// listening and is a member.
     ///
     /// # Errors
-    /// Files that cannot be read or written, addresses that cannot be listened on, tokens that are malformed, foreign,
-    /// expired, spent or revoked, a cluster that does not answer.
+    /// Fails if the state files are inaccessible, an address cannot be bound, the token is
+    /// rejected, or no member responds.
     pub async fn start(config: Config) -> Result<Self, Error> {
         let (task, inbox, joined) = prepare(config).await?;
         Ok(launch(task, inbox, joined))
@@ -73,7 +74,8 @@ pub(super) fn launch(task: Task, inbox: Inbox, joined: bool) -> Mesh {
     Mesh { commands, id, cluster, joined, ended }
 }
 
-/// Resumes, creates or joins a cluster. Returns the mesh's task before it runs, and whether this node has just joined.
+/// Resumes, creates or joins a cluster. Returns the mesh's task before it runs, and whether this
+/// node has just joined.
 pub(super) async fn prepare(config: Config) -> Result<(Task, Inbox, bool), Error> {
     let folder = Folder::open(&config.dir)?;
     let known = folder.cluster()?;
@@ -88,7 +90,7 @@ pub(super) async fn prepare(config: Config) -> Result<(Task, Inbox, bool), Error
         && known.cluster != token.cluster()
     {
         return Err(wrong(format!(
-            "this node is in cluster {}, the token is of {}; run `shoal mesh leave` first",
+            "this node is in cluster {}, the token is for {}; run `shoal mesh leave` first",
             known.cluster,
             token.cluster()
         )));
@@ -134,8 +136,9 @@ pub(super) async fn prepare(config: Config) -> Result<(Task, Inbox, bool), Error
     Ok((task, inbox, joined))
 }
 
-/// Whether this member may only read, and has come in by another token than this one: that may let it do more. Of others no
-/// certificate is replaced: it is in the chains of those that they have admitted.
+/// Returns `true` if this node is a reader that joined with a different token, so that rejoining
+/// may upgrade its role. Other roles keep their certificate, because other nodes' chains contain
+/// it.
 fn is_reader_by_another(known: &ClusterFile, token: &Token) -> bool {
     let own = known.chain.first().and_then(|text| Certificate::from_bytes(&hex::decode(text).ok()?).ok());
     own.is_some_and(|own| own.role == Role::Reader && own.token != token.id)
@@ -150,12 +153,12 @@ fn found_again(known: ClusterFile, token: &Token) -> ClusterFile {
     ClusterFile { bootstrap, ..known }
 }
 
-/// A new cluster: a root key that signs this node's certificate and is not kept, because nothing needs it again.
+/// Creates a cluster. The root key signs this node's certificate and is then discarded.
 fn create(public: [u8; 32]) -> ClusterFile {
     let root = ed25519::Keypair::generate();
     let root_key = root.public().to_bytes();
     let cluster = ClusterId::of_root(&root_key);
-    let certificate = Certificate::issue(cluster, public, Role::Operator, 0, Clock::new().now().wall_ms, &root);
+    let certificate = Certificate::issue(cluster, public, Role::Operator, 0, Clock::new().now().unix_ms, &root);
     ClusterFile {
         format: CLUSTER_FORMAT,
         cluster,
@@ -167,8 +170,7 @@ fn create(public: [u8; 32]) -> ClusterFile {
     }
 }
 
-/// Takes circuits through relays out of where to listen: they are asked for once this node is a member, and again whenever
-/// they are lost.
+/// Splits listen addresses into direct and relayed ones. Relays can be used only after joining.
 fn circuits_apart(wanted: &[String]) -> Result<(Vec<String>, Vec<Multiaddr>), Error> {
     let (mut plain, mut circuits) = (Vec::new(), Vec::new());
     for text in wanted {
@@ -182,7 +184,7 @@ fn circuits_apart(wanted: &[String]) -> Result<(Vec<String>, Vec<Multiaddr>), Er
     Ok((plain, circuits))
 }
 
-/// An error with what caused it: the outer ones of a transport say nothing.
+/// Formats an error with its source chain, because outer transport errors are often empty.
 fn causes(error: &dyn std::error::Error) -> String {
     let mut texts: Vec<String> = Vec::new();
     let mut next = Some(error);
@@ -196,25 +198,25 @@ fn causes(error: &dyn std::error::Error) -> String {
     if texts.is_empty() { "no reason is given".to_owned() } else { texts.join(": ") }
 }
 
-/// Why an address cannot be listened on, and what to do about it.
+/// Builds the error for a failed listen, with a hint for common causes.
 fn cannot_listen(text: &str, error: &(dyn std::error::Error + 'static)) -> Error {
     let why = causes(error);
     let hint = if why.contains("Cannot assign requested address") {
-        "; no link of this host has that address (any more): give the one it has, --listen HOST:PORT, or 0.0.0.0:PORT for all; the others learn of it by themselves"
+        "; no interface of this host has that address: pass a current one with --listen HOST:PORT, or 0.0.0.0:PORT for all; other nodes learn the new address automatically"
     } else if why.contains("Address already in use") {
-        "; another program listens there: end it, or choose another port with --listen HOST:PORT"
+        "; another program listens there: stop it, or choose another port with --listen HOST:PORT"
     } else {
         ""
     };
-    wrong(format!("listen on {text}: {why}{hint}"))
+    wrong(format!("failed to listen on {text}: {why}{hint}"))
 }
 
 async fn listen(swarm: &mut Swarm<Behaviour>, wanted: &[String]) -> Result<BTreeSet<Multiaddr>, Error> {
     let default = [DEFAULT_LISTEN.to_owned()];
     let wanted = if wanted.is_empty() { &default[..] } else { wanted };
     for text in wanted {
-        // libp2p shares ports, so that it can dial from them: beside another node it would get every other connection. `[::]`
-        // cannot be tried so: here it would mean IPv4 too.
+        // libp2p sets `SO_REUSEPORT` and would silently share a port with another node, so test
+        // with a plain bind first. Skip `[::]`, where a plain bind would claim IPv4 too.
         let tried =
             |socket: &std::net::SocketAddr| socket.port() != 0 && (socket.is_ipv4() || !socket.ip().is_unspecified());
         if let Some(socket) = address::socket(&address::parse(text).map_err(wrong)?).filter(tried) {
@@ -240,7 +242,7 @@ async fn listen(swarm: &mut Swarm<Behaviour>, wanted: &[String]) -> Result<BTree
                     let text = waiting.remove(&listener_id).unwrap_or_default();
                     return Err(match reason {
                         Err(error) => cannot_listen(&text, &error),
-                        Ok(()) => wrong(format!("listen on {text}: it was closed")),
+                        Ok(()) => wrong(format!("failed to listen on {text}: the listener was closed")),
                     });
                 }
                 _ => {}
@@ -248,7 +250,7 @@ async fn listen(swarm: &mut Swarm<Behaviour>, wanted: &[String]) -> Result<BTree
             () = tokio::time::sleep_until(until) => {
                 if listening.is_empty() {
                     let text: Vec<_> = waiting.into_values().collect();
-                    return Err(wrong(format!("listen on {}: nothing happened in time", text.join(", "))));
+                    return Err(wrong(format!("failed to listen on {}: timed out", text.join(", "))));
                 }
                 break;
             }
@@ -257,20 +259,20 @@ async fn listen(swarm: &mut Swarm<Behaviour>, wanted: &[String]) -> Result<BTree
     Ok(listening)
 }
 
-/// What one round of asking came to.
+/// The result of trying each of a token's addresses once.
 enum Asked {
     /// A member granted certificates.
     Granted(ClusterFile),
-    /// One refused for all, or whoever could be asked for itself.
+    /// A member rejected the token for good, or every member that replied declined.
     Refused(Error),
-    /// Nobody could be asked to the end; whether somebody listens at all, and what came of each address.
+    /// No exchange completed. Holds whether any address accepted a connection, and each failure.
     Nobody(bool, Vec<Tried>),
 }
 
-/// An address, and why it led to nothing.
+/// An address and the reason why joining through it failed.
 type Tried = (Multiaddr, String);
 
-/// Addresses as an error names them.
+/// Formats failed addresses for an error message.
 fn named(tried: &[Tried]) -> String {
     let mut text: Vec<String> =
         tried.iter().take(NAMED_MAX).map(|(address, why)| format!("{} ({why})", address::shown(address))).collect();
@@ -280,8 +282,8 @@ fn named(tried: &[Tried]) -> String {
     text.join(", ")
 }
 
-/// Dials the token's addresses until a member grants a certificate or refuses. A member that is too busy for all who come at
-/// once is asked again for as long as [`JOIN_TIME`]; hosts where nobody listens, or that do not answer, are not.
+/// Dials the token's addresses until a member grants a certificate or rejects the token. Retries
+/// for up to [`JOIN_TIME`] if members are busy, but not if none is reachable.
 async fn join(swarm: &mut Swarm<Behaviour>, token: &Token, public: [u8; 32], name: &str) -> Result<ClusterFile, Error> {
     let until = tokio::time::Instant::now() + JOIN_TIME;
     if token.addresses.is_empty() {
@@ -303,7 +305,7 @@ async fn join(swarm: &mut Swarm<Behaviour>, token: &Token, public: [u8; 32], nam
             }
             Asked::Nobody(true, tried) => tried,
         };
-        // Not all at once again.
+        // Add jitter, so that many joining nodes do not retry in lockstep.
         let pause = JOIN_AGAIN + Duration::from_millis(rand::random::<u64>() % 700);
         if tokio::time::Instant::now() + pause >= until {
             let tried = named(&tried);
@@ -318,12 +320,13 @@ async fn join(swarm: &mut Swarm<Behaviour>, token: &Token, public: [u8; 32], nam
     }
 }
 
-/// Knocks at every address at once: whoever answers first is asked first, and nobody waits for the others. Yields each address
-/// as soon as something came of it, with the reason when that is nothing.
-pub(super) fn knock(addresses: Vec<Multiaddr>) -> impl futures::Stream<Item = (Multiaddr, Option<String>)> + Unpin {
-    let knocks = addresses.into_iter().map(|address| async move {
+/// Probes all addresses concurrently and yields them in order of completion, each with its error if
+/// the probe failed.
+pub(super) fn probe(addresses: Vec<Multiaddr>) -> impl futures::Stream<Item = (Multiaddr, Option<String>)> + Unpin {
+    let probes = addresses.into_iter().map(|address| async move {
         let why = match address::socket(&address) {
-            // A way through a relay is only known by going it: direct ones have a start.
+            // A relay address cannot be probed. Yield it after a delay, so that direct addresses
+            // come first.
             None => {
                 tokio::time::sleep(RELAYS_LATER).await;
                 None
@@ -336,7 +339,7 @@ pub(super) fn knock(addresses: Vec<Multiaddr>) -> impl futures::Stream<Item = (M
         };
         (address, why)
     });
-    knocks.map(Box::pin).collect::<futures::stream::FuturesUnordered<_>>()
+    probes.map(Box::pin).collect::<futures::stream::FuturesUnordered<_>>()
 }
 
 async fn ask_round(
@@ -347,10 +350,10 @@ async fn ask_round(
     until: tokio::time::Instant,
 ) -> Asked {
     let control = swarm.behaviour().streams.new_control();
-    let mut knocks = knock(address::resolve(&token.addresses).await);
+    let mut probes = probe(address::resolve(&token.addresses).await);
     let (mut listens, mut tried) = (false, Vec::new());
     let mut refusals: Vec<String> = Vec::new();
-    while let Some((address, why)) = knocks.next().await {
+    while let Some((address, why)) = probes.next().await {
         if let Some(why) = why {
             tried.push((address, why));
             continue;
@@ -368,7 +371,7 @@ async fn ask_round(
                     _ => {}
                 },
                 () = tokio::time::sleep_until(until) => {
-                    tried.push((address, "it accepts connections and says nothing".to_owned()));
+                    tried.push((address, "it accepts connections but does not respond".to_owned()));
                     return Asked::Nobody(true, tried);
                 }
             }
@@ -377,7 +380,7 @@ async fn ask_round(
         let peer = match peer {
             Ok(peer) => peer,
             Err(why) => {
-                // Tokens name loopback too, where this very node may listen by now.
+                // Tokens include loopback addresses, so this node may have dialled itself.
                 tried.push((address, why.unwrap_or_else(|| "that is this host".to_owned())));
                 continue;
             }
@@ -441,7 +444,7 @@ async fn task(
         .map_err(|error| disk(error.to_string()))?
         .map_err(|error| disk(error.to_string()))?;
     let epoch = found.epoch + 1;
-    // Durable before the first packet.
+    // The new epoch must be durable before any message uses it.
     let mut epoch_kept = stored.clone();
     let kept = epoch_kept.wait_for(|progress| progress.epoch >= epoch || progress.failed.is_some()).await;
     if let Some(why) = kept.map_err(|error| disk(error.to_string()))?.failed.clone() {
@@ -453,19 +456,20 @@ async fn task(
     let leaf = chain.first().and_then(|bytes| Certificate::from_bytes(bytes).ok());
     if leaf.is_none_or(|leaf| leaf.subject != public) {
         return Err(wrong(
-            "cluster.json and identity.key are not of one node; restore the right one or leave and join again",
+            "cluster.json and identity.key belong to different nodes; restore the right one or leave and join again",
         ));
     }
     let site = if config.site.is_empty() { DEFAULT_SITE.to_owned() } else { config.site };
     if site.len() > crate::table::row::SITE_MAX || config.name.len() > 256 {
         return Err(wrong("the name or the site is too long (256 and 64 bytes)"));
     }
-    // Interfaces that came up while the admission was going on were told to that loop and not to the task: ask for all.
+    // The join loop may have consumed events for new listen addresses, so query the swarm for them.
     let listening: BTreeSet<Multiaddr> = swarm.listeners().cloned().chain(listening).collect();
     let clock = Clock::new();
     let facts = Facts {
         name: config.name,
-        // Also one that it had before: another may have taken the place of a host that was away.
+        // Treat the name as new on every start: another node may have taken it while this one was
+        // down.
         name_is_new: true,
         site,
         key: hex::encode(public),
@@ -491,14 +495,14 @@ async fn task(
     let (events, event_inbox) = mpsc::channel(super::EVENTS_MAX);
     let (beats, beat_inbox) = mpsc::channel(super::BEATS_MAX);
     let (messages, message_inbox) = mpsc::channel(super::EVENTS_MAX);
-    let (mut doors, mut acceptors) = (Vec::new(), Supervisor::default());
+    let (mut limiters, mut acceptors) = (Vec::new(), Supervisor::default());
     for lane in wire::LANES {
         let messages = if lane == wire::Lane::Member { &beats } else { &messages };
         let told = (messages.clone(), events.clone());
-        doors.push(lanes::listen(&mut control, lane, admitted.clone(), told, &mut acceptors).map_err(wrong)?);
+        limiters.push(lanes::listen(&mut control, lane, admitted.clone(), told, &mut acceptors).map_err(wrong)?);
     }
     admit::listen(&mut control, events.clone(), rand::random, &mut acceptors).map_err(wrong)?;
-    // Peers that are connected already are linked as if they had just come.
+    // Existing connections are closed below, so that peers reconnect and send a hello.
     let mut task = Task {
         control,
         node,
@@ -514,7 +518,7 @@ async fn task(
         clock,
         peers: BTreeMap::new(),
         lanes: lanes::Lanes::default(),
-        doors,
+        limiters,
         connections: BTreeMap::new(),
         events,
         admitted,

@@ -1,6 +1,6 @@
-//! How many connections may come from those nobody knows yet. In: who connects, and whose certificate is known. Out: yes or no,
-//! before anything is allocated for them. Members are counted nowhere here: no number of strangers keeps one out once its
-//! handshake has shown who it is.
+//! Limits incoming connections from peers that are not known members ("strangers").
+//!
+//! Once its handshake completes, a member's connection no longer counts against any limit.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -16,45 +16,46 @@ use libp2p::swarm::{
 };
 use libp2p::{Multiaddr, PeerId};
 
-use super::doors::Admitted;
 use super::node_of;
+use super::stream_limits::Admitted;
 
-/// Connections at once that have not shown a key yet. Each holds a file and a few KB until its handshake ends or ten seconds
-/// have passed; with the usual 1,024 open files three quarters stay free.
-pub const NAMELESS_MAX: usize = 256;
-/// Of these, those of one host: a whole rack behind one router joins within it, and one host alone fills a quarter.
-pub const NAMELESS_OF_ONE_MAX: usize = 64;
-/// Standing connections of keys without a known certificate: each is closed after three seconds without a hello.
+/// Maximum number of incoming connections in their handshake. Each holds a file descriptor and a
+/// few KB for up to ten seconds. This is a quarter of the usual limit of 1,024 open files.
+pub const HANDSHAKES_MAX: usize = 256;
+/// Per-IP share of [`HANDSHAKES_MAX`]. It is large enough for a rack joining from behind one NAT.
+pub const HANDSHAKES_PER_HOST_MAX: usize = 64;
+/// Maximum number of established connections from peers without a known certificate. Each is closed
+/// after three seconds without a hello.
 pub const STRANGERS_MAX: usize = 128;
-/// Of these, those of one host: it leaves as many to all others.
+/// Per-IP share of [`STRANGERS_MAX`].
 pub const STRANGERS_OF_ONE_MAX: usize = STRANGERS_MAX / 2;
 
-/// Why a connection was not let in.
+/// The error for a connection that exceeds a limit.
 #[derive(Debug, thiserror::Error)]
-#[error("too many connections of strangers ({0})")]
+#[error("too many connections from unknown peers ({0})")]
 struct TooMany(&'static str);
 
-/// Counts connections of strangers and refuses those beyond the bounds.
+/// A libp2p behaviour that denies connections from unknown peers above the limits.
 #[derive(Debug)]
 pub struct Strangers {
     admitted: Admitted,
-    nameless: HashMap<ConnectionId, Option<IpAddr>>,
+    handshakes: HashMap<ConnectionId, Option<IpAddr>>,
     strangers: HashMap<ConnectionId, (PeerId, Option<IpAddr>)>,
 }
 
 impl Strangers {
-    /// Knows members by what the task keeps there.
+    /// Creates the behaviour. `admitted` identifies the members.
     pub(crate) fn new(admitted: Admitted) -> Self {
-        Self { admitted, nameless: HashMap::new(), strangers: HashMap::new() }
+        Self { admitted, handshakes: HashMap::new(), strangers: HashMap::new() }
     }
 
     fn is_member(&self, peer: &PeerId) -> bool {
-        let standing = self.admitted.read().expect("nobody panics while holding it");
+        let standing = self.admitted.read().expect("the lock is not poisoned");
         node_of(peer).is_some_and(|(node, _)| standing.certified.contains(&node) || standing.linked.contains_key(&node))
     }
 }
 
-/// The host an address leads to; `None` when it leads through a relay, or to a name.
+/// Returns the IP of an address, or `None` for relayed and DNS addresses.
 fn host(address: &Multiaddr) -> Option<IpAddr> {
     match address.iter().next() {
         _ if super::address::is_circuit(address) => None,
@@ -75,13 +76,14 @@ impl NetworkBehaviour for Strangers {
         remote: &Multiaddr,
     ) -> Result<(), ConnectionDenied> {
         let host = host(remote);
-        if self.nameless.len() >= NAMELESS_MAX {
-            return Err(ConnectionDenied::new(TooMany("without a key, in all")));
+        if self.handshakes.len() >= HANDSHAKES_MAX {
+            return Err(ConnectionDenied::new(TooMany("pending handshakes in total")));
         }
-        if host.is_some() && self.nameless.values().filter(|other| **other == host).count() >= NAMELESS_OF_ONE_MAX {
-            return Err(ConnectionDenied::new(TooMany("without a key, of one host")));
+        if host.is_some() && self.handshakes.values().filter(|other| **other == host).count() >= HANDSHAKES_PER_HOST_MAX
+        {
+            return Err(ConnectionDenied::new(TooMany("pending handshakes from one host")));
         }
-        self.nameless.insert(connection, host);
+        self.handshakes.insert(connection, host);
         Ok(())
     }
 
@@ -92,10 +94,10 @@ impl NetworkBehaviour for Strangers {
         _: &Multiaddr,
         remote: &Multiaddr,
     ) -> Result<THandler<Self>, ConnectionDenied> {
-        self.nameless.remove(&connection);
+        self.handshakes.remove(&connection);
         if !self.is_member(&peer) {
             if self.strangers.len() >= STRANGERS_MAX {
-                // Who came before its certificate did is no stranger any more.
+                // Stop counting peers whose certificate has arrived since they connected.
                 let known: Vec<ConnectionId> =
                     self.strangers.iter().filter(|(_, (peer, _))| self.is_member(peer)).map(|(it, _)| *it).collect();
                 for connection in known {
@@ -108,7 +110,7 @@ impl NetworkBehaviour for Strangers {
             let host = host(remote);
             let of_one = self.strangers.values().filter(|(_, other)| host.is_some() && *other == host).count();
             if of_one >= STRANGERS_OF_ONE_MAX {
-                return Err(ConnectionDenied::new(TooMany("without a certificate, of one host")));
+                return Err(ConnectionDenied::new(TooMany("without a certificate, from one host")));
             }
             self.strangers.insert(connection, (peer, host));
         }
@@ -123,7 +125,7 @@ impl NetworkBehaviour for Strangers {
         _: Endpoint,
         _: PortUse,
     ) -> Result<THandler<Self>, ConnectionDenied> {
-        // Whom this node dials it has chosen itself.
+        // Outgoing connections are not limited.
         Ok(dummy::ConnectionHandler)
     }
 
@@ -133,7 +135,7 @@ impl NetworkBehaviour for Strangers {
                 self.strangers.remove(&closed.connection_id);
             }
             FromSwarm::ListenFailure(failed) => {
-                self.nameless.remove(&failed.connection_id);
+                self.handshakes.remove(&failed.connection_id);
                 self.strangers.remove(&failed.connection_id);
             }
             _ => {}
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn one_host_fills_its_own_room_and_all_strangers_together_theirs() {
+    fn per_host_and_total_limits_apply_only_to_strangers() {
         let admitted = Admitted::default();
         let mut strangers = Strangers::new(Admitted::clone(&admitted));
         let here = from(999);
@@ -173,21 +175,21 @@ mod tests {
             let connection = ConnectionId::new_unchecked(number);
             strangers.handle_pending_inbound_connection(connection, &here, &from(host)).ok().map(|()| connection)
         };
-        let held: Vec<ConnectionId> = (0..NAMELESS_OF_ONE_MAX).filter_map(|_| come(&mut strangers, 1)).collect();
-        assert_eq!(held.len(), NAMELESS_OF_ONE_MAX);
+        let held: Vec<ConnectionId> = (0..HANDSHAKES_PER_HOST_MAX).filter_map(|_| come(&mut strangers, 1)).collect();
+        assert_eq!(held.len(), HANDSHAKES_PER_HOST_MAX);
         assert!(come(&mut strangers, 1).is_none(), "that host has its share");
         let mut others = 0;
         while come(&mut strangers, 2 + others).is_some() {
             others += 1;
         }
-        assert_eq!(NAMELESS_OF_ONE_MAX + others, NAMELESS_MAX);
+        assert_eq!(HANDSHAKES_PER_HOST_MAX + others, HANDSHAKES_MAX);
 
-        // Keys come out of them: strangers up to their bound, members without one.
+        // Complete the handshakes. Strangers are limited after that too, but members are not.
         let enter_from = |strangers: &mut Strangers, connection: ConnectionId, peer: PeerId, host: usize| {
             strangers.handle_established_inbound_connection(connection, peer, &here, &from(host)).is_ok()
         };
         assert!(held.iter().all(|connection| enter_from(&mut strangers, *connection, key(), 1)));
-        assert!(come(&mut strangers, 1).is_some(), "there is room for others without a key again");
+        assert!(come(&mut strangers, 1).is_some(), "completed handshakes free their slots");
         let next = ConnectionId::new_unchecked(9_999);
         assert!(!enter_from(&mut strangers, next, key(), 1), "that host has its share of these, too");
         let enter = |strangers: &mut Strangers, connection, peer| enter_from(strangers, connection, peer, 2);

@@ -1,11 +1,11 @@
-//! Real nodes on loopback ports, in one process.
+//! Tests with real nodes that run in one process and connect over loopback.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::membership::{Liveness, Role};
-use crate::mesh::{Actor, Change, Config, Durability, Error, Intent, Mesh, Refusal, Resolve, TokenWish};
+use crate::mesh::{Actor, Change, Config, Durability, Error, Intent, Mesh, Refusal, Resolve, TokenOptions};
 use crate::table::{Body, Key, Table};
 
 fn config(dir: &Path, name: &str, intent: Intent) -> Config {
@@ -19,18 +19,18 @@ fn config(dir: &Path, name: &str, intent: Intent) -> Config {
     }
 }
 
-fn wish() -> TokenWish {
-    TokenWish { role: Role::Member, ttl_ms: Some(60_000), uses: None }
+fn token_options() -> TokenOptions {
+    TokenOptions { role: Role::Member, ttl_ms: Some(60_000), uses: None }
 }
 
 fn actor() -> Actor {
     Actor { who: "tester".into(), from: "test".into() }
 }
 
-/// No step takes longer on a busy machine.
+/// Timeout for each test step, generous enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Polls until `check` holds or [`PATIENCE`] is over.
+/// Polls until `check` returns `true`. Panics after [`PATIENCE`].
 async fn until<F: Future<Output = bool>>(what: &str, check: impl Fn() -> F) {
     let start = Instant::now();
     while !check().await {
@@ -57,7 +57,7 @@ async fn value(node: &Mesh, id: &str) -> Option<Vec<u8>> {
 
 async fn three(dir: &Path) -> [Mesh; 3] {
     let a = Mesh::start(config(dir, "a", Intent::ResumeOrCreate)).await.unwrap();
-    let token = a.token_create(wish(), actor()).await.unwrap();
+    let token = a.token_create(token_options(), actor()).await.unwrap();
     let b = Mesh::start(config(dir, "b", Intent::Join(token.clone()))).await.unwrap();
     let c = Mesh::start(config(dir, "c", Intent::Join(token))).await.unwrap();
     let nodes = [a, b, c];
@@ -75,7 +75,7 @@ async fn three(dir: &Path) -> [Mesh; 3] {
 async fn three_nodes_join_converge_and_any_one_of_them_goes_on_alone() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b, c] = three(dir.path()).await;
-    // The links may still be coming up; until then the answer is `Local`, rightly.
+    // Writes report `Local` until the links are up, so retry.
     until("a write that two peers hold", || async {
         a.put(kv("x"), Body(b"1".to_vec())).await.unwrap().durability == Durability::Replicated
     })
@@ -85,22 +85,22 @@ async fn three_nodes_join_converge_and_any_one_of_them_goes_on_alone() {
     }
     until("equal digests", || async { equal(&[&a, &b, &c]).await }).await;
 
-    // The first node goes, which made the root; joins still work.
+    // Joining still works after the node that created the cluster has stopped.
     a.stop().await.unwrap();
     drop(a);
-    let token = b.token_create(wish(), actor()).await.unwrap();
+    let token = b.token_create(token_options(), actor()).await.unwrap();
     let d = Mesh::start(config(dir.path(), "d", Intent::Join(token))).await.unwrap();
     until("the row at the newcomer", || async { value(&d, "x").await.is_some() }).await;
-    // All but one go: it still takes writes, and says that they are local.
+    // The last running node still accepts writes and reports them as local.
     for node in [b, d] {
         node.stop().await.unwrap();
     }
     let start = Instant::now();
     let written = c.put(kv("y"), Body(b"2".to_vec())).await.unwrap();
     assert_eq!(written.durability, Durability::Local);
-    // It waits for nobody that is gone; how soon is a figure of the simulator, where time does not depend on other work.
+    // Check only that the write does not hang. Exact timing is tested in the simulator.
     assert!(start.elapsed() < PATIENCE, "{:?}", start.elapsed());
-    // They come back from their own disks and agree.
+    // The stopped nodes resume from their disks and converge.
     let a = Mesh::start(config(dir.path(), "a", Intent::Resume)).await.unwrap();
     let b = Mesh::start(config(dir.path(), "b", Intent::Resume)).await.unwrap();
     for node in [&a, &b] {
@@ -117,19 +117,19 @@ async fn members_that_all_changed_their_addresses_meet_again_by_a_fresh_token() 
     for node in &nodes {
         node.stop().await.unwrap();
     }
-    // Each start gets another port. The rows of all three name ports where nobody listens any more.
+    // Each start picks a new port, so all stored addresses are now stale.
     let a = Mesh::start(config(dir.path(), "a", Intent::Resume)).await.unwrap();
-    let token = a.token_create(wish(), actor()).await.unwrap();
+    let token = a.token_create(token_options(), actor()).await.unwrap();
     let b = Mesh::start(config(dir.path(), "b", Intent::Join(token.clone()))).await.unwrap();
     let c = Mesh::start(config(dir.path(), "c", Intent::Join(token))).await.unwrap();
-    assert!(!b.joined() && b.id() == nodes[1].id(), "it is the member that it was");
+    assert!(!b.joined() && b.id() == nodes[1].id(), "the node keeps its identity");
     for node in [&a, &b, &c] {
         until("everybody is linked with everybody", || async { node.remotes().await.unwrap().len() == 2 }).await;
     }
     assert_eq!(a.members().await.unwrap().len(), 3);
 
     let other = Mesh::start(config(dir.path(), "other", Intent::ResumeOrCreate)).await.unwrap();
-    let foreign = other.token_create(wish(), actor()).await.unwrap();
+    let foreign = other.token_create(token_options(), actor()).await.unwrap();
     b.stop().await.unwrap();
     let refused = Mesh::start(config(dir.path(), "b", Intent::Join(foreign))).await.unwrap_err().to_string();
     assert!(refused.contains("this node is in cluster") && refused.contains("shoal mesh leave"), "{refused}");
@@ -151,7 +151,7 @@ async fn a_dead_node_is_noticed_and_its_return_too() {
     }
     let mut told = Vec::new();
     while let Ok(change) = changes.try_recv() {
-        // A busy machine may make another one look slow for a moment.
+        // Ignore other nodes, which may briefly become suspect on a busy machine.
         if change.id == id {
             told.push(change.liveness);
         }
@@ -164,15 +164,15 @@ async fn a_dead_node_is_noticed_and_its_return_too() {
     }
 }
 
-/// Runs a node on a thread of its own until told; from then on it says nothing although its connections stand, until the
-/// second word: then it is gone at once.
+/// Runs a node on its own thread and returns two senders. The first freezes the node with its
+/// connections open; the second kills it.
 fn mute(config: Config) -> [std::sync::mpsc::Sender<()>; 2] {
     let (fall, silent) = std::sync::mpsc::channel();
     let (end, ended) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let node = runtime.block_on(async {
-            // The one before lets go of its disk on a thread of its own.
+            // Retry, because the previous node releases the database lock asynchronously.
             let node = loop {
                 match Mesh::start(config.clone()).await {
                     Ok(node) => break node,
@@ -194,8 +194,8 @@ fn mute(config: Config) -> [std::sync::mpsc::Sender<()>; 2] {
 async fn a_peer_that_falls_silent_again_and_again_is_taken_back_each_time() {
     let dir = tempfile::tempdir().unwrap();
     let a = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await.unwrap();
-    let token = a.token_create(wish(), actor()).await.unwrap();
-    // More often than a member may hold streams open in one lane.
+    let token = a.token_create(token_options(), actor()).await.unwrap();
+    // Use more rounds than the per-lane stream limit, to detect leaked permits.
     for round in 0..6 {
         let intent = if round == 0 { Intent::Join(token.clone()) } else { Intent::Resume };
         let [fall, end] = mute(config(dir.path(), "b", intent));
@@ -213,7 +213,7 @@ async fn a_peer_that_falls_silent_again_and_again_is_taken_back_each_time() {
 }
 
 #[tokio::test]
-async fn calls_and_watches_reach_their_ends() {
+async fn calls_and_watches_work_between_nodes() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b, c] = three(dir.path()).await;
     let id = a.id();
@@ -239,23 +239,23 @@ async fn calls_and_watches_reach_their_ends() {
     assert_eq!(row.key, kv("w"));
 }
 
-/// Two that may only read begin request after request and end none: members are answered all the same.
+/// Members are still served while two readers hold many incomplete requests open.
 #[tokio::test]
-async fn readers_that_hold_every_place_of_theirs_leave_members_their_own() {
+async fn readers_cannot_exhaust_the_call_slots_of_members() {
     use futures::AsyncWriteExt as _;
     let dir = tempfile::tempdir().unwrap();
     let a = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await.unwrap();
     a.serve("/shoal/echo/1", Arc::new(|_, bytes| Box::pin(async { Ok(bytes) }))).await.unwrap();
-    let token = a.token_create(wish(), actor()).await.unwrap();
+    let token = a.token_create(token_options(), actor()).await.unwrap();
     let b = Mesh::start(config(dir.path(), "b", Intent::Join(token))).await.unwrap();
-    let reads = a.token_create(TokenWish { role: Role::Reader, ..wish() }, actor()).await.unwrap();
+    let reads = a.token_create(TokenOptions { role: Role::Reader, ..token_options() }, actor()).await.unwrap();
     let (mut begun, mut readers) = (Vec::new(), Vec::new());
     for name in ["c", "d"] {
         let reader = Mesh::start(config(dir.path(), name, Intent::Join(reads.clone()))).await.unwrap();
-        // Together more than may be worked on at once.
+        // The two readers together exceed `CALLS_MAX`.
         for _ in 0..super::calls::CALLS_MAX * 5 / 8 {
             let mut stream = reader.open(a.id(), "/shoal/echo/1").await.unwrap();
-            // The length of a request that never comes.
+            // Send a length prefix but never the request.
             stream.write_all(&[2]).await.unwrap();
             stream.flush().await.unwrap();
             begun.push(stream);
@@ -268,43 +268,44 @@ async fn readers_that_hold_every_place_of_theirs_leave_members_their_own() {
 }
 
 #[tokio::test]
-async fn a_joining_node_tries_a_relay_after_whoever_answers_by_itself() {
+async fn a_joining_node_tries_direct_addresses_before_relays() {
     use futures::StreamExt as _;
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let direct = format!("/ip4/127.0.0.1/tcp/{}", listener.local_addr().unwrap().port());
     let addresses = [format!("{direct}/p2p-circuit"), direct].map(|text| text.parse::<libp2p::Multiaddr>().unwrap());
-    let order: Vec<_> = super::start::knock(addresses.to_vec()).map(|(address, _)| address).collect().await;
+    let order: Vec<_> = super::start::probe(addresses.to_vec()).map(|(address, _)| address).collect().await;
     assert_eq!(order, [addresses[1].clone(), addresses[0].clone()]);
 }
 
 #[tokio::test]
-async fn tokens_that_are_wrong_spent_foreign_or_revoked_say_so() {
+async fn invalid_tokens_are_rejected_with_specific_errors() {
     let dir = tempfile::tempdir().unwrap();
     let a = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await.unwrap();
-    let once = a.token_create(TokenWish { uses: Some(1), ..wish() }, actor()).await.unwrap();
+    let once = a.token_create(TokenOptions { uses: Some(1), ..token_options() }, actor()).await.unwrap();
     let _b = Mesh::start(config(dir.path(), "b", Intent::Join(once.clone()))).await.unwrap();
     let refusal = |error: Error| error.to_string();
     let spent = refusal(Mesh::start(config(dir.path(), "c", Intent::Join(once.clone()))).await.unwrap_err());
     assert!(spent.contains("already used"), "{spent}");
-    let dead = a.token_create(TokenWish { ttl_ms: Some(0), ..wish() }, actor()).await.unwrap();
+    let dead = a.token_create(TokenOptions { ttl_ms: Some(0), ..token_options() }, actor()).await.unwrap();
     let expired = refusal(Mesh::start(config(dir.path(), "d", Intent::Join(dead))).await.unwrap_err());
     assert!(expired.contains("expired"), "{expired}");
-    let mut tampered = crate::admission::Token::from_text(&a.token_create(wish(), actor()).await.unwrap()).unwrap();
+    let mut tampered =
+        crate::admission::Token::from_text(&a.token_create(token_options(), actor()).await.unwrap()).unwrap();
     tampered.secret = [0; 16];
     let wrong = refusal(Mesh::start(config(dir.path(), "e", Intent::Join(tampered.to_text()))).await.unwrap_err());
     assert!(wrong.contains("secret is wrong"), "{wrong}");
     let other = Mesh::start(config(dir.path(), "other", Intent::ResumeOrCreate)).await.unwrap();
-    let foreign = other.token_create(wish(), actor()).await.unwrap();
+    let foreign = other.token_create(token_options(), actor()).await.unwrap();
     let mut misled = crate::admission::Token::from_text(&foreign).unwrap();
     misled.addresses = a.status().await.unwrap().addresses;
     let foreign = refusal(Mesh::start(config(dir.path(), "f", Intent::Join(misled.to_text()))).await.unwrap_err());
     assert!(foreign.contains("another cluster"), "{foreign}");
-    let text = a.token_create(wish(), actor()).await.unwrap();
+    let text = a.token_create(token_options(), actor()).await.unwrap();
     let id = format!("{:016x}", crate::admission::Token::from_text(&text).unwrap().id);
     a.token_revoke(&id, actor()).await.unwrap();
     let revoked = refusal(Mesh::start(config(dir.path(), "g", Intent::Join(text.clone()))).await.unwrap_err());
     assert!(revoked.contains("revoked"), "{revoked}");
-    // An admission that another node wrote at the same moment, later by its clock, does not bring it back.
+    // Simulate a concurrent admission that overwrites the token row. The token must stay revoked.
     let key = Key::global(Table::TOKEN, &id);
     let row = a.get(key.clone()).await.unwrap().unwrap();
     let mut again: crate::admission::TokenRow = row.body.parse().unwrap();
@@ -320,17 +321,17 @@ async fn tokens_that_are_wrong_spent_foreign_or_revoked_say_so() {
 }
 
 #[tokio::test]
-async fn who_was_evicted_admits_nobody_by_its_tokens_and_members_make_no_operators() {
+async fn tokens_of_evicted_nodes_fail_and_members_cannot_admit_operators() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b, c] = three(dir.path()).await;
-    let of_b = b.token_create(wish(), actor()).await.unwrap();
-    let of_a = a.token_create(TokenWish { role: Role::Operator, ..wish() }, actor()).await.unwrap();
+    let of_b = b.token_create(token_options(), actor()).await.unwrap();
+    let of_a = a.token_create(TokenOptions { role: Role::Operator, ..token_options() }, actor()).await.unwrap();
     until("every token everywhere", || async {
         equal(&[&a, &b, &c]).await && c.rows(Table::TOKEN).await.unwrap().len() == 3
     })
     .await;
     let folder = crate::disk::Folder::open(&dir.path().join("b")).unwrap();
-    assert!(folder.is_in_use(), "b runs on its table");
+    assert!(folder.is_in_use(), "b holds the lock on its table");
     a.evict(b.id(), actor()).await.unwrap();
     until("the eviction", || async { c.members().await.unwrap().len() == 2 }).await;
     let join = async |token: &str| {
@@ -343,7 +344,7 @@ async fn who_was_evicted_admits_nobody_by_its_tokens_and_members_make_no_operato
     drop(a);
     let member = c.status().await.unwrap().listening.remove(0);
     let said = join(&format!("{of_a}@{member}")).await;
-    assert!(said.contains("an operator's node has to be up"), "{said}");
+    assert!(said.contains("retry when an operator node is reachable"), "{said}");
 }
 
 #[tokio::test]
@@ -369,7 +370,7 @@ async fn an_evicted_node_is_dropped_and_does_not_come_back() {
 }
 
 #[tokio::test]
-async fn leaving_is_told_and_backups_restore() {
+async fn leaving_is_announced_and_backups_restore() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b, c] = three(dir.path()).await;
     a.put(kv("keep"), Body(b"old".to_vec())).await.unwrap();
@@ -392,16 +393,16 @@ async fn leaving_is_told_and_backups_restore() {
     assert!(audit.iter().any(|row| String::from_utf8_lossy(&row.body.0).contains("delete kv/keep")));
 }
 
-/// One stranger opens stream after stream at the door and says nothing: it is served on one of them alone.
+/// An unknown peer opens several idle admission streams. Only the first is served.
 #[tokio::test]
-async fn a_stranger_holds_one_place_at_the_door_however_many_streams_it_opens() {
+async fn a_stranger_gets_only_one_admission_slot() {
     use futures::{AsyncReadExt as _, StreamExt as _};
     use libp2p::swarm::SwarmEvent;
     let dir = tempfile::tempdir().unwrap();
     let a = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await.unwrap();
     let address: libp2p::Multiaddr = a.status().await.unwrap().listening[0].parse().unwrap();
     let key = libp2p::identity::Keypair::generate_ed25519();
-    let mut stranger = super::behaviour::swarm(key, super::doors::Admitted::default()).unwrap();
+    let mut stranger = super::behaviour::swarm(key, super::stream_limits::Admitted::default()).unwrap();
     let mut control = stranger.behaviour().streams.new_control();
     stranger.dial(address).unwrap();
     let peer = loop {
@@ -414,7 +415,8 @@ async fn a_stranger_holds_one_place_at_the_door_however_many_streams_it_opens() 
     let mut streams = Vec::new();
     for _ in 0..3 {
         let mut stream = control.open_stream(peer, protocol()).await.unwrap();
-        // The negotiation ends with the first bytes: a length of two. One that was closed at once takes none.
+        // Send a length prefix to complete protocol negotiation. This fails on already closed
+        // streams.
         let _ = futures::AsyncWriteExt::write_all(&mut stream, &[2]).await;
         let _ = futures::AsyncWriteExt::flush(&mut stream).await;
         streams.push(stream);
@@ -432,12 +434,12 @@ async fn a_stranger_holds_one_place_at_the_door_however_many_streams_it_opens() 
         order.push(end);
     }
     order[..2].sort_unstable();
-    assert_eq!(order, [(1, true), (2, true), (0, false)], "the first alone is told why");
+    assert_eq!(order, [(1, true), (2, true), (0, false)], "only the first stream gets a reply");
     polling.abort();
 }
 
 #[tokio::test]
-async fn an_address_that_is_gone_or_taken_says_so() {
+async fn listen_errors_explain_missing_and_busy_addresses() {
     let dir = tempfile::tempdir().unwrap();
     let a = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await.unwrap();
     let port = a.status().await.unwrap().listening[0].rsplit('/').next().unwrap().to_owned();
@@ -447,13 +449,13 @@ async fn an_address_that_is_gone_or_taken_says_so() {
     };
     let taken = refused(format!("127.0.0.1:{port}")).await;
     assert!(taken.contains("another program listens there"), "{taken}");
-    // An address for documentation, which no host has.
+    // This address is reserved for documentation, so no host has it.
     let gone = refused("192.0.2.77:4700".into()).await;
-    assert!(gone.contains("no link of this host has that address"), "{gone}");
+    assert!(gone.contains("no interface of this host has that address"), "{gone}");
 }
 
 #[test]
-fn a_host_that_refuses_is_without_its_node_whatever_a_relay_says() {
+fn only_direct_addresses_count_as_connection_refused() {
     use libp2p::TransportError;
     use libp2p::swarm::DialError;
     let own = || "/ip4/10.0.0.3/tcp/4700".parse::<libp2p::Multiaddr>().unwrap();
@@ -468,7 +470,7 @@ fn a_host_that_refuses_is_without_its_node_whatever_a_relay_says() {
 }
 
 #[tokio::test]
-async fn a_mesh_that_no_longer_hears_its_peers_ends_and_names_the_task() {
+async fn the_mesh_stops_and_names_the_task_when_an_acceptor_exits() {
     let dir = tempfile::tempdir().unwrap();
     let names = ["/shoal/member/1", "/shoal/gossip/1", "/shoal/repair/1", "/shoal/admit/2"];
     for name in names {

@@ -1,4 +1,5 @@
-//! Who watches what. In: changes. Out: bounded streams of them; a watcher that is too slow is told once that it missed some.
+//! Delivers table and liveness changes to watchers over bounded channels. A table watcher that
+//! falls behind receives one `Lagged` notification.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,11 +17,12 @@ struct Watcher {
     lagged: bool,
 }
 
-/// Every watcher, and the shell's own alarms.
+/// All subscribed watchers, and the alarms about the store.
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {
     tables: BTreeMap<Table, Vec<Watcher>>,
-    /// Whether somebody is to be told that it missed some: not only with the next change, which may never come.
+    /// Set while some watcher is owed a `Lagged`, which must be sent even if no further change
+    /// occurs.
     lag: bool,
     members: Vec<mpsc::Sender<MemberChange>>,
     pub(crate) alarms: VecDeque<Alarm>,
@@ -30,7 +32,7 @@ impl Watchers {
     pub(crate) fn watch(&mut self, table: Table) -> mpsc::Receiver<Change> {
         let (sender, receiver) = mpsc::channel(WATCH_LAG_MAX);
         let watchers = self.tables.entry(table).or_default();
-        // Where nothing changes nobody else looks for those that are gone.
+        // Prune closed watchers here too, or they would accumulate on a table that never changes.
         watchers.retain(|watcher| !watcher.sender.is_closed());
         watchers.push(Watcher { sender, lagged: false });
         receiver
@@ -77,7 +79,7 @@ impl Watchers {
         self.lag |= lag;
     }
 
-    /// Tells those that missed changes so, as soon as they have read some of what waits for them.
+    /// Sends `Lagged` to each watcher that missed changes and has free capacity again.
     pub(crate) fn tell_lagged(&mut self) {
         if !self.lag {
             return;
@@ -99,16 +101,17 @@ impl Watchers {
     }
 
     pub(crate) fn turned(&mut self, id: NodeId, liveness: Liveness, epoch: u64, at_ms: u64) {
-        // A watcher thousands of changes behind is not reading; it is dropped and sees its stream end.
+        // A watcher thousands of changes behind is not reading; it is dropped and sees its stream
+        // end.
         self.members.retain(|sender| sender.try_send(MemberChange { id, liveness, epoch, at_ms }).is_ok());
     }
 
-    /// The disk takes writes again: its alarm is over.
-    pub(crate) fn calm(&mut self) {
+    /// Clears the store alarms after the disk has recovered.
+    pub(crate) fn clear_store_alarms(&mut self) {
         self.alarms.retain(|alarm| alarm.kind != "store");
     }
 
-    /// Something of the shell for the operator.
+    /// Raises a store alarm, unless an identical one exists.
     pub(crate) fn alarm(&mut self, text: &str) {
         if self.alarms.iter().any(|alarm| alarm.text == text) {
             return;
@@ -117,8 +120,9 @@ impl Watchers {
         if self.alarms.len() >= ALARMS_MAX {
             self.alarms.pop_front();
         }
-        let wall = std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let at_ms = u64::try_from(wall.as_millis()).unwrap_or(u64::MAX);
+        let since_epoch =
+            std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let at_ms = u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX);
         self.alarms.push_back(Alarm { at_ms, kind: "store".into(), text: text.to_owned() });
     }
 }
@@ -128,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watchers_that_went_leave_nothing_behind_although_nothing_changes() {
+    fn dropped_watchers_are_pruned_without_changes() {
         let mut watchers = Watchers::default();
         for _ in 0..100 {
             drop((watchers.watch(Table::KV), watchers.watch_members()));
@@ -137,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn who_missed_changes_is_told_although_nothing_changes_any_more() {
+    fn a_lagging_watcher_is_notified_without_further_changes() {
         let mut watchers = Watchers::default();
         let mut watcher = watchers.watch(Table::KV);
         for n in 0..WATCH_LAG_MAX + 5 {

@@ -1,7 +1,7 @@
-//! A row as bytes: the one form used in memory, on disk and on the wire.
-//! In: rows or bytes of a peer. Out: bytes or a row; sizes are checked before anything is allocated. Format `row/1`.
+//! The binary ("packed") row format `row/1`, used in memory, on disk and on the wire.
 //!
-//! `format|flags · table · [site] · id · version · body`, integers as LEB128, strings and bodies with their length in front.
+//! The layout is `format|flags · table · [site] · id · version · body`. Integers are LEB128, and
+//! strings and bodies are length-prefixed. Lengths are checked before allocation.
 
 use super::row::{ANCESTORS_MAX, Body, KEY_ID_MAX, Key, Row, SITE_MAX, Scope, Table, Version};
 use crate::id::NodeId;
@@ -13,37 +13,38 @@ const SHARED: u8 = 2;
 const SITED: u8 = 4;
 const KNOWN_FLAGS: u8 = DELETED | SHARED | SITED;
 
-/// Table numbers are below this: the sums of all classes fit one message then, whoever makes up tables.
+/// Exclusive upper bound of table numbers. It ensures that all per-table digests fit in one
+/// message.
 pub const TABLES_MAX: u16 = 1 << 10;
-/// The greatest start number, sequence and generation: nobody counts so far, and one more of each still fits 64 bits.
+/// Maximum epoch. It is unreachable in practice and can be incremented without overflow.
 pub const EPOCH_MAX: u64 = 1 << 48;
-/// See [`EPOCH_MAX`].
+/// Maximum sequence number and generation. It can be incremented without overflow.
 pub const COUNT_MAX: u64 = 1 << 56;
 
-/// Why bytes are no row.
+/// An error from decoding a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RowError {
     /// The bytes end early.
-    #[error("read a row: it is cut off")]
+    #[error("failed to decode a row: it is truncated")]
     Truncated,
-    /// A format or flag of a newer build.
-    #[error("read a row: format byte {0:#04x} is not known; upgrade this node")]
+    /// The format version or a flag is unknown, probably because a newer build wrote the row.
+    #[error("failed to decode a row: format byte {0:#04x} is not known; upgrade this node")]
     Format(u8),
-    /// A length beyond its bound.
-    #[error("read a row: {what} has {length} bytes, at most {most} are allowed")]
+    /// A field exceeds its size limit.
+    #[error("failed to decode a row: {what} has {length} bytes, at most {most} are allowed")]
     Oversize {
-        /// Which part.
+        /// The name of the field.
         what: &'static str,
-        /// What it claims.
+        /// The declared length.
         length: u64,
-        /// The bound.
+        /// The maximum length.
         most: usize,
     },
-    /// Text that is not UTF-8, an empty id, a number out of range.
-    #[error("read a row: {0} is malformed")]
+    /// A field is invalid, such as non-UTF-8 text, an empty id or an out-of-range number.
+    #[error("failed to decode a row: {0} is malformed")]
     Malformed(&'static str),
-    /// Bytes follow the row.
-    #[error("read a row: {0} bytes follow it")]
+    /// Extra bytes follow the row.
+    #[error("failed to decode a row: {0} trailing bytes")]
     Trailing(usize),
 }
 
@@ -63,19 +64,19 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Starts at the first byte.
+    /// Creates a reader at the start of `bytes`.
     #[must_use]
     pub fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes }
     }
 
-    /// How many bytes are left.
+    /// Returns the number of unread bytes.
     #[must_use]
     pub fn left(&self) -> usize {
         self.rest.len()
     }
 
-    /// The next byte.
+    /// Reads one byte.
     ///
     /// # Errors
     /// [`RowError::Truncated`].
@@ -85,7 +86,7 @@ impl<'a> Reader<'a> {
         Ok(first)
     }
 
-    /// The next LEB128 integer.
+    /// Reads a LEB128 integer.
     ///
     /// # Errors
     /// [`RowError::Truncated`], or [`RowError::Malformed`] beyond 64 bits.
@@ -105,7 +106,7 @@ impl<'a> Reader<'a> {
         Err(RowError::Malformed("integer"))
     }
 
-    /// The next `count` bytes.
+    /// Reads `count` bytes.
     ///
     /// # Errors
     /// [`RowError::Truncated`].
@@ -115,7 +116,7 @@ impl<'a> Reader<'a> {
         Ok(head)
     }
 
-    /// The next eight bytes as a big-endian integer.
+    /// Reads a big-endian `u64`.
     ///
     /// # Errors
     /// [`RowError::Truncated`].
@@ -123,10 +124,10 @@ impl<'a> Reader<'a> {
         Ok(u64::from_be_bytes(self.take(8)?.try_into().expect("eight bytes were taken")))
     }
 
-    /// The next bytes with their length in front, at most `most`.
+    /// Reads a length-prefixed byte string of at most `most` bytes.
     ///
     /// # Errors
-    /// [`RowError::Oversize`] before anything is read, [`RowError::Truncated`].
+    /// Returns [`RowError::Oversize`] or [`RowError::Truncated`].
     pub fn sized(&mut self, what: &'static str, most: usize) -> Result<&'a [u8], RowError> {
         let length = self.varint()?;
         match usize::try_from(length) {
@@ -141,7 +142,7 @@ fn put_sized(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// The bytes of a row.
+/// Encodes a row.
 #[must_use]
 pub fn encode(row: &Row) -> Vec<u8> {
     let mut out = Vec::with_capacity(48 + row.key.id.len() + row.body.0.len());
@@ -176,24 +177,20 @@ pub fn encode(row: &Row) -> Vec<u8> {
     out
 }
 
-/// The head of a packed row without its id and body copied out.
+/// A parsed view of an encoded row that borrows its id and body.
 #[derive(Debug, Clone)]
 pub struct Head<'a> {
-    /// Deleted or not.
     pub deleted: bool,
-    /// The table.
     pub table: Table,
-    /// The site, when the row stays in one.
+    /// The site, for site-scoped rows.
     pub site: Option<&'a str>,
     /// The key's id.
     pub id: &'a str,
-    /// The version's numbers.
     pub version: VersionHead<'a>,
-    /// The body.
     pub body: &'a [u8],
 }
 
-/// The numbers of a packed version; ancestors stay as they lie.
+/// A parsed row version whose ancestor list stays encoded.
 #[derive(Debug, Clone, Copy)]
 pub enum VersionHead<'a> {
     /// See [`Version::Owned`].
@@ -203,7 +200,7 @@ pub enum VersionHead<'a> {
 }
 
 impl VersionHead<'_> {
-    /// Whether `id` is among the ancestors.
+    /// Returns `true` if `id` is one of this version's ancestors.
     #[must_use]
     pub fn descends_from(&self, id: u64) -> bool {
         match self {
@@ -213,7 +210,7 @@ impl VersionHead<'_> {
     }
 }
 
-/// Reads the head of one row that fills `bytes` exactly.
+/// Parses a row without copying. `bytes` must contain exactly one row.
 ///
 /// # Errors
 /// See [`RowError`].
@@ -259,7 +256,7 @@ fn read_head<'a>(reader: &mut Reader<'a>) -> Result<Head<'a>, RowError> {
     Ok(Head { deleted: first & DELETED != 0, table, site, id, version, body })
 }
 
-/// Reads one row that fills `bytes` exactly.
+/// Decodes a row. `bytes` must contain exactly one row.
 ///
 /// # Errors
 /// See [`RowError`].
@@ -268,7 +265,7 @@ pub fn decode(bytes: &[u8]) -> Result<Row, RowError> {
 }
 
 impl Head<'_> {
-    /// The row with everything copied out.
+    /// Copies the view into a [`Row`].
     #[must_use]
     pub fn to_row(&self) -> Row {
         let scope = self.site.map_or(Scope::Global, |site| Scope::Site(site.to_owned()));
@@ -293,7 +290,7 @@ impl Head<'_> {
         }
     }
 
-    /// The owner's id in front of the key's id.
+    /// Returns the node id that the key starts with, if any.
     #[must_use]
     pub fn key_owner(&self) -> Option<NodeId> {
         self.id.split('/').next().unwrap_or_default().parse().ok()
@@ -320,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_reads_back_and_every_cut_of_it_is_refused() {
+    fn rows_round_trip_and_truncated_rows_are_rejected() {
         let owned = Row {
             key: Key { scope: Scope::Site("eu".into()), table: Table::INSTANCE, id: format!("{}/x", NodeId(3)) },
             version: Version::Owned { owner: NodeId(3), epoch: 300, seq: COUNT_MAX },
@@ -351,7 +348,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..200)) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..200)) {
             if let Ok(row) = decode(&bytes) {
                 proptest::prop_assert_eq!(decode(&encode(&row)).unwrap(), row);
             }

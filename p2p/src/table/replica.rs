@@ -1,5 +1,5 @@
-//! One node's copy of the table. In: its own writes and packed rows of peers. Out: the rows that now stand because of it.
-//! Checks owner, size and kind of every row; makes conflict rows; never sends and never stores.
+//! One node's copy of the table. It validates and merges local writes and rows from peers, and
+//! records conflicts between concurrent writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,71 +9,49 @@ use super::rows::{Merged, Position, Rows, position};
 use super::tombstone;
 use crate::id::NodeId;
 
-/// Rows named in `mesh status` as not understood; older ones are pushed out.
+/// Maximum number of unparsable rows listed in `mesh status`.
 pub const QUARANTINE_MAX: usize = 256;
 
-/// Why a row is not taken in.
+/// The reason a row was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The bytes are no row.
+    /// The row could not be decoded.
     #[error(transparent)]
     Row(#[from] RowError),
-    /// An owned row under another node's key, or with another owner in its version.
+    /// The owner in the row's version differs from the node named in its key.
     #[error("write {key}: only the node its id starts with may write it")]
-    WrongOwner {
-        /// Which row.
-        key: String,
-    },
+    WrongOwner { key: String },
     /// A shared version in an owned table or the reverse.
     #[error("write {key}: the table {table} does not take this kind of version")]
-    WrongKind {
-        /// Which row.
-        key: String,
-        /// Its table.
-        table: String,
-    },
-    /// A row of another site.
+    WrongKind { key: String, table: String },
+    /// The row is scoped to another site.
     #[error("write {key}: it belongs to another site")]
-    WrongSite {
-        /// Which row.
-        key: String,
-    },
+    WrongSite { key: String },
     /// The writer was evicted or may only read.
     #[error("write {key}: node {writer} may not write")]
-    Writer {
-        /// Which row.
-        key: String,
-        /// Who wrote it.
-        writer: NodeId,
-    },
-    /// A key or body out of bounds.
+    Writer { key: String, writer: NodeId },
+    /// The key, site or body has an invalid length.
     #[error("write {key}: {what} has {length} bytes, at most {most} are allowed")]
     Oversize {
-        /// Which row.
         key: String,
-        /// Which part.
+        /// The name of the field.
         what: &'static str,
-        /// Its length.
         length: usize,
-        /// The bound.
+        /// The maximum length.
         most: usize,
     },
-    /// A table of a newer feature level than the cluster's.
+    /// The table requires a higher feature level than the cluster has.
     #[error("write {key}: the table needs feature level {needs}, the cluster is at {has}; upgrade every node first")]
     Level {
-        /// Which row.
         key: String,
-        /// What it needs.
+        /// The table's required feature level.
         needs: u16,
-        /// What the cluster has.
+        /// The cluster's feature level.
         has: u16,
     },
-    /// Nothing is there to delete.
+    /// The row does not exist.
     #[error("delete {key}: no such row")]
-    Missing {
-        /// Which row.
-        key: String,
-    },
+    Missing { key: String },
 }
 
 /// One node's copy of the table.
@@ -90,7 +68,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// An empty copy for the node `me` of `site` in its start number `epoch`.
+    /// Creates an empty replica for node `me`.
     #[must_use]
     pub fn new(me: NodeId, site: String, epoch: u64) -> Self {
         Self {
@@ -105,19 +83,19 @@ impl Replica {
         }
     }
 
-    /// The rows, for reading.
+    /// Returns the stored rows.
     #[must_use]
     pub fn rows(&self) -> &Rows {
         &self.rows
     }
 
-    /// This node's epoch.
+    /// Returns this node's epoch.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// The sequence of this node's last write in this epoch.
+    /// Returns the sequence number of this node's last owned write in this epoch.
     #[must_use]
     pub fn seq(&self) -> u64 {
         self.seq
@@ -130,23 +108,24 @@ impl Replica {
         }
     }
 
-    /// The next version of a row this node owns.
+    /// Allocates the next version for a row that this node owns.
     fn next_owned(&mut self) -> Version {
         self.seq += 1;
         Version::Owned { owner: self.me, epoch: self.epoch, seq: self.seq }
     }
 
-    /// Puts back a packed row of this node's own disk, without checks of owner or site.
+    /// Loads an encoded row from this node's disk, without checking owner or site.
     ///
     /// # Errors
-    /// When the bytes are no row.
+    /// Fails if the row cannot be decoded.
     pub fn load(&mut self, packed: &[u8]) -> Result<(), RowError> {
         let head = codec::head(packed)?;
         self.rows.merge(&head, packed);
         Ok(())
     }
 
-    /// Writes (`Some`) or deletes (`None`) a row here. `id` is random and names the writing. Returns the rows that now stand.
+    /// Writes (`Some`) or deletes (`None`) a row and returns the rows that changed. `id` is a
+    /// random identifier for this write.
     ///
     /// # Errors
     /// See [`Refusal`].
@@ -154,7 +133,7 @@ impl Replica {
         &mut self,
         key: Key,
         body: Option<Body>,
-        wall_ms: u64,
+        unix_ms: u64,
         id: u64,
         level: u16,
     ) -> Result<Vec<Row>, Refusal> {
@@ -166,14 +145,14 @@ impl Replica {
         let version = if key.table.is_owned() {
             self.next_owned()
         } else {
-            shared_after(held.as_ref().map(|row| &row.version), wall_ms, self.me, id)
+            shared_after(held.as_ref().map(|row| &row.version), unix_ms, self.me, id)
         };
         let deleted = body.is_none();
-        let body = body.unwrap_or_else(|| tombstone::body(wall_ms));
+        let body = body.unwrap_or_else(|| tombstone::body(unix_ms));
         self.merge(&codec::encode(&Row { key, version, deleted, body }))
     }
 
-    /// Writes a row under a version that follows from its body; see [`Replica::write`].
+    /// Like [`Replica::write`], but with a version supplied by the caller.
     ///
     /// # Errors
     /// See [`Refusal`].
@@ -182,11 +161,12 @@ impl Replica {
         self.merge(&codec::encode(&Row { key, version, deleted: false, body }))
     }
 
-    /// Resolves a conflict between concurrent writes. With `lost`, writes the row as successor of
-    /// the losing row that this conflict keeps; else as successor of the current row. The version
-    /// is derived from both rows, so nodes that resolve the conflict with the same body write
-    /// identical rows. The current row is no ancestor of the losing row's successor: it loses in
-    /// turn and becomes the conflict.
+    /// Resolves a conflict between concurrent writes.
+    ///
+    /// Without `lost`, the new row succeeds the current row. With `lost` (a conflict id), it
+    /// succeeds that conflict's losing row, and the current row is recorded as a conflict instead.
+    /// The version is derived from both rows, so nodes that choose the same body write identical
+    /// rows.
     ///
     /// # Errors
     /// See [`Refusal`]; also when there is no such row or conflict.
@@ -244,11 +224,11 @@ impl Replica {
         }
     }
 
-    /// Takes in a packed row of a peer (or of this node). Returns the rows that now stand because of it: nothing, the row, or
-    /// the row with conflict rows beside it.
+    /// Merges an encoded row. Returns the rows that changed: the row itself if it won, followed by
+    /// any conflict rows.
     ///
     /// # Errors
-    /// See [`Refusal`]; nothing has changed then.
+    /// See [`Refusal`]. The table is unchanged on error.
     pub fn merge(&mut self, packed: &[u8]) -> Result<Vec<Row>, Refusal> {
         let head = codec::head(packed)?;
         self.check(&head)?;
@@ -262,7 +242,7 @@ impl Replica {
         };
         if !matches!(self.rows.packed(at), Some(held) if held != packed) {
             self.quarantine.remove(&at);
-            // The row itself comes first: writers answer with it.
+            // Callers rely on the merged row being first in the result.
             stand.push(head.to_row());
             self.drop_false_conflicts(at, &head, &mut stand);
         }
@@ -272,7 +252,7 @@ impl Replica {
         Ok(stand)
     }
 
-    /// Whether a row may be held at all.
+    /// Checks a row's site, version kind, owner and write permission.
     fn check(&self, head: &Head<'_>) -> Result<(), Refusal> {
         let key = || head.to_row().key.to_string();
         if head.site.is_some_and(|site| site != self.site) {
@@ -288,19 +268,19 @@ impl Replica {
         if owned && head.key_owner() != Some(writer) {
             return Err(Refusal::WrongOwner { key: key() });
         }
-        // An evicted node's owned rows are forgotten; what it wrote into shared rows while it was a member stays. Of who may only
-        // read nothing counts but what it says of itself, whoever passes it on: an instance of its own would be given traffic.
-        // Certificates and revocations count by their signatures, whoever wrote the row: a reader may leave, too.
+        // A reader may write only rows that describe itself; an instance row, for example, would
+        // attract traffic. Signed rows are exempt, so that a reader can revoke itself to leave.
         let beyond =
             self.readers.contains(&writer) && !head.table.is_signed() && !(owned && head.table.is_of_readers());
-        // What it did stays known, too: who is thrown out is whom one wants to know that of.
+        // Reject an evicted node's owned rows, except its audit log, which operators may still
+        // need. Its shared rows stay valid.
         if (owned && head.table != Table::AUDIT && self.evicted.contains(&writer)) || beyond {
             return Err(Refusal::Writer { key: key(), writer });
         }
         Ok(())
     }
 
-    /// The key under which the loser `id` of the row at `at` is kept.
+    /// Returns the key of the conflict row for the losing write `id` of the row at `at`.
     fn conflict_key(at: Position, site: Option<&str>, id: u64) -> Key {
         let name = format!("{at:032x}-{id:016x}");
         site.map_or_else(
@@ -309,7 +289,7 @@ impl Replica {
         )
     }
 
-    /// Keeps a loser as a row that every node that saw it writes byte for byte the same.
+    /// Stores a losing write as a conflict row. Every node derives an identical row from it.
     fn record_conflict(&mut self, at: Position, loser: &[u8], stand: &mut Vec<Row>) {
         let head = codec::head(loser).expect("it was read before it was merged");
         let VersionHead::Shared(_, time_ms, writer, id, _) = head.version else { return };
@@ -330,14 +310,14 @@ impl Replica {
             body: Body(loser.to_vec()),
         };
         let packed = codec::encode(&row);
-        // A packed row always fits: see CONFLICT_BODY_MAX. Were it not so, nothing is kept here, as nowhere else.
+        // This cannot fail, because any encoded row fits in `CONFLICT_BODY_MAX`.
         let Ok(head) = codec::head(&packed) else { return };
         if matches!(self.rows.merge(&head, &packed).1, Merged::Replaced) {
             stand.push(row);
         }
     }
 
-    /// A loser that turns out to be an ancestor of what stands was no loser.
+    /// Deletes conflict rows whose losing write turns out to be an ancestor of the current row.
     fn drop_false_conflicts(&mut self, at: Position, head: &Head<'_>, stand: &mut Vec<Row>) {
         let class = super::rows::Class::of(Table::CONFLICT, head.site.is_some());
         let VersionHead::Shared(_, time_ms, writer, _, ancestors) = head.version else { return };
@@ -349,7 +329,8 @@ impl Replica {
             let key = Self::conflict_key(at, head.site, id);
             let Some(held) = self.rows.get(&key).filter(|row| !row.deleted) else { continue };
             let Version::Shared { id: held_id, .. } = held.version else { continue };
-            // The same tombstone on every node that finds out: its name follows from what it replaces.
+            // Derive the tombstone's id from the row it replaces, so that all nodes write the same
+            // one.
             let version = shared_after(Some(&held.version), time_ms, writer, held_id.wrapping_add(1));
             let row = Row { key, version, deleted: true, body: tombstone::body(time_ms) };
             let packed = codec::encode(&row);
@@ -358,8 +339,8 @@ impl Replica {
         }
     }
 
-    /// Forgets a node for ever: its owned rows go and come back no more, but those that say what was done through it. Returns
-    /// their keys.
+    /// Permanently evicts a node and removes its owned rows, except audit rows. Returns the removed
+    /// keys.
     pub fn evict(&mut self, node: NodeId) -> Vec<Key> {
         if !self.evicted.insert(node) {
             return Vec::new();
@@ -367,20 +348,20 @@ impl Replica {
         self.remove_owned(node, |table| table != Table::AUDIT)
     }
 
-    /// Whether a node was evicted.
+    /// Returns `true` if the node was evicted.
     #[must_use]
     pub fn is_evicted(&self, node: NodeId) -> bool {
         self.evicted.contains(&node)
     }
 
-    /// The nodes that were evicted.
+    /// Returns the evicted nodes.
     #[must_use]
     pub fn evicted(&self) -> &BTreeSet<NodeId> {
         &self.evicted
     }
 
-    /// Marks whether a node's certificate lets it only read. Returns the keys of owned rows that came before its certificate and
-    /// are not for readers to write: they are forgotten.
+    /// Records whether a node has the reader role. If so, removes any of its owned rows that a
+    /// reader may not write, and returns their keys.
     pub fn mark_reader(&mut self, node: NodeId, only_reads: bool) -> Vec<Key> {
         if !only_reads {
             self.readers.remove(&node);
@@ -392,13 +373,13 @@ impl Replica {
         self.remove_owned(node, |table| !table.is_of_readers())
     }
 
-    /// Removes owned rows of a node without a trace.
+    /// Removes a node's owned rows from the selected tables, without leaving tombstones.
     fn remove_owned(&mut self, node: NodeId, doomed: impl Fn(Table) -> bool) -> Vec<Key> {
         let doomed: Vec<Position> = self
             .rows
             .all()
             .filter(|(_, packed)| {
-                let head = codec::head(packed).expect("only rows that were read are held");
+                let head = codec::head(packed).expect("stored rows were validated on insertion");
                 matches!(head.version, VersionHead::Owned(owner, ..) if owner == node) && doomed(head.table)
             })
             .map(|(at, _)| at)
@@ -406,7 +387,7 @@ impl Replica {
         doomed.into_iter().filter_map(|at| self.rows.remove(at)).map(|row| row.key).collect()
     }
 
-    /// Forgets one row without a trace, because what it rests on is gone. Returns its key.
+    /// Removes a row without leaving a tombstone. Returns its key if it existed.
     pub fn forget(&mut self, key: &Key) -> Option<Key> {
         self.rows.remove(position(key)).map(|row| row.key)
     }
@@ -416,7 +397,7 @@ impl Replica {
         self.rows.tombstones_of(day).into_iter().filter_map(|at| self.rows.remove(at)).map(|row| row.key).collect()
     }
 
-    /// Names a row as not understood, until it is written anew.
+    /// Marks a row as unparsable until it is next written.
     pub fn quarantine(&mut self, key: Key, reason: String) {
         if self.quarantine.len() >= QUARANTINE_MAX {
             self.quarantine.pop_first();
@@ -424,25 +405,26 @@ impl Replica {
         self.quarantine.insert(position(&key), (key, reason));
     }
 
-    /// The rows not understood, with the reasons.
+    /// Returns the keys of the unparsable rows, each with the reason.
     pub fn quarantined(&self) -> impl Iterator<Item = &(Key, String)> {
         self.quarantine.values()
     }
 }
 
-/// The version of a writing over `held`.
-fn shared_after(held: Option<&Version>, wall_ms: u64, writer: NodeId, id: u64) -> Version {
+/// Returns the version for a shared write that replaces `held`.
+fn shared_after(held: Option<&Version>, unix_ms: u64, writer: NodeId, id: u64) -> Version {
     match held {
         Some(Version::Shared { generation, time_ms, id: parent, ancestors, .. }) => Version::Shared {
-            // At the end of numbers the ancestors alone say what came later.
+            // Once the generation saturates, only the ancestor list orders the writes.
             generation: generation.saturating_add(1).min(codec::COUNT_MAX),
-            // A clock that went back must not make the history look reversed; a wild one is bounded by the generation.
-            time_ms: wall_ms.max(if *time_ms <= wall_ms.saturating_add(tombstone::DAY_MS) { *time_ms } else { 0 }),
+            // Keep timestamps monotonic, but do not inherit one that is more than a day in the
+            // future.
+            time_ms: unix_ms.max(if *time_ms <= unix_ms.saturating_add(tombstone::DAY_MS) { *time_ms } else { 0 }),
             writer,
             id,
             ancestors: std::iter::once(*parent).chain(ancestors.iter().copied()).take(ANCESTORS_MAX).collect(),
         },
-        _ => Version::Shared { generation: 1, time_ms: wall_ms, writer, id, ancestors: Vec::new() },
+        _ => Version::Shared { generation: 1, time_ms: unix_ms, writer, id, ancestors: Vec::new() },
     }
 }
 

@@ -1,4 +1,4 @@
-//! A row: key, version, flags, body. In: what a writer means. Out: what every node keeps and sends. Never merges.
+//! The types that make up a table row: key, version and body.
 
 use std::fmt;
 
@@ -7,19 +7,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
 
-/// Longest id of a key in bytes: a name or a path of names, never content.
+/// Maximum length of a key's id in bytes.
 pub const KEY_ID_MAX: usize = 512;
-/// Longest name of a site in bytes.
+/// Maximum length of a site name in bytes.
 pub const SITE_MAX: usize = 64;
-/// Largest body in bytes: a service with many secrets by name fits; content belongs in blobs.
+/// Maximum body size in bytes. It fits a large service definition; bulk data belongs in blobs.
 pub const BODY_MAX: usize = 256 * 1024;
-/// Largest body of a conflict row: a whole packed row with the largest body, its key, site and version included. A value
-/// that lost is kept whole, however large it is.
+/// Maximum body size of a conflict row, which must hold a complete encoded row of maximum size.
 pub const CONFLICT_BODY_MAX: usize = BODY_MAX + 1_024;
-/// How many ancestors a shared version names; beyond it a false conflict, never a loss.
+/// Maximum number of ancestors in a shared version. A longer gap causes a spurious conflict, but
+/// never data loss.
 pub const ANCESTORS_MAX: usize = 16;
 
-/// Where a row is replicated.
+/// The set of nodes to which a row is replicated.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize, JsonSchema)]
 pub enum Scope {
     /// Every node of the cluster.
@@ -29,25 +29,24 @@ pub enum Scope {
     Site(String),
 }
 
-/// The kind of a row, by its number on the wire; `table::schema` says what is known of each.
+/// A table, identified by its number on the wire. `table::schema` lists the known tables.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Table(pub u16);
 
-/// What a row is found by.
+/// The unique key of a row.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key {
-    /// Where it is replicated.
     pub scope: Scope,
-    /// Which kind of row it is.
     pub table: Table,
-    /// Its name within the table; in owned tables `NODE` or `NODE/…` with the owner's id in front.
+    /// The row's name within the table. In owned tables it is `NODE` or `NODE/…`, where `NODE` is
+    /// the owner's id.
     pub id: String,
 }
 
-/// Which writing of a row this is.
+/// The version of a row, used to order writes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub enum Version {
-    /// One writer: the greater (epoch, seq) wins.
+    /// The version of a row with a single writer. The greater (epoch, seq) wins.
     Owned {
         /// The only node that may write the row.
         owner: NodeId,
@@ -56,17 +55,17 @@ pub enum Version {
         /// Counts the owner's writes within the epoch.
         seq: u64,
     },
-    /// Any writer: descends from its ancestors; concurrent versions leave a conflict row.
+    /// The version of a row that any member may write. Concurrent versions produce a conflict row.
     Shared {
-        /// One more than the generation written over.
+        /// The generation of the replaced version plus one.
         generation: u64,
-        /// The writer's wall clock in ms since 1970; breaks ties, refuses nothing.
+        /// The writer's system time in Unix milliseconds. It is used only to break ties.
         time_ms: u64,
-        /// Who wrote it.
+        /// The node that wrote this version.
         writer: NodeId,
-        /// Random name of this writing.
+        /// A random id for this write.
         id: u64,
-        /// The writings it replaced, newest first, at most [`ANCESTORS_MAX`].
+        /// Ids of the preceding writes, newest first, at most [`ANCESTORS_MAX`].
         ancestors: Vec<u64>,
     },
 }
@@ -75,21 +74,19 @@ pub enum Version {
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Body(pub Vec<u8>);
 
-/// One row as kept and sent. A deleted row stays as a tombstone until its day bucket is dropped.
+/// A table row. A deleted row remains as a tombstone until it is garbage-collected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {
-    /// What it is found by.
     pub key: Key,
-    /// Which writing this is.
     pub version: Version,
-    /// Whether this writing is a deletion.
+    /// `true` if the row is a tombstone.
     pub deleted: bool,
-    /// The content; of a tombstone, the day it was written (see `table::tombstone`).
+    /// The content. For a tombstone, this is the day of the deletion (see `table::tombstone`).
     pub body: Body,
 }
 
 impl Table {
-    /// The largest body of this table's rows.
+    /// Returns the maximum body size of this table's rows in bytes.
     #[must_use]
     pub fn body_max(self) -> usize {
         if self == Self::CONFLICT { CONFLICT_BODY_MAX } else { BODY_MAX }
@@ -97,33 +94,33 @@ impl Table {
 }
 
 impl Key {
-    /// A key replicated everywhere.
+    /// Creates a key that is replicated to all nodes.
     #[must_use]
     pub fn global(table: Table, id: impl Into<String>) -> Self {
         Self { scope: Scope::Global, table, id: id.into() }
     }
 
-    /// A key replicated within one site.
+    /// Creates a key that is replicated within one site.
     #[must_use]
     pub fn site(site: impl Into<String>, table: Table, id: impl Into<String>) -> Self {
         Self { scope: Scope::Site(site.into()), table, id: id.into() }
     }
 
-    /// A global key of an owned table: `OWNER` alone, or `OWNER/rest`.
+    /// Creates a global key for an owned table: `OWNER/rest`, or `OWNER` if `rest` is empty.
     #[must_use]
     pub fn owned(table: Table, owner: NodeId, rest: &str) -> Self {
         let id = if rest.is_empty() { owner.to_string() } else { format!("{owner}/{rest}") };
         Self { scope: Scope::Global, table, id }
     }
 
-    /// The owner an owned table's key names, if its id starts with one.
+    /// Returns the node id that the key's id starts with, if any.
     #[must_use]
     pub fn owner(&self) -> Option<NodeId> {
         let head = self.id.split('/').next().unwrap_or_default();
         head.parse().ok()
     }
 
-    /// What follows `OWNER/` in an owned table's key; empty when the id is the owner alone.
+    /// Returns the part of the id after `OWNER/`, or an empty string if there is none.
     #[must_use]
     pub fn rest(&self) -> &str {
         self.id.split_once('/').map_or("", |(_, rest)| rest)
@@ -131,7 +128,7 @@ impl Key {
 }
 
 impl Version {
-    /// Who wrote this version.
+    /// Returns the node that wrote this version.
     #[must_use]
     pub fn writer(&self) -> NodeId {
         match self {
@@ -142,18 +139,20 @@ impl Version {
 }
 
 impl Body {
-    /// The body that holds `value` as JSON.
+    /// Serialises `value` as a JSON body.
     ///
     /// # Errors
-    /// When `value` cannot be written as JSON (a map with keys that are no strings).
+    /// Fails if `value` cannot be represented in JSON, such as a map with non-string keys.
     pub fn json<T: Serialize>(value: &T) -> Result<Self, serde_json::Error> {
         serde_json::to_vec(value).map(Self)
     }
 
-    /// Reads the body as JSON. To survive newer writers, keep unknown fields with `#[serde(flatten)]` when writing back.
+    /// Parses the body as JSON. Types that are written back should preserve unknown fields with
+    /// `#[serde(flatten)]`.
     ///
     /// # Errors
-    /// When the bytes are not that JSON; tell [`crate::Mesh::quarantine`] so that `mesh status` names the row.
+    /// Fails if the body is not a valid `T`. Call [`crate::Mesh::quarantine`] to list the row in
+    /// `mesh status`.
     pub fn parse<'a, T: Deserialize<'a>>(&'a self) -> Result<T, serde_json::Error> {
         serde_json::from_slice(&self.0)
     }

@@ -1,8 +1,9 @@
-//! The rows in memory, ordered by position, with running sums. In: packed rows. Out: which row stands, sums of ranges.
-//! Never decides who may write and never makes conflict rows; see [`super::replica`].
+//! In-memory row storage with incrementally updated digests. Permission checks and conflict rows
+//! are handled in [`super::replica`].
 //!
-//! A position is `scope bit · table (15 bits) · 112 bits of BLAKE3(scope, id)`: rows of one table lie together, in an order
-//! that no writer chooses. The sum of a set of rows is the wrapping sum of their 64-bit fingerprints.
+//! Rows are sorted by position: `scope bit · table (15 bits) · 112 bits of BLAKE3(scope, id)`. This
+//! keeps a table's rows together, in hash order. The digest of a set of rows is the wrapping sum of
+//! their 64-bit fingerprints.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +11,7 @@ use super::codec::{self, VersionHead};
 use super::row::{Key, Row, Scope, Table};
 use super::tombstone;
 
-/// Where a row lies; see the module.
+/// The sort key of a row, made of its scope, its table and a hash of its id.
 pub type Position = u128;
 
 /// Scope bit and table: the upper sixteen bits of a position.
@@ -18,49 +19,48 @@ pub type Position = u128;
 pub struct Class(pub u16);
 
 impl Class {
-    /// The class of rows of `table`, replicated everywhere or (`sited`) within one site.
+    /// Returns the class of `table`'s global rows, or of its site-scoped rows if `sited` is set.
     #[must_use]
     pub fn of(table: Table, sited: bool) -> Self {
         Self(table.0 & 0x7fff | if sited { 0x8000 } else { 0 })
     }
 
-    /// The class a position belongs to.
+    /// Returns the class that a position belongs to.
     #[must_use]
     pub fn at(position: Position) -> Self {
         Self(u16::try_from(position >> 112).expect("sixteen bits are left"))
     }
 
-    /// Its table.
+    /// Returns the class's table.
     #[must_use]
     pub fn table(self) -> Table {
         Table(self.0 & 0x7fff)
     }
 
-    /// Whether its rows stay within one site.
+    /// Returns `true` if the class holds site-scoped rows.
     #[must_use]
     pub fn sited(self) -> bool {
         self.0 & 0x8000 != 0
     }
 
-    /// The first position of the class.
+    /// Returns the first position of the class.
     #[must_use]
     pub fn first(self) -> Position {
         u128::from(self.0) << 112
     }
 
-    /// The last position of the class.
+    /// Returns the last position of the class.
     #[must_use]
     pub fn last(self) -> Position {
         self.first() | ((1 << 112) - 1)
     }
 }
 
-/// How many rows a set has and the sum of their fingerprints.
+/// The digest of a set of rows: their count and the sum of their fingerprints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Sum {
-    /// How many rows.
     pub count: u32,
-    /// Wrapping sum of their fingerprints.
+    /// Wrapping sum of the rows' fingerprints.
     pub print: u64,
 }
 
@@ -75,7 +75,7 @@ impl Sum {
         self.print = self.print.wrapping_sub(print);
     }
 
-    /// Both sets together.
+    /// Returns the digest of the union of two disjoint sets.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self { count: self.count + other.count, print: self.print.wrapping_add(other.print) }
@@ -88,20 +88,20 @@ struct Entry {
     packed: Box<[u8]>,
 }
 
-/// What a merge did.
+/// The outcome of merging a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Merged {
-    /// The held row stays: the incoming one is the same or older.
+    /// The incoming row is identical or older and was ignored.
     Unchanged,
-    /// The incoming row stands; it descends from the held one or nothing was held.
+    /// The incoming row was stored without a conflict.
     Replaced,
-    /// The incoming row stands and the held one was concurrent: here it is, packed.
+    /// The incoming row replaced a concurrent row, whose encoding is returned.
     Won(Box<[u8]>),
-    /// The held row stands and the incoming one was concurrent.
+    /// The incoming row lost against the concurrent stored row.
     Lost,
 }
 
-/// Every row of a node.
+/// All rows that a node holds in memory.
 #[derive(Debug, Clone, Default)]
 pub struct Rows {
     map: BTreeMap<Position, Entry>,
@@ -109,7 +109,7 @@ pub struct Rows {
     tombstones: BTreeMap<u32, BTreeSet<Position>>,
 }
 
-/// The position of a key.
+/// Returns the position of a key.
 #[must_use]
 pub fn position(key: &Key) -> Position {
     position_of(key.table, if let Scope::Site(site) = &key.scope { Some(site) } else { None }, &key.id)
@@ -133,11 +133,12 @@ fn fingerprint(packed: &[u8]) -> u64 {
     u64::from_be_bytes(blake3::hash(packed).as_bytes()[..8].try_into().expect("eight of 32 bytes"))
 }
 
-/// Whether the incoming version stands over the held one, and whether they are concurrent.
+/// Compares two versions and returns (incoming wins, versions are concurrent).
 fn judge(held: &VersionHead<'_>, incoming: &VersionHead<'_>, bytes: impl Fn() -> std::cmp::Ordering) -> (bool, bool) {
     match (*held, *incoming) {
         (VersionHead::Owned(_, e1, s1), VersionHead::Owned(_, e2, s2)) => match (e2, s2).cmp(&(e1, s1)) {
-            // Two contents under one version cannot come from one writer; the choice must still be the same everywhere.
+            // Equal versions should have equal content. If not, compare bytes so that all nodes
+            // agree.
             std::cmp::Ordering::Equal => (bytes().is_gt(), false),
             order => (order.is_gt(), false),
         },
@@ -153,57 +154,57 @@ fn judge(held: &VersionHead<'_>, incoming: &VersionHead<'_>, bytes: impl Fn() ->
             }
             ((g2, t2, w2, i2) > (g1, t1, w1, i1), true)
         }
-        // A table changed its kind between builds: the shared writing stands, on every node.
+        // The table changed its kind between releases. The shared version wins on every node.
         (VersionHead::Owned(..), VersionHead::Shared(..)) => (true, false),
         (VersionHead::Shared(..), VersionHead::Owned(..)) => (false, false),
     }
 }
 
 impl Rows {
-    /// How many rows are held, tombstones included.
+    /// Returns the number of rows, including tombstones.
     #[must_use]
     pub fn len(&self) -> usize {
         self.map.len()
     }
 
-    /// Whether no row is held.
+    /// Returns `true` if there are no rows.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.map.is_empty()
     }
 
-    /// How many tombstones are held.
+    /// Returns the number of tombstones.
     #[must_use]
     pub fn tombstones(&self) -> usize {
         self.tombstones.values().map(BTreeSet::len).sum()
     }
 
-    /// The packed row at a position.
+    /// Returns the encoded row at a position.
     #[must_use]
     pub fn packed(&self, at: Position) -> Option<&[u8]> {
         self.map.get(&at).map(|entry| &*entry.packed)
     }
 
-    /// Whether this very row is held, byte for byte.
+    /// Returns `true` if a byte-identical row is stored.
     #[must_use]
     pub fn holds(&self, packed: &[u8]) -> bool {
         codec::head(packed).is_ok_and(|head| self.packed(position_of(head.table, head.site, head.id)) == Some(packed))
     }
 
-    /// The head of the row at a position.
+    /// Returns a borrowed view of the row at a position.
     #[must_use]
     pub fn head(&self, at: Position) -> Option<codec::Head<'_>> {
-        self.packed(at).map(|packed| codec::head(packed).expect("only rows that were read are held"))
+        self.packed(at).map(|packed| codec::head(packed).expect("stored rows were validated on insertion"))
     }
 
-    /// The row under a key, tombstones included.
+    /// Returns the row for `key`, even if it is a tombstone.
     #[must_use]
     pub fn get(&self, key: &Key) -> Option<Row> {
         let head = self.head(position(key))?;
         (head.id == key.id).then(|| head.to_row())
     }
 
-    /// Takes in a packed row. `packed` must have been read by [`codec::head`] into `incoming`.
+    /// Merges an encoded row. `incoming` must be the result of [`codec::head`] on `packed`.
     pub fn merge(&mut self, incoming: &codec::Head<'_>, packed: &[u8]) -> (Position, Merged) {
         let at = position_of(incoming.table, incoming.site, incoming.id);
         let mut loser = None;
@@ -211,9 +212,9 @@ impl Rows {
             if *entry.packed == *packed {
                 return (at, Merged::Unchanged);
             }
-            let held = codec::head(&entry.packed).expect("only rows that were read are held");
+            let held = codec::head(&entry.packed).expect("stored rows were validated on insertion");
             let (stands, concurrent) = judge(&held.version, &incoming.version, || packed.cmp(&*entry.packed));
-            // The same content written twice at once is no conflict.
+            // Concurrent writes with identical content do not conflict.
             let concurrent = concurrent && (held.deleted, held.body) != (incoming.deleted, incoming.body);
             match (stands, concurrent) {
                 (false, false) => return (at, Merged::Unchanged),
@@ -222,7 +223,8 @@ impl Rows {
                 (true, true) => loser = Some(entry.packed.clone()),
             }
         }
-        // Days are compared between all nodes: what only some have takes no part in them.
+        // Daily tombstone digests are compared cluster-wide, so exclude rows that only some nodes
+        // hold.
         let everywhere = incoming.site.is_none() && !incoming.table.is_hot();
         self.insert(at, packed, (incoming.deleted && everywhere).then(|| tombstone::day_of(incoming.body)));
         (at, loser.map_or(Merged::Replaced, Merged::Won))
@@ -239,19 +241,19 @@ impl Rows {
         }
     }
 
-    /// Forgets the row at a position without a trace.
+    /// Removes the row at a position without leaving a tombstone.
     pub fn remove(&mut self, at: Position) -> Option<Row> {
         let entry = self.map.remove(&at)?;
         self.uncount(at, &entry);
-        Some(codec::head(&entry.packed).expect("only rows that were read are held").to_row())
+        Some(codec::head(&entry.packed).expect("stored rows were validated on insertion").to_row())
     }
 
-    /// Takes a row that is held no more out of the sums.
+    /// Updates the digests and the tombstone index for a removed row.
     fn uncount(&mut self, at: Position, entry: &Entry) {
         if let Some(sum) = self.sums.get_mut(&Class::at(at)) {
             sum.sub(entry.print);
         }
-        let head = codec::head(&entry.packed).expect("only rows that were read are held");
+        let head = codec::head(&entry.packed).expect("stored rows were validated on insertion");
         if head.deleted {
             let day = tombstone::day_of(head.body);
             if let Some(bucket) = self.tombstones.get_mut(&day) {
@@ -263,7 +265,7 @@ impl Rows {
         }
     }
 
-    /// The sum of each class that has rows, hot tables left out, in the order of classes.
+    /// Returns the digest of each non-empty class in order, excluding hot tables.
     pub fn sums(&self) -> impl Iterator<Item = (Class, Sum)> + '_ {
         self.sums
             .iter()
@@ -271,13 +273,13 @@ impl Rows {
             .map(|(class, sum)| (*class, *sum))
     }
 
-    /// The sum of one class, hot or not.
+    /// Returns the digest of one class, even that of a hot table.
     #[must_use]
     pub fn sum(&self, class: Class) -> Sum {
         self.sums.get(&class).copied().unwrap_or_default()
     }
 
-    /// The sum of all rows that take part in repair: (replicated everywhere, within the site).
+    /// Returns the digests of all rows covered by repair, as (global, site-scoped).
     #[must_use]
     pub fn root(&self) -> (Sum, Sum) {
         self.sums().fold((Sum::default(), Sum::default()), |(global, site), (class, sum)| {
@@ -285,26 +287,26 @@ impl Rows {
         })
     }
 
-    /// Positions and fingerprints from `first` to `last`, both included.
+    /// Returns the positions and fingerprints of the rows in `first..=last`.
     pub fn range(&self, first: Position, last: Position) -> impl Iterator<Item = (Position, u64)> + '_ {
         self.map.range(first..=last).map(|(at, entry)| (*at, entry.print))
     }
 
-    /// Heads of all rows of a table, of both scopes, in no meaningful order.
+    /// Returns views of a table's global and site-scoped rows, in unspecified order.
     pub fn table(&self, table: Table) -> impl Iterator<Item = (Position, codec::Head<'_>)> + '_ {
         let class = |sited| Class::of(table, sited);
         self.map
             .range(class(false).first()..=class(false).last())
             .chain(self.map.range(class(true).first()..=class(true).last()))
-            .map(|(at, entry)| (*at, codec::head(&entry.packed).expect("only rows that were read are held")))
+            .map(|(at, entry)| (*at, codec::head(&entry.packed).expect("stored rows were validated on insertion")))
     }
 
-    /// Every row in the order of positions.
+    /// Returns all encoded rows in position order.
     pub fn all(&self) -> impl Iterator<Item = (Position, &[u8])> + '_ {
         self.map.iter().map(|(at, entry)| (*at, &*entry.packed))
     }
 
-    /// The days that have tombstones, with the sum of each day's.
+    /// Returns each day that has tombstones, with their digest.
     pub fn tombstone_days(&self) -> impl Iterator<Item = (u32, Sum)> + '_ {
         self.tombstones.iter().map(|(day, bucket)| {
             let mut sum = Sum::default();
@@ -315,7 +317,7 @@ impl Rows {
         })
     }
 
-    /// The positions of one day's tombstones.
+    /// Returns the positions of one day's tombstones.
     #[must_use]
     pub fn tombstones_of(&self, day: u32) -> Vec<Position> {
         self.tombstones.get(&day).map(|bucket| bucket.iter().copied().collect()).unwrap_or_default()

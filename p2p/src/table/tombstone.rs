@@ -1,18 +1,19 @@
-//! Deletions by day. In: clocks and the digests members publish. Out: which day's tombstones may be forgotten.
+//! Garbage collection of tombstones, grouped by the day of the deletion.
 //!
-//! Nothing is forgotten by age: a day that is over is published as (day, digest); it is dropped when every member that is
-//! not evicted publishes the same digest. A node that was off for a month has not published, so nothing is dropped.
+//! Once a day is over ("closed"), each node publishes a digest of that day's tombstones. They are
+//! dropped only when all members publish the same digest, never by age. A member that is offline
+//! therefore blocks collection and cannot resurrect deleted rows.
 
 use super::codec::{Reader, put_varint};
 use super::row::Body;
 use super::rows::Sum;
 
-/// Milliseconds of a day.
+/// Milliseconds per day.
 pub const DAY_MS: u64 = 86_400_000;
-/// How many days a published row names at most: days with tombstones that could not be dropped, the oldest first.
+/// Maximum number of days in a node's published list of tombstone digests.
 pub const DAYS_MAX: usize = 512;
 
-/// The body of a tombstone written at `time_ms`.
+/// Returns the body of a tombstone written at `time_ms`.
 #[must_use]
 pub fn body(time_ms: u64) -> Body {
     let mut out = Vec::new();
@@ -20,24 +21,24 @@ pub fn body(time_ms: u64) -> Body {
     Body(out)
 }
 
-/// The day a tombstone was written; day 0 when its body says nothing sensible.
+/// Returns the day on which a tombstone was written, or 0 if its body is malformed.
 #[must_use]
 pub fn day_of(body: &[u8]) -> u32 {
     Reader::new(body).varint().ok().and_then(|day| u32::try_from(day).ok()).unwrap_or(0)
 }
 
-/// One closed day as a node publishes it.
+/// A node's published digest of one past day's tombstones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClosedDay {
     /// Days since 1970.
     pub day: u32,
-    /// What the node holds of it; zero rows once dropped.
+    /// The sum of the tombstones' fingerprints.
     pub print: u64,
-    /// Whether the node has dropped tombstones of this digest.
+    /// `true` if the node has already dropped these tombstones.
     pub dropped: bool,
 }
 
-/// The body of a node's row in the table `tombstones`.
+/// Encodes a node's row for the `tombstones` table.
 #[must_use]
 pub fn publish(days: &[ClosedDay]) -> Body {
     let mut out = Vec::new();
@@ -49,7 +50,7 @@ pub fn publish(days: &[ClosedDay]) -> Body {
     Body(out)
 }
 
-/// Reads what a node published; what cannot be read ends the list.
+/// Decodes a row of the `tombstones` table, stopping at the first malformed entry.
 #[must_use]
 pub fn published(body: &[u8]) -> Vec<ClosedDay> {
     let mut reader = Reader::new(body);
@@ -62,14 +63,14 @@ pub fn published(body: &[u8]) -> Vec<ClosedDay> {
     days
 }
 
-/// Whether `day` is over for everybody, clocks a day apart included.
+/// Returns `true` if `day` is over on all nodes, allowing for one day of clock skew.
 #[must_use]
-pub fn is_closed(day: u32, wall_ms: u64) -> bool {
-    (u64::from(day) + 2) * DAY_MS <= wall_ms
+pub fn is_closed(day: u32, unix_ms: u64) -> bool {
+    (u64::from(day) + 2) * DAY_MS <= unix_ms
 }
 
-/// Whether this node, which holds `mine` of a closed day, may drop it: every other member publishes the same digest, held
-/// or already dropped.
+/// Returns `true` if every other member has published the digest `mine` for `day`, so that its
+/// tombstones can be dropped.
 pub fn may_drop<'a>(day: u32, mine: Sum, mut others: impl Iterator<Item = Option<&'a [ClosedDay]>>) -> bool {
     others.all(|published| {
         published.is_some_and(|days| days.iter().any(|closed| closed.day == day && closed.print == mine.print))
@@ -88,15 +89,15 @@ mod tests {
         let other = [ClosedDay { day: 5, print: 78, dropped: false }];
         assert!(may_drop(5, mine, [Some(&same[..]), Some(&gone[..])].into_iter()));
         assert!(!may_drop(5, mine, [Some(&same[..]), Some(&other[..])].into_iter()));
-        assert!(!may_drop(5, mine, [Some(&same[..]), None].into_iter()), "a node that is off keeps everything");
+        assert!(!may_drop(5, mine, [Some(&same[..]), None].into_iter()), "an offline node blocks collection");
         assert!(!may_drop(6, mine, [Some(&same[..])].into_iter()));
         assert_eq!(published(&publish(&same).0), same);
     }
 
     #[test]
     fn today_and_yesterday_are_never_closed() {
-        let wall = 100 * DAY_MS + 5;
-        assert!(!is_closed(100, wall) && !is_closed(99, wall) && is_closed(98, wall));
-        assert_eq!(day_of(&body(wall).0), 100);
+        let unix_ms = 100 * DAY_MS + 5;
+        assert!(!is_closed(100, unix_ms) && !is_closed(99, unix_ms) && is_closed(98, unix_ms));
+        assert_eq!(day_of(&body(unix_ms).0), 100);
     }
 }

@@ -1,4 +1,4 @@
-//! `cargo +nightly fuzz run mount_options`, from `runtime/`: the target with the coverage of libFuzzer.
+//! libFuzzer entry point. Run `cargo +nightly fuzz run mount_options` in `runtime/`.
 #![no_main]
 
 #[expect(dead_code, reason = "each program runs one of the targets")]

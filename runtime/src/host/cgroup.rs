@@ -1,21 +1,21 @@
-//! A container's place in the cgroup hierarchies: made, limited, entered, frozen, emptied, measured, removed.
+//! Management of a container's cgroup: creation, limits, freezing, statistics and removal.
 //!
-//! In: `cgroupsPath`, the container's id, the manager, `linux.resources`, and the [`Layout`] of the host. Out: a
-//! [`Cgroup`], which is a list of [`Home`]s (one directory for each hierarchy, v1 and v2 alike, so that v1, hybrid and v2
-//! hosts are one case) and, under systemd, the unit that owns them. [`CgroupState`] is what `state.json` keeps of it.
+//! A [`Cgroup`] holds one [`Location`] per hierarchy in the host's [`Layout`], so v1, hybrid and v2
+//! hosts share the same code. Under systemd it also holds the owning unit. [`CgroupState`] is the
+//! part stored in `state.json`.
 //!
-//! Never adopts a cgroup with processes in it, never removes a directory it did not make, never waits without a
-//! deadline.
+//! This module never adopts a cgroup that contains processes, never removes a cgroup it did not
+//! create, and never waits without a deadline.
 
 mod controller;
 mod dir;
 mod error;
 #[cfg(test)]
 mod fixture;
-mod inhabitants;
 mod layout;
 mod limit;
 mod make;
+mod members;
 pub mod oom;
 mod place;
 pub mod resctrl;
@@ -30,44 +30,40 @@ use oci::spec::LinuxResources;
 
 pub use error::CgroupError;
 pub use layout::{Hierarchy, Layout, Mode, Version};
-pub use place::Home;
+pub use place::Location;
 pub use systemd::{BusError, Unit};
 
-/// How long the removal of a cgroup may take. Its processes are dead by then; the kernel frees what they held.
+/// Timeout for removing a cgroup while the kernel frees the resources of its dead processes.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The version of [`CgroupState`] written here.
+/// The current format version of [`CgroupState`].
 const STATE_VERSION: u32 = 1;
 
-/// Who makes cgroups.
+/// The component that creates cgroups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Manager {
-    /// We do, in the cgroup file systems.
+    /// The runtime creates them directly in the cgroup file system.
     #[default]
     Cgroupfs,
-    /// systemd does, as a transient scope.
+    /// systemd creates them as transient scopes.
     Systemd,
-    /// Nobody: the container stays in the caller's cgroup.
+    /// No cgroup is created. The container stays in the caller's cgroup.
     Disabled,
 }
 
-/// What a container's cgroup is made from.
+/// The parameters for creating a container's cgroup.
 #[derive(Debug, Clone, Copy)]
 pub struct Request<'a> {
-    /// `linux.cgroupsPath`.
     pub cgroups_path: Option<&'a str>,
-    /// The container's id.
     pub id: &'a str,
-    /// Who makes it.
     pub manager: Manager,
-    /// Whether a lack of permission is to be lived with where no path and no limit was asked for.
+    /// Tolerate permission errors, provided that no path and no limit was requested.
     pub rootless: bool,
-    /// `linux.resources`.
     pub resources: Option<&'a LinuxResources>,
     /// Annotations of the bundle; `org.systemd.property.…` become properties of the unit.
     pub annotations: &'a [(String, String)],
-    /// The host's user that a delegated v2 cgroup belongs to; `None` leaves it root's.
+    /// The host uid that owns a delegated v2 cgroup. `None` leaves the owner unchanged.
     pub owner: Option<u32>,
 }
 
@@ -75,19 +71,20 @@ pub struct Request<'a> {
 #[derive(Debug, Clone)]
 pub struct Cgroup {
     manager: Manager,
-    homes: Vec<Home>,
+    locations: Vec<Location>,
     unit: Option<Unit>,
     rootless: bool,
     path_given: bool,
     owner: Option<u32>,
 }
 
-/// What `state.json` keeps of a cgroup. The version is in `docs/formats.md`.
+/// The cgroup data stored in `state.json`. `docs/formats.md` lists the format version.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub struct CgroupState {
     version: u32,
     manager: Manager,
-    homes: Vec<Home>,
+    #[serde(rename = "homes")]
+    locations: Vec<Location>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     unit: Option<Unit>,
     #[serde(default)]
@@ -99,35 +96,44 @@ pub struct CgroupState {
 impl CgroupState {
     /// Returns true if both containers have a directory in common.
     pub fn overlaps(&self, other: &Self) -> bool {
-        self.homes.iter().any(|home| other.homes.iter().any(|theirs| theirs.dir == home.dir))
+        self.locations.iter().any(|location| other.locations.iter().any(|theirs| theirs.dir == location.dir))
     }
 }
 
-/// Returns true if the host has the unified hierarchy and no other at `/sys/fs/cgroup`, as systemd mounts it.
+/// Returns true if the host has the unified hierarchy and no other at `/sys/fs/cgroup`, as systemd
+/// mounts it.
 pub fn is_v2_alone() -> bool {
     let found = nix::sys::statfs::statfs("/sys/fs/cgroup");
     found.is_ok_and(|found| found.filesystem_type() == nix::sys::statfs::CGROUP2_SUPER_MAGIC)
 }
 
 impl Cgroup {
-    /// Decides where the cgroup lies. Touches nothing, except that a rootless systemd is asked where its own is.
+    /// Computes the cgroup's paths without creating anything. In rootless systemd mode, this
+    /// queries the user's systemd for its own cgroup.
     pub fn plan(request: &Request<'_>, layout: &Layout) -> Result<Self, CgroupError> {
         let path_given = request.cgroups_path.is_some_and(|path| !path.is_empty());
-        let (homes, unit) = match request.manager {
+        let (locations, unit) = match request.manager {
             Manager::Disabled => (Vec::new(), None),
-            // In an unprivileged container without cgroups there is nothing to join, which is no reason not to run.
+            // A rootless container can still run when no cgroup hierarchy is mounted.
             Manager::Cgroupfs if layout.mode() == Mode::Absent && request.rootless && !path_given => (Vec::new(), None),
             _ if layout.mode() == Mode::Absent => return Err(CgroupError::NoHierarchy),
             Manager::Cgroupfs => {
                 let path = place::CgroupsPath::parse(request.cgroups_path, request.id)?;
-                (place::homes(layout, &path), None)
+                (place::locations(layout, &path), None)
             }
             Manager::Systemd => {
                 let unit = Unit::plan(request)?;
-                (place::unit_homes(layout, &unit.path()?), Some(unit))
+                (place::unit_locations(layout, &unit.path()?), Some(unit))
             }
         };
-        Ok(Self { manager: request.manager, homes, unit, rootless: request.rootless, path_given, owner: request.owner })
+        Ok(Self {
+            manager: request.manager,
+            locations,
+            unit,
+            rootless: request.rootless,
+            path_given,
+            owner: request.owner,
+        })
     }
 
     /// Opens the cgroup of a container from its saved state.
@@ -137,7 +143,7 @@ impl Cgroup {
         }
         Ok(Self {
             manager: state.manager,
-            homes: state.homes.clone(),
+            locations: state.locations.clone(),
             unit: state.unit.clone(),
             rootless: state.rootless,
             path_given: state.path_given,
@@ -145,43 +151,46 @@ impl Cgroup {
         })
     }
 
-    /// What to save.
+    /// Returns the state to store in `state.json`.
     pub fn state(&self) -> CgroupState {
         CgroupState {
             version: STATE_VERSION,
             manager: self.manager,
-            homes: self.homes.clone(),
+            locations: self.locations.clone(),
             unit: self.unit.clone(),
             rootless: self.rootless,
             path_given: self.path_given,
         }
     }
 
-    /// What to save before [`Self::create`]: a directory that is not there yet will be ours, also when the program dies
-    /// right after making it.
+    /// Returns the state to store before calling [`Self::create`].
+    ///
+    /// Directories that do not exist yet are marked as ours, so they are cleaned up even if the
+    /// runtime crashes right after creating them.
     pub fn planned_state(&mut self) -> CgroupState {
-        for home in &mut self.homes {
-            home.made = nix::sys::stat::stat(&home.dir).is_err();
+        for location in &mut self.locations {
+            location.made = nix::sys::stat::stat(&location.dir).is_err();
         }
         self.state()
     }
 
-    /// The directories, in the order they are entered.
-    pub fn homes(&self) -> &[Home] {
-        &self.homes
+    /// Returns the cgroup's directories in the order that a process joins them.
+    pub fn locations(&self) -> &[Location] {
+        &self.locations
     }
 
-    /// Whether the directory through which a controller acts; `None` if nothing here does.
-    pub fn home_of(&self, controller: &str) -> Option<&Home> {
-        self.homes.iter().find(|home| home.has(controller))
+    /// Returns the directory that provides `controller`, if any.
+    pub fn location_of(&self, controller: &str) -> Option<&Location> {
+        self.locations.iter().find(|location| location.has(controller))
     }
 
-    /// Whether all of the cgroup is one v2 directory.
+    /// Returns `true` if the cgroup consists of a single v2 directory.
     pub fn is_pure_v2(&self) -> bool {
-        matches!(self.homes.as_slice(), [Home { version: Version::V2, .. }])
+        matches!(self.locations.as_slice(), [Location { version: Version::V2, .. }])
     }
 
-    /// Removes what was made, in every hierarchy, and stops the unit. Goes on after a failure; the first is returned.
+    /// Stops the systemd unit and removes the directories created for the container. Continues
+    /// after a failure and returns the first error.
     pub fn delete(&self) -> Result<(), CgroupError> {
         let mut first = Ok(());
         let mut keep = |result: Result<(), CgroupError>| {
@@ -194,19 +203,22 @@ impl Cgroup {
             keep(unit.stop());
         }
         let deadline = Instant::now() + DELETE_TIMEOUT;
-        for home in self.homes.iter().filter(|home| home.made || started.is_some()) {
-            keep(tree::remove(&home.dir, deadline));
+        for location in self.locations.iter().filter(|location| location.made || started.is_some()) {
+            keep(tree::remove(&location.dir, deadline));
         }
         first
     }
 
-    /// Directory by controller, as runc keeps it in `state.json` (`cgroup_paths`); the unified one is `""`.
+    /// Returns each controller's directory, like `cgroup_paths` in runc's `state.json`. The key of
+    /// the unified hierarchy is `""`.
     pub fn paths(&self) -> Vec<(String, PathBuf)> {
         let mut paths = Vec::new();
-        for home in &self.homes {
-            match home.version {
-                Version::V1 => paths.extend(home.controllers.iter().map(|name| (name.clone(), home.dir.clone()))),
-                Version::V2 => paths.push((String::new(), home.dir.clone())),
+        for location in &self.locations {
+            match location.version {
+                Version::V1 => {
+                    paths.extend(location.controllers.iter().map(|name| (name.clone(), location.dir.clone())))
+                }
+                Version::V2 => paths.push((String::new(), location.dir.clone())),
             }
         }
         paths

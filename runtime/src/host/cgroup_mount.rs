@@ -1,9 +1,11 @@
-//! A `cgroup` mount: what the container sees under `/sys/fs/cgroup`.
+//! Implements the `cgroup` mount type, which provides the container's `/sys/fs/cgroup`.
 //!
-//! On a unified host one cgroup2 mount. On v1 and hybrid hosts a tmpfs with one directory a hierarchy. With a cgroup
-//! namespace of its own the container gets mounts that are rooted in its cgroup: bind mounts of the host's, which cost
-//! the kernel less than fresh ones and are the same to look at, or fresh ones where the host's would limit it. Without,
-//! bind mounts of its own part of the host's, so that it never sees more.
+//! A v2 host gets one cgroup2 mount. v1 and hybrid hosts get a tmpfs with one directory per
+//! hierarchy.
+//!
+//! Each mount is rooted at the container's cgroup. Bind mounts of the host's hierarchies are
+//! preferred because they are cheaper. A container with its own cgroup namespace gets new mounts if
+//! the host's are unsuitable, for example read-only.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Component, Path};
@@ -21,30 +23,33 @@ use crate::plan::mounts::Mount;
 /// One hierarchy this process is in.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Hierarchy {
-    /// Controllers as `cpu,cpuacct`, a name as `name=systemd`, or nothing for the unified one.
+    /// The controllers (`cpu,cpuacct`) or the name (`name=systemd`). Empty for the unified
+    /// hierarchy.
     controllers: String,
     /// The cgroup of this process, seen from its cgroup namespace.
     path: String,
 }
 
-/// What is known about cgroups from before the mounts were made. Without it everything is read when it is needed.
+/// Cgroup information captured before mounting starts. Missing values are read on demand.
 #[derive(Debug, Default)]
 pub struct Known {
-    /// `/proc/self/mountinfo` of the command, whose mount namespace this one is a copy of.
+    /// The parent's `/proc/self/mountinfo`, which also describes the copied mount namespace.
     pub mounts: Option<String>,
     /// `/proc/self/cgroup` from before the process got a cgroup namespace of its own.
     pub places: Option<String>,
-    /// Whether the mounts of the host can be used as they are: the process has all its privileges.
+    /// True if the process is privileged enough to bind the host's mounts and change their flags.
     pub usable: bool,
 }
 
-/// Makes the mount `wanted`; fresh ones only with `namespace`, a cgroup namespace of the container. With `unified` only
-/// that hierarchy is shown.
+/// Creates the cgroup mount `wanted`.
+///
+/// `namespace` means that the container has its own cgroup namespace, which permits new mounts
+/// instead of bind mounts. With `unified`, only the v2 hierarchy is mounted.
 pub fn mount(tree: &mut Tree, wanted: &Mount, namespace: bool, unified: bool) -> Result<()> {
     let only_unified = unified;
     let known = std::mem::take(tree.cgroups());
     let places = known.places.as_deref().filter(|_| namespace && known.usable).map(hierarchies);
-    // Seen from the host where that is known. It is then also what has to be bound should a fresh mount fail.
+    // Prefer paths as seen from the host, because the bind mounts need them.
     let hierarchies = match &places {
         Some(places) => places.clone(),
         None => hierarchies(&read_file("/proc/self/cgroup")?),
@@ -53,7 +58,7 @@ pub fn mount(tree: &mut Tree, wanted: &Mount, namespace: bool, unified: bool) ->
         Some(text) => text.clone(),
         None => read_file("/proc/self/mountinfo")?,
     };
-    // The kernel lists hierarchies that nobody has mounted, too.
+    // `/proc/self/cgroup` also lists unmounted hierarchies. Skip those.
     let (unified, v1): (Vec<_>, Vec<_>) =
         hierarchies.into_iter().partition(|hierarchy| hierarchy.controllers.is_empty());
     let is_wanted = |one: &Hierarchy| !only_unified && mount_point(&mounts, &one.controllers).is_some();
@@ -94,14 +99,15 @@ pub fn mount(tree: &mut Tree, wanted: &Mount, namespace: bool, unified: bool) ->
     Ok(())
 }
 
-/// The folder of the hierarchies holds folders and links, and no program or device whatever the options say.
+/// Flags always set on the tmpfs that holds the hierarchies. It contains only directories and
+/// symlinks.
 const CGROUP_ROOT_FLAGS: u64 = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
 
-/// A detached mount of one hierarchy as the container may see it, with the attributes that are `wanted`. `outside`
-/// says that its path is seen from the host.
+/// Returns a detached mount of the container's part of one hierarchy, with the attributes of
+/// `wanted`. `outside` means that `hierarchy.path` is as seen from the host.
 fn view(hierarchy: &Hierarchy, mounts: &str, wanted: &Mount, namespace: bool, outside: bool) -> Result<OwnedFd> {
-    // In a cgroup namespace of its own the process is in the root of each hierarchy; elsewhere a fresh mount would
-    // show the whole host.
+    // A new mount is only safe in a cgroup namespace. Without one it would expose all of the host's
+    // cgroups.
     if namespace {
         if let Some(bound) = outside.then(|| bound(hierarchy, mounts, wanted)).flatten() {
             return Ok(bound);
@@ -126,19 +132,20 @@ fn view(hierarchy: &Hierarchy, mounts: &str, wanted: &Mount, namespace: bool, ou
     };
     let MountPoint { root, point, .. } = mount_point(mounts, &hierarchy.controllers).ok_or_else(|| lack("a mount"))?;
     let own = own_part(&root, &hierarchy.path, namespace && !outside)
-        .ok_or_else(|| lack("a mount that shows no more than its own part"))?;
+        .ok_or_else(|| lack("a mount limited to the container's part"))?;
     let source = if own.is_empty() { point.clone() } else { format!("{}/{own}", point.trim_end_matches('/')) };
     let view = mount::clone_tree(AT_FDCWD, source.as_bytes(), false).during(|| format!("bind mount {source}"))?;
     mount::setattr(view.as_fd(), wanted.attr, false).during(|| format!("bind mount {source}"))?;
     if own.is_empty() && !namespace {
-        // It was put into no cgroup of its own here: what it sees is the host's, and to look at only.
+        // The container has no cgroup of its own in this hierarchy, so it sees the host's. Make it
+        // read-only.
         mount::setattr(view.as_fd(), Attr { set: libc::MOUNT_ATTR_RDONLY, ..Attr::default() }, false)
             .during(|| format!("make {source} read-only"))?;
     }
     Ok(view)
 }
 
-/// Every attribute a mount of the host may have and a fresh one has not.
+/// Attributes that a bind mount can inherit from the host but a new mount would not have.
 const INHERITED: u64 = libc::MOUNT_ATTR_RDONLY
     | libc::MOUNT_ATTR_NOSUID
     | libc::MOUNT_ATTR_NODEV
@@ -146,7 +153,8 @@ const INHERITED: u64 = libc::MOUNT_ATTR_RDONLY
     | libc::MOUNT_ATTR_NODIRATIME
     | libc::MOUNT_ATTR_NOSYMFOLLOW;
 
-/// The process's part of the host's mount, made like a fresh one; `None` where the host's would limit it.
+/// Binds this process's cgroup from the host's mount, with the attributes of a new mount. Returns
+/// `None` if the host's mount is read-only or otherwise unsuitable.
 fn bound(hierarchy: &Hierarchy, mounts: &str, wanted: &Mount) -> Option<OwnedFd> {
     let found = mount_point(mounts, &hierarchy.controllers).filter(|found| found.writable)?;
     let own = Path::new(&hierarchy.path).strip_prefix(&found.root).ok()?;
@@ -159,10 +167,10 @@ fn bound(hierarchy: &Hierarchy, mounts: &str, wanted: &Mount) -> Option<OwnedFd>
     mount::clone_with(source.as_os_str().as_encoded_bytes(), Attr { set, clear, propagation: libc::MS_PRIVATE }).ok()
 }
 
-/// The part of a mount with this `root` that is the cgroup `path`, relative to the mount point.
+/// Returns the cgroup `path` relative to a mount whose root is `root`.
 ///
-/// Seen from a cgroup namespace every path begins at the namespace's own root: a mount that was made outside shows more
-/// (`/..` and the like, or what only looks the same), and only one whose root is exactly there shows the container's part.
+/// Inside a cgroup namespace, a mount created outside may expose other cgroups (its root appears as
+/// `/..` or similar). Only a mount rooted exactly at the namespace's root is accepted there.
 fn own_part<'a>(root: &str, path: &'a str, namespace: bool) -> Option<&'a str> {
     if namespace {
         return (root == "/" && path == "/").then_some("");
@@ -171,7 +179,7 @@ fn own_part<'a>(root: &str, path: &'a str, namespace: bool) -> Option<&'a str> {
     (below.is_empty() || below.starts_with('/')).then(|| below.trim_start_matches('/'))
 }
 
-/// The name of a hierarchy's directory.
+/// Returns the directory name for a hierarchy.
 fn name(controllers: &str) -> &str {
     match controllers.strip_prefix("name=") {
         Some(name) => name,
@@ -188,18 +196,18 @@ fn hierarchies(text: &str) -> Vec<Hierarchy> {
     text.lines().filter_map(line).collect()
 }
 
-/// Where a hierarchy is mounted.
+/// A mount of a cgroup hierarchy.
 #[derive(Debug, PartialEq, Eq)]
 struct MountPoint {
-    /// The directory of the hierarchy that is seen there.
+    /// The cgroup at the root of the mount.
     root: String,
-    /// The place of the host.
+    /// The mount point on the host.
     point: String,
-    /// Whether neither the mount nor its file system is read-only.
+    /// True if both the mount and its file system are writable.
     writable: bool,
 }
 
-/// Where the hierarchy with these controllers is mounted.
+/// Finds the mount of the hierarchy with the given controllers.
 fn mount_point(mountinfo: &str, controllers: &str) -> Option<MountPoint> {
     mountinfo.lines().find_map(|line| {
         let (before, after) = line.split_once(" - ")?;

@@ -1,7 +1,8 @@
-//! `checkpoint` and `restore`: what CRIU must know about a container, and what becomes of it afterwards.
+//! Checkpoints and restores containers with CRIU.
 //!
-//! Bind mounts, joined namespaces and pipes of the standard streams are external to a checkpoint and are named to CRIU
-//! on both ways; the streams' names are kept beside its images in `descriptors.json`.
+//! Bind mounts, joined namespaces and stdio pipes are not part of a checkpoint, so they are
+//! declared to CRIU as external resources. The names of the stdio streams are stored in
+//! `descriptors.json` next to the images.
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use oci::spec::{Spec, Status};
 
 use super::criu::{self, Kind, Message};
 use super::launch::{self, Prepared, Request, read_config};
-use super::stage::parent::Born;
+use super::stage::parent::Spawned;
 use super::state::{self, Directory, Record, Root};
 use super::sys::clone::{pidfd_open, unshare};
 use super::sys::mount::{self, Attr};
@@ -22,60 +23,46 @@ use crate::error::{During, Error, Result};
 use crate::namespaces::{Kind as Namespace, Namespaces};
 use crate::plan::mounts::{self, Source};
 
-/// Options of both commands, as runc has them.
+/// Options for `checkpoint` and `restore`. The fields correspond to runc's flags.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// `--image-path`.
     pub image_path: PathBuf,
-    /// `--work-path`.
     pub work_path: Option<PathBuf>,
-    /// `--parent-path`, relative to the images.
+    /// The previous dump's directory, relative to `image_path`.
     pub parent_path: Option<String>,
-    /// `--leave-running`.
     pub leave_running: bool,
-    /// `--tcp-established`.
     pub tcp_established: bool,
-    /// `--tcp-skip-in-flight`.
     pub tcp_skip_in_flight: bool,
-    /// `--ext-unix-sk`.
     pub ext_unix_sk: bool,
-    /// `--shell-job`.
     pub shell_job: bool,
-    /// `--file-locks`.
     pub file_locks: bool,
-    /// `--lazy-pages`.
     pub lazy_pages: bool,
-    /// `--status-fd`.
     pub status_fd: Option<RawFd>,
-    /// `--page-server`: address and port.
+    /// Address and port of CRIU's page server.
     pub page_server: Option<(String, u16)>,
-    /// `--pre-dump`.
     pub pre_dump: bool,
-    /// `--manage-cgroups-mode`.
+    /// Set by `--manage-cgroups-mode`.
     pub cgroups: CgroupMode,
-    /// `--empty-ns network`.
+    /// Set by `--empty-ns network`.
     pub empty_network: bool,
-    /// `--auto-dedup`.
     pub auto_dedup: bool,
-    /// `--link-remap`.
     pub link_remap: bool,
-    /// `--lsm-profile`, `TYPE:NAME`.
+    /// The security profile, as `TYPE:NAME`.
     pub lsm_profile: Option<String>,
-    /// `--lsm-mount-context`.
     pub lsm_mount_context: Option<String>,
 }
 
-/// What CRIU does with cgroups (`criu_cg_mode`).
+/// CRIU's cgroup handling mode (`criu_cg_mode`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum CgroupMode {
-    /// Nothing.
+    /// Does not dump or restore cgroups.
     Ignore = 0,
-    /// Restores their properties where it made them.
+    /// Restores properties only of cgroups that CRIU creates.
     #[default]
     Soft = 3,
     /// Restores all properties.
     Full = 4,
-    /// Insists that all are as they were.
+    /// Restores all cgroups from scratch and fails if one already exists.
     Strict = 5,
 }
 
@@ -83,19 +70,19 @@ const LOG_LEVEL: i64 = 4;
 const DUMP_LOG: &str = "dump.log";
 const RESTORE_LOG: &str = "restore.log";
 
-/// Joined namespaces that CRIU can leave to us, and what they are called in images.
+/// Joined namespaces that CRIU can treat as external, with their keys in the images.
 const EXTERNAL: [(Namespace, &str); 2] = [(Namespace::Network, "extRootNetNS"), (Namespace::Pid, "extRootPidNS")];
 
 fn directory(path: &Path, make: bool) -> Result<OwnedFd> {
     if make {
-        std::fs::create_dir_all(path).during(|| format!("make {}", path.display()))?;
+        std::fs::create_dir_all(path).during(|| format!("create {}", path.display()))?;
     }
     let flags = OFlag::O_DIRECTORY | OFlag::O_RDONLY | OFlag::O_CLOEXEC;
     nix::fcntl::open(path, flags, Mode::empty()).during(|| format!("open {}", path.display()))
 }
 
 impl Options {
-    /// The options both ways have in common.
+    /// Encodes the CRIU options shared by dump and restore.
     fn message(&self, log: &str, images: &OwnedFd, work: &OwnedFd) -> Message {
         let mut options = Message::default();
         options
@@ -134,7 +121,8 @@ impl Options {
         options
     }
 
-    /// Where CRIU's work shows; with lazy pages it waits for who asks for them.
+    /// Returns the directory to watch for CRIU's progress. Returns `None` with lazy pages, where
+    /// CRIU may idle indefinitely waiting for page requests.
     fn watched(&self) -> Option<&Path> {
         (!self.lazy_pages).then_some(&*self.image_path)
     }
@@ -150,7 +138,8 @@ fn external_mount(options: &mut Message, inside: &str, outside: &str) {
     options.message(23, &pair);
 }
 
-/// Writes a checkpoint of a running container, which is gone afterwards unless it is to go on.
+/// Checkpoints a container, then deletes it unless `leave_running` or `pre_dump` is set. Returns
+/// non-fatal cleanup errors.
 pub fn checkpoint(root: &Root, id: &ContainerId, options: &Options) -> Result<Vec<Error>> {
     let lock = root.open(id)?;
     let record = lock.record()?;
@@ -211,7 +200,7 @@ fn external_namespaces(namespaces: &Namespaces) -> Vec<(Namespace, &'static str,
     namespaces.join.iter().filter_map(external).collect()
 }
 
-/// What a standard stream of a process is.
+/// Returns the link target of a process's file descriptor, such as `pipe:[123]`.
 fn stream(pid: i32, number: u32) -> String {
     let link = std::fs::read_link(format!("/proc/{pid}/fd/{number}"));
     link.map(|path| path.display().to_string()).unwrap_or_default()
@@ -220,17 +209,16 @@ fn stream(pid: i32, number: u32) -> String {
 /// A restored container.
 #[derive(Debug)]
 pub struct Restored {
-    /// Its locked directory.
+    /// The locked state directory.
     pub directory: Directory,
-    /// Its record.
     pub record: Record,
-    /// Its first process, a child of this one.
-    pub born: Born,
+    /// The container's init process, a child of the current process.
+    pub spawned: Spawned,
     /// Warnings about parts of the configuration that could not be applied.
     pub warnings: Vec<String>,
 }
 
-/// Makes a container from a checkpoint.
+/// Restores a container from a checkpoint.
 pub fn restore(
     request: &Request,
     prepared: &Prepared,
@@ -239,24 +227,25 @@ pub fn restore(
 ) -> Result<Restored> {
     let console = launch::console_for(prepared.plan.process.terminal, request.console_socket.as_deref(), terminal)?;
     let mut record = launch::record_of(prepared);
-    // Before the folders are opened: CRIU works in one of them and mounts there, which it may only in its own namespace.
-    stand_on_mount(Path::new(&record.rootfs))?;
+    // Unshare the mount namespace before opening the directories. CRIU mounts inside one of them,
+    // which only works within its own mount namespace.
+    bind_rootfs(Path::new(&record.rootfs))?;
     let images = directory(&options.image_path, false)?;
     let work = directory(options.work_path(), true)?;
     let directory = request.root.create(&request.id)?;
     let mut warnings = Vec::new();
     let made = rebuild(prepared, console, options, [&images, &work], &directory, &mut record, &mut warnings);
-    let made = made.and_then(|born| {
+    let made = made.and_then(|spawned| {
         if let Some(path) = &request.pid_file {
-            launch::write_pid_file(path, born.pid)?;
+            launch::write_pid_file(path, spawned.pid)?;
         }
-        Ok(born)
+        Ok(spawned)
     });
     match made {
-        Ok(born) => Ok(Restored { directory, record, born, warnings }),
+        Ok(spawned) => Ok(Restored { directory, record, spawned, warnings }),
         Err(error) => {
-            // What fails while cleaning up is left for `delete --force`; the first error is what the caller needs.
-            let _ = delete::take_back(directory, &record);
+            // Report the original error. If cleanup fails too, `delete --force` can finish it.
+            let _ = delete::roll_back(directory, &record);
             Err(error)
         }
     }
@@ -270,7 +259,7 @@ fn rebuild(
     directory: &Directory,
     record: &mut Record,
     warnings: &mut Vec<String>,
-) -> Result<Born> {
+) -> Result<Spawned> {
     let spec = &prepared.container.spec;
     directory.save_config(&prepared.config)?;
     let mut cgroup = prepared.cgroup.clone();
@@ -284,13 +273,13 @@ fn rebuild(
     directory.save(record)?;
     let mut message = options.message(RESTORE_LOG, images, work);
     message.text(13, &record.rootfs).flag(26, true);
-    for home in cgroup.homes() {
+    for location in cgroup.locations() {
         let mut place = Message::default();
-        let names = home.controllers.join(",");
+        let names = location.controllers.join(",");
         if !names.is_empty() {
             place.text(1, &names);
         }
-        let inside = home.dir.strip_prefix(&home.mount).unwrap_or(&home.dir);
+        let inside = location.dir.strip_prefix(&location.mount).unwrap_or(&location.dir);
         place.text(2, &format!("/{}", inside.display()));
         message.message(25, &place);
     }
@@ -322,7 +311,7 @@ fn rebuild(
     directory.save(record)?;
     let resources = spec.linux.as_ref().and_then(|linux| linux.resources.clone()).unwrap_or_default();
     warnings.extend(cgroup.apply(&resources)?);
-    Ok(Born { pid: answer.pid, pidfd })
+    Ok(Spawned { pid: answer.pid, pidfd })
 }
 
 fn external_sources(prepared: &Prepared, spec: &Spec, message: &mut Message) {
@@ -332,7 +321,7 @@ fn external_sources(prepared: &Prepared, spec: &Spec, message: &mut Message) {
             external_mount(message, &mounts::clean(&mount.destination), path);
         }
     }
-    // Masked files carry this name in the checkpoint.
+    // The checkpoint refers to masked files by the key `/dev/null`.
     if spec.linux.iter().any(|linux| !linux.masked_paths.is_empty()) {
         external_mount(message, "/dev/null", "/dev/null");
     }
@@ -344,8 +333,9 @@ fn inherit_as(options: &mut Message, name: &str, fd: RawFd) {
     options.message(27, &pair);
 }
 
-/// CRIU wants the root to be a mount point: made one in a mount namespace of this process, which ends with it.
-fn stand_on_mount(rootfs: &Path) -> Result<()> {
+/// Bind-mounts the rootfs on itself, because CRIU requires a mount point. Uses a new mount
+/// namespace, so the mount disappears when this process exits.
+fn bind_rootfs(rootfs: &Path) -> Result<()> {
     let operation = || format!("bind mount {} on itself", rootfs.display());
     unshare(Namespace::Mount.flag()).during(operation)?;
     let slave = Attr { propagation: libc::MS_SLAVE, ..Attr::default() };

@@ -1,8 +1,8 @@
-//! The time of day in the form state documents want: RFC 3339 in UTC.
+//! Formats the current time as RFC 3339 in UTC.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Now, with nanoseconds and without their trailing zeros, as runc writes it.
+/// Returns the current time with nanoseconds, trimming trailing zeros like runc.
 pub fn now() -> String {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut text = seconds(since.as_secs());
@@ -17,15 +17,15 @@ pub fn now() -> String {
     text
 }
 
-/// Now, to the second, as runc's log writes it.
+/// Returns the current time in whole seconds, as used in runc's log.
 pub fn now_seconds() -> String {
     seconds(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
 }
 
-/// A count of seconds since 1970 as `2026-01-31T23:59:59Z`.
+/// Formats a Unix timestamp, for example as `2026-01-31T23:59:59Z`.
 fn seconds(since: u64) -> String {
     let (days, of_day) = (since / 86_400, since % 86_400);
-    // Years of the proleptic calendar that begin in March: the leap day comes last.
+    // Count years from March, so that the leap day is the last day of a year.
     let shifted = days + 719_468;
     let (era, of_era) = (shifted / 146_097, shifted % 146_097);
     let year_of_era = (of_era - of_era / 1_460 + of_era / 36_524 - of_era / 146_096) / 365;

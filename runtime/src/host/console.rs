@@ -1,7 +1,7 @@
-//! The terminal of a container: a pseudo terminal of the container's own devpts, its master handed to the caller.
+//! Allocates a pseudoterminal in the container's devpts and sends its master to the caller.
 //!
-//! The other side is opened through the master (`TIOCGPTPEER`), never by a path that could be swapped, and it is this
-//! descriptor's mount that covers `/dev/console` (CVE-2025-52565).
+//! The slave is opened through the master (`TIOCGPTPEER`) instead of by a path that an attacker
+//! could replace. That same descriptor is mounted on `/dev/console` (CVE-2025-52565).
 
 use std::io::{IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -11,7 +11,7 @@ use std::path::Path;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use nix::sys::statfs::fstatfs;
 
-use super::room::Room;
+use super::root_dir::RootDir;
 use super::sys::open::{adopt, openat2};
 use super::sys::{mount, terminal};
 use crate::error::{During, Error, Result};
@@ -19,15 +19,15 @@ use crate::error::{During, Error, Result};
 /// devpts' `f_type`.
 const DEVPTS_SUPER_MAGIC: i64 = 0x1cd1;
 
-/// Connects to a socket that wants a descriptor; `what` names it for errors.
+/// Connects to a unix socket that will receive a descriptor. `what` names the socket in errors.
 pub fn connect(path: &Path, what: &str) -> Result<OwnedFd> {
     Ok(UnixStream::connect(path).during(|| format!("connect to {what} {}", path.display()))?.into())
 }
 
-/// A new pseudo terminal of the devpts at `/dev/pts` in `room`: master and other side.
-pub fn open(room: &Room) -> Result<(OwnedFd, OwnedFd)> {
+/// Opens a pseudoterminal in the container's `/dev/pts`. Returns the master and the slave.
+pub fn open(root_dir: &RootDir) -> Result<(OwnedFd, OwnedFd)> {
     let operation = || "open a pseudo terminal in the container's /dev/pts";
-    let directory = room.open("/dev/pts", libc::O_PATH | libc::O_DIRECTORY).during(operation)?;
+    let directory = root_dir.open("/dev/pts", libc::O_PATH | libc::O_DIRECTORY).during(operation)?;
     let kind = fstatfs(&directory).during(operation)?.filesystem_type();
     if kind.0 != DEVPTS_SUPER_MAGIC {
         return Err(Error::refusal("process.terminal", "needs a devpts mounted on /dev/pts"));
@@ -40,11 +40,11 @@ pub fn open(room: &Room) -> Result<(OwnedFd, OwnedFd)> {
     Ok((master, other))
 }
 
-/// Covers `/dev/console` with the terminal `other`.
-pub fn cover_dev_console(room: &Room, other: BorrowedFd<'_>) -> Result<()> {
+/// Bind-mounts the terminal slave `other` on `/dev/console`.
+pub fn cover_dev_console(root_dir: &RootDir, other: BorrowedFd<'_>) -> Result<()> {
     let operation = || "mount the terminal on /dev/console";
-    // A link of the image could lead to any file of the container's procfs, which the terminal would then hide.
-    let target = match room.plain_file("/dev/console") {
+    // Reject symlinks: an image could use one to mount the terminal over any file in procfs.
+    let target = match root_dir.plain_file("/dev/console") {
         Err(nix::Error::ELOOP) => {
             let reason = "/dev/console of the root file system is a symbolic link; mount a tmpfs on /dev";
             return Err(Error::refusal("process.terminal", reason));
@@ -55,7 +55,8 @@ pub fn cover_dev_console(room: &Room, other: BorrowedFd<'_>) -> Result<()> {
     mount::attach(detached.as_fd(), target.as_fd()).during(operation)
 }
 
-/// Sends the master through the console socket, as runc's callers expect it: the name as data, the descriptor beside.
+/// Sends the master over the console socket in runc's format: the name as data and the descriptor
+/// as `SCM_RIGHTS`.
 pub fn send(socket: BorrowedFd<'_>, master: &OwnedFd) -> Result<()> {
     send_named(socket, b"/dev/ptmx", master)
 }
@@ -82,9 +83,10 @@ pub fn receive(socket: BorrowedFd<'_>) -> nix::Result<OwnedFd> {
     fds.map(adopt).next().ok_or(nix::Error::ENOMSG)?
 }
 
-/// Makes `other` the controlling terminal and the three standard streams of this process, which leads a session.
+/// Makes `other` the controlling terminal and stdio of this process, which must be a session
+/// leader.
 pub fn take(other: BorrowedFd<'_>, size: Option<(u16, u16)>) -> Result<()> {
-    terminal::take_control(other).during(|| "take the terminal")?;
+    terminal::take_control(other).during(|| "set the controlling terminal")?;
     if let Some((rows, columns)) = size {
         terminal::set_size(other, rows, columns).during(|| "set the size of the terminal")?;
     }

@@ -1,4 +1,4 @@
-//! `tmpcopyup`: a new tmpfs starts with what the directory below it held.
+//! Implements `tmpcopyup`, which fills a new tmpfs with the contents of the directory it covers.
 
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -10,7 +10,7 @@ use nix::unistd::{Gid, Uid, fchownat, symlinkat};
 
 use super::sys::open::openat2;
 
-/// Deeper trees are refused rather than risking the stack.
+/// Maximum directory depth, to prevent a stack overflow.
 const DEPTH_MAX: usize = 128;
 
 /// Copies everything in the directory `from` to the directory `to`, with owners and modes.

@@ -1,8 +1,8 @@
-//! CRIU's RPC: one `criu swrk` process, requests and answers as protobuf over a socket pair. criu.org/RPC
+//! A client for CRIU's RPC: protobuf messages over a socket pair to a `criu swrk` process. See
+//! criu.org/RPC.
 //!
-//! In: typed options. Out: CRIU's answer, or its own words about what failed. Only the fields that are named here are
-//! encoded; unknown fields of answers are passed over. A CRIU that neither computes nor writes for a while is ended: the
-//! processes it holds then go on.
+//! Unknown response fields are ignored. If CRIU neither uses CPU time nor writes output for too
+//! long, it is killed, which resumes the processes it had stopped.
 
 use std::io::IoSliceMut;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
@@ -16,21 +16,22 @@ use nix::sys::socket::{AddressFamily, ControlMessageOwned, MsgFlags, SockFlag, S
 use super::sys::open::{adopt, keep_on_exec};
 use crate::error::{During, Error, Result};
 
-/// CRIU's answers are small; its log is a file.
+/// Maximum size of a response. Responses are small because CRIU logs to a file.
 const PACKET_LEN_MAX: usize = 64 * 1024;
 
-/// A dump may take as long as its memory is large; it may not stand still for longer than this.
-const STANDSTILL: Duration = Duration::from_secs(60);
+/// Maximum time without progress. There is no overall timeout, because dump time grows with memory
+/// size.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often it is looked at.
-const LOOK_MS: u16 = 1_000;
+/// Interval between progress checks.
+const POLL_INTERVAL_MS: u16 = 1_000;
 
-/// What CRIU is asked to do (`criu_req_type`).
+/// The type of a CRIU request (`criu_req_type`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// Write a checkpoint.
     Dump = 1,
-    /// Make processes of a checkpoint.
+    /// Restore processes from a checkpoint.
     Restore = 2,
     /// Write memory only, for a later dump to build on.
     PreDump = 4,
@@ -86,7 +87,7 @@ enum Field<'a> {
     Bytes(&'a [u8]),
 }
 
-/// The fields of a message; ends early at what is no message.
+/// Iterates over the fields of a protobuf message, stopping at malformed input.
 fn fields(mut rest: &[u8]) -> impl Iterator<Item = (u64, Field<'_>)> {
     fn varint(rest: &mut &[u8]) -> Option<u64> {
         let mut value = 0u64;
@@ -121,20 +122,19 @@ fn fields(mut rest: &[u8]) -> impl Iterator<Item = (u64, Field<'_>)> {
     })
 }
 
-/// CRIU's answer (`criu_resp`).
+/// A response from CRIU (`criu_resp`).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Answer {
-    /// What it answers; 6 asks for a reply.
+    /// The response type. 6 is a notification, which must be acknowledged.
     pub kind: u64,
-    /// Whether it worked.
     pub success: bool,
-    /// The first process of a restored container.
+    /// The pid of the restored container's init process.
     pub pid: i32,
-    /// The script a notification stands for.
+    /// The action name, if this is a notification.
     pub notification: String,
-    /// `errno`, if CRIU says.
+    /// The errno reported by CRIU, or 0.
     pub errno: i32,
-    /// CRIU's own words.
+    /// CRIU's error message.
     pub message: String,
 }
 
@@ -149,7 +149,7 @@ impl Answer {
             match (field, value) {
                 (1, Field::Number(kind)) => answer.kind = kind,
                 (2, Field::Number(success)) => answer.success = success != 0,
-                // criu_restore_resp
+                // A nested `criu_restore_resp` message.
                 (4, Field::Bytes(inner)) => {
                     for (field, value) in fields(inner) {
                         if let (1, Field::Number(pid)) = (field, value) {
@@ -157,7 +157,7 @@ impl Answer {
                         }
                     }
                 }
-                // criu_notify
+                // A nested `criu_notify` message.
                 (5, Field::Bytes(inner)) => {
                     for (field, value) in fields(inner) {
                         match (field, value) {
@@ -176,10 +176,11 @@ impl Answer {
     }
 }
 
-/// Asks a CRIU of its own for `kind` with `options` (`criu_opts`); `inherit` are descriptors CRIU gets by number.
+/// Starts CRIU, sends it one request with `options` (`criu_opts`) and returns the response.
 ///
-/// `notified` hears of each notification; its failure makes CRIU give up. `images` is where CRIU writes; without it, CRIU
-/// may wait for others as long as it likes.
+/// CRIU inherits the descriptors in `inherit`. `notified` is called for each notification, and an
+/// error from it aborts the request. `images` is the directory to watch for progress; `None`
+/// disables stall detection.
 pub fn ask(
     kind: Kind,
     options: &Message,
@@ -192,7 +193,7 @@ pub fn ask(
     let mut watch = images.map(|images| Watch::begin(child.id(), images, log));
     let answer = converse(kind, options, &socket, watch.as_mut(), &mut notified);
     if matches!(answer, Ok(Heard::Nothing)) {
-        // What it holds is let go by the kernel; a failure means that it has just ended.
+        // Killing CRIU releases the processes it traces. An error means that it already exited.
         let _ = child.kill();
     }
     drop(socket);
@@ -202,11 +203,12 @@ pub fn ask(
         reason: format!("{reason}; log: {}, {}", log.display(), last_line(log)),
     };
     match answer? {
-        Heard::Nothing => {
-            Err(failed(format!("it did nothing for {} s and was ended, the container goes on", STANDSTILL.as_secs())))
-        }
+        Heard::Nothing => Err(failed(format!(
+            "killed after {} s without progress, the container keeps running",
+            STALL_TIMEOUT.as_secs()
+        ))),
         Heard::End => Err(failed(format!(
-            "it ended without an answer ({})",
+            "exited without a response ({})",
             ended.map_or_else(|e| e.to_string(), |s| s.to_string())
         ))),
         Heard::Answer(answer) if answer.success => Ok(answer),
@@ -214,16 +216,16 @@ pub fn ask(
             let cause = if answer.errno == 0 { String::new() } else { crate::error::describe(answer.errno) };
             let words = [answer.message.as_str(), &cause].into_iter().filter(|text| !text.is_empty());
             let words = words.collect::<Vec<_>>().join(": ");
-            Err(failed(if words.is_empty() { "it gave no reason".into() } else { words }))
+            Err(failed(if words.is_empty() { "no reason given".into() } else { words }))
         }
     }
 }
 
 fn start(inherit: &[RawFd]) -> Result<(OwnedFd, Child)> {
     let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
-    let (ours, theirs) = pair.during(|| "make the socket pair to criu")?;
+    let (ours, theirs) = pair.during(|| "create the socket pair for criu")?;
     for fd in inherit.iter().copied().chain([theirs.as_raw_fd()]) {
-        keep_on_exec(fd).during(|| "hand a descriptor to criu")?;
+        keep_on_exec(fd).during(|| "pass a descriptor to criu")?;
     }
     let mut command = Command::new("criu");
     command.arg("swrk").arg(theirs.as_raw_fd().to_string()).stdin(Stdio::null());
@@ -235,23 +237,23 @@ fn start(inherit: &[RawFd]) -> Result<(OwnedFd, Child)> {
     }
 }
 
-/// How a conversation ended.
+/// The outcome of a request.
 enum Heard {
     Answer(Answer),
-    /// It closed the socket.
+    /// CRIU closed the socket without responding.
     End,
-    /// It stands still.
+    /// CRIU stopped making progress.
     Nothing,
 }
 
-/// What shows that CRIU is at work: its processor time, and the length of what it has written.
+/// A sample of CRIU's progress: CPU time used and bytes written.
 #[derive(Debug, PartialEq, Eq)]
 struct Work {
     ticks: u64,
     bytes: u64,
 }
 
-/// Looks at a CRIU at work.
+/// A stall detector for a running CRIU process.
 struct Watch<'a> {
     pid: u32,
     written: [&'a Path; 2],
@@ -263,11 +265,11 @@ struct Watch<'a> {
 impl<'a> Watch<'a> {
     fn begin(pid: u32, images: &'a Path, log: &'a Path) -> Self {
         let last = Work { ticks: 0, bytes: 0 };
-        Self { pid, written: [images, log], patience: STANDSTILL, last, since: Instant::now() }
+        Self { pid, written: [images, log], patience: STALL_TIMEOUT, last, since: Instant::now() }
     }
 
-    /// Whether nothing has happened for too long.
-    fn stands_still(&mut self) -> bool {
+    /// Samples CRIU's progress. Returns `true` if it has been unchanged for too long.
+    fn is_stalled(&mut self) -> bool {
         let [images, log] = self.written;
         let length = |path: &Path| std::fs::metadata(path).map_or(0, |found| found.len());
         let names = std::fs::read_dir(images).into_iter().flatten().flatten();
@@ -282,14 +284,16 @@ impl<'a> Watch<'a> {
     }
 }
 
-/// The processor time in a line of `/proc/PID/stat`, children that have ended included. man proc_pid_stat(5)
+/// Returns the CPU ticks in a `/proc/PID/stat` line, including those of reaped children. See
+/// proc_pid_stat(5).
 fn ticks(stat: &str) -> u64 {
-    // After the name, which may hold anything: the state is field 3, the four times are 14 to 17.
+    // Skip the name, which may contain spaces. The rest starts at field 3, and the times are fields
+    // 14 to 17.
     let rest = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
     rest.split_whitespace().skip(11).take(4).filter_map(|word| word.parse::<u64>().ok()).sum()
 }
 
-/// Where CRIU was.
+/// Quotes the last error in CRIU's log, or else its last line, for use in an error message.
 fn last_line(log: &Path) -> String {
     let text = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
@@ -307,15 +311,15 @@ fn converse(
     notified: &mut impl FnMut(&Answer, Option<OwnedFd>) -> Result<()>,
 ) -> Result<Heard> {
     let mut request = Message::default();
-    let operation = || "speak with criu";
+    let operation = || "communicate with criu";
     request.number(1, kind as i64).message(2, options);
     send(socket.as_raw_fd(), &request.0, MsgFlags::MSG_NOSIGNAL).during(operation)?;
     let mut packet = vec![0; PACKET_LEN_MAX];
     loop {
         if let Some(watch) = &mut watch {
             let mut waited = [PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
-            match poll(&mut waited, PollTimeout::from(LOOK_MS)) {
-                Ok(0) if watch.stands_still() => return Ok(Heard::Nothing),
+            match poll(&mut waited, PollTimeout::from(POLL_INTERVAL_MS)) {
+                Ok(0) if watch.is_stalled() => return Ok(Heard::Nothing),
                 Ok(0) | Err(nix::Error::EINTR) => continue,
                 answer => drop(answer.during(operation)?),
             }
@@ -369,26 +373,26 @@ mod tests {
     }
 
     #[test]
-    fn work_is_seen_in_time_and_in_bytes() {
+    fn cpu_ticks_are_parsed_from_proc_stat() {
         let stat = "77 (a) b) S 1 77 77 0 -1 4194560 100 0 0 0 7 5 3 1 20 0 1 0 100 1 1";
         assert_eq!(ticks(stat), 16);
         assert_eq!((ticks(""), ticks("77 (cut")), (0, 0));
     }
 
     #[test]
-    fn who_neither_computes_nor_writes_stands_still() {
+    fn a_process_without_cpu_use_or_output_counts_as_stalled() {
         let folder = std::env::temp_dir().join(format!("criu-watch-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).expect("the temporary folder is writable");
+        std::fs::create_dir_all(&folder).expect("the temporary directory is writable");
         let mut child = Command::new("sleep").arg("60").spawn().expect("sleep is everywhere");
         let log = folder.join("dump.log");
         let mut watch = Watch { patience: Duration::from_millis(200), ..Watch::begin(child.id(), &folder, &log) };
         for line in ["one\n", "one\ntwo\n"] {
-            std::fs::write(&log, line).expect("the folder is ours");
-            assert!(!watch.stands_still(), "it has just written");
+            std::fs::write(&log, line).expect("the directory is ours");
+            assert!(!watch.is_stalled(), "it has just written");
         }
         let deadline = Instant::now() + Duration::from_secs(20);
-        while !watch.stands_still() {
-            assert!(Instant::now() < deadline, "it sleeps");
+        while !watch.is_stalled() {
+            assert!(Instant::now() < deadline, "the stall was not detected");
             std::thread::sleep(Duration::from_millis(20));
         }
         assert_eq!(last_line(&log), "which ends with: two");
@@ -396,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_read_and_rubbish_is_passed_over() {
+    fn responses_are_parsed_and_malformed_input_is_ignored() {
         let mut restored = Message::default();
         restored.number(1, 4711);
         let mut packet = Message::default();

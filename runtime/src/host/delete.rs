@@ -1,4 +1,4 @@
-//! `delete`: everything a container has on the host goes.
+//! Deletes a container and releases its resources on the host.
 
 use std::os::fd::AsFd;
 
@@ -13,18 +13,20 @@ use super::sys::clone::{pidfd_open, pidfd_send_signal};
 use super::{hooks, state::is_alive};
 use crate::error::{During, Error, Result};
 
-/// How long a killed process may take to die before the command gives up: longer only in uninterruptible sleep.
-const DEATH_TIMEOUT_MS: u16 = 10_000;
+/// Timeout for a process to exit after SIGKILL. Only uninterruptible sleep takes this long.
+const EXIT_TIMEOUT_MS: u16 = 10_000;
 
-/// Deletes a container. A running one only with `force`; an unknown one is then no error. Returns failed hooks.
+/// Deletes a container and returns the errors of failed poststop hooks.
+///
+/// With `force`, a running container is killed and a missing one is not an error.
 pub fn delete(root: &Root, id: &ContainerId, force: bool) -> Result<Vec<Error>> {
     let directory = match root.open(id) {
-        // Unknown, which is not the same as in use.
+        // A busy lock is also a state error, so check that the directory is really missing.
         Err(Error::State { .. }) if force && root.owner(id).is_none() => return Ok(Vec::new()),
         opened => opened?,
     };
     let record = match directory.record() {
-        // Nothing but the directory was made when its creator died.
+        // The creating command died before it wrote the record.
         Err(_) if force => Record { id: id.to_string(), ..Record::default() },
         record => record?,
     };
@@ -39,26 +41,28 @@ pub fn delete(root: &Root, id: &ContainerId, force: bool) -> Result<Vec<Error>> 
     destroy(directory, &record)
 }
 
-/// Kills what is left of the container, removes what it has on the host, runs poststop hooks.
+/// Kills the container's remaining processes, removes its cgroup and state, and runs the poststop
+/// hooks.
 pub fn destroy(directory: Directory, record: &Record) -> Result<Vec<Error>> {
-    take_away(directory, record, true)
+    tear_down(directory, record, true)
 }
 
-/// Takes back what a `create` that failed has made, and nothing else: a cgroup that was there before may be inhabited
-/// by others.
-pub(super) fn take_back(directory: Directory, record: &Record) -> Result<Vec<Error>> {
+/// Rolls back a failed `create`. Processes in a pre-existing cgroup are left alone, because they
+/// may belong to others.
+pub(super) fn roll_back(directory: Directory, record: &Record) -> Result<Vec<Error>> {
     let ours = record.cgroup.as_ref().is_some_and(|state| Cgroup::open(state).is_ok_and(|cgroup| cgroup.is_ours()));
-    take_away(directory, record, ours)
+    tear_down(directory, record, ours)
 }
 
-/// `inhabited` says whether all that lives in the cgroup is the container's.
-fn take_away(directory: Directory, record: &Record, inhabited: bool) -> Result<Vec<Error>> {
+/// Removes the container. `owns_processes` means that all processes in the cgroup belong to it and
+/// may be killed.
+fn tear_down(directory: Directory, record: &Record, owns_processes: bool) -> Result<Vec<Error>> {
     let cgroup = record.cgroup.as_ref().map(Cgroup::open).transpose()?;
     if is_alive(record) {
-        // A frozen process does not die of SIGKILL before it is thawed (v1). A process that another one of the container traces
-        // ends only after that one.
+        // Kill the whole cgroup first if init might not exit otherwise. On v1 a frozen process must
+        // be thawed to die, and a traced process only exits after its tracer.
         let all_first = |cgroup: &&Cgroup| {
-            inhabited && cgroup.exists() && (!record.own_pids || cgroup.is_frozen().unwrap_or(false))
+            owns_processes && cgroup.exists() && (!record.own_pids || cgroup.is_frozen().unwrap_or(false))
         };
         if let Some(cgroup) = cgroup.as_ref().filter(all_first) {
             cgroup.kill_all()?;
@@ -66,9 +70,9 @@ fn take_away(directory: Directory, record: &Record, inhabited: bool) -> Result<V
         kill_and_wait(record)?;
     }
     if let Some(cgroup) = &cgroup {
-        // Without a recorded process none of the container's was ever let in (one that was born in it ends with its
-        // creator): whoever lives there is another's.
-        if inhabited && !record.own_pids && record.pid != 0 && cgroup.exists() {
+        // If no pid was recorded, any process in the cgroup belongs to someone else. An init
+        // process cloned directly into the cgroup exits together with the creating command.
+        if owns_processes && !record.own_pids && record.pid != 0 && cgroup.exists() {
             cgroup.kill_all()?;
         }
         cgroup.delete()?;
@@ -87,14 +91,14 @@ fn take_away(directory: Directory, record: &Record, inhabited: bool) -> Result<V
     })
 }
 
-/// Kills the first process and waits, without polling, until it is gone.
+/// Kills the init process and waits on its pidfd until it exits.
 fn kill_and_wait(record: &Record) -> Result<()> {
     let operation = || format!("kill process {}", record.pid);
     let pidfd = match pidfd_open(record.pid) {
         Err(nix::Error::ESRCH) => return Ok(()),
         opened => opened.during(operation)?,
     };
-    // Between the look at its start time and now the number may have passed to another process.
+    // Check again: the pid may have been reused before the pidfd was opened.
     if !is_alive(record) {
         return Ok(());
     }
@@ -103,9 +107,9 @@ fn kill_and_wait(record: &Record) -> Result<()> {
         Err(errno) => return Err(errno).during(operation),
     }
     loop {
-        match poll(&mut [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)], PollTimeout::from(DEATH_TIMEOUT_MS)) {
+        match poll(&mut [PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)], PollTimeout::from(EXIT_TIMEOUT_MS)) {
             Err(nix::Error::EINTR) => {}
-            Ok(0) => return Err(Error::state(format!("process {} does not die (SIGKILL was sent)", record.pid))),
+            Ok(0) => return Err(Error::state(format!("process {} did not exit after SIGKILL", record.pid))),
             answer => return answer.map(drop).during(operation),
         }
     }

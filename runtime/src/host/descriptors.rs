@@ -1,7 +1,7 @@
-//! `descriptors.json`: what the standard streams of a checkpointed process were, kept beside CRIU's images.
+//! Reads and writes `descriptors.json`, which records the stdio streams of a checkpointed process.
 //!
-//! In and out: a list of texts, in the open image folder. The folder may belong to somebody else: what lies there under
-//! the name is replaced and never written through, and only a plain file of moderate length is read.
+//! The image directory may belong to another user. Writing therefore replaces an existing entry
+//! without following it, and reading accepts only a regular file of bounded size.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -15,26 +15,27 @@ use crate::error::{During, Error, Result};
 
 const NAME: &str = "descriptors.json";
 
-/// Three names of pipes and files are far shorter.
+/// Maximum number of bytes read. The file holds only three names.
 const FILE_LEN_MAX: u64 = 1 << 20;
 
 const RULES: u64 = libc::RESOLVE_BENEATH | libc::RESOLVE_NO_SYMLINKS;
 
-/// Writes the list into the folder `images`, in place of an earlier one.
+/// Writes the stream names to the directory `images`, replacing any previous file.
 pub(super) fn save(images: BorrowedFd<'_>, streams: &[String]) -> Result<()> {
-    let operation = || format!("write {NAME} into the image folder");
+    let operation = || format!("write {NAME} into the image directory");
     let text = serde_json::to_vec(streams).map_err(|cause| Error::Bug { what: cause.to_string() })?;
     match unlinkat(images, NAME, UnlinkatFlags::NoRemoveDir) {
         Ok(()) | Err(Errno::ENOENT) => {}
         Err(errno) => return Err(errno).during(operation),
     }
-    // A new file: whoever is quick enough to put something there in between only makes this fail.
+    // With O_EXCL, an entry planted after the unlink only makes the open fail.
     let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL | libc::O_NOFOLLOW;
     let file = openat2(images, NAME.as_bytes(), flags, 0o600, RULES).during(operation)?;
     File::from(file).write_all(&text).during(operation)
 }
 
-/// Reads the list of the folder `images`; empty where there is none.
+/// Reads the stream names from the directory `images`. Returns an empty list if the file is missing
+/// or invalid.
 pub(super) fn load(images: BorrowedFd<'_>) -> Vec<String> {
     let flags = libc::O_RDONLY | libc::O_NOFOLLOW | libc::O_NONBLOCK | libc::O_NOCTTY;
     let Ok(file) = openat2(images, NAME.as_bytes(), flags, 0, RULES).map(File::from) else { return Vec::new() };
@@ -55,7 +56,7 @@ mod tests {
     use std::os::fd::AsFd;
 
     #[test]
-    fn nothing_is_written_or_read_through_what_was_planted() {
+    fn planted_symlinks_and_fifos_are_not_used() {
         let base = std::env::temp_dir().join(format!("shoal-descriptors-{}", std::process::id()));
         let folder = base.join("images");
         std::fs::create_dir_all(&folder).expect("writable");

@@ -1,4 +1,4 @@
-//! `events`: statistics and OOM notifications of a container, a JSON object a line, as runc writes them.
+//! Writes a container's statistics and OOM events as JSON lines in runc's format.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use super::cgroup::resctrl::Group;
 use super::cgroup::stats::Stats;
 use super::cgroup::{Cgroup, CgroupError};
 
-/// One line.
+/// One line of the JSON output.
 #[derive(Debug, Serialize)]
 struct Event<'a> {
     #[serde(rename = "type")]
@@ -20,13 +20,13 @@ struct Event<'a> {
     data: Option<Stats>,
 }
 
-/// Why events end early.
+/// An error that ends the event stream.
 #[derive(Debug, thiserror::Error)]
 pub enum EventsError {
     /// The cgroup could not be read.
     #[error(transparent)]
     Cgroup(#[from] CgroupError),
-    /// Nobody reads what is written.
+    /// Writing the output failed, usually because the reader closed it.
     #[error("write events: {0}")]
     Write(#[from] io::Error),
 }
@@ -34,11 +34,9 @@ pub enum EventsError {
 /// The container that is watched.
 #[derive(Debug, Clone, Copy)]
 pub struct Subject<'a> {
-    /// Its id.
     pub id: &'a str,
-    /// Its cgroup.
     pub cgroup: &'a Cgroup,
-    /// Its class of Intel RDT.
+    /// The container's Intel RDT class.
     pub rdt: Option<&'a Group>,
 }
 
@@ -51,7 +49,7 @@ pub fn stats(subject: Subject<'_>, out: &mut impl Write) -> Result<(), EventsErr
     line(out, &Event { kind: "stats", id: subject.id, data: Some(data) })
 }
 
-/// Writes the statistics at every interval and a line at every OOM, until the container is gone.
+/// Writes statistics every `interval` and an event for each OOM, until the container exits.
 pub fn follow(subject: Subject<'_>, interval: Duration, out: &mut impl Write) -> Result<(), EventsError> {
     let mut watch = OomWatch::open(subject.cgroup)?;
     let mut next = Instant::now() + interval;

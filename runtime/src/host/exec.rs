@@ -1,8 +1,8 @@
-//! `exec`: one more process in a running container.
+//! Starts an additional process in a running container.
 //!
-//! The new process joins the namespaces of the container's first process through its pidfd, all in one call, after it
-//! has been put into the container's cgroup. It cannot be looked into by the container's processes before it has
-//! executed its program (CVE-2016-9962), and inherits nothing but what it should (CVE-2024-21626).
+//! The process enters the container's cgroup and joins its namespaces through the init process's
+//! pidfd. It is non-dumpable until `execve`, so the container cannot inspect it (CVE-2016-9962). It
+//! inherits only the intended descriptors (CVE-2024-21626).
 
 use std::convert::Infallible;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -16,9 +16,9 @@ use oci::spec::{Hooks, Process as SpecProcess, Status};
 use super::cgroup::Cgroup;
 use super::launch::{read_config, write_pid_file};
 use super::procfs::Procfs;
-use super::room::Room;
+use super::root_dir::RootDir;
 use super::stage::become_process;
-use super::stage::parent::{self, Born, Join, Service};
+use super::stage::parent::{self, Join, Service, Spawned};
 use super::state::{self, Record, Root};
 use super::sys::clone::{pidfd_open, setns};
 use super::sys::process as sys;
@@ -31,54 +31,51 @@ use crate::namespaces::{Kind, Namespaces};
 use crate::plan::exec::Changes;
 use crate::plan::process::{self, Process};
 
-/// Where the process of `exec` comes from.
+/// The source of the process configuration for `exec`.
 #[derive(Debug, Clone)]
 pub enum What {
-    /// `--process`: all of it, but for what it leaves out.
+    /// A `--process` file. Some omitted settings default to the container's.
     Whole {
-        /// The document.
         process: Box<SpecProcess>,
-        /// Its `noNewPrivileges`, if it has that member.
+        /// The file's `noNewPrivileges` value, if present.
         no_new_privileges: Option<bool>,
     },
-    /// The container's own, changed.
+    /// The container's own process configuration, with command-line overrides.
     Changed(Changes),
 }
 
-/// What the command line asks for.
+/// The parameters of an `exec` command.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// Where containers are recorded.
+    /// The state directory.
     pub root: Root,
-    /// The container.
     pub id: ContainerId,
-    /// The process.
     pub what: What,
-    /// Where the terminal's master goes.
+    /// The socket that receives the terminal master.
     pub console_socket: Option<PathBuf>,
-    /// Where a pidfd goes.
+    /// The socket that receives a pidfd for the process.
     pub pidfd_socket: Option<PathBuf>,
-    /// The file that gets the pid.
+    /// The file to write the pid to.
     pub pid_file: Option<PathBuf>,
-    /// Descriptors from 3 on that the program inherits.
+    /// Number of extra descriptors, starting at 3, that the program inherits.
     pub preserve_fds: u32,
-    /// `--cgroup`: a cgroup below the container's.
+    /// The sub-cgroup to run in (`--cgroup`).
     pub cgroup: Option<String>,
-    /// `--ignore-paused`.
+    /// Allow `exec` in a paused container.
     pub ignore_paused: bool,
 }
 
-/// Everything decided before a process is made.
+/// A validated `exec` request, ready for [`launch()`].
 #[derive(Debug)]
 pub struct Prepared {
-    /// The process.
     pub process: Process,
-    /// What was odd but no error.
+    /// Non-fatal problems found in the configuration.
     pub warnings: Vec<String>,
     namespaces: Namespaces,
     record: Record,
     first: OwnedFd,
-    /// The namespaces of a created container, which without root nobody can open from outside.
+    /// Namespace descriptors received from a created container. A non-root user cannot open them
+    /// through procfs.
     lent: Vec<(Kind, OwnedFd)>,
     procfs: Procfs,
 }
@@ -86,23 +83,25 @@ pub struct Prepared {
 /// A process that is ready to execute its program.
 #[derive(Debug)]
 pub struct Launched {
-    /// The process.
-    pub born: Born,
+    pub spawned: Spawned,
     /// Warnings about parts of the configuration that could not be applied.
     pub warnings: Vec<String>,
     channel: Channel,
 }
 
 impl Launched {
-    /// Lets it execute its program and waits until it has. What did not is reaped here: a dying PID namespace waits for every
-    /// process in it, and whoever adopts this one may itself wait for the namespace.
+    /// Tells the process to execute its program and waits until it has.
+    ///
+    /// On failure the process is reaped here to avoid a deadlock: an exiting pid namespace waits
+    /// for its zombies, and the process that would adopt this one may be waiting for that
+    /// namespace.
     pub fn start(&self) -> Result<()> {
         let executed = self.channel.send(&ToChild::Start).and_then(|()| parent::until_executed(&self.channel));
-        executed.inspect_err(|_| parent::discard(&self.born))
+        executed.inspect_err(|_| parent::discard(&self.spawned))
     }
 }
 
-/// Looks at the container and plans the process.
+/// Checks the container's status and compiles the process configuration.
 pub fn prepare(request: &Request) -> Result<Prepared> {
     let directory = request.root.open(&request.id)?;
     let record = directory.record()?;
@@ -114,7 +113,7 @@ pub fn prepare(request: &Request) -> Result<Prepared> {
         }
         _ => {}
     }
-    let first = pidfd_open(record.pid).during(|| "open the container's first process")?;
+    let first = pidfd_open(record.pid).during(|| "open the container's init process")?;
     if !state::is_alive(&record) {
         return Err(Error::state("cannot exec in a stopped container"));
     }
@@ -139,7 +138,7 @@ pub fn prepare(request: &Request) -> Result<Prepared> {
     Ok(Prepared { process, warnings, namespaces, record, first, lent, procfs: Procfs::open()? })
 }
 
-/// Makes the process; it waits for [`Launched::start`].
+/// Creates the process, which then waits for [`Launched::start`].
 pub fn launch(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) -> Result<Launched> {
     let console = launch::console_for(prepared.process.terminal, request.console_socket.as_deref(), relay)?;
     let cgroup = prepared.record.cgroup.as_ref().map(Cgroup::open).transpose()?;
@@ -148,32 +147,32 @@ pub fn launch(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) ->
     let kinds = Kind::all().filter(|kind| prepared.namespaces.has(*kind)).fold(0, |kinds, kind| kinds | kind.flag());
     let join =
         Join { target: prepared.first.as_fd(), kinds, lent: &prepared.lent, cgroup: place.as_ref().map(AsFd::as_fd) };
-    // Sockets of systemd and its notifications are the container's first process's.
+    // `LISTEN_FDS` and `NOTIFY_SOCKET` apply only to the init process, so they are ignored here.
     launch::inherits(request.preserve_fds)?;
     let mut ends = Some((theirs, console));
-    // First what is to be written: files of a hidden process belong to the host's root, who may not be who we are. It
-    // outlives the birth of the process that executes the program.
+    // Write to procfs before becoming non-dumpable, which makes host root the owner of our procfs
+    // files. The process that executes the program inherits the settings.
     let conceal = || {
         become_process::describe(&prepared.process, &prepared.procfs)?;
         parent::hide()
     };
-    let (born, placed) = parent::spawn_into(&join, conceal, |left| {
+    let (spawned, placed) = parent::spawn_into(&join, conceal, |left| {
         let (channel, console) = ends.take().expect("only the child runs this, once");
-        // With this open it would never see the command die.
-        parent::part_with(&[ours.as_fd()]);
+        // Close the parent's end, or the child would never see EOF when the parent dies.
+        parent::close_parent_fds(&[ours.as_fd()]);
         let mut joiner =
             Joiner { prepared, channel, console, preserved: request.preserve_fds, id: request.id.as_str() };
         let code = joiner.run(left);
-        // Its descriptors were closed as numbers, and must not be closed again.
+        // Skip the destructor: its descriptors may already have been closed by number.
         std::mem::forget(joiner);
         code
     })?;
     drop(ends);
     let served = (|| {
         if let Some(cgroup) = cgroup.filter(|_| !placed) {
-            cgroup.add_process(born.pid, request.cgroup.as_deref())?;
+            cgroup.add_process(spawned.pid, request.cgroup.as_deref())?;
         }
-        ours.send(&ToChild::Placed(born.pid)).or_else(|error| launch::explain(&ours, error))?;
+        ours.send(&ToChild::Placed(spawned.pid)).or_else(|error| launch::explain(&ours, error))?;
         let service = Service {
             namespaces: &prepared.namespaces,
             facts: &HostFacts::default(),
@@ -183,25 +182,25 @@ pub fn launch(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) ->
             seccomp: prepared.process.seccomp.as_ref(),
             limits: &prepared.process.rlimits,
         };
-        let warnings = service.until_ready(&ours, born.pid)?;
+        let warnings = service.until_ready(&ours, spawned.pid)?;
         if let Some(path) = &request.pid_file {
-            write_pid_file(path, born.pid)?;
+            write_pid_file(path, spawned.pid)?;
         }
         if let Some(path) = &request.pidfd_socket {
-            console::send_named(console::connect(path, "the pidfd socket")?.as_fd(), b"pidfd", &born.pidfd)?;
+            console::send_named(console::connect(path, "the pidfd socket")?.as_fd(), b"pidfd", &spawned.pidfd)?;
         }
         Ok(warnings)
     })();
     match served {
-        Ok(warnings) => Ok(Launched { born, warnings, channel: ours }),
+        Ok(warnings) => Ok(Launched { spawned, warnings, channel: ours }),
         Err(error) => {
-            parent::discard(&born);
+            parent::discard(&spawned);
             Err(error)
         }
     }
 }
 
-/// The new process, before it has joined.
+/// The state of the `exec` child while it joins the container.
 struct Joiner<'a> {
     prepared: &'a Prepared,
     channel: Channel,
@@ -211,12 +210,14 @@ struct Joiner<'a> {
 }
 
 impl Joiner<'_> {
-    /// `left` are the kinds of namespaces it still has to join, unless it could not even be hidden.
+    /// Joins the container and executes the program. Returns an exit code only on failure.
+    ///
+    /// `left` holds the flags of the namespaces still to join, or an earlier setup error to report.
     fn run(&mut self, left: Result<u64>) -> i32 {
         match left.and_then(|left| self.join_and_execute(left)) {
             Ok(never) => match never {},
             Err(error) => {
-                // Nobody can be told when the parent is gone.
+                // If the parent is gone, there is nowhere to report the error.
                 let _ = self.channel.send(&FromChild::Failed(error));
                 1
             }
@@ -237,7 +238,8 @@ impl Joiner<'_> {
             Some(mask) => schedule::set_affinity(mask).during(|| "set the CPU affinity (final)")?,
             None => schedule::reset_affinity(),
         }
-        // While the host's privileges are there, and before the container could look at us.
+        // Do this before joining, while we have host privileges and the container cannot inspect
+        // us.
         become_process::set_limits(process, &self.channel)?;
         become_process::prepare(process)?;
         become_process::reset_signals(procfs)?;
@@ -247,7 +249,7 @@ impl Joiner<'_> {
         if self.prepared.namespaces.has(Kind::User) {
             sys::setresgid(0).during(|| "become group 0 of the user namespace")?;
             sys::setresuid(0).during(|| "become user 0 of the user namespace")?;
-            // Where fs.suid_dumpable says so, a change of user shows a process again.
+            // Depending on fs.suid_dumpable, changing the uid makes the process dumpable again.
             parent::hide()?;
         }
         if !self.prepared.namespaces.has(Kind::Mount) {
@@ -259,7 +261,7 @@ impl Joiner<'_> {
         }
         let streams = super::stage::streams::own_null(procfs)?;
         become_process::join_keyring(process, self.id)?;
-        become_process::part_with_the_host(self.preserved, &[self.channel.as_fd().as_raw_fd()])?;
+        become_process::close_host_fds(self.preserved, &[self.channel.as_fd().as_raw_fd()])?;
         let program = become_process::become_user_in(process, &self.channel, &streams)?;
         let env = become_process::environment(process, &[]);
         become_process::finish(process, &self.channel)?;
@@ -271,7 +273,7 @@ impl Joiner<'_> {
     fn take_terminal(&mut self) -> Result<()> {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let root = nix::fcntl::open("/", flags, Mode::empty()).during(|| "open the container's root")?;
-        let (master, other) = console::open(&Room::new(root))?;
+        let (master, other) = console::open(&RootDir::new(root))?;
         let socket = self.console.take().ok_or_else(|| Error::Bug { what: "a terminal without a socket".into() })?;
         console::take(other.as_fd(), self.prepared.process.console_size)?;
         console::send(socket.as_fd(), &master)

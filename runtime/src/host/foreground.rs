@@ -1,7 +1,8 @@
-//! `run` and `exec` in the foreground: signals go to the container's process, its terminal is relayed, its end is ours.
+//! Foreground mode of `run` and `exec`: forwards signals, relays the terminal and waits for the
+//! process to exit.
 //!
-//! One poll loop over a signalfd, the pidfd and, with a terminal, both of its sides. Nothing is waited for by time: a
-//! process that has ended before the loop begins is found by its pidfd.
+//! A single poll loop watches a signalfd, the pidfd and the terminal. It needs no timeouts, because
+//! the pidfd also reports an exit that happened before the loop started.
 
 use std::io::{IoSliceMut, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -16,43 +17,44 @@ use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
 use nix::unistd::Pid;
 
 use super::notify;
-use super::stage::parent::Born;
+use super::stage::parent::Spawned;
 use super::sys::clone::pidfd_send_signal;
 use super::sys::open::adopt;
 use super::sys::terminal;
 use crate::error::{During, Error, Result};
 
-/// The signals of this command, taken before the container exists so that none is lost.
+/// A signalfd for signals to forward, opened before the container starts so that none is lost.
 #[derive(Debug)]
 pub struct Signals {
     descriptor: SignalFd,
 }
 
 impl Signals {
-    /// Keeps every signal that can be kept for the loop.
+    /// Blocks all signals except faults and routes them to a signalfd.
     pub fn take() -> Result<Self> {
         let mut all = SigSet::all();
-        // Faults of our own end us at once.
+        // Leave fault signals unblocked, so that a crash terminates the runtime.
         for fault in [Signal::SIGSEGV, Signal::SIGBUS, Signal::SIGFPE, Signal::SIGILL, Signal::SIGABRT] {
             all.remove(fault);
         }
-        sigprocmask(SigmaskHow::SIG_SETMASK, Some(&all), None).during(|| "keep signals for the container")?;
+        sigprocmask(SigmaskHow::SIG_SETMASK, Some(&all), None)
+            .during(|| "block signals to forward to the container")?;
         let flags = SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK;
-        let descriptor = SignalFd::with_flags(&all, flags).during(|| "keep signals for the container")?;
+        let descriptor = SignalFd::with_flags(&all, flags).during(|| "create a signalfd")?;
         Ok(Self { descriptor })
     }
 }
 
-/// The terminal of a foreground container: the caller's side of it.
+/// The socket on which a foreground command receives the container's terminal.
 #[derive(Debug)]
 pub struct Relay {
     socket: OwnedFd,
 }
 
-/// The two ends over which the container's process hands its terminal to this command.
+/// Creates the socket pair over which the container's process sends its terminal master.
 pub fn relay() -> Result<(Relay, OwnedFd)> {
     let pair = socketpair(AddressFamily::Unix, SockType::Stream, None, SockFlag::SOCK_CLOEXEC);
-    let (ours, theirs) = pair.during(|| "make the socket pair for the terminal")?;
+    let (ours, theirs) = pair.during(|| "create the socket pair for the terminal")?;
     Ok((Relay { socket: ours }, theirs))
 }
 
@@ -61,7 +63,7 @@ impl Relay {
         let mut byte = [0u8; 64];
         let mut parts = [IoSliceMut::new(&mut byte)];
         let mut control = nix::cmsg_space!([i32; 1]);
-        let operation = || "take over the container's terminal";
+        let operation = || "receive the container's terminal";
         let flags = MsgFlags::MSG_CMSG_CLOEXEC;
         let answer = recvmsg::<()>(self.socket.as_raw_fd(), &mut parts, Some(&mut control), flags).during(operation)?;
         let mut fds = answer.cmsgs().during(operation)?.flat_map(|part| match part {
@@ -73,7 +75,7 @@ impl Relay {
     }
 }
 
-/// The caller's terminal in raw mode; put back when dropped.
+/// A guard that puts the caller's terminal in raw mode and restores it on drop.
 struct Raw {
     before: Option<Termios>,
 }
@@ -85,7 +87,7 @@ impl Raw {
         if let Some(before) = &before {
             let mut raw = before.clone();
             termios::cfmakeraw(&mut raw);
-            // The container's terminal leaves line ends as they are: this one makes `\r\n` of them.
+            // The container's terminal does not translate `\n` to `\r\n`, so this one must.
             raw.output_flags.insert(OutputFlags::OPOST);
             // A terminal that cannot be made raw still works, line by line.
             let _ = termios::tcsetattr(&stdin, SetArg::TCSANOW, &raw);
@@ -105,11 +107,11 @@ impl Drop for Raw {
 /// A terminal relayed between the caller and the container.
 struct Session {
     master: OwnedFd,
-    /// Held open, so that the terminal does not hang up while nobody in the container has it open: it can be opened
-    /// again, and until then a poll would find nothing but the hang-up.
+    /// The slave end, held open to prevent a hang-up while the container has it closed. Otherwise
+    /// poll would keep returning POLLHUP until the container reopens it.
     _other: OwnedFd,
     stdin_open: bool,
-    /// What was typed and did not fit yet.
+    /// Input from the caller that has not been written to the terminal yet.
     typed: Vec<u8>,
     _raw: Raw,
 }
@@ -119,10 +121,11 @@ impl Session {
         let master = relay.receive()?;
         let operation = || "relay the container's terminal";
         let other = terminal::peer(master.as_fd()).during(operation)?;
-        // The flag is of this side alone: the container has the other one.
+        // O_NONBLOCK on the master does not affect the container, which uses the slave.
         fcntl(&master, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).during(operation)?;
         resize(master.as_fd());
-        // As runc: what arrives here is what the program has written, also where the caller's output is no terminal.
+        // Like runc, disable newline translation, so that redirected output matches what the
+        // program wrote.
         if let Ok(mut modes) = termios::tcgetattr(&other) {
             modes.output_flags.remove(OutputFlags::ONLCR);
             termios::tcsetattr(&other, SetArg::TCSANOW, &modes).during(operation)?;
@@ -131,13 +134,14 @@ impl Session {
     }
 }
 
-/// What is read of a terminal after the end of the first process. All that the process has written is less; who still
-/// writes is another.
-const LAST_WORDS_MAX: usize = 256 * 1024;
+/// Maximum number of bytes drained from the terminal after the process exits. This exceeds the
+/// terminal's buffer, so any more must come from other processes.
+const DRAIN_BYTES_MAX: usize = 256 * 1024;
 
-/// Starts (`start`) and accompanies a process until it ends; returns its exit code, 128 + N for signal N.
-pub fn accompany(
-    born: &Born,
+/// Calls `start`, then forwards signals and terminal I/O until the process exits. Returns its exit
+/// code, or 128 + N if signal N killed it.
+pub fn supervise(
+    spawned: &Spawned,
     signals: &Signals,
     relay: Option<&Relay>,
     notify: Option<&notify::Relay>,
@@ -147,14 +151,14 @@ pub fn accompany(
     start()?;
     loop {
         let mut waited = vec![
-            PollFd::new(born.pidfd.as_fd(), PollFlags::POLLIN),
+            PollFd::new(spawned.pidfd.as_fd(), PollFlags::POLLIN),
             PollFd::new(signals.descriptor.as_fd(), PollFlags::POLLIN),
         ];
         let stdin = std::io::stdin();
         if let Some(session) = &session {
-            let room = if session.typed.is_empty() { PollFlags::empty() } else { PollFlags::POLLOUT };
-            waited.push(PollFd::new(session.master.as_fd(), PollFlags::POLLIN | room));
-            // No more is taken from the caller than the container reads.
+            let writable = if session.typed.is_empty() { PollFlags::empty() } else { PollFlags::POLLOUT };
+            waited.push(PollFd::new(session.master.as_fd(), PollFlags::POLLIN | writable));
+            // Backpressure: read stdin only after the container has accepted the previous input.
             if session.stdin_open && session.typed.is_empty() {
                 waited.push(PollFd::new(stdin.as_fd(), PollFlags::POLLIN));
             }
@@ -176,7 +180,7 @@ pub fn accompany(
             let _ = notify.pass_on();
         }
         if signalled {
-            forward(&signals.descriptor, born, session.as_ref());
+            forward(&signals.descriptor, spawned, session.as_ref());
         }
         if let Some(session) = &mut session {
             if output {
@@ -189,7 +193,7 @@ pub fn accompany(
         }
         if ended {
             if let Some(session) = &session {
-                let mut left = LAST_WORDS_MAX;
+                let mut left = DRAIN_BYTES_MAX;
                 while left > 0 {
                     match copy(session.master.as_fd(), &mut std::io::stdout()) {
                         0 => break,
@@ -197,13 +201,13 @@ pub fn accompany(
                     }
                 }
             }
-            return reap(born.pid);
+            return reap(spawned.pid);
         }
     }
 }
 
 impl Session {
-    /// Takes what the caller has typed. Not through the library's buffer, which may keep what no poll would tell of.
+    /// Reads input from stdin. Bypasses std's buffer, because poll cannot see data held there.
     fn take_in(&mut self) {
         let mut bytes = [0; 4096];
         match nix::unistd::read(std::io::stdin().as_fd(), &mut bytes) {
@@ -216,13 +220,13 @@ impl Session {
         }
     }
 
-    /// Gives the container what fits.
+    /// Writes as much pending input to the terminal as it accepts.
     fn type_in(&mut self) {
         while !self.typed.is_empty() {
             match nix::unistd::write(&self.master, &self.typed) {
                 Ok(length @ 1..) => drop(self.typed.drain(..length)),
                 Err(nix::Error::EINTR) => {}
-                // The rest follows when there is room.
+                // Write the rest when the terminal is writable again.
                 Ok(0) | Err(nix::Error::EAGAIN) => return,
                 Err(_) => self.typed.clear(),
             }
@@ -230,34 +234,34 @@ impl Session {
     }
 }
 
-/// Copies what can be read once; how much that was.
+/// Performs one read, writes the data to `to` and returns the number of bytes.
 fn copy(from: BorrowedFd<'_>, to: &mut impl Write) -> usize {
     let mut bytes = [0; 4096];
     let length = nix::unistd::read(from, &mut bytes).unwrap_or(0);
-    // A caller who no longer reads does not stop the container.
+    // Ignore write errors: a closed stdout must not stop the container.
     let _ = to.write_all(&bytes[..length]).and_then(|()| to.flush());
     length
 }
 
-fn forward(descriptor: &SignalFd, born: &Born, session: Option<&Session>) {
+fn forward(descriptor: &SignalFd, spawned: &Spawned, session: Option<&Session>) {
     while let Ok(Some(info)) = descriptor.read_signal() {
         let signal = i32::try_from(info.ssi_signo).unwrap_or(0);
         match signal {
-            libc::SIGCHLD => reap_others(born.pid),
+            libc::SIGCHLD => reap_others(spawned.pid),
             libc::SIGURG | libc::SIGPIPE => {}
             libc::SIGWINCH => {
                 if let Some(session) = session {
                     resize(session.master.as_fd());
                 }
             }
-            // The process may have ended meanwhile; the loop finds that out next.
-            signal => drop(pidfd_send_signal(born.pidfd.as_fd(), signal)),
+            // Ignore errors. If the process has exited, the next poll reports it.
+            signal => drop(pidfd_send_signal(spawned.pidfd.as_fd(), signal)),
         }
     }
 }
 
-/// Collects what became a child of this command when its parent died (without a pid namespace of the container's own), so
-/// that no dead process is left while the first one, `but`, runs on.
+/// Reaps all exited children except the main process `but`. Orphans are reparented to this process
+/// if the container has no pid namespace of its own.
 fn reap_others(but: i32) {
     let dead = || waitid(Id::All, WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT);
     while let Some(pid) = dead().ok().and_then(|status| status.pid()).filter(|pid| pid.as_raw() != but) {
@@ -274,19 +278,19 @@ fn resize(master: BorrowedFd<'_>) {
     }
 }
 
-/// Makes orphans of the container children of this command, as runc does.
+/// Makes this process a subreaper, so that it adopts the container's orphans, as runc does.
 pub fn become_subreaper() -> Result<()> {
-    super::sys::process::set_child_subreaper().during(|| "become the reaper of orphans")
+    super::sys::process::set_child_subreaper().during(|| "become a subreaper")
 }
 
-/// The exit code of a process that has ended.
+/// Waits for a child and returns its exit code, or 128 + N if signal N killed it.
 pub fn reap(pid: i32) -> Result<i32> {
     loop {
         match waitpid(Pid::from_raw(pid), None) {
             Ok(WaitStatus::Exited(_, code)) => return Ok(code),
             Ok(WaitStatus::Signaled(_, signal, _)) => return Ok(128 + signal as i32),
             Ok(_) | Err(nix::Error::EINTR) => {}
-            Err(errno) => return Err(errno).during(|| "collect the container's process"),
+            Err(errno) => return Err(errno).during(|| "reap the container's process"),
         }
     }
 }

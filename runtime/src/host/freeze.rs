@@ -1,4 +1,4 @@
-//! `pause` and `resume`.
+//! Pauses and resumes containers with the cgroup freezer.
 
 use oci::ContainerId;
 use oci::spec::Status;
@@ -7,7 +7,7 @@ use super::cgroup::Cgroup;
 use super::state::{self, Directory, Record, Root};
 use crate::error::{Error, Result};
 
-/// Stops every process of a container.
+/// Freezes all processes of a container.
 pub fn pause(root: &Root, id: &ContainerId) -> Result<()> {
     let (_lock, record) = locked(root, id)?;
     match state::status(root, &record) {
@@ -16,7 +16,7 @@ pub fn pause(root: &Root, id: &ContainerId) -> Result<()> {
     }
 }
 
-/// Lets every process of a paused container go on.
+/// Thaws all processes of a paused container.
 pub fn resume(root: &Root, id: &ContainerId) -> Result<()> {
     let (_lock, record) = locked(root, id)?;
     if !state::is_alive(&record) || !state::is_paused(&record) {
@@ -31,7 +31,7 @@ fn locked(root: &Root, id: &ContainerId) -> Result<(Directory, Record)> {
     Ok((directory, record))
 }
 
-/// The cgroup of a container.
+/// Opens the cgroup stored in a container's record.
 pub fn cgroup(record: &Record) -> Result<Cgroup> {
     match &record.cgroup {
         Some(state) => Ok(Cgroup::open(state)?),

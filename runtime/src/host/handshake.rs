@@ -1,7 +1,7 @@
-//! What the roles say to each other while a container is born: the command (parent) and the new process (child).
+//! The protocol between the runtime (parent) and the new process (child) during container setup.
 //!
-//! In and out: one typed message per packet over a seqpacket socket pair. A closed socket is a message too: the child
-//! has executed its program, or one side has died. Nothing is sent that is not listed here.
+//! Each packet on a seqpacket socket pair carries one typed message. EOF means that the child
+//! executed its program or that the peer died.
 
 use std::io::{IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -16,47 +16,47 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use crate::error::{During, Error, Result};
 use crate::host::sys::open::adopt;
 
-/// The greatest packet; an error text is cut to fit long before.
+/// Maximum packet size, far above the length of any error message.
 const PACKET_LEN_MAX: usize = 64 * 1024;
 
-/// Where a packet arrives: in memory of which nothing exists before something is written there.
+/// The receive buffer. As a zeroed static, it uses no memory until its pages are written.
 static PACKET: Mutex<[u8; PACKET_LEN_MAX]> = Mutex::new([0; PACKET_LEN_MAX]);
 
-/// What the child says.
+/// A message from the child to the parent.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum FromChild {
-    /// From the intermediate process: the pid of the container's first process, seen from here.
+    /// Sent by the intermediate process: the new process's pid in the parent's pid namespace.
     Born(i32),
     /// The user namespace exists and waits for its id maps.
     Unmapped,
-    /// Mounts are made; prestart and createRuntime hooks may run.
+    /// The mounts are set up, so the prestart and createRuntime hooks may run.
     Mounted,
-    /// The kernel lets only the parent set the resource limits.
+    /// The child lacks permission to set its resource limits and asks the parent to do it.
     Unlimited,
-    /// A seccomp filter with a listener is in force; its descriptor comes with this message.
+    /// The seccomp filter is installed. The message carries its listener descriptor.
     Listener,
-    /// Something had to be left out; the start goes on.
+    /// A setting could not be applied, but setup continues.
     Warning(String),
-    /// Everything is set up but the program.
+    /// Setup is complete, and the child is ready to execute the program.
     Ready,
-    /// A step failed; the child is gone.
+    /// Setup failed, and the child is exiting.
     Failed(Error),
 }
 
-/// What the parent says.
+/// A message from the parent to the child.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToChild {
     /// The id maps are written.
     Mapped,
     /// The child is in its cgroup; this is its pid seen from the parent.
     Placed(i32),
-    /// The same, and `Start` will not be said: it executes its program as soon as it is ready.
+    /// Like `Placed`, but the child executes its program without waiting for `Start`.
     PlacedToStart(i32),
     /// The hooks have run.
     Hooked,
     /// The resource limits are set.
     Limited,
-    /// The listener was handed over.
+    /// The seccomp listener was passed to the agent.
     Listened,
     /// Execute the program.
     Start,
@@ -68,10 +68,10 @@ pub struct Channel {
     socket: OwnedFd,
 }
 
-/// A connected pair of channels.
+/// Creates a connected pair of channels.
 pub fn pair() -> Result<(Channel, Channel)> {
     let (one, other) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)
-        .during(|| "make the socket pair to the new process")?;
+        .during(|| "create the socket pair to the new process")?;
     Ok((Channel { socket: one }, Channel { socket: other }))
 }
 
@@ -88,7 +88,7 @@ impl Channel {
         let control: &[ControlMessage<'_>] = if fds.is_empty() { &[] } else { &rights };
         let to = self.socket.as_raw_fd();
         sendmsg::<()>(to, &[IoSlice::new(&packet)], control, MsgFlags::MSG_NOSIGNAL, None)
-            .during(|| "speak to the other process of the start")?;
+            .during(|| "send a container setup message")?;
         Ok(())
     }
 
@@ -105,9 +105,10 @@ impl Channel {
             let mut parts = [IoSliceMut::new(&mut *packet)];
             let flags = MsgFlags::MSG_CMSG_CLOEXEC;
             match recvmsg::<()>(self.socket.as_raw_fd(), &mut parts, Some(&mut control), flags) {
-                // A reset is told once, before what the other side had said last: its reason to close.
+                // ECONNRESET is reported once, ahead of queued messages. Retry to read the peer's
+                // last message, which explains why it closed.
                 Err(Errno::EINTR | Errno::ECONNRESET) => {}
-                Err(errno) => return Err(errno).during(|| "hear from the other process of the start"),
+                Err(errno) => return Err(errno).during(|| "receive a container setup message"),
                 Ok(answer) => {
                     let mut fds = answer.cmsgs().into_iter().flatten().flat_map(|part| match part {
                         ControlMessageOwned::ScmRights(fds) => fds,
@@ -122,15 +123,16 @@ impl Channel {
         }
         let message =
             serde_json::from_slice(&packet[..length]).map_err(|cause| Error::Bug { what: cause.to_string() })?;
-        let fd = fd.map(adopt).transpose().during(|| "take over a descriptor")?;
+        let fd = fd.map(adopt).transpose().during(|| "receive a descriptor")?;
         Ok(Some((message, fd)))
     }
 
-    /// Waits for exactly this kind of message from the parent; its end means that the parent has given up.
+    /// Receives the parent's next message and maps it with `wanted`. Fails if `wanted` returns
+    /// `None` or the parent closed the channel.
     pub fn expect<T>(&self, wanted: impl Fn(&ToChild) -> Option<T>) -> Result<T> {
         let message: Option<ToChild> = self.receive()?;
         match message {
-            None => Err(Error::state("the starting command has ended")),
+            None => Err(Error::state("the parent process exited during container setup")),
             Some(message) => {
                 wanted(&message).ok_or_else(|| Error::Bug { what: format!("unexpected message {message:?}") })
             }

@@ -1,8 +1,7 @@
-//! Running hooks: state on stdin, their own environment, an end at their timeout. runtime-spec config.md "POSIX-platform
-//! Hooks"
+//! Runs OCI hooks with the container state on stdin, and kills them at their timeout.
 //!
-//! A hook that fails before `start` fails the operation; poststart and poststop failures are returned for the log and
-//! the rest goes on, as runtime-spec runtime.md "Lifecycle" demands.
+//! [`run`] stops at the first failure. [`run_all`] continues and returns the failures for logging.
+//! See runtime-spec config.md, "POSIX-platform Hooks", and runtime.md, "Lifecycle".
 
 use std::io::{ErrorKind, PipeWriter, Read, Write};
 use std::os::fd::AsFd;
@@ -19,21 +18,22 @@ use super::sys::seccomp::install_in;
 use crate::error::{Error, Result};
 use crate::plan::seccomp::Filter;
 
-/// How much of a hook's stderr is kept for its error.
+/// Maximum number of bytes of a hook's stderr to include in the error.
 const STDERR_LEN_MAX: usize = 8 * 1024;
 
 /// The environment of a hook whose configuration has no `env`.
 #[derive(Debug, Clone, Copy)]
 pub enum Environment<'a> {
-    /// The runtime's own, as for all hooks that run on the host: a script needs `PATH`.
+    /// Inherit the runtime's environment. Used for hooks on the host, whose scripts need `PATH`.
     Runtime,
-    /// These variables.
+    /// Use exactly these variables.
     Given(&'a [String]),
-    /// These variables, and this seccomp filter whatever the hook's `env` is: those of the container's process.
+    /// Use the container process's variables and seccomp filter. The filter applies even if the
+    /// hook sets `env`.
     Process(&'a [String], Option<&'a Filter>),
 }
 
-/// Runs `hooks` in order; the first failure ends it.
+/// Runs `hooks` in order, stopping at the first failure.
 pub fn run(list: &str, hooks: &[Hook], state: &State, environment: Environment<'_>) -> Result<()> {
     hooks.iter().enumerate().try_for_each(|(index, hook)| {
         run_one(hook, state, environment).map_err(|reason| Error::Hook {
@@ -45,7 +45,7 @@ pub fn run(list: &str, hooks: &[Hook], state: &State, environment: Environment<'
     })
 }
 
-/// Runs all `hooks` whatever happens; returns what failed.
+/// Runs all `hooks`, even after a failure, and returns their errors.
 pub fn run_all(list: &str, hooks: &[Hook], state: &State) -> Vec<Error> {
     let failed = hooks.iter().enumerate().filter_map(|(index, hook)| {
         let reason = run_one(hook, state, Environment::Runtime).err()?;
@@ -61,7 +61,8 @@ fn run_one(hook: &Hook, state: &State, environment: Environment<'_>) -> Result<(
     let text = serde_json::to_vec(state).map_err(|cause| cause.to_string())?;
     let words = |cause: std::io::Error| crate::error::describe(cause.raw_os_error().unwrap_or(0));
     let (name, args) = hook.args.split_first().map_or((&hook.path, &[][..]), |(name, args)| (name, args));
-    // The reading end stays open here: a hook that ends without having read must not become a SIGPIPE of ours.
+    // Keep the read end open, so that a hook that exits without reading does not cause a SIGPIPE
+    // here.
     let (theirs, ours) = std::io::pipe().map_err(words)?;
     let mut command = Command::new(&hook.path);
     command.arg0(name).args(args);
@@ -81,31 +82,31 @@ fn run_one(hook: &Hook, state: &State, environment: Environment<'_>) -> Result<(
     let deadline = deadline.map(|seconds| Instant::now() + Duration::from_secs(seconds.unsigned_abs()));
     let mut child = command.spawn().map_err(words)?;
     let mut streams = Streams { input: Some(ours), rest: &text, errors: child.stderr.take(), words: Vec::new() };
-    let status = accompany(&mut child, deadline, &mut streams)?;
+    let status = supervise(&mut child, deadline, &mut streams)?;
     if status.success() {
         return Ok(());
     }
     Err(format!("{status}, stderr: {}", String::from_utf8_lossy(&streams.words).trim()))
 }
 
-/// What a hook reads and writes while it runs.
+/// The pipes to a running hook.
 struct Streams<'a> {
-    /// Its stdin, until all of the state is written.
+    /// The hook's stdin, closed once the whole state is written.
     input: Option<PipeWriter>,
-    /// What is left of the state.
+    /// The part of the state that is not written yet.
     rest: &'a [u8],
-    /// Its stderr, until that is closed.
+    /// The hook's stderr, or `None` after EOF.
     errors: Option<ChildStderr>,
-    /// The beginning of what it wrote there.
+    /// The first [`STDERR_LEN_MAX`] bytes of stderr.
     words: Vec<u8>,
 }
 
 impl Streams<'_> {
-    /// Neither end may make this process wait: a hook need not read, and may write what it likes.
+    /// Makes both pipes non-blocking, because a hook may ignore stdin or flood stderr.
     fn never_wait(&self) {
         let ends = [self.input.as_ref().map(AsFd::as_fd), self.errors.as_ref().map(AsFd::as_fd)];
         for end in ends.into_iter().flatten() {
-            // Flags of an open pipe can always be set.
+            // Setting flags on an open pipe cannot fail.
             let _ = fcntl(end, FcntlArg::F_SETFL(OFlag::O_NONBLOCK));
         }
     }
@@ -122,15 +123,16 @@ impl Streams<'_> {
         }
     }
 
-    /// Reads what is there, once; false when there is nothing. What goes beyond the bound is read and forgotten.
+    /// Reads from stderr once, discarding data beyond the limit. Returns `false` if no data was
+    /// available.
     fn read(&mut self) -> bool {
         let Some(errors) = &mut self.errors else { return false };
         let mut bytes = [0; 4096];
         match errors.read(&mut bytes) {
             Ok(0) => self.errors = None,
             Ok(length) => {
-                let room = STDERR_LEN_MAX.saturating_sub(self.words.len());
-                self.words.extend_from_slice(&bytes[..length.min(room)]);
+                let remaining = STDERR_LEN_MAX.saturating_sub(self.words.len());
+                self.words.extend_from_slice(&bytes[..length.min(remaining)]);
                 return true;
             }
             Err(cause) if matches!(cause.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
@@ -140,8 +142,8 @@ impl Streams<'_> {
     }
 }
 
-/// Serves a hook until its end; at the deadline its whole process group is killed.
-fn accompany(child: &mut Child, deadline: Option<Instant>, streams: &mut Streams<'_>) -> Result<ExitStatus, String> {
+/// Feeds stdin and drains stderr until the hook exits. Kills its process group at the deadline.
+fn supervise(child: &mut Child, deadline: Option<Instant>, streams: &mut Streams<'_>) -> Result<ExitStatus, String> {
     let text = |cause: std::io::Error| cause.to_string();
     let pid = i32::try_from(child.id()).map_err(|cause| cause.to_string())?;
     let pidfd = pidfd_open(pid).map_err(|errno| errno.desc().to_owned())?;
@@ -166,7 +168,8 @@ fn accompany(child: &mut Child, deadline: Option<Instant>, streams: &mut Streams
         let ready = |index: usize| waited.get(index).and_then(PollFd::any).unwrap_or(false);
         let (ended, writable, readable) = (ready(0), writes && ready(1), ready(1 + usize::from(writes)));
         if ended {
-            // Its own children may still hold the pipe: take what is there, and no more than is kept.
+            // The hook's children may keep the pipe open, so read only what is available instead of
+            // waiting for EOF.
             while streams.words.len() < STDERR_LEN_MAX && streams.read() {}
             return child.wait().map_err(text);
         }
@@ -183,7 +186,8 @@ fn accompany(child: &mut Child, deadline: Option<Instant>, streams: &mut Streams
 mod tests {
     use super::*;
 
-    /// A hook of the shell with five seconds, and what became of it.
+    /// Runs `script` as a hook with a five-second timeout. The state carries an annotation of
+    /// `annotation` bytes.
     fn shell(script: &str, annotation: usize) -> Result<(), String> {
         let hook = Hook {
             path: "/bin/sh".into(),
@@ -197,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hook_without_variables_has_those_it_is_given() {
+    fn a_hook_without_env_uses_the_default_environment() {
         let hook = |env: &[&str]| Hook {
             path: "/bin/sh".into(),
             args: ["sh", "-c", "test \"$A\" = 1 && test -z \"$CARGO_MANIFEST_DIR\""].map(String::from).to_vec(),
@@ -208,7 +212,7 @@ mod tests {
         assert_eq!(run_one(&hook(&[]), &State::default(), Environment::Given(&given)), Ok(()));
         assert_eq!(run_one(&hook(&["A=1"]), &State::default(), Environment::Runtime), Ok(()));
         assert!(run_one(&hook(&["A=2"]), &State::default(), Environment::Given(&given)).is_err());
-        assert!(run_one(&hook(&[]), &State::default(), Environment::Runtime).is_err(), "cargo's are there");
+        assert!(run_one(&hook(&[]), &State::default(), Environment::Runtime).is_err(), "inherits cargo's environment");
     }
 
     #[test]
@@ -230,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_that_keeps_stderr_does_not_keep_the_hook() {
+    fn a_background_child_holding_stderr_does_not_block() {
         let begun = Instant::now();
         assert!(shell("sleep 30 & echo why >&2; exit 1", 1).unwrap_err().contains("why"));
         assert!(begun.elapsed() < Duration::from_secs(20));

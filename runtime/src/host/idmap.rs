@@ -1,5 +1,5 @@
-//! Writing the id maps of a new user namespace: directly where the caller may, else through newuidmap and newgidmap.
-//! user_namespaces(7)
+//! Writes the id maps of a new user namespace, directly if permitted and otherwise through
+//! newuidmap and newgidmap. See user_namespaces(7).
 
 use std::process::Command;
 
@@ -17,7 +17,7 @@ pub fn write(procfs: &Procfs, pid: i32, namespaces: &Namespaces, facts: &HostFac
     }
     let own = |ranges: &[Range], id: u32| matches!(ranges, [only] if only.count == 1 && only.outside == id);
     if own(gids, nix::unistd::getegid().as_raw()) {
-        // Without a helper's privilege the kernel wants the door to other groups closed first.
+        // An unprivileged process must disable setgroups before it may write gid_map.
         procfs.write(&format!("{pid}/setgroups"), "deny")?;
         procfs.write(&format!("{pid}/gid_map"), &lines(gids))?;
     } else {
@@ -30,7 +30,7 @@ pub fn write(procfs: &Procfs, pid: i32, namespaces: &Namespaces, facts: &HostFac
     }
 }
 
-/// The map as the kernel reads it.
+/// Formats ranges in the syntax of `uid_map` and `gid_map`.
 pub fn lines(ranges: &[Range]) -> String {
     ranges.iter().map(|range| format!("{} {} {}\n", range.inside, range.outside, range.count)).collect()
 }

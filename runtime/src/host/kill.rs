@@ -1,4 +1,4 @@
-//! `kill`: a signal to the first process, or to all.
+//! Sends signals to a container's init process or to all its processes.
 
 use std::os::fd::AsFd;
 
@@ -9,7 +9,7 @@ use super::state::{self, Record, Root};
 use super::sys::clone::{pidfd_open, pidfd_send_signal};
 use crate::error::{During, Error, Result};
 
-/// Sends `signal` to the first process of a container.
+/// Sends `signal` to the init process of a container.
 pub fn kill(root: &Root, id: &ContainerId, signal: i32) -> Result<()> {
     let record = root.record(id)?;
     if state::is_alive(&record) || signal != libc::SIGKILL {
@@ -25,28 +25,28 @@ fn gone() -> Error {
     Error::state("container not running")
 }
 
-/// The cgroup of a container whose first process has ended, if others of its processes live on there: they do without a pid
-/// namespace of the container's own.
+/// Returns the container's cgroup if some of its processes outlived init. This only happens without
+/// a private pid namespace.
 fn left_over(root: &Root, record: &Record) -> Result<Option<Cgroup>> {
     let Some(state) = record.cgroup.as_ref().filter(|_| !record.own_pids) else { return Ok(None) };
     let cgroup = Cgroup::open(state)?;
     if !cgroup.is_ours() || cgroup.pids(true).is_ok_and(|pids| pids.is_empty()) {
         return Ok(None);
     }
-    // An empty cgroup may have been given to a later container.
+    // Another container may have reused the cgroup while it was empty.
     let shares =
         |other: &Record| other.id != record.id && other.cgroup.as_ref().is_some_and(|theirs| theirs.overlaps(state));
     let is_shared = root.ids()?.iter().filter_map(|id| root.record(id).ok()).any(|other| shares(&other));
     Ok((!is_shared).then_some(cgroup))
 }
 
-/// Sends `signal` to the first process of the container of `record`, and with SIGKILL sees to the others.
+/// Sends `signal` to the init process. SIGKILL also kills the container's other processes.
 pub(super) fn signal_first(record: &Record, signal: i32) -> Result<()> {
     if !state::is_alive(record) {
         return Err(gone());
     }
     let pidfd = pidfd_open(record.pid).map_err(|_| gone())?;
-    // The descriptor is of the process that was looked at only if that one is still there.
+    // Check again: the pid may have been reused before the pidfd was opened.
     if !state::is_alive(record) {
         return Err(gone());
     }
@@ -57,8 +57,8 @@ pub(super) fn signal_first(record: &Record, signal: i32) -> Result<()> {
     if signal == libc::SIGKILL { finish_off(record) } else { Ok(()) }
 }
 
-/// Sees to it that a container that was killed is dead: without a pid namespace of its own the others live on, and what
-/// is frozen (v1) does not die before it is thawed.
+/// Completes a SIGKILL. Without a private pid namespace, the other processes must be killed too. A
+/// frozen v1 cgroup must be thawed before its processes can exit.
 fn finish_off(record: &Record) -> Result<()> {
     let Some(cgroup) = record.cgroup.as_ref().map(Cgroup::open).transpose()? else { return Ok(()) };
     if !record.own_pids {
@@ -69,14 +69,15 @@ fn finish_off(record: &Record) -> Result<()> {
     Ok(())
 }
 
-/// Sends `signal` to every process of a container, also when its first one has ended.
+/// Sends `signal` to all processes of a container, even if its init process has exited.
 pub fn kill_all(root: &Root, id: &ContainerId, signal: i32) -> Result<()> {
     let record = root.record(id)?;
     let Some(state) = &record.cgroup else { return kill(root, id, signal) };
     Ok(Cgroup::open(state)?.signal_all(signal)?)
 }
 
-/// Reads a signal: its number, or its name with or without `SIG`, in any case; real-time ones as `RTMIN+1`.
+/// Parses a signal number or a case-insensitive name with optional `SIG` prefix, such as `9`,
+/// `kill` or `RTMIN+1`.
 pub fn signal_number(text: &str) -> Option<i32> {
     if let Ok(number) = text.parse::<i32>() {
         return (0..=64).contains(&number).then_some(number);
@@ -121,5 +122,23 @@ mod tests {
         for bad in ["", "SIG", "65", "-1", "NOPE", "RTMIN+99", "RTMIN-1"] {
             assert_eq!(signal_number(bad), None, "{bad}");
         }
+    }
+
+    /// containerd (`checkKillError`) searches for this text to detect a finished process.
+    #[test]
+    fn a_stopped_container_is_reported_in_runcs_wording() {
+        let error = signal_first(&Record::default(), 0).expect_err("the record has no process");
+        insta::assert_snapshot!(error.to_string(), @"container not running");
+    }
+
+    /// containerd (after `kill`) and podman (after `state`) search for "does not exist".
+    #[test]
+    fn a_missing_container_is_reported_in_runcs_wording() {
+        let root = Root::new("/shoal-missing".into());
+        let id: ContainerId = "c1".parse().expect("a valid id");
+        let error = kill(&root, &id, 0).expect_err("the container is missing");
+        insta::assert_snapshot!(error.to_string(), @"container does not exist");
+        let error = root.open(&id).expect_err("the container is missing");
+        insta::assert_snapshot!(error.to_string(), @"container does not exist");
     }
 }

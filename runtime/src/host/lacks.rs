@@ -1,14 +1,14 @@
-//! What a kernel that refuses a namespace or a file system lacks, in words that say what to do.
+//! Turns errors from creating namespaces and mounts into actionable messages.
 //!
-//! In: the errno of a refused call and what it asked for. Out: [`Error::HostLack`] where the cause is the kernel's
-//! configuration or a limit of the host, else the plain failure.
+//! Errors caused by the kernel's configuration or a host limit become [`Error::HostLack`] with a
+//! hint. All others remain plain system call errors.
 
 use nix::errno::Errno;
 
 use crate::error::{During, Error};
 use crate::namespaces::Kind;
 
-/// Explains why namespaces of `kinds` could not be made.
+/// Explains a failure to create the namespaces in the clone flags `kinds`.
 pub fn namespaces(errno: Errno, kinds: u64, operation: &str) -> Error {
     let wanted: Vec<Kind> = Kind::all().filter(|kind| kinds & kind.flag() != 0).collect();
     let words = |list: &[Kind]| list.iter().map(|kind| kind.word()).collect::<Vec<_>>().join(", ");
@@ -23,8 +23,8 @@ pub fn namespaces(errno: Errno, kinds: u64, operation: &str) -> Error {
             Error::HostLack { what: format!("namespaces of the kind {}", words(&missing)), hint }
         }
         Errno::ENOSPC => {
-            let hint = "raise /proc/sys/user/max_*_namespaces, or nest less deep".into();
-            Error::HostLack { what: format!("room for another namespace ({})", words(&wanted)), hint }
+            let hint = "raise /proc/sys/user/max_*_namespaces, or reduce the nesting depth".into();
+            Error::HostLack { what: format!("capacity for another namespace ({})", words(&wanted)), hint }
         }
         Errno::EPERM if kinds & Kind::User.flag() != 0 => {
             let hint = "see kernel.unprivileged_userns_clone, kernel.apparmor_restrict_unprivileged_userns and the \
@@ -33,7 +33,7 @@ pub fn namespaces(errno: Errno, kinds: u64, operation: &str) -> Error {
         }
         Errno::EPERM if kinds != 0 => {
             let hint = "run as root, or add a user namespace with mappings (spec --rootless writes one)".into();
-            Error::HostLack { what: format!("permission to make namespaces ({})", words(&wanted)), hint }
+            Error::HostLack { what: format!("permission to create namespaces ({})", words(&wanted)), hint }
         }
         errno => plain(errno, operation),
     }
@@ -43,7 +43,8 @@ pub fn namespaces(errno: Errno, kinds: u64, operation: &str) -> Error {
 pub fn id_mapping(errno: Errno, operation: &str) -> Error {
     match errno {
         Errno::EINVAL | Errno::ENOSYS => {
-            let hint = format!("Linux 5.12 and a file system that can do it (tmpfs since 6.3) are needed: {operation}");
+            let hint =
+                format!("Linux 5.12 and a file system that supports them (tmpfs since 6.3) are needed: {operation}");
             Error::HostLack { what: "id-mapped mounts of this file system".into(), hint }
         }
         errno => plain(errno, operation),
@@ -72,12 +73,12 @@ mod tests {
 
     #[test]
     fn limits_and_permissions_are_told_apart_from_failures() {
-        let said = |errno, kinds| namespaces(errno, kinds, "make the process").to_string();
+        let said = |errno, kinds| namespaces(errno, kinds, "create the process").to_string();
         assert!(said(Errno::ENOSPC, Kind::User.flag()).contains("max_*_namespaces"));
         assert!(said(Errno::EPERM, Kind::User.flag()).contains("unprivileged_userns_clone"));
         assert!(said(Errno::EPERM, Kind::Mount.flag()).contains("run as root"));
-        assert_eq!(said(Errno::ENOMEM, Kind::User.flag()), "make the process: out of memory");
-        // Every kernel has mount namespaces: what it dislikes is something else.
-        assert_eq!(said(Errno::EINVAL, Kind::Mount.flag()), "make the process: invalid argument");
+        assert_eq!(said(Errno::ENOMEM, Kind::User.flag()), "create the process: out of memory");
+        // Every kernel has mount namespaces, so this EINVAL has another cause.
+        assert_eq!(said(Errno::EINVAL, Kind::Mount.flag()), "create the process: invalid argument");
     }
 }

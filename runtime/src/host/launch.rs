@@ -1,7 +1,7 @@
-//! `create` and `run`: a bundle becomes a container.
+//! Creates a container from a bundle, for `create` and `run`.
 //!
-//! Everything is checked and planned before anything is made. From the state directory on, a failure takes back all
-//! that was made; a crash leaves a record from which `delete --force` does the same.
+//! Validation and planning finish before anything on the host changes. A later failure rolls back
+//! all changes. After a crash, the stored record lets `delete --force` clean up.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use super::probe::{self, Rootless};
 use super::procfs::{Procfs, real_path};
 use super::stage::become_process;
 use super::stage::init::{self, Init};
-use super::stage::parent::{self, Born, Service};
+use super::stage::parent::{self, Service, Spawned};
 use super::state::{Directory, Record, Root, VERSION};
 use super::{clock, console, delete, hooks, net_device, notify};
 use crate::container::Container;
@@ -26,73 +26,65 @@ use crate::namespaces::{Kind, outside};
 use crate::plan::{self, Options, Plan};
 use crate::trace::Trace;
 
-/// What the command line asks for.
+/// The parameters of a `create` or `run` command.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// Where containers are recorded.
+    /// The state directory.
     pub root: Root,
-    /// The new container's name.
     pub id: ContainerId,
     /// The absolute path of the bundle.
     pub bundle: PathBuf,
-    /// Where the terminal's master goes.
+    /// The socket that receives the terminal master.
     pub console_socket: Option<PathBuf>,
-    /// Where a pidfd of the first process goes.
+    /// The socket that receives a pidfd for the init process.
     pub pidfd_socket: Option<PathBuf>,
-    /// The file that gets the pid.
+    /// The file to write the pid to.
     pub pid_file: Option<PathBuf>,
-    /// Options of the plan.
     pub options: Options,
-    /// Descriptors from 3 on that the program inherits, `LISTEN_FDS` not counted.
+    /// Number of descriptors that the program inherits in addition to stdio and `LISTEN_FDS`.
     pub preserve_fds: u32,
-    /// The host's socket that hears when the container is ready.
+    /// The host's sd_notify socket (`NOTIFY_SOCKET`).
     pub notify: Option<String>,
-    /// What `--rootless` says.
     pub rootless: Rootless,
-    /// Who makes cgroups.
     pub cgroup_manager: Manager,
-    /// Receiver of the phases.
+    /// The sink for debug messages about each setup phase.
     pub trace: Trace,
 }
 
 /// A bundle that was read, checked and planned.
 #[derive(Debug)]
 pub struct Prepared {
-    /// The accepted container.
     pub container: Container,
-    /// `config.json` as it was read.
+    /// The raw contents of `config.json`.
     pub config: Vec<u8>,
-    /// Facts about the host.
     pub facts: HostFacts,
-    /// What will be done.
     pub plan: Plan,
-    /// Its cgroup, not made yet.
+    /// The planned cgroup, not yet created.
     pub(super) cgroup: Cgroup,
-    /// The table of mounts of this command.
+    /// The contents of this process's mountinfo.
     mounts: String,
     procfs: Procfs,
 }
 
-/// A container whose first process is ready to execute its program.
+/// A container whose init process is ready to execute its program.
 #[derive(Debug)]
 pub struct Launched {
-    /// Its locked directory.
+    /// The locked state directory.
     pub directory: Directory,
-    /// Its record.
     pub record: Record,
-    /// Its first process.
-    pub born: Born,
+    /// The init process.
+    pub spawned: Spawned,
     /// Warnings about parts of the configuration that could not be applied.
     pub warnings: Vec<String>,
     channel: Channel,
-    /// Whether it was told to go on as soon as it is ready.
+    /// True if the init process executes its program without waiting for a start message.
     told: bool,
 }
 
-/// The greatest `config.json`: 70,000 mappings of 100 KB paths are an attack, not a container.
+/// Maximum size of `config.json`, to bound memory use on hostile input.
 const CONFIG_LEN_MAX: u64 = 16 << 20;
 
-/// Reads, checks and plans a bundle. Touches nothing.
+/// Reads, validates and plans a bundle without changing the host.
 pub fn prepare(request: &Request) -> Result<Prepared> {
     let path = request.bundle.join("config.json");
     request.trace.say(|| format!("read {}", path.display()));
@@ -123,7 +115,7 @@ pub fn prepare(request: &Request) -> Result<Prepared> {
     let mut facts = probe::facts(&procfs, request.rootless)?;
     if request.notify.is_some() && container.namespaces.has(Kind::Mount) {
         let directory = std::path::absolute(request.root.path().join(request.id.as_str()));
-        let directory = directory.during(|| "find the folder of the notification socket")?;
+        let directory = directory.during(|| "find the directory of the notification socket")?;
         facts.notify_socket = Some(notify::folder(&directory).display().to_string());
     }
     let plan = plan::plan(&container, &facts, request.options)?;
@@ -135,7 +127,8 @@ fn plan_cgroup(container: &Container, facts: &HostFacts, manager: Manager) -> Re
     let linux = container.spec.linux.as_ref();
     let annotations: Vec<(String, String)> = container.spec.annotations.clone().into_iter().collect();
     let namespaces = &container.namespaces;
-    // A delegated cgroup belongs to the container's root, where that is another user and sees nothing else.
+    // With its own user and cgroup namespaces, the container's root user gets ownership of the
+    // cgroup.
     let own = namespaces.creates(Kind::User) && namespaces.creates(Kind::Cgroup);
     let owner = own.then(|| outside(&namespaces.uid_mappings, 0)).flatten();
     let request = cgroup::Request {
@@ -151,7 +144,8 @@ fn plan_cgroup(container: &Container, facts: &HostFacts, manager: Manager) -> Re
     Ok((Cgroup::plan(&request, &layout)?, mounts))
 }
 
-/// Makes the container; its first process then waits for `start` (with `wait_for_start`) or for [`Launched::start`].
+/// Creates the container. Its init process then waits for the `start` command if `wait_for_start`
+/// is set. Otherwise the caller must call [`Launched::start`].
 pub fn launch(
     request: &Request,
     prepared: &Prepared,
@@ -159,7 +153,7 @@ pub fn launch(
     wait_for_start: bool,
 ) -> Result<Launched> {
     let console = console_for(prepared.plan.process.terminal, request.console_socket.as_deref(), console)?;
-    let tell = !wait_for_start && console.is_none() && nothing_in_between(request, prepared);
+    let tell = !wait_for_start && console.is_none() && can_exec_immediately(request, prepared);
     let directory = request.root.create(&request.id)?;
     let mut record = record_of(prepared);
     record.notify = request.notify.clone().filter(|_| prepared.facts.notify_socket.is_some());
@@ -167,16 +161,17 @@ pub fn launch(
     let start = if wait_for_start { Start::ByCommand } else { Start::ByUs { at_once: tell } };
     let made = build(request, prepared, console, start, &directory, &mut record, &mut warnings);
     match made {
-        Ok((born, channel)) => Ok(Launched { directory, record, born, warnings, channel, told: tell }),
+        Ok((spawned, channel)) => Ok(Launched { directory, record, spawned, warnings, channel, told: tell }),
         Err(error) => {
-            // What fails while cleaning up is left for `delete --force`; the first error is what the caller needs.
-            let _ = delete::take_back(directory, &record);
+            // Report the original error. If cleanup fails too, `delete --force` can finish it.
+            let _ = delete::roll_back(directory, &record);
             Err(error)
         }
     }
 }
 
-/// Where the master of the terminal goes, if there is one: the caller's socket, or our own relay.
+/// Returns the socket to send the terminal master to: the caller's console socket or the foreground
+/// relay. Returns `None` without a terminal.
 pub fn console_for(terminal: bool, socket: Option<&Path>, relay: Option<OwnedFd>) -> Result<Option<OwnedFd>> {
     match (terminal, socket, relay) {
         (true, Some(path), _) => console::connect(path, "the console socket").map(Some),
@@ -212,7 +207,7 @@ pub(super) fn record_of(prepared: &Prepared) -> Record {
     }
 }
 
-/// The state document of a container.
+/// Builds the OCI state document of a container.
 pub fn state_of(record: &Record, status: Status) -> State {
     State {
         oci_version: if record.oci_version.is_empty() { OCI_VERSION.into() } else { record.oci_version.clone() },
@@ -232,17 +227,17 @@ fn build(
     directory: &Directory,
     record: &mut Record,
     warnings: &mut Vec<String>,
-) -> Result<(Born, Channel)> {
+) -> Result<(Spawned, Channel)> {
     let Prepared { container, config, facts, plan, procfs, .. } = prepared;
     let mut cgroup = prepared.cgroup.clone();
     let trace = &request.trace;
     directory.save_config(config)?;
-    // Written before the cgroup is made: what a crash leaves behind can be found.
+    // Record the cgroup before creating it, so that it can be cleaned up after a crash.
     record.cgroup = Some(cgroup.planned_state());
     directory.save(record)?;
-    trace.say(|| format!("make the cgroup {}", cgroup_path(&cgroup)));
+    trace.say(|| format!("create the cgroup {}", cgroup_path(&cgroup)));
     if let Err(refused) = cgroup.create() {
-        // What it had made is gone again; what is there is another's.
+        // `create` already removed its own directories. Any that remain belong to someone else.
         record.cgroup = None;
         return Err(refused.into());
     }
@@ -255,7 +250,7 @@ fn build(
     let place = cgroup.clone_fd();
     trace.say(|| {
         let words = |kinds: &[Kind]| kinds.iter().map(|kind| kind.word()).collect::<Vec<_>>().join(", ");
-        format!("make the first process with new namespaces: {}", words(&plan.namespaces.create))
+        format!("create the init process with new namespaces: {}", words(&plan.namespaces.create))
     });
     let joins = parent::open_joins(&plan.namespaces)?;
     let listener = if start == Start::ByCommand { Some(super::start::listen(directory)?) } else { None };
@@ -266,7 +261,7 @@ fn build(
         env.push(format!("NOTIFY_SOCKET={}/{}", plan::NOTIFY_FOLDER, notify::SOCKET));
     }
     let state = state_of(record, Status::Creating);
-    parent::bear_hidden(facts.euid)?;
+    parent::hide_children(facts.euid)?;
     let sources = super::source::open(plan, facts, &container.rootfs, procfs)?;
     let root = super::source::root(plan, facts, &container.rootfs)?;
     let listener: Option<OwnedFd> = listener.map(Into::into);
@@ -276,12 +271,13 @@ fn build(
         parent::hide()
     };
     let cgroup_fd = place.as_ref().map(AsFd::as_fd);
-    let (born, placed) = parent::spawn(&plan.namespaces, joins, procfs, cgroup_fd, conceal, |joins| {
+    let (spawned, placed) = parent::spawn(&plan.namespaces, joins, procfs, cgroup_fd, conceal, |joins| {
         let (channel, listener, console, root, sources, env) = ends.take().expect("only the child runs this, once");
-        // With these open it would never see the command die, and would keep the container locked.
-        parent::part_with(&[ours.as_fd(), directory.as_fd()]);
+        // Close the parent's descriptors. Otherwise the child would never see EOF when the parent
+        // dies, and would keep the container locked.
+        parent::close_parent_fds(&[ours.as_fd(), directory.as_fd()]);
         if let Some(place) = &place {
-            parent::part_with(&[place.as_fd()]);
+            parent::close_parent_fds(&[place.as_fd()]);
         }
         init::run(Init {
             container,
@@ -304,9 +300,9 @@ fn build(
         })
     })?;
     drop(ends);
-    trace.say(|| format!("process {} was made; wait until it is set up", born.pid));
-    record.pid = born.pid;
-    record.start_time = super::state::stat(born.pid).map_or(0, |(_, start)| start);
+    trace.say(|| format!("process {} was created; wait until it is set up", spawned.pid));
+    record.pid = spawned.pid;
+    record.start_time = super::state::stat(spawned.pid).map_or(0, |(_, start)| start);
     let hooks = container.spec.hooks.clone().unwrap_or_default();
     let state = state_of(record, Status::Creating);
     let limits = &plan.process.rlimits;
@@ -323,58 +319,60 @@ fn build(
         let devices = container.spec.linux.as_ref().map(|linux| &linux.net_devices);
         for (name, device) in devices.into_iter().flatten() {
             let inside = device.name.as_deref().filter(|name| !name.is_empty()).unwrap_or(name);
-            let target = net_device::target(&plan.namespaces, procfs, born.pid)?;
+            let target = net_device::target(&plan.namespaces, procfs, spawned.pid)?;
             net_device::move_to(name, inside, &target, procfs)?;
         }
         if let Some(rdt) = container.spec.linux.as_ref().and_then(|linux| linux.intel_rdt.as_ref()) {
             let mount = resctrl::mount_point(&super::procfs::read_file("/proc/self/mountinfo")?);
             let class = Group::create(mount.as_deref(), container.id.as_str(), rdt)?;
             record.rdt = Some(class.clone());
-            class.attach(born.pid)?;
+            class.attach(spawned.pid)?;
         }
         if !placed {
-            let attached = cgroup.attach(born.pid);
+            let attached = cgroup.attach(spawned.pid);
             record.cgroup = Some(cgroup.state());
             attached?;
         }
         Ok(if early { Vec::new() } else { cgroup.apply(&resources)? })
     };
     let tell = start == Start::ByUs { at_once: true };
-    let served = serve(&service, &ours, &born, plan, directory, record, tell, enter).map(|said| warnings.extend(said));
+    let served =
+        serve(&service, &ours, &spawned, plan, directory, record, tell, enter).map(|said| warnings.extend(said));
     if let Err(error) = served {
-        parent::discard(&born);
+        parent::discard(&spawned);
         return Err(error);
     }
-    trace.say(|| format!("process {} is set up and waits for its start", born.pid));
+    trace.say(|| format!("process {} is set up and waits for its start", spawned.pid));
     if let Some(path) = &request.pid_file {
-        write_pid_file(path, born.pid)?;
+        write_pid_file(path, spawned.pid)?;
     }
     if let Some(path) = &request.pidfd_socket {
         let socket = console::connect(path, "the pidfd socket")?;
-        console::send_named(socket.as_fd(), b"pidfd", &born.pidfd)?;
+        console::send_named(socket.as_fd(), b"pidfd", &spawned.pidfd)?;
     }
-    Ok((born, ours))
+    Ok((spawned, ours))
 }
 
 fn cgroup_path(cgroup: &Cgroup) -> String {
     cgroup.paths().first().map_or_else(|| "of the caller".to_owned(), |(_, path)| path.display().to_string())
 }
 
-/// Who lets the new process execute its program.
+/// The trigger for the init process to execute its program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Start {
-    /// The command `start`.
+    /// A separate `start` command.
     ByCommand,
-    /// This one.
+    /// The current command (`run`).
     ByUs {
-        /// Before it is ready.
+        /// Send the permission in advance, so that init does not wait after setup.
         at_once: bool,
     },
 }
 
-/// Whether nothing has to happen between the moment the new process is ready and its start, and it asks for nothing
-/// before: then it need not wait for an answer.
-fn nothing_in_between(request: &Request, prepared: &Prepared) -> bool {
+/// Returns `true` if init can execute its program right after setup. That requires that it needs no
+/// help from the parent, and that the parent has nothing to do first, such as running hooks or
+/// writing a pid file.
+fn can_exec_immediately(request: &Request, prepared: &Prepared) -> bool {
     let (plan, facts) = (&prepared.plan, &prepared.facts);
     let files = request.pid_file.is_none() && request.pidfd_socket.is_none() && request.notify.is_none();
     let hooks = prepared.container.spec.hooks.as_ref().is_some_and(|hooks| *hooks != oci::spec::Hooks::default());
@@ -383,32 +381,34 @@ fn nothing_in_between(request: &Request, prepared: &Prepared) -> bool {
     files && !hooks && !asks && !notifies && !plan.process.terminal
 }
 
-#[expect(clippy::too_many_arguments, reason = "the parts of one birth, each borrowed in its own way")]
+#[expect(clippy::too_many_arguments, reason = "the arguments need separate borrows")]
 fn serve(
     service: &Service<'_>,
     channel: &Channel,
-    born: &Born,
+    spawned: &Spawned,
     plan: &Plan,
     directory: &Directory,
     record: &mut Record,
     tell: bool,
     enter: impl FnOnce(&mut Record) -> Result<Vec<String>>,
 ) -> Result<Vec<String>> {
-    service.map_ids(channel, born.pid, plan.process.oom_score_adj)?;
+    service.map_ids(channel, spawned.pid, plan.process.oom_score_adj)?;
     let mut warnings = enter(record)?;
-    // Should we die before this, the new process sees its channel end and follows.
+    // If we die before saving the pid, the child sees EOF on its channel and exits too.
     directory.save(record)?;
-    // With a user namespace it was written when the process could still be reached by everybody who may make one.
+    // With a user namespace, the adjustment was written earlier, while the process was still
+    // dumpable.
     if let Some(adjustment) = plan.process.oom_score_adj.filter(|_| !plan.namespaces.has(Kind::User)) {
-        service.procfs.write(&format!("{}/oom_score_adj", born.pid), &adjustment.to_string())?;
+        service.procfs.write(&format!("{}/oom_score_adj", spawned.pid), &adjustment.to_string())?;
     }
-    let placed = if tell { ToChild::PlacedToStart(born.pid) } else { ToChild::Placed(born.pid) };
+    let placed = if tell { ToChild::PlacedToStart(spawned.pid) } else { ToChild::Placed(spawned.pid) };
     channel.send(&placed).or_else(|error| explain(channel, error))?;
-    warnings.extend(service.until_ready(channel, born.pid)?);
+    warnings.extend(service.until_ready(channel, spawned.pid)?);
     Ok(warnings)
 }
 
-/// A broken channel means that the child has failed before: its own words are the reason.
+/// Handles a failed send by returning the error that the child reported before exiting, or else
+/// `error`.
 pub(super) fn explain(channel: &Channel, error: Error) -> Result<()> {
     match channel.receive() {
         Ok(Some(FromChild::Failed(reason))) => Err(reason),
@@ -416,8 +416,8 @@ pub(super) fn explain(channel: &Channel, error: Error) -> Result<()> {
     }
 }
 
-/// What systemd passed to us for the container: its sockets, if they are for this very process (sd_listen_fds(3)); and
-/// how many descriptors the program inherits.
+/// Returns the container's socket activation variables (sd_listen_fds(3)) and the total number of
+/// extra descriptors to inherit. `LISTEN_FDS` counts only if `LISTEN_PID` is this process.
 fn passed(preserve_fds: u32) -> Result<(Vec<String>, u32)> {
     let variable = |name: &str| std::env::var(name).ok();
     let ours = variable("LISTEN_PID").is_some_and(|pid| pid.parse() == Ok(std::process::id()));
@@ -432,7 +432,8 @@ fn passed(preserve_fds: u32) -> Result<(Vec<String>, u32)> {
     Ok((env, count))
 }
 
-/// Makes sure that each of the `count` descriptors a program inherits is there: its number could be one of ours else.
+/// Checks that the caller really passed `count` descriptors starting at 3. Otherwise one of the
+/// runtime's own could leak into the container.
 pub(super) fn inherits(count: u32) -> Result<()> {
     let missing = (3..).zip(0..count).map(|(fd, _)| fd).find(|fd| !super::sys::process::is_inherited(*fd));
     match missing {
@@ -444,15 +445,16 @@ pub(super) fn inherits(count: u32) -> Result<()> {
     }
 }
 
-/// Writes the pid file so that a reader finds all of it or none. Others may write in its folder: a link that they left there is
-/// replaced, never followed.
+/// Writes the pid file atomically. An existing symlink is replaced instead of followed, because
+/// other users may be able to write to the directory.
 pub fn write_pid_file(path: &Path, pid: i32) -> Result<()> {
     kernel::file::replace(path, pid.to_string().as_bytes(), kernel::file::Durable::No)
         .during(|| format!("write the pid file {}", path.display()))
 }
 
 impl Launched {
-    /// Lets the first process of `run` execute its program, and runs poststart hooks, see [`poststart`].
+    /// Lets the init process of `run` execute its program, and runs poststart hooks, see
+    /// [`poststart`].
     pub fn start(&self) -> Result<Vec<Error>> {
         if !self.told {
             self.channel.send(&ToChild::Start)?;
@@ -461,23 +463,24 @@ impl Launched {
         poststart(&self.directory, &self.record)
     }
 
-    /// What is left of it for a command that ends next: the rest is closed by its end.
+    /// Returns the directory and the record, leaking the other fields because the process is about
+    /// to exit.
     pub fn into_record(self) -> (Directory, Record) {
-        std::mem::forget((self.born, self.channel, self.warnings));
+        std::mem::forget((self.spawned, self.channel, self.warnings));
         (self.directory, self.record)
     }
 }
 
-/// Runs the poststart hooks of a container that has just been started; its lock is given up before.
+/// Runs the poststart hooks, if any, after releasing the container's lock.
 ///
-/// Since runtime-spec 1.3 a hook that fails is an error: the caller has to stop the container. For bundles of earlier versions
-/// failures are returned for the log.
+/// Since runtime-spec 1.3 a failed hook is an error, and the caller must stop the container. For
+/// older bundles, failures are returned for logging.
 pub fn poststart(directory: &Directory, record: &Record) -> Result<Vec<Error>> {
     if !record.poststart {
         return Ok(Vec::new());
     }
     let hooks = directory.config().and_then(|text| read_config(&text))?.hooks.unwrap_or_default().poststart;
-    // A hook may ask for the container's state, and may take its time: nobody else need wait for it.
+    // Unlock first: a hook may call the runtime on this container, or run for a long time.
     directory.unlock()?;
     let state = state_of(record, Status::Running);
     if is_since(&record.oci_version, (1, 3)) {
@@ -486,13 +489,14 @@ pub fn poststart(directory: &Directory, record: &Record) -> Result<Vec<Error>> {
     Ok(hooks::run_all("poststart", &hooks, &state))
 }
 
-/// Returns true if a version of runtime-spec is `least` or later. A version that cannot be read is an early one.
+/// Returns `true` if the runtime-spec `version` is `least` or later. An unparsable version counts
+/// as older.
 fn is_since(version: &str, least: (u32, u32)) -> bool {
     let mut numbers = version.split(['.', '-', '+']).map(str::parse::<u32>);
     matches!((numbers.next(), numbers.next()), (Some(Ok(major)), Some(Ok(minor))) if (major, minor) >= least)
 }
 
-/// Reads a kept configuration.
+/// Parses the `config.json` stored in the state directory.
 pub fn read_config(text: &[u8]) -> Result<Spec> {
     Spec::parse(text).map_err(|error| Error::Refusal { field: error.place, reason: error.cause.to_string() })
 }

@@ -1,4 +1,4 @@
-//! `update` and `events` on a container by its name: the record found, locked where it changes, and kept true.
+//! Implements `update` and `events` on top of a container's stored record.
 
 use std::io::Write;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::state::{self, Record, Root};
 use super::update::{Change, former, merge};
 use crate::error::{Error, Result};
 
-/// Changes the limits of a container; returns what had to be left out.
+/// Changes a container's resource limits. Returns warnings about skipped settings.
 pub fn update(root: &Root, id: &ContainerId, change: &Change) -> Result<Vec<String>> {
     let directory = root.open(id)?;
     let mut record = directory.record()?;
@@ -27,7 +27,7 @@ pub fn update(root: &Root, id: &ContainerId, change: &Change) -> Result<Vec<Stri
     let wanted: LinuxResources = merge(&current, &change.resources);
     let class = match (&change.rdt, &record.rdt) {
         (Some(_), None) => {
-            return Err(Error::refusal("--l3-cache-schema", "the container has no class of Intel RDT"));
+            return Err(Error::refusal("--l3-cache-schema", "the container has no Intel RDT class"));
         }
         (wanted, class) => wanted.as_ref().zip(class.as_ref()),
     };
@@ -40,18 +40,19 @@ pub fn update(root: &Root, id: &ContainerId, change: &Change) -> Result<Vec<Stri
     match applied {
         Ok(odd) => warnings.extend(odd),
         Err(refused) => {
-            // All or nothing. What cannot be put back either is not worth more words than the cause.
+            // Roll back to the previous limits. Report the original error even if that fails.
             let _ = cgroup.update(&former(&current, &change.resources));
             return Err(refused);
         }
     }
-    // What the next update builds on.
+    // Store the merged limits as the base for the next update.
     record.limits = Some(Box::new(wanted));
     directory.save(&record)?;
     Ok(warnings)
 }
 
-/// Writes statistics once (without an interval), or statistics and OOM events until the container is gone.
+/// Writes statistics once (without an interval), or statistics and OOM events until the container
+/// is gone.
 pub fn watch(root: &Root, id: &ContainerId, interval: Option<Duration>, out: &mut impl Write) -> Result<()> {
     let record: Record = root.record(id)?;
     if state::status(root, &record) == Status::Stopped {
@@ -65,7 +66,7 @@ pub fn watch(root: &Root, id: &ContainerId, interval: Option<Duration>, out: &mu
     };
     match answer {
         Err(EventsError::Cgroup(error)) => Err(error.into()),
-        // Whoever listened has gone.
+        // A write error means that the reader went away, which ends the stream normally.
         Err(EventsError::Write(_)) | Ok(()) => Ok(()),
     }
 }

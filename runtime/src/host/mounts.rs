@@ -1,7 +1,7 @@
-//! Mounts of a running container: added and removed by a short-lived process inside its namespaces.
+//! Adds and removes mounts in a running container, using a helper process in its namespaces.
 //!
-//! Sources of bind mounts are opened on the host, everything else happens inside, where no path can lead out. Mounts
-//! are made in order; if one fails, those made before it are taken away again.
+//! Only bind mount sources are opened on the host. All other paths are resolved inside the
+//! container, so they cannot escape. If a mount fails, the earlier ones are unmounted.
 
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -24,17 +24,17 @@ use crate::host::handshake::{self, FromChild};
 use crate::namespaces::Kind;
 use crate::plan::mounts::{self as plan, Mount};
 
-/// Adds `wanted`, in order.
+/// Adds the mounts in `wanted` to the container, in order.
 pub fn add(root: &Root, id: &ContainerId, wanted: &[Wanted]) -> Result<()> {
     let (container, target) = open(root, id)?;
     let compiled = wanted.iter().enumerate().map(|(index, mount)| plan::compile(index, mount, &container));
     let compiled: Vec<Mount> = compiled.collect::<Result<_>>()?;
     if let Some(odd) = compiled.iter().find(|mount| mount.is_cgroup() || mount.idmap.is_some()) {
-        let reason = "cgroup and id-mapped mounts can only be made when the container is";
+        let reason = "cgroup and id-mapped mounts can only be added when the container is created";
         return Err(Error::refusal(format!("mounts[{}]", odd.index), reason));
     }
     if let Some(odd) = compiled.iter().find(|mount| plan::clean(&mount.destination) == "/") {
-        let reason = "is the root itself, which can only be covered when the container is made";
+        let reason = "is the root itself, which can only be mounted over when the container is created";
         return Err(Error::refusal(format!("mounts[{}].destination", odd.index), reason));
     }
     let sources: Vec<Option<OwnedFd>> = compiled.iter().map(source::clone).collect::<Result<_>>()?;
@@ -43,7 +43,7 @@ pub fn add(root: &Root, id: &ContainerId, wanted: &[Wanted]) -> Result<()> {
         for (count, mount) in compiled.iter().enumerate() {
             if let Err(error) = tree.mount(mount) {
                 for made in compiled[..count].iter().rev() {
-                    // What cannot be taken away is seen by whoever reads the container's mountinfo; the cause counts.
+                    // Best-effort rollback. Report the original error even if unmounting fails.
                     let _ = umount2(made.destination.as_str(), MntFlags::MNT_DETACH);
                 }
                 return Err(error);
@@ -75,7 +75,7 @@ fn open(root: &Root, id: &ContainerId) -> Result<(Container, OwnedFd)> {
         Status::Running | Status::Created | Status::Paused => {}
         _ => return Err(Error::state("cannot change the mounts of a container that does not run")),
     }
-    let target = pidfd_open(record.pid).during(|| "open the container's first process")?;
+    let target = pidfd_open(record.pid).during(|| "open the container's init process")?;
     if !state::is_alive(&record) {
         return Err(Error::state("cannot change the mounts of a container that does not run"));
     }
@@ -87,13 +87,13 @@ fn open(root: &Root, id: &ContainerId) -> Result<(Container, OwnedFd)> {
     Ok((container, target))
 }
 
-/// Runs `work` in a process that has joined the container; it gets the root directory.
+/// Runs `work` in a child process inside the container, passing it the container's root directory.
 fn inside(container: &Container, target: &OwnedFd, work: impl FnOnce(OwnedFd) -> Result<()>) -> Result<()> {
     let (ours, theirs) = handshake::pair()?;
     let kinds = Kind::all().filter(|kind| container.namespaces.has(*kind)).fold(0, |kinds, kind| kinds | kind.flag());
     let mut end = Some((theirs, work));
     let join = Join { target: target.as_fd(), kinds, lent: &[], cgroup: None };
-    let (born, _) = parent::spawn_into(&join, parent::hide, |left| {
+    let (spawned, _) = parent::spawn_into(&join, parent::hide, |left| {
         let (channel, work) = end.take().expect("only the child runs this, once");
         let done = (|| {
             let left = left?;
@@ -105,13 +105,13 @@ fn inside(container: &Container, target: &OwnedFd, work: impl FnOnce(OwnedFd) ->
             work(nix::fcntl::open("/", flags, Mode::empty()).during(|| "open the container's root")?)
         })();
         let failed = done.is_err();
-        // Nobody can be told when the command is gone.
+        // If the parent is gone, there is nowhere to report the result.
         let _ = channel.send(&done.map_or_else(FromChild::Failed, |()| FromChild::Ready));
         i32::from(failed)
     })?;
     drop(end);
     let answer = ours.receive();
-    parent::discard(&born);
+    parent::discard(&spawned);
     match answer? {
         Some(FromChild::Ready) => Ok(()),
         Some(FromChild::Failed(error)) => Err(error),

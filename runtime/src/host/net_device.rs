@@ -1,9 +1,9 @@
-//! Moving network interfaces of the host into the container's network namespace. runtime-spec config-linux.md
-//! "Network Devices"
+//! Moving network interfaces of the host into the container's network namespace. runtime-spec
+//! config-linux.md "Network Devices"
 //!
-//! One rtnetlink request moves and renames an interface in one step. The kernel takes its addresses away on the move:
-//! those of global scope are read before and given back after, through a socket opened inside, and the interface is
-//! brought up.
+//! One rtnetlink request moves and renames an interface. The kernel drops its addresses during the
+//! move, so global addresses are read beforehand and restored inside the container. The interface
+//! is then brought up.
 
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -20,16 +20,16 @@ const RTM_NEWADDR: u16 = 20;
 const RTM_GETADDR: u16 = 22;
 const IFA_CACHEINFO: u16 = 6;
 const IFA_FLAGS: u16 = 8;
-/// `RT_SCOPE_UNIVERSE`: valid everywhere. Link-local addresses are the kernel's to make.
+/// `RT_SCOPE_UNIVERSE`. Only these addresses are restored; the kernel regenerates link-local ones.
 const SCOPE_GLOBAL: u8 = 0;
-/// `IFA_F_SECONDARY` (in IPv6 `IFA_F_TEMPORARY`) is decided by the kernel; `IFA_F_NODAD` is not asked for anew.
+/// `IFA_F_PERMANENT`, set on addresses that do not expire.
 const FLAG_PERMANENT: u8 = 0x80;
 const IFA_F_NODAD: u8 = 0x02;
 /// An interface with more addresses than this is not moved.
 const ADDRESSES_MAX: usize = 4096;
 
-/// Moves the interface `name` into the network namespace `target`, there to be called `inside`, up and with its
-/// addresses.
+/// Moves the interface `name` into the network namespace `target`, renames it to `inside`, restores
+/// its addresses and brings it up.
 pub fn move_to(name: &str, inside: &str, target: &OwnedFd, procfs: &Procfs) -> Result<()> {
     let operation = || format!("move the network interface {name} into the container as {inside}");
     let mut here = Socket::open(Family::Route).during(operation)?;
@@ -41,12 +41,13 @@ pub fn move_to(name: &str, inside: &str, target: &OwnedFd, procfs: &Procfs) -> R
     let index = found.during(|| format!("find {inside} in the container"))?.index;
     for address in &addresses {
         let request = address.request(index);
-        link::apply(&mut there, &request).during(|| format!("give {inside} its addresses back"))?;
+        link::apply(&mut there, &request).during(|| format!("restore the addresses of {inside}"))?;
     }
     link::up(&mut there, index).during(|| format!("bring {inside} up"))
 }
 
-/// The network namespace a container's process `pid` is in, or will join: it may not have done so yet.
+/// Opens the container's network namespace. A namespace to be joined is opened by path, because
+/// `pid` may not have entered it yet.
 pub fn target(namespaces: &Namespaces, procfs: &Procfs, pid: i32) -> Result<OwnedFd> {
     match namespaces.join.iter().find(|(kind, _)| *kind == Kind::Network) {
         None => procfs.namespace(&pid.to_string(), Kind::Network.proc_name()),
@@ -58,7 +59,8 @@ pub fn target(namespaces: &Namespaces, procfs: &Procfs, pid: i32) -> Result<Owne
     }
 }
 
-/// A socket that acts in the network namespace `theirs`; this process is back in its own afterwards.
+/// Opens a netlink socket in the network namespace `theirs`, then returns to the original
+/// namespace.
 fn open_in(procfs: &Procfs, theirs: &OwnedFd) -> Result<Socket> {
     let kind = Kind::Network;
     let own = procfs.namespace("self", kind.proc_name())?;
@@ -77,13 +79,14 @@ struct Address {
 }
 
 impl Address {
-    /// Reads one RTM_NEWADDR message, if its address belongs to `index` and is worth keeping.
+    /// Parses an RTM_NEWADDR message. Returns `None` unless it is a permanent global address of
+    /// interface `index`.
     fn parse(payload: &[u8], index: u32) -> Option<Self> {
         let (head, attributes) = payload.split_at_checked(8)?;
         if ne32(head, 4) != index || head[3] != SCOPE_GLOBAL || head[2] & FLAG_PERMANENT == 0 {
             return None;
         }
-        // Lifetimes of a permanent address are without end; the wide flags repeat those above.
+        // Drop the lifetimes, which are infinite, and IFA_FLAGS, which repeats the header's flags.
         let kept = Attributes(attributes).filter(|(kind, _)| ![IFA_CACHEINFO, IFA_FLAGS].contains(kind));
         let attributes = kept.map(|(kind, value)| (kind, value.to_vec())).collect();
         Some(Self { head: [head[0], head[1], IFA_F_NODAD, head[3]], attributes })
@@ -100,7 +103,7 @@ impl Address {
     }
 }
 
-/// Permanent addresses of global scope.
+/// Returns the permanent global addresses of an interface.
 fn addresses(socket: &mut Socket, index: u32) -> std::io::Result<Vec<Address>> {
     let answers = socket.dump(RTM_GETADDR, &[0; 8])?;
     let found: Vec<Address> = answers.iter().filter_map(|answer| Address::parse(&answer.payload, index)).collect();

@@ -1,11 +1,12 @@
-//! The readiness protocol of systemd, relayed: the container has a socket of its own, and what it says there goes on to the
-//! socket of the command that started it.
+//! Relays sd_notify messages from a per-container socket to the host's `NOTIFY_SOCKET`.
 //!
-//! In: `NOTIFY_SOCKET` of the command and the container's directory. Out: datagrams on the host's socket. The host's socket
-//! itself is never in the container: what passes is about the container (`READY`, `STATUS`, …), the process it is about
-//! is filled in here (`MAINPID`), and what would name processes or descriptors of the host (`MAINPID`, `FDSTORE`,
-//! `NOTIFYACCESS`, …) is left out. A detached container is relayed until it is ready, one in the foreground to its end;
-//! runc relays nothing but `READY`. man sd_notify(3), "Well-known assignments".
+//! The host's socket is never exposed to the container. Status variables such as `READY` and
+//! `STATUS` are forwarded, whereas runc forwards only `READY`. Variables that refer to host
+//! processes or descriptors (`MAINPID`, `FDSTORE`, `NOTIFYACCESS`, …) are dropped, and the relay
+//! adds the correct `MAINPID`.
+//!
+//! The relay runs until a detached container is ready, or until a foreground container exits. See
+//! sd_notify(3), "Well-known assignments".
 
 use std::io::{IoSlice, PipeReader};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -22,13 +23,13 @@ use super::state::{Directory, Record, is_alive};
 use super::sys::clone::pidfd_open;
 use crate::error::{During, Result};
 
-/// The folder in the container's directory that the container sees as [`crate::plan::NOTIFY_FOLDER`].
+/// The subdirectory of the state directory that is mounted at [`crate::plan::NOTIFY_FOLDER`].
 pub const FOLDER: &str = "notify";
 
-/// The socket in it.
+/// The name of the socket inside [`FOLDER`].
 pub const SOCKET: &str = "notify.sock";
 
-/// What a container may say about itself.
+/// The sd_notify variables that are forwarded to the host.
 const PASSED: [&str; 11] = [
     "READY",
     "RELOADING",
@@ -43,54 +44,54 @@ const PASSED: [&str; 11] = [
     "MONOTONIC_USEC",
 ];
 
-/// A longer datagram is no notification.
+/// Maximum size of a notification. Longer datagrams are truncated.
 const DATAGRAM_LEN_MAX: usize = 4096;
 
-/// How long the host may take to read what it was told.
+/// Timeout for the host to read a notification.
 const HOST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The address of `NOTIFY_SOCKET`, if this command was given one of the two kinds there are.
+/// Returns `NOTIFY_SOCKET` if it is an absolute path or an abstract address.
 pub fn address() -> Option<String> {
     std::env::var("NOTIFY_SOCKET").ok().filter(|text| text.starts_with(['/', '@']) && text.len() > 1)
 }
 
-/// The folder that becomes the container's, below the container's directory.
+/// Returns the path of the notification directory within a container's state directory.
 pub fn folder(directory: &Path) -> PathBuf {
     directory.join(FOLDER)
 }
 
-/// Makes the folder: readable for every user of the container, and writable for none.
+/// Creates the notification directory, readable by every user in the container.
 pub fn make(directory: &Directory) -> Result<()> {
     let path = directory.socket_path(FOLDER);
-    std::fs::DirBuilder::new().mode(0o755).create(path).during(|| "make the folder of the notification socket")
+    std::fs::DirBuilder::new().mode(0o755).create(path).during(|| "create the directory of the notification socket")
 }
 
-/// The container's socket, and the host's.
+/// A relay from the container's notification socket to the host's.
 #[derive(Debug)]
 pub struct Relay {
     socket: UnixDatagram,
     sender: UnixDatagram,
     host: String,
-    /// The process that the host is to watch.
+    /// The pid reported to the host as `MAINPID`.
     main: u32,
 }
 
 impl Relay {
-    /// Listens on the container's socket for `record`; none when the container was made without one. The host watches
-    /// `main`.
+    /// Binds the container's notification socket. Returns `None` if the container was created
+    /// without one. `main` is reported as `MAINPID`.
     pub fn listen(directory: &Directory, record: &Record, main: u32) -> Result<Option<Self>> {
-        // What `start` is told is newer than what `create` was.
+        // Prefer the current `NOTIFY_SOCKET` over the one recorded by `create`.
         let Some(host) = record.notify.as_ref().map(|kept| address().unwrap_or_else(|| kept.clone())) else {
             return Ok(None);
         };
-        let operation = || "make the notification socket";
+        let operation = || "create the notification socket";
         let path = directory.socket_path(&format!("{FOLDER}/{SOCKET}"));
         match std::fs::remove_file(&path) {
             Err(cause) if cause.kind() != std::io::ErrorKind::NotFound => return Err(cause).during(operation),
             _ => {}
         }
         let socket = UnixDatagram::bind(&path).during(operation)?;
-        // Any user of the container may speak.
+        // Allow every user in the container to send notifications.
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o777)).during(operation)?;
         socket.set_nonblocking(true).during(operation)?;
         let sender = UnixDatagram::unbound().during(operation)?;
@@ -98,11 +99,12 @@ impl Relay {
         Ok(Some(Self { socket, sender, host, main }))
     }
 
-    /// Passes on all that was said; whether the container is ready now.
+    /// Forwards all pending notifications. Returns `true` if one of them was `READY=1`.
     pub fn pass_on(&self) -> Result<bool> {
         let mut bytes = [0; DATAGRAM_LEN_MAX];
         let mut ready = false;
-        // Descriptors that come along are not taken: the kernel closes them, which also answers a barrier.
+        // A plain recv makes the kernel close attached descriptors, which also completes a
+        // `BARRIER=1`.
         while let Ok(length) = self.socket.recv(&mut bytes) {
             let (text, said) = passed(&bytes[..length], self.main);
             ready |= said;
@@ -113,7 +115,7 @@ impl Relay {
         Ok(ready)
     }
 
-    /// Relays until the container is ready, or its first process has ended.
+    /// Relays notifications until the container is ready or its init process exits.
     pub fn until_ready(&self, record: &Record) -> Result<()> {
         let pidfd = match pidfd_open(record.pid) {
             Ok(pidfd) if is_alive(record) => Some(pidfd),
@@ -146,10 +148,11 @@ impl Relay {
     }
 
     fn operation(&self) -> String {
-        format!("tell the notification socket {} of the host about the container", self.host)
+        format!("send to the host's notification socket {}", self.host)
     }
 
-    /// Waits until the host has read all: a service manager has no use for words of a process that has ended.
+    /// Waits until the host has processed all notifications. systemd ignores messages whose sender
+    /// has already exited.
     fn barrier(&self) -> Result<()> {
         let (read, write) = std::io::pipe().during(|| self.operation())?;
         let address = match self.host.strip_prefix('@') {
@@ -162,7 +165,7 @@ impl Relay {
         let rights = [ControlMessage::ScmRights(&descriptors)];
         let sent = sendmsg(self.sender.as_raw_fd(), &parts, &rights, MsgFlags::MSG_NOSIGNAL, Some(&address));
         drop(write);
-        // Who does not know barriers has read the words before it all the same.
+        // A host without barrier support closes the pipe too, after reading the earlier messages.
         if sent.is_ok() {
             wait_for_end(&read);
         }
@@ -181,7 +184,7 @@ fn wait_for_end(read: &PipeReader) {
     while poll(&mut [PollFd::new(read.as_fd(), PollFlags::POLLIN)], timeout) == Err(nix::Error::EINTR) {}
 }
 
-/// What of a datagram goes on to the host, and whether it says that the container is ready.
+/// Filters a datagram. Returns the text to forward, and `true` if it contains `READY=1`.
 fn passed(datagram: &[u8], main: u32) -> (String, bool) {
     let text = String::from_utf8_lossy(datagram);
     let mut lines: Vec<&str> = Vec::new();
@@ -203,7 +206,7 @@ mod tests {
     use super::passed;
 
     #[test]
-    fn a_container_speaks_of_itself_and_of_no_process_or_descriptor_of_the_host() {
+    fn only_status_variables_are_forwarded() {
         let said = b"READY=1\nMAINPID=1\nSTATUS=up and so on\nFDSTORE=1\nFDNAME=x\nNOTIFYACCESS=all\nX_OWN=1\n";
         assert_eq!(passed(said, 42), ("READY=1\nSTATUS=up and so on\nMAINPID=42".into(), true));
         assert_eq!(passed(b"STATUS=starting", 42), ("STATUS=starting".into(), false));

@@ -1,4 +1,4 @@
-//! Gathers the facts a plan needs.
+//! Collects the facts about the host that planning needs.
 
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
@@ -8,17 +8,17 @@ use crate::error::{During, Error, Result};
 use crate::facts::HostFacts;
 use crate::namespaces::{Kind, Namespaces};
 
-/// What `--rootless` says.
+/// The value of `--rootless`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Rootless {
-    /// Found out.
+    /// Detect rootless mode from the uid and the user namespace.
     #[default]
     Auto,
-    /// As told.
+    /// Use the given value.
     Told(bool),
 }
 
-/// Looks at the host.
+/// Collects the [`HostFacts`] for the current process.
 pub fn facts(procfs: &Procfs, rootless: Rootless) -> Result<HostFacts> {
     let euid = nix::unistd::geteuid().as_raw();
     let in_user_namespace = !is_whole(&procfs.read("self/uid_map")?);
@@ -30,8 +30,8 @@ pub fn facts(procfs: &Procfs, rootless: Rootless) -> Result<HostFacts> {
     Ok(HostFacts { euid, in_user_namespace, rootless, has_kcore, notify_socket: None })
 }
 
-/// Kinds of namespaces that are joined by a path which leads to this program's own. A path that cannot be examined is
-/// left to the one who opens it.
+/// Returns the namespaces whose configured path refers to the runtime's own namespace. Inaccessible
+/// paths are skipped; opening them reports the error later.
 pub fn hosts(procfs: &Procfs, namespaces: &Namespaces) -> Result<Vec<Kind>> {
     let mut found = Vec::new();
     for (kind, path) in &namespaces.join {
@@ -45,24 +45,27 @@ pub fn hosts(procfs: &Procfs, namespaces: &Namespaces) -> Result<Vec<Kind>> {
     Ok(found)
 }
 
-/// The user this command runs as.
+/// Returns the effective user id.
 pub fn effective_uid() -> u32 {
     nix::unistd::geteuid().as_raw()
 }
 
-/// The user and group this command runs as.
+/// Returns the effective user and group ids.
 pub fn effective_ids() -> (u32, u32) {
     (effective_uid(), nix::unistd::getegid().as_raw())
 }
 
-/// Makes sure that the root a user gets by default in a folder everybody can write is that user's own: whoever made it
-/// first could else lead every command astray. What root gets needs no look.
+/// Creates a non-root user's default state directory and checks that only this user can write to
+/// it.
+///
+/// The directory may be under `/tmp`, where an attacker could create it first and plant state
+/// files. Does nothing for root.
 pub fn private_root(path: &Path) -> Result<()> {
     let user = effective_uid();
     if user == 0 {
         return Ok(());
     }
-    let operation = || format!("make the folder of containers {}", path.display());
+    let operation = || format!("create the state directory {}", path.display());
     match std::fs::DirBuilder::new().mode(0o700).create(path) {
         Err(cause) if cause.kind() == std::io::ErrorKind::AlreadyExists => {}
         made => made.during(operation)?,
@@ -72,13 +75,13 @@ pub fn private_root(path: &Path) -> Result<()> {
         return Ok(());
     }
     let reason = format!(
-        "{} is not a folder that only user {user} can write; remove it, or set --root or XDG_RUNTIME_DIR",
+        "{} is not a directory that only user {user} can write; remove it, or set --root or XDG_RUNTIME_DIR",
         path.display()
     );
     Err(Error::refusal("--root", reason))
 }
 
-/// Whether an id map is that of the first user namespace: every id is itself.
+/// Returns `true` for the identity map of the initial user namespace.
 fn is_whole(map: &str) -> bool {
     let mut fields = map.split_ascii_whitespace();
     let whole = ["0", "0", "4294967295"];
@@ -90,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_whole_map_is_the_hosts() {
+    fn only_the_identity_map_indicates_the_initial_namespace() {
         assert!(is_whole("         0          0 4294967295\n"));
         assert!(!is_whole("0 1000 1\n1 100000 65536\n"));
         assert!(!is_whole(""));

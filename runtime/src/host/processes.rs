@@ -1,4 +1,4 @@
-//! `ps`: the processes of a container, as this pid namespace numbers them.
+//! Lists a container's processes for `ps`, with pids from the caller's pid namespace.
 
 use oci::ContainerId;
 
@@ -6,7 +6,7 @@ use super::freeze::cgroup;
 use super::state::Root;
 use crate::error::Result;
 
-/// The pids of a container, those in sub-cgroups too.
+/// Returns the pids of a container, including those in sub-cgroups.
 pub fn list(root: &Root, id: &ContainerId) -> Result<Vec<i32>> {
     Ok(cgroup(&root.record(id)?)?.pids(true)?)
 }

@@ -1,8 +1,9 @@
-//! The real procfs, and writes that cannot be led elsewhere.
+//! Access to the host's procfs that a container cannot redirect.
 //!
-//! A container may mount things over `/proc/self/attr` or `/proc/sys` (CVE-2019-19921, CVE-2025-52881). The descriptor
-//! here is opened before any container is joined, is checked to be procfs, and no lookup below it crosses a mount or
-//! follows a magic link. `self` is resolved by the kernel for the process that asks, also after a fork.
+//! A container may mount things over `/proc/self/attr` or `/proc/sys` (CVE-2019-19921,
+//! CVE-2025-52881). The descriptor here is opened before any container is joined, is checked to be
+//! procfs, and no lookup below it crosses a mount or follows a magic link. `self` is resolved by
+//! the kernel for the process that asks, also after a fork.
 
 use std::fs::File;
 use std::io::Read;
@@ -15,10 +16,10 @@ use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
 use super::sys::open::openat2;
 use crate::error::{During, Error, Result};
 
-/// What is read at first: most files of procfs fit, and growing from a few bytes would cost a call each time.
+/// Initial buffer size. Most procfs files fit, which avoids repeated small reads.
 const FIRST: usize = 4096;
 
-/// No file of procfs that is read here is longer.
+/// Maximum number of bytes read from a procfs file.
 const FILE_LEN_MAX: u64 = 16 << 20;
 
 fn read_all(file: OwnedFd) -> std::io::Result<String> {
@@ -27,8 +28,8 @@ fn read_all(file: OwnedFd) -> std::io::Result<String> {
     String::from_utf8(text).map_err(|_| nix::Error::EILSEQ.into())
 }
 
-/// The same for a file of short lines: the kernel fills a page with whole ones, so that far less than one is all there
-/// is, and the call that would only say so is saved.
+/// Reads a procfs file that has short lines. The kernel fills the page with whole lines, so a read
+/// of at most half a page is the whole file and no second read is needed.
 fn read_lines(file: OwnedFd) -> std::io::Result<String> {
     let (mut file, mut text) = (File::from(file), vec![0; FIRST]);
     let length = file.read(&mut text)?;
@@ -39,7 +40,7 @@ fn read_lines(file: OwnedFd) -> std::io::Result<String> {
     String::from_utf8(text).map_err(|_| nix::Error::EILSEQ.into())
 }
 
-/// Reads what the kernel says about the process `pid` in `/proc/PID/stat`: one line.
+/// Reads `/proc/PID/stat`.
 pub fn stat_line(pid: i32) -> Result<String> {
     let operation = || format!("read /proc/{pid}/stat");
     let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC;
@@ -47,7 +48,7 @@ pub fn stat_line(pid: i32) -> Result<String> {
     read_lines(file.during(operation)?).during(operation)
 }
 
-/// The path of the directory that `path` leads to, without links: what the kernel calls it.
+/// Returns the canonical path of a directory, with all symlinks resolved by the kernel.
 pub fn real_path(path: &Path) -> nix::Result<PathBuf> {
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     let directory = nix::fcntl::open(path, flags, nix::sys::stat::Mode::empty())?;
@@ -65,7 +66,7 @@ pub fn read_file(path: &str) -> Result<String> {
 
 const RESOLVE: u64 = libc::RESOLVE_NO_XDEV | libc::RESOLVE_NO_MAGICLINKS | libc::RESOLVE_BENEATH;
 
-/// An opened procfs.
+/// A verified handle to the host's `/proc`.
 #[derive(Debug)]
 pub struct Procfs {
     root: OwnedFd,
@@ -91,27 +92,27 @@ impl Procfs {
         Ok(())
     }
 
-    /// Opens the file `path`, relative to `/proc`, to be written later: who may is decided now.
+    /// Opens `path`, relative to `/proc`, for a later write. File permissions are checked now.
     pub fn to_write(&self, path: &str) -> nix::Result<OwnedFd> {
         openat2(self.root.as_fd(), path.as_bytes(), libc::O_WRONLY, 0, RESOLVE)
     }
 
-    /// Reads the file `path` of short lines, relative to `/proc`.
+    /// Reads `path`, relative to `/proc`. The file must have short lines.
     pub fn read(&self, path: &str) -> Result<String> {
         let operation = || format!("read /proc/{path}");
         let file = openat2(self.root.as_fd(), path.as_bytes(), libc::O_RDONLY, 0, RESOLVE).during(operation)?;
         read_lines(file).during(operation)
     }
 
-    /// Opens a file again that this process holds by an `O_PATH` descriptor.
+    /// Reopens an `O_PATH` descriptor with the given flags.
     pub fn reopen(&self, fd: BorrowedFd<'_>, flags: i32) -> nix::Result<OwnedFd> {
-        // The entry is a magic link to exactly this file, whatever its name leads to by now.
+        // The magic link refers to the same file even if its path has been replaced since.
         openat2(self.root.as_fd(), format!("self/fd/{}", fd.as_raw_fd()).as_bytes(), flags, 0, 0)
     }
 
     /// Opens the namespace file `name` of process `pid`.
     pub fn namespace(&self, pid: &str, name: &str) -> Result<OwnedFd> {
-        // The namespace file itself is a magic link; the directory before it is not.
+        // Skip the usual resolve flags, because the namespace file is a magic link.
         let path = format!("{pid}/ns/{name}");
         openat2(self.root.as_fd(), path.as_bytes(), libc::O_RDONLY, 0, 0).during(|| format!("open /proc/{path}"))
     }

@@ -1,11 +1,13 @@
-//! Running from a binary that a container cannot write to (CVE-2019-5736).
+//! Protects the runtime's executable from being overwritten by a container (CVE-2019-5736).
 //!
-//! A process that enters a container can be made to show `/proc/PID/exe` to it: a descriptor of this program's file.
-//! Mounting a read-only copy in front of the file is not enough, the link leads to the file that was executed. So the
-//! command goes on from a detached read-only mount of its own file: its memory is mapped anew from there and the kernel
-//! is told so, or, where it may not be told, the command executes itself once more. Nothing is copied, and the link then
-//! leads to that mount, which nobody can make writable. A read-only mount of the host is none of that: it can be remounted,
-//! and a container that kept the link open would then write.
+//! A container can obtain the executable through `/proc/PID/exe` of a runtime process that enters
+//! it. Mounting over the file does not help, because the link refers to the file that was executed.
+//! A read-only host mount does not help either: the container could keep the file open until the
+//! host remounts it writable.
+//!
+//! The runtime therefore switches to a detached read-only mount of its executable, which cannot be
+//! remounted and needs no copy. It remaps its memory from that mount and updates the link, or
+//! re-executes itself if it lacks the privilege for that.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{Seek, Write};
@@ -26,9 +28,10 @@ use crate::error::{During, Result};
 
 const SELF: &str = "/proc/self/exe";
 
-/// Returns when this program's file is safe from containers; where it has to be executed again for that, with `args`.
+/// Ensures that containers cannot write to the runtime's executable. May re-execute the runtime
+/// with `args`.
 pub fn ensure(args: &[OsString]) -> Result<()> {
-    let operation = || "protect the runtime's own file";
+    let operation = || "protect the runtime's executable";
     if is_detached().during(operation)? {
         return Ok(());
     }
@@ -38,7 +41,7 @@ pub fn ensure(args: &[OsString]) -> Result<()> {
             Ok(()) => return Ok(()),
             Err(detached) => detached,
         },
-        // Without the privilege to mount, no id but this user's can come to be in a container.
+        // An unprivileged user's container cannot write to a file that another user owns.
         Err(_) if belongs_to_another().during(operation)? => return Ok(()),
         Err(_) => match sealed_copy()? {
             Some(copy) => copy,
@@ -53,20 +56,20 @@ pub fn ensure(args: &[OsString]) -> Result<()> {
     match execve_fd(file.as_fd(), &args, &env).during(operation)? {}
 }
 
-/// Whether this is the second execution, from a detached read-only mount whose root is the program itself. Only there a
-/// file has the path `/`: every mount that can be found has a name.
+/// Returns `true` if the runtime already runs from a detached read-only mount. Only then is the
+/// executable's path `/`, because the file is the root of an unattached mount.
 fn is_detached() -> nix::Result<bool> {
     Ok(nix::fcntl::readlink(SELF)?.as_bytes() == b"/" && statvfs(SELF)?.flags().contains(FsFlags::ST_RDONLY))
 }
 
-/// Whether this command's user is neither root nor the owner of its file.
+/// Returns `true` if the current user is neither root nor the owner of the executable.
 fn belongs_to_another() -> std::io::Result<bool> {
     let user = super::probe::effective_uid();
     Ok(user != 0 && std::fs::metadata(SELF)?.uid() != user)
 }
 
-/// Goes on from the detached mount of this program's file without executing it again. It takes privilege; without, the
-/// descriptor comes back.
+/// Switches to the executable on the detached mount without re-executing. This needs privileges; on
+/// failure the descriptor is handed back.
 fn go_on(detached: OwnedFd) -> std::result::Result<(), OwnedFd> {
     let path = format!("/proc/self/fd/{}", detached.as_raw_fd());
     match nix::fcntl::open(path.as_str(), OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty()) {
@@ -78,9 +81,9 @@ fn go_on(detached: OwnedFd) -> std::result::Result<(), OwnedFd> {
     }
 }
 
-/// A copy in memory that can no longer change; `None` when this is already one.
+/// Copies the executable to a sealed memfd. Returns `None` if the runtime already runs from one.
 fn sealed_copy() -> Result<Option<OwnedFd>> {
-    let operation = || "copy the runtime's own file";
+    let operation = || "copy the runtime's executable";
     let mut original = std::fs::File::open(SELF).during(operation)?;
     let all = SealFlag::F_SEAL_SEAL | SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_GROW | SealFlag::F_SEAL_WRITE;
     if fcntl(&original, FcntlArg::F_GET_SEALS).is_ok_and(|seals| seals == all.bits()) {

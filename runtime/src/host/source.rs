@@ -1,5 +1,7 @@
-//! Bind mount sources that only the parent can open: id-mapped ones, which need privilege over their file system, and
-//! those of containers with a user namespace, whose root may not look into the host's directories.
+//! Opens the bind mount sources that the container's init process cannot open itself.
+//!
+//! Id-mapped mounts need privileges over the source's file system. In a user namespace, the
+//! container's root may also lack access to the host's directories.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -18,8 +20,8 @@ use crate::namespaces::{Kind, Namespaces, Range};
 use crate::plan::mounts::{IdMap, Mount, PropagationFlag, Source, clean};
 use crate::plan::{Plan, Step};
 
-/// Opens what the new process cannot open itself, by index of the mount. What an earlier mount of the container brings can only
-/// be opened there.
+/// Opens the sources that the init process cannot open, indexed like `mounts`. Sources that lie
+/// under an earlier mount of the container are left to the init process.
 pub fn open(plan: &Plan, facts: &HostFacts, rootfs: &Path, procfs: &Procfs) -> Result<Vec<Option<OwnedFd>>> {
     let mut sources = Vec::new();
     let mut covered: Vec<PathBuf> = Vec::new();
@@ -33,7 +35,8 @@ pub fn open(plan: &Plan, facts: &HostFacts, rootfs: &Path, procfs: &Procfs) -> R
             continue;
         }
         let tree = match clone(wanted) {
-            // In a mount namespace that is not this root's: the new process has one of its own.
+            // We have no privileges over this mount namespace. The child opens the source in its
+            // own.
             Err(refused) if refused.errno() == libc::EPERM && facts.in_user_namespace && wanted.idmap.is_none() => None,
             tree => tree?,
         };
@@ -49,20 +52,21 @@ pub fn open(plan: &Plan, facts: &HostFacts, rootfs: &Path, procfs: &Procfs) -> R
     Ok(sources)
 }
 
-/// Whether the container's root is somebody else than the caller, who may look where that one may not.
+/// Returns `true` if the container's root may have less access to host paths than the caller.
 fn is_foreign(plan: &Plan, facts: &HostFacts) -> bool {
     let root_here = facts.euid == 0 && facts.in_user_namespace;
     plan.namespaces.has(Kind::User) && (!facts.rootless || root_here)
 }
 
-/// A detached copy of the root file system, for a container whose root may not walk to it.
+/// Returns a detached clone of the rootfs mount if the container's root may be unable to reach it
+/// by path.
 pub fn root(plan: &Plan, facts: &HostFacts, rootfs: &Path) -> Result<Option<OwnedFd>> {
     if !is_foreign(plan, facts) {
         return Ok(None);
     }
     let operation = || format!("open the root file system {}", rootfs.display());
     let tree = match mount::clone_tree(AT_FDCWD, rootfs.as_os_str().as_encoded_bytes(), true) {
-        // As above.
+        // We have no privileges over this mount namespace. The child opens the rootfs in its own.
         Err(nix::Error::EPERM) if facts.in_user_namespace => return Ok(None),
         tree => tree.during(operation)?,
     };
@@ -71,16 +75,16 @@ pub fn root(plan: &Plan, facts: &HostFacts, rootfs: &Path) -> Result<Option<Owne
     Ok(Some(tree))
 }
 
-/// A detached copy of the host's mounts that `wanted` binds. It hears of what the host mounts there later, as do copies
-/// that are made in the container's own mount namespace; what the container mounts in it stays in the container, unless
-/// the options of the mount ask for more.
+/// Returns a detached clone of a bind mount's source.
+///
+/// Unless the mount options request shared propagation, the clone is a slave: it receives the
+/// host's later mounts, but the container's mounts do not reach the host.
 pub(super) fn clone(wanted: &Mount) -> Result<Option<OwnedFd>> {
     let Source::Bind { path, recursive } = &wanted.source else { return Ok(None) };
     let tree = mount::clone_tree(AT_FDCWD, path.as_bytes(), *recursive).during(|| wanted.describe())?;
     if !wanted.propagation.iter().any(|change| change.flag == PropagationFlag::Shared) {
         let slave = Attr { propagation: libc::MS_SLAVE, ..Attr::default() };
-        mount::setattr(tree.as_fd(), slave, true)
-            .during(|| format!("keep what the container mounts from the host: {}", wanted.describe()))?;
+        mount::setattr(tree.as_fd(), slave, true).during(|| format!("set slave propagation: {}", wanted.describe()))?;
     }
     Ok(Some(tree))
 }
@@ -111,13 +115,13 @@ fn map_ids(
         .map_err(|errno| lacks::id_mapping(errno, &format!("map the ids of {}", wanted.describe())))
 }
 
-/// A user namespace with these maps: that of a process which does nothing but be in it while it is opened.
+/// Creates a user namespace with the given maps, using a temporary child process.
 fn user_namespace(uids: &[Range], gids: &[Range], facts: &HostFacts, procfs: &Procfs) -> Result<OwnedFd> {
     let (ours, theirs) = handshake::pair()?;
-    match clone3(Kind::User.flag(), None, false).during(|| "make a user namespace for a mount")? {
+    match clone3(Kind::User.flag(), None, false).during(|| "create a user namespace for a mount")? {
         Side::Child => {
             drop(ours);
-            // Ends with the parent's side of the channel.
+            // Block until the parent closes the channel or kills this process.
             let _: Result<Option<handshake::ToChild>> = theirs.receive();
             exit_now(0)
         }
@@ -125,7 +129,7 @@ fn user_namespace(uids: &[Range], gids: &[Range], facts: &HostFacts, procfs: &Pr
             let maps = Namespaces { uid_mappings: uids.to_vec(), gid_mappings: gids.to_vec(), ..Namespaces::default() };
             let opened =
                 idmap::write(procfs, pid, &maps, facts).and_then(|()| procfs.namespace(&pid.to_string(), "user"));
-            parent::discard(&parent::Born { pid, pidfd });
+            parent::discard(&parent::Spawned { pid, pidfd });
             opened
         }
     }

@@ -1,4 +1,4 @@
-//! The processes a container's birth consists of, one file a role.
+//! The setup steps that the parent and child processes run to create a container.
 
 pub mod become_process;
 mod confine;

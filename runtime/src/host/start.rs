@@ -1,7 +1,7 @@
-//! Releasing a created container: a socket in its directory on which the first process waits.
+//! Starts a created container through the socket on which its init process waits.
 //!
-//! The socket listens exactly as long as the program has not been executed, because it closes on execve: a refused
-//! connection means "already started", without any file that could tell an old truth.
+//! The socket closes on `execve`, so a refused connection means that the container has already
+//! started. No status file is needed that could become stale.
 
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -18,26 +18,27 @@ use super::state::{self, Directory, Record, Root, START_SOCKET};
 use crate::error::{During, Error, Result};
 use crate::namespaces::{Kind, Namespaces};
 
-/// The byte that asks for the start; a connection without it only looks.
+/// The request to start. A connection that sends nothing only probes the status.
 const GO: u8 = b'g';
 
-/// The byte that asks for the namespaces of the waiting process.
+/// The request for the waiting process's namespace descriptors.
 const LEND: u8 = b'n';
 
-/// The byte that answers it, right before the program is executed: a process that dies before closes the connection too.
+/// The acknowledgement sent right before `execve`. Without it, EOF could also mean that the process
+/// died.
 const GONE_AHEAD: u8 = b'x';
 
-/// Makes the socket of a container that is being created.
+/// Creates the start socket of a new container.
 pub fn listen(directory: &Directory) -> Result<UnixListener> {
-    UnixListener::bind(directory.socket_path(START_SOCKET)).during(|| "make the start socket")
+    UnixListener::bind(directory.socket_path(START_SOCKET)).during(|| "create the start socket")
 }
 
-/// Whether a first process waits behind `socket`.
+/// Returns `true` if an init process is listening on `socket`.
 pub fn is_waiting(socket: &Path) -> bool {
     match UnixStream::connect(socket) {
         Ok(_) => true,
         Err(cause) if cause.kind() == std::io::ErrorKind::WouldBlock => true,
-        // Too long for an address: go through the directory.
+        // The path is too long for a socket address. Connect through a directory descriptor.
         Err(cause) if cause.kind() == std::io::ErrorKind::InvalidInput => {
             let Some(Ok(parent)) = socket.parent().map(std::fs::File::open) else { return false };
             let fd = std::os::fd::AsRawFd::as_raw_fd(&parent);
@@ -47,9 +48,11 @@ pub fn is_waiting(socket: &Path) -> bool {
     }
 }
 
-/// Waits in the first process for the start; returns the connection on which a failure is told.
+/// Blocks the init process until a start request arrives. Returns the connection, for reporting
+/// errors, and the listener.
 ///
-/// Until then it gives copies of its `namespaces` to whoever may reach the socket: the container's owner and root.
+/// Meanwhile, sends `namespaces` to any client that asks. Only root and the container's owner can
+/// connect.
 pub fn wait(listener: OwnedFd, namespaces: &[OwnedFd]) -> Result<(UnixStream, UnixListener)> {
     let listener = UnixListener::from(listener);
     loop {
@@ -61,7 +64,7 @@ pub fn wait(listener: OwnedFd, namespaces: &[OwnedFd]) -> Result<(UnixStream, Un
         match stream.read(&mut byte) {
             Ok(1) if byte[0] == GO => return Ok((stream, listener)),
             Ok(1) if byte[0] == LEND => {
-                // Who has gone meanwhile needs none.
+                // Ignore errors: the client may have disconnected.
                 let _ = namespaces.iter().try_for_each(|one| console::send_named(stream.as_fd(), &[LEND], one));
             }
             _ => {}
@@ -69,7 +72,7 @@ pub fn wait(listener: OwnedFd, namespaces: &[OwnedFd]) -> Result<(UnixStream, Un
     }
 }
 
-/// Asks the waiting process for the namespaces of its container that are `wanted`.
+/// Requests descriptors for the `wanted` namespaces from the waiting init process.
 pub fn borrow_namespaces(directory: &Directory, wanted: &Namespaces) -> Result<Vec<(Kind, OwnedFd)>> {
     let operation = || "ask the created container for its namespaces";
     let mut stream = UnixStream::connect(directory.socket_path(START_SOCKET)).during(operation)?;
@@ -78,7 +81,7 @@ pub fn borrow_namespaces(directory: &Directory, wanted: &Namespaces) -> Result<V
     kinds.map(|kind| Ok((kind, console::receive(stream.as_fd()).during(operation)?))).collect()
 }
 
-/// Tells the waiting `start` command that the program is executed next. Its failure would be told after this.
+/// Tells the `start` command that `execve` is next. An error report may still follow.
 pub fn go_ahead(stream: &mut UnixStream) {
     say(stream, &[GONE_AHEAD]);
 }
@@ -90,8 +93,8 @@ pub fn report(stream: &mut UnixStream, error: &Error) {
     }
 }
 
-/// Nobody else can be told when the command is gone, and the container is started all the same: not even by a signal,
-/// which has its default action by now.
+/// Sends `text`, ignoring errors so that the container starts even if the `start` command is gone.
+/// Uses `MSG_NOSIGNAL`, because SIGPIPE is fatal again at this point.
 fn say(stream: &UnixStream, mut text: &[u8]) {
     while let Ok(length @ 1..) = send(stream.as_raw_fd(), text, MsgFlags::MSG_NOSIGNAL) {
         text = &text[length.min(text.len())..];
@@ -101,8 +104,8 @@ fn say(stream: &UnixStream, mut text: &[u8]) {
     }
 }
 
-/// `start`: releases the created container `id`, runs its poststart hooks and waits for it where a service manager does;
-/// failures of both are returned.
+/// Starts a created container, runs its poststart hooks and, if sd_notify is in use, waits until it
+/// is ready. Returns the non-fatal errors of the last two steps.
 pub fn start(root: &Root, id: &ContainerId) -> Result<Vec<Error>> {
     let directory = root.open(id)?;
     let record = directory.record()?;
@@ -116,7 +119,8 @@ pub fn start(root: &Root, id: &ContainerId) -> Result<Vec<Error>> {
     let mut odd = match super::launch::poststart(&directory, &record) {
         Ok(odd) => odd,
         Err(error) => {
-            // It may have ended by itself, or been deleted and made anew; the hook's failure is what the caller has to know.
+            // Kill the container, unless it was deleted meanwhile. Report the hook's error in any
+            // case.
             if directory.lock_again().unwrap_or(false) {
                 let _ = super::kill::signal_first(&record, libc::SIGKILL);
             }
@@ -127,18 +131,19 @@ pub fn start(root: &Root, id: &ContainerId) -> Result<Vec<Error>> {
     Ok(odd)
 }
 
-/// Waits until a started container is ready, where somebody wants to hear that. Others may be at it meanwhile.
+/// Waits for the container's readiness notification, if there is a relay. Releases the lock first,
+/// so that other commands can run.
 pub fn until_ready(relay: Option<&Relay>, directory: &Directory, record: &Record) -> Result<()> {
     let Some(relay) = relay else { return Ok(()) };
     directory.unlock()?;
     relay.until_ready(record)
 }
 
-/// Asks the first process to execute its program and waits until it has.
+/// Asks the init process to execute its program and waits until it has.
 pub fn release(directory: &Directory) -> Result<()> {
     let not_created = || Error::state("cannot start an already running container");
     let Ok(mut stream) = UnixStream::connect(directory.socket_path(START_SOCKET)) else { return Err(not_created()) };
-    stream.write_all(&[GO]).during(|| "ask for the start")?;
+    stream.write_all(&[GO]).during(|| "send the start request")?;
     let mut answer = Vec::new();
     match stream.read_to_end(&mut answer) {
         Err(cause) if cause.kind() == std::io::ErrorKind::ConnectionReset => return Err(not_created()),
@@ -156,5 +161,5 @@ pub fn release(directory: &Directory) -> Result<()> {
 }
 
 fn reason(answer: &[u8]) -> Error {
-    serde_json::from_slice(answer).unwrap_or_else(|cause| Error::Bug { what: format!("start answered {cause}") })
+    serde_json::from_slice(answer).unwrap_or_else(|cause| Error::Bug { what: format!("invalid start reply: {cause}") })
 }

@@ -1,8 +1,12 @@
-//! The directory of one container below `--root`: what outlives the command that made it.
+//! The per-container state directory under `--root`.
 //!
-//! `state.json` is this program's record (versioned, replaced atomically), `config.json` the configuration as it was at
-//! `create`, `start` the socket on which the first process waits, `notify/` the container's notification socket. The directory itself carries the lock. A command that
-//! dies at any point leaves at worst a directory that `delete --force` removes with all it speaks of.
+//! - `state.json`: the runtime's [`Record`], versioned and replaced atomically.
+//! - `config.json`: a copy of the configuration, taken at `create`.
+//! - `start`: the socket on which the init process waits.
+//! - `notify/`: the directory of the container's sd_notify socket.
+//!
+//! Commands lock the directory itself. After a crash at any point, `delete --force` can remove it
+//! together with all resources it records.
 
 mod lock;
 
@@ -30,67 +34,64 @@ pub const VERSION: u32 = 1;
 /// The name of the socket on which a created container waits for `start`.
 pub const START_SOCKET: &str = "start";
 
-/// The file of [`Record`].
+/// The file that stores the [`Record`].
 const RECORD: &str = "state.json";
 const CONFIG: &str = "config.json";
 
-/// No record is longer: annotations are bounded by the configuration's own size.
+/// Maximum size of a state file, equal to the size limit of `config.json`.
 const FILE_LEN_MAX: u64 = 16 << 20;
 
-/// Room for the usual record and configuration, so that reading does not grow from a few bytes.
+/// Initial read buffer size, enough for a typical record or configuration.
 const FIRST_READ: usize = 8 * 1024;
 
-/// What is known about a container.
+/// The persistent state of a container.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Record {
     /// The version of this format.
     pub version: u32,
-    /// The container.
     pub id: String,
-    /// The version its configuration was written for.
+    /// The `ociVersion` of the configuration.
     pub oci_version: String,
-    /// The absolute path of its bundle.
+    /// Absolute path of the bundle.
     pub bundle: String,
-    /// The absolute path of its root file system.
+    /// Absolute path of the root file system.
     pub rootfs: String,
-    /// When it was created, RFC 3339 with nanoseconds.
+    /// The creation time, in RFC 3339 with nanoseconds.
     pub created: String,
-    /// The user who created it.
+    /// The uid that created the container.
     pub owner: u32,
-    /// The first process; 0 while there is none.
+    /// The pid of the init process, or 0 before it exists.
     pub pid: i32,
-    /// When that process started, in clock ticks since boot: tells it from a later one of the same number.
+    /// The init process's start time in clock ticks since boot, used to detect pid reuse.
     pub start_time: u64,
-    /// Its cgroup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cgroup: Option<CgroupState>,
-    /// Its class of service.
+    /// The Intel RDT class of service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rdt: Option<Group>,
-    /// Its limits, once `update` has changed them.
+    /// The current resource limits, if `update` has changed them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limits: Option<Box<LinuxResources>>,
-    /// Whether killing the first process ends all: it has a pid namespace of its own.
+    /// True if the container has its own pid namespace, so killing init kills all its processes.
     pub own_pids: bool,
-    /// Its annotations.
     pub annotations: BTreeMap<String, String>,
-    /// Whether its configuration has poststart hooks.
+    /// True if the configuration has poststart hooks.
     pub poststart: bool,
-    /// Whether its configuration has poststop hooks.
+    /// True if the configuration has poststop hooks.
     pub poststop: bool,
-    /// The host's socket that hears when it is ready; it then has one of its own in the folder `notify`.
+    /// The host's sd_notify socket. If set, the container has its own socket in `notify/`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub notify: Option<String>,
 }
 
-/// All containers of one root.
+/// The directory that holds the state of all containers (`--root`).
 #[derive(Debug, Clone)]
 pub struct Root {
     path: PathBuf,
 }
 
-/// The directory of one container.
+/// The open state directory of one container, with its lock.
 #[derive(Debug)]
 pub struct Directory {
     fd: Flock<OwnedFd>,
@@ -98,17 +99,17 @@ pub struct Directory {
 }
 
 impl Root {
-    /// The containers below `path`, which is made when the first one is.
+    /// Uses `path` as the state root. The directory is created with the first container.
     pub fn new(path: PathBuf) -> Self {
         Self { path }
     }
 
-    /// The path.
+    /// Returns the path of the state root.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Makes and locks the directory of a new container.
+    /// Creates and locks the directory of a new container.
     pub fn create(&self, id: &ContainerId) -> Result<Directory> {
         let path = self.path.join(id.as_str());
         let mut builder = std::fs::DirBuilder::new();
@@ -116,7 +117,7 @@ impl Root {
         let made = match builder.create(&path) {
             Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => {
                 builder.recursive(true);
-                builder.create(&self.path).during(|| format!("make {}", self.path.display()))?;
+                builder.create(&self.path).during(|| format!("create {}", self.path.display()))?;
                 builder.recursive(false);
                 builder.create(&path)
             }
@@ -127,13 +128,14 @@ impl Root {
                 Err(Error::state("container with given ID already exists"))
             }
             made => {
-                made.during(|| format!("make {}", path.display()))?;
+                made.during(|| format!("create {}", path.display()))?;
                 self.open(id)
             }
         }
     }
 
-    /// Opens and locks the directory of an existing container, waiting for another command to finish.
+    /// Opens and locks the directory of an existing container, waiting for another command to
+    /// finish.
     pub fn open(&self, id: &ContainerId) -> Result<Directory> {
         let path = self.path.join(id.as_str());
         let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_RDONLY | OFlag::O_CLOEXEC;
@@ -154,7 +156,7 @@ impl Root {
         Ok(Directory { fd: locked.map_err(|refused| refused.into_error(operation))?, path })
     }
 
-    /// The ids of all containers, sorted; what is no container is passed over.
+    /// Returns the sorted ids of all containers, skipping unrelated entries.
     pub fn ids(&self) -> Result<Vec<ContainerId>> {
         let entries = match std::fs::read_dir(&self.path) {
             Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -180,7 +182,7 @@ impl Root {
         read_record(&std::fs::read(path.join(RECORD)).during(|| format!("read {}/{RECORD}", path.display()))?)
     }
 
-    /// The user who owns a container's directory.
+    /// Returns the uid that owns a container's directory, or `None` if it does not exist.
     pub fn owner(&self, id: &ContainerId) -> Option<u32> {
         std::fs::symlink_metadata(self.path.join(id.as_str())).ok().map(|found| found.uid())
     }
@@ -191,24 +193,24 @@ fn read_record(text: &[u8]) -> Result<Record> {
         Error::state(format!("the container's {RECORD} is damaged ({cause}); remove it with delete --force"))
     })?;
     if record.version > VERSION {
-        let hint = format!("its state has version {}, this program knows {VERSION}", record.version);
+        let hint = format!("its state has version {}, this runtime supports {VERSION}", record.version);
         return Err(Error::HostLack { what: "a runtime new enough for this container".into(), hint });
     }
     Ok(record)
 }
 
 impl Directory {
-    /// The path.
+    /// Returns the directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Lets other commands at the container while this one only accompanies it.
+    /// Releases the lock, so that other commands can use the container while this one waits.
     pub fn unlock(&self) -> Result<()> {
         unlock(self.fd.as_fd()).during(|| format!("unlock {}", self.path.display()))
     }
 
-    /// Takes the lock again; false when the container was deleted meanwhile.
+    /// Reacquires the lock. Returns `false` if the container was deleted meanwhile.
     pub fn lock_again(&self) -> Result<bool> {
         let operation = || format!("lock {}", self.path.display());
         let inode = || nix::sys::stat::fstat(&*self.fd).map_or(0, |found| found.st_ino);
@@ -217,7 +219,7 @@ impl Directory {
         Ok(nix::unistd::faccessat(&*self.fd, RECORD, AccessFlags::F_OK, AtFlags::empty()).is_ok())
     }
 
-    /// A path to `name` in this directory that is short enough for a socket address, whatever the root.
+    /// Returns a path to `name` in this directory that always fits in a socket address.
     pub fn socket_path(&self, name: &str) -> String {
         format!("/proc/self/fd/{}/{name}", self.fd.as_raw_fd())
     }
@@ -233,12 +235,12 @@ impl Directory {
         self.replace(RECORD, &text)
     }
 
-    /// Keeps the configuration as it is now.
+    /// Stores a copy of the configuration.
     pub fn save_config(&self, text: &[u8]) -> Result<()> {
         self.replace(CONFIG, text)
     }
 
-    /// The configuration as it was at `create`.
+    /// Reads the configuration stored at `create`.
     pub fn config(&self) -> Result<Vec<u8>> {
         self.read(CONFIG)
     }
@@ -268,12 +270,13 @@ impl Directory {
         nix::fcntl::renameat(&*self.fd, fresh.as_str(), &*self.fd, name).during(operation)
     }
 
-    /// Removes the directory and the files in it; something else in it is an error, never followed.
+    /// Removes the directory and its known files. Fails if it contains anything else. Never follows
+    /// symlinks.
     pub fn remove(self) -> Result<()> {
         let operation = || format!("remove {}", self.path.display());
         for name in [CONFIG, RECORD, START_SOCKET, "state.json.new", "config.json.new"] {
             if name == START_SOCKET && std::fs::remove_dir(&self.path).is_ok() {
-                // It has never waited, and nothing half-written was left.
+                // Fast path: there was no start socket and no temporary file.
                 return Ok(());
             }
             match nix::unistd::unlinkat(&*self.fd, name, UnlinkatFlags::NoRemoveDir) {
@@ -290,7 +293,7 @@ impl Directory {
 }
 
 impl Directory {
-    /// Removes the folder of the notification socket; one that leads elsewhere is left, and with it the directory.
+    /// Removes the notification socket and its directory. Fails if the directory is a symlink.
     fn remove_notify(&self) -> nix::Result<()> {
         let flags = libc::O_DIRECTORY | libc::O_RDONLY | libc::O_NOFOLLOW;
         let resolve = libc::RESOLVE_BENEATH | libc::RESOLVE_NO_SYMLINKS;
@@ -312,7 +315,7 @@ impl AsFd for Directory {
     }
 }
 
-/// Where the container of `record` is in its life.
+/// Returns the container's current lifecycle status.
 pub fn status(root: &Root, record: &Record) -> Status {
     if !is_alive(record) {
         return Status::Stopped;
@@ -327,20 +330,22 @@ pub fn status(root: &Root, record: &Record) -> Status {
     }
 }
 
-/// Whether the container's cgroup is frozen.
+/// Returns `true` if the container's cgroup is frozen.
 pub fn is_paused(record: &Record) -> bool {
     let cgroup = record.cgroup.as_ref().and_then(|state| Cgroup::open(state).ok());
     cgroup.is_some_and(|cgroup| cgroup.is_frozen().unwrap_or(false))
 }
 
-/// Returns `true` while any thread of the recorded first process runs. A zombie does not.
+/// Returns `true` if any thread of the recorded init process is running. Zombies count as dead.
 pub fn is_alive(record: &Record) -> bool {
     record.pid > 0 && stat(record.pid).is_some_and(|(runs, start)| runs && start == record.start_time)
 }
 
-/// Returns `true` if a process runs, and its start time in clock ticks after boot. `proc(5)`, fields 3, 20 and 22 of `/proc/PID/stat`
+/// Returns (is running, start time in clock ticks since boot) for a process, from fields 3, 20 and
+/// 22 of `/proc/PID/stat`.
 ///
-/// The kernel lists a process as a zombie as soon as its main thread has ended, while its other threads run on.
+/// A zombie with several threads counts as running, because the kernel reports that state as soon
+/// as the main thread exits.
 pub fn stat(pid: i32) -> Option<(bool, u64)> {
     let text = super::procfs::stat_line(pid).ok()?;
     // The name in parentheses may hold anything, also spaces and parentheses.

@@ -1,6 +1,7 @@
-//! System calls without a safe wrapper elsewhere: one file a family, each block with its SAFETY reason.
+//! Thin wrappers for system calls that have no safe binding elsewhere.
 //!
-//! In: descriptors, C strings, plain numbers. Out: descriptors, numbers, [`nix::Error`]. Nothing here decides anything.
+//! They contain no policy, and most return [`nix::Error`]. Every `unsafe` block has a SAFETY
+//! comment.
 
 pub mod bpf;
 pub mod clone;
@@ -19,17 +20,17 @@ pub mod terminal;
 
 use nix::errno::Errno;
 
-/// The answer of a raw system call as a result.
+/// Converts a raw system call return value to a `Result`.
 fn check(answer: libc::c_long) -> nix::Result<libc::c_long> {
     Errno::result(answer)
 }
 
-/// The number of an error that `kernel` returns.
+/// Extracts the errno from an error of the `kernel` crate.
 fn errno(error: std::io::Error) -> Errno {
     error.raw_os_error().map_or(Errno::EINVAL, Errno::from_raw)
 }
 
-/// A path argument; one with a NUL inside cannot name a file.
+/// Converts a path to a C string. Fails with `EINVAL` if it contains a NUL.
 fn c_path(path: &[u8]) -> nix::Result<std::ffi::CString> {
     std::ffi::CString::new(path).map_err(|_| Errno::EINVAL)
 }

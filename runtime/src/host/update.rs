@@ -1,55 +1,48 @@
-//! `update`: the limits of a container that runs, changed by flags or by a document.
+//! Parses the flags or JSON file of `update` and merges them with the container's current limits.
 //!
-//! In: what the container has, what the user says. Out: what it shall have, which [`super::cgroup::Cgroup::update`]
-//! applies. Pure but for [`read`], which reads the document.
+//! [`super::cgroup::Cgroup::update`] applies the result. Only [`read`] performs I/O.
 
 use std::io::Read;
 
 use oci::quantity::parse_limit;
 use oci::spec::{LinuxBlockIo, LinuxCpu, LinuxIntelRdt, LinuxMemory, LinuxPids, LinuxResources};
 
-/// A document of limits is small; more than this is a mistake or an attack.
+/// Maximum size of a `--resources` file.
 const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
 
-/// Why the wish of the user cannot be read.
+/// An error in the input of `update`.
 #[derive(Debug, thiserror::Error)]
 pub enum UpdateError {
-    /// A flag's value.
+    /// A flag has an invalid value.
     #[error("invalid value for {flag}: {value:?}: {reason}")]
     Flag {
         /// The flag, without dashes.
         flag: String,
-        /// What it was given.
         value: String,
-        /// What is wrong.
         reason: String,
     },
-    /// The document could not be read.
+    /// The `--resources` file could not be read.
     #[error("read resources from {from}: {}", crate::error::words(.cause))]
     Read {
         /// The file, or `-`.
         from: String,
-        /// Why not.
         cause: std::io::Error,
     },
-    /// The document is not one.
+    /// The `--resources` file could not be parsed.
     #[error("parse resources from {from}: {cause}")]
     Parse {
         /// The file, or `-`.
         from: String,
-        /// Where and why.
         cause: oci::spec::ParseError,
     },
 }
 
-/// A change: limits, and schemata of Intel RDT.
+/// The requested changes to resource limits and Intel RDT schemata.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Change {
-    /// Limits.
     pub resources: LinuxResources,
     /// `--l3-cache-schema` and `--mem-bw-schema`.
     pub rdt: Option<LinuxIntelRdt>,
-    /// What the user should know.
     pub warnings: Vec<String>,
 }
 
@@ -77,7 +70,7 @@ pub const FLAGS: [&str; 19] = [
 ];
 
 impl Change {
-    /// Takes one flag (one of [`FLAGS`] but `resources`) with its value. An empty value changes nothing.
+    /// Applies one of [`FLAGS`], except `resources`. An empty value is ignored.
     pub fn flag(&mut self, flag: &str, value: &str) -> Result<(), UpdateError> {
         if value.is_empty() {
             return Ok(());
@@ -112,7 +105,8 @@ impl Change {
         Ok(())
     }
 
-    /// Takes a whole document; then runc ignores the flags, so what they said is forgotten (but the schemata).
+    /// Applies a `--resources` file. As in runc, it replaces all flags except the Intel RDT
+    /// schemata.
     pub fn document(&mut self, from: &str, text: &[u8]) -> Result<(), UpdateError> {
         let parsed = oci::spec::parse(text);
         self.resources = parsed.map_err(|cause| UpdateError::Parse { from: from.to_owned(), cause })?;
@@ -120,7 +114,7 @@ impl Change {
     }
 }
 
-/// Reads a document: `-` is standard input.
+/// Reads a `--resources` file, or stdin if `from` is `-`.
 pub fn read(from: &str) -> Result<Vec<u8>, UpdateError> {
     let failed = |cause| UpdateError::Read { from: from.to_owned(), cause };
     let mut source: Box<dyn Read> = match from {
@@ -135,8 +129,10 @@ pub fn read(from: &str) -> Result<Vec<u8>, UpdateError> {
     Ok(text)
 }
 
-/// What the container shall have: what it has, with what the change says on top. Limits that depend on one another
-/// (memory and swap, quota and period) need both. Devices stay as they are.
+/// Returns `current` with `change` applied on top. Device rules stay unchanged.
+///
+/// The full set is needed because some limits depend on each other, such as memory and swap, or
+/// quota and period.
 pub fn merge(current: &LinuxResources, change: &LinuxResources) -> LinuxResources {
     let mut merged = current.clone();
     if let Some(change) = &change.memory {
@@ -150,7 +146,7 @@ pub fn merge(current: &LinuxResources, change: &LinuxResources) -> LinuxResource
         set(&mut memory.disable_oom_killer, change.disable_oom_killer);
         set(&mut memory.use_hierarchy, change.use_hierarchy);
         set(&mut memory.check_before_update, change.check_before_update);
-        // No limit on memory and no word on swap means no limit on either.
+        // Unlimited memory also removes the swap limit, unless one is given.
         if change.limit == Some(-1) && change.swap.is_none() {
             memory.swap = Some(-1);
         }
@@ -189,7 +185,8 @@ pub fn merge(current: &LinuxResources, change: &LinuxResources) -> LinuxResource
     merged
 }
 
-/// What puts `current` back after a part of `change` was applied: a limit that only the change has is lifted.
+/// Returns the limits that restore `current` after `change` was partly applied. Limits set only by
+/// `change` are reset to their defaults.
 pub fn former(current: &LinuxResources, change: &LinuxResources) -> LinuxResources {
     let lifted = |changed: Option<i64>| changed.map(|_| -1);
     let mut neutral = LinuxResources::default();
@@ -213,7 +210,7 @@ pub fn former(current: &LinuxResources, change: &LinuxResources) -> LinuxResourc
     merge(&neutral, current)
 }
 
-/// What a cgroup has that nobody gave shares or a period.
+/// The kernel's default CPU shares.
 const SHARES_DEFAULT: u64 = 1024;
 const PERIOD_US_DEFAULT: u64 = 100_000;
 
@@ -276,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_before_a_change_has_the_limits_of_then_and_lifts_the_new_ones() {
+    fn rollback_restores_old_limits_and_removes_new_ones() {
         let (mut current, mut change) = (Change::default(), Change::default());
         current.flag("memory", "100").unwrap();
         for (flag, value) in [("memory", "200"), ("memory-reservation", "50"), ("pids-limit", "7"), ("cpu-share", "1")]

@@ -1,33 +1,28 @@
-//! Capability names become bit masks. runtime-spec config.md "capabilities"
+//! Converts capability names to bit masks. See runtime-spec config.md, "capabilities".
 //!
-//! A name this program or this kernel does not know is a warning: it cannot be granted, and nothing else changes.
+//! Unknown names are skipped with a warning.
 
 use std::str::FromStr;
 
 use oci::spec::LinuxCapabilities;
 use serde::Serialize;
 
-/// The five sets, a bit a capability.
+/// The five capability sets as bit masks. See capabilities(7).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Capabilities {
-    /// What may ever be had.
     pub bounding: u64,
-    /// What is checked.
     pub effective: u64,
-    /// What survives execve together with a file's own.
     pub inheritable: u64,
-    /// What may be made effective.
     pub permitted: u64,
-    /// What survives the execve of an ordinary program.
     pub ambient: u64,
 }
 
-/// The names this program knows, in bit order.
+/// Returns all known capability names, in bit order.
 pub fn names() -> Vec<String> {
     (0..64).map_while(name).collect()
 }
 
-/// The name of one bit.
+/// Returns the name of the capability with the given bit number.
 fn name(bit: u8) -> Option<String> {
     caps::all().into_iter().find(|capability| capability.index() == bit).map(|capability| capability.to_string())
 }
@@ -51,7 +46,7 @@ pub fn compile(sets: &LinuxCapabilities, warnings: &mut Vec<String>) -> Capabili
     capabilities
 }
 
-/// The bit of one name; `CAP_` may be missing and case does not matter, as in runc.
+/// Returns the mask for a capability name. As in runc, case and the `CAP_` prefix are optional.
 fn bit(name: &str, unknown: &mut Vec<String>) -> u64 {
     let upper = name.to_ascii_uppercase();
     let full = if upper.starts_with("CAP_") { upper } else { format!("CAP_{upper}") };

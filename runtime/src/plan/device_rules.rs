@@ -1,8 +1,8 @@
-//! Which device numbers a container may use, as rules, as lines for cgroup v1, as an eBPF program for cgroup v2.
+//! Compiles `linux.resources.devices` to cgroup v1 lines or to an eBPF program for cgroup v2.
 //!
-//! In: `linux.resources.devices`. Out: the same decision in the three shapes. Pure. Rules count in order and the last
-//! one that matches decides, for each of read, write and mknod alone; what no rule names is denied; the devices every
-//! container needs come last and are always allowed. runtime-spec config-linux.md "Device allow list"
+//! The last matching rule decides, separately for read, write and mknod. Anything unmatched is
+//! denied. The default devices are appended last, so they are always allowed. See runtime-spec
+//! config-linux.md, "Device allow list".
 
 mod emulate;
 mod program;
@@ -15,59 +15,57 @@ pub use program::program;
 /// Character or block device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
-    /// `c`
     Char,
-    /// `b`
     Block,
 }
 
-/// A set of `m`, `r` and `w`, with the bits of `BPF_DEVCG_ACC_*`.
+/// A set of mknod, read and write permissions, stored as `BPF_DEVCG_ACC_*` bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Access(u8);
 
 impl Access {
-    /// Everything.
+    /// Read, write and mknod.
     pub const ALL: Self = Self(7);
-    /// Make a node.
+    /// Permission to create a device node.
     pub const MKNOD: Self = Self(1);
-    /// Read.
+    /// Permission to read.
     pub const READ: Self = Self(2);
-    /// Write.
+    /// Permission to write.
     pub const WRITE: Self = Self(4);
 
-    /// Reads `rwm` in any order.
+    /// Parses any combination of `r`, `w` and `m`.
     pub fn parse(text: &str) -> Option<Self> {
         text.bytes().try_fold(Self(0), |access, byte| match byte {
             b'm' => Some(Self(access.0 | 1)),
             b'r' => Some(Self(access.0 | 2)),
             b'w' => Some(Self(access.0 | 4)),
-            // Engines write the letter of the type "all" here, too; runc passes over it.
+            // Some engines also put the type letter `a` here. runc ignores it.
             b'a' => Some(access),
             _ => None,
         })
     }
 
-    /// The bits.
+    /// Returns the `BPF_DEVCG_ACC_*` bits.
     pub fn bits(self) -> u8 {
         self.0
     }
 
-    /// What is in both.
+    /// Returns the intersection of both sets.
     pub fn and(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
-    /// What is in either.
+    /// Returns the union of both sets.
     pub fn or(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    /// What is in this one only.
+    /// Returns this set without the permissions in `other`.
     pub fn minus(self, other: Self) -> Self {
         Self(self.0 & !other.0)
     }
 
-    /// Whether nothing is in it.
+    /// Returns `true` if the set has no permissions.
     pub fn is_empty(self) -> bool {
         self.0 == 0
     }
@@ -84,26 +82,23 @@ impl std::fmt::Display for Access {
     }
 }
 
-/// Devices: a kind and numbers, `None` for every number.
+/// A set of devices of one kind. A `None` major or minor number is a wildcard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Devices {
-    /// The major number.
     pub major: Option<u32>,
-    /// The minor number.
     pub minor: Option<u32>,
-    /// Character or block.
     pub kind: Kind,
 }
 
 impl Devices {
-    /// Whether every device of `other` is among these.
+    /// Returns `true` if this set includes all of `other`.
     pub fn covers(&self, other: &Self) -> bool {
         self.kind == other.kind
             && (self.major.is_none() || self.major == other.major)
             && (self.minor.is_none() || self.minor == other.minor)
     }
 
-    /// Whether some device is in both.
+    /// Returns `true` if the sets have a device in common.
     pub fn overlaps(&self, other: &Self) -> bool {
         let meet = |a: Option<u32>, b: Option<u32>| a.is_none() || b.is_none() || a == b;
         self.kind == other.kind && meet(self.major, other.major) && meet(self.minor, other.minor)
@@ -118,66 +113,52 @@ impl std::fmt::Display for Devices {
     }
 }
 
-/// One rule.
+/// A rule that allows or denies device access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
-    /// All devices, everything: forgets every rule before it.
-    Everything {
-        /// Allow, or deny.
-        allow: bool,
-    },
-    /// Some devices.
-    Some {
-        /// Allow, or deny.
-        allow: bool,
-        /// Which.
-        devices: Devices,
-        /// To do what.
-        access: Access,
-    },
+    /// Allows or denies all access to all devices, overriding every earlier rule.
+    Everything { allow: bool },
+    /// Allows or denies specific access to a set of devices.
+    Some { allow: bool, devices: Devices, access: Access },
 }
 
-/// Why the device rules cannot be used.
+/// An error in the device rules.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeviceError {
-    /// A rule that is not one.
+    /// A rule has an invalid field.
     #[error("linux.resources.devices[{index}]: {field} {value:?}: {reason}")]
     Rule {
-        /// Its place in the list.
+        /// The index in `linux.resources.devices`.
         index: usize,
-        /// The field.
         field: &'static str,
-        /// What it says.
         value: String,
-        /// What is wrong.
         reason: &'static str,
     },
-    /// cgroup v1 cannot say "all but these".
+    /// A rule excludes part of a wildcard rule, which cgroup v1 cannot express.
     #[error(
         "device rule {rule} cannot be expressed in cgroup v1: it makes a hole in the rule {wide}; list what is to be \
          allowed instead, or use a host with cgroup v2"
     )]
     Hole {
-        /// The rule that makes the hole.
+        /// The excluding rule.
         rule: String,
-        /// The rule it makes it in.
+        /// The wildcard rule.
         wide: String,
     },
-    /// A line of `devices.list` that the kernel does not document.
+    /// `devices.list` contains a line in an unknown format.
     #[error("devices.list has an unexpected line {line:?}")]
-    List {
-        /// The line.
-        line: String,
-    },
+    List { line: String },
 }
 
 const fn allow(kind: Kind, major: Option<u32>, minor: Option<u32>, access: Access) -> Rule {
     Rule::Some { allow: true, devices: Devices { major, minor, kind }, access }
 }
 
-/// What every container may use: any node may be made, and the devices of runtime-spec config-linux.md "Default
-/// Devices" (with every terminal below `/dev/pts`, of which one is bound to `/dev/console`) may be used. So may `/dev/net/tun`,
-/// which VPN images expect wherever it is there: runc 1.2 took it away, and gave it back in 1.2.4.
+/// The rules appended for every container.
+///
+/// They allow mknod of any device, and use of the runtime-spec "Default Devices", including all of
+/// `/dev/pts`. They also allow `/dev/net/tun`, which VPN images rely on: runc removed it in 1.2 and
+/// restored it in 1.2.4.
 pub const DEFAULTS: [Rule; 11] = [
     allow(Kind::Char, None, None, Access::MKNOD),
     allow(Kind::Block, None, None, Access::MKNOD),
@@ -192,7 +173,7 @@ pub const DEFAULTS: [Rule; 11] = [
     allow(Kind::Char, Some(10), Some(200), Access::ALL),
 ];
 
-/// The rules of a container: deny everything, then the bundle's in order, then the defaults.
+/// Returns a container's rules: deny all, then the configured rules, then [`DEFAULTS`].
 pub fn rules(devices: &[LinuxDeviceCgroup]) -> Result<Vec<Rule>, DeviceError> {
     let mut rules = vec![Rule::Everything { allow: false }];
     for (index, device) in devices.iter().enumerate() {
@@ -227,7 +208,8 @@ fn rule(index: usize, device: &LinuxDeviceCgroup) -> Result<Vec<Rule>, DeviceErr
     Ok(kinds.iter().map(one).collect())
 }
 
-/// The plain meaning of the rules: whether a device may be used so. The other shapes are tested against it.
+/// Returns `true` if `rules` allow `access` to `device`. The v1 and eBPF back ends are tested
+/// against this reference implementation.
 pub fn allowed(rules: &[Rule], device: &Devices, access: Access) -> bool {
     let mut left = access;
     for rule in rules.iter().rev() {

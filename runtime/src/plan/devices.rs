@@ -1,4 +1,5 @@
-//! Device nodes and links in `/dev`. runtime-spec config-linux.md "Devices", "Default Devices", "Dev symbolic links"
+//! Device nodes and links in `/dev`. runtime-spec config-linux.md "Devices", "Default Devices",
+//! "Dev symbolic links"
 
 use oci::spec::LinuxDevice;
 use serde::Serialize;
@@ -13,21 +14,18 @@ use crate::namespaces::Kind;
 /// One device node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Node {
-    /// Where, inside.
+    /// The path inside the container.
     pub path: String,
     /// `S_IFCHR`, `S_IFBLK` or `S_IFIFO`.
     pub kind: u32,
-    /// Major number.
     pub major: u64,
-    /// Minor number.
     pub minor: u64,
-    /// Permissions.
     pub mode: u32,
-    /// Owner inside.
+    /// The owner, as a container uid.
     pub uid: u32,
-    /// Group inside.
+    /// The group, as a container gid.
     pub gid: u32,
-    /// Where nodes cannot be made (user namespaces): the host's node at the same path is bound instead.
+    /// Bind-mount the host's node instead of calling mknod, which user namespaces forbid.
     pub bind: bool,
 }
 
@@ -49,7 +47,7 @@ const LINKS: [(&str, &str); 4] = [
     ("/proc/self/fd/2", "/dev/stderr"),
 ];
 
-/// Adds the steps for `/dev`, unless a bind mount brings one.
+/// Appends the steps that populate `/dev`, unless `/dev` is a bind mount.
 pub fn steps(container: &Container, facts: &HostFacts, steps: &mut Vec<Step>) -> Result<()> {
     let mounts: Vec<_> = steps
         .iter()
@@ -77,7 +75,7 @@ pub fn steps(container: &Container, facts: &HostFacts, steps: &mut Vec<Step>) ->
         bind,
     });
     let default: Vec<Node> = default.filter(|node| !configured.iter().any(|other| other.path == node.path)).collect();
-    // A bind mount on the very path of a node (docker's --device in a user namespace) already is the device.
+    // Skip nodes that a bind mount already provides, as with docker's --device in a user namespace.
     let nodes: Vec<Step> =
         default.into_iter().chain(configured).filter(|node| !bound(&node.path)).map(Step::Device).collect();
     let core = facts.has_kcore.then_some(("/proc/kcore", "/dev/core"));
@@ -95,10 +93,10 @@ fn node(index: usize, device: &LinuxDevice, bind: bool) -> Result<Node> {
         "c" | "u" => libc::S_IFCHR,
         "b" => libc::S_IFBLK,
         "p" => libc::S_IFIFO,
-        other => return Err(Error::refusal(format!("{field}.type"), format!("{other:?} is none of c, b, u, p"))),
+        other => return Err(Error::refusal(format!("{field}.type"), format!("{other:?} is not one of c, b, u, p"))),
     };
     if !device.path.starts_with('/') || device.path.contains('\0') {
-        return Err(Error::refusal(format!("{field}.path"), format!("{:?} is no absolute path", device.path)));
+        return Err(Error::refusal(format!("{field}.path"), format!("{:?} is not an absolute path", device.path)));
     }
     let number = |name: &str, value: Option<i64>| match value {
         //= runtime-spec config-linux.md "Devices"
@@ -109,7 +107,7 @@ fn node(index: usize, device: &LinuxDevice, bind: bool) -> Result<Node> {
         Some(value) => u64::try_from(value)
             .ok()
             .filter(|value| *value < 1 << 20)
-            .ok_or_else(|| Error::refusal(format!("{field}.{name}"), format!("{value} is no device number"))),
+            .ok_or_else(|| Error::refusal(format!("{field}.{name}"), format!("{value} is not a valid device number"))),
     };
     let (major, minor) = (number("major", device.major)?, number("minor", device.minor)?);
     let mode = device.file_mode.unwrap_or(0o666) & 0o7777;

@@ -1,36 +1,34 @@
-//! The process of `exec`: what the container was made with, changed by flags. Pure.
+//! Builds the process configuration for `exec` from the container's configuration and the command
+//! line.
 
 use oci::spec::{Process, User};
 
 use crate::error::{Error, Result};
 
-/// What the flags of `exec` change.
+/// The overrides given by the flags of `exec`.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Changes {
     /// Program and arguments.
     pub args: Vec<String>,
-    /// `--env`, added.
+    /// Environment variables to add.
     pub env: Vec<String>,
-    /// `--cwd`.
     pub cwd: Option<String>,
-    /// `--tty`.
+    /// Allocate a terminal (`--tty`).
     pub terminal: bool,
-    /// `--user`, as `UID[:GID]`.
+    /// The user, as `UID[:GID]`.
     pub user: Option<String>,
-    /// `--additional-gids`, added.
+    /// Supplementary groups to add.
     pub additional_gids: Vec<u32>,
-    /// `--cap`, added.
+    /// Capabilities to add.
     pub capabilities: Vec<String>,
-    /// `--no-new-privs`.
     pub no_new_privileges: Option<bool>,
-    /// `--apparmor`.
     pub apparmor_profile: Option<String>,
-    /// `--process-label`.
+    /// Set by `--process-label`.
     pub selinux_label: Option<String>,
 }
 
 impl Changes {
-    /// The process to execute in a container that was made with `base`.
+    /// Applies the overrides to `base`, the container's process configuration.
     pub fn apply(self, base: &Process) -> Result<Process> {
         let mut process = base.clone();
         process.args = self.args;
@@ -47,11 +45,12 @@ impl Changes {
         process.user.additional_gids.extend(self.additional_gids);
         if !self.capabilities.is_empty() {
             let sets = process.capabilities.get_or_insert_default();
-            // Not inheritable (CVE-2022-29162): a file's own capabilities must not combine with these.
+            // Do not add to the inheritable set, where they could combine with file capabilities
+            // (CVE-2022-29162).
             for set in [&mut sets.bounding, &mut sets.effective, &mut sets.permitted] {
                 set.extend(self.capabilities.iter().cloned());
             }
-            // Those that the container's processes may inherit anyway survive the change of user.
+            // Make already inheritable capabilities ambient, so that a non-root user keeps them.
             let inherited = self.capabilities.iter().filter(|name| sets.inheritable.contains(name));
             sets.ambient.extend(inherited.cloned());
         }
@@ -64,10 +63,11 @@ impl Changes {
     }
 }
 
-/// The process of `exec --process FILE` in a container that was made with `base`: what the file leaves out is the
-/// container's, so that a short file does not mean more privileges than the container has.
+/// Fills the security settings that an `exec --process` file omits from the container's `base`, so
+/// that omitting one never grants more privileges.
 ///
-/// `said` is what the file itself says about `noNewPrivileges`, which cannot be told from the read document.
+/// `said` is the file's `noNewPrivileges` value. It is passed separately because `Process` cannot
+/// distinguish false from absent.
 pub fn complete(mut file: Process, said: Option<bool>, base: &Process) -> Process {
     file.capabilities = file.capabilities.or_else(|| base.capabilities.clone());
     let text =
@@ -81,12 +81,13 @@ pub fn complete(mut file: Process, said: Option<bool>, base: &Process) -> Proces
     file
 }
 
-/// Reads `UID` or `UID:GID`: decimal digits only, so that no odd spelling can mean another user (CVE-2026-30892).
+/// Parses `UID` or `UID:GID`. Accepts only decimal digits, so that no unusual syntax selects
+/// another user (CVE-2026-30892).
 fn parse_user(text: &str) -> Result<(u32, Option<u32>)> {
     let wrong = || Error::refusal("--user", format!("{text:?} is neither UID nor UID:GID in decimal numbers"));
     let number = |digits: &str| {
         let plain = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
-        // The greatest number means "no change" to the kernel.
+        // The kernel treats `u32::MAX` as "leave the id unchanged".
         digits.parse::<u32>().ok().filter(|id| plain && *id != u32::MAX).ok_or_else(wrong)
     };
     match text.split_once(':') {
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_process_file_leaves_out_is_the_containers() {
+    fn omitted_settings_default_to_the_containers() {
         let sets = |name: &str| {
             let sets = oci::spec::LinuxCapabilities { bounding: vec![name.into()], ..Default::default() };
             Some(sets)

@@ -1,7 +1,7 @@
-//! Landlock by annotation: a process that confines itself to paths and ports, whatever its user may do.
+//! Compiles the Landlock rules that restrict a process to certain paths and ports. See landlock(7).
 //!
-//! In: the annotation [`ANNOTATION`], a JSON document of the form that is proposed for runtime-spec. Out: bit masks. The
-//! specification has no field for it yet; when it has, this reads the field. landlock(7)
+//! The runtime-spec has no field for Landlock, so the rules come from [`ANNOTATION`], as JSON in
+//! the format proposed for the spec.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
 
-/// The annotation that holds the document.
+/// The annotation that holds the Landlock rules.
 pub const ANNOTATION: &str = "org.shoal.landlock";
 
-/// Rights on files by name, in bit order, with the version of the kernel's interface that has them first.
+/// File access rights in bit order, each with the Landlock ABI version that introduced it.
 pub const FILE_RIGHTS: [(&str, u32); 16] = [
     ("execute", 1),
     ("write_file", 1),
@@ -35,21 +35,21 @@ pub const FILE_RIGHTS: [(&str, u32); 16] = [
 /// Rights on TCP ports by name, in bit order.
 pub const NETWORK_RIGHTS: [(&str, u32); 2] = [("bind_tcp", 4), ("connect_tcp", 4)];
 
-/// The rights that mean something for what is no directory.
+/// The rights that apply to files other than directories.
 pub const OF_A_FILE: u64 = 1 | 1 << 1 | 1 << 2 | 1 << 14 | 1 << 15;
 
-/// A compiled document.
+/// Compiled Landlock rules.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Landlock {
     /// Rights on files that are denied unless a rule allows them.
     pub files: u64,
     /// Rights on ports that are denied unless a rule allows them.
     pub network: u64,
-    /// Rights below paths, resolved in the container.
+    /// The rights allowed below each container path.
     pub paths: Vec<(u64, String)>,
-    /// Rights on ports.
+    /// The rights allowed on each TCP port.
     pub ports: Vec<(u64, u16)>,
-    /// Whether every right must be one that the kernel knows.
+    /// Fail if the kernel does not support every requested right.
     pub strict: bool,
 }
 
@@ -97,12 +97,12 @@ fn refusal(reason: impl Into<String>) -> Error {
     Error::refusal(format!("annotations[{ANNOTATION:?}]"), reason)
 }
 
-/// Reads the annotation, if there is one. A process it is for must not gain privileges, which would lift the rules.
+/// Compiles the Landlock annotation, if present. Requires `no_new_privileges`, as the kernel does.
 pub fn compile(annotations: &BTreeMap<String, String>, no_new_privileges: bool) -> Result<Option<Landlock>> {
     let Some(text) = annotations.get(ANNOTATION) else { return Ok(None) };
     let document: Document = serde_json::from_str(text).map_err(|cause| refusal(cause.to_string()))?;
     if !no_new_privileges {
-        return Err(refusal("needs process.noNewPrivileges: the kernel takes rules from no other process"));
+        return Err(refusal("needs process.noNewPrivileges, which Landlock requires"));
     }
     let files = mask(&FILE_RIGHTS, &document.ruleset.files)?;
     let network = mask(&NETWORK_RIGHTS, &document.ruleset.network)?;
@@ -115,7 +115,7 @@ pub fn compile(annotations: &BTreeMap<String, String>, no_new_privileges: bool) 
         let allowed = allowed(&FILE_RIGHTS, &rule.allowed_access, files)?;
         for path in &rule.paths {
             if !path.starts_with('/') || path.contains('\0') {
-                return Err(refusal(format!("{path:?} is no absolute path")));
+                return Err(refusal(format!("{path:?} is not an absolute path")));
             }
             compiled.paths.push((allowed, path.clone()));
         }
@@ -134,7 +134,8 @@ fn mask(known: &[(&str, u32)], names: &[String]) -> Result<u64> {
     })
 }
 
-/// The kernel refuses a rule for a right that is not handled, or for none.
+/// Returns a rule's rights as a mask. Like the kernel, rejects an empty set and rights that the
+/// ruleset does not handle.
 fn allowed(known: &[(&str, u32)], names: &[String], handled: u64) -> Result<u64> {
     match mask(known, names)? {
         0 => Err(refusal("a rule allows nothing")),
@@ -143,7 +144,7 @@ fn allowed(known: &[(&str, u32)], names: &[String], handled: u64) -> Result<u64>
     }
 }
 
-/// The rights among `known` that version `abi` of the kernel's interface has.
+/// Returns the mask of the rights in `known` that Landlock version `abi` supports.
 pub fn known_to(known: &[(&str, u32)], abi: u32) -> u64 {
     known.iter().enumerate().filter(|(_, (_, since))| *since <= abi).fold(0, |mask, (bit, _)| mask | 1 << bit)
 }
@@ -157,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn rights_become_bits_and_rules_keep_to_them() {
+    fn rules_compile_to_bit_masks() {
         let text = r#"{"ruleset": {"handledAccessFS": ["execute", "read_file"], "handledAccessNetwork": ["bind_tcp"]},
             "rules": {"pathBeneath": [{"allowedAccess": ["execute"], "paths": ["/usr", "/bin"]}],
                       "netPort": [{"allowedAccess": ["bind_tcp"], "ports": [80]}]}}"#;
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_means_nothing_is_refused() {
+    fn invalid_annotations_are_rejected() {
         for bad in [
             "",
             "[]",

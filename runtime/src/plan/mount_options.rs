@@ -1,5 +1,5 @@
-//! The words in `mounts[].options`: one table, used to read them and to tell `features` what is known.
-//! runtime-spec config.md "Linux mount options"
+//! Parses `mounts[].options`, using tables that also supply the list for `features`. See
+//! runtime-spec config.md, "Linux mount options".
 
 use libc::{
     MOUNT_ATTR__ATIME, MOUNT_ATTR_NOATIME, MOUNT_ATTR_NODEV, MOUNT_ATTR_NODIRATIME, MOUNT_ATTR_NOEXEC,
@@ -8,7 +8,8 @@ use libc::{
 
 use super::mounts::{Propagation, PropagationFlag};
 
-/// `MOUNT_ATTR_*` bits to set and to clear, and a propagation (`MS_*`), as mount_setattr(2) takes them.
+/// `MOUNT_ATTR_*` bits to set and to clear, and a propagation (`MS_*`), as mount_setattr(2) takes
+/// them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Attr {
     /// Bits to set.
@@ -26,13 +27,13 @@ impl Attr {
     }
 }
 
-/// What one word means.
+/// The effect of one mount option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Meaning {
-    /// Nothing.
+    /// No effect, as for `defaults`.
     Nothing,
-    /// Once a flag of mount(2), for which the kernel's way to make mounts has no place and no use; taken as other
-    /// runtimes take it, and not told by `features`.
+    /// A mount(2) flag with no equivalent in the new mount API. Accepted for compatibility, but
+    /// ignored and not listed by `features`.
     Obsolete,
     /// Attribute bits to set after clearing others.
     Attribute {
@@ -41,20 +42,20 @@ pub enum Meaning {
         /// Bits to clear.
         clear: u64,
     },
-    /// A bind mount; with all below it or without.
+    /// A bind mount.
     Bind {
-        /// With all below it.
+        /// Include submounts.
         recursive: bool,
     },
-    /// How mounts below it spread.
+    /// Set the mount propagation.
     Propagate(PropagationFlag),
     /// A flag of the file system itself, passed on under the same name.
     Filesystem,
-    /// Fill a new tmpfs with what the directory held.
+    /// Fill a new tmpfs with the contents of the directory it covers.
     CopyUp,
-    /// Map ids; with all below it or without.
+    /// Create an id-mapped mount.
     IdMap {
-        /// With all below it.
+        /// Include submounts.
         recursive: bool,
     },
 }
@@ -71,7 +72,7 @@ const fn atime(bits: u64) -> Meaning {
     Meaning::Attribute { set: bits, clear: MOUNT_ATTR__ATIME }
 }
 
-/// Attributes: each also exists with an `r` before it, for a whole tree.
+/// Options that set mount attributes. Each has a recursive variant with an `r` prefix.
 const ATTRIBUTES: [(&str, Meaning); 18] = [
     ("ro", set(MOUNT_ATTR_RDONLY)),
     ("rw", clear(MOUNT_ATTR_RDONLY)),
@@ -93,11 +94,12 @@ const ATTRIBUTES: [(&str, Meaning); 18] = [
     ("nostrictatime", atime(MOUNT_ATTR_RELATIME)),
 ];
 
-/// Words that undo a setting of access times without naming another: for one mount the source's settings stay, and a new file
-/// system has `relatime`, as with mount(2) and runc 1.4. For a whole tree they mean what their row says.
+/// Options that cancel an atime setting without choosing another. As with mount(2) and runc 1.4, a
+/// bind mount keeps its source's setting and a new file system gets `relatime`. Their recursive
+/// variants follow [`ATTRIBUTES`].
 const ATIME_RESETS: [&str; 4] = ["atime", "norelatime", "nostrictatime", "diratime"];
 
-/// Everything else.
+/// The known options that are not mount attributes.
 const WORDS: [(&str, Meaning); 27] = [
     ("defaults", Meaning::Nothing),
     ("bind", Meaning::Bind { recursive: false }),
@@ -128,14 +130,15 @@ const WORDS: [(&str, Meaning); 27] = [
     ("ridmap", Meaning::IdMap { recursive: true }),
 ];
 
-/// What a list of options asks for.
+/// A parsed list of mount options.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Options {
-    /// A bind mount, and whether with all below it.
+    /// `Some(recursive)` for a bind mount.
     pub bind: Option<bool>,
     /// Attributes of the mount.
     pub attr: Attr,
-    /// `true` if any word was about attributes: a bind mount then takes none from its source.
+    /// True if any attribute option was given. A bind mount then does not inherit its source's
+    /// flags.
     pub replaces_source_flags: bool,
     /// Attributes of the mount and all below it.
     pub recursive_attr: Attr,
@@ -143,13 +146,13 @@ pub struct Options {
     pub propagation: Vec<Propagation>,
     /// Options of the file system.
     pub filesystem: Vec<(String, Option<String>)>,
-    /// Fill a tmpfs with what the directory held.
+    /// Fill the tmpfs with the contents of the directory it covers.
     pub copy_up: bool,
-    /// Map ids, and whether with all below it.
+    /// `Some(recursive)` for an id-mapped mount.
     pub idmap: Option<bool>,
 }
 
-/// Reads a list of options; a word of no table is an option of the file system.
+/// Parses mount options. Unknown ones are passed to the file system.
 pub fn read<'a>(words: impl IntoIterator<Item = &'a str>) -> Options {
     let mut options = Options::default();
     for word in words.into_iter().filter(|word| !word.is_empty()) {
@@ -175,7 +178,7 @@ pub fn read<'a>(words: impl IntoIterator<Item = &'a str>) -> Options {
     options
 }
 
-/// Every word that does something here, sorted; for `features`.
+/// Returns the sorted list of supported options, for `features`.
 pub fn known() -> Vec<String> {
     let works = WORDS.iter().filter(|row| row.1 != Meaning::Obsolete);
     let plain = works.chain(&ATTRIBUTES).map(|row| row.0.to_owned());
@@ -189,7 +192,7 @@ fn find(table: &[(&str, Meaning)], word: &str) -> Option<Meaning> {
     table.iter().find(|row| row.0 == word).map(|row| row.1)
 }
 
-/// The later word wins over an earlier opposite.
+/// Adds bits to `attr`, overriding conflicting earlier options.
 fn with(attr: Attr, set: u64, clear: u64) -> Attr {
     Attr { set: attr.set & !clear | set, clear: attr.clear & !set | clear, ..attr }
 }
@@ -198,7 +201,7 @@ impl Options {
     fn apply(&mut self, word: &str, meaning: Meaning) {
         match meaning {
             Meaning::Nothing | Meaning::Obsolete | Meaning::Attribute { .. } => {}
-            // `bind,rbind` is recursive in whatever order, as flags of mount(2) add up.
+            // `bind` plus `rbind` is recursive in either order, because mount(2) flags accumulate.
             Meaning::Bind { recursive } => self.bind = Some(recursive || self.bind == Some(true)),
             Meaning::Propagate(flag) => {
                 self.propagation.push(Propagation { flag, recursive: word.starts_with('r') });
@@ -227,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn undone_access_times_are_the_sources_for_one_mount_and_relatime_for_a_tree() {
+    fn atime_resets_keep_the_source_setting_unless_recursive() {
         let options = read(["noatime", "atime"]);
         assert!(options.attr.is_empty() && options.replaces_source_flags);
         let tree = read(["rnorelatime"]);
@@ -252,13 +255,13 @@ mod tests {
     }
 
     #[test]
-    fn obsolete_flags_are_taken_and_not_told() {
+    fn obsolete_flags_are_accepted_but_not_listed() {
         assert_eq!(read(["acl", "noacl", "iversion", "silent", "loud"]), Options::default());
         assert!(known().iter().all(|word| !["acl", "iversion", "silent"].contains(&word.as_str())));
     }
 
     #[test]
-    fn other_words_go_to_the_file_system() {
+    fn unknown_options_go_to_the_file_system() {
         let options = read(["mode=755", "size=1m", "inode64"]);
         let want = [("mode", Some("755")), ("size", Some("1m")), ("inode64", None)];
         assert_eq!(options.filesystem, want.map(|(key, value)| (key.to_owned(), value.map(str::to_owned))));

@@ -1,4 +1,4 @@
-//! One entry of `mounts` becomes one mount. runtime-spec config.md "Mounts"
+//! Validates and compiles the entries of `mounts`. See runtime-spec config.md, "Mounts".
 
 use oci::spec;
 use serde::Serialize;
@@ -9,36 +9,35 @@ use crate::container::Container;
 use crate::error::{Error, Result};
 use crate::namespaces::{self, Kind, Range};
 
-/// How mounts below a mount spread to its copies.
+/// A mount propagation type. See mount_namespaces(7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PropagationFlag {
-    /// Both ways.
+    /// Mount events propagate in both directions.
     Shared,
-    /// From the original only.
+    /// Mount events propagate only from the source.
     Slave,
-    /// Not at all.
+    /// Mount events do not propagate.
     Private,
-    /// Not at all, and it cannot be copied.
+    /// Private, and cannot be bind-mounted.
     Unbindable,
 }
 
 /// A change of propagation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Propagation {
-    /// The kind.
     pub flag: PropagationFlag,
-    /// Whether for all below it too.
+    /// Apply to submounts too.
     pub recursive: bool,
 }
 
 impl Propagation {
-    /// Reads `rslave` and the like.
+    /// Parses a propagation option such as `rslave`.
     pub fn parse(word: &str) -> Option<Self> {
         mount_options::read([word]).propagation.first().copied()
     }
 
-    /// The bits for mount_setattr(2).
+    /// Returns the equivalent mount_setattr(2) attributes.
     pub fn attr(self) -> Attr {
         let bits = match self.flag {
             PropagationFlag::Shared => libc::MS_SHARED,
@@ -50,31 +49,31 @@ impl Propagation {
     }
 }
 
-/// Where the content of a mount comes from.
+/// The source of a mount.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Source {
     /// A file system.
     Filesystem {
-        /// Its type.
+        /// The file system type.
         kind: String,
-        /// A device or a mere name.
+        /// A device path, or an arbitrary name for virtual file systems.
         source: String,
         /// Options of the file system.
         options: Vec<(String, Option<String>)>,
     },
-    /// A path of the host.
+    /// A bind mount of a host path.
     Bind {
-        /// Absolute.
+        /// The absolute source path.
         path: String,
-        /// With all mounted below it.
+        /// Include submounts.
         recursive: bool,
     },
-    /// The cgroup hierarchies as the container may see them; which ones is found when it is made.
+    /// The container's cgroup hierarchies, detected at mount time.
     Cgroup {
-        /// Whether the container has a cgroup namespace, in which fresh mounts show its own part only.
+        /// True if the container has its own cgroup namespace.
         namespace: bool,
-        /// Whether only the unified hierarchy is wanted (`cgroup2`).
+        /// Mount only the unified hierarchy (type `cgroup2`).
         unified: bool,
     },
 }
@@ -82,39 +81,38 @@ pub enum Source {
 /// An id-mapped mount.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct IdMap {
-    /// User ids; empty means the container's own map.
+    /// The uid mappings. If empty, the container's mappings are used.
     pub uids: Vec<Range>,
-    /// Group ids.
+    /// The gid mappings.
     pub gids: Vec<Range>,
-    /// All below it too.
+    /// Apply to submounts too.
     pub recursive: bool,
 }
 
-/// One mount.
+/// A validated entry of `mounts`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Mount {
-    /// Its place in `mounts`.
+    /// The index in `mounts`.
     pub index: usize,
-    /// Where, inside.
+    /// The mount point inside the container.
     pub destination: String,
-    /// What.
     pub source: Source,
     /// Attributes of the mount.
     pub attr: Attr,
-    /// `true` if the configuration names attributes: they replace all that a bind mount has from its source.
+    /// True if any attribute option was given. A bind mount then does not inherit its source's
+    /// flags.
     pub replaces_source_flags: bool,
     /// Attributes of the mount and all below it.
     pub recursive_attr: Attr,
     /// Propagation changes, in order.
     pub propagation: Vec<Propagation>,
-    /// Fill it with what the directory held.
+    /// Fill the tmpfs with the contents of the directory it covers.
     pub copy_up: bool,
-    /// Map ids.
     pub idmap: Option<IdMap>,
 }
 
 impl Mount {
-    /// A mount without options.
+    /// Creates a mount without options.
     pub fn plain(index: usize, destination: &str, source: Source) -> Self {
         Self {
             index,
@@ -129,17 +127,17 @@ impl Mount {
         }
     }
 
-    /// Whether it shows cgroups.
+    /// Returns `true` for a cgroup mount.
     pub fn is_cgroup(&self) -> bool {
         matches!(self.source, Source::Cgroup { .. })
     }
 
-    /// Whether it is a bind mount.
+    /// Returns `true` for a bind mount.
     pub fn is_bind(&self) -> bool {
         matches!(self.source, Source::Bind { .. })
     }
 
-    /// The step in words, as `mount proc on /proc`.
+    /// Returns a description such as `mount proc on /proc`.
     pub fn describe(&self) -> String {
         match &self.source {
             Source::Filesystem { kind, .. } => format!("mount {kind} on {}", self.destination),
@@ -149,7 +147,7 @@ impl Mount {
     }
 }
 
-/// File systems without a device: their read-only flag is the mount's alone.
+/// File systems without a backing device. `ro` applies only to their mount, not to the superblock.
 const WITHOUT_DEVICE: [&str; 10] =
     ["proc", "sysfs", "tmpfs", "ramfs", "devpts", "mqueue", "cgroup", "cgroup2", "overlay", "bpf"];
 
@@ -162,7 +160,7 @@ pub fn compile(index: usize, mount: &spec::Mount, container: &Container) -> Resu
     let options = mount_options::read(mount.options.iter().map(String::as_str));
     let texts = [Some(&mount.destination), mount.source.as_ref(), mount.kind.as_ref()];
     if texts.into_iter().flatten().chain(&mount.options).any(|text| text.contains('\0')) {
-        return Err(Error::refusal(field, "has a NUL character inside"));
+        return Err(Error::refusal(field, "contains a NUL character"));
     }
     if mount.destination.is_empty() {
         return Err(Error::refusal(format!("{field}.destination"), "must not be empty"));
@@ -185,7 +183,8 @@ pub fn compile(index: usize, mount: &spec::Mount, container: &Container) -> Resu
         (None, "") => {
             return Err(Error::refusal(format!("{field}.type"), "must not be empty unless it is a bind mount"));
         }
-        // As mere file systems they would be mounted before the cgroup namespace is there, and show the host's.
+        // Treated as ordinary file systems, these would be mounted before the cgroup namespace
+        // exists and expose the host's cgroups.
         (None, "cgroup" | "cgroup2") => {
             Source::Cgroup { namespace: container.namespaces.is_own(Kind::Cgroup), unified: kind == "cgroup2" }
         }
@@ -235,7 +234,7 @@ fn idmap(field: &str, mount: &spec::Mount, asked: Option<bool>) -> Result<Option
     Ok(Some(IdMap { uids, gids, recursive: asked.unwrap_or(false) }))
 }
 
-/// Files of procfs that a mount may cover: lxcfs and podman do.
+/// The procfs files that may be mounted over, as lxcfs and podman do.
 const PROC_MAY_BE_COVERED: [&str; 12] = [
     "/proc/cpuinfo",
     "/proc/diskstats",
@@ -251,8 +250,8 @@ const PROC_MAY_BE_COVERED: [&str; 12] = [
     "/proc/version",
 ];
 
-/// Refuses a mount that would replace parts of procfs with something else: writes to `/proc/self/attr` or `/proc/sys`
-/// would land there (CVE-2019-16884, CVE-2019-19921).
+/// Rejects a mount that would replace parts of procfs with something else: writes to
+/// `/proc/self/attr` or `/proc/sys` would land there (CVE-2019-16884, CVE-2019-19921).
 fn forbid_inside_proc(field: &str, destination: &str, mount: &spec::Mount) -> Result<()> {
     let clean = clean(destination);
     let is_bind =
@@ -263,18 +262,19 @@ fn forbid_inside_proc(field: &str, destination: &str, mount: &spec::Mount) -> Re
     let fake = clean == "/proc" && mount.kind.as_deref() != Some("proc") && !is_bind_of_proc(mount);
     let inside = clean.starts_with("/proc/") && !PROC_MAY_BE_COVERED.contains(&clean.as_str());
     if fake || inside {
-        let reason = format!("{clean:?} cannot be mounted because it is inside /proc, and is no procfs");
+        let reason = format!("{clean:?} cannot be mounted because it is inside /proc, and is not a procfs");
         return Err(Error::refusal(format!("{field}.destination"), reason));
     }
     Ok(())
 }
 
-/// A bind of the host's own procfs, as for containers that share the pid namespace; checked again when it is opened.
+/// Returns `true` for a bind mount of the host's `/proc`, as used with a shared pid namespace. The
+/// file system type is verified at mount time.
 fn is_bind_of_proc(mount: &spec::Mount) -> bool {
     mount.source.as_deref() == Some("/proc") && mount.options.iter().any(|word| word == "bind" || word == "rbind")
 }
 
-/// The path without `.`, `..` and doubled slashes, as it would be if nothing were a symbolic link.
+/// Normalizes a path lexically to an absolute one without `.`, `..` or repeated slashes.
 pub fn clean(path: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();
     for part in path.split('/') {

@@ -1,5 +1,5 @@
-//! The process as it will be: user, limits, capabilities, labels, program. Shared by the first process and by `exec`.
-//! runtime-spec config.md "Process"
+//! Validates and compiles the `process` settings, for both the init process and `exec`. See
+//! runtime-spec config.md, "Process".
 
 use std::collections::BTreeMap;
 
@@ -14,34 +14,28 @@ use super::schedule::{self, MemoryPolicy};
 use super::seccomp::{self, Filter};
 use crate::error::{Error, Result};
 
-/// A compiled process.
+/// The validated settings of a container process.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Process {
     /// Program and arguments; never empty.
     pub args: Vec<String>,
-    /// The environment.
     pub env: Vec<String>,
-    /// The working directory.
     pub cwd: String,
-    /// User id inside.
+    /// The uid inside the container.
     pub uid: u32,
-    /// Group id inside.
+    /// The gid inside the container.
     pub gid: u32,
     /// Supplementary groups.
     pub groups: Vec<u32>,
     /// The file mode creation mask.
     pub umask: u32,
-    /// The five sets. A configuration without `capabilities` grants none, as with runc.
+    /// The capability sets. As in runc, they are empty if the configuration has no `capabilities`.
     pub capabilities: Capabilities,
-    /// Resource limits.
     pub rlimits: Vec<Limit>,
-    /// Whether the process may never gain privileges.
+    /// Prevent the process from gaining privileges.
     pub no_new_privileges: bool,
-    /// The AppArmor profile.
     pub apparmor_profile: Option<String>,
-    /// The SELinux label.
     pub selinux_label: Option<String>,
-    /// The OOM killer's adjustment.
     pub oom_score_adj: Option<i32>,
     /// CPU scheduling.
     pub scheduler: Option<Attr>,
@@ -51,21 +45,21 @@ pub struct Process {
     pub personality: Option<u64>,
     /// NUMA policy.
     pub memory_policy: Option<MemoryPolicy>,
-    /// CPUs while joining and once joined, `exec` only.
+    /// The CPU masks before and after joining the cgroup. Used only by `exec`.
     pub affinity: (Option<Vec<u64>>, Option<Vec<u64>>),
-    /// Whether it gets a terminal.
+    /// Allocate a terminal.
     pub terminal: bool,
     /// The terminal's size, as rows and columns.
     pub console_size: Option<(u16, u16)>,
-    /// Whether it gets a session keyring of its own.
+    /// Join a per-container session keyring.
     pub new_keyring: bool,
     /// The system call filter.
     pub seccomp: Option<Seccomp>,
-    /// The paths and ports it is confined to.
+    /// The Landlock rules that restrict access to paths and ports.
     pub landlock: Option<Landlock>,
 }
 
-/// The system call filter of a process, and who is asked about its notifications.
+/// A process's seccomp filter and the agent that handles its notifications.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Seccomp {
     /// The compiled profile.
@@ -76,7 +70,7 @@ pub struct Seccomp {
     pub listener_metadata: Option<String>,
 }
 
-/// A plan shows the size of a filter, not its instructions.
+/// Serializes the instruction count instead of the whole program.
 impl Serialize for Seccomp {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         use serde::ser::SerializeStruct;
@@ -88,10 +82,10 @@ impl Serialize for Seccomp {
     }
 }
 
-/// The default mask, as runc's.
+/// The default umask, as in runc.
 const UMASK: u32 = 0o022;
 
-/// Checks and compiles `process`; oddities go to `warnings`.
+/// Validates and compiles `process`, appending non-fatal problems to `warnings`.
 pub fn compile(process: &spec::Process, warnings: &mut Vec<String>) -> Result<Process> {
     if process.args.is_empty() {
         return Err(Error::refusal("process.args", "args must not be empty"));
@@ -103,7 +97,7 @@ pub fn compile(process: &spec::Process, warnings: &mut Vec<String>) -> Result<Pr
     }
     for (field, texts) in [("process.args", &process.args), ("process.env", &process.env)] {
         if let Some(index) = texts.iter().position(|text| text.contains('\0')) {
-            return Err(Error::refusal(format!("{field}[{index}]"), "has a NUL character inside"));
+            return Err(Error::refusal(format!("{field}[{index}]"), "contains a NUL character"));
         }
     }
     let user = &process.user;
@@ -154,22 +148,23 @@ pub fn compile(process: &spec::Process, warnings: &mut Vec<String>) -> Result<Pr
     })
 }
 
-/// Refuses the one number that is no id: to the kernel it means "no change", and who is to become that user would stay
+/// Rejects `u32::MAX` as an id. The kernel treats it as "unchanged", so the process would remain
 /// root.
 pub(super) fn real_id(field: &str, id: u32) -> Result<()> {
     if id == u32::MAX {
-        return Err(Error::refusal(field, format!("{id} is no id, the last one is {}", u32::MAX - 1)));
+        return Err(Error::refusal(field, format!("{id} is not a valid id, the maximum is {}", u32::MAX - 1)));
     }
     Ok(())
 }
 
 impl Process {
-    /// System calls the filter names and nobody knows; profiles for newer kernels have them, which is no warning.
+    /// Returns the unknown system calls in the seccomp profile. These are normal in profiles
+    /// written for newer kernels.
     pub fn unknown_calls(&self) -> &[String] {
         self.seccomp.as_ref().map_or(&[], |seccomp| &seccomp.filter.unknown)
     }
 
-    /// Adds what `config.json` says about the process outside of `process`.
+    /// Adds the process settings from the `linux` section: personality, memory policy and seccomp.
     pub fn with_linux(mut self, linux: &Linux, new_keyring: bool) -> Result<Self> {
         self.personality = linux.personality.as_ref().map(personality).transpose()?;
         self.memory_policy = linux.memory_policy.as_ref().map(schedule::memory_policy).transpose()?;
@@ -180,7 +175,7 @@ impl Process {
 }
 
 impl Process {
-    /// Adds what annotations say, of the container for all of its processes.
+    /// Adds the Landlock rules from the container's annotations.
     pub fn with_annotations(mut self, annotations: &BTreeMap<String, String>) -> Result<Self> {
         self.landlock = landlock::compile(annotations, self.no_new_privileges)?;
         Ok(self)
@@ -198,7 +193,7 @@ fn filter(profile: &spec::LinuxSeccomp) -> Result<Seccomp> {
     })
 }
 
-/// personality(2): `PER_LINUX` and `PER_LINUX32`.
+/// Converts the configured personality to `PER_LINUX` or `PER_LINUX32`.
 fn personality(personality: &spec::LinuxPersonality) -> Result<u64> {
     if let Some(flag) = personality.flags.first() {
         return Err(Error::refusal("linux.personality.flags", format!("{flag:?}: no flag is defined")));
@@ -215,20 +210,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_number_that_means_no_change_is_no_user_and_no_group() {
+    fn u32_max_is_rejected_as_uid_and_gid() {
         let with = |user: spec::User| {
             let process = spec::Process { args: vec!["x".into()], cwd: "/".into(), user, ..spec::Process::default() };
             compile(&process, &mut Vec::new())
         };
         let last = u32::MAX - 1;
         let user = spec::User { uid: last, gid: last, additional_gids: vec![last], ..spec::User::default() };
-        assert_eq!(with(user).expect("the last id is one").uid, last);
+        assert_eq!(with(user).expect("the highest id is valid").uid, last);
         for user in [
             spec::User { uid: u32::MAX, ..spec::User::default() },
             spec::User { gid: u32::MAX, ..spec::User::default() },
             spec::User { additional_gids: vec![0, u32::MAX], ..spec::User::default() },
         ] {
-            assert!(with(user).expect_err("no id").to_string().contains("is no id"));
+            assert!(with(user).expect_err("no id").to_string().contains("is not a valid id"));
         }
     }
 }

@@ -5,14 +5,12 @@ use serde::Serialize;
 
 use crate::error::{Error, Result};
 
-/// One limit.
+/// A resource limit for setrlimit(2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Limit {
-    /// `RLIMIT_*`.
+    /// The `RLIMIT_*` constant.
     pub resource: u32,
-    /// In force.
     pub soft: u64,
-    /// The ceiling.
     pub hard: u64,
 }
 
@@ -35,13 +33,13 @@ const NAMES: [(&str, u32); 16] = [
     ("RLIMIT_RTTIME", libc::RLIMIT_RTTIME),
 ];
 
-/// The setting of a limit, for messages.
+/// Describes the operation of setting `limit`, for error messages.
 pub fn describe(limit: &Limit) -> String {
     let name = NAMES.iter().find(|row| row.1 == limit.resource).map_or("rlimit", |row| row.0);
     format!("set {name} to {}:{}", limit.soft, limit.hard)
 }
 
-/// Reads the limits.
+/// Validates and compiles `process.rlimits`.
 pub fn compile(limits: &[PosixRlimit]) -> Result<Vec<Limit>> {
     let mut compiled: Vec<Limit> = Vec::with_capacity(limits.len());
     for (index, limit) in limits.iter().enumerate() {

@@ -1,5 +1,5 @@
-//! CPU, I/O and memory placement of a process. runtime-spec config.md "scheduler", "ioPriority", "execCPUAffinity";
-//! config-linux.md "Memory policy"
+//! CPU, I/O and memory placement of a process. runtime-spec config.md "scheduler", "ioPriority",
+//! "execCPUAffinity"; config-linux.md "Memory policy"
 
 use oci::spec::{IoPriority, LinuxMemoryPolicy, Scheduler};
 use serde::Serialize;
@@ -56,24 +56,24 @@ pub struct Attr {
     pub nice: i32,
     /// Static priority.
     pub priority: u32,
-    /// Nanoseconds, deadline only.
+    /// The `SCHED_DEADLINE` runtime, in nanoseconds.
     pub runtime: u64,
-    /// Nanoseconds, deadline only.
+    /// The `SCHED_DEADLINE` deadline, in nanoseconds.
     pub deadline: u64,
-    /// Nanoseconds, deadline only.
+    /// The `SCHED_DEADLINE` period, in nanoseconds.
     pub period: u64,
 }
 
 /// A NUMA policy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MemoryPolicy {
-    /// Mode and flags.
+    /// The `MPOL_*` mode, combined with its flags.
     pub mode: i32,
-    /// The nodes, a bit each.
+    /// A bit mask of NUMA nodes.
     pub nodes: Vec<u64>,
 }
 
-/// Names of memory modes and flags, for `features`.
+/// Returns the names of the memory policy modes and flags, for `features`.
 pub fn memory_words() -> (Vec<&'static str>, Vec<&'static str>) {
     (MEMORY_MODES.iter().map(|row| row.0).collect(), MEMORY_FLAGS.iter().map(|row| row.0).collect())
 }
@@ -81,7 +81,7 @@ pub fn memory_words() -> (Vec<&'static str>, Vec<&'static str>) {
 fn find<T: Copy>(table: &[(&str, T)], word: &str, field: &str) -> Result<T> {
     table.iter().find(|row| row.0 == word).map(|row| row.1).ok_or_else(|| {
         let known: Vec<&str> = table.iter().map(|row| row.0).collect();
-        Error::refusal(field, format!("{word:?} is none of {}", known.join(", ")))
+        Error::refusal(field, format!("{word:?} is not one of {}", known.join(", ")))
     })
 }
 
@@ -140,12 +140,13 @@ pub fn memory_policy(policy: &LinuxMemoryPolicy) -> Result<MemoryPolicy> {
     Ok(MemoryPolicy { mode, nodes: list("linux.memoryPolicy.nodes", &policy.nodes)? })
 }
 
-/// The greatest CPU or node number a list may name: the kernel's own bound is 8,192 CPUs and 1,024 nodes.
+/// The greatest CPU or node number a list may name: the kernel's own bound is 8,192 CPUs and 1,024
+/// nodes.
 const NUMBER_MAX: usize = 8191;
 
-/// Reads a list like `0-3,7` as bits; an empty text is no bit.
+/// Parses a range list such as `0-3,7` into a bit mask. An empty string yields an empty mask.
 pub fn list(field: &str, text: &str) -> Result<Vec<u64>> {
-    let wrong = || Error::refusal(field, format!("{text:?} is no list of numbers like 0-3,7"));
+    let wrong = || Error::refusal(field, format!("{text:?} is not a list of numbers like 0-3,7"));
     let mut mask: Vec<u64> = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let (first, last) = part.split_once('-').unwrap_or((part, part));

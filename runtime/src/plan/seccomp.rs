@@ -1,17 +1,18 @@
-//! `linux.seccomp` as a classic BPF program.
+//! Compiles `linux.seccomp` to a classic BPF [`Filter`] that does a binary search on the system
+//! call number.
 //!
-//! In: the profile and the architecture of the host. Out: a [`Filter`]: the program, the flags of seccomp(2), whether a
-//! notify descriptor comes back. Pure, one pass over the profile, a binary search over the call numbers at run time.
+//! The verdicts match those of libseccomp as runc uses it (runtime-spec config-linux.md,
+//! "Seccomp"):
 //!
-//! The verdicts are libseccomp's, driven as runc drives it (runtime-spec config-linux.md "Seccomp"):
-//! - a rule without conditions wins over all rules with conditions for the same call, the first of several wins;
-//! - conditions of one rule must all hold, unless two of them look at the same argument: then each is a rule of its own;
-//!   among rules with conditions that match at once the first of the document decides;
-//! - on 32-bit architectures the low half of an argument is compared;
-//! - a rule with the default's action is left out; a name nobody knows is left out and reported;
-//! - a call with a number beyond every call that the profile names for its architecture answers ENOSYS, unless the
-//!   default lets calls through: a program must be able to find out that the kernel is older than it;
-//! - an architecture that is not listed is killed.
+//! - The first unconditional rule for a call overrides all its other rules.
+//! - All conditions of a rule must hold. If two test the same argument, each becomes a separate
+//!   rule instead.
+//! - If several conditional rules match, the first in the profile wins.
+//! - 32-bit architectures compare only the low half of an argument.
+//! - Rules with the default action are skipped. Unknown call names are skipped and reported.
+//! - Calls numbered above all those in the profile return ENOSYS, unless the default action lets
+//!   them through. This allows programs to fall back to older calls.
+//! - A call from an unlisted architecture kills the thread.
 
 mod arch;
 mod emit;
@@ -30,7 +31,7 @@ use emit::{Section, Verdict};
 /// The most instructions the kernel takes (`BPF_MAXINSNS`).
 const INSTRUCTIONS_MAX: usize = 4096;
 
-/// Actions by name, with the value a filter returns; the errno is added. seccomp(2)
+/// Action names and their filter return values, without the errno part. See seccomp(2).
 pub const ACTIONS: [(&str, u32); 9] = [
     ("SCMP_ACT_KILL", 0x0000_0000),
     ("SCMP_ACT_KILL_PROCESS", 0x8000_0000),
@@ -75,26 +76,21 @@ const NEW_LISTENER: u32 = 8;
 const TSYNC_ESRCH: u32 = 16;
 const WAIT_KILLABLE: u32 = 32;
 
-/// Calls that may not wait for an agent. The new process makes `sendmsg` between the moment the filter is in force and
-/// the moment the agent has the descriptor; every later call can wait for the agent. `write` is runc's way of doing the
-/// same, and refused for the sake of one verdict about a profile. pidfd_getfd(2) would free `sendmsg`, but needs the
-/// right to trace the new process, which a rootless parent does not have over a hidden one.
+/// System calls that cannot use `SCMP_ACT_NOTIFY`.
+///
+/// The child calls `sendmsg` to pass the listener on, so notifying on it would deadlock. runc
+/// rejects `write` for the same reason, and it is rejected here for compatibility. pidfd_getfd(2)
+/// would avoid `sendmsg`, but a rootless parent may not use it on a non-dumpable child.
 const BEFORE_HAND_OVER: [&str; 2] = ["sendmsg", "write"];
 
-/// How an argument is compared.
+/// A comparison operator for a system call argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operator {
-    /// `!=`
     NotEqual,
-    /// `<`
     Less,
-    /// `<=`
     LessOrEqual,
-    /// `==`
     Equal,
-    /// `>=`
     GreaterOrEqual,
-    /// `>`
     Greater,
     /// `(argument & value) == valueTwo`
     MaskedEqual,
@@ -106,7 +102,7 @@ pub(crate) struct Condition {
     index: u8,
     operator: Operator,
     value: u64,
-    /// All ones, but for `MaskedEqual`.
+    /// The mask applied to the argument. All ones except for `MaskedEqual`.
     mask: u64,
 }
 
@@ -117,44 +113,39 @@ pub struct Filter {
     pub program: Vec<sock_filter>,
     /// The flags for seccomp(2).
     pub flags: u32,
-    /// Whether installing it returns a notify descriptor.
+    /// True if installing the filter returns a listener descriptor.
     pub notify: bool,
-    /// Names of calls that are not known here; they were left out.
+    /// Unknown system call names that were skipped.
     pub unknown: Vec<String>,
 }
 
-/// Why a profile cannot be used.
+/// An error in a seccomp profile.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SeccompError {
-    /// A word that is none of those known.
+    /// An unknown action, operator, flag or architecture.
     #[error("linux.seccomp.{field}: unknown {what} {value:?}")]
     Unknown {
-        /// Where.
+        /// The field's path below `linux.seccomp`.
         field: String,
-        /// What it should be.
+        /// The kind of value, such as `action`.
         what: &'static str,
-        /// What it is.
         value: String,
     },
-    /// A combination that has no meaning.
+    /// An invalid value or combination of settings.
     #[error("linux.seccomp.{field}: {reason}")]
     Invalid {
-        /// Where.
+        /// The field's path below `linux.seccomp`.
         field: String,
-        /// What is wrong.
         reason: String,
     },
-    /// This host's architecture has no table.
+    /// The host's architecture has no system call table.
     #[error("seccomp is not supported on this architecture")]
     Host,
-    /// The kernel would refuse the program.
+    /// The program exceeds the kernel's instruction limit.
     #[error(
         "the seccomp filter has {found} instructions, the kernel accepts {INSTRUCTIONS_MAX}; name fewer calls or architectures"
     )]
-    TooLong {
-        /// How many.
-        found: usize,
-    },
+    TooLong { found: usize },
 }
 
 /// Compiles a profile for a host.
@@ -166,7 +157,11 @@ pub fn compile(profile: &LinuxSeccomp, host: Arch) -> Result<Filter, SeccompErro
     let rules = Rules::read(profile, default)?;
     let mut sections: BTreeMap<u32, Vec<Section>> = BTreeMap::new();
     for arch in architectures(profile, host)? {
-        sections.entry(arch.audit()).or_default().push(rules.section(arch, default, stub_applies(profile, default)));
+        sections.entry(arch.audit()).or_default().push(rules.section(
+            arch,
+            default,
+            needs_enosys_rule(profile, default),
+        ));
     }
     let program = emit::program(&sections, default, host);
     if program.len() > INSTRUCTIONS_MAX {
@@ -178,8 +173,9 @@ pub fn compile(profile: &LinuxSeccomp, host: Arch) -> Result<Filter, SeccompErro
     Ok(Filter { program, flags: flags(profile, rules.notify)?, notify: rules.notify, unknown: rules.unknown })
 }
 
-/// runc's condition for the ENOSYS answer: not where calls pass by default, and not where ENOSYS is the default.
-fn stub_applies(profile: &LinuxSeccomp, default: u32) -> bool {
+/// Returns `true` if calls newer than the profile need a rule that returns ENOSYS. As in runc, they
+/// do not if the default action allows them or already returns ENOSYS.
+fn needs_enosys_rule(profile: &LinuxSeccomp, default: u32) -> bool {
     let passes = matches!(default & 0xffff_0000, ALLOW | LOG | TRACE);
     !passes && profile.default_errno_ret != Some(enosys())
 }
@@ -210,7 +206,8 @@ fn architectures(profile: &LinuxSeccomp, host: Arch) -> Result<Vec<Arch>, Seccom
 }
 
 fn flags(profile: &LinuxSeccomp, notify: bool) -> Result<u32, SeccompError> {
-    // As runc: the default is for a profile that does not speak of flags; an empty list is its word for none.
+    // As in runc, SPEC_ALLOW is the default only if `flags` is absent. An empty list means no
+    // flags.
     let mut bits = if profile.flags.is_none() { SPEC_ALLOW } else { 0 };
     for (index, name) in profile.flags.iter().flatten().enumerate() {
         let known = FLAGS.iter().find(|(known, _)| known == name);
@@ -221,10 +218,11 @@ fn flags(profile: &LinuxSeccomp, notify: bool) -> Result<u32, SeccompError> {
         })?;
     }
     if !notify {
-        // The kernel refuses it without a listener, and without one there is nothing to wait for.
+        // The kernel rejects WAIT_KILLABLE_RECV without a listener.
         return Ok(bits & !WAIT_KILLABLE);
     }
-    // A listener and TSYNC go together only if the answer cannot be mistaken for a thread id.
+    // A listener with TSYNC requires TSYNC_ESRCH, so that the returned descriptor cannot be
+    // confused with a thread id.
     let esrch = if bits & TSYNC != 0 { TSYNC_ESRCH } else { 0 };
     Ok(bits | NEW_LISTENER | esrch)
 }
@@ -233,7 +231,7 @@ fn invalid(field: &str, reason: impl Into<String>) -> SeccompError {
     SeccompError::Invalid { field: field.to_owned(), reason: reason.into() }
 }
 
-/// The value a filter returns for an action.
+/// Returns the filter's return value for an action.
 fn action(field: &str, name: &str, errno: Option<u32>) -> Result<u32, SeccompError> {
     let known = ACTIONS.iter().find(|(known, _)| *known == name);
     let Some((_, value)) = known else {
@@ -255,12 +253,13 @@ struct Rules<'a> {
 }
 
 struct Rule<'a> {
-    /// Rows of the table.
+    /// Each call's name and its per-architecture numbers.
     calls: Vec<(&'a str, &'static [i32; table::COLUMNS])>,
     value: u32,
-    /// Alternatives; none means no condition at all.
+    /// Alternative sets of conditions. Empty if the rule is unconditional.
     conditions: Vec<Vec<Condition>>,
-    /// Left out because the default does the same; its calls still count as known to the profile.
+    /// True if the action equals the default. No code is emitted, but the calls still count towards
+    /// the ENOSYS threshold.
     redundant: bool,
 }
 
@@ -299,9 +298,10 @@ impl<'a> Rules<'a> {
         Ok(all)
     }
 
-    fn section(&self, arch: Arch, default: u32, stub: bool) -> Section {
+    fn section(&self, arch: Arch, default: u32, enosys_rule: bool) -> Section {
         let (column, multiplexes) = (arch.column(), arch.multiplexes());
-        // By number, then in the order of the document.
+        // (call number, rule index, multiplexer selector). The stable sort below keeps profile
+        // order per call.
         let mut mentions: Vec<(u32, usize, Option<u32>)> = Vec::with_capacity(512);
         let mut newest = 0;
         for (index, rule) in self.rules.iter().enumerate() {
@@ -321,11 +321,11 @@ impl<'a> Rules<'a> {
         mentions.sort_by_key(|(number, ..)| *number);
         let call = |same: &[(u32, usize, Option<u32>)]| (same[0].0, self.verdict(same));
         let calls = mentions.chunk_by(|one, next| one.0 == next.0).map(call).collect();
-        let newest = Some(newest).filter(|newest| stub && *newest > 0);
+        let newest = Some(newest).filter(|newest| enosys_rule && *newest > 0);
         Section { arch, calls, default, newest }
     }
 
-    /// What the rules that mention a call make of it.
+    /// Combines all rules for one call into its verdict.
     fn verdict(&self, mentions: &[(u32, usize, Option<u32>)]) -> Verdict {
         let mut all = Vec::new();
         for (_, index, selector) in mentions {
@@ -345,8 +345,9 @@ impl<'a> Rules<'a> {
     }
 }
 
-/// The conditions of a call that an old architecture makes through another one, whose first argument selects it. The
-/// others look at arguments that the selector has shifted away, as libseccomp leaves them.
+/// Rewrites conditions for a call multiplexed through `socketcall` or `ipc`, where argument 0 must
+/// equal `selector`. Like libseccomp, keeps the other conditions unchanged, although the arguments
+/// differ there.
 fn selected(conditions: &[Vec<Condition>], selector: u32) -> Vec<Vec<Condition>> {
     let first = Condition { index: 0, operator: Operator::Equal, value: u64::from(selector), mask: u64::MAX };
     if conditions.is_empty() {

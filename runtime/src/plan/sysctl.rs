@@ -1,6 +1,7 @@
-//! Which kernel parameters belong to a container. runtime-spec config-linux.md "Sysctl"
+//! Validates `linux.sysctl`. See runtime-spec config-linux.md, "Sysctl".
 //!
-//! A parameter that is not namespaced, or whose namespace is the host's, would change the host: refused.
+//! A parameter is rejected if it would affect the host, because it is not namespaced or its
+//! namespace is shared.
 
 use crate::error::{Error, Result};
 use crate::namespaces::{Kind, Namespaces};
@@ -16,12 +17,12 @@ const IPC: [&str; 8] = [
     "kernel.shm_rmid_forced",
 ];
 
-/// Refuses `key` unless it is a parameter of a namespace the container has for itself.
+/// Rejects `key` unless it belongs to a namespace that is separate from the host's.
 pub fn check(key: &str, namespaces: &Namespaces) -> Result<()> {
     let field = || format!("linux.sysctl[{key:?}]");
     let odd = key.split(['.', '/']).any(|part| part.is_empty() || part == "..");
     if odd {
-        return Err(Error::refusal(field(), "is no name of a kernel parameter"));
+        return Err(Error::refusal(field(), "is not a valid sysctl name"));
     }
     let dotted = dotted(key);
     let needed = if IPC.contains(&dotted.as_str())
@@ -45,7 +46,8 @@ pub fn check(key: &str, namespaces: &Namespaces) -> Result<()> {
     }
 }
 
-/// The key with dots between its parts; in the slashed form a dot is part of a name (`net/ipv4/conf/eth0.1/…`).
+/// Converts a key to dotted form. In slash form, a dot is part of a name, as in
+/// `net/ipv4/conf/eth0.1/…`.
 fn dotted(key: &str) -> String {
     if key.find('/') < key.find('.') && key.contains('/') || !key.contains('.') {
         key.replace('.', "\u{1}").replace('/', ".").replace('\u{1}', "/")
@@ -54,7 +56,8 @@ fn dotted(key: &str) -> String {
     }
 }
 
-/// The path below `/proc/sys`. sysctl(8): the first separator decides; the other one then stands for itself.
+/// Returns the key's path below `/proc/sys`. As in sysctl(8), the first `.` or `/` determines the
+/// separator.
 pub fn path(key: &str) -> String {
     dotted(key).replace('.', "\u{1}").replace('/', ".").replace('\u{1}', "/")
 }

@@ -1,4 +1,4 @@
-//! Whole plans: which steps a bundle becomes, and in which order.
+//! Tests of the steps that a bundle produces, and of their order.
 
 use std::path::Path;
 
@@ -31,7 +31,7 @@ fn planned(config: &Value) -> Result<Plan> {
     plan(&accept(config)?, &HostFacts::default(), Options::default())
 }
 
-/// The steps in short words.
+/// Returns a short description of each step, omitting nodes and links in `/dev`.
 fn words(plan: &Plan) -> Vec<String> {
     let word = |step: &Step| match step {
         Step::HostPropagation(_) => "propagation".to_owned(),
@@ -102,7 +102,7 @@ fn a_full_bundle_keeps_the_order_of_the_specification() {
             "propagation",
             "rootfs /bundle/rootfs",
             "mount proc on /proc",
-            // Before its mount, in which the namespace's root is seen.
+            // The cgroup namespace must exist before the cgroup mount.
             "cgroup true",
             "mount cgroup on /sys/fs/cgroup",
             "bind mount /bundle/data on /data",
@@ -206,7 +206,7 @@ fn devices_are_the_default_ones_and_the_configured() {
     let names = |nodes: &[(String, bool)]| nodes.iter().map(|(path, _)| path.clone()).collect::<Vec<_>>();
     let facts = HostFacts::default();
     assert_eq!(names(&nodes(&config(), &facts)), default);
-    // One of ours replaces a default; a bind mount on a node's path is the node.
+    // A configured device replaces the default, and a bind mount replaces the node at its path.
     let mut config = config();
     config["linux"]["devices"] = json!([
         {"path": "/dev/null", "type": "c", "major": 1, "minor": 3, "fileMode": 0o600},
@@ -215,10 +215,10 @@ fn devices_are_the_default_ones_and_the_configured() {
     config["mounts"] = json!([{"destination": "/dev/tty", "type": "bind", "source": "/dev/tty"}]);
     let found = names(&nodes(&config, &facts));
     assert_eq!(found, ["/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/null", "/dev/mine"]);
-    // Where nodes cannot be made the host's are bound.
+    // In a user namespace, the host's nodes are bind-mounted.
     let inside = HostFacts { in_user_namespace: true, ..HostFacts::default() };
     assert!(nodes(&config, &inside).iter().all(|(_, bind)| *bind));
-    // A bind mount of /dev brings its own.
+    // No nodes are created if /dev is a bind mount.
     config["mounts"] = json!([{"destination": "/dev/", "type": "bind", "source": "/dev", "options": ["rbind"]}]);
     assert_eq!(names(&nodes(&config, &facts)), Vec::<String>::new());
 }
@@ -277,7 +277,7 @@ fn a_rootless_container_without_a_cgroup_namespace_cannot_write_to_the_callers_c
 }
 
 #[test]
-fn a_namespace_of_the_host_is_not_the_containers_own_whatever_its_path() {
+fn a_host_namespace_joined_by_path_cannot_be_modified() {
     use crate::namespaces::Kind;
     let field_of = |kind: &str, change: fn(&mut Value)| {
         let mut config = config();
@@ -303,7 +303,7 @@ fn a_namespace_of_the_host_is_not_the_containers_own_whatever_its_path() {
     assert_eq!(field_of("network", device), "linux.netDevices");
 }
 
-/// The document of `shoal-runtime create --plan`.
+/// Returns the output of `shoal-runtime create --plan`.
 fn document(spec: Spec, facts: &HostFacts) -> String {
     let container = Container::accept("c1".parse().expect("a name"), Path::new("/bundle"), spec).expect("a container");
     serde_json::to_string_pretty(&plan(&container, facts, Options::default()).expect("a plan")).expect("JSON")

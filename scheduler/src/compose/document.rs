@@ -1,48 +1,50 @@
-//! A YAML document whose every value knows its line and column. Bounded: depth, nodes and aliases, before anything grows.
+//! Parses YAML into a tree in which every value has its line and column. File size, nesting depth
+//! and alias expansion are limited.
 
 use super::ComposeError;
 use saphyr_parser::{Event, Parser, ScalarStyle, Span};
 use std::collections::BTreeMap;
 
-/// The largest file that is read.
+/// Maximum file size.
 pub(super) const BYTES_MAX: usize = 1 << 20;
-/// The deepest nesting.
+/// Maximum nesting depth.
 const DEPTH_MAX: usize = 32;
-/// The most values, those that aliases repeat counted each time (a few lines of aliases can stand for billions).
+/// Maximum number of values after alias expansion. Without a limit, a few lines of aliases can
+/// expand to billions of values.
 const NODES_MAX: usize = 50_000;
 
-/// Where a value stands, from 1.
+/// A position in the file (1-based).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) line: usize,
     pub(super) column: usize,
 }
 
-/// A value and its place.
+/// A YAML value and its position in the file.
 #[derive(Debug, Clone)]
 pub(super) struct Node {
     pub(super) place: Place,
     pub(super) value: Value,
 }
 
-/// A value. Scalars stay text: what they mean depends on the key.
+/// A YAML value. Scalars are kept as text because their type depends on the key.
 #[derive(Debug, Clone)]
 pub(super) enum Value {
     Null,
     Text(String),
     List(Vec<Node>),
-    /// In order; keys are unique.
+    /// Entries in file order, with unique keys.
     Map(Vec<(Key, Node)>),
 }
 
-/// A key and its place.
+/// A mapping key and its position in the file.
 #[derive(Debug, Clone)]
 pub(super) struct Key {
     pub(super) place: Place,
     pub(super) text: String,
 }
 
-/// What is being read: the file's name for messages, anchors, the count.
+/// Parser state.
 struct Reader<'a> {
     file: &'a str,
     parser: Parser<'a, saphyr_parser::StrInput<'a>>,
@@ -50,7 +52,7 @@ struct Reader<'a> {
     nodes: usize,
 }
 
-/// Reads one document.
+/// Parses a file that contains exactly one YAML document.
 pub(super) fn read(file: &str, text: &str) -> Result<Node, ComposeError> {
     if text.len() > BYTES_MAX {
         return Err(ComposeError::new(file, Place { line: 1, column: 1 }, "the file is larger than 1 MiB"));
@@ -61,7 +63,7 @@ pub(super) fn read(file: &str, text: &str) -> Result<Node, ComposeError> {
         match event {
             Event::StreamStart | Event::DocumentStart(_) | Event::Nothing => {}
             Event::StreamEnd | Event::DocumentEnd => {
-                return Err(ComposeError::new(file, place(&span), "the file holds nothing"));
+                return Err(ComposeError::new(file, place(&span), "the file is empty"));
             }
             event => {
                 let node = reader.node(event, &span, 0)?;
@@ -85,7 +87,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A second document would be ignored: refused.
+    /// Consumes the rest of the stream, and fails if it contains a second document.
     fn end(&mut self) -> Result<(), ComposeError> {
         loop {
             let (event, span) = self.next()?;
@@ -96,7 +98,7 @@ impl Reader<'_> {
                     return Err(ComposeError::new(
                         self.file,
                         place(&span),
-                        "a second document is not read; split the file",
+                        "multiple YAML documents are not supported; split the file",
                     ));
                 }
             }
@@ -111,16 +113,16 @@ impl Reader<'_> {
         }
         self.nodes += 1;
         if self.nodes > NODES_MAX {
-            return Err(fail("more than 50,000 values, aliases counted each time"));
+            return Err(fail("more than 50,000 values after expanding aliases"));
         }
         let before = self.nodes;
         let (value, anchor) = match event {
             Event::Alias(id) => {
                 let (mut node, size) =
-                    self.anchors.get(&id).cloned().ok_or_else(|| fail("an alias stands inside its own anchor"))?;
+                    self.anchors.get(&id).cloned().ok_or_else(|| fail("an alias is used inside its own anchor"))?;
                 self.nodes += size;
                 if self.nodes > NODES_MAX {
-                    return Err(fail("more than 50,000 values, aliases counted each time"));
+                    return Err(fail("more than 50,000 values after expanding aliases"));
                 }
                 node.place = place;
                 return Ok(node);
@@ -133,7 +135,7 @@ impl Reader<'_> {
             }
             Event::SequenceStart(anchor, _) => (Value::List(self.list(depth)?), anchor),
             Event::MappingStart(anchor, _) => (Value::Map(self.map(depth)?), anchor),
-            _ => return Err(fail("not a value")),
+            _ => return Err(fail("expected a value")),
         };
         let node = Node { place, value };
         if anchor != 0 {
@@ -162,7 +164,7 @@ impl Reader<'_> {
             let text = match event {
                 Event::MappingEnd => break,
                 Event::Scalar(text, ..) => text.into_owned(),
-                _ => return Err(ComposeError::new(self.file, place, "a key must be a word")),
+                _ => return Err(ComposeError::new(self.file, place, "a key must be a string")),
             };
             let (event, span) = self.next()?;
             let node = self.node(event, &span, depth + 1)?;
@@ -171,7 +173,7 @@ impl Reader<'_> {
                 continue;
             }
             if own.iter().any(|(key, _)| key.text == text) {
-                return Err(ComposeError::new(self.file, place, &format!("{text} stands twice")));
+                return Err(ComposeError::new(self.file, place, &format!("duplicate key {text}")));
             }
             own.push((Key { place, text }, node));
         }
@@ -183,7 +185,7 @@ impl Reader<'_> {
         Ok(own)
     }
 
-    /// `<<: *base` and `<<: [*a, *b]`: the first to name a key wins.
+    /// Returns the entries of a merge key (`<<: *base` or `<<: [*a, *b]`), in order of precedence.
     fn merge(&self, node: Node) -> Result<Vec<(Key, Node)>, ComposeError> {
         match node.value {
             Value::Map(entries) => Ok(entries),

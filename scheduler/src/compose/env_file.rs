@@ -1,4 +1,4 @@
-//! Files with variables, one a line, as `env_file` names them. In: text. Out: names and values. Pure.
+//! Parses the files listed under `env_file`, which hold one variable per line.
 
 use super::document::{Node, Value};
 use super::service::joined;
@@ -6,7 +6,7 @@ use super::{ComposeError, Reader};
 use std::path::Path;
 
 impl Reader<'_> {
-    /// The variables of all files, the later ones last.
+    /// Returns the variables of all listed files, in order.
     pub(super) fn env_files(&self, node: &Node, path: &str) -> Result<Vec<String>, ComposeError> {
         let one = std::slice::from_ref(node);
         let nodes: &[Node] = if let Value::List(nodes) = &node.value { nodes } else { one };
@@ -35,7 +35,8 @@ impl Reader<'_> {
     }
 }
 
-/// Reads `NAME=VALUE` lines; a name alone takes the environment's value, or is left out.
+/// Parses `NAME=VALUE` lines. A bare name takes its value from the environment, and is skipped if
+/// it is unset there.
 fn variables(text: &str, environment: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     let each = lines.filter_map(|line| {
@@ -49,7 +50,7 @@ fn variables(text: &str, environment: &dyn Fn(&str) -> Option<String>) -> Vec<St
     each.collect()
 }
 
-/// What stands between quotes is the value; without them it ends before a comment.
+/// Strips the quotes from a quoted value, or the trailing comment from an unquoted one.
 fn unquoted(value: &str) -> &str {
     let quote = value.chars().next().filter(|first| matches!(first, '"' | '\''));
     let quoted = quote.and_then(|quote| value[1..].split_once(quote));

@@ -1,22 +1,25 @@
-//! Networks of a compose file. The mesh has one, on which everybody finds everybody: files that name networks work, and whom they
-//! would keep apart is told. In: `networks:` of the file and of its services. Out: the host's network where one is meant, warnings.
+//! Parses the `networks:` keys of a compose file and of its services.
+//!
+//! The mesh has a single network on which all services reach each other. Declared networks are
+//! accepted, with a warning if they would isolate two services. Only the host network has an
+//! effect.
 
 use super::document::{Key, Node, Place, Value};
 use super::{ComposeError, Reader};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The network of a service that names none.
+/// The network used by a service without a `networks` key.
 const DEFAULT: &str = "default";
-/// The one that is each node's own: Swarm's files have it as an external network of this name.
+/// The host network. Swarm files declare it as an external network with this name.
 const HOST: &str = "host";
 
-/// What the file says of its networks.
+/// The networks declared and used in a compose file.
 #[derive(Debug, Default)]
 pub(super) struct Networks {
-    /// Each declared one, and its own name where it has one.
+    /// Maps the key of each declared network to its `name`, which defaults to the key.
     declared: BTreeMap<String, String>,
     place: Option<Place>,
-    /// Service → the networks it names.
+    /// The networks of each service, by service name.
     members: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -44,7 +47,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Returns the networks of a service's containers beside the mesh's.
+    /// Records a service's networks and returns those to set on its containers: only `host`, if
+    /// used.
     pub(super) fn service_networks(&mut self, service: &str, node: &Node) -> Result<Vec<String>, ComposeError> {
         let mut named = BTreeSet::new();
         let names: Vec<(String, Place)> = match &node.value {
@@ -77,13 +81,13 @@ impl Reader<'_> {
         Ok(own)
     }
 
-    /// Tells of two services that the file keeps apart and the mesh does not.
+    /// Warns if the file isolates two services from each other, because the mesh does not.
     pub(super) fn warn_of_networks(&self, services: &[&str]) {
         let Some(place) = self.networks.place else { return };
         let default = BTreeSet::from([DEFAULT.to_owned()]);
         let of = |service: &str| self.networks.members.get(service).unwrap_or(&default);
         let mut pairs = services.iter().enumerate().flat_map(|(at, a)| services[at + 1..].iter().map(move |b| (a, b)));
-        // Who is on the host's network alone is reached by everybody anyway.
+        // Skip services that use only the host network: they are reachable in any case.
         let apart = pairs.find(|(a, b)| !of(a).is_empty() && !of(b).is_empty() && of(a).is_disjoint(of(b)));
         if let Some((a, b)) = apart {
             let text = format!("{a} and {b} share no network in this file; on the mesh all services reach each other");

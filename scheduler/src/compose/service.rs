@@ -1,4 +1,4 @@
-//! One service of a compose file.
+//! Parses one service of a compose file.
 
 use super::document::{Key, Node, Value};
 use super::{ComposeError, Reader, STACK_LABEL};
@@ -56,7 +56,8 @@ impl Reader<'_> {
         let path = format!("services.{}", key.text);
         let mut spec = ServiceSpec::new(&format!("{}_{}", self.stack, key.text), "");
         let name = key.text.as_str();
-        // These first, wherever they stand: what others say of the same wins.
+        // Parse these two keys first, so that `environment` and `deploy.restart_policy` override
+        // them.
         for (key, node) in self.map(node)? {
             match key.text.as_str() {
                 "env_file" => spec.template.container.env = self.env_files(node, &path)?,
@@ -65,7 +66,8 @@ impl Reader<'_> {
             }
         }
         for (key, node) in self.map(node)? {
-            // A new property is named here, with the key that sets it or without one.
+            // The pattern is exhaustive so that adding a field forces a decision about its compose
+            // key.
             let ContainerConfig {
                 image,
                 args,
@@ -89,10 +91,10 @@ impl Reader<'_> {
                 cap_drop,
                 ulimits,
                 sysctls,
-                // By `deploy` and `x-mesh`.
+                // Set by `deploy` and `x-mesh`.
                 resources: _,
                 umask: _,
-                // No key sets these.
+                // No compose key sets these fields.
                 annotations: _,
                 group_add: _,
                 dns: _,
@@ -146,8 +148,7 @@ impl Reader<'_> {
                 }
                 "networks" => *networks = self.service_networks(name, node)?,
                 "depends_on" => {
-                    let text =
-                        "a service waits for no other: it gets requests once it works, and is started again until then";
+                    let text = "depends_on does not delay the start: a service is restarted until it works";
                     self.warn(key.place, text);
                 }
                 "labels" => *labels = self.labels(node)?,
@@ -177,7 +178,7 @@ impl Reader<'_> {
                     }
                 }
                 "deploy" => self.deploy(node, &format!("{path}.deploy"), &mut spec)?,
-                // Ours: what is not understood of it is refused as everywhere. Others' extensions are theirs.
+                // `x-mesh` is our extension and is parsed strictly. Other extensions are ignored.
                 "x-mesh" => self.mesh(node, &format!("{path}.x-mesh"), &mut spec)?,
                 extension if extension.starts_with("x-") => {}
                 _ => return Err(self.unknown(key, &path, SERVICE_KEYS)),
@@ -194,7 +195,7 @@ impl Reader<'_> {
         Ok(spec)
     }
 
-    /// What Compose has no words for.
+    /// Parses `x-mesh`, which holds the settings that Compose has no keys for.
     fn mesh(&self, node: &Node, path: &str, spec: &mut ServiceSpec) -> Result<(), ComposeError> {
         for (key, node) in self.map(node)? {
             match key.text.as_str() {
@@ -202,7 +203,7 @@ impl Reader<'_> {
                 "partition" if self.text(node)? == "available" => {}
                 "partition" => {
                     let text = self.text(node)?;
-                    return Err(self.fail(node.place, format!("{text:?} is not there yet; available is")));
+                    return Err(self.fail(node.place, format!("{text:?} is not supported; use available")));
                 }
                 "umask" => spec.template.container.umask = Some(self.parsed(node, ContainerConfig::parse_umask)?),
                 _ => return Err(self.unknown(key, path, &["lost_after", "partition", "umask"])),
@@ -211,7 +212,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// A list of words, or a line as a shell splits it.
+    /// Parses a command given as a list of arguments, or as a string with shell quoting.
     fn command(&self, node: &Node) -> Result<Vec<String>, ComposeError> {
         match &node.value {
             Value::Text(_) => self.parsed(node, split),
@@ -245,7 +246,7 @@ impl Reader<'_> {
         Ok(logging)
     }
 
-    /// `NAME: LIMIT`, or the soft and the hard one.
+    /// Parses `NAME: LIMIT` and `NAME: {soft: N, hard: N}` entries.
     fn ulimits(&self, node: &Node, path: &str) -> Result<Vec<String>, ComposeError> {
         let mut limits = Vec::new();
         for (name, node) in self.map(node)? {
@@ -269,7 +270,7 @@ impl Reader<'_> {
         Ok(limits)
     }
 
-    /// `NAME: IP`, or a list of `NAME:IP` and `NAME=IP`.
+    /// Parses `extra_hosts`: a `NAME: IP` mapping, or a list of `NAME:IP` or `NAME=IP`.
     fn hosts(&self, node: &Node) -> Result<Vec<String>, ComposeError> {
         if let Value::Map(entries) = &node.value {
             return entries.iter().map(|(name, node)| Ok(format!("{}:{}", name.text, self.text(node)?))).collect();
@@ -310,7 +311,8 @@ impl Reader<'_> {
         Ok(check)
     }
 
-    /// `[PUBLISHED:]TARGET[/PROTOCOL]`, also with ranges, or the long form.
+    /// Parses one `ports` entry: `[PUBLISHED:]TARGET[/PROTOCOL]` with optional ranges, or the long
+    /// form.
     fn ports(&self, node: &Node, path: &str) -> Result<Vec<Port>, ComposeError> {
         if let Value::Map(entries) = &node.value {
             let mut port = Port { target: 0, published: 0, protocol: Protocol::Tcp, mode: PortMode::Ingress };
@@ -328,7 +330,7 @@ impl Reader<'_> {
                             }
                         }
                     }
-                    // They only describe: who reads the file, and nothing that is done.
+                    // These keys are purely informational.
                     "name" | "app_protocol" => drop(self.text(node)?),
                     _ => {
                         let known = ["target", "published", "protocol", "mode", "name", "app_protocol"];
@@ -396,11 +398,11 @@ impl Reader<'_> {
         Ok(mount)
     }
 
-    /// Makes paths absolute and volume names those of the stack.
+    /// Makes a bind source absolute, or replaces a volume's key with its name on the nodes.
     fn settle_source(&self, mount: &mut Mount, node: &Node) -> Result<(), ComposeError> {
         match mount.kind {
             MountKind::Bind if mount.source.starts_with('~') => {
-                Err(self.fail(node.place, "~ means another folder on every node: write the whole path"))
+                Err(self.fail(node.place, "~ can differ from node to node: use an absolute path"))
             }
             MountKind::Bind => {
                 mount.source = joined(self.folder, &mount.source);
@@ -450,7 +452,7 @@ impl Reader<'_> {
         }
         spec.mode = match (global, replicas) {
             (true, None) => Mode::Global,
-            (true, Some((_, place))) => return Err(self.fail(place, "a global service has no number of replicas")),
+            (true, Some((_, place))) => return Err(self.fail(place, "a global service cannot set replicas")),
             (false, replicas) => Mode::Replicated { replicas: replicas.map_or(1, |(replicas, _)| replicas) },
         };
         Ok(())
@@ -575,7 +577,8 @@ impl Reader<'_> {
     }
 }
 
-/// A path from a folder, without `.` and `..` in it: what the file says is where the path leads on every node.
+/// Joins `path` to `folder` and resolves `.` and `..` lexically, so that the result is the same on
+/// every node.
 pub(super) fn joined(folder: &Path, path: &str) -> String {
     let mut whole = PathBuf::new();
     for part in folder.join(path).components() {
@@ -588,17 +591,17 @@ pub(super) fn joined(folder: &Path, path: &str) -> String {
     whole.display().to_string()
 }
 
-/// Why a port cannot be that of one address.
+/// The error hint for a port that is bound to a specific host address.
 pub(super) const EVERY_ADDRESS: &str =
-    "every node answers on all its addresses; leave the address out, and close the port elsewhere with a firewall";
+    "every node listens on all its addresses; omit the address and restrict access with a firewall";
 
-/// Compose's word for what `deploy.restart_policy` says in full.
+/// Parses `restart`, the short form of `deploy.restart_policy`.
 fn restart(text: &str) -> Result<RestartPolicy, String> {
     let (condition, max_attempts) = match text.split_once(':').unwrap_or((text, "0")) {
         ("no", "0") => (RestartCondition::None, 0),
         ("always" | "unless-stopped", "0") => (RestartCondition::Any, 0),
         ("on-failure", count) => {
-            (RestartCondition::OnFailure, count.parse().map_err(|_| format!("{count:?} is no count"))?)
+            (RestartCondition::OnFailure, count.parse().map_err(|_| format!("{count:?} is not a valid count"))?)
         }
         _ => return Err(format!("{text:?} is not no, always, unless-stopped or on-failure[:COUNT]")),
     };
@@ -642,14 +645,14 @@ fn short_ports(text: &str) -> Result<Vec<Port>, String> {
         .collect())
 }
 
-/// Splits a line as a shell does: quotes keep words together, a backslash takes the next letter as it is.
+/// Splits a line into arguments as a shell does, honouring quotes and backslash escapes.
 fn split(text: &str) -> Result<Vec<String>, String> {
     let mut out = Vec::new();
     let mut word: Option<String> = None;
     let mut quote = None;
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {
-        // Within double quotes it is one only before what means something there.
+        // Inside double quotes, a backslash escapes only the characters that are special there.
         let escapes = match quote {
             None => true,
             Some('"') => matches!(chars.peek(), Some('"' | '\\' | '$' | '`')),
@@ -678,7 +681,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_key_of_a_service_stands_in_the_manual() {
+    fn every_service_key_is_documented() {
         let manual = include_str!("../../../docs/compose.md");
         for key in SERVICE_KEYS.iter().chain(DEPLOY_KEYS) {
             assert!(manual.contains(&format!("`{key}`")), "docs/compose.md does not name {key}");

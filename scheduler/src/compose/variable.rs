@@ -1,17 +1,17 @@
-//! Variables in a compose file: `$NAME`, `${NAME}`, `${NAME:-default}`, `${NAME-default}`, `${NAME:?message}`, `${NAME:+instead}`,
-//! `$$`; a default may hold variables itself. Pure.
+//! Expands variables in a compose file: `$NAME`, `${NAME}`, `${NAME:-default}`, `${NAME-default}`,
+//! `${NAME:?message}`, `${NAME:+instead}` and `$$`. Defaults may contain variables.
 
-/// How deep one default may stand in another: people write two.
+/// Maximum nesting depth of defaults. Real files use about two levels.
 const DEPTH_MAX: usize = 16;
 
-/// Where variables come from, and who is told of each that is nowhere set and has no default: it becomes empty.
+/// The callbacks passed to [`expand`].
 struct Source<'a> {
     environment: &'a dyn Fn(&str) -> Option<String>,
     unset: &'a dyn Fn(&str),
 }
 
-/// Replaces variables; the error is a sentence about the variable. `unset` is told of each that is nowhere set and has no default:
-/// it becomes empty.
+/// Expands the variables in `text`, or returns an error message. An unset variable without a
+/// default expands to an empty string and is reported to `unset`.
 pub(super) fn expand(
     text: &str,
     environment: &dyn Fn(&str) -> Option<String>,
@@ -23,7 +23,7 @@ pub(super) fn expand(
 impl Source<'_> {
     fn expand(&self, text: &str, depth: usize) -> Result<String, String> {
         if depth > DEPTH_MAX {
-            return Err(format!("defaults stand in one another deeper than {DEPTH_MAX}"));
+            return Err(format!("variable defaults are nested deeper than {DEPTH_MAX}"));
         }
         let mut out = String::with_capacity(text.len());
         let mut rest = text;
@@ -40,7 +40,7 @@ impl Source<'_> {
             } else {
                 let end = after.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(after.len());
                 if end == 0 {
-                    return Err("a single $ is written as $$".to_owned());
+                    return Err("a literal $ must be written as $$".to_owned());
                 }
                 out.push_str(&self.plain(&after[..end]));
                 rest = &after[end..];
@@ -68,7 +68,7 @@ impl Source<'_> {
         }
         let value = (self.environment)(name);
         let full = value.clone().filter(|value| !value.is_empty());
-        // What stands behind the operator is looked at only when it counts.
+        // Expand the text after the operator only if it is used.
         let otherwise = |text: &str| self.expand(text, depth + 1);
         for (operator, value) in [(":-", &full), ("-", &value)] {
             if let Some(default) = operation.strip_prefix(operator) {
@@ -88,11 +88,11 @@ impl Source<'_> {
                 return if value.is_some() { otherwise(instead) } else { Ok(String::new()) };
             }
         }
-        Err(format!("${{{inner}}} is not understood: it is ${{NAME}}, ${{NAME:-default}} or ${{NAME:?message}}"))
+        Err(format!("${{{inner}}} is invalid: expected ${{NAME}}, ${{NAME:-default}} or ${{NAME:?message}}"))
     }
 }
 
-/// Where the brace that is open at the beginning of a text closes, those within set aside.
+/// Returns the index of the `}` that closes a `${` just before `text`, skipping nested `${…}`.
 fn closing(text: &str) -> Option<usize> {
     let (mut open, mut before) = (1usize, ' ');
     for (at, c) in text.char_indices() {
@@ -132,7 +132,7 @@ mod tests {
             ("${NONE-$TAG}${TAG:+v$TAG}", "1.2v1.2"),
             ("{${TAG}}", "{1.2}"),
         ] {
-            let silent = |name: &str| panic!("{name} is said to be unset");
+            let silent = |name: &str| panic!("{name} was reported as unset");
             assert_eq!(expand(text, &environment, &silent).unwrap(), wanted);
         }
         let unset = std::cell::RefCell::new(Vec::new());

@@ -1,15 +1,16 @@
-//! Tracks announced absences: a node process stops while its containers run on. In: node facts,
-//! liveness and probe results. Out: [`Node::away`](crate::model::Node::away), which keeps the
-//! node's instances in their slots and in the routes.
+//! Tracks announced absences, in which a node's process stops but its containers keep running.
+//!
+//! Computes [`Node::away`](crate::model::Node::away) from node facts, liveness and probe results.
+//! The instances of a node that is away keep their slots and still receive traffic.
 
 use super::{Core, Known};
 use crate::model::{AbsenceKind, Ms, NodeId, NodeLiveness, Path};
 use crate::place::eligible;
 use std::collections::BTreeMap;
 
-/// Time a node counts as away without a probe result. Starts with the node's silence or with this
-/// node's first probes, whichever is later. A host without an overlay is never probed; nobody could
-/// reach its containers either.
+/// Time for which a node counts as away without a probe result. It starts when the node goes silent
+/// or when this node starts probing, whichever is later. A host without an overlay network is never
+/// probed, but its containers are unreachable anyway.
 const UNPROBED_MS: Ms = 3_000;
 /// Maximum time a restarted node still counts as away, from its new facts until the membership
 /// reports it alive.
@@ -21,20 +22,20 @@ pub(super) struct Absences {
     /// Nodes whose facts no longer announce an absence while the membership still has them suspect
     /// or down, each with the time this was first seen.
     returned: BTreeMap<NodeId, Ms>,
-    /// Time of a node's next review, even if no event arrives before.
+    /// For each node, the time at which to recompute `Node::away` if no event arrives first.
     due: BTreeMap<NodeId, Ms>,
 }
 
 impl Absences {
-    /// Returns the time of the next review.
+    /// Returns the time at which the next timer expires.
     pub(super) fn wake(&self) -> Option<Ms> {
         self.due.values().copied().min()
     }
 }
 
 impl Core {
-    /// Updates `Node::away`: true while the node has announced that its process stops, the
-    /// membership misses it, and its kernel answers probes.
+    /// Recomputes `Node::away`. It is true while the node has announced that its process stops, the
+    /// membership reports it suspect or down, and its kernel answers probes.
     pub(super) fn review_absence(&mut self, id: &NodeId) {
         let now = self.now;
         let probes_since = self.settled_since().unwrap_or(now);
@@ -66,7 +67,7 @@ impl Core {
         }
         let is_lost = was_away && missed;
         if is_lost {
-            // The delay before replacement starts now: until now the node's instances served.
+            // The instances were serving until now, so the delay before replacing them starts now.
             node.silent_since_ms = now;
         }
         let name = node.name().to_owned();

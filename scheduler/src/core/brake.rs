@@ -1,18 +1,18 @@
-//! The mass-failure brake. In: when nodes turned down, and the size of the mesh. Out: when a slot that a failure emptied may
-//! be filled again. New, scaled and updated services are never held back.
+//! The mass-failure brake: rate-limits the replacement of lost instances when many nodes go down at
+//! once. Creating, scaling and updating services is never delayed.
 
 use crate::model::Ms;
 use std::collections::VecDeque;
 
-/// Meshes below this size have no brake: in them every failure is a large part.
+/// Minimum mesh size for rate limiting. In a smaller mesh, even a few failures are a large share.
 const NODES_MIN: usize = 10;
-/// Failures within this time count together. A new brake also stops all re-placement this long,
-/// since a cut network often heals within seconds.
+/// The window in which node failures are counted. After a mass failure, replacement also pauses
+/// this long, because a network partition often heals within seconds.
 const WINDOW_MS: Ms = 30_000;
-/// Time between two re-placed slots after the brake's first [`WINDOW_MS`].
+/// Interval between two replacements once the initial pause of [`WINDOW_MS`] is over.
 const SLOT_EVERY_MS: Ms = 1_000;
 
-/// Returns `true` if so many of `nodes` nodes turned down together that the survivors should not
+/// Returns `true` if so many of `nodes` nodes went down together that the survivors should not
 /// take over all slots at once: more than a fifth and more than three, or more than a third.
 ///
 /// The site of the nodes does not count. Re-placement loads all survivors of the mesh, so a rack
@@ -21,14 +21,14 @@ fn is_mass_failure(downs: usize, nodes: usize) -> bool {
     nodes >= NODES_MIN && (downs > (nodes / 5).max(3) || downs * 3 > nodes)
 }
 
-/// The latest mass failure.
+/// A period of rate-limited replacement after many nodes went down at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MassFailure {
-    /// Time at which the brake came on.
+    /// Time at which rate limiting started.
     pub since_ms: Ms,
-    /// Time at which the brake goes off, unless more nodes turn down.
+    /// Time at which rate limiting ends, unless more nodes go down.
     pub until_ms: Ms,
-    /// Number of nodes that turned down within 30 s.
+    /// Number of nodes that went down within 30 s.
     pub downs: usize,
     /// Number of nodes in the mesh at that time.
     pub nodes: usize,
@@ -52,8 +52,8 @@ pub(super) struct Brake {
 }
 
 impl Brake {
-    /// Counts a node that turned down in a mesh of `nodes` nodes. Returns the mass failure if the
-    /// brake came on just now.
+    /// Records that a node went down in a mesh of `nodes` nodes. Returns the mass failure if this
+    /// starts one.
     pub(super) fn count_down(&mut self, now: Ms, nodes: usize) -> Option<MassFailure> {
         self.downs.push_back(now);
         while self.downs.front().is_some_and(|&at| at + WINDOW_MS < now) {
@@ -79,12 +79,13 @@ impl Brake {
         self.latest.is_some_and(|latest| now < latest.until_ms)
     }
 
-    /// Returns the latest mass failure, also after the brake has gone off.
+    /// Returns the latest mass failure, even if it is over.
     pub(super) fn latest(&self) -> Option<MassFailure> {
         self.latest
     }
 
-    /// Takes a turn to re-place one slot. Returns the time of the next turn if there is none now.
+    /// Acquires permission to refill one slot. If rate-limited, returns the time to retry as the
+    /// error.
     pub(super) fn take_turn(&mut self, now: Ms) -> Result<(), Ms> {
         let Some(latest) = self.latest.filter(|_| self.is_on(now)) else { return Ok(()) };
         let at = self.next.max(latest.since_ms + WINDOW_MS);

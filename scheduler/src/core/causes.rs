@@ -1,11 +1,12 @@
-//! Explains why a service does not run as requested. In: the rows and the local clock of one core.
-//! Out: each distinct cause once, with its count and whether another attempt can help. Causes that
-//! no longer apply are left out.
+//! Explains why a service does not run as requested.
+//!
+//! Each distinct cause is reported once, with a count and whether a retry can help. Causes that no
+//! longer apply are omitted.
 
 use super::{Core, Known};
 use crate::health::{FORGET_AFTER_MS, Next, after_end};
 use crate::model::{FailureKind, InstanceRow, Ms, Node, NodeLiveness, Phase, Slot};
-use crate::place::{Used, allowed, eligible, lacks_network, means};
+use crate::place::{Used, allowed, check_resources, eligible, lacks_network};
 use crate::reconcile::wanted;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,7 @@ use std::collections::BTreeMap;
 /// A reason why a service does not run as requested.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Cause {
-    /// The reason in words, without ids, so that instances with one cause share one text.
+    /// A description without ids, so that instances with the same cause have the same text.
     pub text: String,
     /// Number of slots without an instance, or of instances that ended for this reason.
     pub count: usize,
@@ -77,8 +78,8 @@ impl Core {
             .max_by_key(|row| (self.ended_seen.get(&row.id).copied(), row.id.clone()))
     }
 
-    /// Returns whether an instance's failure is forgotten: the slot works again, after repeated
-    /// failures for at least [`FORGET_AFTER_MS`].
+    /// Returns true if the slot has recovered from this failure: a new instance works and, after
+    /// repeated failures, has done so for at least [`FORGET_AFTER_MS`].
     fn is_overcome(&self, known: &Known, ended: &InstanceRow, now: Ms) -> bool {
         let works = |row: &InstanceRow| {
             row.slot == ended.slot
@@ -120,7 +121,7 @@ impl Core {
             node.facts.v == 0
                 || (allowed(&known.service, node).is_ok()
                     && lacks_network(&known.service.spec.template.container.networks, node).is_none()
-                    && means(&known.service, &known.row.id, node, &unused).is_ok())
+                    && check_resources(&known.service, &known.row.id, node, &unused).is_ok())
         };
         let is_choice = |node: &&Node| match slot {
             Slot::Number(_) => node.liveness != NodeLiveness::Left,
@@ -136,8 +137,7 @@ fn reason(row: &InstanceRow) -> String {
     let code = row.exit_code.unwrap_or_default();
     let text = match (row.phase, row.message.is_empty(), row.failure) {
         (Phase::Complete, ..) => {
-            return "it ended with exit code 0 and is started again (a task that runs once: --restart-condition none)"
-                .to_owned();
+            return "exit code 0, restarting (for a one-off task use --restart-condition none)".to_owned();
         }
         (_, true, Some(FailureKind::MissingProgram)) => {
             format!("exit code {code}: a program is missing or not executable")

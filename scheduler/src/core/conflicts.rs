@@ -1,6 +1,7 @@
-//! Settles conflicting versions of services. In: losing versions from the conflict table. Out:
-//! [`Action::Settle`] when it is this node's turn, and the conflicts to show until somebody
-//! acknowledges them.
+//! Settles conflicting versions of services.
+//!
+//! Tracks the losing versions from the conflict table until an operator acknowledges them, and
+//! emits [`Action::Settle`] when it is this node's turn to write the winner.
 
 use super::{Action, Core, Known};
 use crate::conflict::{LostVersion, settle, settled};
@@ -87,7 +88,7 @@ impl Core {
         }
         let again = now + SETTLE_AGAIN_MS;
         *at = again;
-        let which = if settlement.lost.is_some() { "lost and is written again" } else { "stands" };
+        let which = if settlement.lost.is_some() { "is restored" } else { "is kept" };
         let anew = if settlement.anew { "; its replicas are placed anew" } else { "" };
         let text = format!(
             "two versions were written at the same time: the one whose writer saw {} members alive {which}{anew}",

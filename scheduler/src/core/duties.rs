@@ -1,7 +1,9 @@
-//! The owner's side: what this node does with the instances it runs. It alone admits, starts, stops and writes their rows;
-//! which of its instances are superfluous it derives from rows, nobody has to tell it.
+//! Manages the instances that run on this node.
+//!
+//! Only the node that owns an instance admits, starts and stops it and writes its row. The node
+//! works out from the replicated rows which of its instances are no longer needed.
 
-use super::homes::Seat;
+use super::homes::Affinity;
 use super::{Action, Core, HISTORY_MAX, Known, Own};
 use crate::model::{Answer, FailureKind, InstanceRow, Ms, Phase, Release, Reserve, Slot};
 use crate::place::{Used, admit};
@@ -13,24 +15,24 @@ use crate::service::{Mode, PortMode, STOP_GRACE_MS};
 use container::HealthStatus;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long the winner among duplicates must be seen working before the loser stops.
+/// Time for which the preferred one of two duplicate instances must work before the other stops.
 const DUPLICATE_GRACE_MS: u64 = 2_000;
-/// From "stopping" in the table to the stop signal, for instances that worked: every node has taken them out of its routes and
-/// names by then.
+/// Delay between marking a working instance as stopping and signalling it. This lets every node
+/// remove the instance from its routes and DNS answers first.
 const ROUTES_MS: u64 = 1_000;
-/// An instance on a draining node stops at the latest after this time, replaced or not.
+/// Maximum time that an instance on a draining node waits for its replacement before it stops.
 const DRAIN_MS_MAX: u64 = 30_000;
-/// An instance whose service is unknown stops after this time; the row of a new service may come later than the
-/// reservation.
+/// Time after which an instance of an unknown service stops. The row of a new service may arrive
+/// later than the reservation.
 const ORPHAN_MS: u64 = 10_000;
 /// Exit codes of the engine and of shells for a program that is not executable or not found.
 const NOT_EXECUTABLE: i32 = 126;
 const NOT_FOUND: i32 = 127;
-/// How long after a failed stop it is tried again.
+/// Delay before retrying a failed stop.
 const STOP_AGAIN_MS: u64 = 2_000;
 
 impl Core {
-    /// Admits or refuses one more instance, against what this node itself knows.
+    /// Accepts or refuses a reservation, based on this node's own state.
     pub(super) fn reserve_asked(&mut self, call: u64, reserve: Reserve) {
         let answer = match self.admitted(&reserve) {
             Ok(()) => Answer::Accepted,
@@ -44,22 +46,22 @@ impl Core {
             return Ok(());
         }
         if self.retired {
-            return Err("it is no member any more".to_owned());
+            return Err("the node is no longer a member".to_owned());
         }
         if !self.ready() {
-            return Err("it has just started and looks for its containers".to_owned());
+            return Err("the node is still starting".to_owned());
         }
         if self.unclear.contains(&reserve.service.spec.name) {
-            return Err("it does not understand the service's row".to_owned());
+            return Err("the node cannot parse the service's row".to_owned());
         }
         let service = reserve.service.spec.clone().accept().map_err(|error| error.to_string())?;
         if let Some(known) = self.services.get(&service.spec.name)
             && known.row.id == reserve.service.id
             && known.row.generation > reserve.service.generation
         {
-            return Err("it knows a newer generation of the service".to_owned());
+            return Err("the node has a newer generation of the service".to_owned());
         }
-        let node = self.nodes.get(&self.me).ok_or_else(|| "its facts are not known yet".to_owned())?;
+        let node = self.nodes.get(&self.me).ok_or_else(|| "the node's capacity is not known yet".to_owned())?;
         let mut used = Used::default();
         for row in self.instances.values().filter(|row| row.node == self.me && !row.phase.ended()) {
             used.add(row);
@@ -67,18 +69,19 @@ impl Core {
         admit(&service, &reserve.service.id, node, &used).map_err(|obstacle| obstacle.to_string())?;
         let me = self.me.clone();
         let known = Known { row: reserve.service.clone(), service };
-        match self.seat(&known, &reserve.slot) {
-            Seat::Free(but) => but.get(&me).map_or(Ok(()), |obstacle| Err(obstacle.to_string()))?,
-            Seat::At(node, volume) if node != me => return Err(format!("volume {volume} is on another node")),
-            Seat::At(..) => {}
-            Seat::Nowhere(why) => return Err(why),
+        match self.affinity(&known, &reserve.slot) {
+            Affinity::Free(but) => but.get(&me).map_or(Ok(()), |obstacle| Err(obstacle.to_string()))?,
+            Affinity::At(node, volume) if node != me => return Err(format!("volume {volume} is on another node")),
+            Affinity::At(..) => {}
+            Affinity::Nowhere(why) => return Err(why),
         }
         let service = &known.service;
         let here = |row: &&InstanceRow| row.node == me && row.slot == reserve.slot && !row.phase.ended();
         if self.instances_of(&reserve.service.id).filter(here).any(|row| row.revision == service.revision) {
-            return Err("it runs an instance of this slot".to_owned());
+            return Err("the node already runs an instance of this slot".to_owned());
         }
-        // After `service rm` and `service create` the former service's instance may still be writing to the volume.
+        // After `service rm` and `service create` the former service's instance may still be
+        // writing to the volume.
         let mut former = self.instances.values().filter(here).filter(|row| row.service == service.spec.name);
         if service.spec.excludes_overlap() && former.next().is_some() {
             return Err("the slot's last instance has not ended yet".to_owned());
@@ -121,11 +124,11 @@ impl Core {
         Ok(())
     }
 
-    /// Stops an instance because the steward of its service says so.
+    /// Handles a request from a service's steward to stop an instance.
     pub(super) fn release_asked(&mut self, call: u64, release: &Release) {
         let answer = match self.instances.get(&release.id) {
             Some(row) if row.node == self.me && self.is_outdated_by(row, release) => {
-                Answer::Refused("it knows a newer generation of the service".to_owned())
+                Answer::Refused("the node has a newer generation of the service".to_owned())
             }
             Some(row) if row.node == self.me => {
                 self.stop(&release.id, &release.message);
@@ -136,19 +139,19 @@ impl Core {
         self.actions.push_back(Action::Answer(call, answer));
     }
 
-    /// Whether who asks to stop an instance has not seen the service's last change yet.
+    /// Returns true if the stop request is based on an outdated generation of the service.
     fn is_outdated_by(&self, row: &InstanceRow, release: &Release) -> bool {
         let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id);
         release.generation != 0 && known.is_some_and(|known| known.row.generation > release.generation)
     }
 
-    /// Takes what the engine sees of a container.
+    /// Updates an instance from the container state that the engine reported.
     pub(super) fn container_seen(&mut self, id: &str, seen: Observed) {
         if self.too_early(id, &seen) {
             return;
         }
         let Some(mut row) = self.instances.get(id).filter(|row| row.node == self.me).cloned() else {
-            // A container with our label and no row: a row that was dropped while this node was down.
+            // The container has our label but no row: the row was deleted while this node was down.
             self.actions.push_back(Action::Remove(id.to_owned()));
             return;
         };
@@ -161,7 +164,7 @@ impl Core {
             }
             return;
         }
-        // Not had the image is an end like others, and remembered as what it is.
+        // Treat a failed pull as an exit, but record the cause in the row.
         let seen = match seen {
             Observed::NoImage { kind, message } => {
                 row.no_image = true;
@@ -220,7 +223,8 @@ impl Core {
         self.put_if_changed(row);
     }
 
-    /// Instances without a container after all were listed: those that never had one are started, the others have failed.
+    /// Handles instances for which the engine listed no container. Those that had not started yet
+    /// are started later, and the others are marked as ended.
     pub(super) fn missing_containers(&mut self) {
         let ids: Vec<String> = self
             .own
@@ -241,7 +245,7 @@ impl Core {
         self.own_dirty = true;
     }
 
-    /// Takes that a container could not be stopped: it is still there, and it is tried again.
+    /// Schedules a retry after a container failed to stop.
     pub(super) fn stop_failed(&mut self, id: &str, message: &str) {
         let now = self.now;
         let Some(row) = self.instances.get(id).filter(|row| row.node == self.me && !row.phase.ended()) else { return };
@@ -250,10 +254,10 @@ impl Core {
         own.stop_sent = false;
         own.stop_at = Some(now + STOP_AGAIN_MS);
         self.own_dirty = true;
-        self.note("stop", &service, format!("{task} could not be stopped and is tried again: {message}"));
+        self.note("stop", &service, format!("failed to stop {task}, will retry: {message}"));
     }
 
-    /// Gives every instance back.
+    /// Stops all local instances and refuses new ones.
     pub(super) fn retire(&mut self) {
         self.retired = true;
         let mine: Vec<String> = self.own.keys().cloned().collect();
@@ -262,7 +266,7 @@ impl Core {
         }
     }
 
-    /// Does what is due for every instance this node runs.
+    /// Reconciles every local instance: starts, stops or prunes it as needed.
     pub(super) fn do_duties(&mut self) {
         self.own_wake = None;
         let mine: Vec<String> = self.own.keys().cloned().collect();
@@ -282,7 +286,7 @@ impl Core {
         self.prune(&mine);
     }
 
-    /// Starts what is reserved, signals what has waited long enough.
+    /// Starts a reserved instance, or signals a stopping one once its delay has passed.
     fn drive(&mut self, id: &str) {
         let Some(row) = self.instances.get(id).cloned() else { return };
         let now = self.now;
@@ -301,7 +305,8 @@ impl Core {
                     return;
                 }
                 own.stop_sent = true;
-                // Of an older template only what the service keeps of it is known.
+                // If the instance's own template is unknown, use the previous spec, or else the
+                // current one.
                 let kept = || {
                     let service = &self.services.get(&row.service).filter(|known| known.row.id == row.service_id)?.row;
                     service.previous.as_deref().unwrap_or(&service.spec).template.container.stop_grace_ms
@@ -338,7 +343,8 @@ impl Core {
             let newer = self.services.contains_key(&row.service);
             let own = self.own.entry(row.id.clone()).or_default();
             let since = *own.orphan_since.get_or_insert(now);
-            // A row of the same name with another id: the service was removed and made again.
+            // A service with the same name but another id was removed and recreated, so do not
+            // wait.
             let wait = if own.reserved_with.is_some() && !newer { ORPHAN_MS } else { 0 };
             if now >= since + wait {
                 return Some("its service was removed".to_owned());
@@ -370,7 +376,8 @@ impl Core {
         self.leaving(row, &known, replaced).or_else(|| self.duplicate(row, &others))
     }
 
-    /// Whether another instance of the slot with the wanted template has worked for long enough to stand for it.
+    /// Returns true if another instance of the slot has the current revision and has worked long
+    /// enough to take over.
     fn is_replaced(&mut self, known: &Known, others: &[InstanceRow]) -> bool {
         let rollout = self.rollouts.get(&known.row.spec.name).filter(|row| row.service_id == known.row.id);
         let settle_ms = rollout::settle_ms(&known.service, rollout::config(&known.service, rollout));
@@ -407,7 +414,8 @@ impl Core {
             return None;
         }
         let since = *own.leaving_since.get_or_insert(now);
-        let alone = known.service.spec.excludes_overlap() || matches!(self.seat(known, &row.slot), Seat::At(..));
+        let alone =
+            known.service.spec.excludes_overlap() || matches!(self.affinity(known, &row.slot), Affinity::At(..));
         let at_once = replaced || nowhere || alone || known.service.spec.mode == Mode::Global;
         if at_once || now >= since + DRAIN_MS_MAX {
             return Some("it may no longer run on this node".to_owned());
@@ -434,13 +442,15 @@ impl Core {
         None
     }
 
-    /// Takes an instance out of the routes now, and stops it when everybody knows.
+    /// Marks an instance as stopping, which removes it from the routes, and schedules its stop
+    /// signal.
     fn stop(&mut self, id: &str, reason: &str) {
         let Some(mut row) = self.instances.get(id).cloned() else { return };
         if row.phase.ended() || row.phase == Phase::Stopping {
             return;
         }
-        // By ports or by name: whatever works is being used, also one of an older template, which is no longer known here.
+        // Assume that any working instance receives traffic, through a published port or by DNS
+        // name.
         let routed = row.works();
         let own = self.own.entry(id.to_owned()).or_default();
         own.stop_at = Some(if routed { self.now + ROUTES_MS } else { self.now });
@@ -474,7 +484,8 @@ impl Core {
         }
     }
 
-    /// The service an instance was made from: the table's, else the one the reservation carried.
+    /// Returns the service revision that an instance was created from, taken from the table or else
+    /// from the reservation.
     pub(super) fn known_for(&self, row: &InstanceRow) -> Option<Known> {
         let table = self
             .services
@@ -503,7 +514,7 @@ impl Core {
     }
 }
 
-/// Moves a row forward; phases never go back.
+/// Advances a row to `phase`, unless it is already in a later phase.
 fn advance(row: &mut InstanceRow, phase: Phase) {
     row.phase = row.phase.max(phase);
 }

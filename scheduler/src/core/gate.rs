@@ -1,49 +1,55 @@
-//! What must be known before anything is judged. In: "the tables are read", "the containers are listed", who has said what of
-//! itself. Out: whether this node may act on its own instances, and whether it may place and route for everybody. A node that
-//! has just started knows little; what it does not know yet is never taken for what is not there.
+//! Delays decisions after startup, so that state that has not arrived yet is not mistaken for
+//! missing state.
+//!
+//! A node manages its own instances once it has loaded its tables and listed its containers
+//! ([`Core::ready`]). It places instances and routes traffic once it has also heard from the other
+//! nodes ([`Core::settled`]).
 
 use super::{Core, Event};
 use crate::model::{InstanceRow, Ms, Node, NodeLiveness, Phase};
 use crate::port::Observed;
 
-/// A node that has just started places and routes nothing before the living others have told what they run, or this long.
+/// Maximum time that a starting node waits for the rows of other live nodes before it places
+/// instances and routes traffic.
 const SETTLE_MS_MAX: Ms = 3_000;
-/// From the last other node's facts to the end of its other rows, which travel with them.
+/// Extra wait after the last node's facts arrive, so that the rows sent with them arrive too.
 const SETTLE_MS: Ms = 250;
 
-/// How long a container without a row is left alone: this node's disk may have lost the row, and the others bring it back. One
-/// that runs is left alone until another node has been heard for that long: whom a lost table spoke of is not known before.
-const STRANGER_MS: Ms = 10_000;
+/// Time before a container without a row is removed. The row may have been lost from the local
+/// disk, in which case other nodes replicate it back. For a running container, the time counts only
+/// from when another node is reachable.
+const UNKNOWN_CONTAINER_MS: Ms = 10_000;
 
-/// How far this node's knowledge is since its start.
+/// Startup progress of this node.
 #[derive(Debug, Default)]
 pub(super) struct Gate {
-    /// Everything on this node's disk was read.
+    /// True once all rows on the local disk are loaded.
     tables_read: bool,
-    /// Every container of this host was reported.
+    /// True once the engine has reported all local containers.
     listed: bool,
-    /// Containers without a row: whose they are is not known yet.
+    /// Deferred reports of containers that have no row yet.
     early: Vec<(String, Observed)>,
-    /// Since when another living node is heard while there are such.
+    /// Time since which another node has been reachable. Updated only while `early` is not empty.
     heard_since: Option<Ms>,
-    /// Whether people were told of those that nobody can speak for.
+    /// True once the warning about containers without a row has been published.
     told: bool,
-    /// Since when every living node has told its facts.
+    /// Time at which the facts of all live nodes had arrived.
     told_since: Option<Ms>,
     /// Time at which this node first knew everything it needs for placing and routing.
     settled_since: Option<Ms>,
-    /// When to look again.
+    /// Time of the next check.
     pub(super) wake: Option<Ms>,
 }
 
 impl Core {
-    /// Says whether this node's own rows and containers have both been read: before, nothing here is judged.
+    /// Returns true once this node has loaded its rows and listed its containers. The scheduler
+    /// makes no decisions before that.
     #[must_use]
     pub fn ready(&self) -> bool {
         self.gate.tables_read && self.gate.listed
     }
 
-    /// Says whether the others' rows have been heard too (or waited for long enough), so that what is missing is missing.
+    /// Returns true once the other nodes' rows have arrived, or the wait for them has timed out.
     #[must_use]
     pub fn settled(&self) -> bool {
         self.gate.settled_since.is_some()
@@ -69,14 +75,14 @@ impl Core {
         }
     }
 
-    /// Looks again at containers that had no row.
+    /// Reprocesses the deferred reports of containers without a row.
     fn judge_early(&mut self) {
         for (id, seen) in std::mem::take(&mut self.gate.early) {
             self.container_seen(&id, seen);
         }
     }
 
-    /// Keeps a report of a container whose row may still come; `false` when it is time to judge.
+    /// Defers a container report if the container's row may still arrive. Returns true if deferred.
     pub(super) fn too_early(&mut self, id: &str, seen: &Observed) -> bool {
         let judged = self.gate.tables_read && self.judged_at(seen).is_some_and(|at| self.now >= at);
         if judged || self.instances.contains_key(id) {
@@ -87,15 +93,16 @@ impl Core {
         true
     }
 
-    /// When a container without a row is nobody's; `None` while nobody is there who could know better.
+    /// Returns the time at which a container without a row counts as orphaned. Returns `None` for a
+    /// running container while no other node is reachable.
     fn judged_at(&self, seen: &Observed) -> Option<Ms> {
         let runs = !matches!(seen, Observed::Ended { .. } | Observed::NoImage { .. });
         let since = if runs { self.gate.heard_since } else { Some(self.begun) };
-        since.map(|since| since + STRANGER_MS)
+        since.map(|since| since + UNKNOWN_CONTAINER_MS)
     }
 
-    /// Judges the containers without a row whose time has come.
-    fn look_at_strangers(&mut self) {
+    /// Removes containers without a row whose grace period has expired.
+    fn check_unknown_containers(&mut self) {
         let heard = |node: &Node| node.id != self.me && node.liveness == NodeLiveness::Alive && node.facts.v != 0;
         if !self.nodes.values().any(heard) {
             self.gate.heard_since = None;
@@ -108,17 +115,18 @@ impl Core {
         }
         self.gate.wake = next(self);
         let count = self.gate.early.len();
-        if count > 0 && self.gate.wake.is_none() && self.now >= self.begun + STRANGER_MS && !self.gate.told {
+        if count > 0 && self.gate.wake.is_none() && self.now >= self.begun + UNKNOWN_CONTAINER_MS && !self.gate.told {
             self.gate.told = true;
-            let text = "containers of services run here that this node's table does not know: they are left alone until \
+            let text = "running service containers are missing from this node's table: they are left alone until \
                         another node is reached";
             let me = self.me.clone();
             self.note("stranger", &me, format!("{count} {text}"));
         }
     }
 
-    /// A row of this node's own that came from elsewhere after everything was read (its disk was restored): its container is
-    /// taken up again; when none was reported for it, there is none.
+    /// Handles the row of a local instance that another node sent after startup, for example after
+    /// a disk restore. Adopts the instance's container, or ends the instance if the container is
+    /// gone.
     pub(super) fn late_row(&mut self, row: &InstanceRow) {
         if row.node == self.me
             && let Some(at) = self.gate.early.iter().position(|(id, _)| *id == row.id)
@@ -135,11 +143,11 @@ impl Core {
         }
     }
 
-    /// Looks whether this node knows enough to place and route.
+    /// Checks whether this node has enough state to start placing instances and routing traffic.
     pub(super) fn settle(&mut self) {
         self.gate.wake = None;
         if self.ready() && !self.gate.early.is_empty() {
-            self.look_at_strangers();
+            self.check_unknown_containers();
         }
         if self.settled() || !self.ready() {
             return;

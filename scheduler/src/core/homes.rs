@@ -1,6 +1,8 @@
-//! Ties a slot with volumes to the node that has its data. In: [`VolumeHome`] rows, the volumes
-//! that nodes report, a slot. Out: any node, one node, or none with the reason. Evaluated anew each
-//! time, so a changed row moves or stops instances that run elsewhere.
+//! Pins a slot with volumes to the node that has its data (its home).
+//!
+//! [`VolumeHome`] rows and the volumes that nodes report determine whether a slot may run on any
+//! node, one node or none. The result is never cached, so changing a row moves or stops instances
+//! that run elsewhere.
 
 use super::{Action, Core, Known};
 use crate::home::{self, Kept};
@@ -15,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The nodes on which a slot can run, given where its data is.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Seat {
+pub(super) enum Affinity {
     /// Any node except these.
     Free(BTreeMap<NodeId, Obstacle>),
     /// Only this node, which has the data of this volume.
@@ -83,27 +85,29 @@ impl Core {
     }
 
     /// Returns the nodes on which a slot may run.
-    pub(super) fn seat(&self, known: &Known, slot: &Slot) -> Seat {
+    pub(super) fn affinity(&self, known: &Known, slot: &Slot) -> Affinity {
         let mounts = kept(known, slot);
-        let (Slot::Number(number), Some(first)) = (slot, mounts.first()) else { return Seat::Free(BTreeMap::new()) };
+        let (Slot::Number(number), Some(first)) = (slot, mounts.first()) else {
+            return Affinity::Free(BTreeMap::new());
+        };
         let task = slot.task_name(&known.row.spec.name);
         let mut at: Option<(&NodeId, &str)> = None;
         let mut but = BTreeMap::new();
         if let Some(row) = mounts.iter().find_map(|kept| self.moving(&kept.volume, *number)) {
-            return Seat::Nowhere(self.waits_for_move(&task, known, row));
+            return Affinity::Nowhere(self.waits_for_move(&task, known, row));
         }
         for row in mounts.iter().filter_map(|kept| self.home(&kept.volume, *number)) {
             let volume = row.volume.as_str();
             let unseen =
                 |change: &ServiceChange| change.service_id == known.row.id && change.generation > known.row.generation;
             if row.given_up.as_ref().is_some_and(unseen) {
-                return Seat::Nowhere(format!("{task} waits until its node knows the service's last change"));
+                return Affinity::Nowhere(format!("{task} waits for the latest service update to be replicated"));
             }
             match (row.home(), at) {
                 (Some(node), None) => at = Some((node, volume)),
                 (Some(node), Some((other, first))) if node != other => {
                     let (node, other) = (self.name_of(node), self.name_of(other));
-                    return Seat::Nowhere(format!(
+                    return Affinity::Nowhere(format!(
                         "{task} waits: its volume {first} is on node {other} and its volume {volume} on node {node}: copy one \
                          of them to the other's node (`shoal volume copy`), then remove it where it was"
                     ));
@@ -113,26 +117,27 @@ impl Core {
             }
         }
         if let Some((node, volume)) = at {
-            return Seat::At(node.clone(), volume.to_owned());
+            return Affinity::At(node.clone(), volume.to_owned());
         }
         if let Some(row) = self.on_older_node(known, slot) {
-            return Seat::At(row.node.clone(), first.volume.clone());
+            return Affinity::At(row.node.clone(), first.volume.clone());
         }
         for kept in &mounts {
             match self.unclaimed(known, kept).as_slice() {
                 [] => {}
-                [(node, _)] if *number == 0 => return Seat::At(node.id.clone(), kept.volume.clone()),
+                [(node, _)] if *number == 0 => return Affinity::At(node.id.clone(), kept.volume.clone()),
                 [_] => {}
-                several => return Seat::Nowhere(which_copy(&task, &known.row.spec.name, &kept.volume, several)),
+                several => return Affinity::Nowhere(which_copy(&task, &known.row.spec.name, &kept.volume, several)),
             }
         }
         let older = self.nodes.values().filter(|node| is_older(node));
         but.extend(older.map(|node| (node.id.clone(), Obstacle::Older)));
-        Seat::Free(but)
+        Affinity::Free(but)
     }
 
-    /// Returns the row of a move that a slot has to wait for: that of its own volume, or of another slot that shares the volume.
-    /// A slot without data waits too, since it might make a volume where the data is about to arrive.
+    /// Returns the volume move that a slot must wait for: its own, or that of another slot that
+    /// shares the volume. A slot without data also waits, because it could create the volume on the
+    /// move's target node.
     fn moving(&self, volume: &str, slot: u32) -> Option<&VolumeHome> {
         let home = self.home(volume, slot).and_then(VolumeHome::home);
         let shares = |row: &VolumeHome, to| row.slot == slot || home.is_none_or(|home| *home == row.node || home == to);
@@ -154,8 +159,8 @@ impl Core {
         )
     }
 
-    /// Returns the nodes that must not run the slot because they hold an old copy of a given-up
-    /// volume. Nodes in `left` are always barred, others only while a node without a copy could run
+    /// Returns the nodes that must not run the slot because they hold a stale copy of an abandoned
+    /// volume. Nodes in `left` are always excluded, others only if a node without a copy could run
     /// the slot.
     fn old_copies(&self, known: &Known, row: &VolumeHome) -> BTreeMap<NodeId, Obstacle> {
         let has_it = |node: &Node| has(node, &row.volume).is_some();
@@ -184,8 +189,8 @@ impl Core {
         may.filter_map(|node| Some((node, has(node, &kept.volume)?))).collect()
     }
 
-    /// Returns the volumes without a home that several nodes have. Their services wait until people
-    /// choose a copy, so these nodes measure their copies.
+    /// Returns the volumes that exist on several nodes and have no home. Their services wait until
+    /// an operator picks a copy, and the nodes report the size of each copy to help with that.
     #[must_use]
     pub fn disputed(&self) -> Vec<String> {
         let mut disputed = Vec::new();
@@ -209,14 +214,14 @@ impl Core {
         let known_node = self.nodes.get(node);
         if known_node.is_some_and(|node| node.away || (node.liveness == NodeLiveness::Down && node.answers())) {
             return format!(
-                "{task} waits for node {name}, which has its volume {volume} and runs on without its node process: start that \
+                "{task} waits for node {name}, which has its volume {volume} but whose node process is stopped: start it \
                  there (`shoal mesh up`), or switch the host off"
             );
         }
         let reboots = known_node.is_some_and(|node| node.announces(AbsenceKind::Reboot));
         let (state, choices) = match (known_node.map(|node| node.liveness), why) {
             (None | Some(NodeLiveness::Left), _) => {
-                ("is no member any more".to_owned(), format!("{anew}, or restore a backup"))
+                ("is no longer a member".to_owned(), format!("{anew}, or restore a backup"))
             }
             (_, Obstacle::Leaving) => {
                 let what = if reboots { "is about to reboot" } else { "is about to stop" };
@@ -234,8 +239,11 @@ impl Core {
                 ),
             ),
             (_, Obstacle::Older) => (format!("runs {why}"), "upgrade it".to_owned()),
-            (_, Obstacle::Refused) => ("refused it a moment ago".to_owned(), "it is asked again".to_owned()),
-            _ => (format!("does not fit ({why})"), "make room there, or change what the service asks for".to_owned()),
+            (_, Obstacle::Refused) => ("refused it a moment ago".to_owned(), "retrying".to_owned()),
+            _ => (
+                format!("does not fit ({why})"),
+                "free resources there, or change the service's requirements".to_owned(),
+            ),
         };
         format!("{task} waits for node {name}, which has its volume {volume} and {state}: {choices}")
     }
@@ -277,10 +285,10 @@ impl Core {
         used: &BTreeMap<NodeId, Used>,
         avoid: &BTreeSet<NodeId>,
     ) -> Option<String> {
-        match self.seat(known, slot) {
-            Seat::Free(_) => None,
-            Seat::Nowhere(why) => Some(why),
-            Seat::At(node, volume) => {
+        match self.affinity(known, slot) {
+            Affinity::Free(_) => None,
+            Affinity::Nowhere(why) => Some(why),
+            Affinity::At(node, volume) => {
                 let obstacle = self.obstacle_at_home(known, &node, used, avoid)?;
                 Some(self.waits_for(known, slot, &node, &volume, &obstacle))
             }
@@ -302,8 +310,8 @@ impl Core {
         }
     }
 
-    /// Claims the volumes of an instance on this node that have no home, such as those of an
-    /// instance from before volumes had homes.
+    /// Makes this node the home of a local instance's volumes if they have none, for example
+    /// because an older build started the instance.
     pub(super) fn claim_homes(&mut self, row: &InstanceRow) {
         let began = row.phase >= Phase::Running || row.container.is_some();
         if !began || self.own.get(&row.id).is_none_or(|own| own.claimed) {
@@ -327,7 +335,7 @@ impl Core {
     }
 }
 
-/// Returns whether a node is down with everything on it, as far as the other nodes can tell.
+/// Returns true if both the node and its containers appear to be down.
 fn is_lost(node: &Node) -> bool {
     match node.liveness {
         NodeLiveness::Alive | NodeLiveness::Suspect => false,

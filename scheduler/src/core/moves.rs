@@ -1,8 +1,7 @@
-//! Predicts where a node's instances would go if the node were drained. In: the state of one core.
-//! Out: a target node for each instance, or the reason why there is none. Changes nothing.
+//! Predicts where a node's instances would go if the node were drained, without changing any state.
 
 use super::Core;
-use super::homes::Seat;
+use super::homes::Affinity;
 use crate::model::{Availability, InstanceRow, Node, NodeId, Phase, Slot};
 use crate::place::Placer;
 use schemars::JsonSchema;
@@ -24,14 +23,14 @@ pub struct Move {
 }
 
 impl Core {
-    /// Places every instance of a node anew, as if the node were drained.
+    /// Simulates draining a node and returns the outcome for each of its instances.
     #[must_use]
     pub fn moves(&self, from: &NodeId) -> Vec<Move> {
         let mut nodes: Vec<Node> = self.placeable().cloned().collect();
         for node in nodes.iter_mut().filter(|node| node.id == *from) {
             node.policy.availability = Availability::Drain;
         }
-        let (mut used, mut dice, nowhere) = (self.used(), self.dice.clone(), BTreeSet::new());
+        let (mut used, mut rng, nowhere) = (self.used(), self.rng.clone(), BTreeSet::new());
         let runs = |row: &&InstanceRow| row.node == *from && !row.phase.ended() && row.phase != Phase::Stopping;
         let mut rows: Vec<&InstanceRow> = self.instances().filter(runs).collect();
         rows.sort_by(|a, b| (&a.service, &a.slot).cmp(&(&b.service, &b.slot)));
@@ -43,13 +42,13 @@ impl Core {
             if matches!(row.slot, Slot::Node(_)) {
                 return stays_away("its service runs once on each node, and every other node has its own".to_owned());
             }
-            match self.seat(known, &row.slot) {
-                Seat::At(_, volume) => return stays_away(format!("its volume {volume} has its data on this node")),
-                Seat::Nowhere(why) => return stays_away(why),
-                Seat::Free(_) => {}
+            match self.affinity(known, &row.slot) {
+                Affinity::At(_, volume) => return stays_away(format!("its volume {volume} has its data on this node")),
+                Affinity::Nowhere(why) => return stays_away(why),
+                Affinity::Free(_) => {}
             }
             let mut placer = Placer::new(&known.service, &known.row.id, nodes.iter(), &used, &nowhere);
-            match placer.place(&mut dice) {
+            match placer.place(&mut rng) {
                 Ok(to) => {
                     used.entry(to.clone()).or_default().add(row);
                     let name = nodes.iter().find(|node| node.id == to).map_or(to.as_str(), Node::name).to_owned();

@@ -1,25 +1,28 @@
-//! What is known of the nodes: the membership's word for each, their own facts, what operators say. In: events about nodes. Out:
-//! the nodes that placement and routes go by. A row makes no node for long that the membership does not name: most such rows
-//! are of nodes that have left.
+//! Maintains the node list used for placement and routing, from membership events, node facts and
+//! operator policies.
+//!
+//! A node that appears only in rows and not in the membership is dropped after a short time,
+//! because such rows usually belong to nodes that have left.
 
 use super::{Core, LISTEN_FIRST_MS, UNHEARD_MS_MAX};
 use crate::model::{Ms, Node, NodeFacts, NodeId, NodeLiveness, NodePolicy, Path};
 use std::collections::BTreeMap;
 
-/// Nodes that nobody names whose facts are kept: should one be named later, nobody sends them again.
+/// Maximum number of non-members whose facts are kept. The facts are not sent again if such a node
+/// later appears in the membership.
 const UNNAMED_MAX: usize = 1_024;
 
-/// What rows say of nodes that the membership does not name.
+/// Facts and policies of nodes that are not in the membership.
 #[derive(Debug, Default)]
 pub(super) struct Unnamed {
     policies: BTreeMap<NodeId, NodePolicy>,
     facts: BTreeMap<NodeId, NodeFacts>,
-    /// Nodes that count already although only their facts speak of them, and until when.
+    /// Nodes that are listed provisionally because their facts arrived, each with an expiry time.
     until: BTreeMap<NodeId, Ms>,
 }
 
 impl Unnamed {
-    /// When the next one counts no longer.
+    /// Returns the time at which the next provisional node expires.
     pub(super) fn wake(&self) -> Option<Ms> {
         self.until.values().copied().min()
     }
@@ -34,7 +37,8 @@ impl Unnamed {
 }
 
 impl Core {
-    /// What is said of a node that nobody has named yet waits for it: most are rows of nodes that have left.
+    /// Updates a node's policy. The policy of an unknown node is saved for later without adding the
+    /// node, because it has usually left.
     pub(super) fn policy_changed(&mut self, node: NodeId, policy: Option<NodePolicy>) {
         match (self.nodes.get_mut(&node), policy) {
             (Some(known), policy) => {
@@ -60,8 +64,8 @@ impl Core {
             known.since_ms = now;
             let was_away = known.away;
             if before == Some(NodeLiveness::Down) && liveness != NodeLiveness::Left && !spoke && !was_away {
-                // That it lives may be heard from a third node before it is heard that it started anew: nothing is sent to what
-                // it ran before until it speaks, or has had the time to.
+                // A third node may report this node alive before we learn that it restarted. Route
+                // no traffic to its old instances until its facts arrive or the timeout expires.
                 known.doubtful = true;
                 self.unheard_until.insert(node.clone(), now + UNHEARD_MS_MAX);
             }
@@ -74,7 +78,7 @@ impl Core {
         self.all_dirty();
     }
 
-    /// A node tells its facts once it knows its rows and containers.
+    /// Stores a node's facts, which it publishes after loading its rows and listing its containers.
     pub(super) fn facts_arrived(&mut self, node: NodeId, mut facts: NodeFacts) {
         if node == self.me && !self.ready() {
             // These facts come from this node's own disk. The absence announced there ended with
@@ -86,7 +90,7 @@ impl Core {
             return;
         }
         if node != self.me && !self.nodes.contains_key(&node) {
-            // The news that there is a new member travels beside its rows.
+            // A new member's rows may arrive before its membership event.
             self.unnamed.until.insert(node.clone(), self.now + LISTEN_FIRST_MS);
         }
         let known = self.node_mut(&node);
@@ -112,7 +116,7 @@ impl Core {
 
     pub(super) fn restarted(&mut self, node: NodeId) {
         let known = self.node_mut(&node);
-        // Containers that ran on while the node's process was away still run.
+        // If only the node's process was stopped, its containers are still running.
         if (known.liveness == NodeLiveness::Down && !known.away) || known.doubtful {
             known.unheard = true;
             self.unheard_until.insert(node, self.now + UNHEARD_MS_MAX);
@@ -130,7 +134,8 @@ impl Core {
         self.all_dirty();
     }
 
-    /// What was waited for long enough: nodes that nobody has named, and the word of those that came back.
+    /// Expires the waits for the facts of returning nodes and for the membership of provisional
+    /// nodes.
     pub(super) fn tick_nodes(&mut self) {
         let now = self.now;
         while let Some(node) = self.unheard_until.iter().find(|(_, at)| **at <= now).map(|(node, _)| node.clone()) {
@@ -151,7 +156,8 @@ impl Core {
             id: id.clone(),
             policy: unnamed.policies.remove(id).unwrap_or_default(),
             facts: unnamed.facts.remove(id).unwrap_or_default(),
-            // A row of a node the membership has not named yet: nothing is placed there and nothing given up.
+            // A node not yet in the membership starts as suspect: it gets no new instances, and its
+            // existing ones are not replaced.
             liveness: if id == me { NodeLiveness::Alive } else { NodeLiveness::Suspect },
             since_ms: now,
             silent_since_ms: now,
@@ -159,7 +165,7 @@ impl Core {
         })
     }
 
-    /// Counts a node that turned down, and notes when the mass-failure brake comes on.
+    /// Records that a node went down, and publishes an event if that starts a mass failure.
     pub(super) fn count_down(&mut self) {
         if let Some(failure) = self.brake.count_down(self.now, self.nodes.len()) {
             self.note("brake", "mesh", failure.to_string());

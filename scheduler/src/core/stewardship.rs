@@ -1,16 +1,17 @@
-//! The steward's side: what a service lacks is placed, reservations are asked for and their answers taken, updates make
-//! their next step. Every node runs this; its place in the service's order says how long it waits first.
+//! Reconciles services: places missing instances, sends reservations and advances rollouts.
+//!
+//! Every node runs this code. The service's steward acts immediately, and each other node waits in
+//! proportion to its rank.
 
-use super::homes::Seat;
+use super::homes::Affinity;
 use super::{AVOID_MS, Action, Core, Known, PENDING_MAX, Pending, RESERVE_MS_MAX};
 use crate::health::{Next, after_end};
 use crate::model::{
     Answer, InstanceRow, Ms, Node, NodeId, NodeLiveness, Phase, Release, Reserve, RolloutRow, RolloutState, Slot,
 };
 use crate::place::{
-    Placer, Used, eligible,
+    Placer, Used, check_resources, eligible,
     filter::{NoFit, Obstacle},
-    means,
 };
 use crate::reconcile::{SlotView, Standing, slots, wanted};
 use crate::rollout;
@@ -18,25 +19,27 @@ use crate::service::UpdateOrder;
 use crate::steward::{PATIENCE_MS, rank};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long each further node in the order waits before it continues an update that does not move.
+/// Delay per rank before a node takes over a stalled rollout.
 const ROLLOUT_PATIENCE_MS: u64 = 15_000;
-/// How long the row of an update may come after its service's, before another update is begun in its place.
+/// Time to wait for the rollout row after a service changed, before starting a new rollout.
 const ROLLOUT_ROW_MS: u64 = 1_000;
-/// How long the row of an update may be ahead of its service's, before it is taken for one whose service was never written.
+/// Time to wait for the service row after a newer rollout row arrived, before assuming that the
+/// service row was never written.
 const ROLLOUT_AHEAD_MS: u64 = 10_000;
-/// How long to wait while as many reservations are under way as may be.
+/// Retry delay while the maximum number of reservations is in flight.
 const CROWDED_MS: u64 = 100;
-/// How long to wait after no node fitted; a change of any node or instance comes sooner.
+/// Retry delay after no node fits. A change to a node or instance triggers an earlier retry.
 const NO_FIT_RETRY_MS: u64 = 5_000;
 
-/// How long a node that could not get an image once is passed over for it; doubled by each further time that is remembered.
+/// Base time for which placement avoids a node that failed to pull the image. It doubles with each
+/// recorded failure.
 const NO_IMAGE_MS: u64 = 5_000;
-/// At most so often: 80 seconds.
+/// Maximum number of doublings of [`NO_IMAGE_MS`], which caps the backoff at 80 seconds.
 const NO_IMAGE_DOUBLINGS: u32 = 4;
-/// How long a slot must have been without an instance that fits nowhere for an update to go on without it.
+/// Time for which a slot must be unplaceable before a rollout continues without it.
 const HOPELESS_MS: u64 = 2_000;
 
-/// When to look again, the earliest of what was asked.
+/// The earliest of several requested wake-up times.
 #[derive(Debug, Default)]
 struct Wake(Option<Ms>);
 
@@ -47,7 +50,7 @@ impl Wake {
 }
 
 impl Core {
-    /// Looks at one service and does what this node's place in its order asks for.
+    /// Reconciles one service, after the delay that this node's rank requires.
     pub(super) fn steward(&mut self, name: &str, used: &mut BTreeMap<NodeId, Used>) {
         if self.retired {
             return;
@@ -105,8 +108,8 @@ impl Core {
         self.watches.entry(name.to_owned()).or_default().wake = wake.0;
     }
 
-    /// Returns why a slot of a service has no instance, found anew from what this node knows, whoever its steward is; `None`
-    /// when every slot has one, or one is on its way.
+    /// Returns the reason why a slot of the service cannot be placed, or `None` if all can be. The
+    /// result is computed locally, so it is available on any node.
     #[must_use]
     pub fn no_fit(&self, name: &str) -> Option<String> {
         let known = self.services.get(name)?;
@@ -131,7 +134,7 @@ impl Core {
         if let Some(why) = empty.find_map(|slot| self.barred(known, slot, &used, &avoid)) {
             return Some(why);
         }
-        // Where the new instance goes first, it needs room beside the old one.
+        // With `start-first`, the new instance needs resources while the old one still runs.
         let rollout = self.rollouts.get(name).filter(|row| row.revision == known.service.revision);
         let beside = rollout.is_some_and(|row| {
             matches!(row.state, RolloutState::Updating | RolloutState::RollbackStarted)
@@ -145,28 +148,31 @@ impl Core {
             .iter()
             .find(|slot| !has_one(slot) && !waits(slot) && !ended(slot))
             .or_else(|| wanted.iter().find(|slot| beside && outdated(slot) && !waits(slot)))?;
-        match (self.seat(known, missing), missing) {
-            (Seat::Free(_), Slot::Node(node)) => self.fits(known, node, &used, &avoid).err().map(|why| why.to_string()),
-            (Seat::Free(but), Slot::Number(_)) => {
+        match (self.affinity(known, missing), missing) {
+            (Affinity::Free(_), Slot::Node(node)) => {
+                self.fits(known, node, &used, &avoid).err().map(|why| why.to_string())
+            }
+            (Affinity::Free(but), Slot::Number(_)) => {
                 let placer = Placer::new(&known.service, &known.row.id, self.placeable(), &used, &avoid);
                 (placer.open(&but) == 0).then(|| placer.why(&but).to_string())
             }
-            (Seat::At(..) | Seat::Nowhere(_), _) => self.barred(known, missing, &used, &avoid),
+            (Affinity::At(..) | Affinity::Nowhere(_), _) => self.barred(known, missing, &used, &avoid),
         }
     }
 
-    /// Slots whose tasks have ended for good, as everybody remembers it.
+    /// Returns the slots that the rollout row records as ended and not to be restarted.
     fn done(&self, known: &Known) -> Option<&BTreeSet<Slot>> {
         let row = self.rollouts.get(&known.row.spec.name)?;
         (row.service_id == known.row.id && row.revision == known.service.revision).then_some(&row.done)
     }
 
-    /// Writes down which tasks have ended for good: so far only the nodes that ran them tell, and nodes go.
+    /// Records permanently ended slots in the rollout row. Instance rows are not enough, because
+    /// they disappear when their node leaves.
     fn remember_done(&mut self, known: &Known, ended: BTreeSet<Slot>) {
         let name = &known.row.spec.name;
         let mut row = match self.rollouts.get(name).filter(|row| row.service_id == known.row.id) {
             Some(row) if row.revision == known.service.revision => row.clone(),
-            // An update is about to begin, and writes its own.
+            // A new rollout is about to start and will write its own row.
             Some(_) => return,
             None => RolloutRow {
                 v: 1,
@@ -188,7 +194,7 @@ impl Core {
         self.actions.push_back(Action::PutRollout(name.clone(), row));
     }
 
-    /// Says which slots of a service have done what they were to do and stay empty.
+    /// Returns the slots whose tasks have completed and will not be restarted.
     #[must_use]
     pub fn finished(&self, name: &str) -> BTreeSet<Slot> {
         let Some(known) = self.services.get(name) else { return BTreeSet::new() };
@@ -198,7 +204,7 @@ impl Core {
         for row in self.instances_of(&known.row.id).filter(last).filter(|row| after_end(restart, row) == Next::Never) {
             match row.phase {
                 Phase::Complete => drop(finished.insert(row.slot.clone())),
-                // What failed as often as it may has not done it.
+                // A task that exhausted its retries does not count as finished.
                 _ => drop(finished.remove(&row.slot)),
             }
         }
@@ -212,7 +218,7 @@ impl Core {
         self.nodes.values().filter(|node| !self.readers.contains(&node.id))
     }
 
-    /// Asks to come back when a down node's instances are given up.
+    /// Schedules a wake-up for the time at which the instances of a down node count as lost.
     fn wake_for_lost(&self, known: &Known, wake: &mut Wake) {
         for node in self.nodes.values().filter(|node| node.liveness == NodeLiveness::Down) {
             let at = node.silent_since_ms.saturating_add(known.service.spec.lost_after_ms);
@@ -222,7 +228,7 @@ impl Core {
         }
     }
 
-    /// Returns the count of failures before, when a slot needs a new instance now.
+    /// Returns the number of previous failures if the slot needs a new instance now.
     fn missing(
         &self,
         known: &Known,
@@ -237,12 +243,12 @@ impl Core {
         }
         // An instance with a local volume does not start while another one with that volume is
         // stopping.
-        let alone = || known.service.spec.excludes_overlap() || matches!(self.seat(known, slot), Seat::At(..));
+        let alone = || known.service.spec.excludes_overlap() || matches!(self.affinity(known, slot), Affinity::At(..));
         let last_first = order == UpdateOrder::StopFirst && alone();
         if last_first && (!view.leaving.is_empty() || !view.stopping.is_empty()) {
             return None;
         }
-        // Stop first: what an update replaces has ended before its successor starts.
+        // With `stop-first`, the old instance must exit before its replacement starts.
         let is_outdated = |row: &&InstanceRow| row.revision != known.service.revision;
         if order == UpdateOrder::StopFirst && view.stopping.iter().any(is_outdated) {
             return None;
@@ -250,13 +256,13 @@ impl Core {
         self.again(known, view, wake)
     }
 
-    /// Returns the count of failures before, when the end of a slot's last instance is long enough ago for another one.
+    /// Returns the number of previous failures if the slot's restart delay has passed.
     fn again(&self, known: &Known, view: &SlotView<'_>, wake: &mut Wake) -> Option<u32> {
         let Some(last) = view.ended else { return Some(0) };
         match after_end(&known.service.spec.template.restart, last) {
             Next::Never => None,
             Next::After { wait_ms, attempt } => {
-                // What went with its node has not crashed, however often nodes go.
+                // An instance lost with its node did not crash, so reset the backoff.
                 let first = (wait_ms.min(known.service.spec.template.restart.delay_ms), 0);
                 let (wait_ms, attempt) = if view.lost_last { first } else { (wait_ms, attempt) };
                 let seen = self.ended_seen.get(&last.id).copied().unwrap_or(self.now);
@@ -282,7 +288,8 @@ impl Core {
         watch.avoid.retain(|_, until| *until > now);
     }
 
-    /// The missing slots whose turn has come: this node's place in the order and the brake allow it.
+    /// Returns the empty slots that this node may fill now, given its rank and the mass-failure
+    /// rate limit.
     fn due(
         &mut self,
         name: &str,
@@ -311,7 +318,7 @@ impl Core {
         due
     }
 
-    /// Chooses nodes for slots and asks them.
+    /// Chooses a node for each slot and sends it a reservation.
     fn place(&mut self, known: &Known, due: Vec<(Slot, u32)>, used: &mut BTreeMap<NodeId, Used>, wake: &mut Wake) {
         if due.is_empty() {
             return;
@@ -319,7 +326,7 @@ impl Core {
         let name = known.row.spec.name.clone();
         let avoid: BTreeSet<NodeId> =
             self.watches.get(&name).map(|watch| watch.avoid.keys().cloned().collect()).unwrap_or_default();
-        let mut dice = self.dice.clone();
+        let mut rng = self.rng.clone();
         let mut chosen: Vec<(Slot, u32, NodeId)> = Vec::new();
         let mut why: Option<String> = None;
         let amount = known.service.spec.template.container.resources.reservations;
@@ -327,30 +334,31 @@ impl Core {
             let failing = self.without_image(known, wake);
             let mut placer =
                 Placer::new(&known.service, &known.row.id, self.placeable(), used, &avoid).without(failing);
-            let room = PENDING_MAX.saturating_sub(self.pending.len());
-            if due.len() > room {
-                // The reservations under way may be another service's, whose answers do not lead back here.
+            let capacity = PENDING_MAX.saturating_sub(self.pending.len());
+            if due.len() > capacity {
+                // Retry on a timer: answers to another service's reservations do not re-evaluate
+                // this service.
                 wake.at(self.now + CROWDED_MS);
             }
-            for (slot, attempt) in due.into_iter().take(room) {
-                let seat = self.seat(known, &slot);
+            for (slot, attempt) in due.into_iter().take(capacity) {
+                let affinity = self.affinity(known, &slot);
                 // If a slot without volume restrictions fits no node, the remaining slots do not
                 // fit either.
-                let of_all = matches!((&seat, &slot), (Seat::Free(but), Slot::Number(_)) if but.is_empty());
-                let node = match (seat, &slot) {
-                    (Seat::At(node, volume), _) => match self.obstacle_at_home(known, &node, used, &avoid) {
+                let of_all = matches!((&affinity, &slot), (Affinity::Free(but), Slot::Number(_)) if but.is_empty());
+                let node = match (affinity, &slot) {
+                    (Affinity::At(node, volume), _) => match self.obstacle_at_home(known, &node, used, &avoid) {
                         None => {
                             placer.count(&node);
                             Ok(node)
                         }
                         Some(obstacle) => Err(self.waits_for(known, &slot, &node, &volume, &obstacle)),
                     },
-                    (Seat::Nowhere(why), _) => Err(why),
-                    (Seat::Free(_), Slot::Node(node)) => {
+                    (Affinity::Nowhere(why), _) => Err(why),
+                    (Affinity::Free(_), Slot::Node(node)) => {
                         self.fits(known, node, used, &avoid).map_err(|why| why.to_string())
                     }
-                    (Seat::Free(but), Slot::Number(_)) => {
-                        placer.place_but(&mut dice, &but).map_err(|why| why.to_string())
+                    (Affinity::Free(but), Slot::Number(_)) => {
+                        placer.place_but(&mut rng, &but).map_err(|why| why.to_string())
                     }
                 };
                 match node {
@@ -370,10 +378,10 @@ impl Core {
                 }
             }
         }
-        self.dice = dice;
+        self.rng = rng;
         self.tell_no_fit(&name, why, wake);
         for (slot, attempt, node) in chosen {
-            let id = self.dice.id(self.now);
+            let id = self.rng.id(self.now);
             self.pending.insert(
                 id.clone(),
                 Pending {
@@ -390,7 +398,8 @@ impl Core {
         }
     }
 
-    /// Nodes that could not get the service's image lately: longer the oftener they could not.
+    /// Returns the nodes that recently failed to pull the service's image, with exponential
+    /// backoff.
     fn without_image(&self, known: &Known, wake: &mut Wake) -> BTreeSet<NodeId> {
         let failed = |row: &&InstanceRow| row.no_image && row.image == known.service.spec.template.container.image;
         let mut nodes: BTreeMap<&NodeId, (Ms, u32)> = BTreeMap::new();
@@ -410,7 +419,7 @@ impl Core {
         out
     }
 
-    /// Checks the one node that a global service's slot names.
+    /// Checks that a global service can run on the given node.
     fn fits(
         &self,
         known: &Known,
@@ -442,14 +451,14 @@ impl Core {
         let used = used.get(node).unwrap_or(&nothing);
         eligible(&known.service, view)
             .err()
-            .or_else(|| means(&known.service, &known.row.id, view, used).err())
+            .or_else(|| check_resources(&known.service, &known.row.id, view, used).err())
             .or_else(|| avoid.contains(node).then_some(Obstacle::Refused))
     }
 
     fn tell_no_fit(&mut self, name: &str, text: Option<String>, wake: &mut Wake) {
         let watch = self.watches.entry(name.to_owned()).or_default();
         if text.is_some() {
-            // Who refused a moment ago may take it sooner than anything else changes.
+            // Retry as soon as the backoff of a node that refused expires.
             let again = watch.avoid.values().copied().min().unwrap_or(Ms::MAX);
             wake.at(again.min(self.now + NO_FIT_RETRY_MS));
         }
@@ -462,26 +471,27 @@ impl Core {
         }
     }
 
-    /// Takes the answer of a target.
+    /// Handles a node's answer to a reservation.
     pub(super) fn reserve_answered(&mut self, id: &str, answer: Answer) {
         let Some(pending) = self.pending.get_mut(id) else { return };
         match answer {
-            // It counts as under way until its row is seen.
+            // The reservation stays pending until the instance's row arrives.
             Answer::Accepted => pending.deadline = self.now + RESERVE_MS_MAX,
             Answer::Refused(reason) => {
-                let pending = self.pending.remove(id).expect("it was just there");
+                let pending = self.pending.remove(id).expect("the entry was found above");
                 let until = self.now + AVOID_MS;
                 let watch = self.watches.entry(pending.service.clone()).or_default();
                 watch.avoid.insert(pending.node.clone(), until);
                 let slot = pending.slot.task_name(&pending.service);
-                self.note("refused", &pending.service, format!("{} does not take {slot}: {reason}", pending.node));
+                self.note("refused", &pending.service, format!("{} refused {slot}: {reason}", pending.node));
                 self.dirty.insert(pending.service);
             }
         }
     }
 
-    /// Makes the next step of an update; returns the slots for which a new instance starts beside the old one.
-    #[expect(clippy::too_many_arguments, reason = "one story told in order, from facts already gathered")]
+    /// Advances a rollout by one step. Returns the slots in which a new instance starts while the
+    /// old one still runs.
+    #[expect(clippy::too_many_arguments, reason = "reuses values that the caller has computed")]
     fn advance(
         &mut self,
         known: &Known,
@@ -514,7 +524,8 @@ impl Core {
             .filter(|row| row.generation >= generation)
             .map(|row| row.slot.clone())
             .collect();
-        // Beside an old instance that goes on: what takes its place fails no oftener than where there is none.
+        // The restart backoff also applies to a replacement that fails while the old instance still
+        // runs.
         let rests =
             |slot: &&Slot| !slots[*slot].outdated.is_empty() && self.again(known, &slots[*slot], wake).is_none();
         let resting: BTreeSet<Slot> = wanted.iter().filter(rests).cloned().collect();
@@ -535,9 +546,10 @@ impl Core {
         });
         let unseen = rollout.is_none_or(|row| row.revision != known.service.revision);
         if unseen && step.state.is_some() {
-            // Who changed the service wrote the update's row before; the two travel apart.
+            // The rollout row is written before the service row, but may arrive after it.
             let changed_at = self.watches.get(&known.row.spec.name).map_or(now, |watch| watch.changed_at);
-            // The row of a later change is ahead of its service's, which may have been cut off on its way.
+            // If the rollout row is newer than the service row, wait longer: the service row may be
+            // delayed by a partition.
             let is_later = rollout.is_some_and(|row| row.generation > known.row.generation);
             let begins_at = changed_at + if is_later { ROLLOUT_AHEAD_MS } else { ROLLOUT_ROW_MS };
             if now < begins_at {
@@ -558,7 +570,8 @@ impl Core {
         self.apply(known, rollout, slots, step, order)
     }
 
-    /// Slots that stay empty for now: their tasks have done what they were to do, or nothing fits them.
+    /// Returns the empty slots that a rollout does not wait for: their tasks have ended
+    /// permanently, or no node fits them.
     fn hopeless(
         &self,
         known: &Known,
@@ -608,7 +621,7 @@ impl Core {
                 self.sign(&mut service);
             }
             let revision = service.spec.clone().accept().map_or_else(|_| String::new(), |accepted| accepted.revision);
-            // What an earlier update left behind tells nothing about this one.
+            // Ignore the row of an earlier rollout.
             let rollout = rollout.filter(|row| step.roll_back || row.revision == revision);
             let done = rollout.filter(|row| row.revision == revision).map(|row| row.done.clone()).unwrap_or_default();
             let row = RolloutRow {
@@ -648,7 +661,8 @@ impl Core {
     }
 }
 
-/// Slots that are empty because the last task in each ended for good. Those of global services go with their node.
+/// Returns the empty slots whose last task will not be restarted. Slots of global services are
+/// omitted, because they disappear with their node.
 fn newly_done(
     known: &Known,
     slots: &BTreeMap<Slot, SlotView<'_>>,

@@ -1,4 +1,4 @@
-//! A handful of cores joined by a fake table and fake containers, under virtual time: what holds for every seed.
+//! Simulation tests: several schedulers with a fake table, fake containers and virtual time.
 
 use super::*;
 use crate::model::{Availability, Phase, RolloutState};
@@ -9,9 +9,9 @@ mod ends;
 mod homes;
 mod partitions;
 
-/// How long a row or a call takes to the others.
+/// Network latency of a row or a call.
 const LINK_MS: Ms = 20;
-/// How long a container takes to start and to stop.
+/// Time that a container takes to start or to stop.
 const CONTAINER_MS: Ms = 150;
 
 enum Due {
@@ -25,14 +25,14 @@ struct Sim {
     cores: Vec<Option<Core>>,
     due: BTreeMap<(Ms, u64), Due>,
     serial: u64,
-    /// Containers that run: node, instance → image.
+    /// The image of each running container, by node index and instance id.
     running: BTreeMap<(usize, String), String>,
     reachable: Box<dyn Fn(usize, usize) -> bool>,
     notes: Vec<Note>,
     calls: BTreeMap<u64, (usize, String)>,
-    /// Containers that were ever started.
+    /// Total number of container starts.
     starts: usize,
-    /// The rows of volume homes, as every node has them.
+    /// Volume home rows, shared by all nodes.
     homes: BTreeMap<String, VolumeHome>,
 }
 
@@ -126,7 +126,7 @@ impl Sim {
         self.broadcast(|_| Event::Service(Box::new(row.clone())));
     }
 
-    /// The others learn it from the membership, its rows stay in the table.
+    /// Kills a node. The others see it as down, and its rows stay in the table.
     fn kill(&mut self, n: usize) {
         self.cores[n] = None;
         self.running.retain(|(node, _), _| *node != n);
@@ -271,7 +271,7 @@ impl Sim {
         self.homes.insert(VolumeHome::key(&home.volume, home.slot), home);
     }
 
-    /// S6: no node has more reserved than it has.
+    /// Asserts that no node has reserved more memory than it has (invariant S6).
     fn check_capacity(&self) {
         for (n, core) in self.cores.iter().enumerate() {
             let Some(core) = core else { continue };
@@ -292,7 +292,7 @@ impl Sim {
         self.running.keys().filter(|(node, _)| *node == n).count()
     }
 
-    /// The slots that run, as the node that runs them says.
+    /// Returns the slots of all running containers, sorted.
     fn slots(&self) -> Vec<Slot> {
         let mut out: Vec<Slot> = self
             .running
@@ -315,7 +315,7 @@ fn numbers(count: u32) -> Vec<Slot> {
 }
 
 #[test]
-fn replicas_run_once_each_and_nothing_more_happens() {
+fn each_slot_runs_exactly_one_replica() {
     for seed in 0..20 {
         let mut sim = Sim::new(5, seed);
         sim.put_service(spec("a:1", 7), 1, None);
@@ -326,7 +326,7 @@ fn replicas_run_once_each_and_nothing_more_happens() {
 }
 
 #[test]
-fn a_dead_nodes_slots_are_filled_within_a_second_of_the_verdict() {
+fn slots_are_refilled_within_a_second_of_a_node_being_marked_down() {
     for seed in 0..20 {
         let mut sim = Sim::new(3, seed);
         sim.put_service(spec("a:1", 6), 1, None);
@@ -342,9 +342,9 @@ fn a_dead_nodes_slots_are_filled_within_a_second_of_the_verdict() {
 #[test]
 fn the_last_node_alone_takes_everything_that_fits() {
     let mut sim = Sim::new(3, 3);
-    let mut wish = spec("a:1", 6);
-    wish.template.container.resources.reservations.memory_bytes = 1 << 30;
-    sim.put_service(wish, 1, None);
+    let mut desired = spec("a:1", 6);
+    desired.template.container.resources.reservations.memory_bytes = 1 << 30;
+    sim.put_service(desired, 1, None);
     sim.run(10_000);
     sim.kill(0);
     sim.kill(1);
@@ -409,7 +409,7 @@ fn an_update_replaces_every_slot_and_start_first_leaves_no_gap() {
 }
 
 #[test]
-fn a_bad_update_pauses_or_goes_back() {
+fn a_bad_update_pauses_or_rolls_back() {
     for (action, good) in [(FailureAction::Pause, 3), (FailureAction::Rollback, 4)] {
         let mut sim = Sim::new(3, 8);
         let old = spec("a:1", 4);
@@ -427,7 +427,7 @@ fn a_bad_update_pauses_or_goes_back() {
 }
 
 #[test]
-fn a_way_back_is_named_so_also_where_its_row_comes_later_than_the_services_or_never() {
+fn rollback_is_reported_even_if_its_rollout_row_is_late_or_lost() {
     for delay in [Some(0), Some(600), None] {
         let mut sim = Sim::new(3, 8);
         let (old, new) = (spec("a:1", 3), spec("a:2", 3));
@@ -459,7 +459,7 @@ fn a_way_back_is_named_so_also_where_its_row_comes_later_than_the_services_or_ne
 }
 
 #[test]
-fn a_way_back_whose_row_lost_to_the_pause_is_named_all_the_same() {
+fn rollback_is_reported_even_if_the_paused_row_overwrote_it() {
     let mut sim = Sim::new(3, 8);
     let old = spec("a:1", 3);
     sim.put_service(old.clone(), 1, None);
@@ -478,13 +478,13 @@ fn a_way_back_whose_row_lost_to_the_pause_is_named_all_the_same() {
 }
 
 #[test]
-fn the_row_of_an_update_that_comes_before_its_service_s_is_not_taken_for_a_lost_one() {
+fn early_rollout_row_does_not_delay_the_update() {
     let mut sim = Sim::new(3, 8);
     let old = spec("a:1", 3);
     sim.put_service(old.clone(), 1, None);
     sim.run(10_000);
     sim.put_service(spec("a:2", 3), 2, Some(old));
-    // The service's row takes a little longer than the update's, on every node.
+    // Delay the service row so that it arrives after the rollout row on every node.
     for at in sim.due.keys().copied().collect::<Vec<_>>() {
         if matches!(&sim.due[&at], Due::Event(_, event) if matches!(**event, Event::Service(_))) {
             let due = sim.due.remove(&at).unwrap();
@@ -495,10 +495,10 @@ fn the_row_of_an_update_that_comes_before_its_service_s_is_not_taken_for_a_lost_
     let began = sim.cores[0].as_ref().unwrap().rollout("web").unwrap().clone();
     sim.run(900);
     for core in sim.cores.iter().flatten() {
-        assert_eq!(core.rollout("web"), Some(&began), "nobody began another");
+        assert_eq!(core.rollout("web"), Some(&began), "no second rollout started");
     }
     let stops = |core: &Core| core.instances().any(|row| row.phase >= Phase::Stopping);
-    assert!(sim.cores.iter().flatten().any(stops), "it began at once");
+    assert!(sim.cores.iter().flatten().any(stops), "the rollout started immediately");
     sim.run(30_000);
     assert_eq!(sim.count("a:2"), 3);
     let told = sim.notes.iter().filter(|note| note.kind == "rollout").count();
@@ -506,7 +506,7 @@ fn the_row_of_an_update_that_comes_before_its_service_s_is_not_taken_for_a_lost_
 }
 
 #[test]
-fn the_row_of_an_update_that_never_came_to_its_service_holds_nothing_up_for_ever() {
+fn rollout_row_without_a_service_update_eventually_completes() {
     let mut sim = Sim::new(2, 8);
     sim.put_service(spec("a:1", 2), 1, None);
     sim.run(10_000);
@@ -530,7 +530,7 @@ fn the_row_of_an_update_that_never_came_to_its_service_holds_nothing_up_for_ever
 }
 
 #[test]
-fn who_knows_an_older_generation_stops_nothing() {
+fn release_with_an_older_generation_is_refused() {
     let mut sim = Sim::new(1, 3);
     sim.put_service(spec("a:1", 1), 1, None);
     sim.run(5_000);
@@ -544,7 +544,7 @@ fn who_knows_an_older_generation_stops_nothing() {
 }
 
 #[test]
-fn nobody_ends_another_nodes_instance_by_a_row_of_the_same_id() {
+fn node_cannot_delete_another_nodes_instance_row() {
     let mut sim = Sim::new(2, 3);
     sim.put_service(spec("a:1", 2), 1, None);
     sim.run(5_000);
@@ -581,7 +581,7 @@ fn a_crash_loop_slows_down_and_does_not_flood_the_table() {
 }
 
 #[test]
-fn two_sides_of_a_cut_both_serve_and_one_copy_remains_after_the_heal() {
+fn both_sides_of_a_partition_serve_and_duplicates_stop_after_it_heals() {
     for seed in 0..10 {
         let mut sim = Sim::new(4, seed);
         sim.put_service(spec("a:1", 4), 1, None);
@@ -609,12 +609,12 @@ fn two_sides_of_a_cut_both_serve_and_one_copy_remains_after_the_heal() {
 }
 
 #[test]
-fn a_global_service_runs_once_on_every_node_it_may() {
+fn a_global_service_runs_once_on_every_eligible_node() {
     let mut sim = Sim::new(4, 2);
-    let mut wish = spec("a:1", 1);
-    wish.mode = Mode::Global;
-    wish.placement.constraints = vec!["node.name != n2".to_owned()];
-    sim.put_service(wish, 1, None);
+    let mut desired = spec("a:1", 1);
+    desired.mode = Mode::Global;
+    desired.placement.constraints = vec!["node.name != n2".to_owned()];
+    sim.put_service(desired, 1, None);
     sim.run(10_000);
     assert_eq!((0..4).map(|n| sim.on_node(n)).collect::<Vec<_>>(), [1, 1, 0, 1]);
     sim.kill(3);
@@ -623,7 +623,7 @@ fn a_global_service_runs_once_on_every_node_it_may() {
 }
 
 #[test]
-fn a_restarted_node_adopts_what_runs_and_starts_what_did_not() {
+fn restarted_node_adopts_running_containers_and_replaces_missing_ones() {
     let mut sim = Sim::new(2, 4);
     sim.put_service(spec("a:1", 4), 1, None);
     sim.run(10_000);
@@ -655,7 +655,7 @@ fn a_restarted_node_adopts_what_runs_and_starts_what_did_not() {
     assert_eq!(sim.cores[0].as_ref().unwrap().instances[&lost].phase, Phase::Failed);
 }
 
-/// What a node has on its disk when it starts again.
+/// The state that a node loads from disk after a restart.
 struct Disk {
     services: Vec<ServiceRow>,
     own: Vec<InstanceRow>,
@@ -694,7 +694,7 @@ fn seen_running(id: &str) -> Observed {
 }
 
 #[test]
-fn containers_that_are_listed_before_the_tables_are_read_are_nobody_s_strangers() {
+fn containers_listed_before_the_tables_load_are_not_removed_early() {
     let mut sim = Sim::new(2, 4);
     sim.put_service(spec("a:1", 4), 1, None);
     sim.run(10_000);
@@ -709,10 +709,10 @@ fn containers_that_are_listed_before_the_tables_are_read_are_nobody_s_strangers(
     assert_eq!(actions(&mut core), []);
     disk.read(&mut core, sim.now);
     assert!(core.ready());
-    // Its row may have been lost with this node's disk: the others bring it back, or nobody knows it.
+    // The unknown container is kept at first, because other nodes may still have its row.
     assert_eq!(actions(&mut core), []);
     core.handle(sim.now + 60_000, Event::Tick);
-    assert!(!actions(&mut core).contains(&Action::Remove("stranger".to_owned())), "nobody is there who could know");
+    assert!(!actions(&mut core).contains(&Action::Remove("stranger".to_owned())), "no other node is reachable yet");
     core.handle(sim.now + 61_000, Event::Facts(id(1), NodeFacts { v: 1, ..NodeFacts::default() }));
     assert!(!actions(&mut core).contains(&Action::Remove("stranger".to_owned())));
     let at = core.poll_timeout().unwrap();
@@ -723,7 +723,7 @@ fn containers_that_are_listed_before_the_tables_are_read_are_nobody_s_strangers(
 }
 
 #[test]
-fn a_node_that_lost_its_table_takes_its_containers_up_again_when_the_others_bring_their_rows() {
+fn node_that_lost_its_table_adopts_containers_when_their_rows_return() {
     let mut sim = Sim::new(2, 4);
     sim.put_service(spec("a:1", 4), 1, None);
     sim.run(10_000);
@@ -747,7 +747,7 @@ fn a_node_that_lost_its_table_takes_its_containers_up_again_when_the_others_brin
 }
 
 #[test]
-fn a_restarted_node_places_nothing_before_the_others_have_told_what_they_run() {
+fn restarted_node_waits_for_peer_rows_before_placing() {
     let mut sim = Sim::new(3, 6);
     sim.put_service(spec("a:1", 6), 1, None);
     sim.run(10_000);
@@ -777,7 +777,7 @@ fn a_restarted_node_places_nothing_before_the_others_have_told_what_they_run() {
 }
 
 #[test]
-fn a_restarted_node_acts_alone_when_nobody_tells_it_anything() {
+fn restarted_node_proceeds_after_a_timeout_without_peer_rows() {
     let sim = Sim::new(2, 6);
     let mut core = Core::new(Config { me: id(0), seed: 5 }, sim.now);
     for n in 0..2 {
@@ -793,7 +793,7 @@ fn a_restarted_node_acts_alone_when_nobody_tells_it_anything() {
 }
 
 #[test]
-fn a_row_of_its_own_that_comes_later_is_checked_against_its_containers() {
+fn late_local_row_without_a_container_is_marked_failed() {
     let mut core = Core::new(Config { me: id(0), seed: 5 }, 0);
     core.handle(0, Event::ContainersListed);
     core.handle(0, Event::TablesRead);
@@ -828,7 +828,7 @@ fn a_service_row_that_is_not_understood_leaves_its_instances_alone() {
         sim.broadcast(|_| Event::ServiceUnclear("web".to_owned()));
         sim.run(60_000);
         assert_eq!((sim.slots(), sim.count("a:1")), (numbers(4), 4), "restarted: {restarted}");
-        // Understood again, it goes on.
+        // Reconciliation resumes once the row is readable again.
         sim.put_service(spec("a:1", 2), 3, None);
         sim.run(10_000);
         assert_eq!(sim.slots(), numbers(2), "restarted: {restarted}");
@@ -836,7 +836,7 @@ fn a_service_row_that_is_not_understood_leaves_its_instances_alone() {
 }
 
 #[test]
-fn nodes_that_may_only_read_place_nothing_and_nobody_waits_for_them() {
+fn read_only_nodes_neither_place_nor_delay_placement() {
     for seed in 0..10 {
         let mut sim = Sim::new(3, seed);
         sim.broadcast(|_| Event::Readers(BTreeSet::from([id(0), id(1)])));
@@ -849,7 +849,7 @@ fn nodes_that_may_only_read_place_nothing_and_nobody_waits_for_them() {
 }
 
 #[test]
-fn a_container_that_cannot_be_stopped_is_not_called_ended_and_is_tried_again() {
+fn failed_stop_keeps_the_instance_stopping_and_is_retried() {
     let mut sim = Sim::new(1, 3);
     sim.put_service(spec("a:1", 1), 1, None);
     sim.run(5_000);
@@ -869,7 +869,7 @@ fn a_container_that_cannot_be_stopped_is_not_called_ended_and_is_tried_again() {
 }
 
 #[test]
-fn what_worked_leaves_the_routes_a_second_before_it_is_signalled_also_in_an_update() {
+fn update_removes_an_instance_from_routes_a_second_before_signalling_it() {
     let mut sim = Sim::new(3, 8);
     let old = spec("a:1", 3);
     sim.put_service(old.clone(), 1, None);
@@ -898,7 +898,7 @@ fn what_worked_leaves_the_routes_a_second_before_it_is_signalled_also_in_an_upda
 }
 
 #[test]
-fn what_a_node_ran_in_its_former_life_does_not_count_until_it_speaks() {
+fn old_instances_of_a_restarted_node_are_ignored_until_its_facts_arrive() {
     let mut core = Core::new(Config { me: id(0), seed: 5 }, 0);
     let facts = NodeFacts { v: 1, ..NodeFacts::default() };
     for n in 0..2 {
@@ -908,7 +908,7 @@ fn what_a_node_ran_in_its_former_life_does_not_count_until_it_speaks() {
     let row = crate::health::tests::row("i", "node1", Phase::Running);
     let service = spec("a:1", 1).accept().unwrap();
     let stands = |core: &Core| core.standing_of(&service, &row);
-    // Its process alone was started anew, and nobody gave it up: what it runs, runs.
+    // The process restarted without the node being marked down, so its instances still count.
     core.handle(1, Event::Restarted(id(1)));
     assert_eq!(stands(&core), Standing::Good);
     core.handle(2, Event::Member { node: id(1), liveness: NodeLiveness::Down });
@@ -917,18 +917,19 @@ fn what_a_node_ran_in_its_former_life_does_not_count_until_it_speaks() {
     assert_eq!(stands(&core), Standing::Lost);
     core.handle(5_100, Event::Facts(id(1), facts));
     assert_eq!(stands(&core), Standing::Good);
-    // What it said may have come before the news that it is back: it is not waited for long.
+    // The facts may have arrived before the restart event, so the wait for them times out.
     core.handle(5_200, Event::Member { node: id(1), liveness: NodeLiveness::Down });
     core.handle(5_300, Event::Restarted(id(1)));
     core.handle(5_300, Event::Member { node: id(1), liveness: NodeLiveness::Alive });
     assert_eq!(stands(&core), Standing::Lost);
     core.handle(8_300, Event::Tick);
     assert_eq!(stands(&core), Standing::Good);
-    // A cut that healed: it is the same life.
+    // A partition healed without a restart, so the instances count again.
     core.handle(8_400, Event::Member { node: id(1), liveness: NodeLiveness::Down });
     core.handle(9_000, Event::Member { node: id(1), liveness: NodeLiveness::Alive });
     assert_eq!(stands(&core), Standing::Good);
-    // Whether it is, is not known at first: nothing is sent there, and when it turns out that it is not, nothing counts.
+    // A restart cannot be ruled out yet, so the node gets no traffic. Once a restart is reported,
+    // its instances count as lost.
     let doubtful = |core: &Core| core.nodes().any(|node| node.doubtful);
     assert!(doubtful(&core));
     core.handle(9_100, Event::Restarted(id(1)));
@@ -940,7 +941,7 @@ fn what_a_node_ran_in_its_former_life_does_not_count_until_it_speaks() {
 }
 
 #[test]
-fn what_a_reader_says_it_runs_stops_nobody_and_counts_for_nothing() {
+fn instance_rows_from_read_only_nodes_are_ignored() {
     let mut sim = Sim::new(3, 8);
     sim.put_service(spec("a:1", 3), 1, None);
     sim.run(10_000);
@@ -948,7 +949,7 @@ fn what_a_reader_says_it_runs_stops_nobody_and_counts_for_nothing() {
     sim.broadcast(|_| Event::Readers(BTreeSet::from([reader()])));
     sim.broadcast(|_| Event::Member { node: reader(), liveness: NodeLiveness::Alive });
     let true_row = sim.cores[0].as_ref().unwrap().instances().next().unwrap().clone();
-    // It works, and is older than the one that is there.
+    // The forged instance works and is older than the real one, so it would win as a duplicate.
     let row = InstanceRow { id: "0".to_owned(), node: reader(), ..true_row };
     sim.broadcast(|_| Event::Instance(Box::new(row.clone())));
     sim.run(20_000);
@@ -956,7 +957,7 @@ fn what_a_reader_says_it_runs_stops_nobody_and_counts_for_nothing() {
     for core in sim.cores.iter().flatten() {
         assert!(core.instances().all(|row| row.node != reader()));
     }
-    // Nor does one that was a member before.
+    // The rows of a node that is demoted to read-only are dropped too.
     sim.broadcast(|_| Event::Readers(BTreeSet::new()));
     sim.broadcast(|_| Event::Instance(Box::new(row.clone())));
     sim.broadcast(|_| Event::Readers(BTreeSet::from([reader()])));
@@ -967,11 +968,11 @@ fn what_a_reader_says_it_runs_stops_nobody_and_counts_for_nothing() {
 }
 
 #[test]
-fn what_is_said_of_a_node_that_nobody_named_waits_for_it() {
+fn policy_of_an_unknown_node_applies_when_it_joins() {
     let mut core = Core::new(Config { me: id(0), seed: 1 }, 0);
     let policy = NodePolicy { v: 1, availability: Availability::Drain, ..NodePolicy::default() };
     core.handle(1, Event::Policy("gone".to_owned(), Some(policy)));
-    assert_eq!(core.nodes().count(), 0, "a row of a node that has left makes no node");
+    assert_eq!(core.nodes().count(), 0, "a policy row alone must not add a node");
     core.handle(2, Event::Member { node: "gone".to_owned(), liveness: NodeLiveness::Alive });
     assert_eq!(core.nodes().next().unwrap().policy.availability, Availability::Drain);
     core.handle(3, Event::MemberGone("gone".to_owned()));
@@ -979,7 +980,7 @@ fn what_is_said_of_a_node_that_nobody_named_waits_for_it() {
 }
 
 #[test]
-fn an_updates_row_that_comes_before_its_service_begins_no_other() {
+fn early_rollout_row_does_not_start_a_second_rollout() {
     let mut sim = Sim::new(3, 8);
     let old = spec("a:1", 3);
     sim.put_service(old.clone(), 1, None);
@@ -1000,7 +1001,7 @@ fn an_updates_row_that_comes_before_its_service_begins_no_other() {
     sim.broadcast(|_| Event::Rollout("web".to_owned(), rollout.clone()));
     sim.run(500);
     for core in sim.cores.iter().flatten() {
-        assert_eq!(core.rollout("web"), Some(&rollout), "it stands as it came");
+        assert_eq!(core.rollout("web"), Some(&rollout), "the row is unchanged");
     }
     assert_eq!(sim.count("a:1"), 3);
     sim.put_service(new, 2, Some(old));
@@ -1012,8 +1013,8 @@ fn an_updates_row_that_comes_before_its_service_begins_no_other() {
 }
 
 #[test]
-fn an_update_goes_on_beside_a_slot_that_fits_nowhere() {
-    // Three nodes take one each: the fourth slot waits for a node that may never come.
+fn update_continues_despite_an_unplaceable_slot() {
+    // Each of the three nodes takes one replica, so the fourth slot cannot be placed.
     let mut sim = Sim::new(3, 8);
     let one_each = |image: &str| {
         let mut spec = spec(image, 4);

@@ -8,7 +8,7 @@ use std::fmt;
 use thiserror::Error;
 
 impl Field {
-    /// Returns the node's value; `None` when it has none.
+    /// Returns the value of this field for a node, if it is set.
     #[must_use]
     pub fn of<'a>(&self, node: &'a Node) -> Option<&'a str> {
         match self {
@@ -24,7 +24,7 @@ impl Field {
 }
 
 impl Constraint {
-    /// Says whether the node fulfils it. A missing value fulfils only `!=` and `!~`.
+    /// Returns true if the node meets the constraint. A missing value satisfies only `!=` and `!~`.
     #[must_use]
     pub fn holds(&self, node: &Node) -> bool {
         if self.field == Field::Role {
@@ -46,7 +46,7 @@ impl Constraint {
 }
 
 impl Preference {
-    /// Returns the node's value; nodes without one form a group of their own.
+    /// Returns the node's value of the spread attribute. Nodes without one share the empty value.
     #[must_use]
     pub fn value<'a>(&self, node: &'a Node) -> &'a str {
         self.0.of(node).unwrap_or("")
@@ -68,10 +68,10 @@ fn in_order(operator: &str, value: &str, wanted: &str) -> bool {
     }
 }
 
-/// Why one node does not fit.
+/// The reason why a node cannot run an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Obstacle {
-    /// A constraint is not fulfilled; its text.
+    /// The node does not meet this constraint.
     Constraint(String),
     /// Too little memory is free.
     Memory {
@@ -80,36 +80,36 @@ pub enum Obstacle {
         /// Bytes free.
         free: u64,
     },
-    /// Too little processor is free.
+    /// Too little CPU is free.
     Cpu {
-        /// Billionths needed.
+        /// Billionths of a CPU needed.
         need: u64,
-        /// Billionths free.
+        /// Billionths of a CPU free.
         free: u64,
     },
-    /// It runs as many as `max_replicas_per_node` allows.
+    /// The node has reached `max_replicas_per_node`.
     MaxReplicas(u32),
-    /// A host port is taken there.
+    /// A required host port is in use on the node.
     HostPort,
-    /// It has no network of this name.
+    /// The node has no network with this name.
     Network(String),
-    /// Operators paused it.
+    /// An operator paused the node.
     Paused,
-    /// Operators drain it.
+    /// The node is being drained.
     Draining,
-    /// It has announced that it stops or reboots.
+    /// The node has announced a stop or reboot.
     Leaving,
-    /// It has not answered lately.
+    /// The node has not responded recently.
     Suspect,
-    /// It does not answer, or left.
+    /// The node is down or has left.
     Down,
-    /// Its facts have not arrived.
+    /// The node's facts have not arrived yet.
     Unknown,
-    /// It refused or failed a moment ago.
+    /// The node recently refused a reservation or did not answer.
     Refused,
-    /// Its build does not know volume homes.
+    /// The node's build does not support volume homes.
     Older,
-    /// It has old data of this volume, which was given up.
+    /// The node holds an abandoned copy of this volume.
     GivenUp(String),
 }
 
@@ -134,32 +134,30 @@ impl fmt::Display for Obstacle {
             Self::Unknown => f.write_str("not yet known"),
             Self::Refused => f.write_str("refused a moment ago"),
             Self::Older => f.write_str("too old a version of shoal for services with volumes"),
-            Self::GivenUp(volume) => write!(
-                f,
-                "have old data in volume {volume} (`shoal volume rm {volume}` there makes room for a new one)"
-            ),
+            Self::GivenUp(volume) => {
+                write!(f, "have old data in volume {volume} (remove it there with `shoal volume rm {volume}`)")
+            }
         }
     }
 }
 
-/// Why no node fits: each reason with its number of nodes.
+/// The reasons why no node fits a service, each with the number of nodes it applies to.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub struct NoFit {
-    /// The service.
     pub service: String,
-    /// Nodes looked at.
+    /// Number of nodes considered.
     pub total: usize,
     reasons: BTreeMap<(u8, String), (usize, Obstacle)>,
 }
 
 impl NoFit {
-    /// Starts with no node looked at.
+    /// Creates an empty result for a service.
     #[must_use]
     pub fn new(service: &str) -> Self {
         Self { service: service.to_owned(), total: 0, reasons: BTreeMap::new() }
     }
 
-    /// Counts one node's reason; of several shortages of one kind the best free amount is kept.
+    /// Records one node's obstacle. For memory and CPU shortages, the largest free amount is kept.
     pub fn count(&mut self, obstacle: Obstacle) {
         let key = match &obstacle {
             Obstacle::Constraint(text) => (0, text.clone()),
@@ -205,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn every_operator_decides() {
+    fn every_operator_is_evaluated() {
         for text in [
             "node.labels.disk == ssd",
             "node.labels.disk==ssd",

@@ -1,4 +1,4 @@
-//! How loaded a node would be. Integers only, so that every node computes the same.
+//! Computes node load for placement. Uses only integers, so that all nodes get identical results.
 
 use container::Amount;
 
@@ -12,15 +12,16 @@ pub fn free(capacity: &Amount, used: &Amount) -> Amount {
     }
 }
 
-/// Returns how full the scarcer of processor and memory would be after one more instance, in parts of 65536.
+/// Returns the higher of CPU and memory utilization after adding one instance, where 65536 is 100
+/// %.
 #[must_use]
-pub fn load_after(capacity: &Amount, free: &Amount, wish: &Amount) -> u64 {
-    let part = |whole: u64, free: u64, wish: u64| {
-        let used = whole.saturating_sub(free).saturating_add(wish);
+pub fn load_after(capacity: &Amount, free: &Amount, requested: &Amount) -> u64 {
+    let part = |whole: u64, free: u64, requested: u64| {
+        let used = whole.saturating_sub(free).saturating_add(requested);
         u64::try_from((u128::from(used) << 16) / u128::from(whole.max(1))).unwrap_or(u64::MAX)
     };
-    let cpu = part(capacity.cpu_nanos, free.cpu_nanos, wish.cpu_nanos);
-    let memory = part(capacity.memory_bytes, free.memory_bytes, wish.memory_bytes);
+    let cpu = part(capacity.cpu_nanos, free.cpu_nanos, requested.cpu_nanos);
+    let memory = part(capacity.memory_bytes, free.memory_bytes, requested.memory_bytes);
     cpu.max(memory)
 }
 
@@ -29,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_scarcer_means_decide() {
+    fn load_follows_the_scarcer_resource() {
         let capacity = Amount { cpu_nanos: 100, memory_bytes: 100, pids: 0 };
         let left = Amount { cpu_nanos: 50, memory_bytes: 90, pids: 0 };
         assert_eq!(load_after(&capacity, &left, &Amount::default()), 65536 / 2);

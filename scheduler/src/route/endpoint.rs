@@ -1,6 +1,5 @@
-//! Virtual addresses: each service has one for IPv4 and one for IPv6. Every node balances
-//! connections to them over the service's working instances. In: services, the route table, subnets
-//! of nodes. Out: virtual address → instances.
+//! Assigns each service a virtual IPv4 and IPv6 address. Every node balances connections to these
+//! addresses over the service's working instances.
 //!
 //! The address is a hash of the service's id, so all nodes agree on it without communicating.
 //! `service create` chooses an id whose address is free. If two sides of a partition have chosen
@@ -15,10 +14,11 @@ use ipnet::{Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The part of the mesh's 10.208.0.0/12 that virtual addresses come from. Nodes claim no subnets there; those of older
-/// versions did, and their addresses are left out.
+/// The part of the mesh's 10.208.0.0/12 that virtual addresses come from. Nodes claim no subnets
+/// there; those of older versions did, and their addresses are left out.
 pub const NETWORK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 223, 0, 0), 16);
-/// The number of the virtual addresses' /64 in the mesh's /48 of IPv6. Nodes have the numbers below 0x1000.
+/// The subnet id of the virtual addresses' /64 within the mesh's IPv6 /48. Nodes use ids below
+/// 0x1000.
 const NETWORK6: u16 = 0xffff;
 
 /// Virtual address → addresses of the instances that get its connections, all of one address
@@ -82,8 +82,8 @@ pub fn all<'a>(
             };
             backends.iter().map(|backend| of(&backend.addresses)).collect()
         };
-        // An instance on the host's network, or on a private one, has no address between
-        // containers. Its service gets no virtual address.
+        // An instance on the host network or a private network has no overlay address, so its
+        // service gets no virtual address.
         let Some(four) = of_all(true) else { continue };
         let mut endpoint = Endpoint::from([(own.into(), four)]);
         if let Some(six) = of_all(false).filter(|six| !six.is_empty()) {
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_has_one_address_of_each_family_that_all_its_instances_have() {
+    fn service_gets_a_virtual_address_per_family_common_to_its_instances() {
         let rows = [row("web", "1", 0)];
         let own = address("1");
         assert!(NETWORK.contains(&own) && ![0, 255].contains(&own.octets()[3]), "{own}");
@@ -154,12 +154,12 @@ mod tests {
     }
 
     #[test]
-    fn of_two_services_with_one_address_the_older_keeps_it_and_new_ids_avoid_both() {
+    fn older_service_wins_an_address_collision() {
         let mut seen = BTreeMap::new();
         let (one, other) = (0..u32::MAX)
             .find_map(|number| Some((seen.insert(address(&number.to_string()), number)?, number)))
             .map(|(one, other)| (one.to_string(), other.to_string()))
-            .expect("a /16 is smaller than that");
+            .expect("two ids collide within a /16");
         let rows = [row("late", &one, 9), row("early", &other, 5)];
         assert_eq!(endpoints(&rows, &RouteTable::default(), &[]).into_keys().collect::<Vec<_>>(), ["early"]);
         let of_node = Ipv4Net::new(address(&one), 24).expect("a subnet").trunc();

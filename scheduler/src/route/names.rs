@@ -1,5 +1,5 @@
-//! Names of services: `web`, `tasks.web`, `web.shop.mesh`. In: services, the route table, virtual addresses. Out: every name
-//! with its addresses, and the stack that a name without a domain belongs to. The resolver of each node answers from them.
+//! Builds the DNS names of services (`web`, `tasks.web`, `web.shop.mesh`) and their addresses,
+//! which each node's resolver serves.
 
 use crate::compose::STACK_LABEL;
 use crate::route::endpoint::Endpoint;
@@ -17,8 +17,9 @@ pub struct Names {
     /// Every name with its addresses. The names of a service without a working instance have no
     /// address.
     pub addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// For each name without a domain, the domain of its service's stack (`shop.mesh`), or an empty text for a service
-    /// without a stack. Containers of other stacks get the name only if the host's DNS servers do not know it.
+    /// For each name without a domain, the domain of its service's stack (`shop.mesh`), or an empty
+    /// text for a service without a stack. Containers of other stacks get the name only if the
+    /// host's DNS servers do not know it.
     pub stacks: BTreeMap<String, String>,
 }
 
@@ -140,7 +141,7 @@ mod tests {
             [home("db"), home("tasks.my_shop_db"), home("api")],
             [Some("my_shop.mesh"), Some("my_shop.mesh"), Some("")]
         );
-        assert_eq!([home("api.mesh"), home("db.my_shop.mesh")], [None, None], "names below .mesh are everybody's");
+        assert_eq!([home("api.mesh"), home("db.my_shop.mesh")], [None, None], "names below .mesh belong to no stack");
         assert_eq!((domain(&specs[0]), domain(&specs[1])), ("my_shop.mesh".to_owned(), String::new()));
 
         let own = IpAddr::from([10, 223, 0, 1]);
@@ -150,18 +151,18 @@ mod tests {
     }
 
     #[test]
-    fn a_short_name_is_told_only_while_one_stack_can_be_meant() {
+    fn short_name_resolves_only_if_unambiguous() {
         let specs = [spec("shop_db", Some("shop")), spec("blog_db", Some("blog"))];
         let names = |count| all(&RouteTable::default(), &BTreeMap::new(), specs[..count].iter()).addresses;
         assert!(names(1).contains_key("db") && !names(2).contains_key("db"));
     }
 
     #[test]
-    fn an_old_service_with_a_dot_takes_no_name_of_the_internet() {
+    fn old_dotted_service_name_does_not_shadow_public_dns() {
         let specs = [spec("api.stripe.com", None), spec("shop_api.stripe.com", Some("shop")), spec("localhost", None)];
         let names = all(&RouteTable::default(), &BTreeMap::new(), specs.iter()).addresses;
         assert!(names.contains_key("api.stripe.com.mesh") && names.contains_key("localhost.mesh"));
         assert!(names.keys().all(|name| name.ends_with(".mesh")), "{names:?}");
-        assert!(!names.contains_key("api.stripe.com.shop.mesh"), "what a container of the stack would ask first");
+        assert!(!names.contains_key("api.stripe.com.shop.mesh"), "the search domain must not shadow the name");
     }
 }

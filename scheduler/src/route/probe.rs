@@ -1,6 +1,5 @@
-//! Decides when to probe the other nodes over the overlay, and derives the state of the path to
-//! each. In: the other nodes with their addresses, answers, the time. Out: echo requests to send,
-//! and a [`Path`] for each node. Pure.
+//! Schedules echo requests to other nodes over the overlay, and derives a [`Path`] state for each
+//! node from the replies. The caller sends and receives the packets.
 //!
 //! A node whose containers get this node's connections is probed about once a second, all others
 //! seldom. An unanswered echo request is followed by more in quick succession. The path counts as
@@ -15,13 +14,14 @@ use std::net::Ipv4Addr;
 const LATE_MS: Ms = 300;
 /// Pause between requests while one is late.
 const QUICK_MS: Ms = 250;
-/// The path is broken when nothing has been answered for this long and at least [`LOST_MIN`] requests are late.
+/// The path is broken when nothing has been answered for this long and at least [`LOST_MIN`]
+/// requests are late.
 const SILENT_MS: Ms = 1_000;
 const LOST_MIN: usize = 3;
 /// Replaces [`SILENT_MS`] for a node that has never answered, and may still be setting up its end.
 const SILENT_NEW_MS: Ms = 3_000;
-/// Replace [`SILENT_MS`] and [`LOST_MIN`] for full-size packets, which a busy line loses more
-/// easily.
+/// Used instead of [`SILENT_MS`] and [`LOST_MIN`] for full-size packets, which a busy link drops
+/// more often.
 const SILENT_FULL_MS: Ms = 2_000;
 const LOST_FULL_MIN: usize = 6;
 /// A path counts as broken only after a silence of this many round trips, up to
@@ -45,8 +45,8 @@ pub enum Watch {
     Seldom,
     /// This node sends connections to the node's containers.
     Routed,
-    /// Like [`Watch::Routed`], but the membership does not hear the node. Only probes tell whether
-    /// its containers still serve.
+    /// Like [`Watch::Routed`], but the node's process is unreachable. Only probes show whether its
+    /// containers still serve.
     Away,
 }
 
@@ -75,10 +75,11 @@ pub struct Probe {
     pub full: bool,
 }
 
-/// Requests of one size to one node.
+/// Probe state for one node and one packet size.
 #[derive(Debug, Clone, Default)]
 struct Lane {
-    /// Numbers and times of requests without an answer, oldest first. An answer removes the older ones too.
+    /// Numbers and times of requests without an answer, oldest first. An answer removes the older
+    /// ones too.
     flying: VecDeque<(u16, Ms)>,
     sent_ms: Option<Ms>,
     answered_ms: Option<Ms>,
@@ -144,8 +145,8 @@ struct Peer {
     full: Lane,
 }
 
-/// Numbers of nodes, from which the pauses between requests follow. Pauses grow with the number of
-/// nodes, so that the traffic of one node does not.
+/// The node counts that determine probe intervals. Intervals grow with the mesh, so that each
+/// node's probe traffic stays constant.
 #[derive(Debug, Clone, Copy)]
 struct Pace {
     routed: Ms,
@@ -217,8 +218,8 @@ pub struct Prober {
 }
 
 impl Prober {
-    /// Sets the nodes to probe. A node with a new address, and one that the membership hears again,
-    /// is probed at once.
+    /// Sets the nodes to probe. A node is probed immediately if its address changed or it is no
+    /// longer away.
     pub fn update(&mut self, targets: &BTreeMap<NodeId, Target>) {
         self.peers.retain(|node, _| targets.contains_key(node));
         for (node, target) in targets {
@@ -322,7 +323,7 @@ mod tests {
         BTreeMap::from([("b".to_owned(), target(watch))])
     }
 
-    /// Takes out the answers that have arrived.
+    /// Removes and returns the answers that have arrived.
     fn arrived(flying: &mut Vec<(Ms, Probe)>, now: Ms) -> Vec<(Ms, Probe)> {
         flying.extract_if(.., |(at, _)| *at <= now).collect()
     }
@@ -380,7 +381,7 @@ mod tests {
         let _ = rig.run(600_000, None, |_| false);
         let healed = rig.run(10_000, Some(Path::Good), |_| true).expect("healed");
         assert!(healed <= 4_500, "{healed}");
-        // It was closed from the beginning.
+        // A port that is closed from the start takes longer to detect.
         let noticed = Rig::new(Watch::Routed).run(10_000, Some(Path::Silent), |_| false).expect("noticed");
         assert!((SILENT_NEW_MS..=4_000).contains(&noticed), "{noticed}");
     }
@@ -396,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn single_losses_and_a_firewall_before_the_host_break_nothing() {
+    fn occasional_loss_and_a_host_firewall_do_not_break_the_path() {
         let mut rig = Rig::new(Watch::Routed);
         let _ = rig.run(1_000, None, |_| true);
         for broken in [Path::Silent, Path::SmallOnly] {
@@ -406,11 +407,11 @@ mod tests {
     }
 
     #[test]
-    fn silence_while_this_node_stood_still_counts_for_nothing() {
+    fn silence_during_a_local_suspend_is_ignored() {
         let mut rig = Rig::new(Watch::Routed);
         let _ = rig.run(5_000, None, |_| true);
         for _ in 0..10 {
-            // Its requests are out when it stops, and their answers are lost.
+            // The node is suspended with requests in flight, and their answers are lost.
             let _ = rig.run(900, None, |_| false);
             assert_ne!(rig.path(), Path::Silent);
             rig.now += 30_000;
@@ -420,14 +421,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_process_is_away_is_given_up_a_second_after_its_kernel() {
+    fn away_node_is_marked_silent_a_second_after_its_kernel_stops_answering() {
         let mut rig = Rig::new(Watch::Routed);
         let _ = rig.run(5_000, None, |_| true);
         rig.prober.update(&targets(Watch::Away));
         assert_eq!(rig.run(60_000, Some(Path::Silent), |_| true), None);
         let noticed = rig.run(10_000, Some(Path::Silent), |_| false).expect("noticed");
         assert!(noticed <= 1_500, "{noticed}");
-        // The membership hears it again: it need not wait for the next try.
+        // When the node returns, it is probed without waiting for the retry delay.
         let _ = rig.run(3_600_000, None, |_| false);
         rig.prober.update(&targets(Watch::Routed));
         assert!(rig.run(1_000, Some(Path::Good), |_| true).is_some_and(|ms| ms <= 100));
@@ -463,7 +464,8 @@ mod tests {
         let (mut bytes, mut now) = (0, 1_000);
         while now < 24 * 3_600_000 {
             for probe in prober.poll(now) {
-                // The first hour is the beginning, not the rest. Each request has an answer, and each node is asked as often.
+                // Skip the first hour as warm-up. Count four packets: request and answer, in both
+                // directions.
                 bytes += if now < 3_600_000 { 0 } else { 4 * if probe.full { 1_500 } else { 86 } };
                 prober.answered(now, probe.to, probe.number);
             }

@@ -1,6 +1,7 @@
-//! Builds the route table: published port → instances that this node can reach. In: services,
-//! instances, nodes. Out: an ordered table, to compare with the previous one and to hand to the
-//! data path. Never depends on who sent an event.
+//! Builds the route table, which maps published ports and services to reachable instances.
+//!
+//! The table depends only on the current services, instances and nodes. It is sorted, so that it
+//! can be compared with the previous one.
 
 use crate::model::{InstanceRow, Node, NodeId, NodeLiveness, Path, ServiceRow};
 use crate::presence::Presence;
@@ -14,33 +15,33 @@ use std::net::IpAddr;
 /// One instance behind a port or a name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Backend {
-    /// The instance.
+    /// The instance id.
     pub instance: String,
-    /// The node it runs on.
+    /// The node that runs the instance.
     pub node: NodeId,
-    /// That node's site.
+    /// The site of the instance's node.
     pub site: String,
-    /// Its addresses.
+    /// The instance's IP addresses.
     pub addresses: Vec<IpAddr>,
 }
 
-/// A port that every node answers.
+/// A port that is published on every node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Ingress {
-    /// The service.
+    /// The name of the service that publishes the port.
     pub service: String,
-    /// The port inside.
+    /// The port inside the container.
     pub target: u16,
-    /// The instances that get connections, by id.
+    /// The instances that get connections, sorted by id.
     pub backends: Vec<Backend>,
 }
 
 /// Everything the data path and the resolver need.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RouteTable {
-    /// Published port and protocol → where it goes.
+    /// The route for each published port and protocol.
     pub ingress: BTreeMap<(u16, Protocol), Ingress>,
-    /// Service → working instances, by id.
+    /// The working instances of each service, sorted by id.
     pub services: BTreeMap<String, Vec<Backend>>,
 }
 
@@ -61,7 +62,7 @@ pub fn standing<'a>(
     let lives = move |row: &&InstanceRow| {
         let given_up = |node: &&Node| match node.liveness {
             NodeLiveness::Left => true,
-            // Containers of a node without its process still serve.
+            // Containers keep serving if only the node's process is stopped.
             NodeLiveness::Down => !node.answers(),
             NodeLiveness::Alive | NodeLiveness::Suspect => false,
         };
@@ -184,7 +185,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn connections_stand_until_the_instance_has_ended_or_its_node_is_given_up() {
+    fn connections_are_kept_until_the_instance_ends_or_its_node_is_lost() {
         let node = |id: &str, liveness| Node { id: id.to_owned(), liveness, ..Node::default() };
         let (alive, down) = (node("a", NodeLiveness::Alive), node("b", NodeLiveness::Down));
         let without_process = Node { path: Path::Good, ..node("c", NodeLiveness::Down) };

@@ -1,13 +1,12 @@
-//! Expressions about nodes, as people write them: constraints (`node.labels.disk == ssd`) and
-//! attributes to spread instances over (`node.site`). The module [`place`](crate::place) evaluates
-//! them. Pure.
+//! Parses placement constraints (`node.labels.disk == ssd`) and spread preferences (`node.site`).
+//! The module [`place`](crate::place) evaluates them.
 
 use regex_lite::Regex;
 use std::fmt;
 use std::str::FromStr;
 use thiserror::Error;
 
-/// The longest expression, in bytes: it is evaluated once a node and change.
+/// Maximum length of an expression, which is evaluated for every node on every change.
 const EXPRESSION_BYTES_MAX: usize = 1_024;
 
 /// Property of a node that an expression compares.
@@ -19,8 +18,7 @@ pub enum Field {
     Name,
     /// `node.site`
     Site,
-    /// `node.role`: every node is a manager and a worker at once, so it equals and differs from
-    /// both.
+    /// `node.role`. Every node is both manager and worker, so a role constraint always holds.
     Role,
     /// `node.platform.os`
     Os,
@@ -65,17 +63,15 @@ const FIELDS: &str =
     "expected node.id, node.name, node.site, node.role, node.platform.os, node.platform.arch or node.labels.KEY";
 const OPERATORS: &str = "expected FIELD OP VALUE with == != < <= > >= =~ !~ in, or FIELD is_set";
 
-/// An expression that cannot be read.
+/// An error from parsing a placement expression.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{text:?}: {reason}")]
 pub struct ExpressionError {
-    /// Text as written.
     pub text: String,
-    /// Expected form.
     pub reason: &'static str,
 }
 
-/// A comparison of a node's value.
+/// The operator and operand of a constraint.
 #[derive(Debug, Clone)]
 pub(crate) enum Test {
     Equal(String),
@@ -87,7 +83,7 @@ pub(crate) enum Test {
     IsSet,
 }
 
-/// One constraint: a field and a test of it.
+/// A placement constraint: a node property and a condition on it.
 #[derive(Debug, Clone)]
 pub struct Constraint {
     pub(crate) field: Field,
@@ -134,7 +130,7 @@ impl FromStr for Constraint {
         let operator = operator.ok_or_else(|| fail(OPERATORS))?;
         let value = unquoted(rest[operator.len()..].trim()).to_owned();
         if value.is_empty() {
-            return Err(fail("there is nothing to compare with"));
+            return Err(fail("expected a value after the operator"));
         }
         if field == Field::Role && !(matches!(operator, "==" | "!=") && matches!(value.as_str(), "manager" | "worker"))
         {
@@ -164,7 +160,7 @@ fn unquoted(text: &str) -> &str {
     inside('"').or_else(|| inside('\'')).unwrap_or(text)
 }
 
-/// One attribute to spread over.
+/// A node attribute across whose values instances are spread evenly.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Preference(pub(crate) Field);
 
@@ -188,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nonsense_is_refused_with_what_was_expected() {
+    fn invalid_constraints_are_rejected() {
         for text in
             ["", "node.color == x", "node.site", "node.site ==", "node.site ~~ x", "node.name =~ (", "node.site in dc1"]
         {

@@ -1,11 +1,10 @@
-//! Docker's placeholders in the texts of a template: `{{.Node.Hostname}}`. In: a text. Out: its
-//! literal parts and placeholders, or the placeholder that is not known. The module
-//! [`placeholder`](crate::placeholder) fills them in. Pure.
+//! Parses docker's template variables, such as `{{.Node.Hostname}}`. The module
+//! [`placeholder`](crate::placeholder) expands them.
 
 use super::Template;
 use thiserror::Error;
 
-/// Names that may stand between `{{` and `}}`.
+/// The valid variable names, for error messages.
 const KNOWN: &str = ".Service.ID, .Service.Name, .Service.Labels.KEY, .Node.ID, .Node.Hostname, .Node.Platform.OS, \
     .Node.Platform.Architecture, .Task.ID, .Task.Name, .Task.Slot";
 
@@ -24,14 +23,14 @@ pub(crate) enum Placeholder<'a> {
     TaskSlot,
 }
 
-/// A text whose placeholders cannot be filled in.
+/// An error from parsing the template variables in a string.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PlaceholderError {
-    /// A placeholder does not end.
+    /// A `{{` has no matching `}}`.
     #[error("{{{{ without }}}} after it")]
     Open,
     /// No placeholder has this name.
-    #[error("the placeholder {{{{{name}}}}} is not known; there are {known}", known = KNOWN)]
+    #[error("the placeholder {{{{{name}}}}} is not known; expected one of {known}", known = KNOWN)]
     Unknown {
         /// Text between `{{` and `}}`.
         name: String,
@@ -53,8 +52,7 @@ pub(super) fn check(template: &Template) -> Result<(), (&'static str, String)> {
     Ok(())
 }
 
-/// Gives the text piece by piece: some literal text, then the placeholder after it, if there is
-/// one.
+/// Splits `text` and calls `each` with every literal part and the variable that follows it, if any.
 pub(crate) fn walk(text: &str, mut each: impl FnMut(&str, Option<Placeholder<'_>>)) -> Result<(), PlaceholderError> {
     let mut rest = text;
     while let Some((literal, after)) = rest.split_once("{{") {
@@ -81,7 +79,7 @@ fn named(name: &str) -> Option<Placeholder<'_>> {
         _ => {
             let plain = name.strip_prefix(".Service.Labels.");
             let plain = plain.filter(|key| !key.is_empty() && !key.contains(|c: char| c == '.' || c.is_whitespace()));
-            // The way to a key that is no word: `index .Service.Labels "com.example.tier"`.
+            // Keys with dots or spaces use the form `index .Service.Labels "com.example.tier"`.
             let indexed = || {
                 let quoted = name.strip_prefix("index ")?.trim().strip_prefix(".Service.Labels")?.trim();
                 quoted.strip_prefix('"')?.strip_suffix('"').filter(|key| !key.contains('"'))

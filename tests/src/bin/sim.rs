@@ -1,15 +1,15 @@
-//! The simulator from the command line. In: seeds and sizes, a bug to put in, or the wish for figures. Out: a line for every
-//! promise that was broken with the command that replays it; exit code 1 when there is one.
+//! The simulator's command line. It prints each violated invariant with a command to replay it, and
+//! exits with status 1 if there was one.
 
 use std::process::ExitCode;
 
 use tests::sim::{figures, inject, random, services};
 
 const HELP: &str = "usage: sim --seed S | --seeds N [--from S]   random histories of 3 to 7 machines, or of
-           [--nodes K] [--services]        K machines; --services: services on top, 7 machines unless told
-           [--tell]                        a line of counters at every step, on standard error
-       sim --inject CLASS|all              a bug put in, and what the checker says of it
-       sim --figures [NODES]               the mesh's figures, at 1,000 machines unless told";
+           [--nodes K] [--services]        K machines; --services: also run services (default: 7 machines)
+           [--tell]                        print counters after every step to standard error
+       sim --inject CLASS|all              inject a bug and print the checker's report
+       sim --figures [NODES]               print mesh benchmarks (default: 1,000 machines)";
 
 fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).collect();
@@ -67,7 +67,7 @@ fn inject(name: &str) -> ExitCode {
     let classes: Vec<_> = inject::CLASSES.iter().filter(|class| name == "all" || class.name == name).collect();
     if classes.is_empty() {
         let known: Vec<_> = inject::CLASSES.iter().map(|class| class.name).collect();
-        eprintln!("sim: no bug is called {name}; there are {}", known.join(", "));
+        eprintln!("sim: unknown bug {name}; expected one of {}", known.join(", "));
         return ExitCode::from(2);
     }
     let mut missed = 0;

@@ -1,4 +1,4 @@
-//! The checkers. In: a world after quiet. Out: which promise is broken, in words, or nothing.
+//! Invariant checks that run on a simulated cluster after it has settled.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,10 +7,10 @@ use p2p::table::{Key, Row, Table, codec};
 
 use super::world::World;
 
-/// S2: owned rows are written by their owner only: nobody holds a later version of a row than its owner has written.
+/// Checks invariant S2: every owned row names its true owner and an epoch that the owner reached.
 ///
 /// # Errors
-/// In words.
+/// Returns a description of the violation.
 pub fn owned_rows_come_from_their_owner(world: &World) -> Result<(), String> {
     for machine in &world.machines {
         let Some(node) = &machine.node else { continue };
@@ -31,13 +31,13 @@ pub fn owned_rows_come_from_their_owner(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// How long what a node has just written of itself may be on its way, ms.
+/// Time allowed for recent writes to reach all nodes.
 const ON_THE_WAY_MS: u64 = 3_000;
 
-/// S3: equal root at every running machine, at once or as soon as what was just written has arrived.
+/// Checks invariant S3: all running machines have the same table digest, once recent writes arrive.
 ///
 /// # Errors
-/// In words, with the tables that differ.
+/// Returns a message that lists the differing tables.
 pub fn roots_are_equal(world: &mut World) -> Result<(), String> {
     for _ in 0..3 {
         if compare_roots(world).is_ok() {
@@ -69,10 +69,10 @@ fn compare_roots(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// S7: a key whose last writing was a deletion that followed everything else is gone everywhere.
+/// Checks invariant S7: no machine has a live row for any key in `deleted`.
 ///
 /// # Errors
-/// In words.
+/// Returns a description of the violation.
 pub fn nothing_deleted_comes_back(world: &World, deleted: &BTreeSet<Key>) -> Result<(), String> {
     for machine in &world.machines {
         let Some(node) = &machine.node else { continue };
@@ -83,26 +83,27 @@ pub fn nothing_deleted_comes_back(world: &World, deleted: &BTreeSet<Key>) -> Res
     Ok(())
 }
 
-/// S8: rows of tables and with fields that are not known stay as they were, byte for byte.
+/// Checks invariant S8: rows with unknown tables or fields are preserved byte for byte.
 ///
 /// # Errors
-/// In words.
+/// Returns a description of the violation.
 pub fn unknown_rows_are_preserved(world: &World, rows: &[Row]) -> Result<(), String> {
     for machine in &world.machines {
         let Some(node) = &machine.node else { continue };
         for row in rows {
             if node.replica().rows().get(&row.key).as_ref() != Some(row) {
-                return Err(format!("S8: {} is not as it was at {}", row.key, machine.id));
+                return Err(format!("S8: {} was changed or lost at {}", row.key, machine.id));
             }
         }
     }
     Ok(())
 }
 
-/// S10: every acknowledged write is in state, among the ancestors of what stands, or in a conflict row.
+/// Checks invariant S10: every acknowledged write is current, was overwritten by a descendant, or
+/// is kept in a conflict row.
 ///
 /// # Errors
-/// In words.
+/// Returns a description of the violation.
 pub fn no_acknowledged_write_is_lost(world: &World) -> Result<(), String> {
     let Some(node) = world.machines.iter().find_map(|machine| machine.node.as_ref()) else { return Ok(()) };
     let mut known: BTreeSet<u64> = BTreeSet::new();
@@ -126,7 +127,7 @@ pub fn no_acknowledged_write_is_lost(world: &World) -> Result<(), String> {
         if known.contains(id) {
             continue;
         }
-        // Beyond sixteen ancestors a writing is known only through those that descend from it.
+        // A row lists only sixteen ancestors, so trace older writes through their descendants.
         let descends = descended(world, *id, &known);
         if !descends {
             return Err(format!(
@@ -138,8 +139,8 @@ pub fn no_acknowledged_write_is_lost(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether a writing is known, or one that descends from it. The same content written twice at once (two deletions of one
-/// day) is one writing: either stands for both, and for what both were written over.
+/// Returns `true` if write `id` or one of its descendants is in `known`. Writes with identical key
+/// and content count as the same write.
 fn descended(world: &World, id: u64, known: &BTreeSet<u64>) -> bool {
     let mut frontier = vec![id];
     let mut seen = BTreeSet::new();

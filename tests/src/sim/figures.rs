@@ -1,11 +1,13 @@
-//! The figures G1 to G10 of the mesh, as far as virtual time can measure them. In: a size. Out: one line a figure,
-//! `figure NAME ours=V PEER=V ratio=R goal=G met|short`. Peers' values are the published or measured ones they are named by.
+//! Measures the mesh's performance goals G1 to G10, where virtual time allows it.
+//!
+//! Each result is printed as `figure NAME ours=V PEER=V ratio=R goal=G met|short`. `PEER` is a
+//! comparable project with its published or measured value.
 
 use std::time::Instant;
 
 use p2p::id::NodeId;
 use p2p::membership::Liveness;
-use p2p::node::Dice;
+use p2p::node::Rng;
 use p2p::sync;
 use p2p::table::row::Version;
 use p2p::table::{Body, Key, Replica, Row, Table, codec};
@@ -15,7 +17,7 @@ use super::net::Profile;
 use super::swim::Swim;
 use super::world::{Fault, World};
 
-/// Prints one figure. `less` says that less is better.
+/// Prints one benchmark result. `less` means that lower values are better.
 pub(super) fn figure(name: &str, ours: f64, peer: Option<(&str, f64)>, goal: f64, less: bool) {
     let met = if less { ours <= goal } else { ours >= goal };
     let peer = peer
@@ -23,8 +25,8 @@ pub(super) fn figure(name: &str, ours: f64, peer: Option<(&str, f64)>, goal: f64
     println!("figure {name} ours={ours:.3} {peer} goal={goal} {}", if met { "met" } else { "short" });
 }
 
-/// Processor time of this process so far, in seconds: of its one thread in nanoseconds, where the kernel counts them. What else
-/// the machine does meanwhile is not in it.
+/// Returns the CPU time that this process has used, in seconds. Prefers the main thread's
+/// nanosecond counter and falls back to clock ticks.
 pub(super) fn cpu_seconds() -> f64 {
     let text = std::fs::read_to_string("/proc/self/schedstat").unwrap_or_default();
     if let Some(nanos) = text.split_whitespace().next().and_then(|text| text.parse::<f64>().ok()).filter(|ns| *ns > 0.0)
@@ -46,7 +48,7 @@ fn percentile(values: &mut [u64], of_hundred: usize) -> u64 {
 fn settled(seed: u64, count: usize, sites: usize, profile: Profile) -> World {
     let mut world = World::new(seed, count, sites, profile);
     world.start_all();
-    // Who has joined tells within half a minute that its name is its own.
+    // Wait until every node has cleared `name_is_new`, which causes writes in the first 30 s.
     world.run(45_000);
     world
 }
@@ -62,7 +64,7 @@ pub fn all(count: usize) {
     stalls();
 }
 
-/// What SWIM with its defaults costs and takes, measured in this run: `foca` over the same LAN.
+/// Baseline results for SWIM, measured with `foca`'s defaults on the same simulated LAN.
 #[derive(Debug)]
 struct Theirs {
     messages: f64,
@@ -93,7 +95,7 @@ fn swim_death(count: usize) -> Theirs {
     Theirs { messages, bytes, p99_ms: p99 as f64, last_ms: last as f64 }
 }
 
-/// SWIM's false verdicts with `count` members: at 1 % and 5 % loss per node-hour, and of 100 stalls.
+/// Measures SWIM's false failure reports: per node-hour at 1 % and at 5 % loss, and per 100 stalls.
 fn swim_false(count: u16) -> (f64, f64, f64) {
     let mut swim = Swim::new(11, count, Profile::LAN);
     swim.run(10_000);
@@ -108,29 +110,29 @@ fn swim_false(count: u16) -> (f64, f64, f64) {
     }
     swim.set_loss(0);
     swim.run(60_000);
-    let mut dice = Dice(5);
+    let mut rng = Rng(5);
     let mut wrong = 0.0;
     for _ in 0..100 {
         swim.downs.clear();
-        let wait = dice.below(1_500);
+        let wait = rng.below(1_500);
         swim.run(wait);
-        swim.stall(dice.index(usize::from(count)), 3_000);
+        swim.stall(rng.index(usize::from(count)), 3_000);
         swim.run(8_000);
         wrong += f64::from(u8::from(!swim.downs.is_empty()));
     }
     (at_loss[0], at_loss[1], wrong)
 }
 
-/// G3, G4, G5, G1 on one cluster, in this order: quiet, a change, a death.
+/// Measures idle traffic (G3), change propagation (G4, G5) and failure detection (G1).
 fn cluster(count: usize, sites: usize, profile: Profile, label: &str, theirs: &Theirs) {
-    let (wall, began) = (Instant::now(), cpu_seconds());
+    let (started, began) = (Instant::now(), cpu_seconds());
     let mut world = settled(7, count, sites, profile);
     let born = 1_000;
     let before = world.counts.clone();
     world.run(20_000);
     let node_seconds = count as f64 * 20.0;
     let messages = (world.counts.messages - before.messages) as f64 / node_seconds;
-    // A node's socket carries what it sends and what it receives.
+    // Double the bytes sent, to count both directions per node.
     let bytes = 2.0 * (world.counts.bytes - before.bytes) as f64 / node_seconds;
     figure(&format!("g3_messages_a_second_{label}_{count}"), messages, Some(("foca", theirs.messages)), 5.0, true);
     figure(&format!("g3_bytes_a_second_{label}_{count}"), bytes, Some(("foca", theirs.bytes)), 450.0, true);
@@ -146,7 +148,7 @@ fn cluster(count: usize, sites: usize, profile: Profile, label: &str, theirs: &T
         let name = format!("change-{change}");
         world.arrivals.insert(name.clone(), std::collections::BTreeMap::new());
         let (before, start) = (world.counts.payload_sends, world.now_ms());
-        let at = world.dice().index(count);
+        let at = world.rng().index(count);
         world.put(at, Key::global(Table::KV, name.clone()), Some(b"value".to_vec()));
         world.run(1_500);
         sends.push((world.counts.payload_sends - before) as f64 / (count - 1) as f64);
@@ -207,11 +209,11 @@ fn cluster(count: usize, sites: usize, profile: Profile, label: &str, theirs: &T
         "{label} of {count}: {} events, {:.1} s of virtual time in {:.1} s",
         world.counts.events,
         world.now_ms() as f64 / 1e3,
-        wall.elapsed().as_secs_f64()
+        started.elapsed().as_secs_f64()
     );
 }
 
-/// G2: false verdicts at loss, and after stalls of three seconds.
+/// Measures false failure reports under packet loss and after three-second stalls (G2).
 fn stalls() {
     let count = 50;
     let (one, five, stalled) = swim_false(50);
@@ -240,8 +242,8 @@ fn stalls() {
     let mut wrong = 0;
     for _ in 0..100 {
         world.seen.clear();
-        let at = world.dice().index(count);
-        let wait = world.dice().below(1_500);
+        let at = world.rng().index(count);
+        let wait = world.rng().below(1_500);
         world.run(wait);
         world.fault(&Fault::Stall(at, 3_000));
         world.run(8_000);
@@ -256,7 +258,7 @@ fn stalls() {
     );
 }
 
-/// G8: memory and merging.
+/// Measures memory per row and merge throughput (G8).
 fn merges() {
     let rows = 100_000u64;
     let packed: Vec<Vec<u8>> = (0..rows)
@@ -267,7 +269,7 @@ fn merges() {
                     generation: 2,
                     time_ms: 1_800_000_000_000 + n,
                     writer: NodeId(n % 50),
-                    id: Dice(n).roll(),
+                    id: Rng(n).next_u64(),
                     ancestors: vec![n],
                 },
                 deleted: false,
@@ -305,7 +307,8 @@ fn merges() {
     );
 }
 
-/// G7: two nodes with 100,000 rows are cut for a minute and change a thousand each.
+/// Measures recovery from a one-minute partition in which two nodes each change 1,000 of their
+/// 100,000 rows (G7).
 fn heal() {
     let mut world = World::new(3, 2, 1, Profile::LAN);
     for n in 0..100_000u64 {
@@ -315,7 +318,7 @@ fn heal() {
                 generation: 1,
                 time_ms: n,
                 writer: NodeId(9),
-                id: Dice(n).roll(),
+                id: Rng(n).next_u64(),
                 ancestors: vec![],
             },
             deleted: false,
@@ -338,7 +341,7 @@ fn heal() {
     }
     world.run(50_000);
     world.fault(&Fault::Heal);
-    // From the heal on: the next dial, two hellos, the changes both ways.
+    // The measurement covers redialling, the hello exchange and the transfer of changes both ways.
     let (before, turns) = (world.counts.bytes, world.counts.turns);
     let took = world.run_until(30_000, World::is_converged);
     // The two hellos are a round trip too.

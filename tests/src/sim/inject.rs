@@ -1,6 +1,8 @@
-//! Bugs put into the world on purpose, each in the smallest history that shows it. In: a class of bug. Out: what the checkers
-//! say without it (nothing) and with it. The cores are the shipped ones: a bug is what a faulty build would do to its disk, to
-//! what it receives or to its containers.
+//! Tests the invariant checks by injecting bugs. Each scenario must pass without its bug and fail
+//! with it.
+//!
+//! The production code is unchanged. A bug is simulated by tampering with a node's disk, its
+//! incoming messages or its containers.
 
 use p2p::table::{Key, Table};
 
@@ -8,17 +10,16 @@ use super::net::Profile;
 use super::world::{Bug, Fault, World};
 use super::{checks, random, services};
 
-/// Seeds in which a bug of a random history must have shown.
+/// Number of random seeds within which an injected bug must be detected.
 const SEEDS: u64 = 40;
 
-/// A class of bugs.
+/// An injectable bug and the scenario that exposes it.
 #[derive(Debug, Clone, Copy)]
 pub struct Class {
-    /// Its name on the command line.
+    /// The name passed to `--inject`.
     pub name: &'static str,
-    /// What is wrong with the build.
     pub bug: Bug,
-    /// The checkers that may be the one to catch it.
+    /// The invariants (such as `S7`) that are expected to detect the bug.
     pub checkers: &'static [&'static str],
     history: fn(Option<Bug>) -> Result<(), String>,
 }
@@ -32,7 +33,7 @@ const fn class(
     Class { name, bug, checkers, history }
 }
 
-/// Every class.
+/// All injectable bugs.
 pub const CLASSES: &[Class] = &[
     class("forgotten-tombstone", Bug::ForgetsTombstones, &["S7"], deleted_past_a_machine_that_was_off),
     class("resurrected-row", Bug::Resurrects, &["S7"], deleted_and_all_started_anew),
@@ -49,22 +50,23 @@ pub const CLASSES: &[Class] = &[
 ];
 
 impl Class {
-    /// What the checkers say of the history without the bug.
+    /// Runs the scenario without the bug.
     ///
     /// # Errors
-    /// The promise that is broken although nothing was put in.
+    /// Returns the violated invariant.
     pub fn without(&self) -> Result<(), String> {
         (self.history)(None)
     }
 
-    /// What the checker says that catches it; `None` when nobody does.
+    /// Runs the scenario with the bug. Returns the reported violation, or `None` if it went
+    /// undetected.
     #[must_use]
     pub fn caught(&self) -> Option<String> {
         (self.history)(Some(self.bug)).err()
     }
 }
 
-/// Seeds with the bug until one shows it; without, the first of them.
+/// Runs random scenarios until one exposes the bug. Without a bug, runs only the first seed.
 fn random_history(bug: Option<Bug>) -> Result<(), String> {
     match bug {
         None => random::seed(1, None),
@@ -77,7 +79,7 @@ fn random_services(bug: Option<Bug>) -> Result<(), String> {
     (1..=seeds).try_for_each(|seed| services::history(seed, 3, bug))
 }
 
-/// Four machines delete a key while the fifth is off; then all start anew.
+/// Deletes a key while one of five machines is off, then restarts all of them.
 fn deleted_past_a_machine_that_was_off(bug: Option<Bug>) -> Result<(), String> {
     let mut world = World::new(51, 5, 1, Profile::LAN);
     world.bug = bug;
@@ -96,7 +98,7 @@ fn deleted_past_a_machine_that_was_off(bug: Option<Bug>) -> Result<(), String> {
     checks::nothing_deleted_comes_back(&world, &[key].into())
 }
 
-/// Everybody deletes a key; then all start anew from their disks.
+/// Deletes a key on all machines, then restarts them from their disks.
 fn deleted_and_all_started_anew(bug: Option<Bug>) -> Result<(), String> {
     let mut world = World::new(71, 3, 1, Profile::LAN);
     world.bug = bug;
@@ -114,7 +116,8 @@ fn deleted_and_all_started_anew(bug: Option<Bug>) -> Result<(), String> {
     checks::nothing_deleted_comes_back(&world, &[key].into())
 }
 
-/// Both halves write one key; everybody is off for a moment; the loser must still be somewhere.
+/// Writes one key on both sides of a partition, heals it and restarts all machines. The losing
+/// write must survive.
 fn written_on_both_sides_of_a_cut(bug: Option<Bug>) -> Result<(), String> {
     let mut world = World::new(61, 4, 1, Profile::LAN);
     world.bug = bug;
@@ -123,7 +126,7 @@ fn written_on_both_sides_of_a_cut(bug: Option<Bug>) -> Result<(), String> {
     world.fault(&Fault::Halve(vec![0, 1]));
     for at in [0, 3] {
         world.put(at, Key::global(Table::KV, "x"), Some(vec![u8::try_from(at).unwrap_or(9)]));
-        // The later one wins.
+        // Space the writes apart, so that the second has the later timestamp and wins.
         world.run(2_500);
     }
     world.fault(&Fault::Heal);

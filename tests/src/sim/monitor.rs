@@ -1,7 +1,8 @@
-//! The decisions of a container's monitor over random histories: requests, ends, failures and kills
-//! of the monitor in any order. In: a seed. Out: nothing, or the promise that was broken, with the
-//! events that led to it. The host is a model: one process, one file for the state, clients that
-//! come and go.
+//! Randomised simulation of the container monitor's state machine.
+//!
+//! Requests, process exits, failures and monitor crashes occur in random order on a model host with
+//! one process, one state file and changing clients. A violated invariant is reported with the
+//! events that led to it.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -13,24 +14,25 @@ use engine::container::restart::{GOOD_RUN_MS, PAUSE_FIRST_MS, PAUSE_MAX_MS};
 use engine::monitor::core::{Action, ClientId, Config, Core, Event, Now};
 use engine::monitor::protocol::Reply;
 use engine::process::ProcessId;
-use p2p::node::Dice;
+use p2p::node::Rng;
 
-/// Steps of one history.
+/// Number of steps per simulation.
 const STEPS: usize = 300;
-/// Events that a broken promise is told with.
+/// Number of recent events included in a failure report.
 const TOLD: usize = 25;
-/// Ticks that may leave another one due: one may thaw a container whose health check is overdue.
+/// Maximum number of consecutive ticks after which another is immediately due. A few are
+/// legitimate: a tick may thaw a container whose health check is overdue.
 const IDLE_TICKS_MAX: usize = 3;
-/// Time in which a container must end that is told to stop within a second.
+/// Time within which a container must exit after a stop with a one-second grace period.
 const ENDS_WITHIN: Duration = Duration::from_secs(10);
 const SIGKILL: i32 = 9;
 const SIGTERM: i32 = 15;
 const SIGUSR1: i32 = 10;
 
-/// Runs one history.
+/// Runs the simulation for one seed.
 ///
 /// # Errors
-/// The broken promise.
+/// Returns the violated invariant and the most recent events.
 pub fn seed(seed: u64) -> Result<(), String> {
     let mut host = Host::new(seed);
     let broken = (0..STEPS).try_for_each(|_| host.step()).and_then(|()| host.stops());
@@ -45,29 +47,29 @@ pub fn seed(seed: u64) -> Result<(), String> {
 struct Process {
     since: Duration,
     is_frozen: bool,
-    /// Its end, unless it is frozen then, and its exit code.
+    /// The scheduled exit time and exit code. A frozen process does not exit until it is thawed.
     end: Option<(Duration, i32)>,
 }
 
 #[derive(Debug)]
 struct Host {
-    dice: Dice,
+    rng: Rng,
     begin: Instant,
     time: Duration,
     config: Config,
     core: Core,
     process: Option<Process>,
-    /// End of the probe that runs.
+    /// The time at which the running health probe finishes.
     probe: Option<Duration>,
-    /// The state as it was written last.
+    /// The most recently saved state.
     disk: State,
     clients: Vec<ClientId>,
     /// Clients that froze the container and have to thaw it.
     freezers: Vec<ClientId>,
     next: u64,
-    /// The client whose `Stop`, or signal that means one, was not answered yet.
+    /// The client that awaits the reply to its `Stop` or terminating signal.
     stopping: Option<ClientId>,
-    /// Its answer is on the way.
+    /// The reply to the stop request is queued but not yet delivered.
     is_answered: bool,
     is_stopped: bool,
     /// Starts and recorded exits since the last launch by a user.
@@ -75,7 +77,7 @@ struct Host {
     exits: usize,
     /// Time of the last recorded exit.
     finished: u64,
-    /// The last end, and the least pause after it.
+    /// The time of the last exit and the minimum restart delay after it.
     rest: Option<(Duration, Duration)>,
     /// The monitor may be killed at any moment.
     is_killable: bool,
@@ -87,7 +89,7 @@ struct Host {
 impl Host {
     fn new(seed: u64) -> Self {
         let mut host = Self {
-            dice: Dice(seed),
+            rng: Rng(seed),
             begin: Instant::now(),
             time: Duration::from_secs(1),
             config: Config::default(),
@@ -113,20 +115,20 @@ impl Host {
         host
     }
 
-    /// A user starts the container anew.
+    /// Simulates a user starting the container with a new random configuration.
     fn launch(&mut self) {
-        let ms = |dice: &mut Dice, most: u64| (1 + dice.below(most)) * 1_000_000;
+        let ms = |rng: &mut Rng, most: u64| (1 + rng.below(most)) * 1_000_000;
         let check = HealthCheck {
-            interval: ms(&mut self.dice, 5_000),
-            timeout: ms(&mut self.dice, 3_000),
-            start_period: ms(&mut self.dice, 2_000),
+            interval: ms(&mut self.rng, 5_000),
+            timeout: ms(&mut self.rng, 3_000),
+            start_period: ms(&mut self.rng, 2_000),
             ..HealthCheck::default()
         };
         self.config = Config {
             restart: self.policy(),
             stop_signal: SIGTERM,
-            timeout: (self.dice.below(8) == 0).then(|| Duration::from_secs(1 + self.dice.below(60))),
-            health: (self.dice.below(2) == 0).then_some(check),
+            timeout: (self.rng.below(8) == 0).then(|| Duration::from_secs(1 + self.rng.below(60))),
+            health: (self.rng.below(2) == 0).then_some(check),
             takes_over: false,
         };
         self.core = Core::new(self.config.clone(), State::created());
@@ -136,9 +138,9 @@ impl Host {
     }
 
     fn policy(&mut self) -> RestartPolicy {
-        let max = u32::try_from(self.dice.below(4)).unwrap_or(0);
+        let max = u32::try_from(self.rng.below(4)).unwrap_or(0);
         [RestartPolicy::No, RestartPolicy::Always, RestartPolicy::UnlessStopped, RestartPolicy::OnFailure { max }]
-            [self.dice.index(4)]
+            [self.rng.index(4)]
     }
 
     fn forget_clients(&mut self) {
@@ -168,11 +170,11 @@ impl Host {
                 self.note(format!("  {outcome:?}"));
                 self.core.handle(self.now(), outcome);
             }
-            if self.is_killable && self.dice.below(500) == 0 {
+            if self.is_killable && self.rng.below(500) == 0 {
                 return self.killed();
             }
         }
-        // A monitor writes to its clients when everything else is done.
+        // The monitor sends its replies only after all other actions.
         self.is_stopped |= std::mem::take(&mut self.is_answered);
         let due = self.core.poll_timeout();
         if is_tick {
@@ -182,7 +184,7 @@ impl Host {
             }
         }
         if self.core.is_over() && due.is_some() {
-            return Err("a container that has ended for good waits for time".into());
+            return Err("a timer is pending after the container's final exit".into());
         }
         if self.process.is_none() && self.starts != self.exits {
             return Err(format!("{} starts, {} recorded exits", self.starts, self.exits));
@@ -201,10 +203,10 @@ impl Host {
         match action {
             Action::Start => return self.start().map(Some),
             Action::Signal(signal) => {
-                let (time, dice) = (self.time, &mut self.dice);
-                let soon = time + Duration::from_millis(dice.below(50));
+                let (time, rng) = (self.time, &mut self.rng);
+                let soon = time + Duration::from_millis(rng.below(50));
                 if let Some(process) = &mut self.process
-                    && (signal == SIGKILL || (signal == SIGTERM && dice.below(2) == 0))
+                    && (signal == SIGKILL || (signal == SIGTERM && rng.below(2) == 0))
                 {
                     process.end = Some((soon, 128 + signal));
                 }
@@ -216,8 +218,8 @@ impl Host {
                 }
             }
             Action::StartProbe if self.probe.is_some() => return Err("two probes at once".into()),
-            Action::StartProbe if self.dice.below(10) == 0 => return Ok(Some(self.probe_ended(None))),
-            Action::StartProbe => self.probe = Some(self.time + Duration::from_millis(self.dice.below(6_000))),
+            Action::StartProbe if self.rng.below(10) == 0 => return Ok(Some(self.probe_ended(None))),
+            Action::StartProbe => self.probe = Some(self.time + Duration::from_millis(self.rng.below(6_000))),
             Action::KillProbe => self.probe = Some(self.time),
             Action::Save(_) => return self.save(),
             Action::Reply(client, reply) => {
@@ -240,31 +242,34 @@ impl Host {
         if let Some((end, pause)) = self.rest
             && self.time < end + pause
         {
-            return Err(format!("it starts {} ms after its end, not {pause:?}", (self.time - end).as_millis()));
+            return Err(format!(
+                "restarted {} ms after the exit, expected at least {pause:?}",
+                (self.time - end).as_millis()
+            ));
         }
         self.starts += 1;
-        if self.dice.below(20) == 0 {
-            // Starting takes time, in which a client may be heard.
+        if self.rng.below(20) == 0 {
+            // Simulate a stop request that arrives while the container is starting.
             let client = self.client();
             self.core.handle(self.now(), Event::Stop { client, signal: None, grace: None });
             self.stopping = Some(client);
         }
-        self.time += Duration::from_millis(1 + self.dice.below(100));
-        if self.dice.below(10) == 0 {
+        self.time += Duration::from_millis(1 + self.rng.below(100));
+        if self.rng.below(10) == 0 {
             self.ended(Duration::ZERO);
             return Ok(Event::NotStarted { code: 0, message: "no".into() });
         }
-        let end = (self.dice.below(4) > 0).then(|| {
-            let most = [200, 5_000, 30_000][self.dice.index(3)];
-            let code = i32::try_from(self.dice.below(3)).unwrap_or(0);
-            (self.time + Duration::from_millis(self.dice.below(most)), code)
+        let end = (self.rng.below(4) > 0).then(|| {
+            let most = [200, 5_000, 30_000][self.rng.index(3)];
+            let code = i32::try_from(self.rng.below(3)).unwrap_or(0);
+            (self.time + Duration::from_millis(self.rng.below(most)), code)
         });
         self.process = Some(Process { since: self.time, is_frozen: false, end });
         self.next += 1;
         Ok(Event::Started(ProcessId { pid: i32::try_from(self.next).unwrap_or(1), start: 1 }))
     }
 
-    /// Notes the least pause before the next start, after a run of this length.
+    /// Records the minimum restart delay after a run that lasted `ran`.
     fn ended(&mut self, ran: Duration) {
         let former = self.rest.map_or(0, |(_, pause)| u64::try_from(pause.as_millis()).unwrap_or(0));
         let is_good = ran.as_millis() >= u128::from(GOOD_RUN_MS);
@@ -282,19 +287,19 @@ impl Host {
             self.finished = state.finished;
             self.exits += 1;
         }
-        // A full disk: the run folder takes the state, and the error is told.
+        // On a full disk, the state is still saved in the run directory, but an error is reported.
         self.disk = state.clone();
-        let is_full = self.dice.below(20) == 0;
+        let is_full = self.rng.below(20) == 0;
         Ok(is_full.then(|| Event::WriteFailed { message: "no space".into() }))
     }
 
     fn probe_ended(&mut self, id: Option<String>) -> Event {
-        let exit_code = i32::try_from(self.dice.below(2)).unwrap_or(0);
+        let exit_code = i32::try_from(self.rng.below(2)).unwrap_or(0);
         Event::ProbeEnded { id, entry: Entry { exit_code, ..Entry::default() } }
     }
 
-    /// The monitor is killed. A neighbour notices: what is left is stopped, and another monitor
-    /// goes on, as `Engine::take_over` does.
+    /// Simulates killing the monitor. Its process is stopped and a new monitor takes over, as in
+    /// `Engine::take_over`.
     fn killed(&mut self) -> Result<(), String> {
         self.note("the monitor is killed".into());
         self.forget_clients();
@@ -302,7 +307,7 @@ impl Host {
         let lost = self.process.take().map(|process| self.time - process.since);
         let mut state = self.disk.clone();
         if !state.status.is_active() {
-            // The command that waits for the start, or has asked for the end, sees to the rest.
+            // No takeover is needed: the command that requested the start or stop cleans up.
             self.launch();
             return Ok(());
         }
@@ -324,21 +329,21 @@ impl Host {
         self.tell(Event::Launch)
     }
 
-    /// Lets time pass until the next thing is due, or not quite.
+    /// Advances time to the next scheduled event or, at random, only part of the way.
     fn wait(&mut self) -> Result<(), String> {
         let tick = self.core.poll_timeout().map(|due| due.saturating_duration_since(self.begin));
         let end = self.process.filter(|process| !process.is_frozen).and_then(|process| process.end);
         let next = [tick, end.map(|(time, _)| time), self.probe].into_iter().flatten().min();
         let Some(next) = next else {
-            self.time += Duration::from_millis(self.dice.below(5_000));
+            self.time += Duration::from_millis(self.rng.below(5_000));
             return Ok(());
         };
-        if next > self.time && self.dice.below(3) == 0 {
+        if next > self.time && self.rng.below(3) == 0 {
             let left = u64::try_from((next - self.time).as_millis()).unwrap_or(0);
-            self.time += Duration::from_millis(self.dice.below(left));
+            self.time += Duration::from_millis(self.rng.below(left));
             return Ok(());
         }
-        self.time = self.time.max(next) + Duration::from_micros(1 + self.dice.below(2_000));
+        self.time = self.time.max(next) + Duration::from_micros(1 + self.rng.below(2_000));
         if let Some((_, code)) = end.filter(|(time, _)| *time <= self.time) {
             let ran = self.process.take().map(|process| self.time - process.since);
             self.ended(ran.unwrap_or_default());
@@ -353,36 +358,36 @@ impl Host {
     }
 
     fn step(&mut self) -> Result<(), String> {
-        if self.core.is_over() && self.dice.below(3) == 0 {
+        if self.core.is_over() && self.rng.below(3) == 0 {
             if self.process.is_some() {
-                return Err("the monitor goes, and the container runs".into());
+                return Err("the monitor exited while the container is running".into());
             }
             self.launch();
         }
-        let client = match self.dice.index(self.clients.len() + 1) {
+        let client = match self.rng.index(self.clients.len() + 1) {
             0 => self.client(),
             at => self.clients[at - 1],
         };
-        let grace = (self.dice.below(4) > 0).then(|| Duration::from_millis(self.dice.below(3) * 700));
-        match self.dice.below(40) {
+        let grace = (self.rng.below(4) > 0).then(|| Duration::from_millis(self.rng.below(3) * 700));
+        match self.rng.below(40) {
             0 | 1 => self.tell(Event::Launch),
             2 => {
                 self.stopping = Some(client);
                 self.tell(Event::Stop { client, signal: None, grace })
             }
             3 => {
-                let signal = [SIGKILL, SIGTERM, SIGUSR1][self.dice.index(3)];
+                let signal = [SIGKILL, SIGTERM, SIGUSR1][self.rng.index(3)];
                 self.stopping = (signal != SIGUSR1).then_some(client);
                 self.tell(Event::Signal { client, signal })
             }
             4 | 5 => {
-                if self.dice.below(2) == 0 {
+                if self.rng.below(2) == 0 {
                     self.freezers.push(client);
                     self.tell(Event::Freeze { client })?;
                 }
                 self.process.iter_mut().for_each(|process| process.is_frozen = true);
-                // The client may be killed before it says so.
-                let is_killed = self.freezers.contains(&client) && self.dice.below(4) == 0;
+                // The client may be killed before it reports the pause.
+                let is_killed = self.freezers.contains(&client) && self.rng.below(4) == 0;
                 if is_killed { self.leave(client) } else { self.tell(Event::Paused { client }) }
             }
             6 | 7 => {
@@ -412,7 +417,7 @@ impl Host {
         Ok(())
     }
 
-    /// Whatever has happened, a stop with a grace ends the container.
+    /// Checks that a stop with a grace period terminates the container from any state.
     fn stops(&mut self) -> Result<(), String> {
         self.is_killable = false;
         let client = self.client();
@@ -421,6 +426,6 @@ impl Host {
         while !self.core.is_over() && self.time < latest {
             self.wait()?;
         }
-        if self.core.is_over() { Ok(()) } else { Err("a container that was told to stop does not end".into()) }
+        if self.core.is_over() { Ok(()) } else { Err("a container that was told to stop did not exit".into()) }
     }
 }

@@ -1,37 +1,38 @@
-//! The simulated network: latency by site, loss as retransmission delay, cuts one-way or both. In: who sends to whom, when.
-//! Out: when it arrives, or never. Connections are ordered and reliable as TCP is: loss delays everything behind it.
+//! The simulated network, with per-site latency, packet loss and partitions.
+//!
+//! Connections are reliable and ordered like TCP, so a lost segment delays all data behind it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use p2p::node::Dice;
+use p2p::node::Rng;
 
-/// How far nodes are apart.
+/// The latency and packet loss of a simulated network.
 #[derive(Debug, Clone, Copy)]
 pub struct Profile {
-    /// One way within a site, in µs: (least, spread).
+    /// One-way latency within a site in µs, as (minimum, maximum jitter).
     pub near_us: (u64, u64),
-    /// One way between sites, in µs: (least, spread).
+    /// One-way latency between sites in µs, as (minimum, maximum jitter).
     pub far_us: (u64, u64),
-    /// Lost segments of ten thousand.
+    /// Lost segments per 10,000.
     pub loss: u64,
 }
 
 impl Profile {
-    /// One data centre.
+    /// The latencies of a single data centre.
     pub const LAN: Self = Self { near_us: (150, 300), far_us: (150, 300), loss: 0 };
     /// Sites with round trips up to 300 ms.
     pub const WAN: Self = Self { near_us: (150, 300), far_us: (20_000, 130_000), loss: 0 };
 }
 
-/// TCP's first wait before it sends again, in µs.
+/// TCP's initial retransmission timeout in µs.
 const RTO_US: u64 = 200_000;
-/// Bytes that fit one segment; each segment may be lost by itself.
+/// Bytes per TCP segment. Segments are lost independently.
 const SEGMENT: u64 = 1_400;
-/// Healed cuts that are remembered.
+/// Number of healed partitions that are remembered.
 const HEALED_MAX: usize = 4;
 
-/// A cut between some machines and all others.
+/// A partition between one set of machines and all others.
 #[derive(Debug, Clone)]
 struct Halves {
     one: Arc<BTreeSet<usize>>,
@@ -51,14 +52,15 @@ pub struct Net {
     cuts: BTreeSet<(usize, usize)>,
     cut_since: BTreeMap<(usize, usize), u64>,
     halves: Vec<Halves>,
-    /// Halves that were healed, and when: connections across them that stand still wait for TCP's next try.
+    /// Healed partitions with their heal times. Old connections across them stall until TCP
+    /// retransmits.
     healed: Vec<(Halves, u64)>,
     arrived: BTreeMap<(usize, usize), u64>,
     stuck_until: BTreeMap<(usize, usize), u64>,
 }
 
 impl Net {
-    /// A whole network.
+    /// Creates a network without partitions.
     #[must_use]
     pub fn new(profile: Profile) -> Self {
         Self {
@@ -72,57 +74,58 @@ impl Net {
         }
     }
 
-    /// Sets the loss, in segments of ten thousand.
+    /// Sets the loss rate, in segments per 10,000.
     pub fn set_loss(&mut self, loss: u64) {
         self.profile.loss = loss;
     }
 
-    /// Nothing passes from `from` to `to` any more.
+    /// Blocks traffic from `from` to `to`, in that direction only.
     pub fn cut(&mut self, now: u64, from: usize, to: usize) {
         if self.cuts.insert((from, to)) {
             self.cut_since.insert((from, to), now);
         }
     }
 
-    /// Nothing passes between these and the others any more.
+    /// Partitions the machines in `one` from all others.
     pub fn halve(&mut self, now: u64, one: BTreeSet<usize>) {
         self.halves.push(Halves { one: Arc::new(one), since: now });
     }
 
-    /// Everything passes again. Connections that were cut wait for TCP's next try: up to as long as the cut lasted.
-    pub fn heal(&mut self, now: u64, dice: &mut Dice) {
+    /// Removes all partitions. Affected connections stall until TCP's next retransmission, which
+    /// can take as long as the partition lasted.
+    pub fn heal(&mut self, now: u64, rng: &mut Rng) {
         let halves = std::mem::take(&mut self.halves);
         self.stuck_until.retain(|(from, to), _| !halves.iter().any(|halves| halves.part(*from, *to)));
         for pair in std::mem::take(&mut self.cuts) {
             let since = self.cut_since.remove(&pair).unwrap_or(now);
-            self.stuck_until.insert(pair, now + dice.below(now - since + 1));
+            self.stuck_until.insert(pair, now + rng.below(now - since + 1));
         }
         self.healed.extend(halves.into_iter().map(|halves| (halves, now)));
-        // A connection that has not been used since the heal before the last does not stand any more.
+        // Forget old partitions: connections that were unused since then are assumed closed.
         let old = self.healed.len().saturating_sub(HEALED_MAX);
         self.healed.drain(..old);
     }
 
-    /// Until when what is sent on a standing connection waits because of cuts that were healed.
-    fn stuck(&mut self, from: usize, to: usize, dice: &mut Dice) -> u64 {
+    /// Returns the time until which an existing connection stalls after a healed partition.
+    fn stuck(&mut self, from: usize, to: usize, rng: &mut Rng) -> u64 {
         if let Some(until) = self.stuck_until.get(&(from, to)) {
             return *until;
         }
         let mut until = 0;
         for (halves, at) in self.healed.iter().filter(|(halves, _)| halves.part(from, to)) {
-            until = until.max(at + dice.below(at - halves.since + 1));
+            until = until.max(at + rng.below(at - halves.since + 1));
         }
         self.stuck_until.insert((from, to), until);
         until
     }
 
-    /// Whether anything passes from `from` to `to`.
+    /// Returns `true` if traffic can flow from `from` to `to`.
     #[must_use]
     pub fn passes(&self, from: usize, to: usize) -> bool {
         !self.cuts.contains(&(from, to)) && !self.halves.iter().any(|halves| halves.part(from, to))
     }
 
-    /// A new connection has nothing in front of it.
+    /// Clears the queueing and stall state between two machines for a new connection.
     pub fn fresh(&mut self, a: usize, b: usize) {
         for pair in [(a, b), (b, a)] {
             self.arrived.remove(&pair);
@@ -130,13 +133,13 @@ impl Net {
         }
     }
 
-    /// One way, without queues.
-    pub fn latency(&self, same_site: bool, dice: &mut Dice) -> u64 {
+    /// Returns a random one-way latency in µs, excluding queueing.
+    pub fn latency(&self, same_site: bool, rng: &mut Rng) -> u64 {
         let (least, spread) = if same_site { self.profile.near_us } else { self.profile.far_us };
-        least + dice.below(spread)
+        least + rng.below(spread)
     }
 
-    /// When `bytes` sent now arrive on the standing connection; `None` when they are stuck for good.
+    /// Returns the arrival time of `bytes` sent now, or `None` if the path is blocked.
     pub fn arrival(
         &mut self,
         now: u64,
@@ -144,20 +147,20 @@ impl Net {
         to: usize,
         bytes: u64,
         same_site: bool,
-        dice: &mut Dice,
+        rng: &mut Rng,
     ) -> Option<u64> {
         if !self.passes(from, to) {
             return None;
         }
-        let mut at = now + self.latency(same_site, dice);
+        let mut at = now + self.latency(same_site, rng);
         for _ in 0..bytes.div_ceil(SEGMENT) {
             let mut wait = RTO_US;
-            while self.profile.loss > 0 && dice.below(10_000) < self.profile.loss {
+            while self.profile.loss > 0 && rng.below(10_000) < self.profile.loss {
                 at += wait;
                 wait *= 2;
             }
         }
-        let stuck = self.stuck(from, to, dice);
+        let stuck = self.stuck(from, to, rng);
         let last = self.arrived.entry((from, to)).or_default();
         at = at.max(*last).max(stuck);
         *last = at;

@@ -1,23 +1,23 @@
-//! The figures G9 and G10: how fast the shipped placer decides, and how often a node refuses what was decided on an old view of it.
-//! In: a number of nodes. Out: placements per second of processor time; refusals a placement.
+//! Placement benchmarks: placements per CPU second (G9), and the rate at which nodes reject
+//! placements based on stale data (G10).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use container::Amount;
-use p2p::node::Dice;
+use p2p::node::Rng;
 use scheduler::model::{Node, NodeFacts, NodeId};
-use scheduler::place::{Placer, Used, means};
+use scheduler::place::{Placer, Used, check_resources};
 use scheduler::random;
 use scheduler::service::{Service, ServiceSpec};
 
 use super::figures::{cpu_seconds, figure};
 
-/// What a host offers, in instances.
-const ROOM: u64 = 10;
+/// Capacity of each host, in instances.
+const CAPACITY: u64 = 10;
 const INSTANCE: u64 = 1 << 30;
-/// Stewards that place at the same time, each by the view of a second ago.
+/// Number of stewards that place concurrently, all using the same one-second-old view.
 const STEWARDS: u64 = 50;
-/// Seconds that are played through.
+/// Simulated duration in seconds.
 const SECONDS: u64 = 40;
 
 fn nodes(count: usize) -> Vec<Node> {
@@ -26,7 +26,7 @@ fn nodes(count: usize) -> Vec<Node> {
         facts: NodeFacts {
             v: 1,
             name: format!("n{n}"),
-            capacity: Amount { cpu_nanos: 64_000_000_000, memory_bytes: ROOM * INSTANCE, pids: 0 },
+            capacity: Amount { cpu_nanos: 64_000_000_000, memory_bytes: CAPACITY * INSTANCE, pids: 0 },
             ..NodeFacts::default()
         },
         ..Node::default()
@@ -40,15 +40,15 @@ fn service(name: &str) -> Service {
     spec.accept().expect("a plain service")
 }
 
-/// Prints both figures.
+/// Runs both benchmarks with `count` nodes and prints the results.
 pub fn all(count: usize) {
     let nodes = nodes(count);
     let (web, nobody) = (service("web"), BTreeSet::new());
     let nothing = BTreeMap::new();
     let mut placer = Placer::new(&web, "web", nodes.iter(), &nothing, &nobody);
-    let mut dice = random::Dice::new(1);
+    let mut rng = random::Rng::new(1);
     let (began, mut placed) = (cpu_seconds(), 0u32);
-    while placer.place(&mut dice).is_ok() {
+    while placer.place(&mut rng).is_ok() {
         placed += 1;
     }
     let took = (cpu_seconds() - began).max(0.001);
@@ -58,18 +58,19 @@ pub fn all(count: usize) {
     figure(&format!("g10_refusals_a_placement_{count}"), refused, Some(("arg-max", 1.0)), 0.02, true);
 }
 
-/// Plays hosts that are nine tenths full: each second as many instances end as are placed, all of them by one view.
+/// Returns the rejections per placement on hosts that are 90 % full. One instance exits for each
+/// one placed, and the placers' view is refreshed once per second.
 fn refusals(nodes: &[Node], web: &Service) -> f64 {
-    let mut chance = Dice(7);
+    let mut chance = Rng(7);
     let mut used: BTreeMap<NodeId, Used> = nodes.iter().map(|node| (node.id.clone(), Used::default())).collect();
     let mut running: Vec<usize> = Vec::new();
     let change = |used: &mut BTreeMap<NodeId, Used>, node: &Node, more: bool| {
         let amount = &mut used.get_mut(&node.id).expect("every node is there").amount.memory_bytes;
         *amount = if more { *amount + INSTANCE } else { *amount - INSTANCE };
     };
-    while running.len() as u64 * 10 < nodes.len() as u64 * ROOM * 9 {
+    while running.len() as u64 * 10 < nodes.len() as u64 * CAPACITY * 9 {
         let at = chance.index(nodes.len());
-        if used[&nodes[at].id].amount.memory_bytes < ROOM * INSTANCE {
+        if used[&nodes[at].id].amount.memory_bytes < CAPACITY * INSTANCE {
             change(&mut used, &nodes[at], true);
             running.push(at);
         }
@@ -83,10 +84,10 @@ fn refusals(nodes: &[Node], web: &Service) -> f64 {
             let nobody = BTreeSet::new();
             let mut placer = Placer::new(web, &format!("{second}-{steward}"), nodes.iter(), &view, &nobody);
             wanted += 1;
-            let mut dice = random::Dice::new(second * STEWARDS + steward);
-            while let Ok(chosen) = placer.place(&mut dice) {
+            let mut rng = random::Rng::new(second * STEWARDS + steward);
+            while let Ok(chosen) = placer.place(&mut rng) {
                 let at = nodes.iter().position(|node| node.id == chosen).expect("one of them");
-                if means(web, "web", &nodes[at], &used[&chosen]).is_ok() {
+                if check_resources(web, "web", &nodes[at], &used[&chosen]).is_ok() {
                     change(&mut used, &nodes[at], true);
                     running.push(at);
                     break;

@@ -1,29 +1,29 @@
-//! Random histories: one seed, some machines, writes and faults; then everything is healed and the checkers look.
-//! In: a seed and a size. Out: nothing, or the promise that was broken with the command that replays it.
+//! Randomised mesh simulations. Each applies writes and faults drawn from a seed, removes all
+//! faults, and then checks the invariants.
 
 use std::collections::BTreeSet;
 
 use p2p::id::NodeId;
-use p2p::node::Dice;
+use p2p::node::Rng;
 use p2p::table::row::Version;
 use p2p::table::{Body, Key, Row, Table};
 
 use super::checks;
 use super::net::Profile;
-use super::world::{Bug, Fault, WALL_START, World};
+use super::world::{Bug, Fault, START_UNIX_MS, World};
 
-/// From this size on a history is short and its faults are those of large clusters: what a machine or two do to each other is
-/// what thousands of small histories are for.
+/// Cluster size from which simulations use fewer steps. Interactions between individual machines
+/// are already covered by the many small runs.
 pub const LARGE: usize = 100;
 
-/// How long a history is, by the number of machines.
+/// The duration settings of a simulation, which depend on the cluster size.
 #[derive(Debug, Clone, Copy)]
 struct Length {
-    /// Least steps, and how many more at most.
+    /// The number of steps, as (minimum, range of additional steps).
     steps: (u64, u64),
-    /// Between two steps at most, in ms.
+    /// Maximum pause between two steps.
     pause_ms: u64,
-    /// How long everything is left alone before the checkers look, in ms.
+    /// Fault-free settling time before the invariants are checked.
     quiet_ms: u64,
 }
 
@@ -37,15 +37,15 @@ impl Length {
     }
 }
 
-/// Runs one seed with as many machines as the seed says (3 to 7), or so many.
+/// Runs one seed with `count` machines, or with 3 to 7 if `count` is `None`.
 ///
 /// # Errors
-/// The broken promise, and how to replay it.
+/// Returns the violated invariant and a command to replay it.
 pub fn seed(seed: u64, count: Option<usize>) -> Result<(), String> {
     seed_told(seed, count, &mut |_| ())
 }
 
-/// The same, and says what the history has come to: a line a step, and one a virtual second while everything is left alone.
+/// Like [`seed`], but passes a summary line to `tell` after each step and each second of settling.
 ///
 /// # Errors
 /// See [`seed`].
@@ -55,10 +55,10 @@ pub fn seed_told(seed: u64, count: Option<usize>, tell: &mut dyn FnMut(String)) 
         .map_err(|broken| format!("seed {seed}: {broken}\nreplay with: cargo xtask sim --seed {seed}{size}"))
 }
 
-/// Runs one seed with a bug put in, to see that it is caught.
+/// Runs one seed with an injected bug.
 ///
 /// # Errors
-/// The promise it broke.
+/// Returns the invariant that the bug violated.
 pub fn seed_with(seed: u64, bug: Bug) -> Result<(), String> {
     run(seed, None, Some(bug), &mut |_| ())
 }
@@ -66,28 +66,28 @@ pub fn seed_with(seed: u64, bug: Bug) -> Result<(), String> {
 fn unknown_row(writer: NodeId) -> Row {
     Row {
         key: Key::global(Table(900), "of-a-newer-build"),
-        version: Version::Shared { generation: 1, time_ms: WALL_START, writer, id: 77, ancestors: vec![] },
+        version: Version::Shared { generation: 1, time_ms: START_UNIX_MS, writer, id: 77, ancestors: vec![] },
         deleted: false,
         body: Body(vec![1, 2, 3, 255]),
     }
 }
 
 fn run(seed: u64, count: Option<usize>, bug: Option<Bug>, tell: &mut dyn FnMut(String)) -> Result<(), String> {
-    let mut dice = Dice(seed ^ 0x5eed);
-    let drawn = 3 + dice.index(5);
+    let mut rng = Rng(seed ^ 0x5eed);
+    let drawn = 3 + rng.index(5);
     let count = count.unwrap_or(drawn);
     let length = Length::of(count);
-    let profile = if dice.below(2) == 0 { Profile::LAN } else { Profile::WAN };
-    let mut world = World::new(seed, count, 1 + dice.index(3), profile);
+    let profile = if rng.below(2) == 0 { Profile::LAN } else { Profile::WAN };
+    let mut world = World::new(seed, count, 1 + rng.index(3), profile);
     world.bug = bug;
     let unknown = unknown_row(world.machines[0].id);
     world.seed_row(0, &unknown);
     world.start_all();
     world.run(5_000);
     let keys: Vec<Key> = (0..6).map(|n| Key::global(Table::KV, format!("k{n}"))).collect();
-    for step in 0..length.steps.0 + dice.below(length.steps.1) {
-        act(&mut world, &mut dice, &keys, seed, step);
-        world.run(dice.below(length.pause_ms));
+    for step in 0..length.steps.0 + rng.below(length.steps.1) {
+        act(&mut world, &mut rng, &keys, seed, step);
+        world.run(rng.below(length.pause_ms));
         tell(world.summary());
     }
     world.fault(&Fault::Heal);
@@ -101,13 +101,13 @@ fn run(seed: u64, count: Option<usize>, bug: Option<Bug>, tell: &mut dyn FnMut(S
     }
     checks::roots_are_equal(&mut world)?;
     if !world.agrees_on_liveness() {
-        return Err("liveness: somebody is believed down that runs".into());
+        return Err("liveness: a running node is not considered alive".into());
     }
     checks::owned_rows_come_from_their_owner(&world)?;
     checks::unknown_rows_are_preserved(&world, &[unknown])?;
     checks::no_acknowledged_write_is_lost(&world)?;
-    // Deletions that follow everything stay, also past machines that were off while they happened.
-    let off = dice.index(count);
+    // Check that deleted keys stay deleted, even if a machine was off during the deletion.
+    let off = rng.index(count);
     world.fault(&Fault::PowerOff(off));
     let mut deleted = BTreeSet::new();
     for key in keys {
@@ -123,17 +123,17 @@ fn run(seed: u64, count: Option<usize>, bug: Option<Bug>, tell: &mut dyn FnMut(S
     checks::roots_are_equal(&mut world)
 }
 
-/// One step of a history: mostly a write, else a fault.
-fn act(world: &mut World, dice: &mut Dice, keys: &[Key], seed: u64, step: u64) {
+/// Performs one random step: usually a write, otherwise a fault.
+fn act(world: &mut World, rng: &mut Rng, keys: &[Key], seed: u64, step: u64) {
     let count = world.machines.len();
-    let at = dice.index(count);
-    match dice.below(24) {
+    let at = rng.index(count);
+    match rng.below(24) {
         0..=11 => {
-            let key = keys[dice.index(keys.len())].clone();
+            let key = keys[rng.index(keys.len())].clone();
             world.put(at, key, Some(format!("{seed}-{step}").into_bytes()));
         }
         12..=13 => {
-            world.put(at, keys[dice.index(keys.len())].clone(), None);
+            world.put(at, keys[rng.index(keys.len())].clone(), None);
         }
         14 => {
             let owner = world.machines[at].id;
@@ -141,17 +141,17 @@ fn act(world: &mut World, dice: &mut Dice, keys: &[Key], seed: u64, step: u64) {
         }
         15 => world.fault(&Fault::Kill(at)),
         16 => world.fault(&Fault::PowerOff(at)),
-        17 => world.fault(&Fault::Stall(at, 200 + dice.below(8_000))),
+        17 => world.fault(&Fault::Stall(at, 200 + rng.below(8_000))),
         18 => world.fault(&Fault::CutOneWay(at, (at + 1) % count)),
         19 => {
-            let half = (0..count).filter(|_| dice.below(2) == 0).collect();
+            let half = (0..count).filter(|_| rng.below(2) == 0).collect();
             world.fault(&Fault::Halve(half));
         }
         20 => world.fault(&Fault::Heal),
-        21 => world.fault(&Fault::Skew(at, i64::try_from(dice.below(600_000)).unwrap_or(0) - 300_000)),
-        22 => world.fault(&Fault::Loss(dice.below(500))),
+        21 => world.fault(&Fault::Skew(at, i64::try_from(rng.below(600_000)).unwrap_or(0) - 300_000)),
+        22 => world.fault(&Fault::Loss(rng.below(500))),
         _ => {
-            // The one that was drawn, or in a large cluster the next that is off.
+            // In a large cluster a random machine is rarely off, so start the next one that is.
             let off = (0..count).map(|step| (at + step) % count).find(|at| !world.runs(*at));
             world.fault(&Fault::Start(off.filter(|_| count >= LARGE).unwrap_or(at)));
         }

@@ -1,16 +1,14 @@
-//! Services in the simulated world. Every machine runs the shipped scheduler's core on the rows of
-//! the shipped table; containers exist only here. In: a world, services, faults. Out: the
-//! containers of each machine. Each step checks the capacity of the machines and the homes of
-//! volumes.
+//! Simulates services. Each machine runs the production scheduler on the production table, with
+//! simulated containers. Every step checks machine capacity and volume placement.
 //!
-//! Containers outlive the process of their machine's node and die with its host.
+//! Containers survive a crash of the node process, but not a power failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use container::{Amount, Mount, MountKind};
 use node::cluster;
 use p2p::id::NodeId;
-use p2p::node::Dice;
+use p2p::node::Rng;
 use p2p::table::{Body, Key, Table, earlier_first};
 use scheduler::core::{Action, Config, Core, Event};
 use scheduler::home::{self, Claim};
@@ -25,19 +23,19 @@ mod heal;
 
 pub use heal::healed;
 
-/// Virtual time goes on by this much between two looks at the cores.
+/// Virtual time between two polls of the schedulers.
 const STEP_MS: u64 = 20;
-/// How long a container takes to start and to stop.
+/// Time for a container to start or stop, as (minimum, maximum jitter).
 const CONTAINER_MS: (u64, u64) = (100, 400);
-/// From the start of a node's process to the end of its list of containers.
+/// Time that a starting node takes to list its existing containers.
 const LIST_MS: u64 = 150;
-/// How often members are read in whole, as the node does.
+/// Interval at which the full member list is reread, as in a real node.
 const MEMBERS_MS: u64 = 5_000;
 /// Time after which a node repeats a failed claim of a volume's home.
 const CLAIM_MS: u64 = 1_000;
-/// A call that finds nobody fails after this time.
+/// Timeout of a call to an unreachable node.
 const CALL_MS: u64 = 3_000;
-/// What every machine has to give.
+/// Memory capacity of each machine in bytes.
 pub const MEMORY: u64 = 4 << 30;
 
 #[derive(Debug, Clone)]
@@ -49,7 +47,6 @@ enum Due {
     Listed(usize, u64),
 }
 
-/// One container.
 #[derive(Debug, Clone)]
 struct Container {
     service_id: String,
@@ -59,35 +56,35 @@ struct Container {
     running: bool,
 }
 
-/// The scheduler's side of one machine.
+/// The scheduler and the containers of one machine.
 #[derive(Debug, Default)]
-struct Desk {
+struct Worker {
     core: Option<Core>,
-    /// Which start of the process this is.
+    /// A restart counter, used to discard events meant for an earlier process.
     start: u64,
     containers: BTreeMap<String, Container>,
-    /// Instances that wait for the homes of their volumes.
+    /// Instances that are waiting to claim their volumes for this machine.
     claiming: BTreeSet<String>,
-    /// Members and how often they had started, as told last.
+    /// The last seen epoch of each member, used to detect restarts.
     known: BTreeMap<String, u64>,
     members_at: u64,
-    /// Whether its facts are in the table for this start.
+    /// `true` once the node has published its `NodeFacts` since its last start.
     told: bool,
 }
 
-/// A world with services.
+/// A simulated cluster with a scheduler on every machine.
 #[derive(Debug)]
 pub struct Services {
     /// The machines and their tables.
     pub world: World,
-    desks: Vec<Desk>,
+    workers: Vec<Worker>,
     due: BTreeMap<(u64, u64), Due>,
     serial: u64,
     calls: BTreeMap<u64, (usize, u64, String)>,
     /// Volume → machine that holds its data, as [`Services::settle_homes`] has recorded it.
     homes: BTreeMap<String, usize>,
     broken: Option<String>,
-    dice: Dice,
+    rng: Rng,
     seed: u64,
 }
 
@@ -103,42 +100,42 @@ fn facts(at: usize, site: &str) -> NodeFacts {
 }
 
 impl Services {
-    /// Machines of one site that have just started, each with a scheduler.
+    /// Creates and starts `count` machines in one site.
     #[must_use]
     pub fn new(seed: u64, count: usize, profile: Profile, bug: Option<Bug>) -> Self {
         let mut world = World::new(seed, count, 1, profile);
         world.bug = bug;
         world.feed = Some(Vec::new());
         world.start_all();
-        let desks = (0..count).map(|_| Desk::default()).collect();
+        let workers = (0..count).map(|_| Worker::default()).collect();
         Self {
             world,
-            desks,
+            workers,
             due: BTreeMap::new(),
             serial: 0,
             calls: BTreeMap::new(),
             homes: BTreeMap::new(),
             broken: None,
-            dice: Dice(seed ^ 0xca11),
+            rng: Rng(seed ^ 0xca11),
             seed,
         }
     }
 
-    /// Does something to the world. A host that dies takes its containers with it.
+    /// Injects a fault. A power failure also kills the machine's containers.
     pub fn fault(&mut self, fault: &Fault) {
         self.world.fault(fault);
         if let Fault::PowerOff(at) = fault {
-            self.desks[*at].containers.clear();
+            self.workers[*at].containers.clear();
         }
         if let Fault::Kill(at) | Fault::PowerOff(at) = fault {
-            let desk = &mut self.desks[*at];
-            (desk.core, desk.told) = (None, false);
-            desk.claiming.clear();
-            desk.start += 1;
+            let worker = &mut self.workers[*at];
+            (worker.core, worker.told) = (None, false);
+            worker.claiming.clear();
+            worker.start += 1;
         }
     }
 
-    /// Writes a service at a machine; returns whether it was taken.
+    /// Writes a service on machine `at`. Returns `true` if the write was accepted.
     pub fn put_service(&mut self, at: usize, name: &str, replicas: u32, memory: u64) -> bool {
         let mut spec = ServiceSpec::new(name, "image:1");
         spec.mode = Mode::Replicated { replicas };
@@ -176,13 +173,13 @@ impl Services {
             settled: BTreeSet::new(),
             extra: BTreeMap::new(),
         };
-        if let Some(core) = &self.desks[at].core {
+        if let Some(core) = &self.workers[at].core {
             core.sign(&mut row);
         }
         self.world.put(at, key, Body::json(&row).ok().map(|body| body.0))
     }
 
-    /// Runs for so many virtual ms.
+    /// Advances the simulation by `ms` virtual milliseconds.
     pub fn run(&mut self, ms: u64) {
         let end = self.world.now_ms() + ms;
         while self.world.now_ms() < end {
@@ -199,8 +196,8 @@ impl Services {
     fn step(&mut self) {
         let now = self.world.now_ms();
         let fed = self.world.feed.replace(Vec::new()).unwrap_or_default();
-        for at in 0..self.desks.len() {
-            if self.world.runs(at) && self.desks[at].core.is_none() {
+        for at in 0..self.workers.len() {
+            if self.world.runs(at) && self.workers[at].core.is_none() {
                 self.begin(at);
             }
         }
@@ -211,20 +208,20 @@ impl Services {
             let due = entry.remove();
             self.deliver(due);
         }
-        for at in 0..self.desks.len() {
+        for at in 0..self.workers.len() {
             if self.world.is_stalled(at) {
                 continue;
             }
-            if self.desks[at].core.is_some() && self.desks[at].members_at <= now {
-                self.desks[at].members_at = now + MEMBERS_MS;
+            if self.workers[at].core.is_some() && self.workers[at].members_at <= now {
+                self.workers[at].members_at = now + MEMBERS_MS;
                 self.members(at);
             }
-            if let Some(core) = self.desks[at].core.as_mut()
+            if let Some(core) = self.workers[at].core.as_mut()
                 && core.poll_timeout().is_some_and(|due| due <= now)
             {
                 core.handle(now, Event::Tick);
             }
-            while let Some(action) = self.desks[at].core.as_mut().and_then(Core::poll_action) {
+            while let Some(action) = self.workers[at].core.as_mut().and_then(Core::poll_action) {
                 self.act(at, action);
             }
             self.announce(at);
@@ -233,14 +230,14 @@ impl Services {
         self.look_at_homes();
     }
 
-    /// A node's process begins: what its disk has is told, then its containers.
+    /// Starts a machine's scheduler and feeds it the stored rows, then the list of containers.
     fn begin(&mut self, at: usize) {
         let now = self.world.now_ms();
         let me = self.world.machines[at].id.to_string();
-        let desk = &mut self.desks[at];
-        desk.core = Some(Core::new(Config { me, seed: self.seed ^ (desk.start << 8) ^ at as u64 }, now));
-        (desk.known, desk.members_at) = (BTreeMap::new(), now + MEMBERS_MS);
-        let start = desk.start;
+        let worker = &mut self.workers[at];
+        worker.core = Some(Core::new(Config { me, seed: self.seed ^ (worker.start << 8) ^ at as u64 }, now));
+        (worker.known, worker.members_at) = (BTreeMap::new(), now + MEMBERS_MS);
+        let start = worker.start;
         self.members(at);
         for table in cluster::TABLES {
             let node = self.world.machines[at].node.as_ref();
@@ -254,7 +251,7 @@ impl Services {
 
     fn tell(&mut self, at: usize, event: Event) {
         let now = self.world.now_ms();
-        if let Some(core) = &mut self.desks[at].core {
+        if let Some(core) = &mut self.workers[at].core {
             core.handle(now, event);
         }
     }
@@ -270,7 +267,7 @@ impl Services {
     fn member(&mut self, at: usize, id: NodeId, liveness: p2p::membership::Liveness) {
         let Some(node) = &self.world.machines[at].node else { return };
         let (epoch, name) = (node.epoch_of_member(id), id.to_string());
-        if self.desks[at].known.insert(name.clone(), epoch).is_some_and(|before| before < epoch) {
+        if self.workers[at].known.insert(name.clone(), epoch).is_some_and(|before| before < epoch) {
             self.tell(at, Event::Restarted(name.clone()));
         }
         self.tell(at, Event::Member { node: name, liveness: cluster::liveness(liveness) });
@@ -291,12 +288,12 @@ impl Services {
         }
     }
 
-    /// Once it knows its own, a node says what it offers.
+    /// Publishes a node's capacity once its scheduler is ready.
     fn announce(&mut self, at: usize) {
-        if self.desks[at].told || !self.desks[at].core.as_ref().is_some_and(Core::ready) {
+        if self.workers[at].told || !self.workers[at].core.as_ref().is_some_and(Core::ready) {
             return;
         }
-        self.desks[at].told = true;
+        self.workers[at].told = true;
         let (id, site) = (self.world.machines[at].id, self.world.machines[at].site.clone());
         let mut facts = facts(at, &site);
         if self.world.bug == Some(Bug::ClaimsTooMuch) {
@@ -309,13 +306,13 @@ impl Services {
     fn deliver(&mut self, due: Due) {
         match due {
             Due::Event(at, start, event) => {
-                if self.desks[at].start == start {
+                if self.workers[at].start == start {
                     self.tell(at, *event);
                 }
             }
             Due::Listed(at, start) => {
-                if self.desks[at].start == start && self.desks[at].core.is_some() {
-                    let ids: Vec<String> = self.desks[at].containers.keys().cloned().collect();
+                if self.workers[at].start == start && self.workers[at].core.is_some() {
+                    let ids: Vec<String> = self.workers[at].containers.keys().cloned().collect();
                     for id in ids {
                         self.report(at, &id);
                     }
@@ -323,19 +320,19 @@ impl Services {
                 }
             }
             Due::Claim(at, start, instance) => {
-                if self.desks[at].start == start && self.desks[at].claiming.contains(&instance.0.id) {
+                if self.workers[at].start == start && self.workers[at].claiming.contains(&instance.0.id) {
                     self.start(at, instance);
                 }
             }
             Due::Started(at, id) => {
-                if let Some(container) = self.desks[at].containers.get_mut(&id) {
+                if let Some(container) = self.workers[at].containers.get_mut(&id) {
                     container.running = true;
                     self.report(at, &id);
                 }
             }
             Due::Stopped(at, id) => {
-                let was_waiting = self.desks[at].claiming.remove(&id);
-                if self.desks[at].containers.remove(&id).is_some() || was_waiting {
+                let was_waiting = self.workers[at].claiming.remove(&id);
+                if self.workers[at].containers.remove(&id).is_some() || was_waiting {
                     let seen = Observed::Ended { code: Some(143), message: String::new() };
                     self.tell(at, Event::Container { id, seen });
                 }
@@ -344,7 +341,7 @@ impl Services {
     }
 
     fn report(&mut self, at: usize, id: &str) {
-        let Some(container) = self.desks[at].containers.get(id) else { return };
+        let Some(container) = self.workers[at].containers.get(id) else { return };
         let seen = if container.running {
             Observed::Running { container: format!("c-{id}"), health: Default::default(), addresses: vec![] }
         } else {
@@ -378,7 +375,7 @@ impl Services {
             Action::Reserve(to, reserve) => self.call_reserve(at, &to, reserve),
             Action::Release(to, release) => {
                 if let Some((to, wait)) = self.way(at, &to) {
-                    let start = self.desks[to].start;
+                    let start = self.workers[to].start;
                     self.at(wait, Due::Event(to, start, Box::new(Event::Release(0, release))));
                 }
             }
@@ -395,19 +392,18 @@ impl Services {
             Action::Start(row, service) => self.start(at, Box::new((*row, *service))),
             Action::Claim(row, service) => drop(self.claim(at, &row, &service)),
             Action::Stop { id, .. } => {
-                let wait = CONTAINER_MS.0 + self.dice.below(CONTAINER_MS.1);
+                let wait = CONTAINER_MS.0 + self.rng.below(CONTAINER_MS.1);
                 self.at(wait, Due::Stopped(at, id));
             }
             Action::Remove(id) => {
-                self.desks[at].containers.remove(&id);
+                self.workers[at].containers.remove(&id);
             }
             Action::Note(_) => {}
         }
     }
 
-    /// Claims those volumes of an instance that have no home yet for the machine `at`, as a node
-    /// does before it starts a container. Returns the keys of all its volumes, or `None` if another
-    /// machine is the home of one.
+    /// Claims an instance's unclaimed volumes for machine `at`, as a node does before starting a
+    /// container. Returns the keys of all its volumes, or `None` if one lives on another machine.
     fn claim(&mut self, at: usize, row: &InstanceRow, service: &Service) -> Option<Vec<String>> {
         let (me, now) = (self.world.machines[at].id.to_string(), self.world.now_ms());
         let mut volumes = Vec::new();
@@ -433,42 +429,42 @@ impl Services {
 
     fn start(&mut self, at: usize, instance: Box<(InstanceRow, Service)>) {
         let Some(volumes) = self.claim(at, &instance.0, &instance.1) else {
-            let start = self.desks[at].start;
-            self.desks[at].claiming.insert(instance.0.id.clone());
+            let start = self.workers[at].start;
+            self.workers[at].claiming.insert(instance.0.id.clone());
             return self.at(CLAIM_MS, Due::Claim(at, start, instance));
         };
         let (row, _) = *instance;
-        self.desks[at].claiming.remove(&row.id);
+        self.workers[at].claiming.remove(&row.id);
         match self.world.bug {
             Some(Bug::StartsNothing) => return,
             Some(Bug::StartsTwice) => {
                 let (service_id, slot) = (row.service_id.clone(), row.slot.clone());
                 let twin = Container { service_id, slot, volumes: volumes.clone(), running: true };
-                self.desks[at].containers.insert(format!("{}-again", row.id), twin);
+                self.workers[at].containers.insert(format!("{}-again", row.id), twin);
             }
             _ => {}
         }
         let container =
             Container { service_id: row.service_id.clone(), slot: row.slot.clone(), volumes, running: false };
-        self.desks[at].containers.insert(row.id.clone(), container);
-        let wait = CONTAINER_MS.0 + self.dice.below(CONTAINER_MS.1);
+        self.workers[at].containers.insert(row.id.clone(), container);
+        let wait = CONTAINER_MS.0 + self.rng.below(CONTAINER_MS.1);
         self.at(wait, Due::Started(at, row.id.clone()));
     }
 
-    /// The machine with an id and how long a call takes to it; `None` when nothing passes.
+    /// Returns the index of node `to` and the latency to it in ms, or `None` if it is unreachable.
     fn way(&mut self, from: usize, to: &str) -> Option<(usize, u64)> {
         let id = to.parse::<NodeId>().ok()?;
         let to = self.world.machines.iter().position(|machine| machine.id == id)?;
         let open = from == to || self.world.passes(from, to);
-        (open && self.desks[to].core.is_some()).then(|| (to, 1 + self.dice.below(STEP_MS)))
+        (open && self.workers[to].core.is_some()).then(|| (to, 1 + self.rng.below(STEP_MS)))
     }
 
     fn call_reserve(&mut self, from: usize, to: &str, reserve: Box<Reserve>) {
-        let (id, start) = (reserve.id.clone(), self.desks[from].start);
+        let (id, start) = (reserve.id.clone(), self.workers[from].start);
         match self.way(from, to) {
             Some((to, wait)) => {
                 self.serial += 1;
-                let (call, there) = (self.serial, self.desks[to].start);
+                let (call, there) = (self.serial, self.workers[to].start);
                 self.calls.insert(call, (from, start, id));
                 self.at(wait, Due::Event(to, there, Box::new(Event::Reserve(call, reserve))));
             }
@@ -479,16 +475,16 @@ impl Services {
         }
     }
 
-    /// S6, all the time: no node has set aside more than it has.
+    /// Checks invariant S6: no node reserves more memory than it has.
     fn look_at_capacity(&mut self) {
-        for (at, desk) in self.desks.iter().enumerate() {
-            let Some(core) = &desk.core else { continue };
+        for (at, worker) in self.workers.iter().enumerate() {
+            let Some(core) = &worker.core else { continue };
             let me = self.world.machines[at].id.to_string();
             let own = core.instances().filter(|row| row.node == me && !row.phase.ended());
             let memory: u64 = own.map(|row| row.reserved.memory_bytes).sum();
             if memory > MEMORY && self.broken.is_none() {
                 let at_ms = self.world.now_ms();
-                self.broken = Some(format!("S6: n{at} has set aside {memory} bytes of {MEMORY} (at {at_ms} ms)"));
+                self.broken = Some(format!("S6: n{at} has reserved {memory} bytes of {MEMORY} (at {at_ms} ms)"));
             }
         }
     }
@@ -496,16 +492,16 @@ impl Services {
     /// Records the machine that holds the data of each volume. From now on, a container with such a
     /// volume may run on no other machine.
     pub fn settle_homes(&mut self) {
-        for (at, desk) in self.desks.iter().enumerate() {
-            let running = desk.containers.values().filter(|container| container.running);
+        for (at, worker) in self.workers.iter().enumerate() {
+            let running = worker.containers.values().filter(|container| container.running);
             self.homes.extend(running.flat_map(|container| &container.volumes).map(|volume| (volume.clone(), at)));
         }
     }
 
     /// Checks S12: a slot with a volume runs only on the machine that holds the volume's data.
     fn look_at_homes(&mut self) {
-        for (at, desk) in self.desks.iter().enumerate() {
-            let running = desk.containers.values().filter(|container| container.running);
+        for (at, worker) in self.workers.iter().enumerate() {
+            let running = worker.containers.values().filter(|container| container.running);
             let away = |volume: &&String| self.homes.get(*volume).is_some_and(|home| *home != at);
             if let Some(volume) = running.flat_map(|container| &container.volumes).find(away)
                 && self.broken.is_none()
@@ -519,25 +515,25 @@ impl Services {
     /// Returns the first violation of S6 or S12 that was found while the world ran.
     ///
     /// # Errors
-    /// In words.
+    /// Returns a description of the violation.
     pub fn nothing_broke_on_the_way(&self) -> Result<(), String> {
         self.broken.clone().map_or(Ok(()), Err)
     }
 
-    /// S4: every slot of a service is filled by a container that runs.
+    /// Checks invariant S4: every slot of the service has a running container.
     ///
     /// # Errors
-    /// In words.
+    /// Returns a description of the violation.
     pub fn every_slot_is_filled(&self, name: &str, replicas: u32) -> Result<(), String> {
         let running = self.running(name);
         let empty: Vec<u32> = (0..replicas).filter(|slot| !running.contains_key(&Slot::Number(*slot))).collect();
         if empty.is_empty() { Ok(()) } else { Err(format!("S4: slots {empty:?} of {name} are empty")) }
     }
 
-    /// S5: no slot has two containers, and nothing runs that nobody wants.
+    /// Checks invariant S5: no slot has two containers, and no slot beyond `replicas` has any.
     ///
     /// # Errors
-    /// In words.
+    /// Returns a description of the violation.
     pub fn nothing_runs_twice(&self, name: &str, replicas: u32) -> Result<(), String> {
         for (slot, machines) in self.running(name) {
             let wanted = matches!(slot, Slot::Number(number) if number < replicas);
@@ -548,12 +544,12 @@ impl Services {
         Ok(())
     }
 
-    /// Slots of a service with the machines their containers run on.
+    /// Maps each slot of a service to the machines that run a container for it.
     fn running(&self, name: &str) -> BTreeMap<Slot, Vec<usize>> {
         let mut running: BTreeMap<Slot, Vec<usize>> = BTreeMap::new();
-        for (at, desk) in self.desks.iter().enumerate() {
+        for (at, worker) in self.workers.iter().enumerate() {
             let of_it = |container: &&Container| container.running && container.service_id == format!("id-of-{name}");
-            for container in desk.containers.values().filter(of_it) {
+            for container in worker.containers.values().filter(of_it) {
                 running.entry(container.slot.clone()).or_default().push(at);
             }
         }
@@ -561,58 +557,59 @@ impl Services {
     }
 }
 
-/// Runs one random history of services: scaled up and down while machines die, stall and are cut off; then everything is healed
-/// and every slot must be filled once.
+/// Randomly scales services while machines crash, stall and are partitioned. After recovery, every
+/// slot must have exactly one container.
 ///
 /// # Errors
-/// The broken promise.
+/// Returns the violated invariant.
 pub fn history(seed: u64, count: usize, bug: Option<Bug>) -> Result<(), String> {
-    let mut dice = Dice(seed ^ 0x5e41);
+    let mut rng = Rng(seed ^ 0x5e41);
     let mut services = Services::new(seed, count, Profile::LAN, bug);
     services.run(4_000);
     let names = ["web", "db"];
-    // Two thirds of what all machines together have, so that half of them cannot hold everything.
+    // The services can need about two thirds of the total memory, more than half the machines have.
     let memory = [256 << 20, 1 << 30];
     for (name, memory) in names.iter().zip(memory) {
-        services.put_service(dice.index(count), name, 3, memory);
+        services.put_service(rng.index(count), name, 3, memory);
     }
-    services.put_store(dice.index(count), "store", 2, 0);
+    services.put_store(rng.index(count), "store", 2, 0);
     services.run(5_000);
     services.settle_homes();
-    for _ in 0..20 + dice.below(20) {
-        let at = dice.index(count);
-        match dice.below(14) {
+    for _ in 0..20 + rng.below(20) {
+        let at = rng.index(count);
+        match rng.below(14) {
             0..=3 => {
-                let which = dice.index(2);
+                let which = rng.index(2);
                 let most = if which == 0 { 12 } else { 2 * count as u64 };
-                let replicas = u32::try_from(1 + dice.below(most)).unwrap_or(1);
+                let replicas = u32::try_from(1 + rng.below(most)).unwrap_or(1);
                 services.put_service(at, names[which], replicas, memory[which]);
             }
             4 => services.fault(&Fault::Kill(at)),
             5 => services.fault(&Fault::PowerOff(at)),
-            6 => services.fault(&Fault::Stall(at, 200 + dice.below(8_000))),
+            6 => services.fault(&Fault::Stall(at, 200 + rng.below(8_000))),
             7 => services.fault(&Fault::CutOneWay(at, (at + 1) % count)),
-            8 => services.fault(&Fault::Halve((0..count).filter(|_| dice.below(2) == 0).collect())),
+            8 => services.fault(&Fault::Halve((0..count).filter(|_| rng.below(2) == 0).collect())),
             9 => services.fault(&Fault::Heal),
-            10 => services.fault(&Fault::Loss(dice.below(300))),
+            10 => services.fault(&Fault::Loss(rng.below(300))),
             11 | 12 => {
-                let replicas = 1 + u32::try_from(dice.below(2)).unwrap_or(0);
-                services.put_store(at, "store", replicas, dice.below(1_000));
+                let replicas = 1 + u32::try_from(rng.below(2)).unwrap_or(0);
+                services.put_store(at, "store", replicas, rng.below(1_000));
             }
             _ => services.fault(&Fault::Start(at)),
         }
-        services.run(dice.below(4_000));
+        services.run(rng.below(4_000));
     }
     services.fault(&Fault::Heal);
     services.fault(&Fault::Loss(0));
     (0..count).for_each(|at| services.fault(&Fault::Start(at)));
     services.run(20_000);
-    // The last word on both services, so that what is wanted does not depend on who won while there were sides.
+    // Write final replica counts, so that the expected state does not depend on which side of a
+    // partition won.
     let wanted: BTreeSet<(usize, u32)> = [(0, 5), (1, 4)].into();
     for (which, replicas) in &wanted {
-        services.put_service(dice.index(count), names[*which], *replicas, memory[*which]);
+        services.put_service(rng.index(count), names[*which], *replicas, memory[*which]);
     }
-    services.put_store(dice.index(count), "store", 2, 1_000);
+    services.put_store(rng.index(count), "store", 2, 1_000);
     services.run(60_000);
     services.nothing_broke_on_the_way()?;
     services.every_slot_is_filled("store", 2)?;
@@ -624,28 +621,29 @@ pub fn history(seed: u64, count: usize, bug: Option<Bug>) -> Result<(), String> 
     super::checks::roots_are_equal(&mut services.world)
 }
 
-/// How long a service of a young mesh may take to run: some waits for a node that does not answer, and a start.
+/// Deadline for a service to run on a newly started mesh. It covers a few call timeouts and a
+/// container start.
 const YOUNG_MS: u64 = 15_000;
 
-/// Makes a service of two on machines that have only just started and see one another for the first time, while one of them
-/// stands still and some of what is sent is lost; returns how long it took to run.
+/// Creates a two-replica service on a newly started mesh, with packet loss and possibly a stalled
+/// node. Returns the milliseconds until both replicas run.
 ///
 /// # Errors
-/// The broken promise.
+/// Returns the violated invariant.
 pub fn young(seed: u64, count: usize) -> Result<u64, String> {
-    let mut dice = Dice(seed ^ 0x0a11);
+    let mut rng = Rng(seed ^ 0x0a11);
     let mut services = Services::new(seed, count, Profile::LAN, None);
-    services.fault(&Fault::Loss(dice.below(200)));
-    if dice.below(2) == 0 {
-        services.fault(&Fault::Stall(dice.index(count), dice.below(3_000)));
+    services.fault(&Fault::Loss(rng.below(200)));
+    if rng.below(2) == 0 {
+        services.fault(&Fault::Stall(rng.index(count), rng.below(3_000)));
     }
-    services.run(dice.below(1_500));
-    services.put_service(dice.index(count), "web", 2, 64 << 20);
+    services.run(rng.below(1_500));
+    services.put_service(rng.index(count), "web", 2, 64 << 20);
     let began = services.world.now_ms();
     while let Err(broken) = services.every_slot_is_filled("web", 2) {
         services.run(100);
         if services.world.now_ms() > began + YOUNG_MS {
-            return Err(format!("{broken} {YOUNG_MS} ms after it was made on a young mesh"));
+            return Err(format!("{broken} {YOUNG_MS} ms after it was created on a newly started mesh"));
         }
     }
     let took = services.world.now_ms() - began;

@@ -1,5 +1,5 @@
-//! The compared side: SWIM as the crate `foca` has it, with its own defaults for a LAN, over the same latencies in virtual
-//! time. Its messages are datagrams: what is lost is lost. In: a size and a seed. Out: who was told what when, and bytes.
+//! The benchmark baseline: the `foca` crate's SWIM implementation with its LAN defaults, on the
+//! same simulated latencies. It uses datagrams, so lost messages are not retransmitted.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -8,17 +8,17 @@ use std::num::NonZeroU32;
 use foca::{
     AccumulatingRuntime, Config, Foca, Identity, Member, NoCustomBroadcast, OwnedNotification, PostcardCodec, Timer,
 };
-use p2p::node::Dice;
+use p2p::node::Rng;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
 
 use super::net::Profile;
 
-/// What UDP and IP add to a datagram.
+/// UDP and IP header bytes per datagram.
 const OVERHEAD: u64 = 28;
 
-/// A member: its number, and how often it has begun anew.
+/// A member's identity: its index and the number of times it has rejoined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Name {
     at: u16,
@@ -78,11 +78,11 @@ pub struct Swim {
     queue: BinaryHeap<Reverse<Queued>>,
     number: u64,
     now: u64,
-    dice: Dice,
+    rng: Rng,
     profile: Profile,
     /// Datagrams and bytes sent.
     pub sent: (u64, u64),
-    /// Who was called down by whom, and when in ms.
+    /// Failure notifications, as (subject, observer, time in ms).
     pub downs: Vec<(usize, usize, u64)>,
 }
 
@@ -93,7 +93,7 @@ impl std::fmt::Debug for Swim {
 }
 
 impl Swim {
-    /// `count` members that know each other.
+    /// Creates `count` members that already know each other.
     #[must_use]
     pub fn new(seed: u64, count: u16, profile: Profile) -> Self {
         let size = NonZeroU32::new(u32::from(count)).unwrap_or(NonZeroU32::MIN);
@@ -112,7 +112,7 @@ impl Swim {
             queue: BinaryHeap::new(),
             number: 0,
             now: 0,
-            dice: Dice(seed),
+            rng: Rng(seed),
             profile,
             sent: (0, 0),
             downs: Vec::new(),
@@ -120,7 +120,7 @@ impl Swim {
         for at in 0..count {
             let others = (0..count).filter(|other| *other != at).map(|other| Member::alive(name(other)));
             let mut runtime = AccumulatingRuntime::new();
-            // Applying what is known cannot fail: nothing of it is about this member.
+            // This cannot fail, because none of the updates concerns the member itself.
             let _ = swim.members[usize::from(at)].apply_many(others, false, &mut runtime);
             swim.drain(usize::from(at), runtime);
             swim.run(1_000 / u64::from(count).max(1));
@@ -128,22 +128,22 @@ impl Swim {
         swim
     }
 
-    /// Sets the loss, in datagrams of ten thousand.
+    /// Sets the loss rate, in datagrams per 10,000.
     pub fn set_loss(&mut self, loss: u64) {
         self.profile.loss = loss;
     }
 
-    /// A member's process dies.
+    /// Kills a member's process.
     pub fn kill(&mut self, at: usize) {
         self.alive[at] = false;
     }
 
-    /// A member's process does not run for so many ms.
+    /// Pauses a member's process for `ms` milliseconds.
     pub fn stall(&mut self, at: usize, ms: u64) {
         self.stalled_until[at] = self.now + ms * 1_000;
     }
 
-    /// Virtual time in ms.
+    /// Returns the virtual time in milliseconds.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
         self.now / 1_000
@@ -157,11 +157,11 @@ impl Swim {
     fn drain(&mut self, from: usize, mut runtime: AccumulatingRuntime<Name>) {
         while let Some((to, bytes)) = runtime.to_send() {
             self.sent = (self.sent.0 + 1, self.sent.1 + bytes.len() as u64 + OVERHEAD);
-            if self.dice.below(10_000) < self.profile.loss {
+            if self.rng.below(10_000) < self.profile.loss {
                 continue;
             }
             let (least, spread) = self.profile.near_us;
-            let at = self.now + least + self.dice.below(spread);
+            let at = self.now + least + self.rng.below(spread);
             self.push(at, usize::from(to.at), Event::Data(bytes.to_vec()));
         }
         while let Some((after, timer)) = runtime.to_schedule() {
@@ -175,7 +175,7 @@ impl Swim {
         }
     }
 
-    /// Runs for so many virtual ms.
+    /// Advances the simulation by `ms` virtual milliseconds.
     pub fn run(&mut self, ms: u64) {
         let until = self.now + ms * 1_000;
         while self.queue.peek().is_some_and(|Reverse(next)| next.at <= until) {
@@ -190,7 +190,8 @@ impl Swim {
             }
             let mut runtime = AccumulatingRuntime::new();
             let member = &mut self.members[next.to];
-            // Refused input (of a former life) is what foca's errors are about; the protocol goes on.
+            // foca returns errors for rejected input, such as messages for an old identity. Ignore
+            // them.
             let _ = match next.event {
                 Event::Data(bytes) => member.handle_data(&bytes, &mut runtime),
                 Event::Timer(timer) => member.handle_timer(timer, &mut runtime),

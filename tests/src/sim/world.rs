@@ -1,5 +1,5 @@
-//! The world: nodes with disks, a queue of events, faults. In: a seed, sizes, faults and writes at chosen times. Out: the same
-//! history for the same seed.
+//! The simulated cluster: nodes with disks, an event queue and fault injection. The same seed
+//! always produces the same run.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -10,7 +10,7 @@ use p2p::id::{ClusterId, NodeId};
 use p2p::membership::view::Facts;
 use p2p::membership::{Liveness, Role};
 use p2p::mesh::Durability;
-use p2p::node::{Dice, Input, Node, Now, Output, Setup};
+use p2p::node::{Input, Node, Now, Output, Rng, Setup};
 use p2p::table::row::Version;
 use p2p::table::{Body, Key, Position, Refusal, Row, Table, codec};
 use p2p::wire::{Lane, Message};
@@ -23,32 +23,32 @@ mod links;
 pub use bug::Bug;
 pub use links::OVERHEAD;
 
-/// Virtual midnight of the start, in ms since 1970.
-pub const WALL_START: u64 = 1_800_000_000_000;
-/// How long a commit takes, in µs: (least, spread).
+/// The simulated system time at the start, in Unix milliseconds.
+pub const START_UNIX_MS: u64 = 1_800_000_000_000;
+/// Duration of a disk commit in µs, as (minimum, maximum jitter).
 const COMMIT_US: (u64, u64) = (500, 4_000);
 const ROOT: [u8; 32] = [9; 32];
 
-/// What is done to the world.
+/// A fault or recovery to inject. Machines are identified by index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
     /// The process dies; its host closes its connections and refuses dials.
     Kill(usize),
-    /// The host dies: nobody is told.
+    /// The host loses power without closing its connections.
     PowerOff(usize),
     /// The process starts from its disk.
     Start(usize),
-    /// The process does not run for so many ms.
+    /// The process pauses for the given number of milliseconds.
     Stall(usize, u64),
-    /// Nothing passes from the first to the second.
+    /// Blocks traffic from the first machine to the second.
     CutOneWay(usize, usize),
-    /// Nothing passes between these and the others.
+    /// Partitions these machines from all others.
     Halve(Vec<usize>),
-    /// Everything passes again.
+    /// Removes all partitions and one-way blocks.
     Heal,
-    /// Its clock jumps by so many ms.
+    /// Sets the machine's clock offset in milliseconds.
     Skew(usize, i64),
-    /// Segments of ten thousand that are lost.
+    /// Sets the loss rate, in segments per 10,000.
     Loss(u64),
 }
 
@@ -87,21 +87,19 @@ impl Ord for Queued {
     }
 }
 
-/// What a node writes at once: positions with their rows, `None` where one goes.
+/// Rows written in one commit, keyed by position. `None` deletes the row.
 type Batch = Vec<(Position, Option<Vec<u8>>)>;
 
 /// One simulated machine.
 #[derive(Debug)]
 pub struct Machine {
-    /// The core, while the process runs.
+    /// The node state machine; `None` while the process is not running.
     pub node: Option<Node>,
-    /// Its id.
     pub id: NodeId,
-    /// Its site.
     pub site: String,
-    /// What its disk holds.
+    /// The encoded rows on the machine's disk.
     pub disk: BTreeMap<Position, Vec<u8>>,
-    /// The greatest epoch on its disk.
+    /// The highest persisted epoch.
     pub epoch: u64,
     host_up: bool,
     start: u64,
@@ -110,12 +108,12 @@ pub struct Machine {
     wake_at: u64,
     links: BTreeMap<usize, u64>,
     store_free_at: u64,
-    /// Batches that are on their way to the disk, the oldest first.
+    /// Batches that are not yet committed, oldest first.
     writing: VecDeque<(u64, Batch)>,
 }
 
 impl Machine {
-    /// The oldest batch reaches the disk; a batch is whole or not there, as the store promises.
+    /// Commits the oldest pending batch atomically, as the real store does.
     fn commit(&mut self, bug: Option<Bug>) {
         for (position, packed) in self.writing.pop_front().map(|(_, rows)| rows).unwrap_or_default() {
             let is_tombstone = || packed.as_ref().is_some_and(|row| codec::head(row).is_ok_and(|head| head.deleted));
@@ -130,86 +128,81 @@ impl Machine {
     }
 }
 
-/// What was counted.
+/// Traffic and event counters of a simulation.
 #[derive(Debug, Default, Clone)]
 pub struct Counts {
     /// Messages delivered to the network.
     pub messages: u64,
-    /// Bytes, with what Noise and Yamux add.
+    /// Bytes sent, including Noise and Yamux overhead.
     pub bytes: u64,
-    /// The same by lane.
+    /// Bytes sent per lane.
     pub lane_bytes: BTreeMap<Lane, u64>,
-    /// Rows pushed, each sending counted.
+    /// Rows sent in broadcasts, counting every hop.
     pub payload_sends: u64,
-    /// How often the direction of repair changed: twice the round trips when two machines talk.
+    /// Direction changes of repair traffic. With two machines, this is twice the number of round
+    /// trips.
     pub turns: u64,
-    /// Events worked on.
+    /// Events processed.
     pub events: u64,
 }
 
-/// A write the world remembers.
+/// A recorded write, kept for the invariant checks.
 #[derive(Debug, Clone)]
 pub struct Written {
-    /// Where.
+    /// The index of the writing machine.
     pub at: usize,
     /// The row as written.
     pub row: Row,
-    /// How it was acknowledged; `None` when it never was.
+    /// The acknowledged durability; `None` if the write was not acknowledged.
     pub acked: Option<Durability>,
 }
 
-/// What a core told those who watch it.
+/// A change notification from a node, to be passed to its scheduler.
 #[derive(Debug, Clone)]
 pub enum Fed {
-    /// A row stands.
+    /// A row was inserted or replaced.
     Row(Row),
-    /// A row is forgotten.
+    /// A row was removed without leaving a tombstone.
     Gone(Key),
     /// A member's liveness changed.
     Turned(NodeId, Liveness),
 }
 
-/// A change of liveness somebody saw.
+/// A change in the liveness of machine `subject`, as seen by machine `observer`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
-    /// When, in ms.
     pub at_ms: u64,
-    /// Who.
     pub observer: usize,
-    /// Whom.
     pub subject: usize,
-    /// What.
     pub liveness: Liveness,
 }
 
-/// Everything.
+/// A simulated cluster with its network and virtual clock.
 #[derive(Debug)]
 pub struct World {
-    /// The machines.
     pub machines: Vec<Machine>,
-    /// Counters.
     pub counts: Counts,
     /// Every write made through [`World::put`].
     pub writes: Vec<Written>,
     /// Every change of liveness.
     pub seen: Vec<Seen>,
-    /// What is wrong with this world's build, if anything.
+    /// The injected bug, if any.
     pub bug: Option<Bug>,
-    /// What the machines told those who watch them, when somebody does.
+    /// Change notifications with their machine index. They are collected only if this is `Some`.
     pub feed: Option<Vec<(usize, Fed)>>,
     /// Alarms by machine.
     pub alarms: Vec<(usize, String)>,
-    /// When each machine first had a row with this text as its key's id, in ms, for the keys that are watched.
+    /// For each tracked key id, the time in ms at which each machine first had the row.
     pub arrivals: BTreeMap<String, BTreeMap<usize, u64>>,
     now: u64,
     queue: BinaryHeap<Reverse<Queued>>,
     number: u64,
     connections: u64,
     net: Net,
-    dice: Dice,
+    rng: Rng,
     index: BTreeMap<NodeId, usize>,
     pending: BTreeMap<(usize, u64), usize>,
-    /// Who sent the last message of repair.
+    /// The machine that sent the last repair message.
     spoke: usize,
     seed: u64,
 }
@@ -223,19 +216,19 @@ fn subject(seed: u64, number: usize) -> [u8; 32] {
 }
 
 fn blake3_of(bytes: &[u8]) -> Box<[u8; 32]> {
-    // Any spread of bits will do here; the dice have one.
-    let mut dice = Dice(
-        bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)),
-    );
+    // No cryptographic hash is needed here, so expand an FNV hash with the generator.
+    let mut rng = Rng(bytes
+        .iter()
+        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)));
     let mut out = Box::new([0; 32]);
     for chunk in out.chunks_exact_mut(8) {
-        chunk.copy_from_slice(&dice.roll().to_be_bytes());
+        chunk.copy_from_slice(&rng.next_u64().to_be_bytes());
     }
     out
 }
 
 impl World {
-    /// A cluster of `count` machines over `sites` sites that have known each other for long. Nothing runs yet: see
+    /// Creates `count` machines in `sites` sites that already know each other. Start them with
     /// [`World::start_all`].
     #[must_use]
     pub fn new(seed: u64, count: usize, sites: usize, profile: Profile) -> Self {
@@ -250,7 +243,7 @@ impl World {
                 key: Key::global(Table::CERTIFICATE, id.to_string()),
                 version: Version::Shared {
                     generation: 1,
-                    time_ms: WALL_START,
+                    time_ms: START_UNIX_MS,
                     writer: id,
                     id: id.0,
                     ancestors: vec![],
@@ -287,7 +280,7 @@ impl World {
             .collect();
         for machine in &mut machines {
             machine.disk = disk.clone();
-            // Its own row is written at its first start, exactly as the others hold it already.
+            // Omit the machine's own node row. It writes an identical one at its first start.
             machine.disk.remove(&p2p::table::rows::position(&Key::owned(Table::NODE, machine.id, "")));
         }
         let index = machines.iter().enumerate().map(|(at, machine)| (machine.id, at)).collect();
@@ -305,7 +298,7 @@ impl World {
             number: 0,
             connections: 0,
             net: Net::new(profile),
-            dice: Dice(seed),
+            rng: Rng(seed),
             index,
             pending: BTreeMap::new(),
             spoke: usize::MAX,
@@ -320,7 +313,7 @@ impl World {
             issuer: ROOT,
             role: Role::Operator,
             token: 0,
-            issued_ms: WALL_START,
+            issued_ms: START_UNIX_MS,
             signature: [0; 64],
         }
     }
@@ -328,7 +321,7 @@ impl World {
     fn facts(number: usize, site: &str, start: u64) -> Facts {
         Facts {
             name: format!("n{number}"),
-            // At the first start they have known each other for long.
+            // The first start models a long-established cluster, in which names are not new.
             name_is_new: start > 1,
             site: site.to_owned(),
             key: String::new(),
@@ -341,7 +334,7 @@ impl World {
         }
     }
 
-    /// Puts a packed row on a machine's disk before it starts, as if it had always been there.
+    /// Puts a row on a machine's disk before the machine starts.
     pub fn seed_row(&mut self, at: usize, row: &Row) {
         self.machines[at].disk.insert(p2p::table::rows::position(&row.key), codec::encode(row));
     }
@@ -355,21 +348,21 @@ impl World {
         }
     }
 
-    /// Virtual time in ms.
+    /// Returns the virtual time in milliseconds.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
         self.now / 1_000
     }
 
-    /// The world's dice, for scenarios.
-    pub fn dice(&mut self) -> &mut Dice {
-        &mut self.dice
+    /// Returns the simulation's random number generator, for use in scenarios.
+    pub fn rng(&mut self) -> &mut Rng {
+        &mut self.rng
     }
 
     fn clock(&self, at: usize) -> Now {
         let ms = self.now / 1_000;
-        let wall = i64::try_from(WALL_START + ms).unwrap_or(i64::MAX) + self.machines[at].skew_ms;
-        Now { ms, wall_ms: u64::try_from(wall).unwrap_or(0) }
+        let skewed = i64::try_from(START_UNIX_MS + ms).unwrap_or(i64::MAX) + self.machines[at].skew_ms;
+        Now { ms, unix_ms: u64::try_from(skewed).unwrap_or(0) }
     }
 
     fn push(&mut self, at: u64, event: Event) {
@@ -377,7 +370,7 @@ impl World {
         self.queue.push(Reverse(Queued { at, number: self.number, event }));
     }
 
-    /// Runs for so many virtual ms.
+    /// Advances the simulation by `ms` virtual milliseconds.
     pub fn run(&mut self, ms: u64) {
         self.run_until_us(self.now + ms * 1_000);
     }
@@ -392,7 +385,8 @@ impl World {
         self.now = self.now.max(until);
     }
 
-    /// Runs until `done` holds, looking every 10 ms, for at most `ms`; returns how long it took.
+    /// Runs until `done` returns `true`, checking every 10 ms. Returns the elapsed milliseconds, or
+    /// `None` after `ms`.
     pub fn run_until(&mut self, ms: u64, mut done: impl FnMut(&Self) -> bool) -> Option<u64> {
         let start = self.now_ms();
         while self.now_ms() < start + ms {
@@ -479,7 +473,7 @@ impl World {
         }
     }
 
-    /// Does what a core wants done, and notes when it wants to be woken.
+    /// Performs a node's pending outputs and schedules its next tick.
     fn drain(&mut self, at: usize) {
         while let Some(output) = self.machines[at].node.as_mut().and_then(Node::poll_output) {
             match output {
@@ -491,7 +485,7 @@ impl World {
                     }
                 }
                 Output::Store(batch, rows) => {
-                    let took = COMMIT_US.0 + self.dice.below(COMMIT_US.1);
+                    let took = COMMIT_US.0 + self.rng.below(COMMIT_US.1);
                     let machine = &mut self.machines[at];
                     machine.store_free_at = machine.store_free_at.max(self.now) + took;
                     machine.writing.push_back((batch, rows));
@@ -537,13 +531,13 @@ impl World {
         }
     }
 
-    /// Does something to the world now.
+    /// Injects a fault at the current time.
     pub fn fault(&mut self, fault: &Fault) {
         match fault {
             Fault::Kill(at) | Fault::PowerOff(at) => {
                 let told = matches!(fault, Fault::Kill(_));
-                // Of what was on its way to the disk, some has arrived and nobody was told.
-                let arrived = self.dice.index(self.machines[*at].writing.len() + 1);
+                // Some pending batches reach the disk without being acknowledged.
+                let arrived = self.rng.index(self.machines[*at].writing.len() + 1);
                 let machine = &mut self.machines[*at];
                 (0..arrived).for_each(|_| machine.commit(self.bug));
                 machine.writing.clear();
@@ -564,7 +558,7 @@ impl World {
             Fault::Halve(half) => {
                 self.net.halve(self.now, half.iter().copied().collect());
             }
-            Fault::Heal => self.net.heal(self.now, &mut self.dice),
+            Fault::Heal => self.net.heal(self.now, &mut self.rng),
             Fault::Skew(at, ms) => self.machines[*at].skew_ms = *ms,
             Fault::Loss(loss) => self.net.set_loss(*loss),
         }
@@ -608,7 +602,7 @@ impl World {
         self.handle(at, Input::Tick);
     }
 
-    /// Time, traffic and what the cores have counted so far, in a line.
+    /// Returns a one-line summary of the time, traffic and node counters.
     #[must_use]
     pub fn summary(&self) -> String {
         let nodes = || self.machines.iter().filter_map(|machine| machine.node.as_ref());
@@ -625,35 +619,35 @@ impl World {
         )
     }
 
-    /// The machine with this id.
+    /// Returns the machine with this node id.
     #[must_use]
     pub fn machine_of(&self, id: NodeId) -> Option<&Machine> {
         self.index.get(&id).map(|at| &self.machines[*at])
     }
 
-    /// Whether a machine's process runs.
+    /// Returns `true` if the machine's process is running.
     #[must_use]
     pub fn runs(&self, at: usize) -> bool {
         self.machines[at].node.is_some()
     }
 
-    /// Whether a machine's process stands still.
+    /// Returns `true` if the machine's process is paused.
     #[must_use]
     pub fn is_stalled(&self, at: usize) -> bool {
         self.machines[at].stalled_until > self.now
     }
 
-    /// Writes (`Some`) or deletes (`None`) a row at a machine. Returns whether it was taken.
+    /// Writes (`Some`) or deletes (`None`) a row on a machine. Returns `true` if it was accepted.
     pub fn put(&mut self, at: usize, key: Key, body: Option<Vec<u8>>) -> bool {
-        self.put_dated(at, |wall_ms| wall_ms, key, body)
+        self.put_dated(at, |unix_ms| unix_ms, key, body)
     }
 
-    /// Writes or deletes a row whose version claims the time `claimed(wall_ms)` instead of the
+    /// Writes or deletes a row whose version claims the time `claimed(unix_ms)` instead of the
     /// machine's clock. Returns true if the node accepted the row.
     pub fn put_dated(&mut self, at: usize, claimed: fn(u64) -> u64, key: Key, body: Option<Vec<u8>>) -> bool {
         let now = self.clock(at);
         let Some(node) = &mut self.machines[at].node else { return false };
-        let written = node.put_dated(now, claimed(now.wall_ms), key, body.map(Body));
+        let written = node.put_dated(now, claimed(now.unix_ms), key, body.map(Body));
         self.written(at, written)
     }
 
@@ -679,7 +673,7 @@ impl World {
         true
     }
 
-    /// Whether all running machines have the same root.
+    /// Returns `true` if all running machines have the same digest of their global rows.
     #[must_use]
     pub fn is_converged(&self) -> bool {
         let mut roots =
@@ -688,7 +682,7 @@ impl World {
         roots.all(|root| root == first)
     }
 
-    /// Whether every running machine believes every running machine alive and every other down.
+    /// Returns `true` if every running machine sees the running ones as alive and the rest as down.
     #[must_use]
     pub fn agrees_on_liveness(&self) -> bool {
         self.machines.iter().filter_map(|machine| machine.node.as_ref()).all(|node| {

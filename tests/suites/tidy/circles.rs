@@ -1,16 +1,16 @@
-//! Modules of one crate import each other in one direction. A crate's top-level modules are its folders.
+//! Checks that the top-level modules of each crate have no import cycles.
 
 use super::{code, is_test, none, shipped, sources};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Circles that are still there, by crate. An entry may only shrink.
+/// Modules in tolerated import cycles, by crate. Do not add to this list.
 const KNOWN: &[(&str, &[&str])] = &[];
 
-/// Module → modules of the same crate that its code names.
+/// Maps each module to the modules of the same crate that it imports.
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
 #[test]
-fn modules_of_a_crate_do_not_import_each_other_in_a_circle() {
+fn modules_have_no_import_cycles() {
     let mut found = Vec::new();
     for (folder, imports) in imports() {
         let known = KNOWN.iter().find(|(name, _)| *name == folder).map_or(&[][..], |(_, known)| *known);
@@ -20,9 +20,11 @@ fn modules_of_a_crate_do_not_import_each_other_in_a_circle() {
                 found.push(format!("{folder}: {}", circle.into_iter().collect::<Vec<_>>().join(", ")));
             }
         }
-        found.extend(expected.iter().map(|module| format!("{folder}: {module} is in no circle now: shorten KNOWN")));
+        found.extend(
+            expected.iter().map(|module| format!("{folder}: {module} is no longer in a cycle: remove it from KNOWN")),
+        );
     }
-    none("modules import each other in a circle", &found);
+    none("modules import each other in a cycle", &found);
 }
 
 fn imports() -> BTreeMap<String, Imports> {
@@ -40,7 +42,7 @@ fn imports() -> BTreeMap<String, Imports> {
         let Some((folder, module)) = place(name) else { continue };
         let Some(imports) = crates.get_mut(&folder) else { continue };
         let text: String = code(shipped(text)).flat_map(|(_, line)| [line, "\n"]).collect();
-        // From a file in a module's folder, the crate is one level further up.
+        // Each directory level needs one more `super::` to reach the crate root.
         let depth = name.split_once("/src/").map_or(0, |(_, path)| path.matches('/').count());
         let named = named(&text, &"super::".repeat(depth + 1))
             .into_iter()
@@ -51,8 +53,8 @@ fn imports() -> BTreeMap<String, Imports> {
     crates
 }
 
-/// Returns the first segments of all paths that begin with `crate::` or with `up`, which leads to
-/// the crate too. Also those in braces.
+/// Returns the top-level modules referenced through `crate::` or `up` (the equivalent chain of
+/// `super::`), including those in brace groups.
 fn named(text: &str, up: &str) -> BTreeSet<String> {
     let word = |text: &str| text.chars().take_while(|letter| letter.is_alphanumeric() || *letter == '_').collect();
     let mut all = BTreeSet::new();
@@ -80,7 +82,7 @@ fn named(text: &str, up: &str) -> BTreeSet<String> {
     all
 }
 
-/// Returns the groups of two or more modules of which each reaches each other.
+/// Returns the import cycles, as strongly connected components of two or more modules.
 fn circles(imports: &Imports) -> Vec<BTreeSet<String>> {
     let reached = |from: &String| {
         let (mut seen, mut next) = (BTreeSet::new(), vec![from]);

@@ -1,9 +1,9 @@
-//! Public functions say why they failed in types: callers match on them and never read a text.
+//! Checks that public functions return typed errors, so that callers need not parse messages.
 
 use super::{code, is_test, none, shipped, sources};
 
 #[test]
-fn no_public_function_fails_with_a_text() {
+fn no_public_function_returns_a_string_error() {
     let mut found = Vec::new();
     for (name, text) in sources().iter().filter(|(name, _)| !is_test(name) && !name.starts_with("xtask/")) {
         let text: String = code(shipped(text)).flat_map(|(_, line)| [line.trim(), " "]).collect();

@@ -1,30 +1,32 @@
 //! The bundle of the runtime benchmarks: a static no-op, default namespaces, no terminal.
 //!
-//! The no-op is a program that does nothing but end: what a C library does before `main` is no runtime's work, and was
-//! a tenth of what is measured here. State is kept on a tmpfs where the benchmark has a mount namespace of its own, as
-//! `/run` is one.
+//! The no-op program exits immediately and has no libc, whose startup would add about 10 % to the
+//! measurement. If the benchmark has its own mount namespace, runtime state is kept on a tmpfs, as
+//! it would be in `/run`.
 
 use crate::shell::{self, Result};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// The no-op's place in the root file system; it needs no word, the probe that stands in for it elsewhere does.
+/// Command line of the no-op. The argument is needed only on architectures other than x86-64, where
+/// `probe` is used instead.
 pub(crate) const NO_OP: [&str; 2] = ["/bin/noop", "true"];
 
-/// `exit(0)` as a static program for x86-64: an ELF header, one segment, three instructions.
+/// Builds a minimal x86-64 ELF executable that calls `exit(0)`.
 fn no_op() -> Vec<u8> {
     const BASE: u64 = 0x40_0000;
     let code = [0x31, 0xff, 0xb8, 60, 0, 0, 0, 0x0f, 0x05];
     let length = 64 + 56 + code.len() as u64;
     let mut file = vec![0x7f, b'E', b'L', b'F', 2, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-    // An executable for the machine 62; entry; program headers at 64; no sections.
+    // ELF header: ET_EXEC for EM_X86_64 (62), entry point, program headers at offset 64, no
+    // sections.
     file.extend([2u16, 62].into_iter().flat_map(u16::to_le_bytes));
     file.extend(1u32.to_le_bytes());
     file.extend([BASE + 64 + 56, 64, 0].into_iter().flat_map(u64::to_le_bytes));
     file.extend(0u32.to_le_bytes());
     file.extend([64u16, 56, 1, 0, 0, 0].into_iter().flat_map(u16::to_le_bytes));
-    // One segment, to be read and executed: the whole file.
+    // One readable and executable segment that covers the whole file.
     file.extend([1u32, 5].into_iter().flat_map(u32::to_le_bytes));
     file.extend([0, BASE, BASE, length, length, 0x1000].into_iter().flat_map(u64::to_le_bytes));
     file.extend(code);
@@ -39,17 +41,17 @@ pub(crate) struct Bundle {
 }
 
 impl Bundle {
-    /// Makes the bundle from `runc spec`'s defaults, written by our own `shoal-runtime spec`.
+    /// Creates the bundle with `shoal-runtime spec`, whose defaults match `runc spec`.
     pub(crate) fn make() -> Result<Self> {
         let folder = std::env::temp_dir().join(format!("shoal-bench-{}", std::process::id()));
         let root = folder.join("state");
         let bundle = Self { root, folder };
-        bundle.fill().map_err(|error| format!("make the bundle in {}: {error}", bundle.folder.display()))?;
+        bundle.fill().map_err(|error| format!("create the bundle in {}: {error}", bundle.folder.display()))?;
         let runtime = shell::bin_dir().join("shoal-runtime");
         let folder = bundle.folder.to_string_lossy().into_owned();
         let _ = shell::output(&runtime.to_string_lossy(), &["spec", "--bundle", &folder])?;
         let mut config = bundle.config()?;
-        // crun 1.8 knows no later one.
+        // crun 1.8 rejects newer versions.
         config["ociVersion"] = "1.0.2".into();
         config["process"]["terminal"] = false.into();
         config["process"]["args"] = serde_json::json!(NO_OP);
@@ -71,7 +73,7 @@ impl Bundle {
         fs::set_permissions(bin.join("noop"), fs::Permissions::from_mode(0o755))
     }
 
-    /// Keeps the state on a tmpfs. Only where mounts are this process's own.
+    /// Mounts a tmpfs on the state directory. Call this only in a private mount namespace.
     pub(crate) fn state_in_memory(&self) -> Result<()> {
         let root = self.root.to_string_lossy().into_owned();
         shell::output("mount", &["-t", "tmpfs", "-o", "mode=755", "tmpfs", &root]).map(drop)
@@ -103,7 +105,7 @@ impl Bundle {
 
 impl Drop for Bundle {
     fn drop(&mut self) {
-        // Nothing is mounted there in most cases. A temporary folder that cannot be removed is no reason to fail.
+        // Cleanup is best effort, and usually nothing is mounted.
         let _ = shell::output("umount", &[&self.root.to_string_lossy()]);
         let _ = fs::remove_dir_all(&self.folder);
     }

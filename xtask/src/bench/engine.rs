@@ -1,7 +1,9 @@
-//! The engine against Debian's podman, and docker where its daemon starts: `run`, many at once, `ps`, ports, what a monitor costs, pages of one image.
+//! The engine against Debian's podman, and docker where its daemon starts: `run`, many at once,
+//! `ps`, ports, what a monitor costs, pages of one image.
 //!
-//! Both sides run in one view: a mount namespace without the split cgroup2 mount (podman starts only there), a network namespace
-//! of its own, folders below one temporary folder. `--quick` takes a tenth of everything.
+//! Both sides run in one view: a mount namespace without the split cgroup2 mount (podman starts
+//! only there), a network namespace of its own, folders below one temporary folder. `--quick` takes
+//! a tenth of everything.
 
 use super::figure::Figures;
 use super::measured::{Cost, cost, least_and_median, whole_cost};
@@ -94,7 +96,8 @@ struct Docker {
 
 impl Drop for Docker {
     fn drop(&mut self) {
-        // By its pid, for as long as it is a child of ours; asked kindly, since its containers' mounts are its own to take off.
+        // By its pid, for as long as it is a child of ours; asked kindly, since its containers'
+        // mounts are its own to take off.
         let _ = Command::new("kill").arg(self.daemon.id().to_string()).status();
         let _ = self.daemon.wait();
     }
@@ -255,31 +258,31 @@ impl Bench {
         }
         let least =
             |costs: &[Cost], value: fn(&Cost) -> f64| least_and_median(&costs.iter().map(value).collect::<Vec<_>>());
-        let (wall, cpu) = (least(&costs[0], |cost| cost.wall_ms), least(&costs[0], |cost| cost.cpu_ms));
+        let (elapsed, cpu) = (least(&costs[0], |cost| cost.elapsed_ms), least(&costs[0], |cost| cost.cpu_ms));
         for (tool, theirs) in tools.iter().zip(&costs).skip(1) {
-            let (their_wall, their_cpu) = (least(theirs, |cost| cost.wall_ms), least(theirs, |cost| cost.cpu_ms));
+            let (their_elapsed, their_cpu) = (least(theirs, |cost| cost.elapsed_ms), least(theirs, |cost| cost.cpu_ms));
             let goal = (tool.name == "podman").then_some(0.25);
-            figures.ratio("run-rm-wall-min", "ms", wall.0, tool.name, their_wall.0, goal);
-            figures.ratio("run-rm-wall-median", "ms", wall.1, tool.name, their_wall.1, goal);
+            figures.ratio("run-rm-elapsed-min", "ms", elapsed.0, tool.name, their_elapsed.0, goal);
+            figures.ratio("run-rm-elapsed-median", "ms", elapsed.1, tool.name, their_elapsed.1, goal);
             // docker's work is its daemon's, whose time no client is charged.
             if tool.name == "podman" {
                 figures.ratio("run-rm-cpu-min", "ms", cpu.0, tool.name, their_cpu.0, goal);
                 figures.ratio("run-rm-cpu-median", "ms", cpu.1, tool.name, their_cpu.1, goal);
             }
         }
-        let mut walls = Vec::new();
+        let mut times = Vec::new();
         for tool in &tools {
             let (taken, failed) = at_once(tool, AT_ONCE, &["run", "--rm", IMAGE, "true"]);
             if failed > 0 {
                 figures.unmeasured(&format!("run-rm-16-{}", tool.name), &format!("{failed} of {AT_ONCE} failed"));
             }
-            walls.push(taken);
+            times.push(taken);
         }
         #[expect(clippy::cast_precision_loss, reason = "processors are few")]
         let rounds = AT_ONCE as f64 / std::thread::available_parallelism().map_or(1, usize::from) as f64;
-        figures.bound("run-rm-16-per-core", "x", walls[0] / (wall.1 * rounds), 2.0);
-        for (tool, theirs) in tools.iter().zip(&walls).skip(1) {
-            figures.ratio("run-rm-16-wall", "ms", walls[0], tool.name, *theirs, None);
+        figures.bound("run-rm-16-per-core", "x", times[0] / (elapsed.1 * rounds), 2.0);
+        for (tool, theirs) in tools.iter().zip(&times).skip(1) {
+            figures.ratio("run-rm-16-elapsed", "ms", times[0], tool.name, *theirs, None);
         }
         Ok(())
     }
@@ -336,7 +339,8 @@ impl Bench {
 
     /// What a monitor holds and does while its container sleeps.
     fn monitor(&self, figures: &mut Figures) -> Result<()> {
-        // Beside another one, as on any host: pages of the program's file are shared and nobody's own.
+        // Beside another one, as on any host: pages of the program's file are shared and nobody's
+        // own.
         let _ = self.ours.output(&["run", "-d", IMAGE, "sleep", "1000"])?;
         let id = self.ours.output(&["run", "-d", IMAGE, "sleep", "1000"])?;
         let pid = monitor_of(&id).ok_or("the container's monitor is not found")?;
@@ -368,7 +372,7 @@ impl Bench {
         let list = |tool: &Tool| -> Result<(f64, f64)> {
             let mut taken = Vec::new();
             for _ in 0..ROUNDS {
-                taken.push(cost(&tool.line(&["ps", "-a"]))?.wall_ms);
+                taken.push(cost(&tool.line(&["ps", "-a"]))?.elapsed_ms);
             }
             Ok(least_and_median(&taken))
         };
@@ -407,12 +411,13 @@ impl Bench {
                 let quick: &[&str] = if tool.name == "podman" { &["rm", "-f", "-t", "0"] } else { &["rm", "-f"] };
                 let _ = tool.output(&[quick, &["measured"]].concat())?;
                 if round > 0 {
-                    taken.push(cost.wall_ms);
+                    taken.push(cost.elapsed_ms);
                 }
             }
             Ok(least_and_median(&taken))
         };
-        // Something keeps the bridge there, so that the network itself is not made and removed each time.
+        // Something keeps the bridge there, so that the network itself is not made and removed each
+        // time.
         for tool in self.tools() {
             let _ = tool.output(&["run", "-d", IMAGE, "sleep", "1000"])?;
         }
@@ -421,7 +426,8 @@ impl Bench {
             Ok((port.0 - none.0, port.1 - none.1))
         };
         let ours = added(&self.ours)?;
-        // Told from inside: what a difference of two runs shows is mostly noise, and taking links down.
+        // Told from inside: what a difference of two runs shows is mostly noise, and taking links
+        // down.
         let trace = self.folder.join("trace");
         let told = |step: &str| -> Result<(f64, f64)> {
             fs::remove_file(&trace).ok();
@@ -456,9 +462,11 @@ impl Bench {
         self.podman.as_ref().map_or(Ok(()), |podman| self.remove_all(podman))
     }
 
-    /// How many pages of one image the containers that read it take together: what the kernel charged their cgroups.
+    /// How many pages of one image the containers that read it take together: what the kernel
+    /// charged their cgroups.
     fn pages(&self, figures: &mut Figures) -> Result<()> {
-        // All of them live at once, so that the layer stays mounted and what one has read is there for the next.
+        // All of them live at once, so that the layer stays mounted and what one has read is there
+        // for the next.
         let read = || -> Result<f64> {
             let id = self.ours.output(&["run", "-d", "--network", "none", IMAGE, "sleep", "1000"])?;
             let _ = self.ours.output(&["exec", &id, "cat", "/big"])?;
@@ -466,7 +474,8 @@ impl Bench {
             let cache = stat.lines().find_map(|line| line.strip_prefix("total_cache ")?.parse().ok());
             cache.ok_or_else(|| format!("memory.stat of {id} has no total_cache: {stat}"))
         };
-        // The first reader may find the file in memory since the image was made: then it is charged to nobody here.
+        // The first reader may find the file in memory since the image was made: then it is charged
+        // to nobody here.
         let _ = read()?;
         let mut others = 0.0;
         for _ in 1..READERS / self.part {
@@ -507,7 +516,7 @@ impl Bench {
     }
 }
 
-/// Runs a command many times at once; returns the wall time in ms and how many failed.
+/// Runs a command many times at once; returns the elapsed time in ms and how many failed.
 fn at_once(tool: &Tool, count: usize, args: &[&str]) -> (f64, usize) {
     let begun = Instant::now();
     let children: Vec<_> =

@@ -1,9 +1,10 @@
-//! A figure: ours, the peer's, the ratio, the goal. One line each, and the same as JSON.
+//! Benchmark results: shoal's value, the competitor's, their ratio and the goal, printed as lines
+//! or as JSON.
 
 use crate::shell::Result;
 use serde::Serialize;
 
-/// One compared figure.
+/// One benchmark result.
 #[derive(Debug, Serialize)]
 pub(crate) struct Figure {
     name: String,
@@ -15,7 +16,7 @@ pub(crate) struct Figure {
     reason: Option<String>,
 }
 
-/// The figures of one benchmark, in the order in which they were taken.
+/// The results of one benchmark, in the order of measurement.
 #[derive(Debug, Default)]
 pub(crate) struct Figures {
     list: Vec<Figure>,
@@ -24,12 +25,13 @@ pub(crate) struct Figures {
 }
 
 impl Figures {
-    /// Figures whose names begin with `view/`; `after` ends each line (`vm=…`).
+    /// Creates an empty list whose result names start with `view/` and whose lines end with
+    /// `after`.
     pub(crate) fn of_view(view: &str, after: &str) -> Self {
         Self { list: Vec::new(), before: format!("{view}/"), after: after.to_owned() }
     }
 
-    /// Adds and prints a figure whose goal is a ratio ours ÷ theirs of at most `goal`.
+    /// Records and prints a comparison. The goal is met if `ours / theirs` is at most `goal`.
     pub(crate) fn ratio(
         &mut self,
         name: &str,
@@ -39,7 +41,7 @@ impl Figures {
         theirs: f64,
         goal: Option<f64>,
     ) {
-        // Nothing against nothing is even.
+        // Treat 0 / 0 as a tie.
         let ratio = if ours == 0.0 && theirs == 0.0 { 1.0 } else { ours / theirs };
         self.line(
             name,
@@ -48,13 +50,13 @@ impl Figures {
         self.push(name, unit, Some(ours), peer, Some(theirs), goal, None);
     }
 
-    /// Adds and prints a figure whose goal is an absolute bound.
+    /// Records and prints a result whose goal is an absolute upper limit.
     pub(crate) fn bound(&mut self, name: &str, unit: &'static str, ours: f64, goal: f64) {
         self.line(name, &format!("ours={ours:.3}{unit} {}", verdict(ours, Some(goal))));
         self.push(name, unit, Some(ours), "", None, Some(goal), None);
     }
 
-    /// Says what could not be compared, and why.
+    /// Records and prints the reason why a result is missing.
     pub(crate) fn unmeasured(&mut self, name: &str, reason: &str) {
         self.line(name, &format!("unmeasured: {reason}"));
         self.push(name, "", None, "", None, None, Some(reason.to_owned()));
@@ -64,7 +66,7 @@ impl Figures {
         println!("figure {}{name} {text}{}", self.before, self.after);
     }
 
-    #[expect(clippy::too_many_arguments, reason = "the members of a figure, each named at the three callers")]
+    #[expect(clippy::too_many_arguments, reason = "one argument per field of `Figure`")]
     fn push(
         &mut self,
         name: &str,
@@ -79,7 +81,7 @@ impl Figures {
         self.list.push(Figure { name, unit, ours, peer: peer.to_owned(), theirs, goal, reason });
     }
 
-    /// All figures as one line of JSON.
+    /// Returns all results as one line of JSON.
     pub(crate) fn json(&self) -> Result<String> {
         serde_json::to_string(&self.list).map_err(|error| format!("figures as JSON: {error}"))
     }

@@ -1,4 +1,5 @@
-//! Images against podman, containerd, umoci and docker-registry, all on one journaled ext4, interleaved.
+//! Images against podman, containerd, umoci and docker-registry, all on one journaled ext4,
+//! interleaved.
 
 mod fixture;
 mod serving;
@@ -22,7 +23,8 @@ struct Bench {
     _registry: Daemon,
 }
 
-/// Takes and prints the figures; only those of one part (`pull`, `unpack` or `serve`) when it is named.
+/// Takes and prints the figures; only those of one part (`pull`, `unpack` or `serve`) when it is
+/// named.
 pub(crate) fn run(args: &[String]) -> Result<()> {
     let mut figures = Figures::default();
     take(&mut figures, args.first().map_or("", String::as_str))?;
@@ -84,21 +86,21 @@ fn quiet(script: &str) -> Result<()> {
 #[derive(Debug, Clone, Copy)]
 struct Least {
     cpu: f64,
-    wall: f64,
+    elapsed: f64,
 }
 
 impl Least {
-    const NONE: Self = Self { cpu: f64::INFINITY, wall: f64::INFINITY };
+    const NONE: Self = Self { cpu: f64::INFINITY, elapsed: f64::INFINITY };
 
     fn take(&mut self, cost: Cost) {
         self.cpu = self.cpu.min(cost.cpu_ms);
-        self.wall = self.wall.min(cost.wall_ms);
+        self.elapsed = self.elapsed.min(cost.elapsed_ms);
     }
 }
 
 fn compare(figures: &mut Figures, name: &str, ours: Least, peer: &str, theirs: Least, goal: f64) {
     figures.ratio(&format!("{name}-cpu"), "ms", ours.cpu, peer, theirs.cpu, Some(goal));
-    figures.ratio(&format!("{name}-wall"), "ms", ours.wall, peer, theirs.wall, Some(goal));
+    figures.ratio(&format!("{name}-elapsed"), "ms", ours.elapsed, peer, theirs.elapsed, Some(goal));
 }
 
 impl Bench {

@@ -1,6 +1,7 @@
-//! One command measured: wall time, CPU of it and of all it waited for; and its peak memory in a run of its own.
+//! Measures a command's elapsed time, CPU time and, in a separate run, peak memory.
 //!
-//! The command runs under a small process of ours, since the kernel adds up what children used per parent.
+//! Each command runs under its own wrapper process, because the kernel sums the resource usage of
+//! all children of a parent.
 
 use crate::shell::Result;
 use nix::sys::resource::{UsageWho, getrusage};
@@ -13,26 +14,26 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-/// The hidden verb under which the measuring process runs.
+/// The hidden xtask command that runs the measuring wrapper.
 pub(crate) const MEASURED: &str = "__measured";
 
-/// The word before the command when the orphans it leaves count too: monitors that end with their container.
+/// Flag that also counts the CPU time of orphaned processes, such as container monitors.
 const WHOLE: &str = "--whole";
 
-/// How long orphans are waited for; what lives on then is a daemon and no cost of the command.
+/// Time to wait for orphans. Any that live longer are treated as daemons and not counted.
 const ORPHANS: Duration = Duration::from_secs(2);
 
-/// A command that takes longer hangs: none of those measured needs a second alone.
+/// Time after which a command is considered hung. Normal runs take less than a second.
 const HANG: Duration = Duration::from_secs(30);
 
-/// What one run of a command cost.
+/// The measurements of one run of a command.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Cost {
-    /// Wall time, ms.
-    pub(crate) wall_ms: f64,
+    /// Elapsed time in milliseconds.
+    pub(crate) elapsed_ms: f64,
     /// User and system time, ms.
     pub(crate) cpu_ms: f64,
-    /// Whether it succeeded.
+    /// True if the command succeeded.
     pub(crate) ok: bool,
 }
 
@@ -44,7 +45,7 @@ pub(crate) fn measured(args: &[String]) -> ExitCode {
         return ExitCode::FAILURE;
     }
     let (pid, pids) = mpsc::channel::<i32>();
-    // Ends what hangs; a process that has ended in time takes this thread along.
+    // Kill the command if it hangs. Otherwise this thread ends when the wrapper exits.
     let _watchdog = std::thread::spawn(move || {
         let Ok(pid) = pids.recv() else { return };
         std::thread::sleep(HANG);
@@ -58,7 +59,7 @@ pub(crate) fn measured(args: &[String]) -> ExitCode {
         let _ = pid.send(number);
     }
     let status = child.wait();
-    let wall_ms = begun.elapsed().as_secs_f64() * 1e3;
+    let elapsed_ms = begun.elapsed().as_secs_f64() * 1e3;
     let deadline = Instant::now() + ORPHANS;
     while whole && Instant::now() < deadline {
         use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -70,7 +71,7 @@ pub(crate) fn measured(args: &[String]) -> ExitCode {
     }
     let Ok(usage) = getrusage(UsageWho::RUSAGE_CHILDREN) else { return ExitCode::FAILURE };
     let cost = Cost {
-        wall_ms,
+        elapsed_ms,
         cpu_ms: ms(usage.user_time()) + ms(usage.system_time()),
         ok: status.is_ok_and(|status| status.success()),
     };
@@ -83,12 +84,12 @@ fn ms(time: TimeVal) -> f64 {
     time.tv_sec() as f64 * 1e3 + time.tv_usec() as f64 / 1e3
 }
 
-/// Runs `command` once, measured.
+/// Runs `command` once and measures it.
 pub(crate) fn cost(command: &[OsString]) -> Result<Cost> {
     measure(command, &[])
 }
 
-/// The same, with the CPU of processes that the command leaves behind and that end by themselves.
+/// Like `cost`, but includes the CPU time of orphaned processes that exit soon afterwards.
 pub(crate) fn whole_cost(command: &[OsString]) -> Result<Cost> {
     measure(command, &[WHOLE])
 }
@@ -101,16 +102,18 @@ fn measure(command: &[OsString], how: &[&str]) -> Result<Cost> {
     let line = text.lines().last().unwrap_or_default();
     let cost: Cost = serde_json::from_str(line).map_err(|error| format!("measure {command:?}: {error}"))?;
     if !cost.ok {
-        return Err(format!("{command:?} fails"));
+        return Err(format!("{command:?} failed"));
     }
     Ok(cost)
 }
 
-/// Largest resident set of any process of `command`, MB.
+/// Returns the peak RSS in MB of the largest process of `command`.
 ///
-/// A child's peak counts what it was before it executed its program, so the parent must be small: busybox, below 1 MB.
+/// A child's peak includes its size before `exec`, so the command is started from busybox, which is
+/// under 1 MB.
 pub(crate) fn rss_mb(command: &[OsString]) -> Result<f64> {
-    // Some busybox take the kernel's kilobytes for pages; its own no-op, about 1 MB, shows which.
+    // Some busybox versions mistake kilobytes for pages and report four times too much. Detect this
+    // with `busybox true`, which uses about 1 MB.
     let unit = if peak(&["busybox".into(), "true".into()])? > 2_500.0 { 4.0 } else { 1.0 };
     Ok(peak(command)? / unit / 1024.0)
 }
@@ -120,19 +123,19 @@ fn peak(command: &[OsString]) -> Result<f64> {
     let output = output.map_err(|error| format!("busybox: {error}; run: apt-get install busybox-static"))?;
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     let line = text.lines().find_map(|line| line.trim().strip_prefix("Maximum resident set size (kbytes): "));
-    line.and_then(|text| text.parse().ok()).ok_or_else(|| "busybox time gives no peak".to_owned())
+    line.and_then(|text| text.parse().ok()).ok_or_else(|| "busybox time printed no peak RSS".to_owned())
 }
 
-/// The last words a command has to say on standard error, one line.
+/// Runs a command and returns the first non-empty line of its stderr.
 pub(crate) fn words(command: &[OsString]) -> String {
     let Some((program, rest)) = command.split_first() else { return String::new() };
     let output = Command::new(program).args(rest).stdin(Stdio::null()).output();
     let text =
         output.map_or_else(|error| error.to_string(), |output| String::from_utf8_lossy(&output.stderr).into_owned());
-    text.lines().find(|line| !line.trim().is_empty()).unwrap_or("no words").chars().take(160).collect()
+    text.lines().find(|line| !line.trim().is_empty()).unwrap_or("no output").chars().take(160).collect()
 }
 
-/// Minimum and median of a list of values.
+/// Returns the minimum and the median.
 pub(crate) fn least_and_median(values: &[f64]) -> (f64, f64) {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);

@@ -1,6 +1,9 @@
-//! The mesh with real processes: a router, N hosts as network namespaces, one node each; the same hosts as far apart as sites are;
-//! then one `serf` agent in each. In: how many. Out: a figure for each line of the mesh's goals that such a rig can show, the
-//! simulator's for 1,000 nodes, and for the rest a reason. Everything it made is removed.
+//! Benchmarks a mesh of real processes, with one node per network namespace and a router between
+//! them.
+//!
+//! It runs as a LAN, then with WAN latency, then with `serf` agents for comparison. Each mesh goal
+//! (G1, G2, …) gets a result or a reason why it was not measured. Results for 1,000 nodes come from
+//! the simulator.
 
 mod far;
 mod rig;
@@ -13,39 +16,42 @@ use rig::{Node, Rig};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Deaths that are timed: the percentile is over all that survive them.
+/// Number of node failures to time. Percentiles are computed over all surviving nodes.
 const DEATHS: usize = 4;
-/// Changes that are timed.
+/// Number of writes whose propagation is timed.
 const CHANGES: usize = 8;
-/// Nodes are at rest when none has told anything for so long: hosts tell how busy they are every half a minute at most.
+/// Time without row updates after which the mesh counts as idle. Nodes report their load at most
+/// every 30 s.
 const QUIET: Duration = Duration::from_secs(35);
-/// Longer nobody waits for that: how busy a host was is told for a minute and a half.
+/// Maximum time to wait for an idle mesh. Load reports continue for about 90 s after any work.
 const SETTLES: Duration = Duration::from_secs(180);
-/// How long rest is watched.
+/// Duration of the idle measurement.
 const REST: Duration = Duration::from_secs(20);
-/// How often it is watched when rows are told meanwhile.
+/// Maximum attempts at the idle measurement, which is repeated if rows were sent during it.
 const RESTS_MAX: usize = 3;
-/// Ethernet's, IP's and TCP's headers, time stamps included: what a packet has beside what went through the socket.
+/// Per-packet size of the Ethernet, IP and TCP headers, including TCP timestamps.
 const PACKET_OVERHEAD: u64 = 14 + 20 + 32;
-/// No step takes longer, or it counts as this long.
+/// Timeout of each step, also recorded as the duration of a step that times out.
 const LONGEST: Duration = Duration::from_secs(90);
 
-/// Keys that nodes hold while they rest.
+/// Number of keys stored during the idle measurement.
 const KEYS: usize = 5_000;
-/// Clients that write them.
+/// Number of concurrent clients that write the keys.
 const WRITERS: usize = 64;
-/// Goals that this benchmark has nothing to say about, and what does.
+/// Goals that this benchmark does not measure, and where they are covered instead.
 const ELSEWHERE: [(&str, &str); 6] = [
     ("g9_reservations_a_second", "no containers in this rig; the placer's own speed is below"),
     ("g11_duplicates", "no containers in this rig; `cargo xtask sim --services --seeds N` counts none after quiet"),
     ("g12_node_killed_to_routed", "no containers in this rig: cargo xtask soak kills"),
     ("g13_names_and_replicas_after_a_heal", "no containers in this rig: the suite `mesh` times both"),
     ("g17_messages_of_a_new_table", "one build in this rig; p2p's test of a newer build among older ones counts none"),
-    ("g20_bytes_of_an_operation", "the simulator's suite holds the bound: a_single_operation_is_no_storm"),
+    ("g20_bytes_of_an_operation", "the simulator's suite holds the bound: a_single_operation_causes_no_message_storm"),
 ];
 
-/// Runs the benchmark: `[--nodes N]`, 50 by default; `--no-serf` leaves the compared side out, `--no-sim` the simulated figures;
-/// `--json FILE` keeps those of the real processes.
+/// Runs the benchmark on `--nodes N` nodes (default 50).
+///
+/// `--no-serf` skips the comparison and `--no-sim` skips the simulation. `--json FILE` saves the
+/// results of the real processes.
 pub(crate) fn run(args: &[String]) -> Result<()> {
     let mut figures = Figures::default();
     let measured = measure(args, &mut figures);
@@ -87,7 +93,7 @@ fn measure(args: &[String], figures: &mut Figures) -> Result<()> {
     simulated(!has("--no-sim"), figures)
 }
 
-/// G1 to G10 and G19 at 1,000 nodes: the simulator prints them itself.
+/// Runs the simulator, which prints goals G1 to G10 and G19 for 1,000 nodes.
 fn simulated(wanted: bool, figures: &mut Figures) -> Result<()> {
     let program = crate::shell::target().join("release/sim");
     let reason = match (wanted, program.exists()) {
@@ -103,7 +109,7 @@ fn simulated(wanted: bool, figures: &mut Figures) -> Result<()> {
     Ok(())
 }
 
-/// Writes keys through many nodes at once, so that nodes at rest hold what a mesh in use does.
+/// Writes keys through many nodes concurrently, so that idle nodes hold a realistic amount of data.
 fn fill(rig: &Rig) -> Result<()> {
     let began = Instant::now();
     std::thread::scope(|scope| {
@@ -116,20 +122,22 @@ fn fill(rig: &Rig) -> Result<()> {
             }
         };
         let writers: Vec<_> = (0..WRITERS).map(|writer| scope.spawn(write(writer))).collect();
-        writers.into_iter().try_for_each(|writer| writer.join().map_err(|_| "a writer ended by itself")?)
+        writers.into_iter().try_for_each(|writer| writer.join().map_err(|_| "a writer thread panicked")?)
     })?;
     println!("note {KEYS} keys were written in {:.1} s", began.elapsed().as_secs_f64());
     let all = |node: &Node| node.json("/v1/status").is_some_and(|status| status["rows"].as_u64() > Some(KEYS as u64));
     if rig::until(LONGEST, || rig.nodes.iter().all(all)) { Ok(()) } else { Err("not every node has every key".into()) }
 }
 
-/// G18: a row that nobody understands, until every node names it; and who died of it.
+/// Injects a malformed row, measures the time until all nodes quarantine it, and counts crashed
+/// nodes (G18).
 fn poison(rig: &Rig, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
     let first = &rig.nodes[0];
     first.put_now("poison", "no service at all")?;
     let mut backup = first.json("/v1/backup").ok_or("the first node gives no backup")?;
-    // Format and flags, then the table, then the key's length and the key: kv is 18, service is 6.
+    // Relabel the row from table kv (18) to service (6). The hex encodes format and flags, table,
+    // key length and key.
     let (kv, service) = (format!("121206{}", "706f69736f6e"), format!("120606{}", "706f69736f6e"));
     let rows = backup["rows"].as_array_mut().ok_or("the backup has no rows")?;
     rows.retain(|row| row.as_str().is_some_and(|row| row.starts_with(&kv)));
@@ -147,7 +155,8 @@ fn poison(rig: &Rig, figures: &mut Figures) -> Result<()> {
     Ok(())
 }
 
-/// G1 and G4 between sites: every process is killed, and all start again as far from each other as sites are.
+/// Restarts all nodes with WAN latency between sites, then measures propagation (G4) and failure
+/// detection (G1).
 fn apart(rig: &mut Rig, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
     rig.nodes.iter().try_for_each(Node::kill)?;
@@ -157,7 +166,7 @@ fn apart(rig: &mut Rig, figures: &mut Figures) -> Result<()> {
         let start =
             |(number, node): (usize, &'_ Node)| node.up_at(None, Some(&format!("site-{}", number % rig::SITES)));
         let starting: Vec<_> = rig.nodes.iter().enumerate().map(|it| scope.spawn(move || start(it))).collect();
-        starting.into_iter().try_for_each(|start| start.join().map_err(|_| "a start ended by itself")?)
+        starting.into_iter().try_for_each(|start| start.join().map_err(|_| "a startup thread panicked")?)
     })?;
     if !rig::until(LONGEST, || rig.nodes.iter().all(|node| node.alive() == Some(count))) {
         return Err("not every node came back after all were killed".into());
@@ -166,7 +175,8 @@ fn apart(rig: &mut Rig, figures: &mut Figures) -> Result<()> {
         "note all {count} were killed at once and see each other again after {:.1} s",
         began.elapsed().as_secs_f64()
     );
-    // Alive by others' word is not linked yet, and for a while every node tells of itself: none of that is the changes' own.
+    // Nodes are still connecting and announcing themselves. Wait, so that this traffic is not
+    // measured.
     settle(rig);
     changes(rig, "wan", figures)?;
     deaths(rig, "wan", DEATHS / 2, 7_000.0, figures).map(drop)
@@ -192,7 +202,7 @@ fn number(count: u64) -> f64 {
     count as f64
 }
 
-/// G15: the first node, then all others at once.
+/// Measures the time for one node to join, then for all remaining nodes to join at once (G15).
 fn joins(rig: &mut Rig, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
     rig.nodes[0].up(None)?;
@@ -208,7 +218,7 @@ fn joins(rig: &mut Rig, figures: &mut Figures) -> Result<()> {
         let mut child = child.map_err(|error| format!("start a node: {error}"))?;
         let status = child.wait().map_err(|error| format!("wait for a node: {error}"))?;
         if !status.success() {
-            return Err("a node did not join; its log lies below its root".into());
+            return Err("a node did not join; see the log in its root directory".into());
         }
     }
     let placeable = rig::until(LONGEST, || rig.nodes[0].count("/v1/nodes", "arch") >= count);
@@ -224,12 +234,12 @@ fn joins(rig: &mut Rig, figures: &mut Figures) -> Result<()> {
     Ok(())
 }
 
-/// How often rows were sent, by all nodes together.
+/// Returns the total number of row transmissions by all nodes.
 fn sends(rig: &Rig) -> u64 {
     rig.nodes.iter().map(|node| node.counter("payload_sends")).sum()
 }
 
-/// Waits until no node has told anything for a while: for half a minute after the last work hosts tell how busy they are.
+/// Waits until no node has sent a row for `QUIET`, or until `SETTLES` has passed.
 fn settle(rig: &Rig) {
     let (began, mut told, mut since) = (Instant::now(), sends(rig), Instant::now());
     while since.elapsed() < QUIET && began.elapsed() < SETTLES {
@@ -241,14 +251,15 @@ fn settle(rig: &Rig) {
     }
     let last = since.duration_since(began).as_secs_f64();
     let rests = if since.elapsed() < QUIET { "NOT at rest: " } else { "" };
-    println!("note {rests}the last row was told after {last:.0} s");
+    println!("note {rests}the last row was sent after {last:.0} s");
 }
 
-/// G3, G14: what a node costs when nothing happens.
+/// Measures the traffic, CPU and memory of an idle node (G3, G14).
 fn rest(rig: &Rig, figures: &mut Figures) {
     let count = rig.nodes.len();
     settle(rig);
-    // The hosts share two cores here: what one does, all of them tell as their own load. The quietest while counts.
+    // All nodes share the machine's cores, so any activity makes them all report load. Use the
+    // quietest of several measurements.
     let mut watched: Option<(u64, Vec<rig::Cost>, Vec<rig::Cost>, f64)> = None;
     for _ in 0..RESTS_MAX {
         let told = sends(rig);
@@ -258,7 +269,7 @@ fn rest(rig: &Rig, figures: &mut Figures) {
         let seconds = began.elapsed().as_secs_f64();
         let after: Vec<_> = rig.nodes.iter().map(Node::cost).collect();
         let told = sends(rig).saturating_sub(told);
-        println!("note rows were sent {told} times while rest was watched");
+        println!("note rows were sent {told} times during the idle measurement");
         if watched.as_ref().is_none_or(|(least, ..)| told < *least) {
             watched = Some((told, before, after, seconds));
         }
@@ -284,7 +295,7 @@ fn rest(rig: &Rig, figures: &mut Figures) {
     } else {
         figures.unmeasured(&format!("g3_messages_a_second_{count}"), "this build does not count its frames");
     }
-    // As the simulator counts: what it sends and what it receives.
+    // Double the bytes sent, because the simulator counts both directions.
     let repair = 2.0 * mean(&|cost| cost.repair_bytes);
     figures.bound(&format!("g6_repair_bytes_a_second_{count}"), "B", repair, 60.0);
     figures.bound(&format!("g14_cpu_percent_of_a_core_{count}"), "%", mean(&|cost| cost.cpu_us) / 10_000.0, 0.5);
@@ -292,7 +303,8 @@ fn rest(rig: &Rig, figures: &mut Figures) {
     figures.bound(&format!("g14_resident_mb_{count}"), "MB", percentile(&mut resident, 50), 40.0);
 }
 
-/// G4, G5: a key written at one node, until each other one tells it to a watcher; and how often it was sent for that.
+/// Measures the time for a written key to reach watchers on all nodes (G4), and the transmissions
+/// needed (G5).
 fn changes(rig: &Rig, net: &str, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
     let heard = rig.listen("/v1/kv?watch=1&prefix=bench/", |data| Some(data["key"].as_str()?.to_owned()))?;
@@ -315,12 +327,12 @@ fn changes(rig: &Rig, net: &str, figures: &mut Figures) -> Result<()> {
     Ok(())
 }
 
-/// Who says what of whom.
+/// Formats a membership event as `SUBJECT MESSAGE`.
 fn verdict(data: &serde_json::Value) -> Option<String> {
     Some(format!("{} {}", data["subject"].as_str()?, data["message"].as_str()?))
 }
 
-/// G1, G2: processes killed one after the other; each comes back before the next.
+/// Kills and restarts nodes one at a time, measuring detection time (G1) and false positives (G2).
 fn deaths(rig: &mut Rig, net: &str, deaths: usize, goal: f64, figures: &mut Figures) -> Result<f64> {
     let count = rig.nodes.len();
     let heard = rig.listen("/v1/events", verdict)?;
@@ -348,7 +360,7 @@ fn deaths(rig: &mut Rig, net: &str, deaths: usize, goal: f64, figures: &mut Figu
     Ok(p99)
 }
 
-/// G16: an eviction, until each connected node has dropped the evicted one.
+/// Measures the time until all nodes have dropped an evicted node (G16).
 fn eviction(rig: &Rig, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
     let heard = rig.listen("/v1/events", verdict)?;

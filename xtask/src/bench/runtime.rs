@@ -1,4 +1,5 @@
-//! The runtime against Debian's runc and crun, youki, and a floor program of ours: on cgroup v1, on v2, and in the machine.
+//! Benchmarks `shoal-runtime` against runc, crun, youki and a minimal baseline (`probe floor`), on
+//! cgroup v1, on cgroup v2 and in a VM.
 
 mod calls;
 mod limits;
@@ -17,13 +18,14 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use tool::{Bench, Tool, find, interleave};
 
-/// The size below which the static binary stays, bytes.
+/// Size goal for the static binary, in bytes.
 const SIZE_MAX: f64 = 1.5e6;
 
-/// What a view's figures end with on their line of JSON.
+/// Prefix of the line on which a child process prints its results as JSON.
 const JSON: &str = "figures-json ";
 
-/// Takes the figures of every view, each in a process of its own; `--view` names one, `--vm` adds the machine.
+/// Runs the benchmark for each cgroup view in a separate process. `--view` selects one view, and
+/// `--vm` adds the VM.
 pub(super) fn run(args: &[String]) -> Result<()> {
     if let Some(inside) = value(args, "--inside") {
         return inside_view(inside);
@@ -52,7 +54,7 @@ pub(super) fn run(args: &[String]) -> Result<()> {
     std::fs::write(path, text).map_err(|error| format!("write {path}: {error}"))
 }
 
-/// Runs this benchmark again behind `command`, prints its lines and returns its figures.
+/// Re-runs this benchmark under the wrapper `command`, prints its output and returns its results.
 fn child(mut command: Command, view: &str) -> Result<Vec<serde_json::Value>> {
     let me = std::env::current_exe().map_err(|error| format!("find xtask itself: {error}"))?;
     command.arg(me).args(["bench", "runtime", "--inside", view]).env("SHOAL_BIN_DIR", shell::bin_dir());
@@ -72,7 +74,7 @@ fn child(mut command: Command, view: &str) -> Result<Vec<serde_json::Value>> {
     if status.success() { Ok(figures) } else { Err(format!("the view {view}: {status}")) }
 }
 
-/// The benchmark itself, in the view it is in.
+/// Runs the measurements in the current cgroup view.
 fn inside_view(view: &str) -> Result<()> {
     let mut figures = Figures::of_view(view, if view == "vm" { " vm=user-mode-linux" } else { "" });
     let bundle = Bundle::make()?;
@@ -112,7 +114,7 @@ fn inside_view(view: &str) -> Result<()> {
     Ok(())
 }
 
-/// `run` of a static no-op, interleaved, with the floor as one more tool.
+/// Measures `run` of a static no-op for all runtimes and the baseline, interleaved.
 fn no_op(figures: &mut Figures, bench: &Bench) -> Result<()> {
     let floor = Tool { name: "floor", path: shell::bin_dir().join("probe") };
     let tools: Vec<&Tool> = bench.tools.iter().chain([&floor]).collect();
@@ -130,11 +132,11 @@ fn no_op(figures: &mut Figures, bench: &Bench) -> Result<()> {
                 continue;
             }
         };
-        let (cpu, wall) = (bench.goal(tool, 0.35), bench.goal(tool, if bench.view == "v1" { 0.9 } else { 0.4 }));
+        let (cpu, elapsed) = (bench.goal(tool, 0.35), bench.goal(tool, if bench.view == "v1" { 0.9 } else { 0.4 }));
         figures.ratio("run-cpu-min", "ms", mine.cpu.0, tool.name, theirs.cpu.0, cpu);
         figures.ratio("run-cpu-median", "ms", mine.cpu.1, tool.name, theirs.cpu.1, cpu);
-        figures.ratio("run-wall-min", "ms", mine.wall.0, tool.name, theirs.wall.0, wall);
-        figures.ratio("run-wall-median", "ms", mine.wall.1, tool.name, theirs.wall.1, wall);
+        figures.ratio("run-elapsed-min", "ms", mine.elapsed.0, tool.name, theirs.elapsed.0, elapsed);
+        figures.ratio("run-elapsed-median", "ms", mine.elapsed.1, tool.name, theirs.elapsed.1, elapsed);
         if tool.name != "floor" {
             let theirs = rss_mb(&tool.run_once(&bench.bundle, 1_000))?;
             figures.ratio("run-rss", "MB", rss, tool.name, theirs, None);
@@ -146,10 +148,10 @@ fn no_op(figures: &mut Figures, bench: &Bench) -> Result<()> {
 
 struct Summary {
     cpu: (f64, f64),
-    wall: (f64, f64),
+    elapsed: (f64, f64),
 }
 
 fn summary(costs: &[Cost]) -> Summary {
     let of = |value: fn(&Cost) -> f64| costs.iter().map(value).collect::<Vec<_>>();
-    Summary { cpu: least_and_median(&of(|cost| cost.cpu_ms)), wall: least_and_median(&of(|cost| cost.wall_ms)) }
+    Summary { cpu: least_and_median(&of(|cost| cost.cpu_ms)), elapsed: least_and_median(&of(|cost| cost.elapsed_ms)) }
 }

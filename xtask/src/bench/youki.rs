@@ -1,9 +1,10 @@
-//! youki, the runtime that comes as a crate: found in PATH, or built once into the target folder when asked for.
+//! Builds the youki runtime from crates.io on request and caches it in the target directory.
 
 use crate::shell::{self, Result};
 use std::path::PathBuf;
 
-/// The version and features that compare: both cgroup versions and seccomp; its default build starts nothing on v1.
+/// Arguments for `cargo install`. Both cgroup versions and seccomp are enabled; the default build
+/// does not work on cgroup v1.
 const INSTALL: [&str; 8] =
     ["install", "youki", "--version", "0.7.0", "--locked", "--no-default-features", "--features", "v1,v2,seccomp"];
 
@@ -11,7 +12,7 @@ fn cache() -> PathBuf {
     shell::target().join("youki")
 }
 
-/// Builds youki into the cache, some minutes, unless it is there.
+/// Builds youki unless it is cached. This takes several minutes.
 pub(super) fn build() -> Result<()> {
     if cache().join("bin/youki").exists() {
         return Ok(());
@@ -19,7 +20,7 @@ pub(super) fn build() -> Result<()> {
     shell::cargo(&INSTALL, &["--root".to_owned(), cache().to_string_lossy().into_owned()])
 }
 
-/// The built binary, if there is one.
+/// Returns the path of the cached binary, if it exists.
 pub(super) fn built() -> Option<PathBuf> {
     Some(cache().join("bin/youki")).filter(|path| path.exists())
 }

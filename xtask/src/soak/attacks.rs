@@ -1,9 +1,8 @@
-//! The known attacks, row by row: which tests hold them off, how many rounds were run, and what came of it.
+//! Runs the regression tests for known attacks from published advisories and prints the results.
+//! With `--write`, also updates `docs/attacks.md`.
 //!
-//! In: the number of rounds of a race, and how long all may take. Out: a table, and with `--write` the page
-//! `docs/attacks.md`. The rows are those of the published advisories; the tests are cases of the runtime suite, each run in
-//! a process of its own. The races take turns of some hundred rounds, so that a run that is cut short has tried each as often
-//! as every other; the page says how often that was.
+//! Each test runs in its own process. Race tests take turns in batches, so that a shortened run
+//! still covers them equally.
 
 use crate::shell::{self, Result};
 use crate::suite;
@@ -13,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// An attack: its name, what is tried, what must hold, and the cases of the suite that try it.
+/// An attack, with its method, the expected outcome and the tests that cover it.
 struct Attack {
     id: &'static str,
     tried: &'static str,
@@ -21,10 +20,10 @@ struct Attack {
     cases: &'static [&'static str],
 }
 
-/// Cases that are tests of the suite of this name, and not of the runtime's.
+/// Prefix of tests that are in the rootless suite rather than the runtime suite.
 const ROOTLESS: &str = "rootless::";
 
-/// Cases below this module are races and run as often as told.
+/// Prefix of race tests, which are repeated for the requested number of rounds.
 const RACES: &str = "raced::";
 
 const ATTACKS: &[Attack] = &[
@@ -34,14 +33,14 @@ const ATTACKS: &[Attack] = &[
         holds: "the host's binary is unchanged",
         cases: &[
             "security::cve_2019_5736_the_binary_cannot_be_opened_for_writing",
-            "raced::cve_2019_5736_the_binary_is_never_open_for_writing_while_exec_goes_on",
+            "raced::cve_2019_5736_the_binary_is_never_writable_during_exec",
         ],
     },
     Attack {
         id: "remounted later",
         tried: "the binary lies on a read-only mount; `/proc/PID/exe` is kept open, the mount is made writable",
         holds: "what was kept cannot be written",
-        cases: &["security::a_mount_that_becomes_writable_later_shows_no_binary_to_write"],
+        cases: &["security::binary_stays_protected_when_its_mount_becomes_writable"],
     },
     Attack {
         id: "CVE-2019-16884, CVE-2019-19921",
@@ -100,19 +99,19 @@ const ATTACKS: &[Attack] = &[
         id: "CVE-2016-9962",
         tried: "a process of the container looks into an exec that is entering",
         holds: "it cannot",
-        cases: &["raced::cve_2016_9962_an_exec_cannot_be_looked_into_from_its_user_namespace"],
+        cases: &["raced::cve_2016_9962_an_exec_cannot_be_inspected_from_its_user_namespace"],
     },
     Attack {
         id: "create into a joined user and pid namespace",
         tried: "a container of a pod with CAP_SYS_PTRACE in its user namespace looks into the next one's first process",
         holds: "it cannot",
-        cases: &["raced::cve_2016_9962_a_create_into_a_joined_user_and_pid_namespace_cannot_be_looked_into"],
+        cases: &["raced::cve_2016_9962_a_create_in_joined_namespaces_cannot_be_inspected"],
     },
     Attack {
         id: "userns create seen by a host-pid container",
         tried: "root without capabilities in the host's pid namespace looks into the first process of a new user namespace",
         holds: "it cannot",
-        cases: &["raced::a_new_user_namespace_cannot_be_looked_into_from_the_hosts_pid_namespace"],
+        cases: &["raced::a_new_user_namespace_cannot_be_inspected_from_the_hosts_pid_namespace"],
     },
     Attack {
         id: "CVE-2023-25809",
@@ -137,14 +136,14 @@ const ATTACKS: &[Attack] = &[
         holds: "the masked file is empty and not writable",
         cases: &[
             "security::cve_2025_31133_a_masked_file_is_not_writable_when_dev_null_is_a_link",
-            "raced::cve_2025_31133_a_swapped_dev_null_masks_all_the_same",
+            "raced::cve_2025_31133_masking_works_with_a_swapped_dev_null",
         ],
     },
     Attack {
         id: "CVE-2025-52565",
         tried: "`/dev/pts/N` is swapped under `/dev/console`",
         holds: "the console is a terminal of ours",
-        cases: &["raced::cve_2025_52565_a_swapped_console_is_a_terminal_of_ours"],
+        cases: &["raced::cve_2025_52565_a_swapped_console_cannot_cover_procfs"],
     },
     Attack {
         id: "CVE-2025-52881",
@@ -171,8 +170,8 @@ const ATTACKS: &[Attack] = &[
         cases: &[
             "bad_input::hostile_ids_are_refused",
             "cgroups::a_cgroups_path_with_dots_stays_inside",
-            "security::a_cgroup_for_exec_cannot_climb",
-            "security::links_under_the_root_lead_nowhere",
+            "security::exec_cgroup_cannot_escape_the_containers_cgroup",
+            "security::symlinks_in_the_state_directory_are_not_followed",
         ],
     },
     Attack {
@@ -183,10 +182,10 @@ const ATTACKS: &[Attack] = &[
     },
 ];
 
-/// Rounds of a race before the next race has its turn.
+/// Number of rounds per batch of a race test.
 const TURN: u32 = 250;
 
-/// What came of a case so far.
+/// The accumulated results of one test.
 #[derive(Debug, Clone, Default)]
 struct Tried {
     rounds: u32,
@@ -194,10 +193,11 @@ struct Tried {
     broken: Option<String>,
 }
 
-/// Runs every case, the races `rounds` times or until `limit` is over, and prints the table.
+/// Runs all tests and prints the results. Race tests repeat `rounds` times or until `limit` has
+/// passed.
 pub(super) fn run(rounds: u32, limit: Option<Duration>, write: bool) -> Result<()> {
     let begun = Instant::now();
-    // What is tried is what was built now, whatever is committed meanwhile.
+    // Record the commit now, because HEAD may move during the run.
     let commit = commit()?;
     let suites = Suites::hold()?;
     let known = [listed(&suites.runtime, "")?, listed(&suites.rootless, ROOTLESS)?].concat();
@@ -237,7 +237,7 @@ pub(super) fn run(rounds: u32, limit: Option<Duration>, write: bool) -> Result<(
         save(&tried, rounds, limit, &commit)?;
     }
     let failed: Vec<&str> = tried.iter().filter(|(_, entry)| entry.broken.is_some()).map(|(case, _)| *case).collect();
-    if failed.is_empty() { Ok(()) } else { Err(format!("not held off: {}", failed.join(", "))) }
+    if failed.is_empty() { Ok(()) } else { Err(format!("attack tests failed: {}", failed.join(", "))) }
 }
 
 fn word(tried: &Tried) -> String {
@@ -264,13 +264,13 @@ fn save(tried: &BTreeMap<&str, Tried>, rounds: u32, limit: Option<Duration>, com
     std::fs::write(&path, page).map_err(|error| format!("write {}: {error}", path.display()))
 }
 
-/// The commit of the working tree.
+/// Returns the short hash of HEAD.
 fn commit() -> Result<String> {
     let commit = shell::output("git", &["-C", &shell::top().to_string_lossy(), "rev-parse", "--short", "HEAD"])?;
     Ok(commit.trim().to_owned())
 }
 
-/// The suites' binaries, copied: a soak runs for hours, and somebody may build meanwhile.
+/// Copies of the test binaries, which protect an hours-long run from concurrent rebuilds.
 struct Suites {
     folder: PathBuf,
     runtime: PathBuf,
@@ -290,7 +290,7 @@ impl Suites {
         Ok(Self { runtime: copy("runtime")?, rootless: copy("rootless")?, folder })
     }
 
-    /// Runs one case once, with `rounds` for a race, and adds what came of it.
+    /// Runs one test, with `rounds` rounds if it is a race, and adds the result to `tried`.
     fn turn(&self, case: &str, rounds: u32, tried: &mut Tried) {
         let begun = Instant::now();
         let (suite, test) = case.strip_prefix(ROOTLESS).map_or((&self.runtime, case), |test| (&self.rootless, test));
@@ -313,12 +313,12 @@ impl Suites {
 
 impl Drop for Suites {
     fn drop(&mut self) {
-        // Copies in the build folder: what is left is only room.
+        // Ignore errors: leftover copies only waste disk space.
         let _ = std::fs::remove_dir_all(&self.folder);
     }
 }
 
-/// The tests of a suite, each with `before` in front of its name.
+/// Lists a suite's tests, prefixing each name with `before`.
 fn listed(suite: &Path, before: &str) -> Result<Vec<String>> {
     let mut list = Command::new(suite);
     list.arg("--list").env("SHOAL_BIN_DIR", shell::bin_dir());

@@ -1,38 +1,39 @@
-//! What a leak of containers would show in, counted on the host before and after.
+//! Detects leaks by comparing a [`Census`] of host resources before and after a soak test.
 //!
-//! In: the folder of a soak and the word that all its container ids start with. Out: a [`Census`] to compare. It counts what
-//! belongs to the soak, so that other work on the machine cannot hide or feign a leak; mounts are those of the soak's own
-//! namespace, and processes are its descendants, orphans included, since the soak adopts them.
+//! To be independent of other activity on the machine, it counts mounts in the test's own
+//! namespace, descendant processes including adopted orphans, and cgroups and files that match the
+//! test's container id prefix.
 
 use crate::shell::{self, Result};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-/// Folders outside the soak's own where a runtime could leave something named after a container.
+/// System directories that are searched for leftover files named after a container.
 const OUTSIDE: [&str; 6] = ["/run", "/tmp", "/var/tmp", "/dev/shm", "/var/run/netns", "/etc"];
 
-/// One count of everything.
+/// A snapshot of resource counts.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Census {
-    /// Open descriptors of the soak itself: what a runtime leaked into its parent.
+    /// Open file descriptors of this process.
     descriptors: usize,
-    /// Mounts of the soak's mount namespace that were not there when it began (those of others may vanish meanwhile).
+    /// Mounts added since the test began. Existing mounts are ignored, since others may remove
+    /// them.
     mounts: usize,
     /// Cgroups named after a container of the soak, in every hierarchy.
     cgroups: usize,
-    /// Running or dead processes below the soak.
+    /// Descendant processes, including zombies.
     processes: usize,
     /// Files and folders below the soak's folder: bundle, root file system, state.
     files: usize,
-    /// Files named after a container of the soak elsewhere.
+    /// Files in `OUTSIDE` that are named after one of the test's containers.
     files_outside: usize,
-    /// System V objects and POSIX queues of the host.
+    /// System V IPC objects on the host.
     ipc: usize,
 }
 
 impl Census {
-    /// Counts now.
+    /// Counts the current resources. `word` is the prefix of the test's container ids.
     pub(crate) fn take(folder: &Path, word: &str, known: &Mounts) -> Result<Self> {
         let folder = folder.to_string_lossy().into_owned();
         Ok(Self {
@@ -54,25 +55,26 @@ impl Census {
     }
 }
 
-/// How many paths `find` prints; what vanishes meanwhile is not counted, so its exit code is of no interest.
+/// Counts the paths that `find` prints. Ignores its exit code, since files may disappear during the
+/// search.
 fn found(args: &[&str]) -> usize {
     let output = std::process::Command::new("find").args(args).output();
     output.map_or(0, |output| output.stdout.iter().filter(|byte| **byte == b'\n').count())
 }
 
-/// The mounts of this namespace, by the kernel's number.
+/// The mount ids of the current namespace.
 #[derive(Debug)]
 pub(crate) struct Mounts(BTreeSet<String>);
 
 impl Mounts {
-    /// Reads them.
+    /// Reads the ids from `/proc/self/mountinfo`.
     pub(crate) fn now() -> Result<Self> {
         let text = fs::read_to_string("/proc/self/mountinfo").map_err(|error| format!("read mountinfo: {error}"))?;
         Ok(Self(text.lines().filter_map(|line| line.split(' ').next()).map(str::to_owned).collect()))
     }
 }
 
-/// Every process below `pid`.
+/// Returns all descendants of `pid`.
 fn descendants(pid: u32) -> BTreeSet<u32> {
     let mut all = BTreeSet::new();
     let mut next = vec![pid];
@@ -87,18 +89,19 @@ fn descendants(pid: u32) -> BTreeSet<u32> {
     all
 }
 
-/// Goes on in a mount namespace of its own, so that mounts of other work do not count: xtask runs there once more with `words`, those of
-/// the soak alone. Returns whether this is the child.
+/// Re-runs xtask with the arguments `words` in a new mount namespace, so that unrelated mounts are
+/// not counted. Returns true in the child, and false in the parent once the child has finished.
 pub(crate) fn in_own_mounts(words: &[&str]) -> Result<bool> {
     const MARK: &str = "SHOAL_SOAK_OWN_MOUNTS";
     if std::env::var_os(MARK).is_some() {
-        // Orphans of the runtime come to this process and are counted.
+        // Adopt the runtime's orphans so that they are counted.
         nix::sys::prctl::set_child_subreaper(true).map_err(|error| format!("become a subreaper: {error}"))?;
         return Ok(true);
     }
     let me = std::env::current_exe().map_err(|error| format!("find xtask itself: {error}"))?;
     let mut command = std::process::Command::new("unshare");
-    // Shared below, so that a mount which a runtime lets escape from its own namespace arrives here.
+    // Make mounts shared within the new namespace, so that any mount leaked by a runtime propagates
+    // here.
     command.args(["--mount", "--propagation", "private", "--"]);
     command.args(["sh", "-c", "mount --make-rshared / && exec \"$@\"", "sh"]);
     command.arg(me).args(words).env(MARK, "1").env("SHOAL_BIN_DIR", shell::bin_dir());

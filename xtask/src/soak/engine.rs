@@ -1,9 +1,8 @@
-//! The engine's processes killed at random points, and a host on which nothing of their containers is left after `rm -f`.
+//! Kills engine processes at random points and checks that `rm -f` cleans up everything.
 //!
-//! In: how many kills. Out: a line a round, and what was found that should not be there. Each round begins one command, waits a
-//! random part of the time it takes, kills one process of ours (or all of them) with SIGKILL, removes every container by
-//! `rm -f` and compares the host with what it was: mounts, cgroups, links, nftables, files, processes. It works in mount and
-//! network namespaces of its own.
+//! Each round starts a command, waits a random time, sends SIGKILL to one or all shoal processes,
+//! and removes all containers. It then compares mounts, cgroups, links, nftables, files and
+//! processes with the initial state. The test runs in its own mount and network namespaces.
 
 use super::census::in_own_mounts;
 use crate::shell::{self, Result};
@@ -17,20 +16,20 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Set in the process inside the network namespace.
+/// Environment variable that marks the child process in the new network namespace.
 const INSIDE: &str = "SHOAL_SOAK_ENGINE_INSIDE";
 const IMAGE: &str = "localhost/soak:1";
-/// A command that takes longer than this hangs.
+/// Time after which a command is considered hung.
 const HANG: Duration = Duration::from_secs(60);
-/// How long the kernel may take to forget what was removed.
+/// Time allowed for the kernel to release removed resources.
 const SETTLE: Duration = Duration::from_secs(5);
-/// The programs that are ours.
+/// Names of the processes that may be killed.
 const OURS: [&str; 3] = ["shoal", "shoal-monitor", "shoal-runtime"];
 
-/// A neighbour of the container that is worked on.
+/// Command that starts a second container next to the one under test.
 const OTHER: &str = "run -d --name other --restart always --stop-signal KILL IMAGE sleep 1000";
 
-/// What is begun before the kill: what it needs, the command itself. `rm -f` of everything follows each.
+/// The scenarios, as (setup commands, command to interrupt).
 const OPERATIONS: &[(&[&str], &str)] = &[
     (&[], "run --rm IMAGE true"),
     (&[], "run --rm -p 8080:80 IMAGE sh -c exit"),
@@ -51,7 +50,7 @@ const OPERATIONS: &[(&[&str], &str)] = &[
     (&["run -d --name box IMAGE sleep 1000"], "pause box"),
     (&["run -d --name box IMAGE sleep 1000"], "rename box crate"),
     (&["run -d --name box --health-cmd true --health-interval 50ms IMAGE sleep 1000"], "healthcheck run box"),
-    // Whose monitor is killed has others that notice.
+    // With a second container, another monitor can notice that a monitor was killed.
     (&[OTHER, "run -d --name box --restart always -p 8080:80 IMAGE sleep 1000"], "ps -a"),
     (&[OTHER, "run -d --name box --restart always --stop-signal KILL IMAGE sleep 1000"], "exec box sleep 0.5"),
     (&[OTHER], "run --rm --stop-signal KILL IMAGE sleep 0.3"),
@@ -59,7 +58,7 @@ const OPERATIONS: &[(&[&str], &str)] = &[
     (&[], "run --rm --network none IMAGE true"),
 ];
 
-/// Kills `kills` times.
+/// Runs `kills` rounds.
 pub(crate) fn run(kills: u32, args: &[String]) -> Result<()> {
     let again: Vec<&str> = std::iter::once("soak").chain(args.iter().map(String::as_str)).collect();
     if std::env::var_os(INSIDE).is_none() {
@@ -107,7 +106,7 @@ impl Place {
     }
 
     fn soak(&self, kills: u32, mut random: Random) -> Result<()> {
-        // What the first runs make once and for all, and how long each takes.
+        // Run each scenario once to create persistent state and to measure its duration.
         let mut takes = Vec::new();
         for (before, operation) in OPERATIONS {
             before.iter().try_for_each(|line| self.ok(line))?;
@@ -133,7 +132,7 @@ impl Place {
                 count => victims.into_iter().skip(random.below(count)).take(1).collect(),
             };
             for (pid, _) in &chosen {
-                // It may have ended by itself: then this was no kill.
+                // Do not count processes that have already exited.
                 killed += u32::from(kill(Pid::from_raw(*pid), Signal::SIGKILL).is_ok());
             }
             let names: Vec<_> = chosen.iter().map(|(_, name)| name.as_str()).collect();
@@ -151,7 +150,7 @@ impl Place {
             if after != before {
                 found += 1;
                 print!("{what}: left behind\n{}", difference(&before, &after));
-                // Told once.
+                // Report each leak only once.
                 before = after;
             }
         }
@@ -159,7 +158,8 @@ impl Place {
         if found == 0 && hangs == 0 { Ok(()) } else { Err("something was left behind, or hung".into()) }
     }
 
-    /// The host as far as it is ours, once it stands still or is as wanted.
+    /// Polls the resource snapshot until it equals `wanted` or, without `wanted`, stops changing.
+    /// Gives up after `SETTLE`.
     fn settled(&self, wanted: Option<&BTreeSet<String>>) -> Result<BTreeSet<String>> {
         let deadline = Instant::now() + SETTLE;
         let mut now = self.census()?;
@@ -193,7 +193,8 @@ impl Place {
         }
         for place in ["data", "run"] {
             let root = self.folder.join("shoal").join(place);
-            // Locks of the folder of names stay once they are made. The store's temporary files go with its next collection, as everywhere.
+            // Ignore name lock files, which are never removed, and the image store, which has its
+            // own garbage collection.
             let text = found(&[&root.to_string_lossy(), "-not", "-path", "*/data/images/*", "-not", "-name", "#*"])?;
             all.extend(text.lines().map(|line| format!("file {line}")));
         }
@@ -203,7 +204,7 @@ impl Place {
         Ok(all)
     }
 
-    /// The running processes of ours below this one.
+    /// Returns the running shoal processes among this process's descendants.
     fn ours(&self) -> Vec<(i32, String)> {
         descendants().into_iter().filter(|(_, name)| OURS.contains(&name.as_str())).collect()
     }
@@ -214,7 +215,8 @@ impl Place {
         if !output.status.success() {
             return Err(format!("ps: {}", output.status));
         }
-        // A name that nobody has: the command also takes away what no container owns any more.
+        // Add a nonexistent name so that `rm` always runs, since it also removes orphaned
+        // resources.
         let mut line = "rm -f -v soak-nobody".to_owned();
         for id in String::from_utf8_lossy(&output.stdout).split_whitespace() {
             line.push(' ');
@@ -238,7 +240,7 @@ impl Place {
 
     fn ok(&self, line: &str) -> Result<()> {
         let log = self.folder.join("stderr");
-        let file = fs::File::create(&log).map_err(|error| format!("make {}: {error}", log.display()))?;
+        let file = fs::File::create(&log).map_err(|error| format!("create {}: {error}", log.display()))?;
         let mut child = self.command(line).stderr(file).spawn().map_err(|error| format!("start shoal: {error}"))?;
         let status = wait(&mut child).map_err(|why| format!("{line}: {why}"))?;
         if status.success() {
@@ -261,7 +263,7 @@ fn wait(child: &mut Child) -> Result<std::process::ExitStatus> {
             Ok(None) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(1)),
             Ok(None) => {
                 let waits = fs::read_to_string(format!("/proc/{}/wchan", child.id())).unwrap_or_default();
-                // The next rounds need the host: it goes.
+                // Kill the hung command so that it does not block later rounds.
                 child.kill().ok();
                 child.wait().ok();
                 return Err(format!("hangs (in {waits})"));
@@ -271,13 +273,14 @@ fn wait(child: &mut Child) -> Result<std::process::ExitStatus> {
     }
 }
 
-/// What `find` prints. What vanishes under its eyes, others' work too, is no failure.
+/// Returns the output of `find`. Ignores its exit code, since files may disappear during the
+/// search.
 fn found(args: &[&str]) -> Result<String> {
     let output = Command::new("find").args(args).output().map_err(|error| format!("find: {error}"))?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Takes in the orphans that have ended: this process has adopted them.
+/// Reaps adopted orphans that have exited.
 fn reap() {
     while let Ok(status) = waitpid(None, Some(WaitPidFlag::WNOHANG)) {
         if status == WaitStatus::StillAlive {
@@ -286,7 +289,7 @@ fn reap() {
     }
 }
 
-/// Every process below this one that is no zombie, with its name.
+/// Returns the PID and name of each descendant that is not a zombie.
 fn descendants() -> Vec<(i32, String)> {
     let mut found = Vec::new();
     let mut next = vec![i32::try_from(std::process::id()).unwrap_or_default()];
@@ -316,12 +319,12 @@ fn difference(before: &BTreeSet<String>, after: &BTreeSet<String>) -> String {
     text
 }
 
-/// FNV-1a, by which the engine names its cgroup after its run folder.
+/// Computes the FNV-1a hash with which the engine derives its cgroup name from its run directory.
 fn fnv(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// xorshift64: kills need no better chance, and a seed tells which operations came.
+/// A xorshift64 generator, seeded so that a run can be repeated.
 struct Random(u64);
 
 impl Random {

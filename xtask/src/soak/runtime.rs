@@ -1,4 +1,4 @@
-//! Ten thousand containers in a row: no hang, and nothing left behind.
+//! Runs thousands of containers in sequence and checks for hangs and leaks.
 
 use super::census::{Census, Mounts, in_own_mounts};
 use crate::bench::bundle;
@@ -7,10 +7,10 @@ use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-/// A run that takes longer than this hangs: a no-op needs milliseconds.
+/// Time after which a run is considered hung. A no-op takes milliseconds.
 const HANG: Duration = Duration::from_secs(20);
 
-/// How long the kernel may take to forget what the last run used.
+/// Time allowed for the kernel to release the last run's resources.
 const SETTLE: Duration = Duration::from_secs(10);
 
 /// Runs a no-op container `rounds` times and compares the host before and after.
@@ -21,18 +21,19 @@ pub(crate) fn run(rounds: u32) -> Result<()> {
     let runtime = shell::bin_dir().join("shoal-runtime");
     let bundle = bundle::Bundle::make()?;
     let word = format!("soak-{}", std::process::id());
-    // The first run may make what all later ones share (a cache of filters, a parent cgroup): it is no leak.
+    // Warm up first, so that shared state such as the filter cache or a parent cgroup is not
+    // counted as a leak.
     once(&runtime, &bundle, &format!("{word}-first"))?;
     let known = Mounts::now()?;
     let take = || Census::take(bundle.path(), &word, &known);
     let before = take()?;
     let begun = Instant::now();
-    let mut walls = Vec::new();
+    let mut times = Vec::new();
     for round in 0..rounds {
         let begun = Instant::now();
         let status =
             once(&runtime, &bundle, &format!("{word}-{round}")).map_err(|why| format!("round {round}: {why}"))?;
-        walls.push(begun.elapsed());
+        times.push(begun.elapsed());
         if !status.success() {
             return Err(format!("round {round}: {status}"));
         }
@@ -43,12 +44,12 @@ pub(crate) fn run(rounds: u32) -> Result<()> {
     while after != before && Instant::now() < deadline {
         after = take()?;
     }
-    walls.sort_unstable();
+    times.sort_unstable();
     let at = |part: usize| {
-        walls.get(walls.len() * part / 1000).or_else(|| walls.last()).map_or(0.0, |wall| wall.as_secs_f64() * 1e3)
+        times.get(times.len() * part / 1000).or_else(|| times.last()).map_or(0.0, |time| time.as_secs_f64() * 1e3)
     };
     println!("soak runtime rounds={rounds} seconds={seconds:.1} failed=0 hangs=0");
-    println!("  wall ms of a run: median {:.1}, 99.9 % {:.1}, longest {:.1}", at(500), at(999), at(1000));
+    println!("  elapsed ms per run: median {:.1}, 99.9 % {:.1}, longest {:.1}", at(500), at(999), at(1000));
     println!("  before {before:?}\n  after  {after:?}");
     if before == after { Ok(()) } else { Err("something was left behind".into()) }
 }
@@ -68,7 +69,7 @@ fn once(runtime: &Path, bundle: &bundle::Bundle, id: &str) -> Result<ExitStatus>
         match child.try_wait() {
             Ok(Some(status)) => return Ok(status),
             Ok(None) if Instant::now() < deadline => std::thread::sleep(Duration::from_micros(500)),
-            Ok(None) => return Err(format!("hangs (pid {} is left for a look)", child.id())),
+            Ok(None) => return Err(format!("hangs (pid {} is left running for debugging)", child.id())),
             Err(error) => return Err(error.to_string()),
         }
     }

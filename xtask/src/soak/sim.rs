@@ -1,12 +1,13 @@
-//! The simulator over many seeds, in pieces. In: how many seeds. Out: a line a piece, and every promise that was broken with
-//! its replay. What has been done is kept in a file, so that a soak that was ended goes on where it was; the file belongs to
-//! one build and is begun anew by another.
+//! Runs the simulator over many seeds in batches and reports invariant violations.
+//!
+//! Progress is saved to a file so that an interrupted run can resume. It is reset when the
+//! simulator binary changes.
 
 use crate::shell::{self, Result};
 use std::path::PathBuf;
 use std::process::Command;
 
-/// One kind of history: what it is called, its flags, its seeds by default, the seeds of one piece.
+/// A simulation scenario, with its flags, default number of seeds and batch size (`piece`).
 struct Kind {
     name: &'static str,
     flags: &'static [&'static str],
@@ -20,8 +21,10 @@ const KINDS: [Kind; 3] = [
     Kind { name: "services", flags: &["--services", "--nodes", "7"], seeds: 1_000, piece: 50 },
 ];
 
-/// Runs what is left of every kind: `[--count N]` seeds of seven nodes (a hundredth of it of a thousand, a tenth of services),
-/// `[--only NAME]`, `[--fresh]`.
+/// Runs the remaining seeds of each scenario: `count` with 7 nodes, `count / 100` with 1,000 nodes,
+/// and `count / 10` with services.
+///
+/// `--only NAME` selects one scenario, and `--fresh` ignores saved progress.
 pub(crate) fn run(count: u32, args: &[String]) -> Result<()> {
     shell::cargo(&["build", "--release", "-q", "-p", "tests", "--bin", "sim"], &[])?;
     let program = shell::target().join("release/sim");
@@ -45,10 +48,10 @@ pub(crate) fn run(count: u32, args: &[String]) -> Result<()> {
         }
         println!("soak sim {}: {done} of {seeds} seeds", kind.name);
     }
-    if broken.is_empty() { Ok(()) } else { Err(format!("pieces with broken promises:\n{}", broken.join("\n"))) }
+    if broken.is_empty() { Ok(()) } else { Err(format!("batches with violated invariants:\n{}", broken.join("\n"))) }
 }
 
-/// How far a kind is.
+/// The saved progress of one scenario.
 struct Kept {
     path: PathBuf,
     build: String,

@@ -1,6 +1,6 @@
-//! The archive that a kernel unpacks as its first file system: cpio in the "newc" form, folders and files only.
+//! Builds an initramfs in memory, as a cpio "newc" archive of directories and files.
 //!
-//! In: names and bytes. Out: the archive's bytes. It reads no disk. kernel Documentation/driver-api/early-userspace/buffer-format.rst.
+//! See Documentation/driver-api/early-userspace/buffer-format.rst in the kernel sources.
 
 /// An archive being written.
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ impl Archive {
         self.entry(name, 0o100_755, content);
     }
 
-    /// Ends the archive.
+    /// Appends the trailer and returns the archive.
     pub(super) fn finish(mut self) -> Vec<u8> {
         self.entry("TRAILER!!!", 0, &[]);
         self.bytes
@@ -29,7 +29,8 @@ impl Archive {
     fn entry(&mut self, name: &str, mode: u32, content: &[u8]) {
         use std::io::Write;
         self.next += 1;
-        // Magic, then inode, mode, uid, gid, links, time, size, two devices of two numbers each, length of the name, checksum.
+        // Magic, then inode, mode, uid, gid, links, time, size, two devices of two numbers each,
+        // length of the name, checksum.
         let head = write!(
             self.bytes,
             "070701{:08x}{mode:08x}{:08x}{:08x}{:08x}{:08x}{:08x}{:08x}{:08x}{:08x}{:08x}{:08x}{:08x}",
@@ -46,7 +47,7 @@ impl Archive {
             name.len() + 1,
             0,
         );
-        head.expect("a vector takes every write");
+        head.expect("writing to a Vec cannot fail");
         self.bytes.extend_from_slice(name.as_bytes());
         self.bytes.push(0);
         self.pad();

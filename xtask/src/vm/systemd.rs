@@ -1,8 +1,8 @@
-//! QEMU in software with Debian's cloud kernel, systemd as the first process, on the live file system.
+//! Runs a command in an emulated QEMU VM with Debian's cloud kernel and systemd as PID 1.
 //!
-//! In: a folder for this run and a line for the shell. Out: the line's output and exit code. The live root is shared into the
-//! machine by virtiofs and lies, read-only, under an overlay whose upper layer is memory: nothing inside reaches the host.
-//! No service of the host starts inside; the machine has its own two units.
+//! The host's root is shared read-only through virtiofs, under an in-memory overlay, so writes
+//! never reach the host. The host's enabled services are replaced by two units that run the
+//! command.
 
 use super::archive::Archive;
 use super::outcome;
@@ -13,13 +13,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Memory of the machine, MiB: systemd, a few containers, and everything they write.
+/// VM memory in MiB, enough for systemd, a few containers and the files they write.
 const MEMORY: u32 = 1536;
 
 /// The package whose dependency is the newest cloud kernel.
 const KERNEL: &str = "linux-image-cloud-amd64";
 
-/// Modules that the first script loads, in the order of their needs: the shared root and the overlay on it.
+/// Modules needed to mount virtiofs and the overlay, in dependency order.
 const FIRST: [&str; 8] = [
     "drivers/virtio/virtio_ring",
     "drivers/virtio/virtio",
@@ -31,11 +31,11 @@ const FIRST: [&str; 8] = [
     "fs/overlayfs/overlay",
 ];
 
-/// Modules loaded for the command: what containers and CRIU need and the kernel would not load by itself.
+/// Modules that containers and CRIU need and that the kernel does not load automatically.
 const LATER: &str = "veth tun bridge unix_diag inet_diag tcp_diag udp_diag raw_diag af_packet_diag netlink_diag nf_tables \
                      nft_chain_nat nf_conntrack_netlink loop";
 
-/// Units of the host's systemd that cost seconds in software and that no test looks at.
+/// systemd units to mask, because they are slow under emulation and no test needs them.
 const MASKED: &str = "systemd-udevd.service systemd-udevd-kernel.socket systemd-udevd-control.socket \
     systemd-udev-trigger.service systemd-journal-flush.service systemd-tmpfiles-setup.service systemd-tmpfiles-setup-dev.service \
     systemd-tmpfiles-clean.timer systemd-update-utmp.service systemd-sysusers.service systemd-hwdb-update.service \
@@ -46,10 +46,10 @@ const MASKED: &str = "systemd-udevd.service systemd-udevd-kernel.socket systemd-
     sys-fs-fuse-connections.mount dev-hugepages.mount proc-sys-fs-binfmt_misc.automount systemd-network-generator.service \
     keyboard-setup.service console-setup.service apparmor.service ifupdown-pre.service networking.service";
 
-/// How long the sharing process may take to listen.
+/// Timeout for virtiofsd to start listening.
 const SOON: Duration = Duration::from_secs(20);
 
-/// Boots the machine, runs `line` in it, and fails as the line does.
+/// Boots the VM and runs the shell command `line`. Fails if the command fails.
 pub(super) fn boot(folder: &Path, line: &str) -> Result<()> {
     let kernel = Kernel::find()?;
     let (initrd, status, log) = (folder.join("initrd"), folder.join("status"), folder.join("log"));
@@ -58,7 +58,7 @@ pub(super) fn boot(folder: &Path, line: &str) -> Result<()> {
     let socket = folder.join("root.sock");
     let mut share = share(&socket)?;
     let ended = qemu(&kernel, &initrd, &socket, &status, &log);
-    // It ends with the machine; when the machine could not start, it is ours to end.
+    // virtiofsd normally exits with the VM, but must be killed if the VM did not start.
     let _ = share.kill();
     let _ = share.wait();
     ended.and_then(|()| outcome(&status)).inspect_err(|_| {
@@ -104,7 +104,7 @@ fn qemu(kernel: &Kernel, initrd: &Path, socket: &Path, status: &Path, log: &Path
     if ended.success() { Ok(()) } else { Err(format!("qemu-system-x86_64: {ended}")) }
 }
 
-/// Starts the process that shares the live root, and waits until it listens.
+/// Starts virtiofsd to share the host's root, and waits until it listens.
 fn share(socket: &Path) -> Result<Child> {
     const PROGRAM: &str = "/usr/lib/qemu/virtiofsd";
     let mut child = Command::new(PROGRAM)
@@ -136,7 +136,8 @@ impl Kernel {
     /// Finds the kernel that an earlier run unpacked, or fetches its package.
     fn find() -> Result<Self> {
         let folder = shell::target().join("vm/kernel");
-        // The suite that boots this machine knows these words: a place that packages do not reach is no failure of ours.
+        // The VM suite matches this message, so that an unreachable package mirror does not fail
+        // it.
         let fetch = || Self::fetch(&folder).map_err(|error| format!("no kernel for the machine: {error}"));
         Self::in_folder(&folder).map_or_else(fetch, Ok)
     }
@@ -152,10 +153,11 @@ impl Kernel {
         })
     }
 
-    /// Fetches the package, unpacks it beside its place, and moves it there whole.
+    /// Downloads and unpacks the kernel package in a temporary directory, then renames that to
+    /// `folder`.
     fn fetch(folder: &Path) -> Result<Self> {
         let fresh = folder.with_extension(format!("new-{}", std::process::id()));
-        fs::create_dir_all(&fresh).map_err(|error| format!("make {}: {error}", fresh.display()))?;
+        fs::create_dir_all(&fresh).map_err(|error| format!("create {}: {error}", fresh.display()))?;
         let depends = shell::output("apt-cache", &["depends", KERNEL])?;
         let package = depends.lines().find_map(|line| line.trim().strip_prefix("Depends: ")).map(str::to_owned);
         let package = package.ok_or_else(|| format!("apt-cache knows no {KERNEL}; run: apt-get update"))?;
@@ -173,14 +175,15 @@ impl Kernel {
         let _ = fs::remove_file(deb);
         let version = package.trim_start_matches("linux-image-");
         let _ = shell::output("/sbin/depmod", &["-b", &fresh_text, version])?;
-        // Somebody else may have been sooner: theirs is as good.
+        // If a concurrent run finished first, use its copy.
         if fs::rename(&fresh, folder).is_err() {
             let _ = fs::remove_dir_all(&fresh);
         }
         Self::in_folder(folder).ok_or_else(|| format!("{package} has no kernel and modules in {}", folder.display()))
     }
 
-    /// The first file system: busybox, the modules for the shared root, and the script that goes over to it.
+    /// Builds the initramfs, with busybox, the modules for the shared root and the script that
+    /// switches to it.
     fn initrd(&self, line: &str) -> Result<Vec<u8>> {
         let read = |path: &Path| fs::read(path).map_err(|error| format!("read {}: {error}", path.display()));
         let busybox = ["/bin/busybox", "/usr/bin/busybox"].into_iter().map(Path::new).find(|path| path.exists());
@@ -213,11 +216,11 @@ mount -t tmpfs -o size=80% upper /upper
 mkdir /upper/u /upper/w
 mount -t overlay -o lowerdir=/lower,upperdir=/upper/u,workdir=/upper/w overlay /new || fail 'mount the overlay'
 cd /new
-# A copy of its own: on the host below, accounts come and go meanwhile.
+# Copy /etc, because tests on the host add and remove accounts meanwhile.
 mkdir /upper/etc
 cp -a etc/. /upper/etc/
 mount --bind /upper/etc etc || fail 'mount the copy of /etc'
-# A file of the container that the host may be: it would make systemd ignore the kernel's command line.
+# If the host is a container, this file would make systemd ignore the kernel's command line.
 rm -f .dockerenv
 rm -rf etc/systemd/system etc/systemd/user
 mkdir -p etc/systemd/system
@@ -256,7 +259,7 @@ exec switch_root /new /lib/systemd/systemd
     }
 }
 
-/// The script that systemd starts.
+/// Returns the script that systemd runs.
 fn command(line: &str) -> String {
     format!(
         "#!/bin/sh

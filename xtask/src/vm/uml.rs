@@ -1,4 +1,5 @@
-//! Debian's user-mode-linux: up in two seconds, cgroup v2 with cpu, io, memory and pids, no systemd.
+//! Runs a command in Debian's user-mode-linux. It boots in two seconds, without systemd, and has
+//! cgroup v2 with the cpu, io, memory and pids controllers.
 
 use super::outcome;
 use crate::shell::{self, Result};
@@ -7,10 +8,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Memory of the machine: a container test needs little, and the host has other work.
+/// VM memory, kept small because container tests need little.
 const MEMORY: &str = "mem=1024M";
 
-/// The security module that confines processes inside.
+/// The Linux security module to enable in the VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Module {
     AppArmor,
@@ -26,7 +27,7 @@ impl Module {
         }
     }
 
-    /// For the kernel's command line.
+    /// Returns the module's name for the kernel command line.
     fn name(self) -> &'static str {
         match self {
             Self::AppArmor => "apparmor",
@@ -34,7 +35,8 @@ impl Module {
         }
     }
 
-    /// What a boot by systemd would have mounted; no policy is loaded.
+    /// Returns the command that mounts the module's file system, as systemd would. No policy is
+    /// loaded.
     fn mounts(self) -> &'static str {
         match self {
             Self::AppArmor => "mount -t securityfs securityfs /sys/kernel/security",
@@ -43,15 +45,18 @@ impl Module {
     }
 }
 
-/// Boots the machine, runs `line` in it, and fails as the line does. With a module it confines by that, and containers can have
-/// images: the kernel gets its overlayfs.
+/// Boots the VM and runs the shell command `line`. Fails if the command fails.
+///
+/// With `module`, enables that security module and loads overlayfs so that containers can use
+/// images.
 pub(super) fn boot(folder: &Path, line: &str, module: Option<Module>) -> Result<()> {
     let kernel = ["/usr/bin/linux.uml", "/usr/bin/linux"]
         .into_iter()
         .find(|path| fs::metadata(path).is_ok())
         .ok_or("user-mode-linux is not installed; run: apt-get install user-mode-linux")?;
     let init = folder.join("init");
-    // The live root is read-only inside; what must be writable is a tmpfs, and `folder` is the way back out.
+    // The host's root is read-only in the VM. Writable paths are tmpfs mounts, and `folder` carries
+    // the exit code back to the host.
     let script = format!(
         "#!/bin/sh
 export PATH={path} HOME=/root TERM=dumb
@@ -60,7 +65,7 @@ mount -t tmpfs run /run
 mount -t hostfs -o {folder} none /mnt
 cd {top}
 mount -t tmpfs tmp /tmp
-# Where the sources are below the folder that is covered now, they come to lie over it.
+# If the new /tmp hides the sources, bind-mount them back into place.
 [ -e {top} ] || {{ mkdir -p {top}; mount -c --bind . {top}; }}
 mount -t cgroup2 cgroup2 /sys/fs/cgroup
 for c in $(cat /sys/fs/cgroup/cgroup.controllers); do echo +$c > /sys/fs/cgroup/cgroup.subtree_control; done

@@ -1,7 +1,8 @@
-//! `run --batch ID=BUNDLE…`: many containers by one process, detached.
+//! `run --batch ID=BUNDLE…`: starts many detached containers from one process.
 //!
-//! One line of JSON a container on stdout, in the order given: `{"id":…,"pid":…}` or `{"id":…,"error":…}`. One that fails
-//! leaves nothing behind and does not stop the others; the exit code is 1 when any has failed.
+//! Prints one JSON line per container in input order: `{"id":…,"pid":…}` or `{"id":…,"error":…}`. A
+//! container that fails is cleaned up and does not affect the others. The exit code is 1 if any
+//! failed.
 
 use std::io::{Read, Write};
 
@@ -10,7 +11,7 @@ use serde::Serialize;
 use super::create::{Flags, prepare};
 use super::{Context, Failure, run};
 
-/// A line of the answer.
+/// The JSON output line for one container.
 #[derive(Debug, Serialize)]
 struct Line<'a> {
     id: &'a str,
@@ -20,10 +21,10 @@ struct Line<'a> {
     error: Option<String>,
 }
 
-/// Words from stdin beyond this are no batch: 10,000 containers of 1 KiB paths.
+/// Maximum number of bytes read from stdin: enough for 10,000 containers with 1 KiB paths.
 const INPUT_LEN_MAX: u64 = 10 << 20;
 
-/// Runs the batch of `flags`.
+/// Starts every container listed in `flags.batch` and returns the exit code.
 #[inline(never)]
 pub(crate) fn run(context: &Context<'_>, flags: &Flags) -> Result<u8, Failure> {
     for (given, flag) in [
@@ -35,12 +36,14 @@ pub(crate) fn run(context: &Context<'_>, flags: &Flags) -> Result<u8, Failure> {
         (flags.keep, "--keep"),
     ] {
         if given {
-            return Err(Failure::usage(format!("{flag} means one container and cannot go with --batch")));
+            return Err(Failure::usage(format!(
+                "{flag} applies to a single container and cannot be used with --batch"
+            )));
         }
     }
     let words = words(flags.batch.clone().unwrap_or_default())?;
     if words.is_empty() {
-        return Err(Failure::usage("a batch needs words of the form ID=BUNDLE, or - for lines of them on stdin"));
+        return Err(Failure::usage("--batch requires ID=BUNDLE arguments, or - to read them from stdin"));
     }
     let mut code = 0;
     for word in &words {
@@ -53,7 +56,7 @@ pub(crate) fn run(context: &Context<'_>, flags: &Flags) -> Result<u8, Failure> {
             }
         };
         let text = serde_json::to_string(&line).map_err(|cause| Failure::usage(cause.to_string()))?;
-        // A reader that has gone away must not stop the others' start.
+        // Keep starting the remaining containers even if stdout was closed.
         let _ = writeln!(std::io::stdout(), "{text}");
     }
     Ok(code)

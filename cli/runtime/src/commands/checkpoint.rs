@@ -8,10 +8,10 @@ use runtime::host::foreground::{self, Signals};
 use super::create::{Flags, prepare};
 use super::{Context, Failure, need_id};
 
-/// Where images go when nobody says.
+/// Default value of `--image-path`.
 const IMAGE_PATH: &str = "checkpoint";
 
-/// Reads a flag that both commands have; false if `flag` is none.
+/// Parses a flag shared by `checkpoint` and `restore`. Returns `false` for any other flag.
 fn common(flag: &str, parser: &mut Parser, options: &mut Options) -> Result<bool, Failure> {
     match flag {
         "image-path" => options.image_path = parser.value()?.into(),
@@ -43,7 +43,7 @@ fn common(flag: &str, parser: &mut Parser, options: &mut Options) -> Result<bool
     Ok(true)
 }
 
-/// `checkpoint [flags] ID`.
+/// Runs `checkpoint [flags] ID`.
 #[inline(never)]
 pub(crate) fn checkpoint(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     let (mut id, mut options) = (None, Options { image_path: IMAGE_PATH.into(), ..Options::default() });
@@ -74,7 +74,7 @@ fn page_server(text: &str) -> Result<(String, u16), Failure> {
     parsed.ok_or_else(|| Failure::usage("Use --page-server ADDRESS:PORT to specify page server"))
 }
 
-/// `restore [flags] ID`; its exit code is the process's.
+/// Runs `restore [flags] ID`. In the foreground, returns the exit code of the restored process.
 #[inline(never)]
 pub(crate) fn restore(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     let (mut flags, mut options) = (Flags::default(), Options { image_path: IMAGE_PATH.into(), ..Options::default() });
@@ -110,7 +110,8 @@ pub(crate) fn restore(context: &Context<'_>, mut parser: Parser) -> Result<u8, F
     let restored = checkpoint::restore(&request, &prepared, terminal, &options)?;
     restored.warnings.iter().for_each(|warning| context.log.warn(warning));
     let Some(signals) = signals else { return Ok(0) };
-    let ended = foreground::accompany(&restored.born, &signals, relay.as_ref(), None, || restored.directory.unlock());
+    let ended =
+        foreground::supervise(&restored.spawned, &signals, relay.as_ref(), None, || restored.directory.unlock());
     if !restored.directory.lock_again()? {
         return Ok(u8::try_from(ended?).unwrap_or(1));
     }

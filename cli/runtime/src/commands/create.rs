@@ -1,4 +1,4 @@
-//! `create` and `start`.
+//! The `create` and `start` commands.
 
 use std::mem::ManuallyDrop;
 use std::path::PathBuf;
@@ -16,34 +16,25 @@ use super::{Context, Failure, need_id, only_id};
 /// Flags of `create` and `run`.
 #[derive(Debug, Default)]
 pub(crate) struct Flags {
-    /// The container's name.
     pub id: Option<String>,
-    /// `--bundle`.
     pub bundle: Option<PathBuf>,
-    /// `--console-socket`.
     pub console_socket: Option<PathBuf>,
-    /// `--pidfd-socket`.
     pub pidfd_socket: Option<PathBuf>,
-    /// `--pid-file`.
     pub pid_file: Option<PathBuf>,
-    /// `--no-pivot`, `--no-new-keyring`.
+    /// Set by `--no-pivot` and `--no-new-keyring`.
     pub options: Options,
-    /// `--preserve-fds`.
     pub preserve_fds: u32,
     /// `--plan`: print what would be done.
     pub plan: bool,
-    /// `--detach`.
     pub detach: bool,
-    /// `--keep`.
     pub keep: bool,
-    /// `--no-subreaper`.
     pub no_subreaper: bool,
-    /// `--batch`: `ID=BUNDLE` words, or `-` for lines of them on stdin.
+    /// The `ID=BUNDLE` arguments of `--batch`, or a single `-` to read them from stdin.
     pub batch: Option<Vec<String>>,
 }
 
 impl Flags {
-    /// Reads the flags; those of `run` alone only with `run`.
+    /// Parses the flags. Flags specific to the `run` command are accepted only if `run` is true.
     pub(crate) fn read(mut parser: Parser, run: bool) -> Result<Self, Failure> {
         let mut flags = Self::default();
         while let Some(arg) = parser.next()? {
@@ -70,11 +61,11 @@ impl Flags {
         Ok(flags)
     }
 
-    /// What the runtime is asked for, once for every container of a batch.
+    /// Builds the launch request for one `ID=BUNDLE` entry of a batch.
     pub(crate) fn batch_request(&self, context: &Context<'_>, word: &str) -> Result<Request, Failure> {
         let (id, bundle) = word
             .split_once('=')
-            .ok_or_else(|| Failure::usage(format!("{word:?}: a batch takes words of the form ID=BUNDLE")))?;
+            .ok_or_else(|| Failure::usage(format!("{word:?}: invalid batch entry, expected ID=BUNDLE")))?;
         let one = Self {
             id: Some(id.to_owned()),
             bundle: Some(bundle.into()),
@@ -82,11 +73,11 @@ impl Flags {
             preserve_fds: self.preserve_fds,
             ..Self::default()
         };
-        // The service is ready when all are: no single one can say that.
+        // Disable sd_notify: one container must not report readiness for the whole batch.
         one.request(context).map(|request| Request { notify: None, ..request })
     }
 
-    /// What the runtime is asked for.
+    /// Builds the launch request from the flags.
     pub(crate) fn request(&self, context: &Context<'_>) -> Result<Request, Failure> {
         let bundle = self.bundle.clone().unwrap_or_else(|| ".".into());
         let bundle = real_path(&bundle)
@@ -109,14 +100,14 @@ impl Flags {
     }
 }
 
-/// Reads and plans the bundle, telling what is odd about it.
+/// Loads the bundle, builds its plan and logs the plan's warnings.
 pub(crate) fn prepare(context: &Context<'_>, request: &Request) -> Result<Prepared, Failure> {
     let prepared = launch::prepare(request)?;
     for warning in &prepared.plan.warnings {
         context.log.warn(warning);
     }
     for name in prepared.plan.process.unknown_calls() {
-        context.log.debug(&format!("seccomp: the unknown system call {name} is left out"));
+        context.log.debug(&format!("seccomp: skipping unknown system call {name}"));
     }
     Ok(prepared)
 }
@@ -128,12 +119,12 @@ pub(crate) fn print_plan(prepared: &Prepared) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// `create`: the process waits for `start`.
+/// Runs `create`, which sets up the container and leaves its init process waiting for `start`.
 #[inline(never)]
 pub(crate) fn create(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> {
     let flags = Flags::read(parser, false)?;
     let request = flags.request(context)?;
-    // Never taken apart: the process ends with this.
+    // Skip the destructor: the process is about to exit.
     let prepared = ManuallyDrop::new(prepare(context, &request)?);
     if flags.plan {
         return print_plan(&prepared);
@@ -143,10 +134,10 @@ pub(crate) fn create(context: &Context<'_>, parser: Parser) -> Result<u8, Failur
     Ok(0)
 }
 
-/// `start`: the waiting process executes its program.
+/// Runs `start`, which lets the waiting init process execute the container's program.
 pub(crate) fn start(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> {
     let id = only_id(parser)?;
-    context.log.debug(&format!("let the first process of {id} execute its program"));
+    context.log.debug(&format!("starting the init process of {id}"));
     for error in release::start(&context.root(), &id)? {
         context.log.warn(&error.to_string());
     }

@@ -1,11 +1,11 @@
-//! `delete` and `kill`.
+//! The `delete` and `kill` commands.
 
 use lexopt::{Arg, Parser, ValueExt};
 use runtime::host;
 
 use super::{Context, Failure, need_id};
 
-/// `delete [--force] ID`.
+/// Runs `delete [--force] ID`.
 pub(crate) fn delete(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     let (mut id, mut force) = (None, false);
     while let Some(arg) = parser.next()? {
@@ -21,7 +21,7 @@ pub(crate) fn delete(context: &Context<'_>, mut parser: Parser) -> Result<u8, Fa
     Ok(0)
 }
 
-/// `kill [--all] ID [SIGNAL]`.
+/// Runs `kill [--all] ID [SIGNAL]`.
 pub(crate) fn kill(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     let (mut id, mut signal, mut all) = (None, None, false);
     while let Some(arg) = parser.next()? {
@@ -42,7 +42,7 @@ pub(crate) fn kill(context: &Context<'_>, mut parser: Parser) -> Result<u8, Fail
     Ok(0)
 }
 
-/// Reads `9`, `KILL`, `SIGKILL` or `SIGRTMIN+1`.
+/// Parses a signal such as `9`, `KILL`, `SIGKILL` or `SIGRTMIN+1`.
 fn signal_number(text: &str) -> Result<i32, Failure> {
     host::kill::signal_number(text).ok_or_else(|| Failure::usage(format!("unknown signal {text:?}")))
 }

@@ -1,4 +1,4 @@
-//! `exec`: one more process in a running container.
+//! The `exec` command, which starts an additional process in a running container.
 
 use std::mem::ManuallyDrop;
 use std::path::PathBuf;
@@ -16,14 +16,14 @@ use super::{Context, Failure, need_id};
 /// runc's exit code for a process that could not be executed.
 const NOT_EXECUTED: u8 = 255;
 
-/// Whether a process document has this member at all: one that leaves it out means the container's.
+/// Detects if a `--process` file sets `noNewPrivileges`. If not, the container's value applies.
 #[derive(serde::Deserialize)]
 struct NoNewPrivileges {
     #[serde(rename = "noNewPrivileges")]
     no_new_privileges: Option<bool>,
 }
 
-/// `exec`; its exit code is the process's.
+/// Runs `exec`. In the foreground, returns the exit code of the new process.
 #[inline(never)]
 pub(crate) fn exec(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> {
     let (request, detach) = read(context, parser)?;
@@ -35,7 +35,7 @@ pub(crate) fn exec(context: &Context<'_>, parser: Parser) -> Result<u8, Failure>
 }
 
 fn execute(context: &Context<'_>, request: &Request, detach: bool) -> Result<u8, Failure> {
-    // Never taken apart: the process ends soon after it was of use.
+    // Skip the destructor: the process exits right after this function.
     let prepared = ManuallyDrop::new(exec::prepare(request)?);
     for warning in &prepared.warnings {
         context.log.warn(warning);
@@ -52,7 +52,7 @@ fn execute(context: &Context<'_>, request: &Request, detach: bool) -> Result<u8,
         if wants_relay { foreground::relay().map(|(a, b)| (Some(a), Some(b)))? } else { (None, None) };
     let launched = exec::launch(request, &prepared, console)?;
     launched.warnings.iter().for_each(|warning| context.log.warn(warning));
-    let code = foreground::accompany(&launched.born, &signals, relay.as_ref(), None, || launched.start())?;
+    let code = foreground::supervise(&launched.spawned, &signals, relay.as_ref(), None, || launched.start())?;
     Ok(u8::try_from(code).unwrap_or(NOT_EXECUTED))
 }
 
@@ -82,7 +82,7 @@ fn read(context: &Context<'_>, mut parser: Parser) -> Result<(Request, bool), Fa
             Arg::Long("ignore-paused") => ignore_paused = true,
             Arg::Value(value) => {
                 id = Some(value.string()?);
-                // Everything after the container is the program's, flags too.
+                // All arguments after the container id, including flags, go to the program.
                 for word in parser.raw_args()? {
                     changes.args.push(word.string()?);
                 }
@@ -111,7 +111,7 @@ fn read(context: &Context<'_>, mut parser: Parser) -> Result<(Request, bool), Fa
     Ok((request, detach))
 }
 
-/// Whether a flag was written as `--flag=false`.
+/// Returns `true` if the current flag was given as `--flag=false`.
 fn is_false(parser: &mut Parser) -> Result<bool, Failure> {
     match parser.optional_value() {
         None => Ok(false),

@@ -1,10 +1,10 @@
-//! `features`: what this runtime can do. runtime-spec features.md
+//! The `features` command. See features.md in the runtime-spec.
 
 use lexopt::Parser;
 
 use super::{Context, Failure};
 
-/// `features`.
+/// Prints the supported features as JSON.
 #[inline(never)]
 pub(crate) fn features(_context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     if let Some(arg) = parser.next()? {

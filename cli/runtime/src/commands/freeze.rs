@@ -1,4 +1,4 @@
-//! `pause`, `resume` and `ps`: what acts on all processes of a container.
+//! The `pause`, `resume` and `ps` commands, which act on all processes of a container.
 
 use std::ffi::OsString;
 use std::process::Command;
@@ -8,19 +8,19 @@ use runtime::host::{freeze, processes};
 
 use super::{Context, Failure, need_id, only_id};
 
-/// `pause ID`.
+/// Runs `pause ID`.
 pub(crate) fn pause(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> {
     freeze::pause(&context.root(), &only_id(parser)?)?;
     Ok(0)
 }
 
-/// `resume ID`.
+/// Runs `resume ID`.
 pub(crate) fn resume(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> {
     freeze::resume(&context.root(), &only_id(parser)?)?;
     Ok(0)
 }
 
-/// `ps [--format table|json] ID [ps options]`.
+/// Runs `ps [--format table|json] ID [ps options]`.
 #[inline(never)]
 pub(crate) fn ps(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     let (mut id, mut json, mut options) = (None, false, Vec::<OsString>::new());
@@ -60,7 +60,7 @@ pub(crate) fn ps(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failur
     Ok(0)
 }
 
-/// The head of a `ps` table and the lines of `pids`.
+/// Filters `ps` output down to the header and the rows for `pids`.
 fn select(table: &str, pids: &[i32]) -> Result<String, Failure> {
     let mut lines = table.lines();
     let head = lines.next().unwrap_or_default();

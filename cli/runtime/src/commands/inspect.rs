@@ -1,4 +1,4 @@
-//! `state` and `list`: what is known about containers, in runc's formats.
+//! The `state` and `list` commands, which print container state in runc's formats.
 
 use lexopt::{Arg, Parser, ValueExt};
 use oci::ContainerId;
@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::{Context, Failure, only_id};
 
-/// runc's words about a container, in runc's order.
+/// The JSON state of a container, with runc's field names and field order.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Entry {
@@ -42,7 +42,7 @@ fn entry(context: &Context<'_>, id: &ContainerId) -> Result<Entry, Failure> {
     })
 }
 
-/// The name of a user, `#1000` without one.
+/// Returns the user name for `uid`, or `#UID` if `/etc/passwd` has no entry for it.
 fn user_name(uid: u32) -> String {
     let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
     let line = |line: &str| {
@@ -53,17 +53,17 @@ fn user_name(uid: u32) -> String {
     passwd.lines().find_map(line).unwrap_or_else(|| format!("#{uid}"))
 }
 
-/// `state ID`.
+/// Runs `state ID`.
 pub(crate) fn state(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> {
     let mut entry = entry(context, &only_id(parser)?)?;
-    // As runc: the member is there, and only `list` knows.
+    // Like runc, `state` prints an empty `owner`. Only `list` fills it in.
     entry.owner = String::new();
     let text = serde_json::to_string_pretty(&entry).map_err(|cause| Failure::usage(cause.to_string()))?;
     println!("{text}");
     Ok(0)
 }
 
-/// `list [--format table|json] [--quiet]`.
+/// Runs `list [--format table|json] [--quiet]`.
 #[inline(never)]
 pub(crate) fn list(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     let (mut json, mut quiet) = (false, false);
@@ -88,7 +88,7 @@ pub(crate) fn list(context: &Context<'_>, mut parser: Parser) -> Result<u8, Fail
         ids.iter().for_each(|id| println!("{id}"));
         return Ok(0);
     }
-    // A container that vanishes or is half made while we look is passed over.
+    // Skip containers that are being created or deleted concurrently.
     let entries: Vec<Entry> = ids.iter().filter_map(|id| entry(context, id).ok()).collect();
     if json {
         let text = serde_json::to_string(&entries).map_err(|cause| Failure::usage(cause.to_string()))?;
@@ -110,7 +110,7 @@ pub(crate) fn list(context: &Context<'_>, mut parser: Parser) -> Result<u8, Fail
     Ok(0)
 }
 
-/// Columns as Go's tabwriter makes them for runc: at least 12 wide, one space between.
+/// Formats a table like runc: columns are at least 12 wide and separated by at least one space.
 fn table<const N: usize>(rows: &[[String; N]]) -> String {
     let width = |column: usize| rows.iter().map(|row| row[column].len() + 1).max().unwrap_or(0).max(12);
     let widths: [usize; N] = std::array::from_fn(width);

@@ -1,4 +1,4 @@
-//! `update` and `events`: the limits of a container and what it uses of them.
+//! The `update` and `events` commands, which change resource limits and report resource usage.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ impl From<UpdateError> for Failure {
     }
 }
 
-/// `update [limits] ID`.
+/// Runs `update [limits] ID`.
 #[inline(never)]
 pub(crate) fn update(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     let (mut id, mut change, mut document) = (None, Change::default(), None);
@@ -44,7 +44,7 @@ pub(crate) fn update(context: &Context<'_>, mut parser: Parser) -> Result<u8, Fa
     Ok(0)
 }
 
-/// `events [--stats] [--interval 5s] ID`.
+/// Runs `events [--stats] [--interval 5s] ID`.
 #[inline(never)]
 pub(crate) fn events(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     let (mut id, mut once, mut interval) = (None, false, INTERVAL);

@@ -1,6 +1,7 @@
-//! `mounts add|remove ID FILE`: mounts of a running container.
+//! `mounts add|remove ID FILE`: changes the mounts of a running container.
 //!
-//! FILE (or `-`) holds a JSON list of mounts as in `config.json`; `remove` also takes destinations as words.
+//! FILE (`-` for stdin) holds a JSON list of mounts in the format of `config.json`. `remove` also
+//! accepts destination paths as arguments.
 
 use std::io::Read;
 
@@ -12,10 +13,10 @@ use runtime::error::words;
 
 use super::{Context, Failure, need_id};
 
-/// No list of mounts is longer.
+/// Maximum size of the JSON mount list, in bytes.
 const DOCUMENT_LEN_MAX: u64 = 1 << 20;
 
-/// `mounts add|remove ID FILE`.
+/// Runs `mounts add|remove ID FILE`.
 #[inline(never)]
 pub(crate) fn mounts(context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     let mut words = Vec::new();
@@ -49,5 +50,6 @@ fn document(file: &str) -> Result<Vec<Mount>, Failure> {
         let file = std::fs::File::open(file).map_err(operation)?;
         file.take(DOCUMENT_LEN_MAX).read_to_end(&mut text).map_err(operation)?;
     }
-    serde_json::from_slice(&text).map_err(|cause| Failure::usage(format!("{file} is no list of mounts: {cause}")))
+    serde_json::from_slice(&text)
+        .map_err(|cause| Failure::usage(format!("{file} is not a valid list of mounts: {cause}")))
 }

@@ -1,4 +1,4 @@
-//! `run`: create and start, and in the foreground stay until the end.
+//! The `run` command: creates and starts a container and, unless detached, waits for it to exit.
 
 use std::mem::ManuallyDrop;
 
@@ -10,7 +10,7 @@ use runtime::host::{delete, launch, notify, start};
 use super::create::{Flags, prepare, print_plan};
 use super::{Context, Failure};
 
-/// `run`; its exit code is the process's.
+/// Runs a container. In the foreground, returns the exit code of its init process.
 #[inline(never)]
 pub(crate) fn run(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> {
     let flags = Flags::read(parser, true)?;
@@ -18,7 +18,7 @@ pub(crate) fn run(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> 
         return super::batch::run(context, &flags);
     }
     let request = flags.request(context)?;
-    // Never taken apart: the process ends soon after it was of use.
+    // Skip the destructor: the process exits right after this function.
     let prepared = ManuallyDrop::new(prepare(context, &request)?);
     if flags.plan {
         return print_plan(&prepared);
@@ -38,7 +38,7 @@ pub(crate) fn run(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> 
     }
     let launched = launch::launch(&request, &prepared, console, false)?;
     launched.warnings.iter().for_each(|warning| context.log.warn(warning));
-    // The host watches this command, which ends with the container.
+    // Report this process to systemd as the main pid, since it exits when the container does.
     let main = if launched.record.notify.is_some() { std::process::id() } else { 0 };
     let notify = match notify::Relay::listen(&launched.directory, &launched.record, main) {
         Ok(notify) => notify,
@@ -47,7 +47,7 @@ pub(crate) fn run(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> 
             return Err(error.into());
         }
     };
-    let ended = foreground::accompany(&launched.born, &signals, relay.as_ref(), notify.as_ref(), || {
+    let ended = foreground::supervise(&launched.spawned, &signals, relay.as_ref(), notify.as_ref(), || {
         for error in launched.start()? {
             context.log.warn(&error.to_string());
         }
@@ -68,11 +68,11 @@ pub(crate) fn run(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> 
     Ok(u8::try_from(code).unwrap_or(1))
 }
 
-/// Makes and starts a container that nobody accompanies; the pid of its first process.
+/// Creates and starts a detached container. Returns the pid of its init process.
 pub(crate) fn detached(context: &Context<'_>, request: &Request, prepared: &Prepared) -> Result<i32, Failure> {
     let launched = launch::launch(request, prepared, None, false)?;
     launched.warnings.iter().for_each(|warning| context.log.warn(warning));
-    let started = notify::Relay::listen(&launched.directory, &launched.record, launched.born.pid.unsigned_abs())
+    let started = notify::Relay::listen(&launched.directory, &launched.record, launched.spawned.pid.unsigned_abs())
         .and_then(|relay| Ok((relay, launched.start()?)));
     let relay = match started {
         Ok((relay, odd)) => {
@@ -80,7 +80,7 @@ pub(crate) fn detached(context: &Context<'_>, request: &Request, prepared: &Prep
             relay
         }
         Err(error) => {
-            // While hooks ran, somebody else may have deleted it.
+            // Another command may have deleted the container while the hooks ran.
             if launched.directory.lock_again().unwrap_or(false) {
                 let _ = delete::destroy(launched.directory, &launched.record);
             }

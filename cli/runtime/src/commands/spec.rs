@@ -1,4 +1,4 @@
-//! `spec`: a bundle's first `config.json`.
+//! The `spec` command, which writes a default `config.json`.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use runtime::error::words;
 
 use super::{Context, Failure};
 
-/// `spec [--bundle DIR] [--rootless]`.
+/// Runs `spec [--bundle DIR] [--rootless]`.
 #[inline(never)]
 pub(crate) fn spec(_context: &Context<'_>, mut parser: Parser) -> Result<u8, Failure> {
     let (mut bundle, mut rootless) = (PathBuf::from("."), false);

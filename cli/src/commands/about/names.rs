@@ -1,8 +1,8 @@
-//! What a word that is being typed may become: names of containers, images, volumes, networks, services, nodes. The shells'
-//! completion scripts ask at every press of the tab key.
+//! Shell completion of container, image, volume, network, service and node names.
 //!
-//! In: the words of the line and the definition of every command, which says what each word is. Out: names, from the state on disk
-//! or the node's socket. Never waits: who does not answer at once has no names.
+//! The completion scripts call this on every press of the tab key. The clap definitions determine
+//! which kind of name is expected. Names come from the state on disk or from the node's API; a node
+//! that responds slowly is skipped.
 
 use crate::commands::Global;
 use crate::commands::mesh::client::{At, Client};
@@ -12,12 +12,12 @@ use engine::{Engine, Roots};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// How long a node may take to answer.
+/// Timeout for fetching names from the node.
 const NODE_ANSWERS: Duration = Duration::from_millis(400);
-/// How many names a shell is given.
+/// Maximum number of completions.
 const NAMES_MAX: usize = 1000;
 
-/// What has names.
+/// A kind of object whose names can be completed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Container,
@@ -28,16 +28,16 @@ enum Kind {
     Node,
 }
 
-/// What the last word is about, and what stands before it.
+/// The context of the argument being completed.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Place {
     kinds: Vec<Kind>,
     root: Option<PathBuf>,
-    /// A path inside follows the name.
+    /// `true` if the name is followed by `:PATH`, as in `cp`.
     path: bool,
 }
 
-/// Returns what the last of these words may become, sorted.
+/// Returns the sorted completions for the last element of `words`.
 pub(super) fn names(global: &Global, definition: &Command, words: &[String]) -> Vec<String> {
     let Some((typed, before)) = words.split_last() else { return Vec::new() };
     let Some(place) = place(definition, before, typed) else { return Vec::new() };
@@ -53,7 +53,8 @@ pub(super) fn names(global: &Global, definition: &Command, words: &[String]) -> 
     all
 }
 
-/// Walks the line as the parser would; `None` where the word is no name.
+/// Determines the completion context from the preceding arguments. Returns `None` if no object name
+/// is expected.
 fn place(definition: &Command, before: &[String], typed: &str) -> Option<Place> {
     let (mut command, mut given, mut place, mut path) = (definition, 0, Place::default(), Vec::new());
     let mut words = before.iter();
@@ -89,7 +90,7 @@ fn place(definition: &Command, before: &[String], typed: &str) -> Option<Place> 
     Some(place)
 }
 
-/// What a flag's value names.
+/// Returns the kinds of object that a flag takes as its value.
 fn of_flag(word: &str) -> Option<Vec<Kind>> {
     Some(vec![match word {
         "--network" | "--net" => Kind::Network,
@@ -99,7 +100,7 @@ fn of_flag(word: &str) -> Option<Vec<Kind>> {
     }])
 }
 
-/// What an argument names: the definitions call it so.
+/// Returns the kinds of object that a positional argument accepts, based on its clap ID.
 fn of_argument(path: &[&str], argument: &str) -> Option<Vec<Kind>> {
     Some(match (path, argument) {
         (["mesh" | "secret" | "config" | "kv" | "stack", ..], _) => return None,
@@ -116,7 +117,7 @@ fn of_argument(path: &[&str], argument: &str) -> Option<Vec<Kind>> {
     })
 }
 
-/// The names there are; none where nobody can say.
+/// Returns the existing names of one kind, ignoring errors.
 fn known(kind: Kind, root: Option<PathBuf>) -> Vec<String> {
     let Ok(roots) = Roots::from_option(root.as_deref()) else { return Vec::new() };
     let Ok(engine) = Engine::open(&roots) else { return Vec::new() };
@@ -139,7 +140,7 @@ fn known(kind: Kind, root: Option<PathBuf>) -> Vec<String> {
     }
 }
 
-/// Asks the node beside; whoever hangs is left behind with this process.
+/// Fetches names from the node. On timeout, abandons the request thread and returns no names.
 fn from_node(root: Option<PathBuf>, path: &'static str, name: &'static str) -> Vec<String> {
     let (say, heard) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
@@ -148,13 +149,13 @@ fn from_node(root: Option<PathBuf>, path: &'static str, name: &'static str) -> V
             .and_then(|client| client.get::<Vec<serde_json::Value>>(path))
             .unwrap_or_default();
         let names = rows.iter().filter_map(|row| row.pointer(name)?.as_str().map(str::to_owned)).collect();
-        // Nobody listens any more when it took too long.
+        // The receiver is gone if the request timed out.
         say.send(names).ok();
     });
     heard.recv_timeout(NODE_ANSWERS).unwrap_or_default()
 }
 
-/// The script of a shell with a look at the names before its own words.
+/// Extends clap's completion script to try object names before the static completions.
 pub(super) fn script(shell: clap_complete::Shell, made: &str) -> String {
     use clap_complete::Shell;
     let (before, begin, call) = match shell {
@@ -168,7 +169,10 @@ pub(super) fn script(shell: clap_complete::Shell, made: &str) -> String {
     made[1..].to_owned()
 }
 
-/// bash takes `:` for the end of a word: the line is cut at blanks alone, and what stands before the last `:` is left out again.
+/// Name completion for bash.
+///
+/// bash treats `:` as a word break. The script therefore splits the line at whitespace itself, and
+/// strips the already typed prefix up to the last `:` from each result.
 const BASH: &str = r#"_shoal_names() {
     local line="${COMP_LINE:0:COMP_POINT}" words names cur
     read -ra words <<< "$line"
@@ -204,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_definitions_say_what_a_word_names() {
+    fn completion_kind_follows_the_argument_definition() {
         use Kind::{Container, Image, Network, Node, Service, Volume};
         for (line, kinds) in [
             ("rm ", vec![Container]),
@@ -232,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn the_scripts_ask_for_names_first() {
+    fn scripts_complete_object_names_first() {
         use clap_complete::Shell;
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
             let mut made = Vec::new();

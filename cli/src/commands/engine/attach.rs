@@ -6,35 +6,35 @@ use crate::error::Error;
 use engine::{AttachEnd, AttachOptions, Engine, Launch};
 use std::process::ExitCode;
 
-/// Connect this terminal to a running container
+/// Attach the terminal to a running container
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Do not send stdin
+    /// Do not attach stdin
     #[arg(long)]
     no_stdin: bool,
-    /// The keys that leave it running
+    /// Key sequence for detaching from the container
     #[arg(long, value_name = "KEYS", default_value = "ctrl-p,ctrl-q")]
     detach_keys: String,
-    /// Forward signals to it
+    /// Forward received signals to the container
     #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true")]
     sig_proxy: bool,
-    /// The container
+    /// Container name or ID
     container: String,
 }
 
 /// Start containers
 #[derive(Debug, clap::Args)]
 pub(crate) struct StartArgs {
-    /// Stay attached to its output; forward signals
+    /// Attach to the container's output and forward signals
     #[arg(short, long)]
     attach: bool,
-    /// Send stdin
+    /// Attach the container's stdin
     #[arg(short, long)]
     interactive: bool,
-    /// The keys that leave it running
+    /// Key sequence for detaching from the container
     #[arg(long, value_name = "KEYS", default_value = "ctrl-p,ctrl-q")]
     detach_keys: String,
-    /// The containers
+    /// Names or IDs of the containers to start
     #[arg(required = true)]
     containers: Vec<String>,
 }
@@ -73,7 +73,7 @@ pub(crate) fn start(global: &Global, args: &StartArgs) -> Result<ExitCode, Error
     let config = container.record.config;
     let stdin = args.interactive && config.interactive;
     if active {
-        // As docker: what runs is attached to.
+        // Like docker, attach to a container that is already running.
         let launch = engine.attach(name, engine::own_streams(stdin, config.tty)).map_err(explain)?;
         return finish_foreign(&engine, launch, &AttachOptions { stdin, tty: config.tty, signals: true, detach_keys });
     }
@@ -85,7 +85,8 @@ pub(crate) fn start(global: &Global, args: &StartArgs) -> Result<ExitCode, Error
     finish(&engine, launch, &AttachOptions { stdin, tty: config.tty, signals: true, detach_keys })
 }
 
-/// Carries bytes until the end; this command cleans up.
+/// Proxies the container's I/O until it exits or the user detaches. Cleans up the container after
+/// its final exit.
 pub(crate) fn finish(engine: &Engine, mut launch: Launch, options: &AttachOptions) -> Result<ExitCode, Error> {
     let end = engine::proxy(&mut launch.client, options)?;
     let code = match end {
@@ -107,14 +108,16 @@ pub(crate) fn finish(engine: &Engine, mut launch: Launch, options: &AttachOption
     Ok(ExitCode::from(u8::try_from(code & 0xff).unwrap_or(255)))
 }
 
-/// Returns the exit code of a container whose monitor has gone without a word, if it had written one down. If the monitor was killed, this
-/// command sees to the container as any other that notices.
+/// Handles an unexpected disconnect from the container's monitor.
+///
+/// Returns the exit code if the monitor recorded one. If the monitor was killed, cleans up the
+/// container and returns an error.
 fn lost(engine: &Engine, launch: &Launch) -> Result<i32, Error> {
     let (id, name) = (launch.container.id(), launch.container.name());
     match engine.load(id) {
         Ok(now) if now.abandoned => engine.cleanup(id).map_err(|error| explain(error).code(125))?,
         Ok(now) if !now.state.status.is_active() && now.state.error.is_empty() => return Ok(now.state.exit_code),
-        // Another was faster.
+        // Another process has already cleaned up.
         _ => {}
     }
     let follows = match engine.load(id) {

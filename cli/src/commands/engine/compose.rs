@@ -1,6 +1,6 @@
-//! `generate compose`: containers that were made by hand as a compose file, for `stack deploy` or any other tool that reads one.
+//! `generate compose`: converts existing containers to a compose file.
 //!
-//! In: the records of containers. Out: the file's document, and what of them it cannot say. Pure.
+//! Also reports the settings that the file cannot express. This module performs no I/O.
 
 use container::{ContainerConfig, FOREVER, HealthCheck, Mount, MountKind, Resources, RestartPolicy};
 use engine::container::record::Record;
@@ -8,7 +8,7 @@ use oci::quantity::{parse_bytes, show_cpus, show_duration};
 use serde_json::{Map, Value, json};
 use std::time::Duration;
 
-/// Returns the document, and a sentence for each container that asked for more than it says.
+/// Returns the compose document, and a warning for each container with settings that were omitted.
 pub(super) fn document(records: &[Record]) -> (Value, Vec<String>) {
     let (mut services, mut volumes, mut left) = (Map::new(), Map::new(), Vec::new());
     for record in records {
@@ -16,7 +16,7 @@ pub(super) fn document(records: &[Record]) -> (Value, Vec<String>) {
             volumes.insert(mount.source.clone(), json!({"external": true, "name": mount.source}));
         }
         services.insert(record.name.clone(), literal(service(record)));
-        let more = unsaid(&record.config);
+        let more = omitted_settings(&record.config);
         if !more.is_empty() {
             left.push(format!("{}: not in the file: {}", record.name, more.join(", ")));
         }
@@ -29,7 +29,7 @@ pub(super) fn document(records: &[Record]) -> (Value, Vec<String>) {
 }
 
 fn service(record: &Record) -> Value {
-    // A new property is named here, whether or not the file has a word for it.
+    // Destructure exhaustively, so that a new field fails to compile until it is handled here.
     let ContainerConfig {
         args,
         entrypoint,
@@ -50,13 +50,13 @@ fn service(record: &Record) -> Value {
         cap_add,
         cap_drop,
         resources,
-        // The record says these.
+        // These values are taken from `record` instead.
         image: _,
         name: _,
         // These concern only the terminal of `shoal run`.
         interactive: _,
         detach: _,
-        // `unsaid` names these if they were asked for.
+        // The remaining fields are not exported; `omitted_settings` reports those that are set.
         rootfs: _,
         annotations: _,
         group_add: _,
@@ -132,13 +132,16 @@ fn service(record: &Record) -> Value {
     put("deploy", deploy(resources, restart_policy));
     put("x-mesh", umask.map_or(Value::Null, |mask| json!({"umask": format!("{mask:04o}")})));
     if let Some(entrypoint) = entrypoint {
-        // An empty one is said too: without it the image's is back.
+        // Write an empty entrypoint too: omitting it would restore the image's entrypoint.
         out.insert("entrypoint".into(), json!(entrypoint));
     }
     out.into()
 }
 
-/// Whether a published port is that of every address, the only kind a stack has: without its address it would be open to all.
+/// Returns `true` if a port is published on all host addresses.
+///
+/// Stacks support only such ports. Dropping the address from any other port would expose it too
+/// widely.
 fn is_everywhere(port: &str) -> bool {
     !port.starts_with('[') && port.split(':').count() <= 2
 }
@@ -157,7 +160,7 @@ fn mount(mount: &Mount) -> Value {
     value
 }
 
-/// The bytes of a tmpfs, when this option says them.
+/// Returns the size in bytes if `option` is the `size=` option of a tmpfs mount.
 fn size(mount: &Mount, option: &str) -> Option<u64> {
     let text = option.strip_prefix("size=").filter(|_| mount.kind == MountKind::Tmpfs)?;
     parse_bytes(text).ok()
@@ -203,7 +206,7 @@ fn deploy(resources: &Resources, restart_policy: &RestartPolicy) -> Value {
         out.insert("resources".into(), json!({"limits": most}));
     }
     let policy = match restart_policy {
-        // A stack restarts what ends; a container by itself does not.
+        // Stacks restart containers by default, so "none" must be explicit.
         RestartPolicy::No => json!({"condition": "none"}),
         RestartPolicy::OnFailure { max: 0 } => json!({"condition": "on-failure"}),
         RestartPolicy::OnFailure { max } => json!({"condition": "on-failure", "max_attempts": max}),
@@ -213,8 +216,8 @@ fn deploy(resources: &Resources, restart_policy: &RestartPolicy) -> Value {
     out.into()
 }
 
-/// What a container asked for and the file does not say: flags, or the names of its record.
-fn unsaid(config: &ContainerConfig) -> Vec<String> {
+/// Returns the settings that the compose file omits, as flags or field names.
+fn omitted_settings(config: &ContainerConfig) -> Vec<String> {
     let mut rest = config.clone();
     let none = ContainerConfig::default();
     for (own, empty) in [
@@ -258,14 +261,14 @@ fn unsaid(config: &ContainerConfig) -> Vec<String> {
     said
 }
 
-/// The names of the fields that have another value here than there.
+/// Returns the names of the fields that differ between two values.
 fn differing<T: serde::Serialize>(here: &T, there: &T) -> impl Iterator<Item = String> {
     let (here, there) = (json!(here), json!(there));
     let fields = here.as_object().cloned().unwrap_or_default().into_iter();
     fields.filter(move |(name, value)| there[name.as_str()] != *value).map(|(name, _)| name)
 }
 
-/// A compose file replaces `$NAME`; two make one.
+/// Escapes `$` as `$$` in all string values to prevent compose variable interpolation.
 fn literal(value: Value) -> Value {
     match value {
         Value::String(text) => text.replace('$', "$$").into(),
@@ -281,7 +284,7 @@ mod tests {
     use container::{Limits, parse_mount, parse_tmpfs, parse_volume};
 
     #[test]
-    fn what_was_run_by_hand_is_read_by_stack_deploy() {
+    fn generated_file_is_accepted_by_stack_deploy() {
         let config = ContainerConfig {
             args: vec!["sh".into(), "-c".into(), "echo $HOME".into()],
             env: vec!["A=$1".into()],
@@ -335,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_file_cannot_say_is_named_and_not_said_wrongly() {
+    fn unsupported_settings_are_omitted_and_reported() {
         let config = ContainerConfig {
             env: vec!["PATH".into()],
             publish: vec!["127.0.0.1:8080:80".into(), "[::1]:81:81".into(), "82:82".into()],

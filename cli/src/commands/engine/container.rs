@@ -8,21 +8,21 @@ use oci::quantity::show_total;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 
-/// Remove all containers that do not run
+/// Remove all stopped containers
 #[derive(Debug, clap::Args)]
 pub(crate) struct PruneArgs {
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(short, long)]
     force: bool,
-    /// Only these: label, until
+    /// Remove only containers that match a filter (keys: label, until)
     #[arg(long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
 }
 
-/// Give back what a container that ended still holds
+/// Release the resources of an exited container
 #[derive(Debug, clap::Args)]
 pub(crate) struct CleanupArgs {
-    /// Its id
+    /// Container ID
     container: String,
 }
 
@@ -40,15 +40,15 @@ pub(crate) fn cleanup(global: &Global, args: &CleanupArgs) -> Result<ExitCode, E
     Ok(ExitCode::SUCCESS)
 }
 
-/// What a removal of all containers that do not run has come to.
+/// The result of pruning stopped containers.
 pub(crate) struct Pruned {
-    /// What it has freed.
+    /// Disk space reclaimed.
     pub(crate) bytes: u64,
-    /// Whether some could not be removed, which stderr says by then.
+    /// A failure code if any container could not be removed. The errors have already been printed.
     pub(crate) code: ExitCode,
 }
 
-/// Removes every container that does not run and prints their ids.
+/// Removes the stopped containers that match `filters` and prints their IDs.
 pub(crate) fn prune(engine: &Engine, filters: &[String]) -> Result<Pruned, Error> {
     let now = engine::host::clock::now();
     let (mut rest, mut until) = (Vec::new(), None);
@@ -57,7 +57,7 @@ pub(crate) fn prune(engine: &Engine, filters: &[String]) -> Result<Pruned, Error
             Some(text) => {
                 until = Some(
                     engine::host::clock::parse_local(text, now)
-                        .ok_or_else(|| Error::new(format!("filter until={text}: no time")))?,
+                        .ok_or_else(|| Error::new(format!("filter until={text}: invalid time")))?,
                 );
             }
             None => rest.push(filter.clone()),
@@ -78,12 +78,12 @@ pub(crate) fn prune(engine: &Engine, filters: &[String]) -> Result<Pruned, Error
                 removed.push(container.record.id.clone());
                 pruned.bytes += size;
             }
-            // Started or removed by somebody else in between: not ours to remove any more.
+            // Another process started or removed the container in the meantime: skip it.
             Err(EngineError::NoSuchContainer { .. } | EngineError::State { .. }) => {}
             Err(error) => pruned.code = explain(error).report(),
         }
     }
-    // Also what killed commands have left.
+    // Also remove directories left behind by killed commands.
     engine.sweep_folders().map_err(explain)?;
     if !removed.is_empty() {
         println!("Deleted Containers:\n{}\n", removed.join("\n"));
@@ -91,10 +91,10 @@ pub(crate) fn prune(engine: &Engine, filters: &[String]) -> Result<Pruned, Error
     Ok(pruned)
 }
 
-/// Asks on the terminal; without one the answer is no.
+/// Prompts for confirmation. Fails if stdin is not a terminal.
 pub(crate) fn confirmed(what: &str) -> Result<bool, Error> {
     if !std::io::stdin().is_terminal() {
-        return Err(Error::new("not confirmed: stdin is no terminal").hint("use -f"));
+        return Err(Error::new("not confirmed: stdin is not a terminal").hint("use -f"));
     }
     eprint!("WARNING! {what}\nAre you sure you want to continue? [y/N] ");
     std::io::stderr().flush()?;

@@ -1,4 +1,4 @@
-//! `cp`, `diff`, `export`, `commit`.
+//! The `cp`, `diff`, `export` and `commit` commands.
 
 use super::{explain, open};
 use crate::commands::Global;
@@ -11,10 +11,10 @@ use std::io::{BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// Show what a container has changed in its root file system
+/// List changes to files in a container's file system
 #[derive(Debug, clap::Args)]
 pub(crate) struct DiffArgs {
-    /// The container
+    /// Container name or ID
     container: String,
 }
 
@@ -26,13 +26,13 @@ pub(crate) fn diff(global: &Global, args: &DiffArgs) -> Result<ExitCode, Error> 
     Ok(ExitCode::SUCCESS)
 }
 
-/// Write a container's whole file system as a tar
+/// Export a container's file system as a tar archive
 #[derive(Debug, clap::Args)]
 pub(crate) struct ExportArgs {
-    /// Into a file instead of stdout
+    /// Write to a file instead of stdout
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// The container
+    /// Container name or ID
     container: String,
 }
 
@@ -40,7 +40,9 @@ pub(crate) fn export(global: &Global, args: &ExportArgs) -> Result<ExitCode, Err
     let engine = open(global)?;
     let Some(path) = &args.output else {
         if std::io::stdout().is_terminal() {
-            return Err(Error::new("a tar is not for a terminal").hint("use -o FILE or redirect stdout"));
+            return Err(
+                Error::new("refusing to write a tar archive to a terminal").hint("use -o FILE or redirect stdout")
+            );
         }
         engine.export(&args.container, std::io::stdout().lock()).map_err(explain)?;
         return Ok(ExitCode::SUCCESS);
@@ -53,24 +55,25 @@ pub(crate) fn export(global: &Global, args: &ExportArgs) -> Result<ExitCode, Err
     Ok(ExitCode::SUCCESS)
 }
 
-/// Make an image of a container's changes
+/// Create an image from a container's changes
 #[derive(Debug, clap::Args)]
 pub(crate) struct CommitArgs {
-    /// Who made it
+    /// Author of the image
     #[arg(short, long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     author: String,
-    /// Change the config: CMD, ENTRYPOINT, ENV, EXPOSE, LABEL, ONBUILD, STOPSIGNAL, USER, VOLUME, WORKDIR
+    /// Apply a Dockerfile instruction to the image: CMD, ENTRYPOINT, ENV, EXPOSE, LABEL, ONBUILD,
+    /// STOPSIGNAL, USER, VOLUME or WORKDIR
     #[arg(short, long, value_name = "INSTRUCTION")]
     change: Vec<String>,
-    /// A remark for the history
+    /// Commit message to record in the image history
     #[arg(short, long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     message: String,
-    /// Freeze the container meanwhile
+    /// Pause the container during the commit
     #[arg(short, long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pause: bool,
-    /// The container
+    /// Container name or ID
     container: String,
-    /// The image's name
+    /// Name of the new image
     #[arg(value_name = "NAME[:TAG]")]
     name: Option<Reference>,
 }
@@ -87,27 +90,27 @@ pub(crate) fn commit(global: &Global, args: &CommitArgs) -> Result<ExitCode, Err
     Ok(ExitCode::SUCCESS)
 }
 
-/// Copy files between a container and this host: `-` is a tar on stdin or stdout
+/// Copy files between a container and this host
 #[derive(Debug, clap::Args)]
 pub(crate) struct CpArgs {
-    /// Keep owners and attributes
+    /// Preserve file ownership and attributes
     #[arg(short, long)]
     archive: bool,
-    /// Follow a link that is named as the source
+    /// Follow the source path if it is a symbolic link
     #[arg(short = 'L', long)]
     follow_link: bool,
-    /// Say nothing
+    /// Do not print a summary after copying
     #[arg(short, long)]
     quiet: bool,
-    /// CONTAINER:PATH, PATH or -
+    /// Source: CONTAINER:PATH, a local path, or `-` to read a tar archive from stdin
     #[arg(value_name = "SOURCE")]
     source: String,
-    /// PATH, CONTAINER:PATH or -
+    /// Destination: CONTAINER:PATH, a local path, or `-` to write a tar archive to stdout
     #[arg(value_name = "DESTINATION")]
     destination: String,
 }
 
-/// One end of `cp`.
+/// The source or destination of `cp`.
 #[derive(Debug, PartialEq, Eq)]
 enum End<'a> {
     Container(&'a str, &'a Path),
@@ -116,7 +119,8 @@ enum End<'a> {
 }
 
 impl<'a> End<'a> {
-    /// As docker: `a:b` is a container's unless it begins with `/` or `.`.
+    /// Parses an argument as docker does: `a:b` is a container path unless it starts with `/` or
+    /// `.`.
     fn parse(text: &'a str) -> Self {
         match text.split_once(':') {
             _ if text == "-" => Self::Stream,
@@ -136,19 +140,21 @@ pub(crate) fn cp(global: &Global, args: &CpArgs) -> Result<ExitCode, Error> {
         (End::Host(from), End::Container(name, path)) => engine.copy_in(name, from, path, options),
         (End::Container(name, path), End::Stream) => {
             if std::io::stdout().is_terminal() {
-                return Err(Error::new("a tar is not for a terminal").hint("redirect stdout"));
+                return Err(Error::new("refusing to write a tar archive to a terminal").hint("redirect stdout"));
             }
             engine.copy_out_tar(name, path, options, BufWriter::new(std::io::stdout())).map_err(explain)?;
             return Ok(ExitCode::SUCCESS);
         }
         (End::Stream, End::Container(name, path)) => engine.copy_in_tar(name, std::io::stdin(), path),
         (End::Container(..), End::Container(..)) => {
-            return Err(Error::new("copying between containers is not supported").hint("copy to this host and on"));
+            return Err(
+                Error::new("copying between containers is not supported").hint("copy the files to this host first")
+            );
         }
         _ => return Err(Error::new("must specify at least one container source").hint("CONTAINER:PATH").code(1)),
     };
     let bytes = bytes.map_err(explain)?;
-    // As docker: a person wants to know.
+    // Like docker, print a summary for interactive users.
     if !args.quiet && std::io::stderr().is_terminal() {
         eprintln!("Successfully copied {} to {}", show_size(bytes), args.destination);
     }

@@ -1,4 +1,5 @@
-//! `shoal create`, and what `run` shares with it: the image is there, the name is free, the id is written.
+//! `shoal create`, and the steps it shares with `run`: pulling the image, checking the name and
+//! writing the ID file.
 
 use super::flags::Flags;
 use super::{explain, open, warn};
@@ -11,7 +12,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 
-/// Make a container without starting it
+/// Create a container without starting it
 #[derive(Debug, clap::Args)]
 #[command(disable_help_flag = true)]
 pub(crate) struct Args {
@@ -21,36 +22,42 @@ pub(crate) struct Args {
 
 pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    let how = How::of(&args.flags);
+    let how = CreateOptions::of(&args.flags);
     let config = args.flags.config()?;
     let made = create(global, &engine, &config, &how)?;
     println!("{}", made.id);
     Ok(ExitCode::SUCCESS)
 }
 
-/// What is asked for beside the container itself.
+/// Creation options that are not part of the container's configuration.
 #[derive(Debug)]
-pub(crate) struct How {
-    /// `always`, `missing` or `never`.
+pub(crate) struct CreateOptions {
+    /// The pull policy: `always`, `missing` or `never`.
     pull: String,
     quiet: bool,
     cidfile: Option<PathBuf>,
     replace: bool,
 }
 
-impl How {
+impl CreateOptions {
     pub(crate) fn of(flags: &Flags) -> Self {
         let (pull, cidfile) = (flags.pull.clone(), flags.cidfile.clone());
         Self { pull, quiet: flags.quiet, cidfile, replace: flags.replace }
     }
 }
 
-/// Makes a container, pulling its image first when that is asked for.
-pub(crate) fn create(global: &Global, engine: &Engine, config: &ContainerConfig, how: &How) -> Result<Created, Error> {
+/// Creates a container, pulling its image first if the pull policy requires it.
+pub(crate) fn create(
+    global: &Global,
+    engine: &Engine,
+    config: &ContainerConfig,
+    how: &CreateOptions,
+) -> Result<Created, Error> {
     let fail = |error| explain(error).code(125);
     let pull = how.pull.as_str();
     let cidfile = match &how.cidfile {
-        // Made before anything else: two commands with one file must not both make a container.
+        // Create the ID file first, so that only one of two commands using the same file creates a
+        // container.
         Some(path) => Some((
             fs::OpenOptions::new().write(true).create_new(true).open(path).map_err(|error| {
                 Error::from(error).context(format!("container ID file {}", path.display())).code(125)
@@ -76,7 +83,8 @@ pub(crate) fn create(global: &Global, engine: &Engine, config: &ContainerConfig,
             fetch(global, config, how.quiet).map_err(|error| guess(engine, config, error))?;
         }
         if how.replace && !config.name.is_empty() {
-            // Only once it is known that there can be a new one. What the old one kept in volumes stays.
+            // Validate the new configuration before removing the old container. Its volumes are
+            // kept.
             engine.check(config).map_err(fail)?;
             match engine.remove(&config.name, true, false) {
                 Ok(()) | Err(EngineError::NoSuchContainer { .. }) => {}
@@ -106,15 +114,16 @@ pub(crate) fn create(global: &Global, engine: &Engine, config: &ContainerConfig,
     }
 }
 
-/// Names an image of this host that may have been meant.
+/// Adds a hint to `error` if a local image has a similar name.
 fn guess(engine: &Engine, config: &ContainerConfig, error: Error) -> Error {
     match engine.similar_image(&config.image).filter(|name| *name != config.image) {
-        Some(name) => error.hint(format!("did you mean {name:?}, which is here?")),
+        Some(name) => error.hint(format!("did you mean {name:?}, which is available locally?")),
         None => error,
     }
 }
 
-/// Pulls with `shoal pull`, whose words go to stderr: stdout belongs to the container.
+/// Runs `shoal pull` with its output redirected to stderr, because stdout is reserved for the
+/// container.
 fn fetch(global: &Global, config: &ContainerConfig, quiet: bool) -> Result<(), Error> {
     let mut command = Command::new(std::env::current_exe()?);
     if let Some(root) = &global.root {

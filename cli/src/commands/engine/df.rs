@@ -1,4 +1,4 @@
-//! `system df`: what images, containers and volumes take of the disk, and what could be given back.
+//! `system df`: used and reclaimable disk space of images, containers and volumes.
 
 use super::{explain, open, ps};
 use crate::commands::Global;
@@ -13,10 +13,10 @@ use std::process::ExitCode;
 /// Show disk usage
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Every image, container and volume by itself
+    /// Show the disk usage of each image, container and volume
     #[arg(short, long)]
     verbose: bool,
-    /// table, json, or a Go template
+    /// Output format: table, json or a Go template
     #[arg(long, value_name = "FORMAT", conflicts_with = "verbose")]
     format: Option<String>,
 }
@@ -51,7 +51,7 @@ const VOLUMES: [Column; 3] = [
     Column { field: "Size", heading: "SIZE" },
 ];
 
-/// One thing that takes room.
+/// The disk usage of one container or volume.
 struct Item {
     bytes: u64,
     used: bool,
@@ -128,7 +128,7 @@ fn row(kind: &str, (total, active): (usize, usize), (bytes, idle): (u64, u64)) -
     })
 }
 
-/// Bytes of all images, and of what only images have that nothing uses; a blob of several images counts once.
+/// Returns the total and the reclaimable size of `images` in bytes. Shared blobs count once.
 fn image_bytes(images: &[image::ImageRecord], used: impl Fn(&str) -> bool) -> (u64, u64) {
     let mut blobs = BTreeMap::new();
     for image in images {
@@ -142,7 +142,7 @@ fn image_bytes(images: &[image::ImageRecord], used: impl Fn(&str) -> bool) -> (u
     (blobs.values().map(|(size, _)| size).sum(), idle)
 }
 
-/// What could be freed, as docker writes it.
+/// Formats reclaimable space as docker does: a size followed by a percentage.
 fn reclaimable(bytes: u64, of: u64) -> String {
     if of == 0 {
         return show_total(bytes);

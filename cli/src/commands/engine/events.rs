@@ -10,26 +10,26 @@ use serde_json::json;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Show what happens
+/// Stream events of containers, images, networks and volumes
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Only these: container, event, image, label, network, type, volume
+    /// Filter events (keys: container, event, image, label, network, type, volume)
     #[arg(short, long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
-    /// json, or a Go template
+    /// Output format: json or a Go template
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
-    /// From this time on
+    /// Show events since this time
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Up to this time
+    /// Stream events until this time
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
 }
 
-/// What `--filter` knows.
+/// Keys accepted by `--filter`.
 const KEYS: [&str; 7] = ["container", "event", "image", "label", "network", "type", "volume"];
-/// What has events.
+/// Object types that emit events.
 const KINDS: [&str; 4] = ["container", "image", "network", "volume"];
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
@@ -39,29 +39,31 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         None => Ok(None),
         Some(text) => engine::host::clock::parse_local(text, now)
             .map(Some)
-            .ok_or_else(|| Error::new(format!("{text:?} is no time"))),
+            .ok_or_else(|| Error::new(format!("{text:?} is not a valid time"))),
     };
     let (since, until) = (time(&args.since)?, time(&args.until)?);
     let filters: Vec<(&str, &str)> = args
         .filter
         .iter()
-        .map(|text| text.split_once('=').ok_or_else(|| Error::new(format!("invalid filter {text:?}: KEY=VALUE"))))
+        .map(|text| {
+            text.split_once('=').ok_or_else(|| Error::new(format!("invalid filter {text:?}: expected KEY=VALUE")))
+        })
         .collect::<Result<_, _>>()?;
     if let Some((key, _)) = filters.iter().find(|(key, _)| !KEYS.contains(key)) {
-        return Err(Error::new(format!("invalid filter {key:?}: {}", KEYS.join(", "))));
+        return Err(Error::new(format!("invalid filter {key:?}: expected one of {}", KEYS.join(", "))));
     }
     let unknown = |(key, value): &&(&str, &str)| *key == "type" && !KINDS.contains(value);
     if let Some((_, kind)) = filters.iter().find(unknown) {
-        return Err(Error::new(format!("--filter type={kind}: {} have events", KINDS.join(", "))));
+        return Err(Error::new(format!("--filter type={kind}: expected one of {}", KINDS.join(", "))));
     }
     let template = match args.format.as_deref() {
         None | Some("json" | "{{json .}}") => None,
         Some(text) => Some(Template::parse(text)?),
     };
     let file = events::file(&engine.roots().run);
-    // Before the first look: what is written meanwhile wakes the first wait.
+    // Start watching before the first read, so that no event written in between is missed.
     let watcher = events::Watcher::new(&engine.roots().run)?;
-    // With an end in the past there is only history.
+    // Read past events if `--since` is set or `--until` is in the past.
     let history = since.is_some() || until.is_some_and(|until| until < now);
     let mut follower = events::Follower::new(&file, history)?;
     let from = since.unwrap_or(0);
@@ -91,7 +93,7 @@ fn fits(event: &Event, filters: &[(&str, &str)]) -> bool {
         }
         "event" => event.action == value || event.action.split(':').next() == Some(value),
         "image" if event.kind == "image" => {
-            // By id, by name, by name without its tag.
+            // Match the event's ID or its `name` attribute.
             event.id == value || event.attributes.get("name").is_some_and(|name| name == value)
         }
         "image" => event.attributes.get("image").is_some_and(|image| image == value),
@@ -118,7 +120,7 @@ fn print(event: &Event, format: Option<&str>, template: Option<&Template>) -> Re
     });
     match (format, template) {
         (_, Some(template)) => {
-            // In a template docker's fields have other names than in its document.
+            // Docker capitalizes these fields in templates, but not in JSON output.
             for (field, name) in
                 [("Status", "status"), ("From", "from"), ("Scope", "scope"), ("Time", "time"), ("TimeNano", "timeNano")]
             {

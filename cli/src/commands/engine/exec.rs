@@ -7,39 +7,39 @@ use engine::{EngineError, ExecOptions};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Run one more process in a running container
+/// Run a command in a running container
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Leave it running in the background
+    /// Run the command in the background
     #[arg(short, long)]
     detach: bool,
-    /// The keys that leave it running
+    /// Key sequence for detaching from the command
     #[arg(long, value_name = "KEYS", default_value = "ctrl-p,ctrl-q")]
     detach_keys: String,
-    /// Set a variable
+    /// Set an environment variable
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
-    /// Read variables from a file
+    /// Read environment variables from a file
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
     /// Keep stdin open
     #[arg(short, long)]
     interactive: bool,
-    /// Give it a terminal
+    /// Allocate a pseudo-TTY
     #[arg(short, long)]
     tty: bool,
-    /// All capabilities
+    /// Give the command all Linux capabilities
     #[arg(long)]
     privileged: bool,
-    /// User: NAME|ID[:GROUP]
+    /// User to run the command as: NAME|ID[:GROUP]
     #[arg(short, long)]
     user: Option<String>,
-    /// Working directory
+    /// Working directory inside the container
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
-    /// The container
+    /// Container name or ID
     container: String,
-    /// Command and arguments
+    /// Command to run, with its arguments
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
 }
@@ -58,7 +58,8 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
     for entry in args.env {
         match entry.contains('=') {
             true => env.push(entry),
-            // Not set here: not set there.
+            // A bare NAME takes its value from our environment. If it is unset, it is unset in the
+            // container too.
             false => env.push(std::env::var(&entry).map_or_else(|_| entry.clone(), |value| format!("{entry}={value}"))),
         }
     }

@@ -1,4 +1,4 @@
-//! The flags of `run` and `create`, and the description of a container that they make.
+//! The flags of `run` and `create`, and their conversion to a [`ContainerConfig`].
 
 use crate::error::Error;
 use container::{
@@ -11,25 +11,25 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-/// The largest env, label or seccomp file that is read, in bytes.
+/// Maximum size of an env, label or seccomp file, in bytes.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Flags that `run`, `create`, `service create` and `service update` have in common.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Common {
-    /// User inside: NAME|ID[:GROUP]
+    /// User to run the container as: NAME|ID[:GROUP]
     #[arg(short, long, allow_hyphen_values = true)]
     user: Option<String>,
-    /// Working directory inside
+    /// Working directory inside the container
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
-    /// Permissions that new files do not get, in octal; 0022 if not given
+    /// Umask of the container's processes, in octal [default: 0022]
     #[arg(long, value_name = "MASK", value_parser = ContainerConfig::parse_umask)]
     umask: Option<u32>,
-    /// Allocate a terminal
+    /// Allocate a pseudo-TTY
     #[arg(short, long)]
     pub(crate) tty: bool,
-    /// Run a small init that collects orphaned processes
+    /// Run an init process in the container that reaps orphaned processes
     #[arg(long)]
     init: bool,
     /// Make the root file system read-only
@@ -41,13 +41,14 @@ pub(crate) struct Common {
     /// Log driver: json-file, local, k8s-file, syslog, journald or none
     #[arg(long, value_name = "DRIVER")]
     log_driver: Option<String>,
-    /// Option of the log driver. Without max-size a log has 5 files of 50 MB; max-size=-1 removes the limit
+    /// Set a log driver option. By default, logs rotate through 5 files of 50 MB; max-size=-1
+    /// removes the limit
     #[arg(long, value_name = "KEY=VALUE")]
     log_opt: Vec<String>,
 }
 
 impl Common {
-    /// Writes the flags that were given into a description.
+    /// Applies the flags that were set to `config`.
     pub(crate) fn apply(&self, config: &mut ContainerConfig) {
         let Self { user, workdir, umask, tty, init, read_only, stop_signal, log_driver, log_opt } = self;
         for (field, given) in
@@ -60,7 +61,7 @@ impl Common {
         config.init |= init;
         config.read_only |= read_only;
         if let Some(driver) = log_driver.as_ref().filter(|driver| **driver != config.logging.driver) {
-            // Another driver has other options.
+            // Options are specific to a driver, so reset them when the driver changes.
             config.logging = LogConfig { driver: driver.clone(), ..LogConfig::default() };
         }
         config.logging.options.extend(pairs(log_opt));
@@ -73,10 +74,10 @@ pub(crate) struct Flags {
     /// Print usage
     #[arg(long, action = clap::ArgAction::Help)]
     help: Option<bool>,
-    /// Name the container
+    /// Assign a name to the container
     #[arg(long)]
     name: Option<String>,
-    /// Remove it, with its anonymous volumes, when it ends
+    /// Remove the container and its anonymous volumes when it exits
     #[arg(long)]
     rm: bool,
     /// Keep stdin open
@@ -84,14 +85,14 @@ pub(crate) struct Flags {
     pub(crate) interactive: bool,
     #[command(flatten)]
     pub(crate) common: Common,
-    /// Mount a volume or a path: [SOURCE:]TARGET[:OPTIONS]
-    #[arg(short, long, value_name = "SPEC", allow_hyphen_values = true, value_parser = told(|text: &str| container::parse_volume(text, &here())))]
+    /// Mount a volume or host path: [SOURCE:]TARGET[:OPTIONS]
+    #[arg(short, long, value_name = "SPEC", allow_hyphen_values = true, value_parser = reason_only(|text: &str| container::parse_volume(text, &here())))]
     volume: Vec<Mount>,
-    /// Mount: type=bind|volume|tmpfs,source=…,target=…[,readonly]…
-    #[arg(long, value_name = "SPEC", value_parser = told(|text: &str| container::parse_mount(text, &here())))]
+    /// Add a mount to the container: type=bind|volume|tmpfs,source=…,target=…[,readonly]…
+    #[arg(long, value_name = "SPEC", value_parser = reason_only(|text: &str| container::parse_mount(text, &here())))]
     mount: Vec<Mount>,
-    /// Mount memory: TARGET[:OPTIONS]
-    #[arg(long, value_name = "SPEC", value_parser = told(container::parse_tmpfs))]
+    /// Mount a tmpfs: TARGET[:OPTIONS]
+    #[arg(long, value_name = "SPEC", value_parser = reason_only(container::parse_tmpfs))]
     tmpfs: Vec<Mount>,
     /// Mount the volumes of another container: NAME[:ro]
     #[arg(long, value_name = "NAME")]
@@ -99,34 +100,35 @@ pub(crate) struct Flags {
     /// Publish a port: [[IP:]HOST:]CONTAINER[/tcp|udp]
     #[arg(short, long, value_name = "SPEC")]
     publish: Vec<String>,
-    /// Publish all exposed ports on free ports
+    /// Publish all exposed ports on free host ports
     #[arg(short = 'P', long)]
     publish_all: bool,
     /// Expose a port without publishing it
     #[arg(long, value_name = "PORT")]
     expose: Vec<String>,
-    /// Set a variable; NAME alone takes its value from here
+    /// Set an environment variable; without =VALUE, copy it from the current environment
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
-    /// Read variables from a file
+    /// Read environment variables from a file
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
-    /// Connect to a network: bridge, host, none, container:NAME, a network's name, without root pasta or slirp4netns; or name=NAME[,alias=…][,ip=…][,ip6=…][,mac-address=…]
-    #[arg(long, visible_alias = "net", value_name = "NETWORK", value_parser = told(NetworkAttachment::from_str))]
+    /// Connect to a network: a network name, bridge, host, none or container:NAME; in rootless mode
+    /// also pasta or slirp4netns. Long form: name=NAME[,alias=…][,ip=…][,ip6=…][,mac-address=…]
+    #[arg(long, visible_alias = "net", value_name = "NETWORK", value_parser = reason_only(NetworkAttachment::from_str))]
     network: Vec<NetworkAttachment>,
-    /// Another name on its network
+    /// Add a DNS alias for the container on its network
     #[arg(long, visible_alias = "net-alias", value_name = "NAME")]
     network_alias: Vec<String>,
-    /// Its IPv4 address
+    /// IPv4 address of the container
     #[arg(long)]
     ip: Option<Ipv4Addr>,
-    /// Its IPv6 address
+    /// IPv6 address of the container
     #[arg(long)]
     ip6: Option<Ipv6Addr>,
-    /// Its MAC address
+    /// MAC address of the container
     #[arg(long, value_name = "MAC")]
     mac_address: Option<String>,
-    /// Restart when it ends: no, on-failure[:N], always, unless-stopped
+    /// Restart policy: no, on-failure[:N], always or unless-stopped
     #[arg(long, value_name = "POLICY")]
     restart: Option<container::RestartPolicy>,
     /// Set a label
@@ -138,193 +140,195 @@ pub(crate) struct Flags {
     /// Set an OCI annotation
     #[arg(long, value_name = "KEY=VALUE")]
     annotation: Vec<String>,
-    /// Limit memory
+    /// Memory limit, such as 512m
     #[arg(short, long, value_name = "BYTES", value_parser = parse_bytes)]
     memory: Option<u64>,
-    /// Limit memory and swap together; -1 for unlimited swap
+    /// Limit on memory plus swap (-1 for unlimited swap)
     #[arg(long, value_name = "BYTES", allow_hyphen_values = true, value_parser = parse_limit)]
     memory_swap: Option<i64>,
     /// Soft memory limit
     #[arg(long, value_name = "BYTES", value_parser = size)]
     memory_reservation: Option<i64>,
-    /// Tendency to swap, 0 to 100
+    /// Memory swappiness of the container, from 0 to 100
     #[arg(long, value_name = "N", allow_hyphen_values = true, value_parser = clap::value_parser!(i64).range(-1..=100))]
     memory_swappiness: Option<i64>,
-    /// Do not kill it when its memory is used up
+    /// Disable the OOM killer for the container
     #[arg(long)]
     oom_kill_disable: bool,
-    /// Limit CPUs, as 1.5
+    /// Maximum number of CPUs to use, such as 1.5
     #[arg(long, value_name = "N", value_parser = parse_cpus)]
     cpus: Option<u64>,
-    /// Share of CPU when it is scarce
+    /// CPU shares (weight relative to other containers)
     #[arg(short = 'c', long, value_name = "N")]
     cpu_shares: Option<u64>,
-    /// CPU period in µs
+    /// Length of the CPU scheduling period, in microseconds
     #[arg(long, value_name = "US")]
     cpu_period: Option<u64>,
-    /// CPU time per period in µs
+    /// CPU time allowed per scheduling period, in microseconds
     #[arg(long, value_name = "US", allow_hyphen_values = true)]
     cpu_quota: Option<i64>,
-    /// CPUs it may run on, as 0-2,4
+    /// CPUs the container may run on, such as 0-2,4
     #[arg(long, value_name = "LIST")]
     cpuset_cpus: Option<String>,
-    /// Memory nodes it may use
+    /// NUMA memory nodes the container may use, such as 0-1
     #[arg(long, value_name = "LIST")]
     cpuset_mems: Option<String>,
-    /// Limit processes; -1 for no limit
+    /// Maximum number of processes (-1 for unlimited)
     #[arg(long, value_name = "N", allow_hyphen_values = true)]
     pids_limit: Option<i64>,
-    /// Share of block I/O, 10 to 1000
+    /// Relative block I/O weight, from 10 to 1000
     #[arg(long, value_name = "N")]
     blkio_weight: Option<u16>,
-    /// The same for one device: /dev/DEVICE:WEIGHT
-    #[arg(long, value_name = "SPEC", value_parser = told(DeviceRate::from_str))]
+    /// Relative block I/O weight for one device: /dev/DEVICE:WEIGHT
+    #[arg(long, value_name = "SPEC", value_parser = reason_only(DeviceRate::from_str))]
     blkio_weight_device: Vec<DeviceRate>,
-    /// Limit reading: /dev/DEVICE:RATE
-    #[arg(long, value_name = "SPEC", value_parser = told(DeviceRate::from_str))]
+    /// Limit bytes read per second from a device: /dev/DEVICE:RATE
+    #[arg(long, value_name = "SPEC", value_parser = reason_only(DeviceRate::from_str))]
     device_read_bps: Vec<DeviceRate>,
-    /// Limit writing: /dev/DEVICE:RATE
-    #[arg(long, value_name = "SPEC", value_parser = told(DeviceRate::from_str))]
+    /// Limit bytes written per second to a device: /dev/DEVICE:RATE
+    #[arg(long, value_name = "SPEC", value_parser = reason_only(DeviceRate::from_str))]
     device_write_bps: Vec<DeviceRate>,
-    /// Limit read operations: /dev/DEVICE:RATE
-    #[arg(long, value_name = "SPEC", value_parser = told(DeviceRate::from_str))]
+    /// Limit read operations per second on a device: /dev/DEVICE:RATE
+    #[arg(long, value_name = "SPEC", value_parser = reason_only(DeviceRate::from_str))]
     device_read_iops: Vec<DeviceRate>,
-    /// Limit write operations: /dev/DEVICE:RATE
-    #[arg(long, value_name = "SPEC", value_parser = told(DeviceRate::from_str))]
+    /// Limit write operations per second on a device: /dev/DEVICE:RATE
+    #[arg(long, value_name = "SPEC", value_parser = reason_only(DeviceRate::from_str))]
     device_write_iops: Vec<DeviceRate>,
-    /// Its processes are killed sooner or later when memory is short, -1000 to 1000
+    /// Adjust the OOM killer's preference for the container, from -1000 to 1000
     #[arg(long, value_name = "N", allow_hyphen_values = true)]
     oom_score_adj: Option<i32>,
-    /// The cgroup below which it lives
+    /// Parent cgroup of the container
     #[arg(long, value_name = "PATH")]
     cgroup_parent: Option<String>,
-    /// Further groups
+    /// Add the container's user to a supplementary group
     #[arg(long, value_name = "GROUP")]
     group_add: Vec<String>,
-    /// Host name
+    /// Host name of the container
     #[arg(short = 'h', long)]
     hostname: Option<String>,
-    /// NIS domain name
+    /// NIS domain name of the container
     #[arg(long)]
     domainname: Option<String>,
-    /// Replace the image's entrypoint; empty clears it
+    /// Override the image's entrypoint (an empty string clears it)
     #[arg(long, value_name = "COMMAND")]
     entrypoint: Option<String>,
-    /// When to pull the image: always, missing, never
+    /// When to pull the image
     #[arg(long, value_name = "WHEN", default_value = "missing", value_parser = ["always", "missing", "never"])]
     pub(crate) pull: String,
-    /// Say nothing while the image is pulled
+    /// Do not print progress while pulling the image
     #[arg(short, long)]
     pub(crate) quiet: bool,
-    /// The platform of the image
+    /// Platform of the image, such as linux/arm64
     #[arg(long, value_name = "OS/ARCH", env = "DOCKER_DEFAULT_PLATFORM", hide_env_values = true)]
     platform: Option<oci::Platform>,
-    /// Write the id into a file that must not exist
+    /// Write the container ID to this file, which must not exist yet
     #[arg(long, value_name = "FILE")]
     pub(crate) cidfile: Option<PathBuf>,
-    /// Add a capability, or ALL
+    /// Add a Linux capability (ALL adds every capability)
     #[arg(long, value_name = "CAP")]
     cap_add: Vec<String>,
-    /// Drop a capability, or ALL
+    /// Drop a Linux capability (ALL drops every capability)
     #[arg(long, value_name = "CAP")]
     cap_drop: Vec<String>,
-    /// All capabilities, all devices, no filter
+    /// Grant all capabilities and access to all devices, and disable seccomp
     #[arg(long)]
     privileged: bool,
-    /// Offer a device: HOST[:CONTAINER[:rwm]]
-    #[arg(long, value_name = "SPEC", value_parser = told(container::Device::from_str))]
+    /// Add a host device to the container: HOST[:CONTAINER[:rwm]]
+    #[arg(long, value_name = "SPEC", value_parser = reason_only(container::Device::from_str))]
     device: Vec<container::Device>,
-    /// Allow devices: 'TYPE MAJOR:MINOR ACCESS'
+    /// Add a rule to the cgroup's list of allowed devices: 'TYPE MAJOR:MINOR ACCESS'
     #[arg(long, value_name = "RULE")]
     device_cgroup_rule: Vec<String>,
-    /// seccomp=FILE|unconfined, no-new-privileges, apparmor=, label=, systempaths=unconfined, mask=, unmask=
+    /// Set a security option: seccomp=FILE|unconfined, no-new-privileges, apparmor=PROFILE,
+    /// label=OPTION, systempaths=unconfined, mask=PATH or unmask=PATH
     #[arg(long, value_name = "OPTION")]
     security_opt: Vec<String>,
-    /// Limits: NAME=SOFT[:HARD]
-    #[arg(long, value_name = "SPEC", value_parser = told(container::Ulimit::from_str))]
+    /// Set a ulimit: NAME=SOFT[:HARD]
+    #[arg(long, value_name = "SPEC", value_parser = reason_only(container::Ulimit::from_str))]
     ulimit: Vec<container::Ulimit>,
     /// Size of /dev/shm
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     shm_size: Option<u64>,
-    /// Kernel parameter
+    /// Set a kernel parameter in the container
     #[arg(long, value_name = "NAME=VALUE")]
     sysctl: Vec<String>,
-    /// A line in /etc/hosts: NAME:ADDRESS
+    /// Add an entry to the container's /etc/hosts
     #[arg(long, value_name = "NAME:IP")]
     add_host: Vec<String>,
-    /// DNS server
+    /// DNS server for the container to use
     #[arg(long, value_name = "IP")]
     dns: Vec<String>,
-    /// DNS search domain
+    /// Add a DNS search domain
     #[arg(long, value_name = "DOMAIN")]
     dns_search: Vec<String>,
-    /// DNS option
+    /// Add a resolver option to the container's /etc/resolv.conf
     #[arg(long, visible_alias = "dns-opt", value_name = "OPTION")]
     dns_option: Vec<String>,
-    /// Know another container by an alias: NAME[:ALIAS]
+    /// Make another container reachable under an alias: NAME[:ALIAS]
     #[arg(long, value_name = "NAME")]
     link: Vec<String>,
-    /// Command that tells whether it is healthy
+    /// Shell command that checks the container's health
     #[arg(long, value_name = "COMMAND")]
     health_cmd: Option<String>,
-    /// Time between two probes
+    /// Time between health checks
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_nanos)]
     health_interval: Option<u64>,
-    /// Time a probe may take
+    /// Maximum time one health check may take
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_nanos)]
     health_timeout: Option<u64>,
-    /// Failures in a row that make it unhealthy
+    /// Consecutive failed health checks before the container is marked unhealthy
     #[arg(long, value_name = "N")]
     health_retries: Option<u32>,
-    /// Time in which failures do not count
+    /// Startup period during which failed health checks are not counted
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_nanos)]
     health_start_period: Option<u64>,
-    /// Time between two probes in the start period
+    /// Time between health checks during the startup period
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_nanos)]
     health_start_interval: Option<u64>,
-    /// No probes, whatever the image says
+    /// Disable the image's health check
     #[arg(long)]
     no_healthcheck: bool,
-    /// Seconds from that signal to SIGKILL; -1 waits for ever
+    /// Seconds to wait for the container to stop before killing it (-1 waits indefinitely)
     #[arg(long, value_name = "SECONDS", allow_negative_numbers = true, value_parser = clap::value_parser!(i64).range(-1..))]
     stop_timeout: Option<i64>,
-    /// Seconds after which it is killed
+    /// Kill the container after it has run for this many seconds
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<u64>,
-    /// Process numbers: host or container:NAME
+    /// PID namespace to use: host or container:NAME
     #[arg(long, value_name = "MODE")]
     pid: Option<String>,
-    /// System V IPC: private, host, shareable or container:NAME
+    /// IPC namespace to use: private, host, shareable or container:NAME
     #[arg(long, value_name = "MODE")]
     ipc: Option<String>,
-    /// Host name of: private or host
+    /// UTS (host name) namespace to use: private or host
     #[arg(long, value_name = "MODE")]
     uts: Option<String>,
-    /// User ids: host, auto or keep-id
+    /// User namespace to use: host, auto or keep-id
     #[arg(long, value_name = "MODE")]
     userns: Option<String>,
-    /// Control groups: private or host
+    /// Cgroup namespace to use: private or host
     #[arg(long, value_name = "MODE")]
     cgroupns: Option<String>,
-    /// Show a file read-only below /run/secrets: SOURCE[:TARGET]
+    /// Mount a host file read-only under /run/secrets: SOURCE[:TARGET]
     #[arg(long, value_name = "FILE")]
     secret: Vec<String>,
-    /// Remove a container that has this name first
+    /// Replace an existing container with the same name
     #[arg(long)]
     pub(crate) replace: bool,
-    /// The image is a directory of this host
+    /// Treat IMAGE as a host directory that contains the root file system
     #[arg(long)]
     rootfs: bool,
-    /// The image
+    /// Image to create the container from
     #[arg(value_name = "IMAGE")]
     pub(crate) image: String,
-    /// Command and arguments
+    /// Command to run in the container, with its arguments
     #[arg(value_name = "COMMAND", trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
 }
 
 impl Flags {
-    /// The networks, and what is said of the container on each. The flags of one network are for the first, as docker has it.
+    /// Returns the network names and the endpoint settings for each network. As in docker, flags
+    /// such as `--ip` apply to the first network.
     fn endpoints(&self) -> Result<(Vec<String>, BTreeMap<String, Endpoint>), Error> {
         let mut endpoints = BTreeMap::new();
         for (at, network) in self.network.iter().enumerate() {
@@ -350,7 +354,8 @@ impl Flags {
         Ok((self.network.iter().map(|network| network.name.clone()).collect(), endpoints))
     }
 
-    /// Reads everything the flags name: files, this process's environment, sizes.
+    /// Builds the container's configuration, reading the files and environment variables that the
+    /// flags refer to.
     pub(crate) fn config(self) -> Result<ContainerConfig, Error> {
         let (networks, endpoints) = self.endpoints()?;
         let mounts = self.volume.into_iter().chain(self.mount).chain(self.tmpfs).collect();
@@ -364,7 +369,8 @@ impl Flags {
             }
             match entry.contains('=') {
                 true => env.push(entry),
-                // Not set here: not set there, whatever the image says.
+                // A bare NAME takes its value from our environment. If it is unset, it is unset in
+                // the container too, even if the image defines it.
                 false => {
                     env.push(std::env::var(&entry).map_or_else(|_| entry.clone(), |value| format!("{entry}={value}")))
                 }
@@ -497,34 +503,35 @@ impl Flags {
     }
 }
 
-/// A limit; 0 is none, as docker has it.
+/// Maps a limit of 0 to `None`, because docker treats 0 as "not set".
 pub(crate) fn given<T: Default + PartialEq>(limit: Option<T>) -> Option<T> {
     limit.filter(|limit| *limit != T::default())
 }
 
-/// Returns the limit of processes that a flag asks for: 0 and -1 lift it.
+/// Normalizes `--pids-limit`: zero and negative values become -1 (unlimited).
 pub(crate) fn pids(limit: i64) -> i64 {
     if limit > 0 { limit } else { -1 }
 }
 
-/// Reads a flag's value; the parser names the flag and the value, so that only the reason is left to say.
-pub(crate) fn told<T>(
+/// Adapts a parser for clap. Keeps only the reason of an error, because clap already prints the
+/// flag and the value.
+pub(crate) fn reason_only<T>(
     read: impl Fn(&str) -> Result<T, ParseError> + Clone + Send + Sync + 'static,
 ) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static {
     move |text| read(text).map_err(|error| error.reason)
 }
 
-/// Returns the folder that relative paths of mounts start from.
+/// Returns the directory against which relative mount paths are resolved.
 fn here() -> PathBuf {
     std::env::current_dir().unwrap_or_default()
 }
 
-/// Reads a size, which the runtime specification keeps as a signed number.
+/// Parses a byte size as `i64`, the type that the OCI runtime specification uses.
 pub(crate) fn size(text: &str) -> Result<i64, QuantityError> {
     parse_bytes(text)?.try_into().map_err(|_| QuantityError::Bytes)
 }
 
-/// `KEY=VALUE` texts as pairs; a key alone has an empty value.
+/// Splits each `KEY=VALUE` string into a pair. A bare key gets an empty value.
 pub(crate) fn pairs(texts: &[String]) -> impl Iterator<Item = (String, String)> + '_ {
     texts.iter().map(|text| pair(text))
 }
@@ -539,7 +546,8 @@ fn split_commas(texts: &[String]) -> Vec<String> {
     texts.iter().flat_map(|text| text.split(',')).filter(|text| !text.is_empty()).map(str::to_owned).collect()
 }
 
-/// A secret's source as an absolute path, so that the container starts from any folder.
+/// Makes the source path of a secret absolute, so that the container can be started from any
+/// directory.
 fn secret(text: &str) -> Result<String, Error> {
     let (source, target) = text.split_once(':').unwrap_or((text, ""));
     let source = std::path::absolute(source)?;
@@ -558,7 +566,10 @@ fn lines(text: &str) -> impl Iterator<Item = &str> {
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
-/// docker's env files: `NAME=VALUE` to the end of the line without quotes, `NAME` alone from this environment.
+/// Parses a docker env file.
+///
+/// Values extend to the end of the line, and quotes are not interpreted. A bare `NAME` takes its
+/// value from the current environment.
 pub(crate) fn environment(text: &str, file: &Path) -> Result<Vec<String>, Error> {
     let mut env = Vec::new();
     for (number, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
@@ -569,7 +580,7 @@ pub(crate) fn environment(text: &str, file: &Path) -> Result<Vec<String>, Error>
         let name = line.split('=').next().unwrap_or_default();
         if name.is_empty() || name.contains(char::is_whitespace) {
             let place = format!("{}:{}", file.display(), number + 1);
-            return Err(Error::new(format!("{place}: {name:?} is no name of a variable")).code(125));
+            return Err(Error::new(format!("{place}: {name:?} is not a valid variable name")).code(125));
         }
         match line.contains('=') {
             true => env.push(line.to_owned()),
@@ -583,10 +594,10 @@ pub(crate) fn environment(text: &str, file: &Path) -> Result<Vec<String>, Error>
 mod tests {
     use super::*;
 
-    /// The flags of a verb, each with all its spellings.
+    /// Returns the flags of a command, each with its short and long names and aliases.
     fn flags(verb: &str) -> Vec<Vec<String>> {
         let definition = crate::definition();
-        let verb = definition.find_subcommand(verb).expect("a verb");
+        let verb = definition.find_subcommand(verb).expect("the command should exist");
         let spellings = |arg: &clap::Arg| {
             let long =
                 arg.get_long_and_visible_aliases().unwrap_or_default().into_iter().map(|long| format!("--{long}"));
@@ -620,7 +631,7 @@ mod tests {
             let words: Vec<&str> = body.split([' ', '"', '\'', '=']).collect();
             let uses = |spelling: &String| match spelling.strip_prefix("--") {
                 Some(_) => words.contains(&spelling.as_str()),
-                // Among others, as in `-it`.
+                // A short flag may be combined with others, as in `-it`.
                 None => words.iter().any(|word| {
                     let cluster =
                         word.strip_prefix('-').filter(|letters| letters.bytes().all(|byte| byte.is_ascii_alphabetic()));
@@ -633,7 +644,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_cannot_be_is_told_with_its_flag() {
+    fn invalid_value_error_names_the_flag() {
         let definition = crate::definition();
         for line in [
             "--memory 1x",
@@ -657,7 +668,7 @@ mod tests {
             let words = ["shoal", "run", flag, value, "image"];
             let told = definition.clone().try_get_matches_from(words).expect_err(line).to_string();
             assert!(told.contains(&format!("'{flag} <")) && told.contains(&format!("'{value}'")), "{told}");
-            assert!(!told.contains(&format!("{value:?}")), "the value is said twice: {told}");
+            assert!(!told.contains(&format!("{value:?}")), "the value is printed twice: {told}");
         }
     }
 

@@ -6,10 +6,10 @@ use crate::error::Error;
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
 
-/// Probe a container's health now: exit code 0 healthy, 1 not
+/// Run a container's health check now; exit with 0 if healthy and 1 otherwise
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The container
+    /// Container name or ID
     container: String,
 }
 

@@ -9,18 +9,18 @@ use serde_json::{Value, json};
 use std::fs;
 use std::process::ExitCode;
 
-/// Show what this engine is and runs on
+/// Show system information
 #[derive(Debug, clap::Args)]
 pub(crate) struct InfoArgs {
-    /// json, or a Go template
+    /// Output format: json or a Go template
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
 }
 
-/// Show the version
+/// Show version information
 #[derive(Debug, clap::Args)]
 pub(crate) struct VersionArgs {
-    /// json, or a Go template
+    /// Output format: json or a Go template
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
 }
@@ -72,7 +72,8 @@ pub(crate) fn info(global: &Global, args: &InfoArgs) -> Result<ExitCode, Error> 
         "RunRoot": roots.run,
         "Name": read("/proc/sys/kernel/hostname"),
         "ServerVersion": env!("CARGO_PKG_VERSION"),
-        // Scripts ask whether there is a swarm: a node of a mesh is one's.
+        // Scripts read this field to detect docker swarm mode; report a running mesh node as
+        // active.
         "Swarm": {"LocalNodeState": if roots.run.join("node.sock").exists() { "active" } else { "inactive" }},
         "SecurityOptions": security_options(),
         "Warnings": warnings(),
@@ -106,7 +107,7 @@ pub(crate) fn info(global: &Global, args: &InfoArgs) -> Result<ExitCode, Error> 
     })
 }
 
-/// What confines containers by default.
+/// Returns the security mechanisms that apply to containers by default.
 fn security_options() -> Vec<String> {
     let mut options = vec!["name=seccomp,profile=builtin".to_owned()];
     if let engine::container::apparmor::Default::Loaded(profile) = engine::host::apparmor::for_containers() {
@@ -116,7 +117,7 @@ fn security_options() -> Vec<String> {
     options
 }
 
-/// What the host could confine containers by, and does not.
+/// Returns warnings if AppArmor or SELinux is available on the host but not used for containers.
 fn warnings() -> Vec<&'static str> {
     [engine::host::apparmor::for_containers().hint(), engine::host::selinux::hint()].into_iter().flatten().collect()
 }

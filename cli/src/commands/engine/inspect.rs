@@ -1,4 +1,4 @@
-//! `shoal inspect`: docker's document of a container, from its record and its state.
+//! `shoal inspect`: builds docker's inspect JSON from a container's record and state.
 
 use super::{explain, open};
 use crate::commands::Global;
@@ -14,19 +14,19 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Look into containers
+/// Show details of containers
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// json, or a Go template
+    /// Output format: json or a Go template
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
-    /// Include sizes
+    /// Include the disk usage of containers
     #[arg(short, long)]
     size: bool,
-    /// Only objects of this kind
+    /// Look up only objects of this type
     #[arg(long, value_name = "KIND", value_parser = ["container", "image", "network", "volume"])]
     r#type: Option<String>,
-    /// Names or ids
+    /// Names or IDs of the objects to inspect
     #[arg(required = true)]
     names: Vec<String>,
 }
@@ -85,7 +85,7 @@ fn one(engine: &Engine, name: &str, args: &Args) -> Result<Value, Error> {
     Err(Error::new(format!("no such object: {name}")))
 }
 
-/// `SOURCE:TARGET[:OPTIONS]`, as `-v` takes it.
+/// Formats a mount in `-v` syntax: `SOURCE:TARGET[:OPTIONS]`.
 fn bind(mount: &Mount) -> String {
     let mut options = mount.options.clone();
     if mount.read_only {
@@ -95,18 +95,18 @@ fn bind(mount: &Mount) -> String {
     format!("{}:{}{options}", mount.source, mount.target)
 }
 
-/// One mount as `--mount` would ask for it.
+/// Converts a mount to an entry of `HostConfig.Mounts`.
 fn asked(mount: &Mount) -> Value {
     json!({"Type": mount.kind.name(), "Source": mount.source, "Target": mount.target, "ReadOnly": mount.read_only})
 }
 
-/// How mounts made later on one side reach the other.
+/// Returns the mount's propagation mode, `rprivate` by default.
 fn propagation(mount: &Mount) -> &str {
     let known = ["shared", "slave", "private", "unbindable", "rshared", "rslave", "rprivate", "runbindable"];
     mount.options.iter().map(String::as_str).find(|option| known.contains(option)).unwrap_or("rprivate")
 }
 
-/// What `-p` asked for, by the container's port.
+/// Returns the port bindings requested with `-p`, keyed by container port.
 fn bindings(publish: &[String]) -> Value {
     let mut bindings = Map::new();
     for port in publish.iter().filter_map(|text| engine::network::publish::parse(text).ok()).flatten() {
@@ -122,7 +122,7 @@ fn bindings(publish: &[String]) -> Value {
     bindings.into()
 }
 
-/// The networks that a container will join, or shares, and is not connected to now.
+/// Returns address-less entries for the configured networks of a container that is not connected.
 fn unconnected(network_ids: &BTreeMap<String, String>, record: &Record) -> Map<String, Value> {
     let config = &record.config;
     let names = match Mode::parse(&config.networks) {
@@ -144,7 +144,7 @@ fn unconnected(network_ids: &BTreeMap<String, String>, record: &Record) -> Map<S
     names.into_iter().map(endpoint).collect()
 }
 
-/// The address that was asked for on a network.
+/// Returns the `IPAMConfig` with the static IPv4 address requested on `network`, or null.
 fn fixed(record: &Record, network: &str) -> Value {
     let own = record.config.endpoints.get(network);
     let first = record.config.networks.first().is_none_or(|first| first == network);
@@ -152,7 +152,7 @@ fn fixed(record: &Record, network: &str) -> Value {
     ip.or_else(|| record.config.ip.clone().filter(|_| first)).map_or(Value::Null, |ip| json!({"IPv4Address": ip}))
 }
 
-/// Under which names others find a container on a network; none on the default one.
+/// Returns the container's DNS names on a network, or null on the default network.
 fn dns_names(record: &Record, attachment: &Attachment) -> Value {
     if attachment.network == engine::network::DEFAULT {
         return Value::Null;
@@ -166,12 +166,12 @@ fn dns_names(record: &Record, attachment: &Attachment) -> Value {
     json!(names)
 }
 
-/// What `--device-read-bps` and its like asked for.
+/// Converts per-device I/O limits, such as `--device-read-bps`, to docker's JSON.
 fn rates(rates: &[DeviceRate]) -> Vec<Value> {
     rates.iter().map(|one| json!({"Path": one.path, "Rate": one.rate})).collect()
 }
 
-/// docker's `Healthcheck`, times in ns.
+/// Builds docker's `Healthcheck` object. Durations are in nanoseconds.
 fn check(check: &container::HealthCheck) -> Value {
     json!({
         "Test": check.test, "Interval": check.interval, "Timeout": check.timeout, "StartPeriod": check.start_period,
@@ -179,7 +179,8 @@ fn check(check: &container::HealthCheck) -> Value {
     })
 }
 
-/// Docker's `HostConfig`. A new property of containers is named here, also if its place is another.
+/// Builds docker's `HostConfig` object. The exhaustive destructuring ensures that no new config
+/// field is overlooked.
 fn host_config(config: &ContainerConfig) -> Value {
     let ContainerConfig {
         annotations,
@@ -216,7 +217,7 @@ fn host_config(config: &ContainerConfig) -> Value {
         cgroup_parent,
         oom_score_adj,
         resources,
-        // Docker shows these elsewhere in its document.
+        // Docker reports these fields outside of `HostConfig`.
         image: _,
         name: _,
         args: _,
@@ -292,18 +293,19 @@ fn host_config(config: &ContainerConfig) -> Value {
 /// Facts about a container that are not in its record and state.
 #[derive(Debug, Default)]
 pub(super) struct Facts {
-    /// The networks that it is connected to.
+    /// The container's current network connections.
     pub(super) attachments: Vec<Attachment>,
-    /// The ids of this host's networks by name, if the container is connected to none.
+    /// Network IDs by name. Filled only if `attachments` is empty.
     pub(super) network_ids: BTreeMap<String, String>,
-    /// The folders of its volumes by name.
+    /// Volume directories by volume name.
     pub(super) volumes: BTreeMap<String, PathBuf>,
-    /// Its AppArmor profile; empty on a host without AppArmor.
+    /// The container's AppArmor profile; empty on a host without AppArmor.
     pub(super) apparmor: String,
     pub(super) labels: Labels,
-    /// The folder of the files that it has written.
+    /// The directory of the container's writable layer.
     pub(super) upper: Option<PathBuf>,
-    /// The bytes that it has written, and those with its image, if they are asked for.
+    /// Size of the writable layer and total size including the image, in bytes. Set only with
+    /// `--size`.
     pub(super) sizes: Option<(u64, u64)>,
 }
 
@@ -313,7 +315,7 @@ impl Facts {
         let config = &container.record.config;
         let attachments = engine.attachments(container);
         let network_ids = match attachments.is_empty() {
-            // Not by `find`, which makes the default network.
+            // Use `list`, because `find` would create the default network.
             true => engine.networks().list().unwrap_or_default().into_iter().map(|one| (one.name, one.id)).collect(),
             false => BTreeMap::new(),
         };
@@ -326,7 +328,7 @@ impl Facts {
             volumes: named.filter_map(|name| Some((name.clone(), volumes.path(&volumes.find(name).ok()?)))).collect(),
             apparmor: engine::container::apparmor::profile(config, apparmor::for_containers())
                 .unwrap_or_else(unconfined),
-            // Of one that joins a container that is gone there are none to tell.
+            // The lookup fails if the labels are shared with a removed container; report none then.
             labels: engine.labels(container).unwrap_or_default(),
             upper: engine.upper(container),
             sizes: size.then(|| super::ps::sizes(engine, container)),
@@ -334,12 +336,12 @@ impl Facts {
     }
 }
 
-/// docker's document.
+/// Returns docker's inspect JSON for a container.
 pub(crate) fn document(engine: &Engine, container: &Container, size: bool) -> Value {
     document_of(container, &Facts::look_up(engine, container, size))
 }
 
-/// Returns docker's document from what the engine has looked up.
+/// Builds docker's inspect JSON from a container and `facts`, without querying the engine.
 pub(super) fn document_of(container: &Container, facts: &Facts) -> Value {
     let Facts { attachments, network_ids, volumes, apparmor, labels, upper, sizes } = facts;
     let (record, state) = (&container.record, &container.state);
@@ -481,7 +483,7 @@ pub(super) fn document_of(container: &Container, facts: &Facts) -> Value {
             "Entrypoint": if entrypoint.is_empty() { Value::Null } else { json!(entrypoint) },
             "Labels": record.labels(),
             "StopSignal": stop_signal,
-            // podman's; docker has none.
+            // `Umask` is a podman field; docker has no equivalent.
             "Umask": format!("{:04o}", config.umask.unwrap_or(0o022)),
             "StopTimeout": config.stop_grace_ms.map(|ms| if ms == FOREVER { json!(-1) } else { json!(ms.div_ceil(1000)) }),
             "Healthcheck": record.health().as_ref().map(check),

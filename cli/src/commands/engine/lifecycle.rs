@@ -1,4 +1,4 @@
-//! `stop`, `restart`, `kill`, `pause`, `unpause`, `rm`, `wait`.
+//! The `stop`, `restart`, `kill`, `pause`, `unpause`, `rm` and `wait` commands.
 
 use super::{each, each_at_once, explain, open, warn};
 use crate::commands::Global;
@@ -7,21 +7,21 @@ use engine::EngineError;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Stop containers: their stop signal, then SIGKILL
+/// Stop containers, killing them if they do not exit in time
 #[derive(Debug, clap::Args)]
 pub(crate) struct StopArgs {
-    /// Signal to begin with
+    /// Signal to send instead of the container's stop signal
     #[arg(short, long)]
     signal: Option<String>,
-    /// Seconds until SIGKILL; -1 waits for ever
+    /// Seconds to wait before killing the container (-1 waits indefinitely)
     #[arg(short, long, visible_alias = "time", value_name = "SECONDS", allow_hyphen_values = true)]
     timeout: Option<i64>,
-    /// The containers
+    /// Container names or IDs
     #[arg(required = true)]
     containers: Vec<String>,
 }
 
-/// Stop containers and start them again
+/// Restart containers
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestartArgs {
     #[command(flatten)]
@@ -31,26 +31,26 @@ pub(crate) struct RestartArgs {
 /// Send a signal to containers
 #[derive(Debug, clap::Args)]
 pub(crate) struct KillArgs {
-    /// The signal
+    /// Signal to send to the containers
     #[arg(short, long, default_value = "KILL")]
     signal: String,
-    /// The containers
+    /// Container names or IDs
     #[arg(required = true)]
     containers: Vec<String>,
 }
 
-/// Freeze all processes of containers
+/// Pause all processes in containers
 #[derive(Debug, clap::Args)]
 pub(crate) struct PauseArgs {
-    /// The containers
+    /// Container names or IDs
     #[arg(required = true)]
     containers: Vec<String>,
 }
 
-/// Thaw all processes of containers
+/// Resume paused containers
 #[derive(Debug, clap::Args)]
 pub(crate) struct UnpauseArgs {
-    /// The containers
+    /// Container names or IDs
     #[arg(required = true)]
     containers: Vec<String>,
 }
@@ -58,21 +58,21 @@ pub(crate) struct UnpauseArgs {
 /// Remove containers
 #[derive(Debug, clap::Args)]
 pub(crate) struct RmArgs {
-    /// Kill running ones; a missing one is no error
+    /// Kill running containers first, and do not fail if a container does not exist
     #[arg(short, long)]
     force: bool,
-    /// Remove their anonymous volumes too
+    /// Also remove the containers' anonymous volumes
     #[arg(short, long)]
     volumes: bool,
-    /// The containers
+    /// Container names or IDs
     #[arg(required = true)]
     containers: Vec<String>,
 }
 
-/// Wait until containers end and print their exit codes
+/// Wait for containers to exit and print their exit codes
 #[derive(Debug, clap::Args)]
 pub(crate) struct WaitArgs {
-    /// The containers
+    /// Container names or IDs
     #[arg(required = true)]
     containers: Vec<String>,
 }
@@ -88,7 +88,7 @@ pub(crate) fn stop(global: &Global, args: &StopArgs) -> Result<ExitCode, Error> 
 pub(crate) fn restart(global: &Global, args: &RestartArgs) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     let args = &args.stop;
-    // In the order given: one may live in the namespaces of another.
+    // Restart sequentially, because one container may share the namespaces of another.
     each(&args.containers, |name| {
         warn(&engine.restart(name, args.signal.as_deref(), args.timeout)?);
         Ok(Some(name.to_owned()))
@@ -119,8 +119,8 @@ pub(crate) fn unpause(global: &Global, args: &UnpauseArgs) -> Result<ExitCode, E
     })
 }
 
-/// Among how many other containers a removal that found its own looks for what killed commands have left. Beyond, `container prune`
-/// does.
+/// A successful `rm -f` also scans for orphaned directories if at most this many containers remain.
+/// With more containers, that is left to `container prune`.
 const SWEPT_ALONG_MAX: usize = 16;
 
 pub(crate) fn rm(global: &Global, args: &RmArgs) -> Result<ExitCode, Error> {
@@ -130,7 +130,7 @@ pub(crate) fn rm(global: &Global, args: &RmArgs) -> Result<ExitCode, Error> {
         Err(error) => {
             whole.store(false, Ordering::Relaxed);
             if args.force && matches!(error, EngineError::NoSuchContainer { .. }) {
-                // As docker: told, and no failure.
+                // Like docker, print the error but exit successfully.
                 explain(error).report();
                 Ok(None)
             } else {
@@ -139,9 +139,9 @@ pub(crate) fn rm(global: &Global, args: &RmArgs) -> Result<ExitCode, Error> {
         }
         Ok(()) => Ok(Some(name.to_owned())),
     })?;
-    // Among many that are removed one after the other each would look at all the others.
+    // Limit the scan, or removing many containers one by one would take quadratic time.
     if args.force && (!whole.load(Ordering::Relaxed) || engine.ids().map_err(explain)?.len() <= SWEPT_ALONG_MAX) {
-        // What killed commands have left of containers that no name leads to.
+        // Remove orphaned container directories left by killed commands.
         engine.sweep_folders().map_err(explain)?;
     }
     Ok(code)

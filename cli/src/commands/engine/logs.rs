@@ -10,25 +10,25 @@ use std::process::ExitCode;
 /// Show a container's log
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Go on while it runs
+    /// Stream new log output while the container runs
     #[arg(short, long)]
     follow: bool,
-    /// Only the last N entries, or all
+    /// Number of entries to show from the end of the log
     #[arg(short = 'n', long, value_name = "N", default_value = "all", allow_hyphen_values = true)]
     tail: String,
-    /// Not before: a time, unix seconds, or a duration ago
+    /// Show logs since this time: a timestamp, Unix seconds, or a relative time such as 10m
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Not after
+    /// Show logs until this time: a timestamp, Unix seconds, or a relative time such as 10m
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
-    /// Begin each line with its time
+    /// Prefix each line with a timestamp
     #[arg(short, long)]
     timestamps: bool,
-    /// Begin each line with the container's labels and variables the log driver names
+    /// Prefix each line with the labels and environment variables selected with --log-opt
     #[arg(long)]
     details: bool,
-    /// The container
+    /// Container name or ID
     container: String,
 }
 
@@ -38,12 +38,12 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let time = |flag: &str, text: &Option<String>| match text {
         None => Ok(None),
         Some(text) => engine::host::clock::parse_local(text, now).map(Some).ok_or_else(|| {
-            Error::new(format!("invalid value for --{flag}: {text:?} is no time"))
+            Error::new(format!("invalid value for --{flag}: {text:?} is not a valid time"))
                 .hint("use 2026-01-02T15:04:05, unix seconds, or a duration such as 10m")
         }),
     };
     let query = Query {
-        // docker: anything that is no number means all.
+        // Like docker, treat any non-numeric value as "all".
         tail: args.tail.parse().ok(),
         since: time("since", &args.since)?,
         until: time("until", &args.until)?,
@@ -81,7 +81,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     };
     let done = engine.logs(&args.container, &query, args.follow, &mut print);
     match done {
-        // `| head` has seen enough.
+        // The reader closed the pipe, as `head` does. This is not an error.
         Err(engine::EngineError::Query(engine::log::QueryError::Io { source, .. }))
             if source.kind() == io::ErrorKind::BrokenPipe => {}
         other => other.map_err(explain)?,

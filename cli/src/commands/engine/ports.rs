@@ -1,13 +1,13 @@
-//! docker's PORTS: what a running container exposes and where the host publishes it.
+//! Formats a container's exposed and published ports for the PORTS column of `ps`.
 //!
-//! In: its published ports and those it exposes. Out: one text; ports that follow each other are one range.
+//! As in docker, consecutive ports are merged into ranges.
 
 use container::Protocol;
 use engine::network::{PublishedPort, publish};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-/// Ports that follow each other and are the same on both sides.
+/// Consecutive ports that are either unpublished or published under the same number.
 struct Range {
     host: Option<IpAddr>,
     protocol: Protocol,
@@ -15,7 +15,7 @@ struct Range {
     last: u16,
 }
 
-/// Returns the column. Ranges come first, then those that have another number on the host.
+/// Formats the PORTS column: ranges first, then ports published under a different number.
 pub(super) fn column<'a>(published: &[&PublishedPort], exposed: impl Iterator<Item = &'a String>) -> String {
     let mut all = BTreeSet::new();
     for port in published {
@@ -24,7 +24,7 @@ pub(super) fn column<'a>(published: &[&PublishedPort], exposed: impl Iterator<It
         }
     }
     let taken: BTreeSet<_> = published.iter().map(|port| (port.container_port, port.protocol)).collect();
-    // What could not be read was refused when the container was made.
+    // Parsing cannot fail here: invalid ports were rejected when the container was created.
     let exposed = exposed.flat_map(|text| publish::parse_exposed(text).unwrap_or_default());
     all.extend(exposed.filter(|port| !taken.contains(port)).map(|(port, protocol)| (port, protocol, None)));
     let (mut ranges, mut others): (Vec<Range>, Vec<String>) = (Vec::new(), Vec::new());
@@ -62,7 +62,7 @@ fn shown(range: &Range) -> String {
 mod tests {
     use super::*;
     #[test]
-    fn ports_that_follow_each_other_are_a_range() {
+    fn consecutive_ports_are_merged_into_a_range() {
         let port = |host_port, container_port| PublishedPort {
             host_ip: Some("127.0.0.1".parse().unwrap()),
             host_port,

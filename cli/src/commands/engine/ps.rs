@@ -15,28 +15,29 @@ use std::time::Duration;
 /// List containers
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Also those that do not run
+    /// Include stopped containers
     #[arg(short, long)]
     all: bool,
-    /// Only these: id, name, label, exited, status, ancestor, before, since, volume, network, publish, expose, health
+    /// Filter containers (keys: id, name, label, exited, status, ancestor, before, since, volume,
+    /// network, publish, expose, health)
     #[arg(short, long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
-    /// table, json, or a Go template
+    /// Output format: table, json or a Go template
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
-    /// The last N, whatever they do
+    /// Show the N most recently created containers, in any state
     #[arg(short = 'n', long, value_name = "N", allow_hyphen_values = true)]
     last: Option<i64>,
-    /// The last one, whatever it does
+    /// Show the most recently created container, in any state
     #[arg(short, long)]
     latest: bool,
-    /// Whole ids and commands
+    /// Do not truncate IDs and commands
     #[arg(long)]
     no_trunc: bool,
-    /// Only ids
+    /// Print only IDs
     #[arg(short, long)]
     quiet: bool,
-    /// Disk usage
+    /// Show the disk usage of each container
     #[arg(short, long)]
     size: bool,
 }
@@ -92,22 +93,22 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         columns.push(MORE[0]);
     }
     print!("{}", Format::parse(args.format.as_deref())?.render(&rows, &columns, &MORE)?);
-    // The process ends here: to take a thousand documents apart first would be a tenth of its time.
+    // Skip the destructors, since the process is about to exit. With 1000 containers they would
+    // take 10% of the run time.
     let _ = std::mem::ManuallyDrop::new((listed, rows));
     Ok(ExitCode::SUCCESS)
 }
 
-/// docker's fields of one container.
+/// Returns the `docker ps` fields of a container.
 pub(crate) fn row(engine: &Engine, container: &Container, no_trunc: bool, size: bool, now: u64) -> Value {
-    // Only what runs is connected to anything.
+    // Only active containers have network attachments.
     let active = container.state.status.is_active();
     let attachments = if active { engine.attachments(container) } else { Vec::new() };
     let sizes = size.then(|| sizes(engine, container));
     fields(container, &attachments, sizes, no_trunc, now)
 }
 
-/// Returns the fields of one container from what the engine has looked up: the networks that the
-/// container is connected to, and its sizes.
+/// Builds the `docker ps` fields from a container, its network attachments and its sizes.
 pub(super) fn fields(
     container: &Container,
     attachments: &[Attachment],
@@ -142,7 +143,7 @@ pub(super) fn fields(
     } else {
         attachments.iter().map(|attachment| attachment.network.as_str()).collect()
     };
-    // On the host's network, or on none, there is nothing to lead.
+    // A container without network attachments (such as `host` or `none`) has no ports to show.
     let ports = if attachments.is_empty() {
         String::new()
     } else {
@@ -169,7 +170,8 @@ pub(super) fn fields(
     })
 }
 
-/// A text in quotes as Go writes it: one line, whatever an image's author put into it, and nothing that commands a terminal.
+/// Quotes a string as Go does. Control characters are escaped, so an image cannot inject line
+/// breaks or terminal escape sequences.
 fn quoted(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
@@ -193,7 +195,8 @@ fn quoted(text: &str) -> String {
     out
 }
 
-/// docker's IMAGE: an id by its first digits, a name with a tag without the digest behind it.
+/// Shortens an image reference as docker does: IDs are cut to 12 digits, and tagged names lose
+/// their digest.
 fn short_image(image: &str) -> String {
     if let Some(id) = image.strip_prefix("sha256:") {
         return id.chars().take(12).collect();
@@ -203,7 +206,7 @@ fn short_image(image: &str) -> String {
     name.unwrap_or(image).to_owned()
 }
 
-/// The bytes that the container has written, and those with its image.
+/// Returns the size of the writable layer and the total size including the image, in bytes.
 pub(crate) fn sizes(engine: &Engine, container: &Container) -> (u64, u64) {
     let own = engine.upper(container).map_or(0, |upper| folder_bytes(&upper));
     let image = engine.images().ok().and_then(|store| store.find(&container.record.image_id).ok());
@@ -217,7 +220,7 @@ fn shortened(text: &str, most: usize) -> String {
     format!("{}…", text.chars().take(most - 1).collect::<String>())
 }
 
-/// The bytes of all regular files below a folder.
+/// Returns the total size of all regular files under `folder`, in bytes.
 pub(super) fn folder_bytes(folder: &std::path::Path) -> u64 {
     let mut sum = 0;
     let mut open = vec![folder.to_owned()];

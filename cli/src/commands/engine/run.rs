@@ -1,7 +1,7 @@
-//! `shoal run`: make, start, stay attached; or start a bundle with `--bundle`.
+//! `shoal run`: creates, starts and attaches to a container, or runs an OCI bundle.
 
 use super::attach::finish;
-use super::create::{How, create};
+use super::create::{CreateOptions, create};
 use super::flags::Flags;
 use super::{explain, open, warn};
 use crate::commands::Global;
@@ -11,23 +11,23 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
-/// Make a container and start it
+/// Create and start a container
 #[derive(Debug, clap::Args)]
 #[command(disable_help_flag = true)]
 pub(crate) struct Args {
-    /// Leave it running in the background and print its id
+    /// Run the container in the background and print its ID
     #[arg(short, long)]
     detach: bool,
-    /// Attach only to stdin, stdout or stderr
+    /// Attach only this stream (can be repeated)
     #[arg(short, long, value_name = "STREAM", value_parser = ["stdin", "stdout", "stderr"], ignore_case = true)]
     attach: Vec<String>,
-    /// The keys that leave it running
+    /// Key sequence for detaching from the container
     #[arg(long, value_name = "KEYS", default_value = "ctrl-p,ctrl-q")]
     detach_keys: String,
-    /// Forward signals to it
+    /// Forward received signals to the container
     #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true")]
     sig_proxy: bool,
-    /// Run an OCI bundle: the "image" is its id, as in `shoal-runtime run --bundle DIR ID`
+    /// Run the OCI bundle in this directory; the IMAGE argument is then used as the container ID
     #[arg(long, value_name = "DIR")]
     bundle: Option<PathBuf>,
     #[command(flatten)]
@@ -55,7 +55,7 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
             .hint("leave -t out when stdin is a pipe or a file")
             .code(125));
     }
-    let how = How::of(&args.flags);
+    let how = CreateOptions::of(&args.flags);
     let mut config = args.flags.config().map_err(|error| error.code(125))?;
     config.detach = args.detach;
     let wants =
@@ -84,7 +84,7 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
     finish(&engine, launch, &options)
 }
 
-/// A container that did not start: with `--rm` nothing of it stays.
+/// Returns the error for a failed start, after removing the container if `--rm` was given.
 fn failed(engine: &Engine, id: &str, remove: bool, error: EngineError) -> Result<ExitCode, Error> {
     let code = match &error {
         EngineError::Start { code, .. } => *code,

@@ -11,22 +11,22 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Show what containers use
+/// Show live resource usage of containers
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Also those that do not run
+    /// Include stopped containers
     #[arg(short, long)]
     all: bool,
-    /// table, json, or a Go template
+    /// Output format: table, json or a Go template
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
-    /// One look and no more
+    /// Print one sample and exit
     #[arg(long)]
     no_stream: bool,
-    /// Whole ids
+    /// Do not truncate IDs
     #[arg(long)]
     no_trunc: bool,
-    /// The containers; all running ones when none is named
+    /// Container names or IDs [default: all running containers]
     containers: Vec<String>,
 }
 
@@ -41,7 +41,7 @@ const COLUMNS: [Column; 8] = [
     Column { field: "PIDs", heading: "PIDS" },
 ];
 
-/// Between two looks; docker's second.
+/// Sampling interval, as in docker.
 const PERIOD: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
@@ -98,7 +98,7 @@ fn row(_engine: &Engine, container: &Container, now: Sample, before: Option<Samp
     })
 }
 
-/// The host's memory in bytes.
+/// Returns the host's total memory in bytes.
 pub(crate) fn host_memory() -> u64 {
     engine::host::cgroup::keyed(std::path::Path::new("/proc/meminfo"), "MemTotal:").map_or_else(
         || {

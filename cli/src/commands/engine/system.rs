@@ -1,4 +1,4 @@
-//! `system prune`; `generate apparmor`, `compose` and `systemd`; `boot`.
+//! The `system prune`, `generate` and `boot` commands.
 
 use super::container::{self, confirmed};
 use super::{compose, explain, open};
@@ -10,42 +10,42 @@ use oci::quantity::show_total;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Remove containers that do not run, networks and images that nobody uses
+/// Remove stopped containers, unused networks and unused images
 #[derive(Debug, clap::Args)]
 pub(crate) struct PruneArgs {
-    /// Every image that no container uses, not only those without a name
+    /// Remove all unused images, not only untagged ones
     #[arg(short, long)]
     all: bool,
-    /// Volumes without a name, too
+    /// Also remove unused anonymous volumes
     #[arg(long)]
     volumes: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(short, long)]
     force: bool,
-    /// Only these: label=KEY[=VALUE], label!=KEY[=VALUE], until=TIME
+    /// Remove only objects that match a filter: label=KEY[=VALUE], label!=KEY[=VALUE] or until=TIME
     #[arg(long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
 }
 
-/// Print the AppArmor profile of containers, for `apparmor_parser -r`
+/// Print the default AppArmor profile for containers; load it with `apparmor_parser -r`
 #[derive(Debug, clap::Args)]
 pub(crate) struct ApparmorArgs {}
 
-/// Write a compose file of containers, for `stack deploy`
+/// Generate a compose file from existing containers
 #[derive(Debug, clap::Args)]
 pub(crate) struct ComposeArgs {
-    /// The containers
+    /// Container names or IDs
     #[arg(required = true)]
     containers: Vec<String>,
 }
 
-/// Write a systemd unit that starts and stops a container, or with --mesh this host's node
+/// Generate a systemd unit for a container or for this host's mesh node
 #[derive(Debug, clap::Args)]
 pub(crate) struct SystemdArgs {
-    /// The container
+    /// Container name or ID
     #[arg(required_unless_present = "mesh", conflicts_with = "mesh")]
     container: Option<String>,
-    /// The unit of this host's node: it resumes what `mesh up` or `mesh join` has begun
+    /// Generate a unit for the node that was set up with `mesh up` or `mesh join`
     #[arg(long)]
     mesh: bool,
 }
@@ -63,7 +63,7 @@ pub(crate) fn prune(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error
         args.filter.iter().find(|text| !["label=", "label!=", "until="].iter().any(|known| text.starts_with(known)))
     {
         return Err(Error::new(format!("invalid filter '{filter}'"))
-            .hint("label=, label!= and until= are known")
+            .hint("supported filters: label=, label!= and until=")
             .code(2));
     }
     let mut what =
@@ -121,7 +121,7 @@ pub(crate) fn systemd(global: &Global, args: &SystemdArgs) -> Result<ExitCode, E
         }
     };
     print!(
-        "# container-{name}.service\n[Unit]\nDescription=shoal container {name}\nWants=network-online.target\nAfter=network-online.target\nRequiresMountsFor={}\n\n[Service]\nType=simple\nRestart={policy}\n# What the container says when it is stopped.\nSuccessExitStatus=137 143\nRestartForceExitStatus=137 143\n# Its monitor lives on while the program that looks on is started anew.\nKillMode=process\nTimeoutStopSec={patience}\nExecStart={program}{root} start --attach {name}\nExecStop={program}{root} stop -t {wait} {name}\n\n[Install]\nWantedBy=default.target\n",
+        "# container-{name}.service\n[Unit]\nDescription=shoal container {name}\nWants=network-online.target\nAfter=network-online.target\nRequiresMountsFor={}\n\n[Service]\nType=simple\nRestart={policy}\n# Exit codes of a container that was stopped by SIGKILL or SIGTERM.\nSuccessExitStatus=137 143\nRestartForceExitStatus=137 143\n# Keep the container's monitor running when the attached client restarts.\nKillMode=process\nTimeoutStopSec={patience}\nExecStart={program}{root} start --attach {name}\nExecStop={program}{root} stop -t {wait} {name}\n\n[Install]\nWantedBy=default.target\n",
         engine.roots().data.display(),
     );
     Ok(ExitCode::SUCCESS)
@@ -136,11 +136,12 @@ pub(crate) fn compose(global: &Global, args: &ComposeArgs) -> Result<ExitCode, E
     Ok(ExitCode::SUCCESS)
 }
 
-/// The unit of this host's node. What `mesh up` was told is kept beside its key, so that the unit names none of it.
+/// Returns the systemd unit for this host's node. `mesh up` needs no flags there, because the node
+/// stores its settings.
 fn node_unit(program: &Path, root: &str, data: &Path) -> String {
     let (program, data) = (program.display(), data.display());
     format!(
-        "# shoal-node.service\n[Unit]\nDescription=Node of a shoal mesh\nWants=network-online.target\nAfter=network-online.target\nRequiresMountsFor={data}\n\n[Service]\nType=simple\nExecStart={program}{root} mesh up\n# The containers of services run on while the node restarts, and are adopted.\nKillMode=process\nRestart=on-failure\nRestartSec=1\nLimitNOFILE=65536\n\n[Install]\nWantedBy=multi-user.target\n"
+        "# shoal-node.service\n[Unit]\nDescription=Node of a shoal mesh\nWants=network-online.target\nAfter=network-online.target\nRequiresMountsFor={data}\n\n[Service]\nType=simple\nExecStart={program}{root} mesh up\n# Keep service containers running while the node restarts.\nKillMode=process\nRestart=on-failure\nRestartSec=1\nLimitNOFILE=65536\n\n[Install]\nWantedBy=multi-user.target\n"
     )
 }
 
@@ -154,7 +155,8 @@ pub(crate) fn boot(global: &Global, _args: &BootArgs) -> Result<ExitCode, Error>
     for container in containers.iter().rev() {
         let state = &container.state;
         if container.abandoned {
-            // Of the same boot: no other monitor has noticed.
+            // The container's monitor was killed since the last boot, and nothing has cleaned up
+            // yet.
             match engine.cleanup(container.id()).and_then(|()| Ok(engine.load(container.id())?.monitored)) {
                 Ok(true) => println!("{}", container.name()),
                 Ok(false) | Err(engine::EngineError::NoSuchContainer { .. }) => {}
@@ -168,11 +170,11 @@ pub(crate) fn boot(global: &Global, _args: &BootArgs) -> Result<ExitCode, Error>
         let wanted = match container.record.config.restart_policy {
             RestartPolicy::Always => true,
             RestartPolicy::UnlessStopped => !state.stopped_by_hand,
-            // As docker: it is for failures of the container, and a restart of the host is none.
+            // As in docker, a host reboot does not count as a failure for `on-failure`.
             RestartPolicy::OnFailure { .. } | RestartPolicy::No => false,
         };
         if container.record.config.remove && state.status == Status::Exited {
-            // Its monitor would have taken it away, had it lived.
+            // The monitor died before it could remove this `--rm` container.
             if let Err(error) = engine.cleanup(container.id()) {
                 explain(error).report();
                 failed = true;

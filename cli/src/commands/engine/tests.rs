@@ -1,4 +1,4 @@
-//! Output of `ps` and `inspect` for containers that exist only here: nothing is read from the host.
+//! Snapshot tests of `ps` and `inspect`, using in-memory containers.
 
 use super::{inspect, ps};
 use crate::output::Format;
@@ -11,7 +11,7 @@ const NETWORK_ID: &str = "9a0b1c2d3e4f5061728394a5b6c7d8e9fa0b1c2d3e4f5061728394
 const CREATED: u64 = 1_760_000_000_000_000_000;
 const MINUTE: u64 = 60_000_000_000;
 
-/// Returns a container that has run since a minute after it was created.
+/// Returns a running container that started one minute after its creation.
 fn running() -> Container {
     let record = json!({
         "version": 2, "id": ID, "name": "web", "created": CREATED, "image": "docker.io/library/nginx:1.27",
@@ -44,7 +44,7 @@ fn running() -> Container {
     }
 }
 
-/// Returns a container that ended with code 3 after five minutes.
+/// Returns a container that exited with code 3 after five minutes.
 fn ended() -> Container {
     let mut container = running();
     (container.record.name, container.record.config.args) = ("job".to_owned(), vec!["true".to_owned()]);

@@ -10,19 +10,20 @@ use std::process::ExitCode;
 /// Show the processes of a container
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The container
+    /// Container name or ID
     container: String,
-    /// aux, -ef, or columns after -o: pid, ppid, uid, user, pcpu, pmem, stat, time, comm, args, vsz, rss, nlwp; other options of ps are refused
+    /// Options in `ps` style: aux, -ef or -o COLUMNS (pid, ppid, uid, user, pcpu, pmem, stat, time,
+    /// comm, args, vsz, rss, nlwp)
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     options: Vec<String>,
 }
 
-/// Show published ports
+/// List the published ports of a container
 #[derive(Debug, clap::Args)]
 pub(crate) struct PortArgs {
-    /// The container
+    /// Container name or ID
     container: String,
-    /// Only this port: PORT[/tcp|udp]
+    /// Show only the mapping of this container port: PORT[/tcp|udp]
     port: Option<String>,
 }
 
@@ -35,7 +36,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let columns = columns(&args.options)?;
     let mut rows = vec![columns.iter().map(|column| heading(column).to_owned()).collect::<Vec<_>>()];
     for pid in engine.processes(&container) {
-        // A process that ended since the list was read has no line.
+        // Skip processes that exited after the list was read.
         if let Some(process) = Process::read(pid) {
             rows.push(columns.iter().map(|column| process.cell(column)).collect());
         }
@@ -44,7 +45,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// docker's columns of `top` are wide.
+/// Minimum column width, as in `docker top`.
 const WIDTH_MIN: usize = 20;
 
 fn columns(options: &[String]) -> Result<Vec<String>, Error> {
@@ -58,7 +59,7 @@ fn columns(options: &[String]) -> Result<Vec<String>, Error> {
             "-o" | "-eo" | "o" => rest.next().map_or("", String::as_str),
             other => match other.strip_prefix("-o").or_else(|| other.strip_prefix("-eo")) {
                 Some(list) => list,
-                None => return Err(Error::new(format!("ps option {other:?} is not offered")).hint("use -o COLUMN,…")),
+                None => return Err(Error::new(format!("ps option {other:?} is not supported")).hint("use -o COLUMN,…")),
             },
         };
         chosen.extend(list.split(',').map(str::to_lowercase));
@@ -96,7 +97,8 @@ fn heading(column: &str) -> &'static str {
     }
 }
 
-/// A text that a container chose, without what would command a terminal or forge a line.
+/// Replaces control characters with `?`, so that a container cannot inject escape sequences or fake
+/// lines.
 fn plain(text: &str) -> String {
     text.chars().map(|letter| if letter.is_control() { '?' } else { letter }).collect()
 }
@@ -125,21 +127,21 @@ impl Process {
         self.fields.get(field).and_then(|text| text.parse().ok()).unwrap_or(0)
     }
 
-    /// For how many seconds it has run.
+    /// Returns the seconds since the process started.
     fn age(&self, hertz: u64) -> u64 {
         let uptime = fs::read_to_string("/proc/uptime").unwrap_or_default();
         let up = uptime.split(['.', ' ']).next().and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
         up.saturating_sub(self.number(19) / hertz)
     }
 
-    /// Its time on a CPU, in hundredths of its age.
+    /// Returns the process's CPU time as a percentage of its lifetime.
     fn cpu_share(&self, hertz: u64) -> f64 {
         let worked = (self.number(11) + self.number(12)) as f64 / hertz as f64;
         worked * 100.0 / self.age(hertz).max(1) as f64
     }
 
     fn cell(&self, column: &str) -> String {
-        /// Clock ticks a second in `/proc`: fixed by the kernel's interface.
+        /// Clock ticks per second in `/proc` (`USER_HZ`), fixed by the kernel ABI.
         const HERTZ: u64 = 100;
         match column {
             "pid" => self.pid.to_string(),
@@ -211,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_a_process_gives_itself_commands_no_terminal() {
+    fn control_characters_in_process_names_are_replaced() {
         assert_eq!(plain("a\u{1b}[31mRED\nFAKE 1 2\u{9b}é"), "a?[31mRED?FAKE 1 2?é");
     }
 }

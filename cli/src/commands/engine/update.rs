@@ -8,55 +8,55 @@ use container::Limits;
 use oci::quantity::{parse_bytes, parse_cpus, parse_limit};
 use std::process::ExitCode;
 
-/// Give a container another name
+/// Rename a container
 #[derive(Debug, clap::Args)]
 pub(crate) struct RenameArgs {
-    /// The container
+    /// Container name or ID
     container: String,
-    /// Its new name
+    /// New name of the container
     name: String,
 }
 
-/// Change limits and the restart policy of containers
+/// Update the resource limits and restart policy of containers
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Limit memory
+    /// Memory limit, such as 512m
     #[arg(short, long, value_name = "BYTES", value_parser = parse_bytes)]
     memory: Option<u64>,
-    /// Limit memory and swap together; -1 for unlimited swap
+    /// Limit on memory plus swap (-1 for unlimited swap)
     #[arg(long, value_name = "BYTES", allow_hyphen_values = true, value_parser = parse_limit)]
     memory_swap: Option<i64>,
     /// Soft memory limit
     #[arg(long, value_name = "BYTES", value_parser = size)]
     memory_reservation: Option<i64>,
-    /// Limit CPUs
+    /// Maximum number of CPUs to use, such as 1.5
     #[arg(long, value_name = "N", value_parser = parse_cpus)]
     cpus: Option<u64>,
-    /// Share of CPU
+    /// CPU shares (weight relative to other containers)
     #[arg(short = 'c', long, value_name = "N")]
     cpu_shares: Option<u64>,
-    /// CPU period in µs
+    /// Length of the CPU scheduling period, in microseconds
     #[arg(long, value_name = "US")]
     cpu_period: Option<u64>,
-    /// CPU time per period in µs
+    /// CPU time allowed per scheduling period, in microseconds
     #[arg(long, value_name = "US", allow_hyphen_values = true)]
     cpu_quota: Option<i64>,
-    /// CPUs it may run on
+    /// CPUs the container may run on, such as 0-2,4
     #[arg(long, value_name = "LIST")]
     cpuset_cpus: Option<String>,
-    /// Memory nodes it may use
+    /// NUMA memory nodes the container may use, such as 0-1
     #[arg(long, value_name = "LIST")]
     cpuset_mems: Option<String>,
-    /// Limit processes
+    /// Maximum number of processes (-1 for unlimited)
     #[arg(long, value_name = "N", allow_hyphen_values = true)]
     pids_limit: Option<i64>,
-    /// Share of block I/O
+    /// Relative block I/O weight, from 10 to 1000
     #[arg(long, value_name = "N")]
     blkio_weight: Option<u16>,
-    /// Restart policy
+    /// Restart policy: no, on-failure[:N], always or unless-stopped
     #[arg(long, value_name = "POLICY")]
     restart: Option<container::RestartPolicy>,
-    /// The containers
+    /// Container names or IDs
     #[arg(required = true)]
     containers: Vec<String>,
 }
@@ -68,7 +68,7 @@ pub(crate) fn rename(global: &Global, args: &RenameArgs) -> Result<ExitCode, Err
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let change = |limits: &mut Limits| {
-        // As docker: 0 changes nothing.
+        // As in docker, a value of 0 leaves the limit unchanged.
         limits.memory_bytes = given(args.memory).unwrap_or(limits.memory_bytes);
         limits.memory_swap = given(args.memory_swap).or(limits.memory_swap);
         limits.memory_reservation = given(args.memory_reservation).or(limits.memory_reservation);
@@ -88,7 +88,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let mut changed = Limits::default();
     change(&mut changed);
     if changed == Limits::default() && args.restart.is_none() {
-        return Err(Error::new("nothing is to be changed").hint("name a limit, as in `--memory 1g`, or `--restart`"));
+        return Err(Error::new("nothing to update").hint("pass a limit, such as `--memory 1g`, or `--restart`"));
     }
     let engine = open(global)?;
     each(&args.containers, |name| {

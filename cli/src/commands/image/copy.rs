@@ -13,37 +13,37 @@ use oci::{Platform, Reference};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Copy an image between registries, layouts, archives, directories and the store
+/// Copy an image between registries, archives, directories and the local store
 ///
-/// Places: docker://NAME[:TAG], oci:DIRECTORY[:NAME], oci-archive:FILE[:NAME], docker-archive:FILE[:NAME], dir:DIRECTORY,
-/// and a name alone for an image of the store.
+/// A location is docker://NAME[:TAG], oci:DIRECTORY[:NAME], oci-archive:FILE[:NAME],
+/// docker-archive:FILE[:NAME], dir:DIRECTORY, or the plain name of an image in the local store.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Where the image is
+    /// Location to copy the image from
     #[arg(value_name = "SOURCE")]
     source: String,
-    /// Where it goes
+    /// Location to copy the image to
     #[arg(value_name = "DESTINATION")]
     destination: String,
-    /// Copy every platform of an index
+    /// Copy all platforms of a multi-platform image
     #[arg(short, long)]
     all: bool,
-    /// Copy this platform of an index [default: this host's]
+    /// Platform to copy from a multi-platform image [default: the host's platform]
     #[arg(long, value_name = "OS/ARCH[/VARIANT]", conflicts_with = "all")]
     platform: Option<Platform>,
-    /// Copy signatures, SBOMs and whatever else refers to the image too
+    /// Also copy signatures, SBOMs and other artifacts that refer to the image
     #[arg(long)]
     referrers: bool,
-    /// Credentials of the source
+    /// Credentials for the source registry
     #[arg(long, value_name = "USER:PASSWORD")]
     src_creds: Option<String>,
-    /// Credentials of the destination
+    /// Credentials for the destination registry
     #[arg(long, value_name = "USER:PASSWORD")]
     dest_creds: Option<String>,
-    /// Judge signatures by this containers policy.json [default: the user's, then /etc/containers/policy.json]
+    /// Signature policy file [default: the user's policy.json, then /etc/containers/policy.json]
     #[arg(long, value_name = "FILE")]
     signature_policy: Option<PathBuf>,
-    /// Write the digest to this file
+    /// Write the image's digest to this file
     #[arg(long, value_name = "FILE")]
     digestfile: Option<PathBuf>,
     #[command(flatten)]
@@ -89,7 +89,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Refuses `--creds` for two registries: each would see what is meant for the other.
+/// Rejects `--creds` if it would apply to two different registries, which would leak one registry's
+/// credentials to the other.
 pub(crate) fn one_side(
     registry: &RegistryArgs,
     (from, from_own): (&Reference, bool),
@@ -98,16 +99,17 @@ pub(crate) fn one_side(
     if registry.creds.is_some() && !from_own && !to_own && from.registry() != to.registry() {
         let names = (from.registry(), to.registry());
         return Err(Error::new(format!(
-            "--creds (SHOAL_REGISTRY_CREDS) would be shown to both {} and {}",
+            "--creds (SHOAL_REGISTRY_CREDS) would be sent to both {} and {}",
             names.0, names.1
         ))
-        .hint("say whose they are: --src-creds USER:PASSWORD, --dest-creds USER:PASSWORD")
+        .hint("pass credentials per registry: --src-creds USER:PASSWORD, --dest-creds USER:PASSWORD")
         .code(2));
     }
     Ok(())
 }
 
-/// The identity of one side: its own credentials win over those of the command.
+/// Returns the identity for the source or destination registry. The credentials in `own` override
+/// `--creds`.
 pub(crate) fn sided(registry: &RegistryArgs, own: Option<&str>) -> Identity {
     let mut identity = registry.identity();
     if let Some(pair) = own {

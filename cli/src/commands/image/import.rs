@@ -8,22 +8,23 @@ use std::fs::File;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Make an image from a tar of a root file system
+/// Create an image from a tar archive of a root file system
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Change the config: CMD, ENTRYPOINT, ENV, EXPOSE, LABEL, ONBUILD, STOPSIGNAL, USER, VOLUME, WORKDIR
+    /// Apply a Dockerfile instruction to the image: CMD, ENTRYPOINT, ENV, EXPOSE, LABEL, ONBUILD,
+    /// STOPSIGNAL, USER, VOLUME or WORKDIR
     #[arg(short, long, value_name = "INSTRUCTION")]
     change: Vec<String>,
-    /// A remark for the history
+    /// Message to record in the image history
     #[arg(short, long)]
     message: Option<String>,
-    /// What the files were built for
+    /// Platform to record in the image, such as linux/arm64
     #[arg(long, value_name = "OS/ARCH[/VARIANT]")]
     platform: Option<Platform>,
-    /// A file, or - for standard input
+    /// Tar archive to import, or `-` for stdin
     #[arg(value_name = "FILE")]
     file: String,
-    /// The image's name
+    /// Name of the new image
     #[arg(value_name = "NAME[:TAG]")]
     name: Option<Reference>,
 }

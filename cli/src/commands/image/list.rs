@@ -13,25 +13,26 @@ use std::time::Duration;
 /// List images
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Also those without a name that others are built on (there are none here; for docker's scripts)
+    /// Accepted for docker compatibility; has no effect, because shoal has no intermediate images
     #[arg(short, long)]
     all: bool,
-    /// Ids only
+    /// Print only IDs
     #[arg(short, long)]
     quiet: bool,
-    /// Whole ids
+    /// Do not truncate IDs
     #[arg(long)]
     no_trunc: bool,
     /// Show digests
     #[arg(long)]
     digests: bool,
-    /// Only these: dangling=true|false, reference=GLOB, label=KEY[=VALUE], before=IMAGE, since=IMAGE, until=TIME
+    /// Filter images: dangling=true|false, reference=GLOB, label=KEY[=VALUE], before=IMAGE,
+    /// since=IMAGE or until=TIME
     #[arg(short, long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
-    /// table, json, or a Go template
+    /// Output format: table, json or a Go template
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
-    /// Only images of this repository (and tag)
+    /// List only images with this repository name and optional tag
     #[arg(value_name = "REPOSITORY[:TAG]")]
     reference: Option<String>,
 }
@@ -63,7 +64,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
             images.push((created, image));
         }
     }
-    // Newest first, as docker.
+    // Sort newest first, as docker does.
     images.sort_by(|a, b| b.0.cmp(&a.0).then_with(|| a.1.id.cmp(&b.1.id)));
     if args.quiet {
         let mut seen = std::collections::HashSet::new();
@@ -84,7 +85,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// A row for each name; one without a name for an image that has none.
+/// Returns one table row per name of the image, or a single `<none>` row if it is untagged.
 fn rows(
     store: &Store,
     image: &ImageRecord,
@@ -127,13 +128,13 @@ fn rows(
     Ok(rows)
 }
 
-/// Bytes of the plain layers where they are known, else of the packed image.
+/// Returns the image's uncompressed size in bytes if known, and its compressed size otherwise.
 pub(super) fn size(store: &Store, image: &ImageRecord) -> u64 {
     let plain: Option<Vec<u64>> = store.plain_sizes(image).ok().and_then(|sizes| sizes.into_iter().collect());
     plain.map_or_else(|| image.packed_size(), |sizes| sizes.iter().sum())
 }
 
-/// Nanoseconds since 1970 at which the image was made; 0 when it does not say.
+/// Returns the image's creation time in nanoseconds since the Unix epoch, or 0 if unknown.
 pub(super) fn created(config: &ImageConfig) -> i128 {
     config
         .created
@@ -142,12 +143,12 @@ pub(super) fn created(config: &ImageConfig) -> i128 {
         .map_or(0, i128::from)
 }
 
-/// Nanoseconds from then to now.
+/// Returns the time elapsed since `created` (nanoseconds since the Unix epoch).
 pub(super) fn age(created: i128) -> Duration {
     Duration::from_nanos(u64::try_from(i128::from(engine::host::clock::now()) - created).unwrap_or(0))
 }
 
-/// What `--filter` asks for.
+/// Parsed `--filter` options.
 #[derive(Debug, Default)]
 pub(super) struct Filters {
     dangling: Option<bool>,
@@ -168,7 +169,7 @@ impl Filters {
                     parsed.dangling = Some(match value {
                         "true" | "1" => true,
                         "false" | "0" => false,
-                        _ => return Err(Error::new(format!("dangling is true or false, not \"{value}\"")).code(2)),
+                        _ => return Err(Error::new(format!("dangling must be true or false, not \"{value}\"")).code(2)),
                     });
                 }
                 "reference" => parsed.references.push(value.to_owned()),
@@ -178,12 +179,12 @@ impl Filters {
                 "since" => parsed.since = Some(created(&store.config(&store.find(value)?)?)),
                 "until" => {
                     let until = engine::time::parse(value, engine::host::clock::now())
-                        .ok_or_else(|| Error::new(format!("until: \"{value}\" is no time")).code(2))?;
+                        .ok_or_else(|| Error::new(format!("until: \"{value}\" is not a valid time")).code(2))?;
                     parsed.before = Some(i128::from(until));
                 }
                 _ => {
                     return Err(Error::new(format!("filter \"{key}\" is not known for images"))
-                        .hint("dangling, reference, label, label!, before, since, until")
+                        .hint("supported filters: dangling, reference, label, label!, before, since, until")
                         .code(2));
                 }
             }
@@ -224,10 +225,11 @@ impl Filters {
     }
 }
 
-/// Whether `text` matches `pattern`: `*` and `?` stay within a path component.
+/// Returns `true` if `text` matches the glob `pattern`. `*` and `?` do not match `/`.
 fn glob(pattern: &str, text: &str) -> bool {
     let (pattern, text): (Vec<char>, Vec<char>) = (pattern.chars().collect(), text.chars().collect());
-    // One row of the usual table: reachable[j] says that the pattern so far matches the first j characters.
+    // Dynamic programming: `reachable[j]` is true if the pattern so far matches the first j
+    // characters.
     let mut reachable = vec![false; text.len() + 1];
     reachable[0] = true;
     for part in pattern {
@@ -285,7 +287,7 @@ mod tests {
         let images = store.images().unwrap();
         let rows = images.iter().flat_map(|image| rows(&store, image, 0, &Filters::default(), &args).unwrap());
         let rows: Vec<Value> = rows.collect();
-        // The id follows from the host's architecture.
+        // Use a fixed ID, because the real one depends on the host's architecture.
         let rows: Vec<Value> = rows
             .into_iter()
             .map(|mut row| {

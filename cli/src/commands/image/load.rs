@@ -16,13 +16,13 @@ pub(crate) struct Args {
     /// Read from this archive or directory instead of standard input
     #[arg(short, long, value_name = "PATH")]
     input: Option<PathBuf>,
-    /// Print only what was loaded, no progress
+    /// Do not print progress
     #[arg(short, long)]
     quiet: bool,
-    /// The name of an image that has none in the archive
+    /// Name to assign if the image in the archive has no name
     #[arg(long, value_name = "NAME[:TAG]")]
     name: Option<Reference>,
-    /// Judge the archive by this containers policy.json [default: the user's, then /etc/containers/policy.json]
+    /// Signature policy file [default: the user's policy.json, then /etc/containers/policy.json]
     #[arg(long, value_name = "FILE")]
     signature_policy: Option<PathBuf>,
 }
@@ -45,13 +45,13 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
             } else {
                 let file = std::fs::File::open(path)
                     .map_err(|error| Error::from(error).context(format!("failed to open {}", path.display())))?;
-                archive::load_judged(&store, file, name, policy.as_ref(), path)?
+                archive::load_with_policy(&store, file, name, policy.as_ref(), path)?
             }
         }
         _ if std::io::stdin().is_terminal() => {
             return Err(Error::new("standard input is a terminal").hint("shoal load -i FILE").code(2));
         }
-        _ => archive::load_judged(&store, std::io::stdin(), name, policy.as_ref(), Path::new("-"))?,
+        _ => archive::load_with_policy(&store, std::io::stdin(), name, policy.as_ref(), Path::new("-"))?,
     };
     for image in &loaded {
         let id = image.id.unwrap_or(image.target.digest);

@@ -10,16 +10,16 @@ use std::io::{BufRead as _, IsTerminal as _, Read as _, Write as _};
 use std::process::ExitCode;
 use std::sync::Arc;
 
-/// Check credentials with a registry and store them
+/// Log in to a registry and store the credentials
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// HOST[:PORT]
+    /// Registry address: HOST[:PORT]
     #[arg(value_name = "REGISTRY", default_value = "docker.io")]
     server: String,
-    /// The user
+    /// User name for the registry
     #[arg(short, long)]
     username: Option<String>,
-    /// The password; visible to other processes, so better --password-stdin
+    /// Password for the registry (visible to other processes; prefer --password-stdin)
     #[arg(short, long, conflicts_with = "password_stdin")]
     password: Option<String>,
     /// Read the password from stdin
@@ -57,7 +57,8 @@ pub(crate) fn run(_global: &Global, args: &Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// `https://index.docker.io/v1/` and `docker.io` are one registry; a scheme and a path are not part of its name.
+/// Normalizes a registry address: strips the scheme and path, and maps Docker Hub's aliases to
+/// `docker.io`.
 pub(crate) fn host(text: &str) -> String {
     let text = text.trim_start_matches("https://").trim_start_matches("http://");
     let host = text.split('/').next().unwrap_or(text);
@@ -66,7 +67,7 @@ pub(crate) fn host(text: &str) -> String {
 
 fn ask(prompt: &str) -> Result<String, Error> {
     if !std::io::stdin().is_terminal() {
-        return Err(Error::new("there is no terminal to ask on")
+        return Err(Error::new("cannot prompt for credentials: stdin is not a terminal")
             .hint("shoal login -u USER --password-stdin REGISTRY")
             .code(2));
     }
@@ -77,7 +78,7 @@ fn ask(prompt: &str) -> Result<String, Error> {
     Ok(line.trim().to_owned())
 }
 
-/// Asks without echo.
+/// Prompts for input with terminal echo disabled.
 fn secret(prompt: &str) -> Result<String, Error> {
     let stdin = std::io::stdin();
     let before = nix::sys::termios::tcgetattr(&stdin).ok();

@@ -7,20 +7,20 @@ use image::remote::auth::AuthFile;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Forget the credentials of a registry
+/// Remove the stored credentials for a registry
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// HOST[:PORT]
+    /// Registry address: HOST[:PORT]
     #[arg(value_name = "REGISTRY", default_value = "docker.io")]
     server: String,
-    /// The file they are in
+    /// Path of the credentials file
     #[arg(long, value_name = "FILE")]
     authfile: Option<PathBuf>,
 }
 
 pub(crate) fn run(_global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let server = super::login::host(&args.server);
-    // Every file: what an earlier or later one holds would be used from now on.
+    // Erase the entry from every auth file; otherwise a remaining copy would still be used.
     let mut known = false;
     for file in AuthFile::all(args.authfile.as_deref(), environment) {
         known |= file.erase(&server)?;

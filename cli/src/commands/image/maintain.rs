@@ -1,4 +1,4 @@
-//! `shoal image prune`, `gc`, `verify`: keeping the store small and sound.
+//! Maintenance of the image store: `shoal image prune`, `gc` and `verify`.
 
 use super::list::Filters;
 use crate::commands::Global;
@@ -7,16 +7,16 @@ use oci::quantity::show_total;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 
-/// Remove images that have no name, or that no container uses
+/// Remove unused images
 #[derive(Debug, clap::Args)]
 pub(crate) struct PruneArgs {
-    /// Remove every image that no container uses
+    /// Remove all unused images, not only untagged ones
     #[arg(short, long)]
     all: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(short, long)]
     force: bool,
-    /// Only these: until=TIME, label=KEY[=VALUE], label!=KEY[=VALUE]
+    /// Remove only images that match a filter: until=TIME, label=KEY[=VALUE] or label!=KEY[=VALUE]
     #[arg(long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
 }
@@ -39,7 +39,8 @@ pub(crate) fn prune(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error
     Ok(ExitCode::SUCCESS)
 }
 
-/// Removes images that no container uses, the named ones too when `all`; prints docker's list and returns the freed bytes.
+/// Removes unused untagged images, or all unused images if `all` is set. Prints them as docker does
+/// and returns the number of bytes freed.
 fn remove_unused(store: &image::Store, all: bool, filters: &Filters) -> Result<u64, Error> {
     let mut removed = Vec::new();
     for image in store.images()? {
@@ -64,20 +65,20 @@ fn remove_unused(store: &image::Store, all: bool, filters: &Filters) -> Result<u
     Ok(report.bytes)
 }
 
-/// What `system prune` does to images; `filters` are those of the command line.
+/// Prunes images for `system prune` and returns the number of bytes freed.
 pub(crate) fn prune_for_system(global: &Global, all: bool, filters: &[String]) -> Result<u64, Error> {
     let store = super::open_store(global)?;
     let filters = Filters::parse(&store, filters)?;
     remove_unused(&store, all, &filters)
 }
 
-/// Remove content that no image and no container needs
+/// Remove blobs and layers that no image or container uses
 #[derive(Debug, clap::Args)]
 pub(crate) struct GcArgs {
-    /// Broken downloads and uploads too
+    /// Also remove incomplete downloads and uploads
     #[arg(long)]
     partial: bool,
-    /// Only say what would go
+    /// Show what would be removed without removing it
     #[arg(long)]
     dry_run: bool,
 }
@@ -102,7 +103,7 @@ pub(crate) fn gc(global: &Global, args: &GcArgs) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Read everything in the store and say what is wrong with it
+/// Check the integrity of the image store
 #[derive(Debug, clap::Args)]
 pub(crate) struct VerifyArgs {}
 

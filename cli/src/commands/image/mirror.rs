@@ -1,4 +1,4 @@
-//! `shoal image mirror`: once between two repositories, or standing, kept by the mesh.
+//! `shoal image mirror`: synchronizes two repositories, either once or continuously on the mesh.
 
 pub(in crate::commands) mod standing;
 
@@ -16,37 +16,37 @@ use oci::quantity::parse_bytes;
 use oci::{Platform, Reference};
 use std::process::ExitCode;
 
-/// Keep the tags of a repository equal somewhere else: once, or for as long as the mesh is told to (`add`)
+/// Synchronize a repository to another location once, or continuously with `mirror add`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The repository to read, or oci:DIRECTORY, or dir:DIRECTORY with a folder for each tag
+    /// Source repository, oci:DIRECTORY, or dir:DIRECTORY (one subdirectory per tag)
     #[arg(value_name = "SOURCE")]
     source: String,
-    /// The repository to write, or such a directory
+    /// Destination repository, oci:DIRECTORY, or dir:DIRECTORY (one subdirectory per tag)
     #[arg(value_name = "DESTINATION")]
     destination: String,
-    /// Only this host's platform of an index
+    /// Copy only this platform of multi-platform images [default: all platforms]
     #[arg(long)]
     only_platform: Option<Platform>,
-    /// Every platform and everything that refers to an image (signatures, SBOMs)
+    /// Also copy signatures, SBOMs and other artifacts that refer to the images
     #[arg(short, long)]
     all: bool,
-    /// Only tags that match this glob; may be repeated
+    /// Copy only tags that match this glob (can be repeated)
     #[arg(long, value_name = "GLOB")]
     include: Vec<String>,
-    /// No tag that matches this glob; may be repeated
+    /// Skip tags that match this glob (can be repeated)
     #[arg(long, value_name = "GLOB")]
     exclude: Vec<String>,
-    /// Use at most this many bytes a second in each direction (K, M and G are understood)
+    /// Bandwidth limit per direction in bytes per second, such as 10M
     #[arg(long, value_name = "BYTES", value_parser = bandwidth)]
     bandwidth: Option<u64>,
-    /// Say what would be copied
+    /// Show what would be copied without copying it
     #[arg(long)]
     dry_run: bool,
-    /// Credentials of the source
+    /// Credentials for the source registry
     #[arg(long, value_name = "USER:PASSWORD")]
     src_creds: Option<String>,
-    /// Credentials of the destination
+    /// Credentials for the destination registry
     #[arg(long, value_name = "USER:PASSWORD")]
     dest_creds: Option<String>,
     #[command(flatten)]
@@ -111,29 +111,29 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// A side that has to be a repository of a registry.
+/// Parses a source or destination that must be a repository in a registry.
 fn repository(text: &str) -> Result<Reference, Error> {
     match side(text)? {
         Place::Registry(reference) => Ok(reference),
-        _ => Err(Error::new(format!("{text} is of one host: a standing mirror is kept by the nodes of a mesh"))
+        _ => Err(Error::new(format!("{text} is local to this host, but a continuous mirror can run on any node"))
             .hint("name a repository, as HOST/NAME")
             .code(2)),
     }
 }
 
-/// One side: a repository, as HOST/NAME or docker://HOST/NAME, or a directory of this host.
+/// Parses a source or destination: HOST/NAME, docker://HOST/NAME, or a local directory.
 fn side(text: &str) -> Result<Place, Error> {
     let local = ["oci:", "dir:"].iter().any(|kind| text.starts_with(kind));
     let place = if local || text.contains("://") { text.to_owned() } else { format!("docker://{text}") };
-    let refused = |hint: String| Err(Error::new(format!("{text} is no repository")).hint(hint).code(2));
+    let refused = |hint: String| Err(Error::new(format!("{text} is not a repository")).hint(hint).code(2));
     match place.parse::<Place>() {
-        // A name without a tag has `latest` when it is read: what was written counts.
+        // Parsing defaults the tag to `latest`, so check the original text for an explicit tag.
         Ok(Place::Registry(reference)) if reference.digest().is_none() && !is_tagged(text) => {
             Ok(Place::Registry(reference))
         }
         Ok(Place::Registry(reference)) => {
             let tag = reference.tag().unwrap_or("1");
-            refused(format!("a mirror is of all tags that fit: leave it out here and say --include {tag}"))
+            refused(format!("to mirror a single tag, omit it from the name and pass --include {tag}"))
         }
         Ok(place @ (Place::Layout(_, None) | Place::Dir(_))) => Ok(place),
         _ => refused(
@@ -143,15 +143,15 @@ fn side(text: &str) -> Result<Place, Error> {
     }
 }
 
-/// Whether a name of a repository has a tag or a digest behind it.
+/// Returns `true` if the repository name includes a tag or digest.
 fn is_tagged(text: &str) -> bool {
     text.rsplit('/').next().is_some_and(|last| last.contains([':', '@']))
 }
 
-/// Reads a number of bytes a second, at least 1.
+/// Parses a nonzero bandwidth in bytes per second.
 fn bandwidth(text: &str) -> Result<u64, String> {
     match parse_bytes(text) {
-        Ok(0) => Err("a mirror needs more than 0 bytes a second".to_owned()),
+        Ok(0) => Err("bandwidth must be greater than zero".to_owned()),
         Ok(bytes) => Ok(bytes),
         Err(error) => Err(error.to_string()),
     }
@@ -162,7 +162,7 @@ mod tests {
     use super::bandwidth;
 
     #[test]
-    fn bandwidth_has_the_units_of_every_size() {
+    fn bandwidth_accepts_size_suffixes() {
         assert_eq!(bandwidth("10MB"), Ok(10 << 20));
         assert_eq!(bandwidth("512K"), Ok(512 << 10));
         assert!(bandwidth("0").is_err() && bandwidth("fast").is_err());

@@ -1,4 +1,4 @@
-//! `shoal image mount`, `shoal image unmount`: an image's root file system without a container.
+//! `shoal image mount` and `unmount`: access an image's root file system without a container.
 
 use crate::commands::Global;
 use crate::error::Error;
@@ -7,13 +7,13 @@ use image::rootfs::{self, RootfsRequest};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// Mount an image's root file system; changes to it are thrown away by `unmount`
+/// Mount an image's root file system; changes are discarded on unmount
 #[derive(Debug, clap::Args)]
 pub(crate) struct MountArgs {
-    /// A name or an id
+    /// Image name or ID
     #[arg(value_name = "IMAGE")]
     image: String,
-    /// Where; made when it is not there
+    /// Mount point (created if it does not exist)
     #[arg(value_name = "DIR")]
     dir: PathBuf,
 }
@@ -26,10 +26,10 @@ pub(crate) fn mount(global: &Global, args: &MountArgs) -> Result<ExitCode, Error
     Ok(ExitCode::SUCCESS)
 }
 
-/// Unmount what `shoal image mount` mounted
+/// Unmount an image that was mounted with `shoal image mount`
 #[derive(Debug, clap::Args)]
 pub(crate) struct UnmountArgs {
-    /// Where it is mounted
+    /// Mount point of the image
     #[arg(value_name = "DIR")]
     dir: PathBuf,
 }
@@ -46,7 +46,8 @@ pub(crate) fn unmount(global: &Global, args: &UnmountArgs) -> Result<ExitCode, E
     Ok(ExitCode::SUCCESS)
 }
 
-/// The place decides the id, so that `unmount` finds what `mount` made.
+/// Builds the rootfs request for a mount point. Its ID is a hash of the path, so that `unmount` can
+/// find the mount again.
 fn request(global: &Global, dir: &Path) -> Result<RootfsRequest, Error> {
     let roots = engine::Roots::from_option(global.root.as_deref())?;
     let mount = std::path::absolute(dir)?;

@@ -9,22 +9,22 @@ use oci::{Platform, Reference};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Download an image and name it
+/// Download an image from a registry
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// NAME[:TAG][@DIGEST]
+    /// Image to download: NAME[:TAG][@DIGEST]
     #[arg(value_name = "IMAGE")]
     image: String,
-    /// Choose this platform of an index [default: this host's]
+    /// Platform to download from a multi-platform image [default: the host's platform]
     #[arg(long, value_name = "OS/ARCH[/VARIANT]", env = "DOCKER_DEFAULT_PLATFORM", hide_env_values = true)]
     platform: Option<Platform>,
-    /// Download every platform of an index
+    /// Download all platforms of a multi-platform image
     #[arg(long, conflicts_with = "platform")]
     all_platforms: bool,
     /// Download every tag of the repository
     #[arg(short, long)]
     all_tags: bool,
-    /// Judge signatures by this containers policy.json [default: the user's, then /etc/containers/policy.json]
+    /// Signature policy file [default: the user's policy.json, then /etc/containers/policy.json]
     #[arg(long, value_name = "FILE")]
     signature_policy: Option<PathBuf>,
     #[command(flatten)]
@@ -99,7 +99,10 @@ async fn one(
     if let (Some(wanted), Ok(Some(is))) = (&options.platform, store.platform(&image))
         && wanted.rank(&is).is_none()
     {
-        eprintln!("shoal: {} is an image for {is}, not for {wanted}: there is no other", reference.familiar());
+        eprintln!(
+            "shoal: {} is an image for {is}, not for {wanted}: no other platform is available",
+            reference.familiar()
+        );
     }
     if !quiet {
         println!("Digest: {}", image.target.digest);
@@ -111,7 +114,8 @@ async fn one(
     Ok(())
 }
 
-/// What a name may mean: itself when it names a registry, else the aliases and search registries of `registries.conf`.
+/// Returns the references to try for an image name. A name without a registry is expanded using the
+/// aliases and search registries in `registries.conf`.
 fn candidates(text: &str, options: &PullOptions) -> Result<Vec<Reference>, Error> {
     let reference: Reference = text.parse()?;
     if oci::reference::names_registry(text) {

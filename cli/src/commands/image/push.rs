@@ -8,19 +8,19 @@ use image::push::PushOptions;
 use oci::Reference;
 use std::process::ExitCode;
 
-/// Upload an image to its registry
+/// Upload an image to a registry
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// An image of the store
+    /// Name or ID of the local image
     #[arg(value_name = "IMAGE")]
     image: String,
-    /// Push it under this name [default: its own]
+    /// Name to push the image as [default: the image's name]
     #[arg(value_name = "DESTINATION")]
     destination: Option<String>,
     /// Push every tag of the repository
     #[arg(short, long, conflicts_with = "destination")]
     all_tags: bool,
-    /// Write the digest to this file
+    /// Write the image's digest to this file
     #[arg(long, value_name = "FILE")]
     digestfile: Option<std::path::PathBuf>,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! Flags of every verb that talks to a registry, and what they mean for the client.
+//! Flags shared by commands that access a registry, and their conversion to client settings.
 
 use crate::error::{Error, plain};
 use crate::progress::Mode;
@@ -9,36 +9,37 @@ use image::remote::config::Config;
 use image::remote::transport::{Identity, Limits};
 use std::path::PathBuf;
 
-/// Flags of every verb that talks to a registry.
+/// Authentication and TLS flags for registry access.
 #[derive(Debug, Args)]
 pub(crate) struct RegistryArgs {
-    /// Read credentials from this file [default: $REGISTRY_AUTH_FILE, containers' auth.json, ~/.docker/config.json]
+    /// Read credentials from this file [default: $REGISTRY_AUTH_FILE, containers' auth.json,
+    /// ~/.docker/config.json]
     #[arg(long, value_name = "FILE")]
     pub(crate) authfile: Option<PathBuf>,
-    /// Use these credentials
+    /// Credentials for the registry
     #[arg(long, value_name = "USER:PASSWORD", env = "SHOAL_REGISTRY_CREDS", hide_env_values = true)]
     pub(crate) creds: Option<String>,
-    /// Verify certificates and refuse plain HTTP (loopback excepted)
+    /// Verify TLS certificates and require HTTPS (loopback registries may use HTTP)
     #[arg(long, value_name = "BOOL", default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     pub(crate) tls_verify: bool,
-    /// Look for certificates and hosts.toml below this folder first (DIR/HOST[:PORT]/…)
+    /// Search this directory first for registry certificates and hosts.toml (DIR/HOST[:PORT]/…)
     #[arg(long, value_name = "DIR")]
     pub(crate) cert_dir: Option<PathBuf>,
 }
 
-/// Flags of progress.
+/// Flags that control progress output.
 #[derive(Debug, Args)]
 pub(crate) struct ProgressArgs {
-    /// Print only the result
+    /// Do not print progress
     #[arg(short, long)]
     pub(crate) quiet: bool,
-    /// How progress is shown
+    /// Style of progress output
     #[arg(long, value_enum, default_value_t)]
     pub(crate) progress: Mode,
 }
 
 impl RegistryArgs {
-    /// What the host's files and these flags say about registries.
+    /// Loads the host's registry configuration and applies these flags to it.
     pub(crate) fn config(&self) -> Result<Config, Error> {
         let mut config = Config::load(environment)?;
         config.insecure = !self.tls_verify;
@@ -48,7 +49,7 @@ impl RegistryArgs {
         Ok(config)
     }
 
-    /// Who we are.
+    /// Returns the credential sources for registry authentication.
     pub(crate) fn identity(&self) -> Identity {
         Identity {
             explicit: self.creds.as_deref().map(Credentials::from_pair),
@@ -57,12 +58,12 @@ impl RegistryArgs {
     }
 }
 
-/// The time limits of a command that somebody waits for: what is tried again is told on stderr.
+/// Returns the default transport limits, with retries reported on stderr.
 pub(crate) fn limits() -> Limits {
     Limits { tell: Some(|text| eprintln!("shoal: {}", plain(text))), ..Limits::default() }
 }
 
-/// The signature policy: `explicit`, else the host's.
+/// Loads the signature policy from `explicit`, or the host's policy if no path is given.
 pub(crate) fn policy(explicit: Option<&PathBuf>) -> Result<Option<Policy>, Error> {
     Ok(match explicit {
         Some(path) => Some(Policy::read(path)?),
@@ -70,12 +71,13 @@ pub(crate) fn policy(explicit: Option<&PathBuf>) -> Result<Option<Policy>, Error
     })
 }
 
-/// A variable of the environment, unless empty.
+/// Returns the value of an environment variable, or `None` if it is unset or empty.
 pub(crate) fn environment(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Runs a future on a runtime of two threads: one may hash or write while the other receives.
+/// Runs a future on a runtime with 2 to 8 threads, so that hashing and writing overlap with network
+/// I/O.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> Result<T, Error> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(std::thread::available_parallelism().map_or(2, usize::from).clamp(2, 8))

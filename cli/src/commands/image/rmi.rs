@@ -6,16 +6,16 @@ use image::{ImageRecord, Store};
 use oci::Reference;
 use std::process::ExitCode;
 
-/// Remove images by name or id
+/// Remove images
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Remove also what containers use or what has several names
+    /// Remove images even if they are used by containers or have several tags
     #[arg(short, long)]
     force: bool,
-    /// Leave the content for a later `shoal image gc`
+    /// Keep the images' data on disk until the next `shoal image gc`
     #[arg(long)]
     no_prune: bool,
-    /// Names or ids
+    /// Image names or IDs
     #[arg(required = true, value_name = "IMAGE")]
     images: Vec<String>,
 }
@@ -38,7 +38,7 @@ fn remove(global: &Global, store: &Store, text: &str, force: bool) -> Result<(),
     let image = store.find(text)?;
     let name = text.parse::<Reference>().ok().filter(|name| image.names.contains(name) || name.digest().is_some());
     match name {
-        // One name of several: the image stays.
+        // The image has other tags, so remove only this tag.
         Some(name) if image.names.len() > 1 && name.digest().is_none() => {
             store.untag(&name)?;
             super::happened(global, "untag", image.id, image.id);
@@ -55,8 +55,8 @@ fn remove(global: &Global, store: &Store, text: &str, force: bool) -> Result<(),
     }
 }
 
-/// Removes the image, and with `by_id` everything else that holds it. An image that was named and has another name by
-/// another manifest or index stays.
+/// Removes an image, along with other manifests and indexes that have the same image ID. Unless
+/// `by_id` is set, those that have a name of their own are kept.
 fn remove_all(global: &Global, store: &Store, image: &ImageRecord, by_id: bool, force: bool) -> Result<(), Error> {
     let same = |other: &ImageRecord| other.id == image.id && other.target.digest != image.target.digest;
     let others: Vec<ImageRecord> = store.images()?.into_iter().filter(same).collect();
@@ -67,13 +67,13 @@ fn remove_all(global: &Global, store: &Store, image: &ImageRecord, by_id: bool, 
     if !users.is_empty() && !force {
         let short: Vec<&str> = users.iter().map(|id| id.get(..12).unwrap_or(id)).collect();
         return Err(Error::new(format!("image {} is used by {}", image.display_name(), short.join(", ")))
-            .hint("remove the containers first, or add -f: the image loses its name and goes with its last container")
+            .hint("remove the containers first, or add -f to untag the image; its data is kept while containers use it")
             .code(5));
     }
     for name in &image.names {
         println!("Untagged: {}", name.familiar());
     }
-    // As seen above: a name that comes later was given by somebody who wants it.
+    // Remove only the names seen above, so that a tag added concurrently survives.
     for other in others.iter().filter(|other| !named(other)) {
         store.forget_seen(other)?;
     }

@@ -11,28 +11,28 @@ use std::io::{BufWriter, IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Save images to an archive, byte for byte
+/// Save images to an archive, preserving their digests
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Write to this file (or directory) instead of standard output
     #[arg(short, long, value_name = "PATH")]
     output: Option<PathBuf>,
-    /// The form of the archive
+    /// Archive format
     #[arg(long, value_enum, default_value = "docker-archive")]
     format: Form,
-    /// Names or ids
+    /// Image names or IDs
     #[arg(required = true, value_name = "IMAGE")]
     images: Vec<String>,
 }
 
-/// Forms of archives.
+/// Archive formats of `shoal save`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Form {
-    /// What docker load takes, and every reader of oci-archives
+    /// A tar archive for `docker load` that is also a valid OCI archive
     DockerArchive,
-    /// An OCI layout in a tar
+    /// An OCI image layout in a tar archive
     OciArchive,
-    /// An OCI layout as a directory
+    /// An OCI image layout in a directory
     OciDir,
 }
 
@@ -75,7 +75,7 @@ fn saved(global: &Global, images: &[(ImageRecord, Vec<Reference>)]) {
     images.iter().for_each(|(image, _)| super::happened(global, "save", image.id, image.id));
 }
 
-/// Images with the names that were typed; an image that was typed twice gets both names.
+/// Looks up the requested images. Each is returned once, with all the names it was requested by.
 fn find(store: &Store, typed: &[String]) -> Result<Vec<(ImageRecord, Vec<Reference>)>, Error> {
     let mut images: Vec<(ImageRecord, Vec<Reference>)> = Vec::new();
     for text in typed {

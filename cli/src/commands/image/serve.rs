@@ -4,7 +4,7 @@ use super::registry_args::block_on;
 use crate::commands::Global;
 use crate::commands::mesh::client::{At, Client, encode};
 use crate::error::Error;
-use image::registry::{Push, Registry, Shelf, access::Users, serve};
+use image::registry::{Push, Registry, Storage, access::Users, serve};
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,10 +12,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// Be a registry: OCI distribution 1.1 over this store
+/// Run an OCI registry (distribution spec 1.1) backed by the local image store
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Where to listen; port 0 picks one and prints it
+    /// Address to listen on; port 0 selects a free port and prints it
     #[arg(
         long,
         value_name = "ADDRESS:PORT",
@@ -27,19 +27,19 @@ pub(crate) struct Args {
     /// Serve TLS with this certificate chain (PEM)
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     tls_cert: Option<PathBuf>,
-    /// The certificate's key (PEM)
+    /// Private key of the TLS certificate (PEM)
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// Ask for user and password; a file made by `htpasswd -B`
+    /// Require authentication against this file, created with `htpasswd -B`
     #[arg(long, value_name = "FILE")]
     htpasswd: Option<PathBuf>,
-    /// Never point a tag at another manifest
+    /// Reject pushes that would change an existing tag
     #[arg(long)]
     immutable_tags: bool,
-    /// Write a line of JSON for every write to this file, or to standard error with `-`
+    /// Log each write request as a JSON line to this file (`-` for stderr)
     #[arg(long, value_name = "FILE")]
     access_log: Option<PathBuf>,
-    /// Refuse every write
+    /// Reject pushes and deletions
     #[arg(long)]
     read_only: bool,
 }
@@ -48,7 +48,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let _log = global.log.begin_server()?;
     let store = super::open_store(global)?;
     let folder = store.path().join("registry");
-    let shelf = Shelf::open(&folder, Arc::new(store))
+    let storage = Storage::open(&folder, Arc::new(store))
         .map_err(|error| Error::new(format!("failed to open the registry at {}: {error}", folder.display())))?;
     let users = match &args.htpasswd {
         Some(path) => Some(
@@ -62,10 +62,10 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         _ => None,
     };
     if users.is_some() && tls.is_none() && !args.listen.ip().is_loopback() {
-        eprintln!("shoal: passwords travel unprotected: add --tls-cert and --tls-key");
+        eprintln!("shoal: passwords are sent unencrypted: add --tls-cert and --tls-key");
     }
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let mut registry = Registry::new(shelf, users, args.read_only).fixed_tags(args.immutable_tags);
+    let mut registry = Registry::new(storage, users, args.read_only).fixed_tags(args.immutable_tags);
     if let Some(path) = &args.access_log {
         registry = registry.logging(access_log(path)?);
     }
@@ -83,19 +83,21 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     })?
 }
 
-/// Maximum number of pushes that wait to be reported to the node. Further ones are dropped: mirrors
-/// still find them at their next regular look.
+/// Maximum number of push notifications queued for the node. Any more are dropped; mirrors pick up
+/// those pushes at their next poll.
 const PUSHES_MAX: usize = 64;
 
-/// Reports pushes to this host's node, if one runs, so that mirrors of the repository copy them at once.
+/// Reports pushes to this host's node, if one runs, so that mirrors of the repository copy them at
+/// once.
 fn report_pushes(client: &Client, mut pushes: mpsc::Receiver<Push>) {
     while let Some(push) = pushes.blocking_recv() {
-        // Without a node there are no mirrors.
+        // Ignore errors: if no node is running, there are no mirrors to notify.
         let _ = client.send("POST", &format!("/v1/pushes?repository={}", encode(&push.repository)), &[]);
     }
 }
 
-/// Opens the log. A line that cannot be written is said on standard error, and the registry goes on.
+/// Opens the access log and returns a function that appends a line. Write errors are printed to
+/// stderr and do not stop the registry.
 fn access_log(path: &Path) -> Result<impl Fn(&str) + Send + Sync + use<>, Error> {
     let file = if path.as_os_str() == "-" {
         None
@@ -105,7 +107,7 @@ fn access_log(path: &Path) -> Result<impl Fn(&str) + Send + Sync + use<>, Error>
     };
     Ok(move |line: &str| {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        // `{"client":…}` becomes `{"time":…,"client":…}`: seconds since 1970.
+        // Insert a `time` field (Unix seconds) at the start of the JSON object.
         let line = format!("{{\"time\":{now},{}\n", line.strip_prefix('{').unwrap_or(line));
         let written = match &file {
             Some(file) => {

@@ -11,13 +11,13 @@ use oci::quantity::{show_ago, show_size};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
-/// Show everything about images
+/// Show details of images
 #[derive(Debug, clap::Args)]
 pub(crate) struct InspectArgs {
-    /// A Go template instead of JSON
+    /// Output format: json or a Go template
     #[arg(short, long, value_name = "TEMPLATE")]
     format: Option<String>,
-    /// Names or ids
+    /// Image names or IDs
     #[arg(required = true, value_name = "IMAGE")]
     images: Vec<String>,
 }
@@ -48,14 +48,14 @@ pub(crate) fn inspect(global: &Global, args: &InspectArgs) -> Result<ExitCode, E
     Ok(code)
 }
 
-/// docker's document of an image.
+/// Returns docker's inspect JSON for an image.
 pub(crate) fn document(store: &Store, image: &ImageRecord) -> Result<Value, Error> {
     let config = store.config(image)?;
     let names: Vec<String> = image.names.iter().map(Reference::familiar).collect();
     let digests: Vec<String> = image.digests.iter().map(Reference::familiar).collect();
     let mut run = serde_json::to_value(&config.config)?;
     if let Value::Object(fields) = &mut run {
-        // docker always writes these.
+        // Docker includes these fields even when they are empty.
         for (key, empty) in [
             ("User", json!("")),
             ("Env", json!([])),
@@ -92,22 +92,22 @@ pub(crate) fn document(store: &Store, image: &ImageRecord) -> Result<Value, Erro
     }))
 }
 
-/// Show how an image was made
+/// Show the build history of an image
 #[derive(Debug, clap::Args)]
 pub(crate) struct HistoryArgs {
-    /// Layer digests only
+    /// Print only image IDs
     #[arg(short, long)]
     quiet: bool,
-    /// Whole commands and ids
+    /// Do not truncate commands and IDs
     #[arg(long)]
     no_trunc: bool,
-    /// Dates and sizes for people
+    /// Print dates and sizes in human-readable form
     #[arg(short = 'H', long, default_value = "true", action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true")]
     human: bool,
-    /// table, json, or a Go template
+    /// Output format: table, json or a Go template
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
-    /// A name or an id
+    /// Image name or ID
     #[arg(value_name = "IMAGE")]
     image: String,
 }

@@ -5,22 +5,20 @@ use crate::error::Error;
 use oci::Reference;
 use std::process::ExitCode;
 
-/// Give an image another name
+/// Add a tag to an image
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// A name or an id
+    /// Image name or ID
     #[arg(value_name = "SOURCE")]
     source: String,
-    /// The new name
+    /// New name and optional tag for the image
     #[arg(value_name = "TARGET[:TAG]")]
     target: Reference,
 }
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     if args.target.digest().is_some() {
-        return Err(
-            Error::new(format!("{} has a digest: a name for an image has a tag", args.target.familiar())).code(2)
-        );
+        return Err(Error::new(format!("{} has a digest: expected NAME[:TAG]", args.target.familiar())).code(2));
     }
     let store = super::open_store(global)?;
     let image = store.find(&args.source)?;

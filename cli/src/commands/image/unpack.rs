@@ -1,4 +1,4 @@
-//! `shoal image unpack`: an image becomes a bundle for any OCI runtime.
+//! `shoal image unpack`: converts an image to a bundle for any OCI runtime.
 
 use super::registry_args::ProgressArgs;
 use crate::commands::Global;
@@ -12,21 +12,21 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// The largest /etc/passwd or /etc/group that is read, in bytes.
+/// Maximum number of bytes read from /etc/passwd or /etc/group.
 const ACCOUNTS_BYTES_MAX: u64 = 4 << 20;
 
-/// Unpack an image into a bundle: DIR/rootfs and DIR/config.json
+/// Unpack an image into an OCI bundle (DIR/rootfs and DIR/config.json)
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Only the root file system, straight into DIR
+    /// Unpack only the root file system, directly into DIR
     #[arg(long)]
     rootfs_only: bool,
     #[command(flatten)]
     progress: ProgressArgs,
-    /// A name or an id
+    /// Image name or ID
     #[arg(value_name = "IMAGE")]
     image: String,
-    /// The bundle; made when it is not there
+    /// Destination directory (created if it does not exist)
     #[arg(value_name = "DIR")]
     dir: PathBuf,
 }
@@ -43,7 +43,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         .recursive(true)
         .mode(0o700)
         .create(&args.dir)
-        .map_err(|error| Error::from(error).context(format!("failed to make {}", args.dir.display())))?;
+        .map_err(|error| Error::from(error).context(format!("failed to create {}", args.dir.display())))?;
     let root = args.dir.join("rootfs");
     store.unpack(&image, &root, &reporter)?;
     let config = store.config(&image)?.config;
@@ -73,7 +73,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// A file of the image, never one of the host: links are resolved with the image's root as `/`.
+/// Reads an account file from the image. Symlinks are resolved inside `root`, so they cannot reach
+/// host files.
 fn accounts(root: &Path, name: &str) -> Result<String, Error> {
     let failed = |error: std::io::Error| Error::from(error).context(format!("failed to read the image's /{name}"));
     let Some(file) = image::layer::open_in(root, name).map_err(failed)? else { return Ok(String::new()) };

@@ -1,4 +1,6 @@
-//! `shoal mesh audit`: who changed what through which node. Each node keeps its last thousand; those of evicted ones stay.
+//! `shoal mesh audit`: prints the audit log.
+//!
+//! Each node keeps its last 1000 entries. Entries of evicted nodes are retained.
 
 use super::client::{At, Client};
 use super::show::{Entry, Output};
@@ -8,10 +10,10 @@ use clap::Args;
 use serde_json::Value;
 use std::process::ExitCode;
 
-/// Who changed what through which node, oldest first
+/// Show the audit log of changes to the mesh, oldest first
 #[derive(Debug, Args)]
 pub(crate) struct Audit {
-    /// Only what was done through this node: its name or id
+    /// Show only changes made through this node (name or ID)
     node: Option<String>,
     #[command(flatten)]
     output: Output,
@@ -19,7 +21,7 @@ pub(crate) struct Audit {
     at: At,
 }
 
-/// Prints them.
+/// Prints the audit log.
 pub(crate) fn run(global: &Global, audit: &Audit) -> Result<ExitCode, Error> {
     let client = Client::new(global, &audit.at)?;
     let members: Vec<p2p::membership::Member> = client.get("/v1/members")?;

@@ -1,5 +1,7 @@
-//! A small blocking HTTP/1.1 client of the node's API over its unix socket: one request a connection, bodies with a length
-//! or in chunks, server-sent events line by line.
+//! A minimal blocking HTTP/1.1 client for the node's API on its Unix socket.
+//!
+//! Each request uses a new connection. Fixed-length bodies, chunked bodies and server-sent events
+//! are supported.
 
 use crate::commands::Global;
 use crate::error::Error;
@@ -11,54 +13,55 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// The largest answer that is read into memory.
+/// Maximum size of a response body that is read into memory.
 const ANSWER_BYTES_MAX: u64 = 256 << 20;
-/// The longest line of a header or an event.
+/// Maximum length of a header line or event line.
 const LINE_BYTES_MAX: u64 = 1 << 20;
-/// How long an answer may take: a node under load answers in milliseconds, an eviction in seconds.
+/// Socket read and write timeout. Most requests take milliseconds, but an eviction takes seconds.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The header of a connection that serves one call.
+/// Header that closes the connection after one request.
 const CLOSE: &str = "connection: close\r\n";
 
-/// How long a node that ended may take to come back before whoever listens gives up.
+/// Time to wait for the node to come back after it closes an event stream.
 const BACK_WITHIN: Duration = Duration::from_secs(30);
 
-/// Which node is asked.
+/// The `--host` flag, which selects the node to connect to.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct At {
-    /// The node's socket, by default this host's: unix:///PATH
+    /// API socket of the node to connect to [default: this host's node]
     #[arg(long, env = "SHOAL_HOST", hide_env_values = true, value_name = "unix://PATH")]
     pub(crate) host: Option<String>,
 }
 
 impl At {
-    /// Whether this host's own node is meant.
+    /// Returns `true` if the default local node is selected.
     pub(crate) fn is_here(&self) -> bool {
         self.host.is_none()
     }
 }
 
-/// Where a node answers.
+/// A client for one node's API.
 #[derive(Debug)]
 pub(crate) struct Client {
     socket: PathBuf,
 }
 
-/// An answer.
+/// An HTTP response.
 #[derive(Debug)]
 pub(crate) struct Answer {
     status: u16,
     pub(crate) body: Vec<u8>,
 }
 
-/// The folders of this command.
+/// Returns the state directories selected by `--root`.
 pub(crate) fn roots(global: &Global) -> Result<engine::Roots, Error> {
     Ok(engine::Roots::from_option(global.root.as_deref())?)
 }
 
 impl Client {
-    /// Names the node: `--host`, else the one below the root.
+    /// Creates a client for the socket given by `--host`, or for the default socket in the run
+    /// directory.
     pub(crate) fn new(global: &Global, at: &At) -> Result<Self, Error> {
         let socket = match &at.host {
             Some(host) => match host.strip_prefix("unix://") {
@@ -70,7 +73,7 @@ impl Client {
         Ok(Self { socket })
     }
 
-    /// Sends one request and reads the whole answer.
+    /// Sends a request and reads the whole response.
     pub(crate) fn send(&self, method: &str, path: &str, body: &[u8]) -> Result<Answer, Error> {
         let mut reader = self.request(method, path, CLOSE, body)?;
         let head = Head::read(&mut reader)?;
@@ -79,18 +82,18 @@ impl Client {
         Ok(Answer { status: head.status, body: bytes })
     }
 
-    /// Reads JSON.
+    /// Sends a GET request and parses the JSON response.
     pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
         self.send("GET", path, &[])?.json()
     }
 
-    /// Follows server-sent events until `each` says stop by returning false. A node that ends is waited for: it goes on after
-    /// what was heard last.
+    /// Calls `each` for every server-sent event until it returns `false`. If the node restarts,
+    /// reconnects and resumes after the last event received.
     pub(crate) fn follow(&self, path: &str, each: impl FnMut(&str, &str) -> Result<bool, Error>) -> Result<(), Error> {
         self.follow_since(path, "", each)
     }
 
-    /// Follows a stream from the event after `last_id` on, as [`Client::follow`] does.
+    /// Like [`Client::follow`], but starts after the event `last_id`.
     pub(crate) fn follow_since(
         &self,
         path: &str,
@@ -100,12 +103,12 @@ impl Client {
         let mut last_id = last_id.to_owned();
         let mut heard = self.hear(path, &mut last_id, &mut each)?;
         while heard {
-            eprintln!("the node ended the connection; waiting for it");
+            eprintln!("the node closed the connection; reconnecting");
             let deadline = Instant::now() + BACK_WITHIN;
             while self.connect().is_err() {
                 if Instant::now() > deadline {
                     return Err(
-                        Error::new("the node ended the connection and did not come back").hint("shoal mesh status")
+                        Error::new("the node closed the connection and did not come back").hint("shoal mesh status")
                     );
                 }
                 std::thread::sleep(Duration::from_millis(100));
@@ -115,7 +118,7 @@ impl Client {
         Ok(())
     }
 
-    /// Hears events of one connection; returns whether it was the node that ended it.
+    /// Reads events from one connection. Returns `true` if the node closed it.
     fn hear(
         &self,
         path: &str,
@@ -139,7 +142,7 @@ impl Client {
         let (mut kind, mut data) = (String::new(), String::new());
         loop {
             let mut line = String::new();
-            // Cut in the middle of a line it has ended as well.
+            // Treat a read error, such as a truncated chunk, as a closed connection.
             if !matches!((&mut lines).take(LINE_BYTES_MAX).read_line(&mut line), Ok(1..)) {
                 return Ok(true);
             }
@@ -160,7 +163,7 @@ impl Client {
         }
     }
 
-    /// Turns a call into a stream of `protocol`: what comes is read from the first, what goes is written to the second.
+    /// Upgrades a request to `protocol` and returns the read and write halves of the connection.
     pub(crate) fn stream(&self, path: &str, protocol: &str) -> Result<(BufReader<UnixStream>, UnixStream), Error> {
         let headers = format!("connection: upgrade\r\nupgrade: {protocol}\r\n");
         let mut reader = self.request("POST", path, &headers, &[])?;
@@ -169,7 +172,8 @@ impl Client {
             let mut bytes = Vec::new();
             head.body(reader).take(LINE_BYTES_MAX).read_to_end(&mut bytes)?;
             Answer { status: head.status, body: bytes }.ok()?;
-            return Err(Error::new("the node made no stream of the call").hint("its version is older: upgrade it"));
+            return Err(Error::new("the node did not upgrade the connection to a stream")
+                .hint("the node runs an older version: upgrade it"));
         }
         let writer = reader.get_ref().try_clone()?;
         writer.set_read_timeout(None)?;
@@ -177,7 +181,7 @@ impl Client {
         Ok((reader, writer))
     }
 
-    /// The process that answers on the socket.
+    /// Returns the process that listens on the socket.
     pub(crate) fn process(&self) -> Result<Option<ProcessId>, Error> {
         let stream = self.connect()?;
         let peer = nix::sys::socket::getsockopt(&stream, nix::sys::socket::sockopt::PeerCredentials)?;
@@ -188,7 +192,7 @@ impl Client {
         node::socket::connect(&self.socket).map_err(|error| {
             let hint = match error.kind() {
                 std::io::ErrorKind::PermissionDenied => {
-                    "the node there is another user's: run this as that user, or ask over its API"
+                    "the socket belongs to another user: run this as that user, or use the node's TLS API"
                 }
                 _ => "start one with `shoal mesh up --detach`",
             };
@@ -196,7 +200,7 @@ impl Client {
         })
     }
 
-    /// Sends a request with more headers, each with its line end.
+    /// Sends a request. Each line of `headers` must end with CRLF.
     fn request(&self, method: &str, path: &str, headers: &str, body: &[u8]) -> Result<BufReader<UnixStream>, Error> {
         let mut stream = self.connect()?;
         stream.set_read_timeout(Some(TIMEOUT))?;
@@ -210,7 +214,8 @@ impl Client {
 }
 
 impl Answer {
-    /// Turns a problem into an error: its detail is the message. A conflict has exit code 5.
+    /// Converts a non-2xx response to an error with the response's `detail` as its message. HTTP
+    /// 409 maps to exit code 5.
     pub(crate) fn ok(self) -> Result<Self, Error> {
         if (200..300).contains(&self.status) {
             return Ok(self);
@@ -221,15 +226,15 @@ impl Answer {
         Err(if self.status == 409 { error.code(5) } else { error })
     }
 
-    /// Reads the answer as JSON.
+    /// Checks the status and parses the body as JSON.
     pub(crate) fn json<T: DeserializeOwned>(self) -> Result<T, Error> {
         let answer = self.ok()?;
         serde_json::from_slice(&answer.body)
-            .map_err(|error| Error::new(format!("the node's answer is not understood: {error}")))
+            .map_err(|error| Error::new(format!("failed to parse the node's response: {error}")))
     }
 }
 
-/// What stands before a body.
+/// The status code and framing headers of a response.
 #[derive(Debug)]
 struct Head {
     status: u16,
@@ -239,7 +244,7 @@ struct Head {
 
 impl Head {
     fn read(reader: &mut impl BufRead) -> Result<Self, Error> {
-        let bad = || Error::new("the node's answer is not HTTP");
+        let bad = || Error::new("the node's response is not valid HTTP");
         let mut line = String::new();
         reader.take(LINE_BYTES_MAX).read_line(&mut line)?;
         let status = line.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or_else(bad)?;
@@ -268,7 +273,7 @@ impl Head {
     }
 }
 
-/// A body, its chunks joined.
+/// A reader for a response body that decodes chunked transfer encoding.
 struct Body<R> {
     reader: R,
     chunked: bool,
@@ -282,11 +287,11 @@ impl<R: BufRead> Read for Body<R> {
             let mut line = String::new();
             (&mut self.reader).take(64).read_line(&mut line)?;
             if line.trim().is_empty() {
-                // The line end after a chunk.
+                // Skip the CRLF that follows the previous chunk.
                 line.clear();
                 (&mut self.reader).take(64).read_line(&mut line)?;
             }
-            let bad = |_| std::io::Error::new(std::io::ErrorKind::InvalidData, "not a chunk");
+            let bad = |_| std::io::Error::new(std::io::ErrorKind::InvalidData, "invalid HTTP chunk size");
             self.left = u64::from_str_radix(line.trim().split(';').next().unwrap_or(""), 16).map_err(bad)?;
             self.ended = self.left == 0;
         }
@@ -300,7 +305,7 @@ impl<R: BufRead> Read for Body<R> {
     }
 }
 
-/// Encodes a part of a path or a query.
+/// Percent-encodes text for a URL path or query. `/` is left unchanged.
 pub(crate) fn encode(text: &str) -> String {
     let mut out = String::new();
     for byte in text.bytes() {
@@ -318,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_are_joined_and_lengths_are_kept() {
+    fn decodes_chunked_and_fixed_length_bodies() {
         let mut text =
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n".as_bytes();
         let head = Head::read(&mut text).unwrap();

@@ -1,7 +1,8 @@
-//! `shoal mesh doctor`: the likeliest mistakes of a host and of a mesh, each with what to do about it.
+//! `shoal mesh doctor`: checks the host and the mesh for common problems.
 //!
-//! In: what this host says of itself (`/proc`, `/sys`, the data folder, port 4700), and what its node sees. Out: one line a
-//! check, a hint below each that is bad. Looks only: the one thing it makes is a file and a cgroup that it removes at once.
+//! The checks inspect `/proc`, `/sys`, the data directory, port 4700 and the node's API. Each
+//! prints one line, plus a hint if it fails. The only changes to the host are a temporary file and
+//! temporary cgroups, which are removed immediately.
 
 use super::client::{At, Client, roots};
 use super::show::{Form, print_document};
@@ -22,30 +23,31 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-/// The port of a mesh unless `--listen` says another.
+/// The default mesh port.
 const PORT: u16 = 4700;
-/// Clocks further apart than this spoil the order of logs and concurrent edits.
+/// Maximum tolerated clock skew. More than this misorders logs and concurrent edits.
 const CLOCK_APART_MS: i64 = 1_000;
-/// How long a member's port may take to answer.
+/// Timeout for connecting to a member's port.
 const DIAL: Duration = Duration::from_secs(2);
-/// Below this much room a pull is likely to fail half way.
-const ROOM_BYTES_MIN: u64 = 1 << 30;
-/// Two files and a socket for each container, and its connections through the node.
+/// Minimum free disk space. With less, a pull is likely to fail.
+const FREE_BYTES_MIN: u64 = 1 << 30;
+/// Minimum limit on open files. Each container needs two files and a socket, plus its connections
+/// through the node.
 const OPEN_FILES_MIN: u64 = 4_096;
-/// What vxlan puts around every packet, and the least that IPv6 allows inside.
+/// Minimum MTU: the 1280 bytes that IPv6 requires plus 50 bytes of VXLAN overhead.
 const MTU_MIN: u32 = 1_280 + 50;
 
-/// Look for the likeliest mistakes
+/// Check this host and the mesh for common problems
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
-    /// How to print
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Form::Table)]
     output: Form,
     #[command(flatten)]
     at: At,
 }
 
-/// One answer: what was looked at, and what to do when it is bad.
+/// The result of one check, with a hint if it failed.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Check {
     ok: bool,
@@ -61,12 +63,12 @@ fn bad(what: impl Into<String>, hint: impl Into<String>) -> Check {
     Check { ok: false, what: what.into(), hint: Some(hint.into()) }
 }
 
-/// How a hint ends that leads to throwing a member out.
-const FOR_GOOD: &str = "; for good: shoal mesh evict ";
-/// For how long an alarm tells of what is still so: it is repeated every minute while it is.
-const STANDS_MS: u64 = 180_000;
+/// Suffix for hints that suggest evicting a member.
+const EVICT_HINT: &str = "; to remove it permanently: shoal mesh evict ";
+/// Time for which an alarm counts as active. Alarms repeat every minute while their cause persists.
+const ALARM_ACTIVE_MS: u64 = 180_000;
 
-/// Looks for the likeliest mistakes; exit code 1 when it finds one.
+/// Runs all checks. Returns exit code 1 if any fails.
 pub(crate) fn run(global: &Global, doctor: &Doctor) -> Result<ExitCode, Error> {
     let roots = roots(global)?;
     let client = Client::new(global, &doctor.at)?;
@@ -97,7 +99,7 @@ fn print_checks(checks: &[Check]) {
     }
 }
 
-/// Checks of this host alone.
+/// Runs the checks that do not need a running node.
 fn host(roots: &Roots) -> Vec<Check> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let mut checks = vec![
@@ -108,12 +110,12 @@ fn host(roots: &Roots) -> Vec<Check> {
         open_files(&read("/proc/self/limits")),
         helpers(),
     ];
-    checks.extend(room(&roots.data));
+    checks.extend(disk_space(&roots.data));
     checks.push(mtu(&links(Path::new("/sys/class/net"))));
     checks
 }
 
-/// What containers and the data path need of the kernel: built in, loaded, or a module that can be loaded.
+/// Checks that the required kernel modules are built in, loaded or loadable.
 fn kernel(release: &str, filesystems: &str) -> Check {
     let folder = PathBuf::from("/lib/modules").join(release.trim());
     let modules: String = ["modules.builtin", "modules.dep"]
@@ -125,7 +127,8 @@ fn kernel(release: &str, filesystems: &str) -> Check {
     if !filesystems.lines().any(|line| line.ends_with("overlay")) && !there("overlay") {
         lacks.push("overlay");
     }
-    // A kernel without a list of its modules (a virtual machine's, often) cannot be asked for what leaves no other trace.
+    // Skip the network modules if there is no module list, as on many VMs: they cannot be detected
+    // reliably then.
     if !modules.is_empty() {
         lacks.extend(["bridge", "veth", "vxlan", "nf_tables", "nf_nat"].into_iter().filter(|name| !there(name)));
     }
@@ -150,7 +153,8 @@ fn forwarding(value: &str) -> Check {
     }
 }
 
-/// Makes and removes a group where containers' groups would go: mount options do not tell what a container manager forbids.
+/// Checks that cgroups are writable by creating and removing one. Mount options do not reveal
+/// restrictions imposed by an outer container.
 fn cgroups(mounts: &str) -> Check {
     let trees: Vec<&str> = mounts
         .lines()
@@ -174,15 +178,15 @@ fn cgroups(mounts: &str) -> Check {
             made.err().map(|error| (*tree, error))
         })
         .collect();
-    let Some((tree, error)) = refused.first() else { return good("cgroups can be made") };
+    let Some((tree, error)) = refused.first() else { return good("cgroups can be created") };
     let others = if refused.len() > 1 { format!(" and {} more", refused.len() - 1) } else { String::new() };
     bad(
-        format!("cgroups cannot be made below {tree}{others}: {error}"),
+        format!("cgroups cannot be created under {tree}{others}: {error}"),
         "run as root; inside a container, mount its cgroup tree read-write (docker run --cgroupns private --privileged)",
     )
 }
 
-/// The folder itself, or what is there of the way to it.
+/// Returns `folder` if it exists, or else its nearest existing ancestor.
 fn nearest(folder: &Path) -> &Path {
     folder.ancestors().find(|path| path.is_dir()).unwrap_or(folder)
 }
@@ -192,19 +196,19 @@ fn writes(data: &Path) -> Check {
     let written = fs::write(&probe, [0u8; 4096]);
     let _ = fs::remove_file(&probe);
     match written {
-        Ok(()) => good(format!("{} takes writes", data.display())),
+        Ok(()) => good(format!("{} is writable", data.display())),
         Err(error) if error.kind() == std::io::ErrorKind::StorageFull => bad(
             format!("{} is full: {error}", data.display()),
-            "free some: shoal system df, shoal image prune, shoal volume prune",
+            "free disk space: shoal system df, shoal image prune, shoal volume prune",
         ),
         Err(error) => {
-            bad(format!("{} takes no writes: {error}", data.display()), "run as root, or choose a folder with --root")
+            bad(format!("{} is not writable: {error}", data.display()), "run as root, or choose a folder with --root")
         }
     }
 }
 
-/// Room and inodes below the data folder, as df(1) tells them.
-fn room(data: &Path) -> Option<Check> {
+/// Checks the free space and inodes of the data directory using df(1).
+fn disk_space(data: &Path) -> Option<Check> {
     let ask = |column: &str| -> Option<u64> {
         let output = Command::new("df")
             .args(["--block-size=1", &format!("--output={column}")])
@@ -214,19 +218,20 @@ fn room(data: &Path) -> Option<Check> {
         String::from_utf8_lossy(&output.stdout).lines().nth(1)?.trim().parse().ok()
     };
     let (bytes, inodes, files) = (ask("avail")?, ask("iavail")?, ask("itotal")?);
-    Some(judge_room(&data.display().to_string(), bytes, inodes, files))
+    Some(check_disk_space(&data.display().to_string(), bytes, inodes, files))
 }
 
-/// `files` is 0 on file systems that have no fixed number of inodes.
-fn judge_room(data: &str, bytes: u64, inodes: u64, files: u64) -> Check {
-    let hint = "free some: shoal system df, shoal image prune, shoal volume prune";
+/// Compares free space and inodes with their thresholds. `files` is the total inode count, or 0 if
+/// the file system has no fixed limit.
+fn check_disk_space(data: &str, bytes: u64, inodes: u64, files: u64) -> Check {
+    let hint = "free disk space: shoal system df, shoal image prune, shoal volume prune";
     let shown = oci::quantity::show_memory(bytes);
-    if bytes < ROOM_BYTES_MIN {
-        bad(format!("only {shown} are free below {data}"), hint)
+    if bytes < FREE_BYTES_MIN {
+        bad(format!("only {shown} are free in {data}"), hint)
     } else if files > 0 && inodes < files / 50 {
-        bad(format!("only {inodes} of {files} inodes are free below {data}"), hint)
+        bad(format!("only {inodes} of {files} inodes are free in {data}"), hint)
     } else {
-        good(format!("{shown} are free below {data}"))
+        good(format!("{shown} are free in {data}"))
     }
 }
 
@@ -235,14 +240,14 @@ fn open_files(limits: &str) -> Check {
     let hard = line.and_then(|line| line.split_whitespace().nth(1));
     match hard.map(str::parse::<u64>) {
         Some(Ok(hard)) if hard < OPEN_FILES_MIN => bad(
-            format!("a process here may open only {hard} files"),
+            format!("the limit on open files is only {hard}"),
             "LimitNOFILE=65536 in the unit, or `ulimit -Hn 65536` before the node starts",
         ),
-        _ => good("a process here may open enough files"),
+        _ => good("the limit on open files is sufficient"),
     }
 }
 
-/// The two programs that `shoal` starts, where it looks for them.
+/// Checks that `shoal-runtime` and `shoal-monitor` can be found and executed.
 fn helpers() -> Check {
     let beside = std::env::current_exe().ok();
     let missing: Vec<&str> = [("shoal-runtime", "SHOAL_RUNTIME"), ("shoal-monitor", "SHOAL_MONITOR")]
@@ -256,7 +261,7 @@ fn helpers() -> Check {
         .map(|(name, _)| name)
         .collect();
     if missing.is_empty() {
-        return good("shoal-runtime and shoal-monitor are there");
+        return good("shoal-runtime and shoal-monitor are installed");
     }
     bad(
         format!("not found or not executable: {}", missing.join(", ")),
@@ -264,7 +269,8 @@ fn helpers() -> Check {
     )
 }
 
-/// Links of this network namespace but loopback and what containers brought, with their MTU.
+/// Returns the name and MTU of each device-backed interface, which excludes loopback and container
+/// interfaces.
 fn links(folder: &Path) -> Vec<(String, u32)> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let mut links: Vec<(String, u32)> = entries
@@ -282,15 +288,15 @@ fn mtu(links: &[(String, u32)]) -> Check {
     let small: Vec<String> =
         links.iter().filter(|(_, mtu)| *mtu < MTU_MIN).map(|(name, mtu)| format!("{name} ({mtu})")).collect();
     if small.is_empty() {
-        return good("packets of the mesh's network fit the links");
+        return good("the MTU is large enough for the mesh network");
     }
     bad(
-        format!("packets of the mesh's network (50 bytes around each) do not fit: {}", small.join(", ")),
+        format!("the MTU is too small for the mesh network (50 bytes of overhead): {}", small.join(", ")),
         format!("ip link set dev LINK mtu {MTU_MIN} or more, on every host alike"),
     )
 }
 
-/// Without a node nobody of ours holds the port.
+/// Checks that the default mesh port is free. Only meaningful while no node is running.
 fn port_is_free() -> Check {
     let any = SocketAddr::from(([0, 0, 0, 0], PORT));
     let taken: Vec<&str> = [("tcp", TcpListener::bind(any).err()), ("udp", UdpSocket::bind(any).err())]
@@ -302,11 +308,11 @@ fn port_is_free() -> Check {
     }
     bad(
         format!("port {PORT} is taken ({}) by another program", taken.join(", ")),
-        format!("see who: ss -lntup sport = :{PORT}; or choose another: shoal mesh up --listen HOST:PORT"),
+        format!("find the program: ss -lntup sport = :{PORT}; or choose another: shoal mesh up --listen HOST:PORT"),
     )
 }
 
-/// Checks of the mesh as this host's node sees it.
+/// Runs the checks that query the node about the mesh.
 fn mesh(client: &Client) -> Result<Vec<Check>, Error> {
     let status: p2p::mesh::Status = client.get("/v1/status")?;
     let views: Vec<MemberView> = client.get("/v1/members")?;
@@ -315,13 +321,13 @@ fn mesh(client: &Client) -> Result<Vec<Check>, Error> {
     let services: Vec<ServiceView> = client.get("/v1/services")?;
     let conflicts: Vec<serde_json::Value> = client.get("/v1/conflicts")?;
     let mut checks = match &status.expelled {
-        Some(why) => vec![bad(why.clone(), "come back as a new member: shoal mesh leave, then shoal mesh join TOKEN")],
+        Some(why) => vec![bad(why.clone(), "rejoin as a new member: shoal mesh leave, then shoal mesh join TOKEN")],
         None => reach(&members),
     };
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     let stands = |alarm: &&p2p::mesh::Alarm| match alarm.kind.as_str() {
         "alone" => true,
-        "cloned-key" => u128::from(alarm.at_ms + STANDS_MS) > now.as_millis(),
+        "cloned-key" => u128::from(alarm.at_ms + ALARM_ACTIVE_MS) > now.as_millis(),
         _ => false,
     };
     checks.extend(
@@ -337,31 +343,28 @@ fn mesh(client: &Client) -> Result<Vec<Check>, Error> {
     checks.push(names(&members));
     let unknown: Vec<&str> = nodes.iter().filter(|node| node.arch.is_empty()).map(|node| node.id.as_str()).collect();
     checks.push(if unknown.is_empty() {
-        good("every node has told what it offers")
+        good("every node has reported its capacity")
     } else {
         bad(
-            format!("not told yet what they offer: {}", unknown.join(", ")),
+            format!("nodes have not reported their capacity yet: {}", unknown.join(", ")),
             "wait a moment, then look at: shoal node ls",
         )
     });
     checks.push(if status.quarantined.is_empty() {
-        good("every row is understood")
+        good("all replicated rows are readable")
     } else {
         bad("some rows come from a newer version", "upgrade this host; shoal mesh status names the rows")
     });
     checks.push(if conflicts.is_empty() {
-        good("no writing lost against a concurrent one")
+        good("there are no write conflicts")
     } else {
-        bad(
-            format!("{} writings lost against a concurrent one", conflicts.len()),
-            "look, and choose: shoal mesh conflicts ls",
-        )
+        bad(format!("{} write conflicts are unresolved", conflicts.len()), "review them: shoal mesh conflicts ls")
     });
     let stuck: Vec<String> = services.iter().filter_map(|view| view.no_fit.clone()).collect();
     checks.push(if stuck.is_empty() {
-        good("every service fits")
+        good("every service can be scheduled")
     } else {
-        bad(stuck.join("; "), "free some means, add a node, or loosen the constraint")
+        bad(stuck.join("; "), "free some resources, add a node, or loosen the constraint")
     });
     checks.push(dotted(services.iter().map(|view| view.service.spec.name.as_str())));
     checks.push(ports(&services, &listening::held(&ingress(&services), &[])));
@@ -374,12 +377,13 @@ fn ingress(services: &[ServiceView]) -> Vec<(u16, Protocol)> {
     all.filter(|port| port.mode == PortMode::Ingress).map(|port| (port.published, port.protocol)).collect()
 }
 
-/// Services whose names are no longer given: containers find them below `.mesh` only.
+/// Checks for services with names that are no longer allowed. Such names resolve only under
+/// `.mesh`.
 fn dotted<'a>(services: impl Iterator<Item = &'a str>) -> Check {
     let old: Vec<String> =
         services.filter(|name| check_new_name(name).is_err()).map(|name| format!("{name}.mesh")).collect();
     if old.is_empty() {
-        return good("no service has a name of the internet");
+        return good("no service name looks like an internet host name");
     }
     bad(
         format!(
@@ -390,16 +394,18 @@ fn dotted<'a>(services: impl Iterator<Item = &'a str>) -> Check {
     )
 }
 
-/// Published ports that lead elsewhere than people may think: two services', or a program's of this host.
+/// Checks for published ports that conflict with another service or a program on this host.
 fn ports(services: &[ServiceView], held: &[Held]) -> Check {
     let mut wrong: Vec<String> = services
         .iter()
         .flat_map(|view| view.lost_ports.iter().map(|lost| format!("{lost}, not {}'s", view.service.spec.name)))
         .collect();
-    let of_host = |held: &Held| format!("{held} of this host too: of it and the service, who was there first answers");
+    let of_host = |held: &Held| {
+        format!("{held} on this host and also published by a service; whichever came first gets the traffic")
+    };
     wrong.extend(held.iter().map(of_host));
     if wrong.is_empty() {
-        return good("published ports are their services' alone");
+        return good("published ports have no conflicts");
     }
     bad(
         wrong.join("; "),
@@ -407,7 +413,7 @@ fn ports(services: &[ServiceView], held: &[Held]) -> Check {
     )
 }
 
-/// Standing mirrors that do not do their work.
+/// Checks for mirrors that are failing or have no live node to run on.
 fn mirrors(views: &[MirrorView], nodes: &[NodeView]) -> Check {
     let trouble = |view: &MirrorView| -> Option<String> {
         let name = &view.policy.name;
@@ -417,7 +423,7 @@ fn mirrors(views: &[MirrorView], nodes: &[NodeView]) -> Check {
         };
         if !nodes.iter().any(place) {
             let site = view.policy.site.as_deref().unwrap_or("the mesh");
-            return Some(format!("mirror {name}: no node of {site} is alive to do it"));
+            return Some(format!("mirror {name}: no node of {site} is alive to run it"));
         }
         let state = view.state.as_ref()?;
         let reason = Some(&state.error).filter(|error| !error.is_empty()).or_else(|| state.report.reasons.first())?;
@@ -426,15 +432,16 @@ fn mirrors(views: &[MirrorView], nodes: &[NodeView]) -> Check {
     let wrong: Vec<String> = views.iter().filter_map(trouble).collect();
     match (views.len(), wrong.is_empty()) {
         (0, _) => good("there are no standing mirrors"),
-        (count, true) => good(format!("{count} standing mirrors do their work")),
-        _ => bad(wrong.join("; "), "look: shoal image mirror status NAME; its nodes: shoal node ls"),
+        (count, true) => good(format!("{count} standing mirrors are working")),
+        _ => bad(wrong.join("; "), "details: shoal image mirror status NAME; its nodes: shoal node ls"),
     }
 }
 
-/// One check for each member that does not answer, with what its port says, else one for all.
+/// Probes the port of each unresponsive member and returns a failed check for it. Returns one
+/// passed check if all members are alive.
 fn reach(members: &[Member]) -> Vec<Check> {
     let silent = members.iter().filter(|member| !member.is_self && member.liveness != Liveness::Alive);
-    // Where nobody answers, this host is as likely to blame: it must not throw out those that are well.
+    // If no other member responds, this host may be at fault, so do not suggest evicting them.
     let alone = !members.iter().any(|member| !member.is_self && member.liveness == Liveness::Alive);
     let checks: Vec<Check> = silent
         .map(|member| {
@@ -443,7 +450,7 @@ fn reach(members: &[Member]) -> Vec<Check> {
                 address.map(|address| TcpStream::connect_timeout(&address, DIAL).map(drop).map_err(|e| e.kind()));
             let mut check = silence(&member.name, address, answer);
             if let Some(hint) = check.hint.as_mut().filter(|_| alone) {
-                hint.truncate(hint.find(FOR_GOOD).unwrap_or(hint.len()));
+                hint.truncate(hint.find(EVICT_HINT).unwrap_or(hint.len()));
             }
             check
         })
@@ -454,34 +461,34 @@ fn reach(members: &[Member]) -> Vec<Check> {
     checks
 }
 
-/// What a member's port says of the member's silence.
+/// Diagnoses an unresponsive member from the result of connecting to its port.
 fn silence(name: &str, address: Option<SocketAddr>, answer: Option<Result<(), std::io::ErrorKind>>) -> Check {
     let what = format!("{name} does not answer");
     let (Some(address), Some(answer)) = (address, answer) else {
-        return bad(what, format!("it has no address: shoal mesh members{FOR_GOOD}{name}"));
+        return bad(what, format!("it has no address: shoal mesh members{EVICT_HINT}{name}"));
     };
     let port = address.port();
     match answer {
         Ok(()) => bad(
             format!("{what}, but its port {address} is open"),
-            format!("the node there hangs, or has left: shoal mesh status on {name}{FOR_GOOD}{name}"),
+            format!("the node there hangs, or has left: shoal mesh status on {name}{EVICT_HINT}{name}"),
         ),
         Err(std::io::ErrorKind::ConnectionRefused) => bad(
             format!("{what}: {address} refuses (the host is up, the node is not)"),
-            format!("start it there: shoal mesh up --detach{FOR_GOOD}{name}"),
+            format!("start it there: shoal mesh up --detach{EVICT_HINT}{name}"),
         ),
         Err(std::io::ErrorKind::TimedOut | std::io::ErrorKind::WouldBlock) => bad(
             format!("{what}: nothing comes back from {address} (a firewall drops it, or the host is off)"),
-            format!("open {port}/tcp, and 4790/udp for services, between the hosts{FOR_GOOD}{name}"),
+            format!("open {port}/tcp, and 4790/udp for services, between the hosts{EVICT_HINT}{name}"),
         ),
         Err(kind) => bad(
             format!("{what}: {address}: {kind}"),
-            format!("look at the route: ip route get {}{FOR_GOOD}{name}", address.ip()),
+            format!("look at the route: ip route get {}{EVICT_HINT}{name}", address.ip()),
         ),
     }
 }
 
-/// Reads `/ip4/A/tcp/P` and `/ip6/A/tcp/P`, also with more behind.
+/// Parses a multiaddr that starts with `/ip4/ADDR/tcp/PORT` or `/ip6/ADDR/tcp/PORT`.
 fn dialled(address: &str) -> Option<SocketAddr> {
     let mut words = address.split('/').skip(1);
     let (family, ip, transport, port) = (words.next()?, words.next()?, words.next()?, words.next()?);
@@ -490,7 +497,8 @@ fn dialled(address: &str) -> Option<SocketAddr> {
         .flatten()
 }
 
-/// One check for each member that is heard and whose containers are not reached, else one for all.
+/// Returns a failed check for each live member whose containers are unreachable, or one passed
+/// check if there is none.
 fn paths(views: &[MemberView]) -> Vec<Check> {
     let heard = views.iter().filter(|view| !view.member.is_self && view.member.liveness == Liveness::Alive);
     let broken = heard.filter_map(|view| {
@@ -526,7 +534,7 @@ fn versions(members: &[Member]) -> Check {
     } else {
         bad(
             format!("several versions run: {list}"),
-            "upgrade the older hosts one by one: shoal mesh members -o json says who",
+            "upgrade the older hosts one by one: shoal mesh members -o json shows each version",
         )
     }
 }
@@ -539,7 +547,7 @@ fn names(members: &[Member]) -> Check {
     let twice: Vec<String> =
         ids.iter().filter(|(_, ids)| ids.len() > 1).map(|(name, ids)| format!("{name} ({})", ids.join(", "))).collect();
     if twice.is_empty() {
-        return good("every node has a name of its own");
+        return good("every node has a unique name");
     }
     bad(
         format!("nodes share a name: {}", twice.join("; ")),
@@ -553,7 +561,7 @@ mod tests {
     use std::io::ErrorKind;
 
     #[test]
-    fn a_silent_member_is_told_apart_by_what_its_port_says() {
+    fn unresponsive_member_is_diagnosed_by_its_connect_result() {
         let address = dialled("/ip4/10.0.0.2/tcp/4700/p2p/abc");
         assert_eq!(address, Some(SocketAddr::from(([10, 0, 0, 2], 4700))));
         let said = |answer| silence("n2", address, Some(answer));
@@ -595,10 +603,10 @@ mod tests {
     }
 
     #[test]
-    fn little_room_few_inodes_and_few_descriptors_are_bad() {
-        assert!(judge_room("/d", 1 << 20, 10, 10).hint.is_some());
-        assert!(judge_room("/d", 1 << 40, 1, 1_000).hint.is_some());
-        assert!(judge_room("/d", 1 << 40, 0, 0).hint.is_none(), "no fixed number of inodes");
+    fn low_disk_space_inodes_or_file_limit_fail() {
+        assert!(check_disk_space("/d", 1 << 20, 10, 10).hint.is_some());
+        assert!(check_disk_space("/d", 1 << 40, 1, 1_000).hint.is_some());
+        assert!(check_disk_space("/d", 1 << 40, 0, 0).hint.is_none(), "no fixed number of inodes");
         assert!(
             open_files("Max open files            1024                 1024                 files\n").hint.is_some()
         );
@@ -608,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_mtu_a_host_that_does_not_forward_and_no_cgroups_are_bad() {
+    fn small_mtu_disabled_forwarding_or_missing_cgroups_fail() {
         assert!(mtu(&[("eth0".to_owned(), 1_200)]).what.contains("eth0 (1200)"));
         assert!(mtu(&[("eth0".to_owned(), 1_500)]).hint.is_none());
         assert!(forwarding("0\n").hint.is_some_and(|hint| hint.contains("net.ipv4.ip_forward=1")));

@@ -1,5 +1,6 @@
-//! What `mesh up` was told, kept for the node's next start: `data/mesh/settings.json`. A node that resumes is called what it was
-//! called and listens where it listened, unless told anew.
+//! Stores the flags of `mesh up` in `data/mesh/settings.json`.
+//!
+//! A restarted node reuses its name, addresses and other settings unless new flags override them.
 
 use crate::error::Error;
 use kernel::file::Durable;
@@ -7,55 +8,47 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// The version of the file.
+/// Format version of the settings file.
 const VERSION: u32 = 1;
-/// The file, in the mesh's folder.
+/// Name of the settings file in the mesh directory.
 const FILE: &str = "settings.json";
-/// What a member has there: without it there is nothing to resume.
+/// Name of the file that exists only while the node is a mesh member.
 const MEMBERSHIP: &str = "cluster.json";
 
-/// Says whether this host's node is a member of a mesh already.
+/// Returns `true` if this host's node is already a member of a mesh.
 pub(super) fn is_member(folder: &Path) -> bool {
     folder.join(MEMBERSHIP).exists()
 }
 
-/// The settings of this host's node.
+/// Saved node settings, named after the corresponding flags of `mesh up`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Kept {
+pub(super) struct SavedSettings {
     pub(super) version: u32,
-    /// `--name`.
     pub(super) name: Option<String>,
-    /// `--listen`.
     #[serde(default)]
     pub(super) listen: Vec<String>,
-    /// `--advertise`.
     #[serde(default)]
     pub(super) advertise: Vec<String>,
-    /// `--site`.
     #[serde(default)]
     pub(super) site: Option<String>,
-    /// `--label`.
     #[serde(default)]
     pub(super) label: Vec<String>,
-    /// `--cpus`.
     #[serde(default)]
     pub(super) cpus: Option<String>,
-    /// `--memory`.
     #[serde(default)]
     pub(super) memory: Option<String>,
-    /// `--api`.
     #[serde(default)]
     pub(super) api: Option<String>,
-    /// `--forget-after`, in ms.
     #[serde(default)]
     pub(super) forget_after_ms: Option<u64>,
-    /// What a newer shoal wrote.
+    /// Unrecognized fields written by a newer version of shoal.
     #[serde(flatten)]
     pub(super) unknown: BTreeMap<String, serde_json::Value>,
 }
 
-impl Kept {
-    /// Reads what a member of a mesh was told; nothing when this host is none.
+impl SavedSettings {
+    /// Loads the saved settings. Returns the defaults if there are none or this host is not a mesh
+    /// member.
     pub(super) fn load(folder: &Path) -> Result<Self, Error> {
         let path = folder.join(FILE);
         if !is_member(folder) || !path.exists() {
@@ -63,17 +56,17 @@ impl Kept {
         }
         let failed = |reason: String| {
             Error::new(format!("read {}: {reason}", path.display()))
-                .hint("remove it and give --name, --listen, --site and --label anew")
+                .hint("remove it and pass --name, --listen, --site and --label again")
         };
         let text = std::fs::read(&path).map_err(|error| failed(error.to_string()))?;
         let kept: Self = serde_json::from_slice(&text).map_err(|error| failed(error.to_string()))?;
         if kept.version > VERSION {
-            return Err(failed(format!("its version is {}, this shoal knows {VERSION}", kept.version)));
+            return Err(failed(format!("its version is {}, but this shoal supports up to {VERSION}", kept.version)));
         }
         Ok(kept)
     }
 
-    /// Writes them for the next start.
+    /// Saves the settings for the node's next start.
     pub(super) fn save(mut self, folder: &Path) -> Result<(), Error> {
         self.version = VERSION;
         let path = folder.join(FILE);
@@ -88,17 +81,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_called_what_it_was_and_who_left_is_not() {
+    fn settings_are_loaded_only_for_members() {
         let folder = std::env::temp_dir().join(format!("shoal-kept-{}", std::process::id()));
         std::fs::create_dir_all(&folder).expect("a folder");
-        let kept = Kept { name: Some("n1".to_owned()), label: vec!["disk=ssd".to_owned()], ..Kept::default() };
+        let kept = SavedSettings {
+            name: Some("n1".to_owned()),
+            label: vec!["disk=ssd".to_owned()],
+            ..SavedSettings::default()
+        };
         kept.clone().save(&folder).expect("it is written");
-        assert_eq!(Kept::load(&folder).expect("nothing"), Kept::default(), "no member: nothing to resume");
+        assert_eq!(
+            SavedSettings::load(&folder).expect("nothing"),
+            SavedSettings::default(),
+            "no member: nothing to resume"
+        );
         std::fs::write(folder.join(MEMBERSHIP), "{}").expect("a membership");
-        let read = Kept::load(&folder).expect("it is read");
+        let read = SavedSettings::load(&folder).expect("it is read");
         assert_eq!((read.name, read.label), (kept.name, kept.label));
         std::fs::write(folder.join(FILE), r#"{"version":99}"#).expect("a newer one");
-        assert!(Kept::load(&folder).is_err(), "a newer file is not half read");
+        assert!(SavedSettings::load(&folder).is_err(), "a newer file must be rejected");
         std::fs::remove_dir_all(&folder).expect("removed");
     }
 }

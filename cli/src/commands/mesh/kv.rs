@@ -1,4 +1,4 @@
-//! `shoal kv …`: keys and values that every node has.
+//! `shoal kv`: access to the key-value store that is replicated to every node.
 
 use super::client::{At, Client, encode};
 use super::show::{Entry, Output};
@@ -16,22 +16,23 @@ use std::process::ExitCode;
 /// Print the value of a key
 #[derive(Debug, Args)]
 pub(crate) struct Get {
-    /// The key
+    /// Key to read
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     key: String,
     #[command(flatten)]
     at: At,
 }
 
-/// Write a value
+/// Set the value of a key
 #[derive(Debug, Args)]
 pub(crate) struct Put {
-    /// The key
+    /// Key to write
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     key: String,
-    /// The value; `-` reads standard input
+    /// Value to store, or `-` to read it from stdin
     value: String,
-    /// Only over this version of the key, see `kv ls -o json`; `none`: only when there is no such key. This node's own view decides
+    /// Write only if the key has this version (see `kv ls -o json`); use `none` to require that it
+    /// does not exist. Checked against this node's copy only
     #[arg(long, value_name = "VERSION")]
     over: Option<String>,
     #[command(flatten)]
@@ -41,7 +42,7 @@ pub(crate) struct Put {
 /// List keys
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
-    /// Only keys that begin with this
+    /// List only keys with this prefix
     #[arg(default_value = "")]
     prefix: String,
     #[command(flatten)]
@@ -53,17 +54,17 @@ pub(crate) struct Ls {
 /// Delete keys
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
-    /// The keys
+    /// Keys to delete
     #[arg(required = true, value_parser = NonEmptyStringValueParser::new())]
     keys: Vec<String>,
     #[command(flatten)]
     at: At,
 }
 
-/// Print changes as they come, one JSON object a line
+/// Stream changes to keys, one JSON object per line
 #[derive(Debug, Args)]
 pub(crate) struct Watch {
-    /// Only keys that begin with this
+    /// Watch only keys with this prefix
     #[arg(default_value = "")]
     prefix: String,
     #[command(flatten)]
@@ -75,7 +76,7 @@ pub(crate) fn get(global: &Global, get: &Get) -> Result<ExitCode, Error> {
     let value = client.send("GET", &format!("/v1/kv/{}", encode(&get.key)), &[])?.ok()?.body;
     let mut out = std::io::stdout();
     out.write_all(&value)?;
-    // A value on a terminal ends with a line; in a pipe it stays what it is.
+    // Add a trailing newline on a terminal, but leave piped output unchanged.
     if std::io::IsTerminal::is_terminal(&out) && !value.ends_with(b"\n") {
         out.write_all(b"\n")?;
     }
@@ -132,13 +133,12 @@ pub(crate) fn watch(global: &Global, watch: &Watch) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The keys that stand in what a watch has printed. A node that has started anew tells everything once more: only what differs is
-/// news.
+/// Tracks the output of `kv watch`, to suppress duplicates when a restarted node resends all keys.
 #[derive(Debug, Default)]
 struct Printed {
-    /// Each with a hash of its line.
+    /// Hash of the last line printed for each key.
     keys: BTreeMap<String, u64>,
-    /// Those that were not told again yet.
+    /// Keys not yet resent since the last `reset` event. Any left at `synced` were deleted.
     unsure: Option<BTreeSet<String>>,
 }
 
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_has_started_anew_is_news_only_where_something_changed() {
+    fn watch_prints_only_changes_after_a_node_restart() {
         let mut printed = Printed::default();
         let row = |key: &str, value: u32| format!(r#"{{"key":"{key}","value":"{value}"}}"#);
         for key in ["a", "b", "c"] {
@@ -191,6 +191,6 @@ mod tests {
         assert_eq!(printed.news("synced", "{}"), [r#"{"deleted":true,"key":"c"}"#]);
         assert_eq!(printed.news("row", &row("c", 1)), [row("c", 1)], "it is there again");
         assert_eq!(printed.news("gone", r#"{"key":"c"}"#).len(), 1);
-        assert!(printed.news("gone", r#"{"key":"c"}"#).is_empty(), "told once");
+        assert!(printed.news("gone", r#"{"key":"c"}"#).is_empty(), "a deletion is printed once");
     }
 }

@@ -1,4 +1,4 @@
-//! Looking at the mesh: status, members, distances, conflicts, events.
+//! Commands that show the mesh's status, members, latencies, conflicts and events.
 
 use super::client::{At, Client, encode};
 use super::show::{Entry, Form, Output, absent, print_document, short};
@@ -7,7 +7,7 @@ use crate::error::Error;
 use crate::output::template::Template;
 use clap::Args;
 use node::api::view::{Done, MemberView, StatusView};
-use node::means::Means;
+use node::means::HostCapacity;
 use node::sites::{SiteView, Summary};
 use oci::quantity::{show_ago, show_memory};
 use p2p::membership::{Liveness, Member};
@@ -16,23 +16,23 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// What this node is and what it sees
+/// Show the status of this node and its view of the mesh
 #[derive(Debug, Args)]
 pub(crate) struct Status {
-    /// Print again every two seconds
+    /// Print the status every two seconds
     #[arg(short, long)]
     watch: bool,
-    /// json, or a Go template over the document of `-o json`
+    /// Output format: json or a Go template using the fields of `-o json`
     #[arg(short, long, value_name = "FORMAT", conflicts_with = "output")]
     format: Option<String>,
-    /// How to print
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Form::Table)]
     output: Form,
     #[command(flatten)]
     at: At,
 }
 
-/// A list.
+/// Arguments shared by the commands that print a list.
 #[derive(Debug, Args)]
 pub(crate) struct List {
     #[command(flatten)]
@@ -41,10 +41,10 @@ pub(crate) struct List {
     at: At,
 }
 
-/// Show both sides of one
+/// Show the winning and the losing version of a write conflict
 #[derive(Debug, Args)]
 pub(crate) struct OneConflict {
-    /// Its id, or the beginning of it
+    /// Conflict ID or ID prefix
     id: String,
     #[command(flatten)]
     output: Output,
@@ -52,19 +52,19 @@ pub(crate) struct OneConflict {
     at: At,
 }
 
-/// End one: keep what stands, or take the loser
+/// Resolve a write conflict, by default keeping the current value
 #[derive(Debug, Args)]
 pub(crate) struct Resolve {
-    /// Its id
+    /// Conflict ID
     id: String,
-    /// Write the loser over what stands
+    /// Replace the current value with the version that lost the conflict
     #[arg(long)]
     take_lost: bool,
     #[command(flatten)]
     at: At,
 }
 
-/// Prints what this node is and sees.
+/// Prints the status of this node and its view of the mesh.
 pub(crate) fn status(global: &Global, status: &Status) -> Result<ExitCode, Error> {
     let client = Client::new(global, &status.at)?;
     loop {
@@ -124,7 +124,8 @@ fn rtt_text(member: &Member) -> String {
     if member.is_self { "self".to_owned() } else { distance(member.rtt_us) }
 }
 
-/// Says that a member is heard and its containers are not reached: two paths through the network, with ports of their own.
+/// Formats a member's liveness, noting any problem with container traffic. That traffic uses a
+/// separate port, so it can fail while the member is alive.
 fn status_text(liveness: Liveness, path: Path) -> String {
     let short = match path {
         Path::Unknown | Path::Good => return word(liveness).to_owned(),
@@ -134,7 +135,7 @@ fn status_text(liveness: Liveness, path: Path) -> String {
     format!("{} ({short})", word(liveness))
 }
 
-/// A round trip in words: it is measured in whole milliseconds.
+/// Formats a round-trip time in whole milliseconds, the resolution of the measurement.
 fn distance(rtt_us: Option<u64>) -> String {
     match rtt_us {
         Some(0..1_000) => "<1ms".to_owned(),
@@ -190,7 +191,7 @@ fn print_members(list: &List, members: &[MemberView]) -> Result<ExitCode, Error>
         .iter()
         .map(|MemberView { member, absence, means, path }| {
             let id = member.id.to_string();
-            let free = |of: fn(&Means) -> String| means.as_ref().map_or_else(|| "-".to_owned(), of);
+            let free = |of: fn(&HostCapacity) -> String| means.as_ref().map_or_else(|| "-".to_owned(), of);
             let mark = if member.is_self { " *" } else { "" };
             Entry {
                 name: member.name.clone(),
@@ -256,7 +257,7 @@ pub(crate) fn conflict(global: &Global, one: &OneConflict) -> Result<ExitCode, E
     Ok(ExitCode::SUCCESS)
 }
 
-/// Ends a conflict.
+/// Resolves a write conflict.
 pub(crate) fn resolve(global: &Global, resolve: &Resolve) -> Result<ExitCode, Error> {
     let take = if resolve.take_lost { "lost" } else { "current" };
     let path = format!("/v1/conflicts/{}?take={take}", encode(&resolve.id));
@@ -265,19 +266,19 @@ pub(crate) fn resolve(global: &Global, resolve: &Resolve) -> Result<ExitCode, Er
     Ok(ExitCode::SUCCESS)
 }
 
-/// `shoal mesh events`
+/// Arguments of `shoal mesh events`.
 #[derive(Debug, Args)]
 pub(crate) struct Events {
     #[command(flatten)]
     at: At,
-    /// Begin with the events that the node has kept
+    /// Print the node's stored past events before streaming new ones
     #[arg(long)]
     past: bool,
 }
 
 /// Prints events until interrupted.
 pub(crate) fn events(global: &Global, events: &Events) -> Result<ExitCode, Error> {
-    // No event has this id: the node answers with all that it has.
+    // No event has the ID 0, so the node replays all stored events.
     let since = if events.past { "0" } else { "" };
     Client::new(global, &events.at)?.follow_since("/v1/events", since, |kind, data| {
         if kind != "reset" {

@@ -1,13 +1,14 @@
-//! Volumes that go with a node: what an operator has to know before the node is evicted.
+//! Finds the volumes that would be lost by evicting a node, so that the operator can be warned.
 
 use super::client::{Client, encode};
 use crate::error::Error;
 use node::api::view::{NodeView, VolumesView};
 use std::collections::BTreeSet;
 
-/// Returns the volumes whose only data is on a node: those that the mesh knows of, and those that the node itself tells while it lives.
+/// Returns the service volumes stored only on `node`, according to the mesh's records and, if it is
+/// reachable, the node itself.
 pub(crate) fn volumes(client: &Client, node: &str) -> Result<Vec<String>, Error> {
-    // A member that has never told its facts runs nothing.
+    // A member that has never published its node information runs no services.
     let Ok(view) = client.get::<NodeView>(&format!("/v1/nodes/{}", encode(node))) else { return Ok(Vec::new()) };
     let mut names: BTreeSet<String> = view.volumes.into_keys().collect();
     if let Ok(told) = client.get::<VolumesView>(&format!("/v1/volumes?node={}", encode(&view.id))) {
@@ -18,7 +19,7 @@ pub(crate) fn volumes(client: &Client, node: &str) -> Result<Vec<String>, Error>
     Ok(names.into_iter().collect())
 }
 
-/// Returns what to ask before nodes are evicted; nothing when no volume is lost.
+/// Returns the data loss warning for evicting `node`, or `None` if `volumes` is empty.
 pub(crate) fn warning(node: &str, volumes: &[String]) -> Option<String> {
     (!volumes.is_empty())
         .then(|| format!("Volumes of services with their only data on {node}: {}.", volumes.join(", ")))

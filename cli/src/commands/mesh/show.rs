@@ -1,4 +1,4 @@
-//! How the verbs of the mesh print: docker's tables, or `-o json|yaml|name`.
+//! Output formatting for mesh commands: docker-style tables or `-o json|yaml|name`.
 
 use super::token::now_ms;
 use crate::error::Error;
@@ -11,38 +11,38 @@ use serde::Serialize;
 use serde_json::Value;
 use std::time::Duration;
 
-/// How results are printed.
+/// Output flags of list commands.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Output {
-    /// How to print
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Form::Table)]
     pub(crate) output: Form,
-    /// Print a Go template for each entry, or `json`
+    /// Format each entry with a Go template, or as `json`
     #[arg(long, value_name = "TEMPLATE")]
     pub(crate) format: Option<String>,
-    /// Print ids only
+    /// Print only IDs
     #[arg(short, long)]
     pub(crate) quiet: bool,
-    /// Do not cut long ids
+    /// Do not truncate IDs
     #[arg(long)]
     pub(crate) no_trunc: bool,
 }
 
-/// The forms of a result.
+/// An output format selected with `-o`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Form {
-    /// A table for people
+    /// A human-readable table
     #[default]
     Table,
     /// One JSON document
     Json,
     /// One YAML document
     Yaml,
-    /// Names, one a line
+    /// One name per line
     Name,
 }
 
-/// One entry: what a table shows, its id and its name.
+/// A table row, with the ID printed by `--quiet` and the name printed by `-o name`.
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) id: String,
@@ -51,13 +51,14 @@ pub(crate) struct Entry {
 }
 
 impl Output {
-    /// Prints entries in the form asked for; `values` are the same entries in whole.
+    /// Prints `entries` in the selected format. `values` holds the full objects for JSON and YAML
+    /// output.
     pub(crate) fn print<T: Serialize>(&self, headings: &[&str], entries: &[Entry], values: &[T]) -> Result<(), Error> {
         print!("{}", self.text(headings, entries, values)?);
         Ok(())
     }
 
-    /// The text that [`Self::print`] prints.
+    /// Returns the text that [`Self::print`] prints.
     pub(crate) fn text<T: Serialize>(
         &self,
         headings: &[&str],
@@ -83,12 +84,12 @@ impl Output {
     }
 }
 
-/// docker's fields of an entry: what its columns show.
+/// Converts an entry to an object for `--format`, with one field per column.
 fn row(fields: &[String], entry: &Entry) -> Value {
     fields.iter().cloned().zip(entry.cells.iter().map(|cell| Value::from(cell.as_str()))).collect()
 }
 
-/// `DESIRED STATE` → `DesiredState`, `ID` → `ID`.
+/// Converts a column heading to a template field name, such as `DESIRED STATE` to `DesiredState`.
 fn field_name(heading: &str) -> String {
     if matches!(heading, "ID" | "RTT") {
         return heading.to_owned();
@@ -102,7 +103,7 @@ fn field_name(heading: &str) -> String {
         .collect()
 }
 
-/// Returns columns as docker prints them: padded with spaces, three between.
+/// Formats a table as docker does, with at least three spaces between columns.
 fn table(headings: &[&str], entries: &[Entry]) -> String {
     let width = |text: &str| text.chars().count();
     let mut widths: Vec<usize> = headings.iter().map(|heading| width(heading)).collect();
@@ -125,19 +126,20 @@ fn table(headings: &[&str], entries: &[Entry]) -> String {
     entries.iter().fold(first, |text, entry| text + &line(&entry.cells))
 }
 
-/// How `inspect` prints.
+/// Output flags of the `inspect` commands.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Inspection {
-    /// json, or a Go template over each document
+    /// Output format: json or a Go template
     #[arg(short, long, value_name = "FORMAT", conflicts_with = "output")]
     format: Option<String>,
-    /// Print shoal's own documents instead of docker's
+    /// Print shoal's native fields in this format instead of docker-compatible JSON
     #[arg(short, long, value_enum)]
     output: Option<Form>,
 }
 
 impl Inspection {
-    /// Prints what was found: all in docker's words or shoal's, or a template for each, which may name the fields of both.
+    /// Prints `views` in docker's schema, in shoal's schema, or through a template that can use the
+    /// fields of both.
     pub(crate) fn print<T: Serialize>(&self, views: &[T], docker: impl Fn(&T) -> Value) -> Result<(), Error> {
         let documents = || views.iter().map(&docker).collect::<Vec<Value>>();
         match (self.output, self.format.as_deref()) {
@@ -155,7 +157,8 @@ impl Inspection {
     }
 }
 
-/// Puts shoal's own fields, which all begin with a small letter, beside docker's.
+/// Merges shoal's fields into docker's object. They cannot collide, because only shoal's names are
+/// lowercase.
 fn beside(docker: Value, own: Value) -> Value {
     match (docker, own) {
         (Value::Object(mut both), Value::Object(own)) => {
@@ -166,7 +169,7 @@ fn beside(docker: Value, own: Value) -> Value {
     }
 }
 
-/// Prints one document: JSON unless YAML is asked for.
+/// Prints a value as YAML if `form` is YAML, and as JSON otherwise.
 pub(crate) fn print_document<T: Serialize>(form: Form, value: &T) -> Result<(), Error> {
     match form {
         Form::Yaml => print!("{}", yaml(value)?),
@@ -175,13 +178,14 @@ pub(crate) fn print_document<T: Serialize>(form: Form, value: &T) -> Result<(), 
     Ok(())
 }
 
-/// Writes a value as YAML.
+/// Serializes a value as YAML.
 fn yaml<T: Serialize + ?Sized>(value: &T) -> Result<String, Error> {
-    // Through JSON, so that both documents have the same fields.
+    // Convert to JSON first, so that YAML and JSON output have the same fields.
     Ok(serde_yaml_ng::to_string(&serde_json::to_value(value)?)?)
 }
 
-/// Says why and since when a node does not answer that announced its absence; `word` for one that did not.
+/// Formats a node's status with the reason and age of its announced absence. Returns `word` if none
+/// was announced.
 pub(crate) fn absent(word: &str, absence: Option<Absence>) -> String {
     let Some(Absence { kind, since_ms }) = absence else { return word.to_owned() };
     let ago = show_ago(Duration::from_millis(now_ms().saturating_sub(since_ms))).to_lowercase();
@@ -191,7 +195,7 @@ pub(crate) fn absent(word: &str, absence: Option<Absence>) -> String {
     }
 }
 
-/// Cuts an id to docker's twelve digits.
+/// Truncates an ID to 12 characters, as docker does, unless `no_trunc` is set.
 pub(crate) fn short(id: &str, no_trunc: bool) -> String {
     if no_trunc { id.to_owned() } else { id.chars().take(12).collect() }
 }
@@ -201,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_template_sees_what_the_columns_show() {
+    fn template_fields_match_the_columns() {
         let entry = Entry { id: "1".to_owned(), name: "web".to_owned(), cells: vec!["1".to_owned(), "web".to_owned()] };
         let fields = ["ID".to_owned(), "Name".to_owned()];
         let columns = [("ID", "ID"), ("Name", "NAME")];
@@ -216,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_may_name_dockers_fields_and_shoals() {
+    fn templates_accept_docker_and_native_fields() {
         let both = beside(serde_json::json!({"ID": "1"}), serde_json::json!({"id": "2"}));
         assert_eq!(Template::parse("{{.ID}}{{.id}}").unwrap().render(&both).unwrap(), "12");
     }

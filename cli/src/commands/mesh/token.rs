@@ -1,4 +1,4 @@
-//! `shoal mesh token …`: tokens that let machines join, and with `--api` tokens that let callers use the API over TLS.
+//! `shoal mesh token`: manages join tokens and, with `--api`, access tokens for the TLS API.
 
 use super::client::{At, Client, encode};
 use super::show::{Entry, Output};
@@ -13,22 +13,22 @@ use p2p::membership::Role;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Make a token and print it; its secret is shown this once
+/// Create a token and print it; it cannot be shown again
 #[derive(Debug, Args)]
 pub(crate) struct Create {
-    /// How long it is good for; 0 for ever
+    /// Time until the token expires (0 for no expiry)
     #[arg(long, default_value = "24h", value_parser = parse_duration_ms)]
     ttl: u64,
-    /// How many joins it is good for, 0 for any number
+    /// Maximum number of joins with this token (0 for unlimited)
     #[arg(long, default_value_t = 0)]
     uses: u32,
-    /// What the joiner (default: member) or caller (reader) may do
+    /// Role granted by the token [default: member, or reader with --api]
     #[arg(long, value_enum)]
     role: Option<RoleName>,
-    /// Make a token for callers of the API over TLS, not for joining
+    /// Create an access token for the TLS API instead of a join token
     #[arg(long)]
     api: bool,
-    /// Print the token alone, without the command that joins
+    /// Print only the token, not the full join command
     #[arg(short, long)]
     quiet: bool,
     #[command(flatten)]
@@ -37,18 +37,18 @@ pub(crate) struct Create {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum RoleName {
-    /// Looks only
+    /// Read-only access
     Reader,
-    /// Takes part, admits and evicts
+    /// Can run services, and admit and evict nodes
     Member,
-    /// Admits operators too
+    /// Full access, including admitting other operators
     Operator,
 }
 
 /// List tokens
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
-    /// Those for callers of the API over TLS
+    /// List API tokens instead of join tokens
     #[arg(long)]
     api: bool,
     #[command(flatten)]
@@ -60,17 +60,17 @@ pub(crate) struct Ls {
 /// Revoke tokens
 #[derive(Debug, Args)]
 pub(crate) struct Revoke {
-    /// Those for callers of the API over TLS
+    /// Revoke API tokens instead of join tokens
     #[arg(long)]
     api: bool,
-    /// Ids of tokens, or their beginnings
+    /// Token IDs or ID prefixes
     #[arg(required = true)]
     ids: Vec<String>,
     #[command(flatten)]
     at: At,
 }
 
-/// Digits that the beginning of an id has at least.
+/// Minimum length of a token ID prefix.
 const ID_LEAST: usize = 4;
 
 pub(super) fn now_ms() -> u64 {
@@ -78,7 +78,7 @@ pub(super) fn now_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// How often a token was used and may be: `1/3`, `any`. Tokens of the API are not counted.
+/// Formats the USES column: `1/3` (used/allowed), `any` if unlimited, or `-` for API tokens.
 fn uses(token: &serde_json::Value) -> String {
     let Some(most) = token["uses"].as_u64() else { return "-".to_owned() };
     match most {
@@ -87,7 +87,7 @@ fn uses(token: &serde_json::Value) -> String {
     }
 }
 
-/// When a token ends, from now.
+/// Formats the time left until a token expires.
 fn expiry(token: &serde_json::Value, now_ms: u64) -> String {
     if token["revoked"] == true {
         return "revoked".to_owned();
@@ -136,11 +136,13 @@ fn create_for_api(global: &Global, create: &Create) -> Result<ExitCode, Error> {
         None | Some(RoleName::Reader) => api::Role::Reader,
         Some(RoleName::Operator) => api::Role::Operator,
         Some(RoleName::Member) => {
-            return Err(Error::new("--role member is for joining; with --api it is reader or operator").code(2));
+            return Err(
+                Error::new("--role member applies only to join tokens; with --api, use reader or operator").code(2)
+            );
         }
     };
     if create.uses > 0 {
-        return Err(Error::new("--uses counts joins; a token of the API has none").code(2));
+        return Err(Error::new("--uses applies only to join tokens and cannot be used with --api").code(2));
     }
     let ask = ApiTokenAsk { role, ttl_ms: (create.ttl > 0).then_some(create.ttl) };
     let client = Client::new(global, &create.at)?;
@@ -197,7 +199,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_list_says_when_tokens_end_and_how_often_they_were_used() {
+    fn formats_token_expiry_and_uses() {
         for (token, expected) in [
             (json!({"expires_ms": 0}), "never"),
             (json!({}), "never"),

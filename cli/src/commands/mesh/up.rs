@@ -1,7 +1,7 @@
-//! `shoal mesh up`: this host's node, in the foreground or detached.
+//! `shoal mesh up`: runs this host's node in the foreground or background.
 
 use super::client::{Client, roots};
-use super::kept::{Kept, is_member};
+use super::kept::{SavedSettings, is_member};
 use crate::commands::Global;
 use crate::error::Error;
 use clap::Args;
@@ -22,74 +22,76 @@ use std::process::{ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long a detached node may take until it serves: a join over a slow link included.
+/// Time allowed for a detached node to become ready, including a join over a slow link.
 const READY_WITHIN: Duration = Duration::from_secs(60);
-/// What the engine is asked to do when the node ends may take so long.
+/// Grace period for pending engine operations when the node shuts down.
 const LAST_WORK: Duration = Duration::from_secs(2);
-/// Name of the log of a node in the background, in the mesh's folder.
+/// Name of a detached node's log file in the mesh directory.
 const LOG: &str = "node.log";
-/// In place of a token: it comes on standard input.
+/// Token argument that means "read the token from stdin".
 const FROM_STDIN: &str = "-";
-/// Takes back what an earlier start was told.
-const NO_MORE: &str = "none";
-/// What a member is told that is started with a token.
-const STAYS: &str = "this host is a member already; it also looks for the others at the token's addresses";
-/// A bound for a token: one has a few hundred bytes.
+/// Flag value that clears a saved setting.
+const CLEAR_SETTING: &str = "none";
+/// Notice printed when an existing member is started with a join token.
+const ALREADY_MEMBER: &str = "this host is a member already; it also looks for the others at the token's addresses";
+/// Maximum number of bytes read for a token. Real tokens are a few hundred bytes long.
 const TOKEN_BYTES_MAX: u64 = 64 << 10;
 
-/// Run this host's node: resume, join with --join, or begin a new mesh
+/// Start this host's node, creating a new mesh unless it is already a member or --join is given
 #[derive(Debug, Args)]
 pub(crate) struct Up {
-    /// The node's name, by default the host's
+    /// Name of the node [default: the host name]
     #[arg(long)]
     name: Option<String>,
-    /// Where to listen, HOST:PORT
+    /// Address to listen on for connections from other nodes
     #[arg(long, value_name = "HOST:PORT")]
     listen: Vec<String>,
-    /// Where others reach this node, when that is another address; `none` ends it
+    /// Address at which other nodes reach this one, if not the listen address (`none` clears the
+    /// saved value)
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Vec<String>,
-    /// Serve the API over TLS too; see `mesh token create --api`; `none` ends it
+    /// Also serve the API over TLS on this address (`none` turns it off); see
+    /// `mesh token create --api`
     #[arg(long, value_name = "IP:PORT")]
     api: Option<String>,
-    /// The site this host stands in [default: default]
+    /// Site of this node, such as its datacenter [default: default]
     #[arg(long)]
     site: Option<String>,
-    /// A label of this node
+    /// Set a label on this node
     #[arg(long, value_name = "KEY=VALUE")]
     label: Vec<String>,
-    /// Join a mesh with this token; `-` reads it from standard input, where no list of processes shows it. A member of that
-    /// mesh finds the others again by it when all addresses have changed
+    /// Join a mesh with this token; `-` reads it from stdin, which hides it from process listings.
+    /// An existing member can use this to reconnect after all addresses have changed
     #[arg(long, value_name = "TOKEN[@HOST:PORT]")]
     join: Option<String>,
-    /// What services may reserve: processors
+    /// Number of CPUs that services may reserve on this node
     #[arg(long, value_name = "N")]
     cpus: Option<String>,
-    /// What services may reserve: memory
+    /// Amount of memory that services may reserve on this node
     #[arg(long, value_name = "SIZE")]
     memory: Option<String>,
-    /// Evict members that have been down for so long, such as 30d; 0 for nobody
+    /// Evict members that have been down for this long, such as 30d (0 disables this)
     #[arg(long, value_name = "TIME", value_parser = parse_duration_ms)]
     forget_after: Option<u64>,
-    /// Return once the node serves, and leave it running
+    /// Run the node in the background and return once it is ready
     #[arg(short, long)]
     detach: bool,
-    /// The process that --detach starts
+    /// Internal flag that marks the background process started by --detach
     #[arg(long, hide = true)]
     detached: bool,
 }
 
-/// Join a mesh: `mesh up --join TOKEN[@HOST:PORT]`
+/// Start this host's node and join a mesh (equivalent to `mesh up --join`)
 #[derive(Debug, Args)]
 pub(crate) struct Join {
-    /// The token, with an address of a node when it holds none; `-` reads it from standard input
+    /// Join token, optionally followed by the address of a member; `-` reads it from stdin
     #[arg(value_name = "TOKEN[@HOST:PORT]")]
     token: String,
     #[command(flatten)]
     up: Up,
 }
 
-/// Joins.
+/// Runs `mesh up` with the given join token.
 pub(crate) fn join(global: &Global, join: Join) -> Result<ExitCode, Error> {
     run(global, Up { join: Some(join.token), ..join.up })
 }
@@ -103,7 +105,7 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
         return detach(global, &options);
     }
     if up.detached {
-        // A terminal that closes must not end the node.
+        // Start a new session, so that closing the terminal does not kill the node.
         nix::unistd::setsid()?;
     }
     let roots = roots(global)?;
@@ -113,23 +115,25 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
     protect_from_oom(NODE_OOM_SCORE);
     let journal = Arc::new(Journal::open(Clock::start(), &options.mesh.dir));
     let file = up.detached.then(|| options.mesh.dir.join(LOG));
-    // Dropped last: what the node logs at its end is written before its error is.
+    // This guard is dropped after the runtime, so the node's final log lines are flushed before its
+    // error is printed.
     let _log = global.log.begin_node(&journal, file.as_deref())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let done = runtime.block_on(async {
         let stop = stop_signal()?;
         let (socket, folder, name) = (options.socket.clone(), options.mesh.dir.clone(), options.mesh.name.clone());
         let ready = move |mesh: &p2p::Mesh, tasks: &p2p::supervisor::Spawner| {
-            keep(&folder, told(&up));
+            keep(&folder, settings_to_save(&up));
             tasks.spawn("name keeper", keep_name(mesh.clone(), name, folder, up));
             eprintln!("node {} of mesh {} serves on {}", mesh.id(), mesh.cluster(), socket.display());
             if stays {
-                eprintln!("{STAYS}");
+                eprintln!("{ALREADY_MEMBER}");
             }
         };
         node::run(options, Arc::new(port), journal, stop, ready).await.map_err(Error::from)
     });
-    // A stop's grace, a pull or a mirror's copy may be under way for minutes: whoever starts next finds what they left.
+    // Container stops, pulls and mirror copies can take minutes. Do not wait for them: the next
+    // start handles their leftovers.
     runtime.shutdown_timeout(LAST_WORK);
     done.map(|()| ExitCode::SUCCESS)
 }
@@ -145,10 +149,11 @@ fn stop_signal() -> Result<impl Future<Output = ()>, Error> {
     })
 }
 
-/// Fills in what an earlier start of this member was told and this one is not.
+/// Fills in unset flags from the settings saved by the previous start.
 fn resumed(global: &Global, mut up: Up) -> Result<Up, Error> {
-    // Also with --join: a member that is told to join once more carries on.
-    let kept = Kept::load(&roots(global)?.data.join("mesh"))?;
+    // Load the settings even with --join, because an existing member resumes instead of joining
+    // again.
+    let kept = SavedSettings::load(&roots(global)?.data.join("mesh"))?;
     let list = |given: &mut Vec<String>, kept: Vec<String>| {
         if given.is_empty() {
             *given = kept;
@@ -163,22 +168,24 @@ fn resumed(global: &Global, mut up: Up) -> Result<Up, Error> {
     up.memory = up.memory.or(kept.memory);
     up.api = up.api.or(kept.api);
     up.forget_after = up.forget_after.or(kept.forget_after_ms);
-    up.api = up.api.filter(|address| address != NO_MORE);
-    up.advertise.retain(|address| address != NO_MORE);
+    up.api = up.api.filter(|address| address != CLEAR_SETTING);
+    up.advertise.retain(|address| address != CLEAR_SETTING);
     Ok(up)
 }
 
-fn keep(folder: &Path, kept: Kept) {
+fn keep(folder: &Path, kept: SavedSettings) {
     if let Err(error) = kept.save(folder) {
         error.report();
     }
 }
 
-/// Keeps the name that this node takes when `name` is another's, for as long as the mesh runs.
+/// Saves the node's new name whenever it renames itself after a name collision. Runs until the mesh
+/// stops.
 async fn keep_name(mesh: p2p::Mesh, mut name: String, folder: PathBuf, mut up: Up) {
     while let Ok(mut changes) = mesh.watch(Table::NODE).await {
         while let Some(change) = changes.recv().await {
-            // Its own row tells; who missed some changes looks.
+            // Recheck the name when this node's own row changes, or when changes may have been
+            // missed.
             let tells = !matches!(&change, Change::Row(row) if row.key.owner() != Some(mesh.id()));
             if tells
                 && let Ok(status) = mesh.status().await
@@ -186,15 +193,15 @@ async fn keep_name(mesh: p2p::Mesh, mut name: String, folder: PathBuf, mut up: U
             {
                 name = status.name;
                 up.name = Some(name.clone());
-                keep(&folder, told(&up));
+                keep(&folder, settings_to_save(&up));
             }
         }
     }
 }
 
-/// What the next start shall know.
-fn told(up: &Up) -> Kept {
-    Kept {
+/// Returns the settings to save for the next start.
+fn settings_to_save(up: &Up) -> SavedSettings {
+    SavedSettings {
         name: up.name.clone(),
         listen: up.listen.clone(),
         advertise: up.advertise.clone(),
@@ -204,11 +211,12 @@ fn told(up: &Up) -> Kept {
         memory: up.memory.clone(),
         api: up.api.clone(),
         forget_after_ms: up.forget_after,
-        ..Kept::default()
+        ..SavedSettings::default()
     }
 }
 
-/// Reads a flag's value, which may also come from the former start of this node.
+/// Parses a quantity flag. This is not done by clap, because the value may come from the saved
+/// settings.
 fn quantity(
     flag: &str,
     text: Option<&str>,
@@ -272,17 +280,17 @@ fn options(global: &Global, up: &Up) -> Result<node::Options, Error> {
     })
 }
 
-/// Starts the same command without `--detach` and waits until it serves.
+/// Runs the current command again as a background process and waits until the node is ready.
 fn detach(global: &Global, options: &node::Options) -> Result<ExitCode, Error> {
     let client = Client::new(global, &super::client::At::default())?;
     if client.send("GET", "/v1/health", &[]).is_ok() {
         let text = format!("a node already runs here: {} answers", options.socket.display());
-        return Err(Error::new(text).hint("look at it: shoal mesh status; end it: shoal mesh down"));
+        return Err(Error::new(text).hint("inspect it: shoal mesh status; stop it: shoal mesh down"));
     }
     let folder = &options.mesh.dir;
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let log_path = folder.join(LOG);
-    // The log of the node before stays: it may say why that one ended.
+    // Keep the previous log, which may explain why the previous process exited.
     let _ = std::fs::rename(&log_path, BoundedFile::former(&log_path));
     let log = std::fs::OpenOptions::new().create(true).append(true).mode(0o600).open(&log_path)?;
     let token = match &options.mesh.intent {
@@ -297,7 +305,7 @@ fn detach(global: &Global, options: &node::Options) -> Result<ExitCode, Error> {
         .stderr(log)
         .spawn()?;
     if let (Some(token), Some(mut stdin)) = (token, child.stdin.take()) {
-        // A child that is gone already says why in its log.
+        // Ignore write errors: if the child has already exited, its log has the reason.
         let _ = stdin.write_all(token.as_bytes());
     }
     let deadline = Instant::now() + READY_WITHIN;
@@ -305,13 +313,13 @@ fn detach(global: &Global, options: &node::Options) -> Result<ExitCode, Error> {
         if let Ok(answer) = client.send("GET", "/v1/health", &[]) {
             let status = client.get::<p2p::mesh::Status>("/v1/status");
             if let Some(why) = status.as_ref().ok().and_then(|status| status.expelled.clone()) {
-                return Err(Error::new(format!("the node runs, and no member lets it in: {why}"))
-                    .hint("come back as a new member: shoal mesh leave, then shoal mesh join TOKEN"));
+                return Err(Error::new(format!("the node is running, but the mesh rejects it: {why}"))
+                    .hint("rejoin as a new member: shoal mesh leave, then shoal mesh join TOKEN"));
             }
             if answer.ok().is_ok() {
                 println!("{}", status?.id);
                 if stays {
-                    eprintln!("{STAYS}");
+                    eprintln!("{ALREADY_MEMBER}");
                 }
                 return Ok(ExitCode::SUCCESS);
             }
@@ -320,14 +328,15 @@ fn detach(global: &Global, options: &node::Options) -> Result<ExitCode, Error> {
             return Err(ended(&log_path, &status.to_string()));
         }
         if Instant::now() > deadline {
-            let text = format!("the node does not serve after {} s", READY_WITHIN.as_secs());
+            let text = format!("the node is not ready after {} s", READY_WITHIN.as_secs());
             return Err(Error::new(text).hint(format!("its log: {}", log_path.display())));
         }
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// The arguments of the process in the background. A token is not among them: anybody may read those for as long as it runs.
+/// Returns the arguments for the background process. The token is replaced with `-`, because any
+/// user can read a process's arguments.
 fn detached(arguments: impl Iterator<Item = OsString>, token: Option<&str>) -> Vec<OsString> {
     let is_token = |text: &str| token.is_some_and(|token| token_in(text) == token);
     let mut arguments: Vec<OsString> = arguments
@@ -338,31 +347,32 @@ fn detached(arguments: impl Iterator<Item = OsString>, token: Option<&str>) -> V
             _ => argument,
         })
         .collect();
-    // `detach` may come from config.toml, which the process in the background reads too.
+    // `detach` may be set in config.toml instead of by a flag. The child reads that file too and
+    // must not detach again.
     if !arguments.iter().any(|argument| argument == "--detached") {
         arguments.push("--detached".into());
     }
     arguments
 }
 
-/// Returns the token in a text: `mesh token create` prints a whole command, which people and scripts pass on as it is.
+/// Extracts the token from `text`, so that the full output of `mesh token create` is accepted too.
 fn token_in(text: &str) -> &str {
     text.split_whitespace().find(|word| word.starts_with("shoal1")).unwrap_or_else(|| text.trim())
 }
 
-/// Reads a token that was not given on the command line.
+/// Reads a token from `input`, normally stdin.
 fn token_from(input: impl Read) -> Result<String, Error> {
     let mut text = String::new();
     let _ = input.take(TOKEN_BYTES_MAX).read_to_string(&mut text)?;
     match token_in(&text) {
-        "" => {
-            Err(Error::new("--join -: standard input holds no token").hint("a token: shoal mesh token create").code(2))
-        }
+        "" => Err(Error::new("--join -: standard input holds no token")
+            .hint("create one: shoal mesh token create")
+            .code(2)),
         token => Ok(token.to_owned()),
     }
 }
 
-/// Refuses what is no token, or a part of one, before anything is tried with it.
+/// Rejects a malformed or truncated token before any attempt to join.
 fn whole(token: &str) -> Result<(), Error> {
     if p2p::admission::Token::from_text(token).is_ok() {
         return Ok(());
@@ -372,20 +382,20 @@ fn whole(token: &str) -> Result<(), Error> {
         Some(rest) if rest.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
             format!("the token has {} characters: its end is missing, or one of them is wrong", text.len())
         }
-        Some(_) => "the token holds characters that are none of a token's".to_owned(),
-        None => "this is no token: one begins with shoal1".to_owned(),
+        Some(_) => "the token contains invalid characters".to_owned(),
+        None => "invalid token: a token begins with shoal1".to_owned(),
     };
-    Err(Error::new(what).hint("make one, and copy it whole: shoal mesh token create --quiet").code(2))
+    Err(Error::new(what).hint("create a token and copy all of it: shoal mesh token create --quiet").code(2))
 }
 
-/// Repeats what the node said before it ended.
+/// Builds an error from the log of a node that exited during startup.
 fn ended(log: &Path, status: &str) -> Error {
     let text = std::fs::read_to_string(log).unwrap_or_default();
-    // Its error is the last that it writes, after the lines of its log.
+    // The fatal error starts at the last line with the prefix `shoal: `.
     let error = text.match_indices("shoal: ").filter(|(at, _)| *at == 0 || text[..*at].ends_with('\n')).last();
     let said = error.map_or(text.as_str(), |(at, start)| &text[at + start.len()..]).trim();
     if said.is_empty() {
-        return Error::new(format!("the node ended: {status}"));
+        return Error::new(format!("the node exited: {status}"));
     }
     Error::new(said)
 }
@@ -395,7 +405,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_process_in_the_background_has_no_token_among_its_arguments() {
+    fn background_process_arguments_omit_the_token() {
         let given = |words: &[&str]| detached(words.iter().map(OsString::from), Some("shoal1secret@10.0.0.1:4700"));
         let token = "shoal1secret@10.0.0.1:4700";
         for (words, expected) in [
@@ -413,12 +423,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_whole_token_is_told_so() {
+    fn malformed_tokens_are_rejected_with_a_reason() {
         let said = |token: &str| format!("{:?}", whole(token).expect_err("refused"));
         assert!(said("abc").contains("begins with shoal1"));
         assert!(said("nosuchhost:4700").contains("begins with shoal1"));
         assert!(said("shoal10123456789abcdef@10.0.0.1:4700").contains("22 characters: its end is missing"));
-        assert!(said("shoal1…").contains("characters that are none"));
+        assert!(said("shoal1…").contains("contains invalid characters"));
     }
 
     #[test]

@@ -10,33 +10,33 @@ use std::process::ExitCode;
 /// Connect a container to a network
 #[derive(Debug, Args)]
 pub(crate) struct Connect {
-    /// The IPv4 address
+    /// IPv4 address of the container on the network
     #[arg(long)]
     ip: Option<Ipv4Addr>,
-    /// The IPv6 address
+    /// IPv6 address of the container on the network
     #[arg(long)]
     ip6: Option<Ipv6Addr>,
-    /// A further name on the network
+    /// Add a DNS alias for the container on the network
     #[arg(long)]
     alias: Vec<String>,
-    /// The hardware address
+    /// MAC address of the container on the network
     #[arg(long, value_name = "MAC")]
     mac_address: Option<String>,
-    /// The network
+    /// Network name or ID
     network: String,
-    /// The container
+    /// Container name or ID
     container: String,
 }
 
 /// Disconnect a container from a network
 #[derive(Debug, Args)]
 pub(crate) struct Disconnect {
-    /// Succeed when it is not connected
+    /// Do not fail if the container is not connected to the network
     #[arg(short, long)]
     force: bool,
-    /// The network
+    /// Network name or ID
     network: String,
-    /// The container
+    /// Container name or ID
     container: String,
 }
 

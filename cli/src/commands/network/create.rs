@@ -11,46 +11,46 @@ use std::process::ExitCode;
 /// Create a network
 #[derive(Debug, Args)]
 pub(crate) struct Create {
-    /// How frames move: bridge or macvlan
+    /// Network driver: bridge or macvlan
     #[arg(short, long, default_value = "bridge", value_parser = driver)]
     driver: Driver,
-    /// A subnet, as 10.1.0.0/16; repeat it for IPv6
+    /// Subnet of the network, such as 10.1.0.0/16 (repeat to add an IPv6 subnet)
     #[arg(long, value_name = "CIDR")]
     subnet: Vec<String>,
-    /// The gateway of a subnet
+    /// Gateway address for a subnet
     #[arg(long, value_name = "ADDRESS")]
     gateway: Vec<IpAddr>,
-    /// The part of a subnet that containers get addresses from
+    /// Allocate container addresses from this range of the subnet
     #[arg(long, value_name = "CIDR")]
     ip_range: Vec<String>,
-    /// The address of another device, as ROUTER=10.1.0.5
+    /// Reserve an address for another device, such as ROUTER=10.1.0.5
     #[arg(long, value_name = "NAME=ADDRESS", value_parser = pair)]
     aux_address: Vec<(String, String)>,
-    /// Give containers IPv6 addresses too
+    /// Enable IPv6 on the network
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false)]
     ipv6: bool,
-    /// Give containers IPv4 addresses
+    /// Enable IPv4 on the network
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = true)]
     ipv4: bool,
-    /// Taken for docker's sake: containers are connected by hand to every network
+    /// Accepted for docker compatibility; all networks are attachable
     #[arg(long, hide = true)]
     attachable: bool,
-    /// Taken for docker's sake: networks are this host's
+    /// Accepted for docker compatibility; all networks are local to this host
     #[arg(long, hide = true, value_parser = ["local"])]
     scope: Option<String>,
-    /// Taken for docker's sake: shoal gives addresses itself
+    /// Accepted for docker compatibility; shoal always allocates addresses itself
     #[arg(long, hide = true, value_parser = ["default"])]
     ipam_driver: Option<String>,
-    /// Nothing in, nothing out
+    /// Block all traffic into and out of the network
     #[arg(long)]
     internal: bool,
-    /// A label
+    /// Set a label on the network
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     label: Vec<(String, String)>,
-    /// A driver option, as com.docker.network.driver.mtu=1400 or parent=eth0
+    /// Set a driver option, such as com.docker.network.driver.mtu=1400 or parent=eth0
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = pair)]
     opt: Vec<(String, String)>,
-    /// The network's name
+    /// Name of the network
     name: String,
 }
 
@@ -58,11 +58,11 @@ fn driver(text: &str) -> Result<Driver, String> {
     match text {
         "bridge" => Ok(Driver::Bridge),
         "macvlan" => Ok(Driver::Macvlan),
-        _ => Err("this host has bridge and macvlan".to_owned()),
+        _ => Err("supported drivers are bridge and macvlan".to_owned()),
     }
 }
 
-/// Makes the network and prints its id.
+/// Creates the network and prints its ID.
 pub(crate) fn run(global: &Global, args: &Create) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     let net = |text: &String| {
@@ -72,8 +72,9 @@ pub(crate) fn run(global: &Global, args: &Create) -> Result<ExitCode, Error> {
         .aux_address
         .iter()
         .map(|(name, address)| {
-            let parsed =
-                address.parse().map_err(|_| Error::new(format!("--aux-address {name}: {address} is no address")))?;
+            let parsed = address
+                .parse()
+                .map_err(|_| Error::new(format!("--aux-address {name}: {address} is not an IP address")))?;
             Ok((name.clone(), parsed))
         })
         .collect::<Result<_, Error>>()?;

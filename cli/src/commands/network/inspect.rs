@@ -1,4 +1,4 @@
-//! `network inspect`: docker's document.
+//! `network inspect`: prints networks in docker's JSON format.
 
 use crate::commands::Global;
 use crate::error::Error;
@@ -7,18 +7,19 @@ use engine::network::{Member, Network};
 use serde_json::{Map, Value, json};
 use std::process::ExitCode;
 
-/// Show networks in full
+/// Show details of networks
 #[derive(Debug, Args)]
 pub(crate) struct Inspect {
-    /// json, or a Go template
+    /// Output format: json or a Go template
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
-    /// Names or ids
+    /// Network names or IDs
     #[arg(required = true, value_name = "NETWORK")]
     networks: Vec<String>,
 }
 
-/// Prints a JSON array; a network that is not there fails the command after the others are printed.
+/// Prints the requested networks. If one is missing, still prints the others and returns a failure
+/// code.
 pub(crate) fn run(global: &Global, args: &Inspect) -> Result<ExitCode, Error> {
     let networks = super::open(global)?.networks();
     let mut documents = Vec::new();
@@ -38,7 +39,7 @@ pub(crate) fn run(global: &Global, args: &Inspect) -> Result<ExitCode, Error> {
     Ok(code)
 }
 
-/// docker's document of a network.
+/// Returns docker's inspect JSON for a network.
 pub(crate) fn document(network: &Network, members: &[Member]) -> Value {
     let config: Vec<Value> = network
         .subnets

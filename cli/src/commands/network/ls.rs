@@ -13,24 +13,24 @@ use std::process::ExitCode;
 /// List networks
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
-    /// Only names or ids that match: name=, id=, driver=, label=, scope=, type=custom|builtin
+    /// Filter networks (keys: name, id, driver, label, scope, type=custom|builtin)
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = super::pair)]
     filter: Vec<(String, String)>,
-    /// table, json, or a Go template
+    /// Output format: table, json or a Go template
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
-    /// Ids only
+    /// Print only IDs
     #[arg(short, long)]
     quiet: bool,
-    /// Ids in full
+    /// Do not truncate IDs
     #[arg(long)]
     no_trunc: bool,
 }
 
-/// The two networks that are no records: a container's own loopback, and the host's namespace.
+/// Names and drivers of the built-in networks that have no record on disk.
 const BUILT_IN: [(&str, &str); 2] = [("host", "host"), ("none", "null")];
 
-/// The document of one of them, by name.
+/// Returns the inspect JSON of the built-in `host` or `none` network.
 pub(super) fn built_in(name: &str) -> Option<Value> {
     let (name, driver) = BUILT_IN.into_iter().find(|(known, _)| *known == name)?;
     Some(json!({
@@ -69,10 +69,10 @@ struct Row {
     built_in: bool,
 }
 
-/// Prints the table.
+/// Lists the networks.
 pub(crate) fn run(global: &Global, args: &Ls) -> Result<ExitCode, Error> {
     let networks = super::open(global)?.networks();
-    // Listed before its first container, too.
+    // `find` creates the default network, so that it is listed even before its first use.
     networks.find(DEFAULT)?;
     let mut rows: Vec<Row> = networks
         .list()?

@@ -13,21 +13,23 @@ use std::process::ExitCode;
 /// Remove all networks that no container uses
 #[derive(Debug, Args)]
 pub(crate) struct Prune {
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(short, long)]
     force: bool,
-    /// Only those that match: label=KEY[=VALUE], label!=KEY[=VALUE], until=10m
+    /// Remove only networks that match a filter: label=KEY[=VALUE], label!=KEY[=VALUE] or
+    /// until=TIME
     #[arg(long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
 }
 
-/// Asks on a terminal; elsewhere `--force` is needed, for nobody can answer.
+/// Prompts for confirmation unless `force` is set. Fails if the prompt is needed and stdin is not a
+/// terminal.
 pub(super) fn agreed(what: &str, force: bool) -> Result<bool, Error> {
     if force {
         return Ok(true);
     }
     if !std::io::stdin().is_terminal() {
-        return Err(Error::new("nobody can answer on this input").hint("say --force").code(2));
+        return Err(Error::new("not confirmed: stdin is not a terminal").hint("use --force").code(2));
     }
     eprint!("WARNING! This will remove {what}.\nAre you sure you want to continue? [y/N] ");
     std::io::stderr().flush()?;
@@ -36,7 +38,7 @@ pub(super) fn agreed(what: &str, force: bool) -> Result<bool, Error> {
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }
 
-/// One filter of `prune`.
+/// A parsed `--filter` option of `prune`.
 pub(super) enum Filter {
     Label(String),
     NoLabel(String),
@@ -56,7 +58,9 @@ impl Filter {
                 .map(Self::Until)
                 .ok_or_else(|| Error::new(format!("until={time}: neither a time nor a duration")).code(2));
         }
-        Err(Error::new(format!("invalid filter '{text}'")).hint("label=, label!= and until= are known").code(2))
+        Err(Error::new(format!("invalid filter '{text}'"))
+            .hint("supported filters: label=, label!= and until=")
+            .code(2))
     }
 
     pub(super) fn fits(&self, labels: &std::collections::BTreeMap<String, String>, created: u64) -> bool {
@@ -68,7 +72,7 @@ impl Filter {
     }
 }
 
-/// Removes them and prints their names.
+/// Removes unused networks and prints their names.
 pub(crate) fn run(global: &Global, args: &Prune) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     let filters = args.filter.iter().map(|text| Filter::parse(text)).collect::<Result<Vec<_>, _>>()?;
@@ -79,7 +83,7 @@ pub(crate) fn run(global: &Global, args: &Prune) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Removes networks that no container is on, now or at its next start; prints docker's list.
+/// Removes networks that no running or stopped container uses, and lists them as docker does.
 pub(super) fn remove_unused(engine: &Engine, filters: &[Filter]) -> Result<(), Error> {
     let mut used = BTreeSet::from([DEFAULT.to_owned()]);
     for container in engine.all()?.0 {

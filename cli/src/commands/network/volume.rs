@@ -1,4 +1,4 @@
-//! `volume`: create, ls, inspect, rm, prune, export, import, copy.
+//! The `shoal volume` commands.
 
 pub(crate) mod mesh;
 
@@ -20,40 +20,40 @@ use std::process::ExitCode;
 /// Create a volume
 #[derive(Debug, Args)]
 pub(crate) struct Create {
-    /// The driver: local
+    /// Volume driver
     #[arg(short, long, default_value = "local", value_parser = ["local"])]
     driver: String,
-    /// A driver option: type=, device=, o=
+    /// Set a driver option (keys: type, device, o)
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = pair)]
     opt: Vec<(String, String)>,
-    /// A label
+    /// Set a label on the volume
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     label: Vec<(String, String)>,
-    /// The name; without one the volume is anonymous
+    /// Name of the volume; omit it to create an anonymous volume
     name: Option<String>,
 }
 
-/// List volumes: on a mesh those of all nodes. With --quiet, --format or --filter only those of this host
+/// List volumes on all mesh nodes (only on this host with --quiet, --format or --filter)
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
-    /// Only those that match: name=, label=, driver=, dangling=true|false
+    /// Filter volumes (keys: name, label, driver, dangling=true|false)
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = pair)]
     filter: Vec<(String, String)>,
-    /// table, json, or a Go template
+    /// Output format: table, json or a Go template
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
-    /// Names only
+    /// Print only volume names
     #[arg(short, long)]
     quiet: bool,
 }
 
-/// Show volumes in full
+/// Show details of volumes
 #[derive(Debug, Args)]
 pub(crate) struct Inspect {
-    /// json, or a Go template
+    /// Output format: json or a Go template
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
-    /// Names
+    /// Volume names
     #[arg(required = true, value_name = "VOLUME")]
     volumes: Vec<String>,
 }
@@ -64,60 +64,61 @@ pub(crate) struct Rm {
     /// Do not fail on volumes that do not exist
     #[arg(short, long)]
     force: bool,
-    /// Names; NODE:VOLUME for one of another node
+    /// Volumes to remove; use NODE:VOLUME for a volume on another node
     #[arg(required = true, value_name = "[NODE:]VOLUME")]
     volumes: Vec<String>,
 }
 
-/// Remove anonymous volumes that no container uses. Volumes of services stay
+/// Remove unused anonymous volumes, except those of services
 #[derive(Debug, Args)]
 pub(crate) struct Prune {
-    /// Named ones too
+    /// Also remove unused named volumes
     #[arg(short, long)]
     all: bool,
-    /// Remove volumes of all nodes whose service no longer exists, and copies that moves left behind
+    /// On all nodes, remove volumes of deleted services and old copies of moved volumes
     #[arg(long, conflicts_with_all = ["all", "filter"])]
     services: bool,
-    /// Do not ask
+    /// Do not prompt for confirmation
     #[arg(short, long)]
     force: bool,
-    /// Only those that match: label=KEY[=VALUE], label!=KEY[=VALUE]
+    /// Remove only volumes that match a filter: label=KEY[=VALUE] or label!=KEY[=VALUE]
     #[arg(long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
 }
 
-/// Write the content of a volume as a tar
+/// Export the contents of a volume as a tar archive
 #[derive(Debug, Args)]
 pub(crate) struct Export {
-    /// The file; stdout when absent or `-`
+    /// Write to a file instead of stdout
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// The name; NODE:VOLUME for one of another node
+    /// Volume to export; use NODE:VOLUME for a volume on another node
     #[arg(value_name = "[NODE:]VOLUME", value_parser = mesh::place)]
     volume: mesh::Place,
 }
 
-/// Unpack a tar into a volume. Files with the same names are replaced, others stay; a missing volume is created
+/// Extract a tar archive into a volume, creating it if needed and overwriting files of the same
+/// name
 #[derive(Debug, Args)]
 pub(crate) struct Import {
-    /// Also while a container runs with the volume: its files change under it
+    /// Import even if a running container uses the volume
     #[arg(short, long)]
     force: bool,
-    /// The name; NODE:VOLUME for one of another node
+    /// Volume to import into; use NODE:VOLUME for a volume on another node
     #[arg(value_name = "[NODE:]VOLUME", value_parser = mesh::place)]
     volume: mesh::Place,
-    /// The tar, compressed or not; `-` for stdin
+    /// Tar archive to import, optionally compressed (`-` for stdin)
     #[arg(default_value = "-", value_name = "FILE")]
     source: PathBuf,
 }
 
-/// Copy a volume from one node to another. The same command goes on after an interruption
+/// Copy a volume between nodes; run the command again to resume an interrupted copy
 #[derive(Debug, Args)]
 pub(crate) struct Copy {
-    /// The volume; no container may run with it
+    /// Source volume, which must not be in use by a running container
     #[arg(value_name = "[NODE:]VOLUME", value_parser = mesh::place)]
     from: mesh::Place,
-    /// The copy; there must be no volume of this name
+    /// Destination volume, which must not exist yet
     #[arg(value_name = "[NODE:]VOLUME", value_parser = mesh::place)]
     to: mesh::Place,
     #[command(flatten)]
@@ -224,7 +225,7 @@ pub(crate) fn inspect(global: &Global, args: &Inspect) -> Result<ExitCode, Error
     Ok(code)
 }
 
-/// docker's document of a volume.
+/// Returns docker's inspect JSON for a volume.
 pub(crate) fn document(volumes: &Volumes, volume: &Volume) -> Value {
     json!({
         "CreatedAt": engine::time::rfc3339(volume.created),
@@ -237,7 +238,7 @@ pub(crate) fn document(volumes: &Volumes, volume: &Volume) -> Value {
     })
 }
 
-/// Writes an event of a volume down.
+/// Records a volume event for `shoal events`.
 fn happened(engine: &Engine, action: &str, name: &str) {
     engine.happened("volume", action, name, [("driver".to_owned(), "local".to_owned())].into());
 }
@@ -255,7 +256,8 @@ pub(crate) fn prune(global: &Global, args: &Prune) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Removes volumes that no container uses, those with a name too when `all`; prints docker's list, returns the bytes.
+/// Removes unused anonymous volumes, and named ones too if `all` is set. Lists them as docker does
+/// and returns the bytes freed.
 pub(super) fn remove_unused(engine: &Engine, all: bool, filters: &[Filter]) -> Result<u64, Error> {
     let wanted = |volume: &Volume| {
         (all || volume.is_anonymous()) && filters.iter().all(|filter| filter.fits(&volume.labels, volume.created))

@@ -15,130 +15,131 @@ use scheduler::service::{Constraint, GIVEN_PORTS, Mode, Port, Preference, Servic
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Attempts of one change that others' changes come in between of, and the pause between two.
+/// Maximum number of attempts for a change that conflicts with concurrent changes.
 const CHANGES_MAX: u32 = 5;
 const CHANGE_AGAIN: Duration = Duration::from_millis(100);
 
-/// Change a service
+/// Update a service
 #[derive(Debug, Args)]
 pub(crate) struct Update {
-    /// Another image
+    /// New image for the service
     #[arg(long)]
     image: Option<String>,
-    /// Another command
+    /// New command for the service's containers
     #[arg(long, value_name = "COMMAND")]
     args: Option<String>,
-    /// Another number of instances
+    /// New number of replicas
     #[arg(long, value_name = "N")]
     replicas: Option<u32>,
-    /// Replace every instance although nothing changed
+    /// Replace all instances even if nothing has changed
     #[arg(long)]
     force: bool,
-    /// Give up the data on a node that is down, and start its replicas on other nodes with new, empty volumes. The old data is not
-    /// used again, even when the node returns. To use a backup, import it on a node first and add --constraint-add node.name==NODE
+    /// Abandon the volumes on a node that is down and restart its replicas elsewhere with empty
+    /// volumes. The old data is not reused even if the node returns. To start from a backup, import
+    /// it on a node first and add --constraint-add node.name==NODE
     #[arg(long)]
     force_new_volume: bool,
-    /// Keep the tag of --image as it is: do not ask what it means now
+    /// Do not resolve the image tag to a digest
     #[arg(long)]
     no_resolve_image: bool,
-    /// Go back to the spec before the last change
+    /// Roll back to the service's previous configuration
     #[arg(long)]
     rollback: bool,
-    /// Set a variable of its containers
+    /// Add or update an environment variable
     #[arg(long, value_name = "KEY=VALUE")]
     env_add: Vec<String>,
-    /// Remove a variable
+    /// Remove an environment variable
     #[arg(long, value_name = "KEY")]
     env_rm: Vec<String>,
-    /// Set a label of the service
+    /// Add or update a service label
     #[arg(long, value_name = "KEY=VALUE")]
     label_add: Vec<String>,
-    /// Remove a label
+    /// Remove a service label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
-    /// Set a label of its containers
+    /// Add or update a container label
     #[arg(long, value_name = "KEY=VALUE")]
     container_label_add: Vec<String>,
-    /// Remove a label of its containers
+    /// Remove a container label
     #[arg(long, value_name = "KEY")]
     container_label_rm: Vec<String>,
     /// Add a mount: type=…,source=…,target=…
     #[arg(long, value_name = "MOUNT")]
     mount_add: Vec<String>,
-    /// Remove the mount at a target
+    /// Remove a mount by its target path
     #[arg(long, value_name = "TARGET")]
     mount_rm: Vec<String>,
-    /// Publish a port
+    /// Publish a port: [PUBLISHED:]TARGET[/udp]
     #[arg(long, value_name = "PORT")]
     publish_add: Vec<String>,
-    /// Publish no longer: the port inside, or one of several by PUBLISHED:TARGET
+    /// Remove a published port, given as TARGET or PUBLISHED:TARGET
     #[arg(long, value_name = "PORT")]
     publish_rm: Vec<String>,
-    /// Add a constraint on nodes
+    /// Add a placement constraint, such as 'node.labels.disk == ssd'
     #[arg(long, value_name = "EXPRESSION")]
     constraint_add: Vec<String>,
-    /// Remove a constraint
+    /// Remove a placement constraint
     #[arg(long, value_name = "EXPRESSION")]
     constraint_rm: Vec<String>,
-    /// Add a preference for spreading
+    /// Add a placement preference, such as spread=node.site
     #[arg(long, value_name = "PREFERENCE")]
     placement_pref_add: Vec<String>,
-    /// Remove a preference
+    /// Remove a placement preference
     #[arg(long, value_name = "PREFERENCE")]
     placement_pref_rm: Vec<String>,
-    /// Connect it to a network
+    /// Connect the service to a network
     #[arg(long, value_name = "NETWORK")]
     network_add: Vec<String>,
-    /// Disconnect it from a network
+    /// Disconnect the service from a network
     #[arg(long, value_name = "NETWORK")]
     network_rm: Vec<String>,
     #[command(flatten)]
     shared: Shared,
     #[command(flatten)]
     wait: Wait,
-    /// Check, and print what the spec would be
+    /// Validate and print the new service configuration without applying it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     at: At,
-    /// The service
+    /// Service name or ID
     service: String,
 }
 
-/// Change the number of replicas: NAME=N
+/// Set the number of replicas of services
 #[derive(Debug, Args)]
 pub(crate) struct Scale {
-    /// SERVICE=REPLICAS
+    /// Service and its new replica count, such as web=3
     #[arg(required = true, value_name = "SERVICE=REPLICAS")]
-    wishes: Vec<String>,
+    targets: Vec<String>,
     #[command(flatten)]
     wait: Wait,
-    /// Check only
+    /// Validate the change without applying it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     at: At,
 }
 
-/// Replace every instance, as an update that changes nothing else
+/// Restart services by replacing all instances in a rolling update
 #[derive(Debug, Args)]
 pub(crate) struct Restart {
-    /// The services
+    /// Service names or IDs
     #[arg(required = true)]
     services: Vec<String>,
     #[command(flatten)]
     wait: Wait,
-    /// Check only
+    /// Validate the change without applying it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     at: At,
 }
 
-/// Bring the spec before the last change back
+/// Roll back a service to its previous configuration
 #[derive(Debug, Args)]
 pub(crate) struct Rollback {
-    /// The service
+    /// Service name or ID
     service: String,
     #[command(flatten)]
     wait: Wait,
@@ -149,17 +150,17 @@ pub(crate) struct Rollback {
 /// Remove services
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
-    /// The services
+    /// Service names or IDs
     #[arg(required = true)]
     services: Vec<String>,
-    /// Say what would be removed
+    /// Show what would be removed without removing it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     at: At,
 }
 
-/// Changes a service.
+/// Updates a service.
 pub(crate) fn update(global: &Global, update: Update) -> Result<ExitCode, Error> {
     let client = Client::new(global, &update.at)?;
     if update.rollback {
@@ -170,7 +171,7 @@ pub(crate) fn update(global: &Global, update: Update) -> Result<ExitCode, Error>
         client.send("POST", &format!("{path}/new-volumes{query}"), &[])?.json()
     };
     if update.force_new_volume {
-        // Refused before anything is changed.
+        // Do a dry run first, so that an invalid request fails before anything is changed.
         warn(&give_up("?dry_run=1")?);
     }
     let view = repeated(|| {
@@ -192,14 +193,16 @@ pub(crate) fn update(global: &Global, update: Update) -> Result<ExitCode, Error>
         return Ok(ExitCode::SUCCESS);
     }
     if update.force_new_volume {
-        // Last: the slot starts with what the rest of this command says, such as a constraint.
+        // Abandon the volumes last, so that replacements start with the updated spec, such as a new
+        // constraint.
         let _ = give_up("")?;
     }
     println!("{name}");
     wait_for(&client, &[name], &update.wait)
 }
 
-/// Looks and changes again while somebody else was faster: every flag says what shall be, whatever stood before.
+/// Retries a read-modify-write operation on conflict. This is safe because the flags describe the
+/// desired state, regardless of the previous one.
 fn repeated<T>(mut change: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
     for _ in 1..CHANGES_MAX {
         match change() {
@@ -210,7 +213,7 @@ fn repeated<T>(mut change: impl FnMut() -> Result<T, Error>) -> Result<T, Error>
     change()
 }
 
-/// Sends a changed spec; refused when somebody else changed the service meanwhile.
+/// Submits an updated spec. Fails with a conflict if the service is no longer at `generation`.
 fn send(
     client: &Client,
     spec: &ServiceSpec,
@@ -235,7 +238,8 @@ fn change(update: &Update, spec: &mut ServiceSpec) -> Result<(), Error> {
         template.container.args = words(args);
     }
     template.force += u64::from(update.force);
-    // Removals first: who removes and adds one thing in one command wants the new one.
+    // Apply removals first, so that an entry that is both removed and added ends up with its new
+    // value.
     let key = |entry: &String| entry.split('=').next().unwrap_or_default().to_owned();
     template.container.env.retain(|old| !update.env_rm.contains(&key(old)));
     for env in &update.env_add {
@@ -258,7 +262,8 @@ fn change(update: &Update, spec: &mut ServiceSpec) -> Result<(), Error> {
     update.shared.apply(spec)
 }
 
-/// Publishes ports and ends that. As docker's, a port is known by what it is outside, inside, and by its protocol.
+/// Applies `--publish-rm` and `--publish-add`. As in docker, a mapping is identified by its
+/// published port, target port and protocol.
 fn change_ports(update: &Update, ports: &mut Vec<Port>) -> Result<(), Error> {
     for text in &update.publish_rm {
         let gone = parse_port(text)?;
@@ -272,7 +277,7 @@ fn change_ports(update: &Update, ports: &mut Vec<Port>) -> Result<(), Error> {
         let port = parse_port(text)?;
         let inside = |port: &Port| (port.target, port.protocol, port.mode);
         let has_given = |old: &Port| GIVEN_PORTS.contains(&old.published) && inside(old) == inside(&port);
-        // Whoever leaves the choice to the mesh has one already.
+        // Do not request an automatically assigned port if this target already has one.
         if port.published != 0 || !ports.iter().any(has_given) {
             put(ports, port, |port| (port.published, port.target, port.protocol));
         }
@@ -280,8 +285,8 @@ fn change_ports(update: &Update, ports: &mut Vec<Port>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Puts an entry in the place of the one with its key, else at the end: in another order the list would be another template,
-/// and replace every instance.
+/// Replaces the entry with the same key in place, or appends it. Reordering the list would change
+/// the template and replace every instance.
 fn put<T, K: PartialEq>(list: &mut Vec<T>, entry: T, key: impl Fn(&T) -> K) {
     match list.iter_mut().find(|old| key(old) == key(&entry)) {
         Some(old) => *old = entry,
@@ -289,7 +294,7 @@ fn put<T, K: PartialEq>(list: &mut Vec<T>, entry: T, key: impl Fn(&T) -> K) {
     }
 }
 
-/// Removes and adds texts; `plain` makes equal what means the same.
+/// Removes and adds list entries, comparing them after normalization with `plain`.
 fn edit(list: &mut Vec<String>, add: &[String], remove: &[String], plain: impl Fn(&String) -> String) {
     list.retain(|entry| !remove.iter().any(|gone| plain(gone) == plain(entry)));
     for entry in add {
@@ -305,20 +310,22 @@ fn replicated(spec: &mut ServiceSpec, replicas: u32) -> Result<(), Error> {
             *current = replicas;
             Ok(())
         }
-        Mode::Global => Err(Error::new(format!("{} is global: it has one instance a node", spec.name))),
+        Mode::Global => {
+            Err(Error::new(format!("{} is global: it runs one instance per node and cannot be scaled", spec.name)))
+        }
     }
 }
 
-/// Changes numbers of replicas.
+/// Sets the replica count of services.
 pub(crate) fn scale(global: &Global, scale: &Scale) -> Result<ExitCode, Error> {
     let client = Client::new(global, &scale.at)?;
     let mut names = Vec::new();
-    for wish in &scale.wishes {
-        let (name, number) = wish
+    for assignment in &scale.targets {
+        let (name, number) = assignment
             .split_once('=')
             .and_then(|(name, number)| Some((name, number.parse::<u32>().ok()?)))
-            .ok_or_else(|| Error::new(format!("{wish:?} is not SERVICE=REPLICAS")).code(2))?;
-        // Somebody else's change in between is not lost: the number is written into what stands now.
+            .ok_or_else(|| Error::new(format!("{assignment:?} is not SERVICE=REPLICAS")).code(2))?;
+        // Reread the spec on each attempt, so that concurrent changes are preserved.
         let spec = repeated(|| {
             let view: ServiceView = client.get(&format!("/v1/services/{}", encode(name)))?;
             let mut spec = view.service.spec;
@@ -335,7 +342,7 @@ pub(crate) fn scale(global: &Global, scale: &Scale) -> Result<ExitCode, Error> {
     wait_for(&client, &names, &scale.wait)
 }
 
-/// Replaces every instance of services, by their rules for updates.
+/// Replaces all instances of the services, following each service's update policy.
 pub(crate) fn restart(global: &Global, restart: &Restart) -> Result<ExitCode, Error> {
     let client = Client::new(global, &restart.at)?;
     let mut names = Vec::new();
@@ -355,7 +362,7 @@ pub(crate) fn restart(global: &Global, restart: &Restart) -> Result<ExitCode, Er
     wait_for(&client, &names, &restart.wait)
 }
 
-/// Goes back.
+/// Rolls a service back to its previous spec.
 pub(crate) fn rollback(global: &Global, rollback: &Rollback) -> Result<ExitCode, Error> {
     let client = Client::new(global, &rollback.at)?;
     roll_back(&client, &rollback.service, &rollback.wait)
@@ -368,7 +375,7 @@ fn roll_back(client: &Client, service: &str, wait: &Wait) -> Result<ExitCode, Er
     wait_for(client, &[view.service.spec.name], wait)
 }
 
-/// Removes services; goes on with the others when one is not there.
+/// Removes services, continuing with the rest if one fails.
 pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
     let client = Client::new(global, &rm.at)?;
     each(&rm.services, |name| {
@@ -400,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_added_twice_is_there_once_and_changes_nothing_the_second_time() {
+    fn add_and_remove_flags_are_idempotent() {
         for (flag, first, second) in [
             ("env", "A=1", "B=2"),
             ("label", "a=1", "b=2"),
@@ -416,7 +423,7 @@ mod tests {
             let new = ServiceSpec::new("web", "a:1");
             let one = after(&new, &format!("--{flag}-add {first}"));
             let two = after(&one, &format!("--{flag}-add {second}"));
-            assert_ne!(one, two, "{flag}: the second stands beside the first");
+            assert_ne!(one, two, "{flag}: the second entry should be added");
             assert_eq!(two, after(&new, &format!("--{flag}-add {first} --{flag}-add {second}")), "{flag}");
             for again in [first, second] {
                 assert_eq!(two, after(&two, &format!("--{flag}-add {again} --{flag}-add {again}")), "{flag} {again}");
@@ -427,20 +434,20 @@ mod tests {
                 _ => text.to_owned(),
             };
             let left = after(&two, &format!("--{flag}-rm {0} --{flag}-rm {0}", name(second)));
-            assert_eq!(one, left, "{flag}: only one goes");
+            assert_eq!(one, left, "{flag}: only one entry should be removed");
             assert_eq!(new, after(&left, &format!("--{flag}-rm {}", name(first))), "{flag}");
         }
     }
 
     #[test]
-    fn one_spelling_of_an_expression_removes_the_other() {
+    fn expressions_are_removed_by_an_equivalent_spelling() {
         let new = ServiceSpec::new("web", "a:1");
         let spec = after(&new, "--constraint-add node.site==a --placement-pref-add spread=node.site");
         assert_eq!(new, after(&spec, "--constraint-rm node.site=='a' --placement-pref-rm node.site"));
     }
 
     #[test]
-    fn a_port_that_the_mesh_chose_is_kept_when_it_is_asked_for_again() {
+    fn assigned_port_is_kept_when_published_again() {
         let mut spec = after(&ServiceSpec::new("web", "a:1"), "--publish-add 80");
         spec.ports[0].published = *GIVEN_PORTS.start();
         assert_eq!(spec, after(&spec, "--publish-add 80"));

@@ -14,69 +14,70 @@ use scheduler::service::{Mode, ServiceSpec};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Make a service
+/// Create a service
 #[derive(Debug, Args)]
 pub(crate) struct Create {
-    /// The service's name, by default made of the image's
+    /// Name of the service [default: derived from the image name]
     #[arg(long)]
     name: Option<String>,
-    /// Replicated, or one on every node
+    /// Run a fixed number of instances (replicated) or one on every node (global)
     #[arg(long, value_enum, default_value_t = ModeName::Replicated)]
     mode: ModeName,
-    /// How many instances
+    /// Number of instances to run [default: 1]
     #[arg(long, value_name = "N", conflicts_with = "global")]
     replicas: Option<u32>,
-    /// The same as --mode global
+    /// Run one instance on every node (short for --mode global)
     #[arg(long)]
     global: bool,
-    /// An environment variable
+    /// Set an environment variable
     #[arg(short, long, value_name = "KEY=VALUE")]
     env: Vec<String>,
-    /// A file of environment variables
+    /// Read environment variables from a file
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
-    /// A label of the service
+    /// Set a label on the service
     #[arg(short, long, value_name = "KEY=VALUE")]
     label: Vec<String>,
-    /// A label of the containers
+    /// Set a label on the service's containers
     #[arg(long, value_name = "KEY=VALUE")]
     container_label: Vec<String>,
-    /// A mount: type=bind|volume|tmpfs,source=…,target=…
+    /// Add a mount: type=bind|volume|tmpfs,source=…,target=…
     #[arg(long, value_name = "MOUNT")]
     mount: Vec<String>,
-    /// A port on every node: PUBLISHED:TARGET[/udp]
+    /// Publish a port on every node: PUBLISHED:TARGET[/udp]
     #[arg(short, long, value_name = "PORT")]
     publish: Vec<String>,
-    /// A network of the hosts it may run on, besides the mesh's; or host, none
+    /// Connect to a node-local network in addition to the mesh network, or use `host` or `none`
+    /// networking
     #[arg(long, value_name = "NETWORK")]
     network: Vec<String>,
-    /// A placement constraint, as 'node.labels.disk == ssd'
+    /// Add a placement constraint, such as 'node.labels.disk == ssd'
     #[arg(long, value_name = "EXPRESSION")]
     constraint: Vec<String>,
-    /// A placement preference, as spread=node.site
+    /// Add a placement preference, such as spread=node.site
     #[arg(long, value_name = "PREFERENCE")]
     placement_pref: Vec<String>,
-    /// Add a capability
+    /// Add a Linux capability
     #[arg(long, value_name = "CAPABILITY")]
     cap_add: Vec<String>,
-    /// Drop a capability
+    /// Drop a Linux capability
     #[arg(long, value_name = "CAPABILITY")]
     cap_drop: Vec<String>,
-    /// Keep the tag as it is: do not ask what it means now
+    /// Do not resolve the image tag to a digest
     #[arg(long)]
     no_resolve_image: bool,
     #[command(flatten)]
     shared: Shared,
     #[command(flatten)]
     wait: Wait,
-    /// Check, and print what would be made
+    /// Validate and print the service configuration without creating the service
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     at: At,
-    /// The image
+    /// Image to run
     image: String,
-    /// The command, instead of the image's
+    /// Command to run instead of the image's default command
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
 }
@@ -87,7 +88,7 @@ enum ModeName {
     Global,
 }
 
-/// Makes the service.
+/// Creates the service.
 pub(crate) fn run(global: &Global, create: Create) -> Result<ExitCode, Error> {
     let client = Client::new(global, &create.at)?;
     let spec = spec(&create)?;
@@ -103,7 +104,7 @@ pub(crate) fn run(global: &Global, create: Create) -> Result<ExitCode, Error> {
     }
     println!("{}", view.service.id);
     let name = view.service.spec.name;
-    let hint = format!("the service stays; remove it: shoal service rm {name}");
+    let hint = format!("the service still exists; remove it: shoal service rm {name}");
     wait_for(&client, &[name], &create.wait).map_err(|error| error.hint(hint))
 }
 
@@ -115,7 +116,10 @@ fn spec(create: &Create) -> Result<ServiceSpec, Error> {
     let mut spec = ServiceSpec::new(&name, &create.image);
     spec.mode = if create.global || create.mode == ModeName::Global {
         if create.replicas.is_some() {
-            return Err(Error::new("a global service has one instance a node, not --replicas").code(2));
+            return Err(Error::new(
+                "--replicas cannot be used with a global service, which runs one instance per node",
+            )
+            .code(2));
         }
         Mode::Global
     } else {
@@ -142,7 +146,8 @@ fn spec(create: &Create) -> Result<ServiceSpec, Error> {
     Ok(spec)
 }
 
-/// Makes a name of an image's: the last part, with four digits that differ.
+/// Derives a service name from the last component of the image name plus four pseudo-random hex
+/// digits.
 fn name_of(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or(image);
     let base: String = last.chars().take_while(|c| c.is_ascii_alphanumeric() || "-_".contains(*c)).collect();

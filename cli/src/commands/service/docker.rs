@@ -1,5 +1,7 @@
-//! Services and nodes in docker's words: what `inspect` prints and templates see. In: the API's views. Out: documents with
-//! docker's fields (Engine API, "Services" and "Nodes"), times in RFC 3339 and durations in nanoseconds.
+//! Converts services and nodes to docker's JSON schema for `inspect` and its templates.
+//!
+//! The fields follow the "Services" and "Nodes" sections of the Docker Engine API. Times are in RFC
+//! 3339 format and durations in nanoseconds.
 
 use super::wait::state_word;
 use container::{Amount, HealthCheck, Limits, Mount};
@@ -26,7 +28,7 @@ pub(super) fn service(view: &ServiceView) -> Value {
             "VirtualIPs": virtual_ips(&view.virtual_addresses),
         },
         "ServiceStatus": {"RunningTasks": view.running, "DesiredTasks": view.wanted, "CompletedTasks": view.finished},
-        // There also when they say nothing: a template may ask for them.
+        // Include these fields even when they are null, because templates may refer to them.
         "PreviousSpec": row.previous.as_deref().map(spec),
         "UpdateStatus": null,
     });
@@ -44,7 +46,8 @@ pub(super) fn service(view: &ServiceView) -> Value {
     document
 }
 
-/// Returns a node as `docker node inspect` shows it. Every node is a manager here that is not there to look only.
+/// Returns a node as `docker node inspect` shows it. All nodes except read-only ones are reported
+/// as managers.
 pub(super) fn node(view: &NodeView) -> Value {
     let state = match view.liveness {
         NodeLiveness::Alive => "ready",
@@ -188,7 +191,7 @@ fn endpoint(spec: &ServiceSpec) -> Value {
     json!({"Mode": spec.endpoint_mode, "Ports": ports(&spec.ports)})
 }
 
-/// One entry for each address; docker has one for each network.
+/// Builds `VirtualIPs` with one entry per address. Docker has one entry per network.
 fn virtual_ips(addresses: &[IpAddr]) -> Vec<Value> {
     let whole = |address: &IpAddr| if address.is_ipv4() { 32 } else { 128 };
     addresses
@@ -213,7 +216,7 @@ fn time(ms: u64) -> Value {
     engine::time::rfc3339(ms * MS).into()
 }
 
-/// Reads `/ip4/A/tcp/P`.
+/// Extracts the host and port from a multiaddr such as `/ip4/ADDR/tcp/PORT`.
 fn host_and_port(address: &str) -> Option<(String, String)> {
     let mut words = address.split('/').skip(2);
     let (host, _, port) = (words.next()?, words.next()?, words.next()?);
@@ -230,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn templates_that_people_write_for_docker_work() {
+    fn common_docker_templates_work() {
         let mut spec = ServiceSpec::new("web", "shop/web:1");
         spec.ports = vec![Port { target: 80, published: 8080, protocol: Default::default(), mode: PortMode::Ingress }];
         spec.template.restart.delay_ms = 5_000;

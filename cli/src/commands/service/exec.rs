@@ -1,4 +1,4 @@
-//! `shoal service exec`: as `shoal exec`, in an instance of a service, on whichever node that runs.
+//! `shoal service exec`: runs a command in a service instance on any node.
 
 use crate::commands::Global;
 use crate::commands::mesh::client::{At, Client, encode};
@@ -14,43 +14,43 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// What is read of stdin at a time.
+/// Buffer size for forwarding input and output.
 const BLOCK_BYTES: usize = 16 * 1024;
-/// How often the terminal is asked for its size: nobody sees a window that follows a quarter of a second later.
+/// Interval for polling the terminal size; short enough that resizing appears immediate.
 const SIZE_EVERY: Duration = Duration::from_millis(250);
 
-/// Run one more process in an instance, on whichever node it is
+/// Run a command in a service instance on any node
 #[derive(Debug, Args)]
 pub(crate) struct Exec {
-    /// Set a variable
+    /// Set an environment variable
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
     /// Keep stdin open
     #[arg(short, long)]
     interactive: bool,
-    /// Give it a terminal
+    /// Allocate a pseudo-TTY
     #[arg(short, long)]
     tty: bool,
-    /// All capabilities
+    /// Give the command all Linux capabilities
     #[arg(long)]
     privileged: bool,
-    /// User: NAME|ID[:GROUP]
+    /// User to run the command as: NAME|ID[:GROUP]
     #[arg(short, long, default_value = "", hide_default_value = true)]
     user: String,
-    /// Working directory
+    /// Working directory inside the container
     #[arg(short, long, value_name = "DIR", default_value = "", hide_default_value = true)]
     workdir: String,
     #[command(flatten)]
     at: At,
-    /// The service, one of its slots (web.2), or an instance's id
+    /// Service name, replica name (such as web.2) or instance ID
     #[arg(value_name = "SERVICE")]
     target: String,
-    /// Command and arguments
+    /// Command to run, with its arguments
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
 }
 
-/// Runs the process; its exit code is the command's.
+/// Runs the command in the instance and returns its exit code.
 pub(crate) fn run(global: &Global, exec: Exec) -> Result<ExitCode, Error> {
     if exec.tty && exec.interactive && !engine::stdin_is_terminal() {
         return Err(Error::new("the input device is not a TTY").hint("leave -t out when stdin is a pipe or a file"));
@@ -61,7 +61,7 @@ pub(crate) fn run(global: &Global, exec: Exec) -> Result<ExitCode, Error> {
     let ask = Ask {
         instance: instance.instance.id.clone(),
         args: exec.command,
-        // Not set here: not set there.
+        // A bare NAME takes its value from our environment and is skipped if unset.
         env: exec.env.into_iter().filter_map(with_value).collect(),
         workdir: exec.workdir,
         user: exec.user,
@@ -83,7 +83,7 @@ pub(crate) fn run(global: &Global, exec: Exec) -> Result<ExitCode, Error> {
         std::thread::spawn(move || follow_size(&to));
     }
     let code = print(&mut from);
-    // The terminal is as it was before anything is said on it.
+    // Restore the terminal before any error is printed.
     drop(raw);
     Ok(ExitCode::from(u8::try_from(code? & 0xff).unwrap_or(255)))
 }
@@ -92,7 +92,7 @@ fn with_value(entry: String) -> Option<String> {
     if entry.contains('=') { Some(entry) } else { std::env::var(&entry).ok().map(|value| format!("{entry}={value}")) }
 }
 
-/// The instance that is meant: the first of a service that runs, one of a slot, or one by its id as `service ps` shows it.
+/// Finds a running instance by service name, slot name, or the ID shown by `service ps`.
 fn find(client: &Client, target: &str) -> Result<InstanceView, Error> {
     let all: Vec<InstanceView> = client.get("/v1/instances")?;
     let is_meant = |view: &InstanceView| {
@@ -101,13 +101,14 @@ fn find(client: &Client, target: &str) -> Result<InstanceView, Error> {
     };
     let mut meant = all.into_iter().filter(is_meant).peekable();
     if meant.peek().is_none() {
-        // Says that there is no such service, when it is so.
+        // This request fails with a suitable error if the service does not exist.
         client.get::<ServiceView>(&format!("/v1/services/{}", encode(target)))?;
     }
     let mut running: Vec<InstanceView> = meant.filter(|view| view.instance.phase == Phase::Running).collect();
     running.sort_by_key(|view| (!view.desired, !view.instance.works()));
     running.into_iter().next().ok_or_else(|| {
-        Error::new(format!("{target} has no instance that runs")).hint(format!("why: shoal service explain {target}"))
+        Error::new(format!("{target} has no running instance"))
+            .hint(format!("for details, run: shoal service explain {target}"))
     })
 }
 
@@ -115,7 +116,7 @@ fn send(to: &Mutex<UnixStream>, frame: &Frame) -> std::io::Result<()> {
     to.lock().map_err(|_| std::io::ErrorKind::BrokenPipe)?.write_all(&frame.encode())
 }
 
-/// Sends what is typed, and its end.
+/// Forwards stdin to the node, followed by an empty frame at EOF.
 fn feed(to: &Mutex<UnixStream>) {
     let (mut stdin, mut block) = (std::io::stdin().lock(), vec![0; BLOCK_BYTES]);
     loop {
@@ -144,7 +145,7 @@ fn follow_size(to: &Mutex<UnixStream>) {
     }
 }
 
-/// Prints what the process says; returns its exit code.
+/// Prints the remote process's output and returns its exit code.
 fn print(from: &mut impl Read) -> Result<i32, Error> {
     let (mut frames, mut block) = (Frames::default(), vec![0; BLOCK_BYTES]);
     loop {
@@ -157,13 +158,13 @@ fn print(from: &mut impl Read) -> Result<i32, Error> {
                 _ => Ok(()),
             };
             match written {
-                // A reader that went away (`| head`) ends nothing but our printing.
+                // Ignore a closed pipe (`| head`) and keep waiting for the exit code.
                 Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => return Err(error.into()),
                 _ => {}
             }
         }
         match from.read(&mut block)? {
-            0 => return Err(Error::new("the node ended the connection").hint("shoal mesh status").code(125)),
+            0 => return Err(Error::new("the node closed the connection").hint("shoal mesh status").code(125)),
             count => frames.push(&block[..count]),
         }
     }
@@ -179,10 +180,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_exit_code_comes_after_everything_that_was_said_and_a_lost_node_is_an_error() {
+    fn print_returns_the_exit_code_or_fails_on_disconnect() {
         let said: Vec<u8> = [Frame::Output(Vec::new()), Frame::End(7)].iter().flat_map(Frame::encode).collect();
         assert_eq!(print(&mut &said[..]).unwrap(), 7);
-        assert!(format!("{:?}", print(&mut &said[..3]).unwrap_err()).contains("ended the connection"));
+        assert!(format!("{:?}", print(&mut &said[..3]).unwrap_err()).contains("closed the connection"));
         let failed = Frame::Failed("it is gone".to_owned()).encode();
         assert!(format!("{:?}", print(&mut &failed[..]).unwrap_err()).contains("it is gone"));
     }

@@ -1,4 +1,5 @@
-//! `shoal service explain`: what of a service is not as wanted, and what it waits for, slot by slot.
+//! `shoal service explain`: reports why a service and each of its slots is not in the desired
+//! state.
 
 use super::list::conflicts;
 use super::wait::state_word;
@@ -15,16 +16,16 @@ use scheduler::service::STOP_GRACE_MS;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Say why a service is not where it should be
+/// Explain why a service is not in its desired state
 #[derive(Debug, Args)]
 pub(crate) struct Explain {
-    /// The service
+    /// Service name or ID
     service: String,
     #[command(flatten)]
     at: At,
 }
 
-/// Says what is not as wanted, and why.
+/// Prints how a service differs from its desired state, and why.
 pub(crate) fn run(global: &Global, explain: &Explain) -> Result<ExitCode, Error> {
     let client = Client::new(global, &explain.at)?;
     let view: ServiceView = client.get(&format!("/v1/services/{}", encode(&explain.service)))?;
@@ -34,12 +35,11 @@ pub(crate) fn run(global: &Global, explain: &Explain) -> Result<ExitCode, Error>
     Ok(ExitCode::SUCCESS)
 }
 
-/// Everything there is to say, line by line.
+/// Returns the lines of the report.
 fn lines(view: &ServiceView, instances: &[InstanceView]) -> Vec<String> {
     let name = &view.service.spec.name;
-    let mut out =
-        vec![format!("{name}: {}/{} running, {} with the wanted template", view.running, view.wanted, view.current)];
-    // A node of an older version tells no causes.
+    let mut out = vec![format!("{name}: {}/{} running, {} up to date", view.running, view.wanted, view.current)];
+    // Fall back to `no_fit`, because nodes running an older version do not report causes.
     out.extend(view.no_fit.clone().filter(|_| view.causes.is_empty()));
     out.extend(view.causes.iter().map(cause));
     out.extend(conflicts(view));
@@ -51,14 +51,14 @@ fn lines(view: &ServiceView, instances: &[InstanceView]) -> Vec<String> {
     out.extend(rollout(view));
     let mut slots: Vec<&str> = instances.iter().map(|instance| instance.name.as_str()).collect();
     slots.dedup();
-    let mut waits: Vec<(Waits, Vec<&str>)> = Vec::new();
+    let mut waits: Vec<(WaitReason, Vec<&str>)> = Vec::new();
     for slot in slots {
         let of_slot: Vec<&InstanceView> = instances.iter().filter(|instance| instance.name == slot).collect();
         let Some(wait) = waits_for(view, &of_slot) else { continue };
         match waits.iter_mut().find(|(other, _)| other.what == wait.what) {
             Some((other, slots)) => {
                 slots.push(slot);
-                // The newest stands for all of them.
+                // Describe the group by its most recently changed slot.
                 if wait.age_ms < other.age_ms {
                     *other = wait;
                     slots.rotate_right(1);
@@ -80,14 +80,14 @@ fn lines(view: &ServiceView, instances: &[InstanceView]) -> Vec<String> {
     out
 }
 
-/// Says that a working instance gets no connections from the node that was asked, since the path to it is broken.
+/// Returns a warning if the instance is healthy but the queried node cannot reach it.
 fn unreached(instance: &InstanceView) -> Option<String> {
     let trouble = instance.path.trouble().filter(|_| instance.instance.works())?;
     let InstanceView { name, node_name, .. } = instance;
-    Some(format!("{name} on {node_name} works and gets no connections from here: {}; {}", trouble.what, trouble.hint))
+    Some(format!("{name} on {node_name} is healthy but unreachable from this node: {}; {}", trouble.what, trouble.hint))
 }
 
-/// Puts a cause in one line with its count.
+/// Formats a failure cause and its count as one line.
 fn cause(cause: &Cause) -> String {
     let Some(node) = &cause.node else {
         let more = if cause.count > 1 { format!(" ({} slots wait)", cause.count) } else { String::new() };
@@ -98,17 +98,18 @@ fn cause(cause: &Cause) -> String {
     format!("failed {times}{ago} on {node}: {}", cause.text)
 }
 
-/// What a slot waits for.
+/// The reason a slot is not ready.
 #[derive(Debug)]
-struct Waits {
-    /// The reason, equal for all slots that wait for the same thing.
+struct WaitReason {
+    /// Key for grouping slots that wait for the same reason.
     what: String,
-    /// The reason with its node and its duration.
+    /// The text to print, including details such as the node and elapsed time.
     line: String,
     age_ms: u64,
 }
 
-/// How the last update stands, unless it has ended well and long been forgotten.
+/// Describes the state of the last update. Returns `None` if there was none or it completed without
+/// a message.
 fn rollout(view: &ServiceView) -> Option<String> {
     let rollout = view.rollout.as_ref()?;
     let name = &view.service.spec.name;
@@ -127,10 +128,10 @@ fn rollout(view: &ServiceView) -> Option<String> {
             )
         }
         RolloutState::Updating | RolloutState::RollbackStarted => {
-            format!("update {word}{message}: {} of {} slots have the new template and work", view.current, view.wanted)
+            format!("update {word}{message}: {} of {} slots are updated and healthy", view.current, view.wanted)
         }
         RolloutState::Paused | RolloutState::RollbackPaused => format!(
-            "update {word}{message}: nothing is replaced until the next change (mend it: shoal service update {name} …; go back: shoal \
+            "update {word}{message}: nothing is replaced until the next change (fix it: shoal service update {name} …; roll back: shoal \
              service rollback {name})"
         ),
         RolloutState::Completed | RolloutState::RollbackCompleted if rollout.message.is_empty() => return None,
@@ -138,8 +139,8 @@ fn rollout(view: &ServiceView) -> Option<String> {
     })
 }
 
-/// Says what one slot waits for; `None` when it is as wanted or its failures say it all.
-fn waits_for(view: &ServiceView, instances: &[&InstanceView]) -> Option<Waits> {
+/// Returns the reason a slot is not ready, or `None` if it is ready or has no live instance.
+fn waits_for(view: &ServiceView, instances: &[&InstanceView]) -> Option<WaitReason> {
     let lives = |instance: &&&InstanceView| {
         let gone = matches!(instance.node_liveness, NodeLiveness::Down | NodeLiveness::Left) && !instance.node_away;
         !instance.instance.phase.ended() && !gone
@@ -159,12 +160,12 @@ fn waits_for(view: &ServiceView, instances: &[&InstanceView]) -> Option<Waits> {
             }
             (Phase::Running, HealthStatus::Starting) => "does not listen on its ports yet",
             (Phase::Running, _) => "fails its health check",
-            (Phase::Preparing, _) => "fetches its image",
+            (Phase::Preparing, _) => "is pulling its image",
             (Phase::Starting, _) => "is being started",
             _ => "waits for its node to start it",
         };
         let line = format!("on {} {what} ({})", new.node_name, since(new));
-        return Some(Waits { what: what.to_owned(), line, age_ms: new.age_ms });
+        return Some(WaitReason { what: what.to_owned(), line, age_ms: new.age_ms });
     }
     if let Some(old) = stopping {
         let grace = view.service.spec.template.container.stop_grace_ms.unwrap_or(STOP_GRACE_MS);
@@ -172,16 +173,16 @@ fn waits_for(view: &ServiceView, instances: &[&InstanceView]) -> Option<Waits> {
         let why = &old.instance.message;
         let line =
             format!("waits for its instance on {} to stop ({}, it may take {grace}): {why}", old.node_name, since(old));
-        return Some(Waits { what: format!("stop: {why}"), line, age_ms: old.age_ms });
+        return Some(WaitReason { what: format!("stop: {why}"), line, age_ms: old.age_ms });
     }
     let old = live.first()?;
     let under_way = view
         .rollout
         .as_ref()
         .is_some_and(|rollout| matches!(rollout.state, RolloutState::Updating | RolloutState::RollbackStarted));
-    let turn = if under_way { ", its turn comes when those before it work" } else { "" };
-    let line = format!("on {} has the template from before{turn}", old.node_name);
-    Some(Waits { what: "turn".to_owned(), line, age_ms: old.age_ms })
+    let turn = if under_way { ", waiting for earlier slots to become healthy" } else { "" };
+    let line = format!("on {} still runs the previous version{turn}", old.node_name);
+    Some(WaitReason { what: "turn".to_owned(), line, age_ms: old.age_ms })
 }
 
 #[cfg(test)]
@@ -212,16 +213,16 @@ mod tests {
     }
 
     #[test]
-    fn a_working_instance_behind_a_broken_path_is_named_with_the_likely_cause() {
+    fn unreachable_instance_is_reported_with_the_likely_cause() {
         let far = |path| InstanceView { path, ..instance("web.1", "new", "running", "none") };
         let told = |path| lines(&view("completed", 3), &[far(path)]).join("\n");
-        assert!(told(Path::Silent).contains("web.1 on n1 works and gets no connections from here"));
+        assert!(told(Path::Silent).contains("web.1 on n1 is healthy but unreachable from this node"));
         assert!(told(Path::Silent).contains("4790/udp") && told(Path::SmallOnly).contains("MTU"));
         assert_eq!(told(Path::Good).lines().count(), 1);
     }
 
     #[test]
-    fn an_update_that_stands_still_says_what_it_waits_for() {
+    fn stalled_update_reports_what_it_waits_for() {
         let told =
             |state: &str, current: u32, instances: &[InstanceView]| lines(&view(state, current), instances).join("\n");
         let text = told(
@@ -235,19 +236,19 @@ mod tests {
         );
         assert_eq!(
             text,
-            "web: 2/3 running, 1 with the wanted template\nupdate updating: 1 of 3 slots have the new template and work\n\
+            "web: 2/3 running, 1 up to date\nupdate updating: 1 of 3 slots are updated and healthy\n\
              web.2 waits for its instance on n1 to stop (4s, it may take 10s): why\n\
-             web.3 on n1 has the template from before, its turn comes when those before it work"
+             web.3 on n1 still runs the previous version, waiting for earlier slots to become healthy"
         );
         let text = told("updating", 0, &[instance("web.1", "new", "preparing", "none")]);
-        assert!(text.ends_with("web.1 on n1 fetches its image (4s)"), "{text}");
+        assert!(text.ends_with("web.1 on n1 is pulling its image (4s)"), "{text}");
         let text = told("updating", 0, &[instance("web.1", "new", "running", "starting")]);
         assert!(text.ends_with("web.1 on n1 does not listen on its ports yet (4s)"), "{text}");
         assert!(told("updating", 3, &[]).contains("watched for 5s"));
         let text = told("paused", 0, &[instance("web.1", "new", "failed", "none")]);
         assert!(
             text.contains("nothing is replaced until the next change") && !text.contains("failed"),
-            "what failed before is told by the causes alone: {text}"
+            "past failures should appear only as causes: {text}"
         );
         assert_eq!(told("completed", 3, &[instance("web.1", "new", "running", "none")]).lines().count(), 1);
     }
@@ -269,8 +270,8 @@ mod tests {
                 "0/1 nodes fit web: 1 draining (2 slots wait)",
                 "failed 7 times, the last 4 seconds ago on n2: exit code 3",
                 "failed about a minute ago on n1: no such tag",
-                "update updating: 0 of 3 slots have the new template and work",
-                "web.1 on n1 fetches its image (4s); 2 more slots too",
+                "update updating: 0 of 3 slots are updated and healthy",
+                "web.1 on n1 is pulling its image (4s); 2 more slots too",
             ]
         );
     }

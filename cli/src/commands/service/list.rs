@@ -1,4 +1,4 @@
-//! `shoal service ls|ps|inspect`, with docker's tables.
+//! `shoal service ls|ps|inspect`, with docker-compatible output.
 
 use super::docker;
 use super::wait::state_word;
@@ -17,7 +17,7 @@ use std::time::Duration;
 /// List services
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
-    /// Only those that match: name=…, label=…, mode=…, id=…
+    /// Filter services (keys: id, name, label, mode)
     #[arg(short, long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
     #[command(flatten)]
@@ -29,10 +29,10 @@ pub(crate) struct Ls {
 /// List the instances of services
 #[derive(Debug, Args)]
 pub(crate) struct Ps {
-    /// The services
+    /// Service names or IDs
     #[arg(required = true)]
     services: Vec<String>,
-    /// Only those that match: node=…, name=…, desired-state=running|shutdown
+    /// Filter instances (keys: id, name, node, desired-state=running|shutdown)
     #[arg(short, long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
     #[command(flatten)]
@@ -41,13 +41,13 @@ pub(crate) struct Ps {
     at: At,
 }
 
-/// Show services in whole
+/// Show details of services
 #[derive(Debug, Args)]
 pub(crate) struct Inspect {
-    /// The services
+    /// Service names or IDs
     #[arg(required = true)]
     services: Vec<String>,
-    /// In words instead of JSON
+    /// Print a human-readable summary instead of JSON
     #[arg(long, conflicts_with_all = ["format", "output"])]
     pretty: bool,
     #[command(flatten)]
@@ -75,7 +75,7 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
     print_services(&ls.output, &services)
 }
 
-/// Prints services in docker's table.
+/// Prints services in the format of `docker service ls`.
 pub(crate) fn print_services(output: &Output, services: &[ServiceView]) -> Result<ExitCode, Error> {
     print!("{}", services_text(output, services)?);
     tell_conflicts(services);
@@ -106,12 +106,12 @@ fn services_text(output: &Output, services: &[ServiceView]) -> Result<String, Er
     output.text(&["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"], &entries, services)
 }
 
-/// Says on stderr which versions of services lost to others that were written at the same time.
+/// Prints a warning for each service version that was overwritten by a concurrent write.
 fn tell_conflicts(services: &[ServiceView]) {
     services.iter().flat_map(conflicts).for_each(|line| eprintln!("WARNING: {line}"));
 }
 
-/// Describes each version of a service that lost, with the commands to compare and acknowledge it.
+/// Describes each write conflict of a service, with the commands to inspect and resolve it.
 pub(super) fn conflicts(view: &ServiceView) -> impl Iterator<Item = String> {
     view.conflicts.iter().map(move |lost| {
         let what = match &lost.image {
@@ -131,12 +131,12 @@ pub(super) fn conflicts(view: &ServiceView) -> impl Iterator<Item = String> {
     })
 }
 
-/// Says what the node that took a change wants people to know.
+/// Prints the warnings that the node returned for a change.
 pub(crate) fn warn(view: &ServiceView) {
     view.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
 }
 
-/// The image as docker shows it: without the digest that its tag was pinned to, unless nothing is to be cut.
+/// Formats an image as docker does, omitting the digest of a tagged image unless `no_trunc` is set.
 fn shown_image(image: &str, no_trunc: bool) -> String {
     match image.split_once('@') {
         Some((name, _)) if !no_trunc && name.rsplit('/').next().is_some_and(|last| last.contains(':')) => {
@@ -153,7 +153,7 @@ fn mode(view: &ServiceView) -> &'static str {
     }
 }
 
-/// The digits of an id that differ: its last twelve (the first tell the time).
+/// Shortens an ID to its last 12 characters, because the leading ones encode a timestamp.
 fn tail_of(id: &str, no_trunc: bool) -> String {
     if no_trunc || id.len() <= 12 { id.to_owned() } else { id[id.len() - 12..].to_owned() }
 }
@@ -171,7 +171,8 @@ pub(crate) fn ps(global: &Global, ps: &Ps) -> Result<ExitCode, Error> {
     ps_of(&Client::new(global, &ps.at)?, &ps.services, &ps.filter, &ps.output)
 }
 
-/// Lists the instances of these services, and as Swarm does also what finds no place, with the reason.
+/// Lists the instances of `services`. Like Docker Swarm, adds a pending entry with the reason if a
+/// replica cannot be scheduled.
 pub(crate) fn ps_of(
     client: &Client,
     services: &[String],
@@ -222,7 +223,8 @@ pub(crate) fn ps_of(
     print_with(output, &all, pending)
 }
 
-/// Prints instances in docker's table: older ones of a slot below the newest, with docker's sign.
+/// Prints instances in the format of `docker service ps`. A slot's older instances follow its
+/// newest one, prefixed with `\_`.
 pub(crate) fn print_instances(output: &Output, views: &[InstanceView]) -> Result<ExitCode, Error> {
     print_with(output, views, Vec::new())
 }
@@ -276,7 +278,7 @@ fn print_with(output: &Output, views: &[InstanceView], pending: Vec<Entry>) -> R
     Ok(ExitCode::SUCCESS)
 }
 
-/// Cuts an error to docker's width; `--no-trunc` and `service explain` show all of it.
+/// Truncates an error to the width of docker's ERROR column.
 fn shortened(error: &str) -> String {
     const CHARS_MAX: usize = 30;
     if error.chars().count() <= CHARS_MAX {
@@ -285,7 +287,7 @@ fn shortened(error: &str) -> String {
     error.chars().take(CHARS_MAX - 2).chain("…\"".chars()).collect()
 }
 
-/// Shows services in whole.
+/// Prints the details of services.
 pub(crate) fn inspect(global: &Global, inspect: &Inspect) -> Result<ExitCode, Error> {
     let client = Client::new(global, &inspect.at)?;
     let mut views = Vec::new();
@@ -328,7 +330,7 @@ fn pretty(view: &ServiceView) {
     println!("Promise:      {}", view.guarantee);
 }
 
-/// `--filter KEY=VALUE`: all keys must match; unknown keys are refused.
+/// Parsed `--filter KEY=VALUE` options, all of which must match.
 pub(super) struct Filters(Vec<(String, String)>);
 
 impl Filters {
@@ -337,7 +339,7 @@ impl Filters {
         for text in texts {
             let (key, value) = text.split_once('=').unwrap_or((text, ""));
             if !known.contains(&key) {
-                return Err(Error::new(format!("--filter {key}: it is one of {}", known.join(", "))).code(2));
+                return Err(Error::new(format!("--filter {key}: expected one of {}", known.join(", "))).code(2));
             }
             out.push((key.to_owned(), value.to_owned()));
         }

@@ -1,4 +1,5 @@
-//! `shoal service logs` and `stack logs`: what the instances of services wrote, gathered by the node that is asked.
+//! `shoal service logs` and `stack logs`: prints the merged logs of all instances, fetched through
+//! one node.
 
 use crate::commands::Global;
 use crate::commands::mesh::client::{At, Client, encode};
@@ -11,58 +12,59 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Between two looks while a log is followed.
+/// Polling interval for `--follow`.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Which lines, and how they are shown.
+/// Flags that select and format log lines.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Which {
-    /// Go on with what is written from now on
+pub(crate) struct LogOptions {
+    /// Stream new log output
     #[arg(short, long)]
     follow: bool,
-    /// Only the last lines of each instance, or all
+    /// Number of lines to show from the end of each instance's log
     #[arg(short = 'n', long, value_name = "N", default_value = "all", allow_hyphen_values = true)]
     tail: String,
-    /// Not before: a time, unix seconds, or a duration ago
+    /// Show logs since this time: a timestamp, Unix seconds, or a relative time such as 10m
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Begin each line with its time
+    /// Prefix each line with a timestamp
     #[arg(short, long)]
     timestamps: bool,
-    /// Without the instance before each line
+    /// Do not prefix lines with the instance name
     #[arg(long)]
     raw: bool,
 }
 
-/// Print what the instances of a service wrote
+/// Show the logs of all instances of a service
 #[derive(Debug, Args)]
 pub(crate) struct Logs {
-    /// The service
+    /// Service name or ID
     service: String,
     #[command(flatten)]
-    which: Which,
+    which: LogOptions,
     #[command(flatten)]
     at: At,
 }
 
-/// Prints what the instances of a service wrote.
+/// Prints the logs of a service.
 pub(crate) fn run(global: &Global, logs: &Logs) -> Result<ExitCode, Error> {
     print(&Client::new(global, &logs.at)?, std::slice::from_ref(&logs.service), &logs.which)
 }
 
-/// Prints what the instances of services wrote, by time. Each line goes out once: a log that is followed goes on at the position
-/// that its node gave.
-pub(crate) fn print(client: &Client, services: &[String], which: &Which) -> Result<ExitCode, Error> {
+/// Prints the logs of `services` in time order. With `--follow`, each poll resumes at the position
+/// returned by the previous one, so no line is repeated.
+pub(crate) fn print(client: &Client, services: &[String], which: &LogOptions) -> Result<ExitCode, Error> {
     let mut query = "times=1".to_owned();
     if let Some(since) = &which.since {
         let time = engine::time::parse(since, engine::host::clock::now()).ok_or_else(|| {
-            Error::new(format!("invalid value for --since: {since:?} is no time"))
+            Error::new(format!("invalid value for --since: {since:?} is not a valid time"))
                 .hint("use 2026-01-02T15:04:05, unix seconds, or a duration such as 10m")
                 .code(2)
         })?;
         query.push_str(&format!("&since={time}"));
     }
-    // docker: anything that is no number means all. What begins while the log is followed is shown from its first line.
+    // Like docker, treat any non-numeric value as "all". The limit applies only to the first poll,
+    // so instances that start later are shown in full.
     let tail = which.tail.parse::<usize>().map(|tail| format!("&tail={tail}")).unwrap_or_default();
     let (mut merge, mut places, mut told) = (Merge::default(), BTreeMap::new(), BTreeSet::new());
     let mut first = true;
@@ -72,7 +74,7 @@ pub(crate) fn print(client: &Client, services: &[String], which: &Which) -> Resu
             let after = if first { String::new() } else { format!("&after={}", encode(&positions(&places))) };
             let path = format!("/v1/services/{}/logs?{query}{tail}{after}", encode(service));
             for task in client.get::<Vec<LogView>>(&path)? {
-                // A node that is away says so once.
+                // Print each distinct error, such as an unreachable node, only once.
                 if let Some(error) = task.error.as_ref().filter(|error| told.insert(format!("{} {error}", task.task))) {
                     eprintln!("shoal: {}: {error}", task.task);
                 }
@@ -83,7 +85,8 @@ pub(crate) fn print(client: &Client, services: &[String], which: &Which) -> Resu
                 merge.take(task, &mut places);
             }
         }
-        // While a log is followed, the newest lines wait for older ones of other nodes until the next look.
+        // When following, hold back new lines for one poll, in case another node still delivers
+        // older ones.
         let lines = if which.follow { merge.settled() } else { merge.rest() };
         write(&lines, which)?;
         first = false;
@@ -94,7 +97,7 @@ pub(crate) fn print(client: &Client, services: &[String], which: &Which) -> Resu
     }
 }
 
-/// Takes the time off a line; a damaged one has none.
+/// Splits a line into timestamp and text. The timestamp is empty if the line has none.
 fn timed(line: &str) -> (&str, &str) {
     match line.split_once(' ') {
         Some((time, text)) if time.len() > 20 && time.ends_with('Z') && time.as_bytes()[10] == b'T' => (time, text),
@@ -107,26 +110,27 @@ fn positions(places: &BTreeMap<String, String>) -> String {
     places.iter().map(|(id, place)| format!("{id}={place}")).collect::<Vec<_>>().join(",")
 }
 
-/// A line with what it is sorted and shown by.
+/// A log line with its timestamp and origin.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Line {
-    /// The time as its node wrote it. Texts of equal length sort like times.
+    /// The RFC 3339 timestamp. Its fixed width makes string order equal to time order.
     time: String,
     task: String,
     node: String,
     text: String,
 }
 
-/// Orders the lines of many instances by time. It holds the lines of one look at most: some megabytes an instance.
+/// Merges the logs of several instances by time. Holds back at most one poll's lines, a few
+/// megabytes per instance.
 #[derive(Debug, Default)]
 struct Merge {
     held: Vec<Line>,
-    /// The newest time of the looks before this one.
+    /// The newest timestamp seen in previous polls.
     horizon: String,
 }
 
 impl Merge {
-    /// Takes what an instance wrote, and notes where its log goes on.
+    /// Buffers an instance's lines and records in `places` where its next poll should resume.
     fn take(&mut self, task: LogView, places: &mut BTreeMap<String, String>) {
         let id = task.task.rsplit('.').next().unwrap_or_default();
         let last = task.lines.last().and_then(|line| engine::time::parse(timed(line).0, 0));
@@ -141,14 +145,15 @@ impl Merge {
         }
     }
 
-    /// Returns all that is held, by time; lines of one instance keep their order.
+    /// Drains all buffered lines in time order.
     fn rest(&mut self) -> Vec<Line> {
-        // Stable: equal times stand as they came.
+        // The stable sort keeps lines with equal timestamps in arrival order.
         self.held.sort_by(|a, b| a.time.cmp(&b.time));
         std::mem::take(&mut self.held)
     }
 
-    /// Returns the lines that no later look can precede: those as old as what an earlier look has brought.
+    /// Drains the lines that are safe to print: those no newer than the newest line of the previous
+    /// polls.
     fn settled(&mut self) -> Vec<Line> {
         let mut lines = self.rest();
         let newest = lines.last().map(|line| line.time.clone()).unwrap_or_default();
@@ -158,7 +163,7 @@ impl Merge {
     }
 }
 
-fn write(lines: &[Line], which: &Which) -> Result<(), Error> {
+fn write(lines: &[Line], which: &LogOptions) -> Result<(), Error> {
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
     for Line { time, task, node, text } in lines {
         if which.timestamps && !time.is_empty() {
@@ -188,14 +193,14 @@ mod tests {
     }
 
     #[test]
-    fn a_time_is_taken_off_a_line_that_has_one() {
+    fn timestamp_is_split_from_the_line() {
         assert_eq!(timed("2026-01-02T03:04:05.000000001Z hello you"), ("2026-01-02T03:04:05.000000001Z", "hello you"));
         assert_eq!(timed("hello you"), ("", "hello you"));
         assert_eq!(timed(""), ("", ""));
     }
 
     #[test]
-    fn lines_of_many_instances_come_by_time_and_each_once_however_often_it_repeats() {
+    fn merge_orders_by_time_and_keeps_identical_lines() {
         let (mut merge, mut places) = (Merge::default(), BTreeMap::new());
         merge.take(
             task("web.1.a", Some("1.2.3"), &["01.000000001Z one", "03.000000001Z again", "03.000000001Z again"]),
@@ -203,7 +208,7 @@ mod tests {
         );
         merge.take(task("web.2.b", None, &["02.000000001Z two"]), &mut places);
         assert_eq!(positions(&places), "a=1.2.3,b=t.1767323042000000002");
-        // What is newest waits for one look: another node may still bring something older.
+        // New lines are held for one poll, because another node may still deliver older ones.
         assert!(merge.settled().is_empty());
         merge.take(task("web.2.b", Some("1.1.1"), &["02.500000000Z late", "09.000000001Z new"]), &mut places);
         assert_eq!(texts(merge.settled()), ["one", "two", "late", "again", "again"]);

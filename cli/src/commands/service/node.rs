@@ -1,4 +1,4 @@
-//! `shoal node …`: the nodes services run on.
+//! `shoal node`: lists, updates, drains and removes nodes.
 
 use super::list::{Filters, print_instances};
 use super::wait::{Wait, wait_for};
@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::progress::Transfer;
 use clap::{Args, ValueEnum};
 use node::api::view::{Done, InstanceView, NodePatch, NodeView, RowView, VolumesAtDrain};
-use node::means::Means;
+use node::means::HostCapacity;
 use node::volumes::CopyState;
 use oci::quantity::{parse_duration_ms, show_cpus, show_memory};
 use scheduler::core::moves::Move;
@@ -21,13 +21,13 @@ use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// How long a move may make no progress before the command gives up watching.
+/// Time without progress after which the command stops waiting for a volume move.
 const STUCK_AFTER: Duration = Duration::from_secs(600);
 
 /// List nodes
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
-    /// Only those that match: name=…, id=…, node.label=KEY[=VALUE], role=manager|worker
+    /// Filter nodes (keys: name, id, node.label=KEY[=VALUE], role=manager|worker)
     #[arg(short, long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
     #[command(flatten)]
@@ -36,13 +36,13 @@ pub(crate) struct Ls {
     at: At,
 }
 
-/// Show nodes in whole
+/// Show details of nodes
 #[derive(Debug, Args)]
 pub(crate) struct Inspect {
-    /// Names, ids, or `self`
+    /// Node names or IDs (`self` for this node)
     #[arg(required = true)]
     nodes: Vec<String>,
-    /// In words instead of JSON
+    /// Print a human-readable summary instead of JSON
     #[arg(long, conflicts_with_all = ["format", "output"])]
     pretty: bool,
     #[command(flatten)]
@@ -51,10 +51,10 @@ pub(crate) struct Inspect {
     at: At,
 }
 
-/// List the instances on nodes, by default on this one
+/// List the service instances on nodes (by default, on this node)
 #[derive(Debug, Args)]
 pub(crate) struct Ps {
-    /// Names, ids, or `self`
+    /// Node names or IDs (`self` for this node)
     #[arg(default_value = "self")]
     nodes: Vec<String>,
     #[command(flatten)]
@@ -63,41 +63,42 @@ pub(crate) struct Ps {
     at: At,
 }
 
-/// Nodes whose availability changes.
+/// Arguments shared by `activate`, `pause` and `drain`.
 #[derive(Debug, Args)]
 pub(crate) struct Names {
-    /// Names, ids, or `self`
+    /// Node names or IDs (`self` for this node)
     #[arg(required = true)]
     nodes: Vec<String>,
-    /// Say what would change
+    /// Show what would change without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     at: At,
 }
 
-/// Move everything away from nodes
+/// Move all service instances off nodes and stop scheduling new ones there
 #[derive(Debug, Args)]
 pub(crate) struct Drain {
     #[command(flatten)]
     names: Names,
-    /// Wait until nothing of a service runs on them any more
+    /// Wait until no service instances are running on the nodes
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
-    /// How long to wait
+    /// Maximum time to wait for the nodes to drain
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_ms)]
     wait_timeout: u64,
     #[command(flatten)]
     volumes: Volumes,
 }
 
-/// What becomes of services with a volume on the node.
+/// Flags that choose how a drain handles services with volumes on the node.
 #[derive(Debug, Clone, Copy, Args)]
 struct Volumes {
-    /// Stop services with a volume there, copy the volume to another node and start them there
+    /// When draining, stop services with volumes, copy the volumes to other nodes and restart the
+    /// services there
     #[arg(long, conflicts_with = "leave_volumes")]
     move_volumes: bool,
-    /// Stop services with a volume there; they start on the same node when it is active again
+    /// When draining, stop services with volumes until the node is activated again
     #[arg(long)]
     leave_volumes: bool,
 }
@@ -112,19 +113,19 @@ impl Volumes {
     }
 }
 
-/// Evict nodes that are down: they are forgotten, and never members again
+/// Permanently remove nodes that are down from the mesh
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
-    /// Names or ids
+    /// Node names or IDs
     #[arg(required = true)]
     nodes: Vec<String>,
-    /// Nodes that are alive, too
+    /// Also remove nodes that are still alive
     #[arg(short, long)]
     force: bool,
-    /// Do not ask when volumes are lost with a node
+    /// Do not prompt for confirmation, even if volumes will be lost
     #[arg(short, long)]
     yes: bool,
-    /// Say what would be removed
+    /// Show what would be removed without removing it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -133,34 +134,34 @@ pub(crate) struct Rm {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum AvailabilityName {
-    /// Services may run there
+    /// Allow new instances on the node
     Active,
-    /// What runs stays, nothing new comes
+    /// Keep existing instances, but schedule no new ones
     Pause,
-    /// What runs moves away
+    /// Move existing instances to other nodes
     Drain,
 }
 
-/// Change availability and labels
+/// Update a node's availability and labels
 #[derive(Debug, Args)]
 pub(crate) struct Update {
-    /// What may run on it
+    /// Availability of the node for scheduling
     #[arg(long, value_enum)]
     availability: Option<AvailabilityName>,
     #[command(flatten)]
     volumes: Volumes,
-    /// Set a label
+    /// Add or update a node label
     #[arg(long, value_name = "KEY=VALUE")]
     label_add: Vec<String>,
-    /// Remove a label
+    /// Remove a node label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
-    /// Say what would change
+    /// Show what would change without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     at: At,
-    /// Its name, its id, or `self`
+    /// Node name or ID (`self` for this node)
     node: String,
 }
 
@@ -227,7 +228,7 @@ pub(crate) fn drain(global: &Global, some: &Drain) -> Result<ExitCode, Error> {
     if moved.is_empty() {
         return Ok(emptied);
     }
-    // They start where their data is now.
+    // Wait for the moved services to start on the nodes that now hold their volumes.
     let how = Wait { wait_timeout: some.wait_timeout, ..Wait::default() };
     wait_for(&Client::new(global, at)?, &moved.into_iter().collect::<Vec<_>>(), &how)
 }
@@ -256,7 +257,7 @@ fn change(global: &Global, at: &At, nodes: &[String], patch: &NodePatch, dry_run
     })
 }
 
-/// Drains nodes. Volumes with the only data of a service go where the operator says.
+/// Drains nodes. Prompts for how to handle service volumes unless a flag specifies it.
 fn drained(
     global: &Global,
     at: &At,
@@ -274,7 +275,7 @@ fn drained(
             let then = match volumes.choice() {
                 Some(VolumesAtDrain::Move) => "would be copied to another node, and start there",
                 Some(VolumesAtDrain::Leave) => "would stay, and its services wait until the node is active again",
-                None => "is the only data of its services: say --move-volumes or --leave-volumes",
+                None => "is the only data of its services: pass --move-volumes or --leave-volumes",
             };
             lines.extend(used_volumes(&view).map(|volume| format!("{}: volume {volume} {then}", view.name)));
             return Ok(lines.join("\n"));
@@ -305,13 +306,13 @@ fn services_with_volumes(global: &Global, at: &At, nodes: &[String]) -> Result<B
     Ok(services)
 }
 
-/// Names the volumes on a node that services use, with their tasks: `data (db.1)`.
+/// Lists the node's volumes that services use, with their instances, such as `data (db.1)`.
 fn used_volumes(view: &NodeView) -> impl Iterator<Item = String> {
     let used = view.volumes.iter().filter(|(_, tasks)| !tasks.is_empty());
     used.map(|(volume, tasks)| format!("{volume} ({})", tasks.join(", ")))
 }
 
-/// Asks on a terminal what becomes of volumes. In a script nobody can answer.
+/// Prompts whether to move or leave the volumes. Fails if stdin is not a terminal.
 fn ask(node: &str, used: &[String]) -> Result<VolumesAtDrain, Error> {
     let text = format!("services have their only data on {node}: {}", used.join(", "));
     if !std::io::stdin().is_terminal() {
@@ -333,7 +334,7 @@ fn ask(node: &str, used: &[String]) -> Result<VolumesAtDrain, Error> {
     }
 }
 
-/// Shows how far a node's volumes have moved, until all have. The node goes on also when nobody watches.
+/// Shows progress until the node's volumes have moved. The moves continue if this command exits.
 fn follow_moves(client: &Client, node: &NodeView) -> Result<(), Error> {
     let bar = Transfer::new(&node.name);
     let mut progress = (0, Instant::now());
@@ -352,7 +353,7 @@ fn follow_moves(client: &Client, node: &NodeView) -> Result<(), Error> {
             }
             return Ok(());
         }
-        // A node whose process is started again has nothing to tell for a moment.
+        // Ignore errors: the node may be restarting.
         if let Ok(copies) = client.get::<Vec<CopyState>>(&format!("/v1/volumes/{}/copies", encode(&node.id))) {
             let of_moves = || copies.iter().filter(|copy| left.contains(&copy.volume));
             let done = of_moves().map(|copy| copy.done).sum();
@@ -366,28 +367,28 @@ fn follow_moves(client: &Client, node: &NodeView) -> Result<(), Error> {
             }
         }
         if progress.1.elapsed() > STUCK_AFTER {
-            let text = format!("{} does not move {} on{problem}", node.name, left.join(", "));
-            return Err(Error::new(text).hint("it goes on trying; `shoal node activate` ends that").code(4));
+            let text = format!("{} is making no progress moving {}{problem}", node.name, left.join(", "));
+            return Err(Error::new(text).hint("the node keeps retrying; cancel with `shoal node activate`").code(4));
         }
         std::thread::sleep(Duration::from_millis(300));
     }
 }
 
-/// Evicts nodes; one that lives only when told so. Goes on with the others when one cannot be removed.
+/// Evicts nodes, continuing with the rest if one fails. Live nodes require `--force`.
 pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
     let client = Client::new(global, &rm.at)?;
     each(&rm.nodes, |node| {
         client.get::<NodeView>(&format!("/v1/nodes/{}", encode(node))).and_then(|view| {
             if matches!(view.liveness, NodeLiveness::Alive | NodeLiveness::Suspect) && !rm.force {
                 let hint =
-                    format!("on that node: shoal mesh leave; if it is lost to you: shoal node rm --force {node}");
+                    format!("on that node: shoal mesh leave; if you cannot access it: shoal node rm --force {node}");
                 return Err(Error::new(format!("node {} is not down and can't be removed", view.name)).hint(hint));
             }
             if let Some(lost) = lost::warning(&view.name, &lost::volumes(&client, &view.id)?) {
                 eprintln!("{lost}");
                 if !rm.dry_run {
                     let question =
-                        format!("{} is evicted for ever, and these volumes are lost with it. Go on?", view.name);
+                        format!("{} will be evicted permanently and these volumes will be lost. Continue?", view.name);
                     confirmed(&question, rm.yes)?;
                 }
             }
@@ -399,7 +400,7 @@ pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
     })
 }
 
-/// Says what a change would do to a node, and what would have to move.
+/// Describes the effect of `patch` for `--dry-run`, including the instances that would move.
 fn would(client: &Client, view: &NodeView, patch: &NodePatch) -> Result<Vec<String>, Error> {
     let mut lines = Vec::new();
     if let Some(availability) = patch.availability.filter(|availability| *availability != view.availability) {
@@ -424,14 +425,14 @@ fn would(client: &Client, view: &NodeView, patch: &NodePatch) -> Result<Vec<Stri
     Ok(lines)
 }
 
-/// What still runs on a node, also what is being stopped.
+/// Returns the instances on a node that have not exited, including those that are stopping.
 fn on_node(client: &Client, node: &str) -> Result<Vec<InstanceView>, Error> {
     let mut instances: Vec<InstanceView> = client.get(&format!("/v1/instances?node={}", encode(node)))?;
     instances.retain(|view| !view.instance.phase.ended());
     Ok(instances)
 }
 
-/// Waits until nothing of a service runs on drained nodes. Exit code 4 when time runs out.
+/// Waits until the drained nodes have no instances left. Fails with exit code 4 on timeout.
 fn emptied(global: &Global, drain: &Drain) -> Result<ExitCode, Error> {
     let client = Client::new(global, &drain.names.at)?;
     let deadline = Instant::now() + Duration::from_millis(drain.wait_timeout);
@@ -473,7 +474,7 @@ fn pretty(view: &NodeView) {
     }
 }
 
-/// docker's word for what a node is doing.
+/// Returns the docker-style status name for a node's liveness.
 fn status(liveness: NodeLiveness) -> &'static str {
     match liveness {
         NodeLiveness::Alive => "Ready",
@@ -483,8 +484,8 @@ fn status(liveness: NodeLiveness) -> &'static str {
     }
 }
 
-/// How much of a host's disk is used, like reserved means: `used/all`.
-fn disk(means: &Means) -> String {
+/// Formats a host's disk usage as `used/total`.
+fn disk(means: &HostCapacity) -> String {
     let used = means.disk_bytes.saturating_sub(means.disk_free_bytes);
     format!("{}/{}", show_memory(used), show_memory(means.disk_bytes))
 }

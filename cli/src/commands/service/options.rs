@@ -1,4 +1,5 @@
-//! Docker's flags for what an instance is and where it runs, and how they become a spec. Shared by `create` and `update`.
+//! Docker-compatible flags shared by `service create` and `service update`, and their conversion to
+//! a service spec.
 
 use crate::commands::engine::flags::{Common, pair};
 use crate::error::Error;
@@ -10,115 +11,115 @@ use scheduler::service::{
 };
 use std::path::Path;
 
-/// Flags that `create` and `update` share; what is not given stays as it is.
+/// Flags shared by `create` and `update`. Unset flags leave the spec unchanged.
 #[derive(Debug, Default, Args)]
 pub(crate) struct Shared {
     #[command(flatten)]
     pub(crate) container: Common,
-    /// The host name inside
+    /// Host name of the service's containers
     #[arg(long)]
     pub(crate) hostname: Option<String>,
-    /// Replace the image's entry point
+    /// Override the image's entrypoint
     #[arg(long, value_name = "COMMAND")]
     pub(crate) entrypoint: Option<String>,
-    /// Set aside processors on the node
+    /// Number of CPUs to reserve for each instance
     #[arg(long, value_name = "N", value_parser = parse_cpus)]
     pub(crate) reserve_cpu: Option<u64>,
-    /// Set aside memory on the node
+    /// Amount of memory to reserve for each instance
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     pub(crate) reserve_memory: Option<u64>,
-    /// The most processors an instance may use
+    /// Maximum number of CPUs per instance
     #[arg(long, value_name = "N", value_parser = parse_cpus)]
     pub(crate) limit_cpu: Option<u64>,
-    /// The most memory an instance may use
+    /// Maximum memory per instance
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     pub(crate) limit_memory: Option<u64>,
-    /// The most processes of an instance
+    /// Maximum number of processes per instance
     #[arg(long, value_name = "N")]
     pub(crate) limit_pids: Option<u32>,
-    /// After which ends a new instance follows
+    /// When to restart an instance that has exited
     #[arg(long, value_enum)]
     pub(crate) restart_condition: Option<Condition>,
-    /// Pause before it, doubled by every further failure
+    /// Delay before restarting an instance; doubles with each consecutive failure
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     pub(crate) restart_delay: Option<u64>,
-    /// Failures in a row before the slot is left alone, 0 for never
+    /// Consecutive failures after which a replica is no longer restarted (0 for unlimited)
     #[arg(long, value_name = "N")]
     pub(crate) restart_max_attempts: Option<u32>,
-    /// How long an instance must run for failures before it to be forgotten
+    /// Time an instance must run before its failure count is reset
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     pub(crate) restart_window: Option<u64>,
-    /// Time between the stop signal and SIGKILL
+    /// Time to wait for a container to stop before killing it
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     pub(crate) stop_grace_period: Option<u64>,
-    /// A limit of the processes inside: NAME=SOFT[:HARD]
+    /// Set a ulimit in the containers: NAME=SOFT[:HARD]
     #[arg(long, visible_alias = "ulimit-add", value_name = "LIMIT")]
     pub(crate) ulimit: Vec<container::Ulimit>,
-    /// A setting of the kernel inside: NAME=VALUE
+    /// Set a kernel parameter in the containers: NAME=VALUE
     #[arg(long, visible_alias = "sysctl-add", value_name = "SETTING")]
     pub(crate) sysctl: Vec<String>,
-    /// What the service's name means to containers: one virtual address, or the addresses of all instances
+    /// DNS resolution mode for the service name
     #[arg(long, value_enum, value_name = "MODE")]
     pub(crate) endpoint_mode: Option<Endpoint>,
-    /// The most instances on one node, 0 for any number
+    /// Maximum number of instances per node (0 for unlimited)
     #[arg(long, value_name = "N")]
     pub(crate) replicas_max_per_node: Option<u32>,
-    /// Command of the health check
+    /// Shell command that checks an instance's health
     #[arg(long, value_name = "COMMAND", conflicts_with = "no_healthcheck")]
     pub(crate) health_cmd: Option<String>,
-    /// Time between two checks
+    /// Time between health checks
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_nanos)]
     pub(crate) health_interval: Option<u64>,
-    /// Time one check may take
+    /// Maximum time one health check may take
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_nanos)]
     pub(crate) health_timeout: Option<u64>,
-    /// Failures in a row that make an instance unhealthy
+    /// Consecutive failed health checks before an instance is marked unhealthy
     #[arg(long, value_name = "N")]
     pub(crate) health_retries: Option<u32>,
-    /// Time after the start in which failures do not count
+    /// Startup period during which failed health checks are not counted
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_nanos)]
     pub(crate) health_start_period: Option<u64>,
-    /// Time between two checks in the start period
+    /// Time between health checks during the startup period
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_nanos)]
     pub(crate) health_start_interval: Option<u64>,
-    /// Switch the image's health check off
+    /// Disable the image's health check
     #[arg(long)]
     pub(crate) no_healthcheck: bool,
-    /// Slots updated at a time, 0 for all at once
+    /// Number of replicas to update at a time (0 for all at once)
     #[arg(long, value_name = "N")]
     pub(crate) update_parallelism: Option<u32>,
-    /// Pause between two batches of an update
+    /// Delay between batches of a rolling update
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     pub(crate) update_delay: Option<u64>,
-    /// Which instance of a slot goes first: `stop-first`, the default, ends the old one. It always holds for a service that writes to
-    /// a named volume
+    /// Order of stopping old and starting new instances in an update. Services that write to a
+    /// named volume always use stop-first [default: stop-first]
     #[arg(long, value_enum)]
     pub(crate) update_order: Option<Order>,
-    /// How long a new instance must work to count as good
+    /// Time to monitor each new instance for failure during an update
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     pub(crate) update_monitor: Option<u64>,
-    /// What follows when too many new instances fail
+    /// Action to take when an update fails
     #[arg(long, value_enum)]
     pub(crate) update_failure_action: Option<Failure>,
-    /// The share of slots that may fail, 0 to 1
+    /// Fraction of replicas that may fail during an update, from 0 to 1
     #[arg(long, value_name = "RATIO")]
     pub(crate) update_max_failure_ratio: Option<f32>,
-    /// Slots rolled back at a time, 0 for all at once
+    /// Number of replicas to roll back at a time (0 for all at once)
     #[arg(long, value_name = "N")]
     pub(crate) rollback_parallelism: Option<u32>,
-    /// Pause between two batches of a rollback
+    /// Delay between batches of a rollback
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     pub(crate) rollback_delay: Option<u64>,
-    /// Which instance of a slot goes first in a rollback
+    /// Order of stopping old and starting new instances in a rollback
     #[arg(long, value_enum)]
     pub(crate) rollback_order: Option<Order>,
-    /// How long an instance must work in a rollback
+    /// Time to monitor each new instance for failure during a rollback
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     pub(crate) rollback_monitor: Option<u64>,
-    /// What follows when a rollback fails too
+    /// Action to take when a rollback fails
     #[arg(long, value_enum)]
     pub(crate) rollback_failure_action: Option<Failure>,
-    /// The share of slots that may fail in a rollback
+    /// Fraction of replicas that may fail during a rollback, from 0 to 1
     #[arg(long, value_name = "RATIO")]
     pub(crate) rollback_max_failure_ratio: Option<f32>,
 }
@@ -126,45 +127,45 @@ pub(crate) struct Shared {
 /// Docker's restart conditions.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Condition {
-    /// After none
+    /// Never restart
     None,
-    /// After those with an exit code other than 0
+    /// Restart after a nonzero exit code
     OnFailure,
-    /// After all
+    /// Restart after any exit
     Any,
 }
 
 /// Docker's endpoint modes.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Endpoint {
-    /// One virtual address; each connection goes to a random instance
+    /// Resolve to one virtual IP that forwards each connection to a random instance
     Vip,
-    /// The addresses of all instances, in random order
+    /// Resolve to the addresses of all instances, in random order
     Dnsrr,
 }
 
-/// Docker's orders of an update.
+/// Values of `--update-order` and `--rollback-order`.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Order {
-    /// The old one stops, then the new one starts
+    /// Stop the old instance, then start the new one
     StopFirst,
-    /// The new one works, then the old one stops
+    /// Start the new instance, and stop the old one once the new one is healthy
     StartFirst,
 }
 
 /// Docker's failure actions.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Failure {
-    /// Stop where it is
+    /// Stop replacing instances
     Pause,
-    /// Go on
+    /// Keep replacing instances despite the failures
     Continue,
-    /// Bring the old spec back
+    /// Roll back to the previous configuration
     Rollback,
 }
 
 impl Shared {
-    /// Writes what was given into a spec.
+    /// Applies the flags that were set to `spec`.
     pub(crate) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), Error> {
         let template = &mut spec.template;
         self.container.apply(&mut template.container);
@@ -201,7 +202,7 @@ impl Shared {
             Endpoint::Dnsrr => EndpointMode::Dnsrr,
         });
         set(&mut spec.endpoint_mode, endpoint_mode);
-        let way = Way {
+        let rollout = RolloutFlags {
             parallelism: self.update_parallelism,
             delay: self.update_delay,
             order: self.update_order,
@@ -209,8 +210,8 @@ impl Shared {
             failure: self.update_failure_action,
             ratio: self.update_max_failure_ratio,
         };
-        way.apply(&mut spec.update);
-        let way = Way {
+        rollout.apply(&mut spec.update);
+        let rollout = RolloutFlags {
             parallelism: self.rollback_parallelism,
             delay: self.rollback_delay,
             order: self.rollback_order,
@@ -218,7 +219,7 @@ impl Shared {
             failure: self.rollback_failure_action,
             ratio: self.rollback_max_failure_ratio,
         };
-        way.apply(&mut spec.rollback);
+        rollout.apply(&mut spec.rollback);
         Ok(())
     }
 
@@ -245,7 +246,7 @@ impl Shared {
             check.test = vec!["CMD-SHELL".to_owned(), command.clone()];
         }
         if check.test.first().is_some_and(|word| word == "NONE") {
-            return Err(Error::new("times of a health check without --health-cmd").code(2));
+            return Err(Error::new("health check options require --health-cmd").code(2));
         }
         set(&mut check.interval, self.health_interval);
         set(&mut check.timeout, self.health_timeout);
@@ -256,8 +257,8 @@ impl Shared {
     }
 }
 
-/// The settings of an update or of the way back.
-struct Way {
+/// The values of either the `--update-*` or the `--rollback-*` flags.
+struct RolloutFlags {
     parallelism: Option<u32>,
     delay: Option<u64>,
     order: Option<Order>,
@@ -266,7 +267,7 @@ struct Way {
     ratio: Option<f32>,
 }
 
-impl Way {
+impl RolloutFlags {
     fn apply(&self, config: &mut UpdateConfig) {
         set(&mut config.parallelism, self.parallelism);
         set(&mut config.delay_ms, self.delay);
@@ -292,7 +293,7 @@ fn set<T>(field: &mut T, value: Option<T>) {
     }
 }
 
-/// Splits a command at spaces; quotes keep words together.
+/// Splits a command into arguments at unquoted whitespace.
 pub(crate) fn words(text: &str) -> Vec<String> {
     let mut out = Vec::new();
     let mut word = String::new();
@@ -323,7 +324,7 @@ pub(crate) fn words(text: &str) -> Vec<String> {
     out
 }
 
-/// Reads `[PUBLISHED:]TARGET[/PROTOCOL]` and `published=…,target=…,protocol=…,mode=…`.
+/// Parses `[PUBLISHED:]TARGET[/PROTOCOL]` and `published=…,target=…,protocol=…,mode=…`.
 pub(crate) fn parse_port(text: &str) -> Result<Port, Error> {
     let bad = |reason: &str| Error::new(format!("--publish {text:?}: {reason}")).code(2);
     let number = |text: &str| text.parse::<u16>().map_err(|_| bad(&format!("{text:?} is not a port")));
@@ -358,7 +359,7 @@ pub(crate) fn parse_port(text: &str) -> Result<Port, Error> {
     Ok(port)
 }
 
-/// Reads docker's `type=…,source=…,target=…,readonly` and the short `SOURCE:TARGET[:ro]`.
+/// Parses docker's mount syntax: `type=…,source=…,target=…,readonly`.
 pub(crate) fn parse_mount(text: &str) -> Result<Mount, Error> {
     let bad = |reason: String| Error::new(format!("--mount {text:?}: {reason}")).code(2);
     let mut mount = Mount::default();
@@ -384,7 +385,7 @@ pub(crate) fn parse_mount(text: &str) -> Result<Mount, Error> {
     Ok(mount)
 }
 
-/// Reads `KEY=VALUE`, and `KEY` alone from the environment.
+/// Parses `KEY=VALUE`. A bare `KEY` takes its value from the current environment.
 pub(crate) fn parse_env(text: &str) -> Result<String, Error> {
     if text.contains('=') {
         return Ok(text.to_owned());
@@ -395,7 +396,7 @@ pub(crate) fn parse_env(text: &str) -> Result<String, Error> {
     }
 }
 
-/// Reads a file of `KEY=VALUE` lines; empty ones and those that begin with `#` are skipped.
+/// Reads a file of `KEY=VALUE` lines, skipping blank lines and `#` comments.
 pub(crate) fn read_env_file(path: &Path) -> Result<Vec<String>, Error> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| Error::new(format!("failed to read {}: {error}", path.display())))?;
@@ -408,7 +409,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_read_in_both_spellings() {
+    fn ports_parse_in_short_and_long_syntax() {
         let short = parse_port("8080:80/udp").unwrap();
         assert_eq!((short.published, short.target, short.protocol), (8080, 80, Protocol::Udp));
         let long = parse_port("published=8080,target=80,protocol=udp,mode=host").unwrap();

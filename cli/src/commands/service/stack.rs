@@ -1,4 +1,6 @@
-//! `shoal stack …`: services from a compose file. A stack is the services whose label names it.
+//! `shoal stack`: deploys services from a compose file.
+//!
+//! A stack is the set of services that share the same stack label.
 
 use super::list::{print_services, ps_of};
 use super::wait::{Wait, wait_for};
@@ -15,81 +17,84 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// When it is asked what the tags of a file mean now; docker's words.
+/// Policy for resolving image tags to digests, with the same values as in docker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ResolveImage {
-    /// Always: a tag that moved replaces instances
+    /// Resolve on every deploy; instances are replaced if the digest has changed
     Always,
-    /// When the file names another image than before
+    /// Resolve only if the image name or tag in the file has changed
     Changed,
-    /// Never
+    /// Never resolve tags
     Never,
 }
 
 #[derive(Debug, Args)]
 struct File {
-    /// The compose file; `-` for standard input [default: compose.yaml, compose.yml, docker-compose.yaml or docker-compose.yml]
+    /// Path of the compose file, or `-` for stdin [default: compose.yaml, compose.yml,
+    /// docker-compose.yaml or docker-compose.yml]
     #[arg(short = 'c', long = "compose-file", value_name = "FILE")]
     file: Option<PathBuf>,
 }
 
-/// The names a compose file has when none is given, the first that is there.
+/// Default compose file names, in order of preference.
 const FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
 
 impl File {
     fn path(&self) -> Result<PathBuf, Error> {
         let there = || FILES.iter().map(PathBuf::from).find(|file| file.exists());
         self.file.clone().or_else(there).ok_or_else(|| {
-            Error::new(format!("there is no {} here", FILES.join(", no "))).hint("name the file: -c FILE").code(2)
+            Error::new(format!("no compose file found (looked for {})", FILES.join(", ")))
+                .hint("name the file: -c FILE")
+                .code(2)
         })
     }
 }
 
-/// Make or change the services of a compose file
+/// Create or update the services of a compose file
 #[derive(Debug, Args)]
 pub(crate) struct Deploy {
     #[command(flatten)]
     file: File,
-    /// Remove services of the stack that are no longer in the file
+    /// Remove the stack's services that are no longer in the compose file
     #[arg(long)]
     prune: bool,
-    /// When to ask what the tags of images mean now
+    /// When to resolve image tags to digests
     #[arg(long, value_enum, default_value_t = ResolveImage::Always, value_name = "WHEN")]
     resolve_image: ResolveImage,
-    /// Show what would change
+    /// Show what would change without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     wait: Wait,
     #[command(flatten)]
     at: At,
-    /// The stack's name, by default the file's `name`
+    /// Name of the stack [default: the `name` in the compose file]
     stack: Option<String>,
 }
 
-/// Show what deploy would change; exit code 10 when something would
+/// Show what `stack deploy` would change; exit with code 10 if there are changes
 #[derive(Debug, Args)]
 pub(crate) struct Plan {
     #[command(flatten)]
     file: File,
-    /// Count services of the stack that are no longer in the file as removed
+    /// Include the removal of services that are no longer in the compose file
     #[arg(long)]
     prune: bool,
-    /// When to ask what the tags of images mean now
+    /// When to resolve image tags to digests
     #[arg(long, value_enum, default_value_t = ResolveImage::Always, value_name = "WHEN")]
     resolve_image: ResolveImage,
     #[command(flatten)]
     at: At,
-    /// The stack's name, by default the file's `name`
+    /// Name of the stack [default: the `name` in the compose file]
     stack: Option<String>,
 }
 
-/// Check a compose file and print its services as they are understood
+/// Validate a compose file and print the resulting service definitions
 #[derive(Debug, Args)]
 pub(crate) struct Config {
     #[command(flatten)]
     file: File,
-    /// The stack's name, by default the file's `name`
+    /// Name of the stack [default: the `name` in the compose file]
     stack: Option<String>,
 }
 
@@ -102,10 +107,10 @@ pub(crate) struct Ls {
     at: At,
 }
 
-/// A stack whose services or instances are listed.
+/// Arguments shared by `stack services` and `stack ps`.
 #[derive(Debug, Args)]
 pub(crate) struct One {
-    /// The stack
+    /// Name of the stack
     stack: String,
     #[command(flatten)]
     output: Output,
@@ -116,20 +121,20 @@ pub(crate) struct One {
 /// List the instances of a stack
 #[derive(Debug, Args)]
 pub(crate) struct Ps {
-    /// Only those that match: node=…, name=…, desired-state=running|shutdown
+    /// Filter instances (keys: id, name, node, desired-state=running|shutdown)
     #[arg(short, long, value_name = "KEY=VALUE")]
     filter: Vec<String>,
     #[command(flatten)]
     one: One,
 }
 
-/// Print what the instances of a stack wrote
+/// Show the logs of all services in a stack
 #[derive(Debug, Args)]
 pub(crate) struct Logs {
-    /// The stack
+    /// Name of the stack
     stack: String,
     #[command(flatten)]
-    which: logs::Which,
+    which: logs::LogOptions,
     #[command(flatten)]
     at: At,
 }
@@ -137,10 +142,10 @@ pub(crate) struct Logs {
 /// Remove stacks
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
-    /// The stacks
+    /// Names of the stacks to remove
     #[arg(required = true)]
     stacks: Vec<String>,
-    /// Name the services that would go
+    /// List the services that would be removed without removing them
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -180,7 +185,8 @@ pub(crate) fn logs(global: &Global, some: &Logs) -> Result<ExitCode, Error> {
     logs::print(&client, &names.collect::<Vec<_>>(), &some.which)
 }
 
-/// What to say in place of a file that cannot be read: one beside it that looks like a compose file.
+/// Returns a hint for an unreadable compose file, suggesting another one in the same directory if
+/// there is one.
 fn instead_of(file: &Path) -> String {
     let found = FILES.iter().map(|name| file.with_file_name(name)).find(|path| path != file && path.is_file());
     match found {
@@ -189,7 +195,7 @@ fn instead_of(file: &Path) -> String {
     }
 }
 
-/// Reads the file; the stack's name is the argument, else the file's.
+/// Parses a compose file into a stack name and services. `stack` overrides the name in the file.
 fn read(file: &Path, stack: Option<&str>) -> Result<(String, Vec<ServiceSpec>), Error> {
     let (shown, text) = if file.as_os_str() == "-" {
         ("<stdin>".to_owned(), std::io::read_to_string(std::io::stdin())?)
@@ -208,7 +214,7 @@ fn read(file: &Path, stack: Option<&str>) -> Result<(String, Vec<ServiceSpec>), 
     Ok((parsed.stack, parsed.services))
 }
 
-/// What deploying does to one service.
+/// The action that a deploy takes for one service.
 enum Step {
     Create(Box<ServiceSpec>),
     Update(Box<ServiceSpec>, u64),
@@ -227,7 +233,8 @@ impl std::fmt::Display for Step {
     }
 }
 
-/// Gives an image of the file its digest. One that was pinned before and that nobody knows now keeps what it was pinned to.
+/// Resolves an image to a digest according to `when`. Keeps the previous digest if the tag can no
+/// longer be resolved.
 fn pinned(client: &Client, image: &str, before: Option<&str>, when: ResolveImage) -> Result<String, Error> {
     let tag = |image: &str| image.split('@').next().and_then(|name| name.parse::<oci::Reference>().ok());
     let before = before.filter(|before| before.contains('@') && tag(before) == tag(image));
@@ -270,7 +277,7 @@ fn steps(
             out.push(Step::Create(Box::new(spec)));
             continue;
         };
-        // Numbers that the mesh chose or that a forced update counted stay.
+        // Keep automatically assigned ports and the forced-update counter.
         let before = &view.service.spec;
         spec.template.force = before.template.force;
         for port in spec.ports.iter_mut().filter(|port| port.published == 0) {
@@ -326,7 +333,7 @@ fn of_stack(client: &Client, stack: &str) -> Result<Vec<ServiceView>, Error> {
     Ok(all)
 }
 
-/// The services of a stack; a stack without any is none.
+/// Returns the services of a stack, or an error if it has none.
 fn services_of(client: &Client, stack: &str) -> Result<Vec<ServiceView>, Error> {
     let services = of_stack(client, stack)?;
     if services.is_empty() {

@@ -1,4 +1,6 @@
-//! Waiting until services are as wanted: by default, also in scripts; not with `--detach`.
+//! Waits for services to converge to their desired state.
+//!
+//! Commands wait by default, even without a terminal, unless `--detach` is given.
 
 use crate::commands::Global;
 use crate::commands::mesh::client::{At, Client, encode};
@@ -12,17 +14,18 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// The pause between two looks.
+/// Interval for polling the state of services.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Minimum time for which a service must be as wanted, or beyond help, before that counts.
+/// Time for which success or a permanent failure must persist before it is reported.
 const STEADY: Duration = Duration::from_secs(2);
-/// Minimum time for a service without a health check, since only time tells whether it works. docker waits as long.
+/// Time for which a service without a health check must keep running to count as started. Matches
+/// docker.
 const STEADY_UNCHECKED: Duration = Duration::from_secs(5);
 
-/// Flags of every verb that changes services.
+/// Flags that control waiting after a change to services.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Wait {
-    /// Wait until the services run as wanted: the default, also in scripts; `--wait=false` is `--detach`
+    /// Wait until the services reach their desired state [default: true]
     #[arg(
         long,
         value_name = "BOOL",
@@ -32,48 +35,49 @@ pub(crate) struct Wait {
         value_parser = clap::builder::BoolishValueParser::new()
     )]
     pub(crate) wait: Option<bool>,
-    /// Wait without printing progress
+    /// Do not print progress while waiting for the services
     #[arg(short, long)]
     pub(crate) quiet: bool,
-    /// Accepted because docker has it. Every node uses credentials of its own (`shoal login`)
+    /// Accepted for docker compatibility; each node uses its own credentials from `shoal login`
     #[arg(long, hide = true)]
     pub(crate) with_registry_auth: bool,
-    /// Return at once, before anything has started
+    /// Return immediately instead of waiting for the services to reach their desired state
     #[arg(short, long, conflicts_with = "wait")]
     pub(crate) detach: bool,
-    /// How long to wait
+    /// Maximum time to wait for the services to reach their desired state
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_ms)]
     pub(crate) wait_timeout: u64,
 }
 
-/// Wait until services are as wanted
+/// Wait until services reach their desired state
 #[derive(Debug, Args)]
 pub(crate) struct WaitFor {
-    /// The services
+    /// Service names or IDs
     #[arg(required = true)]
     services: Vec<String>,
-    /// How long to wait
+    /// Maximum time to wait for the services to reach their desired state
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_ms)]
     wait_timeout: u64,
     #[command(flatten)]
     at: At,
 }
 
-/// Waits.
+/// Runs `shoal service wait`.
 pub(crate) fn run(global: &Global, wait: &WaitFor) -> Result<ExitCode, Error> {
     let client = Client::new(global, &wait.at)?;
     let how = Wait { wait_timeout: wait.wait_timeout, ..Wait::default() };
     wait_for(&client, &wait.services, &how)
 }
 
-/// Waits for services unless the flags say not to. Exit code 1 when no further attempt can help, 4 when time runs out.
+/// Waits for services to converge, unless the flags disable waiting. Fails with exit code 1 on a
+/// permanent failure and 4 on timeout.
 pub(crate) fn wait_for(client: &Client, names: &[String], wait: &Wait) -> Result<ExitCode, Error> {
     if wait.detach || wait.wait == Some(false) {
         return Ok(ExitCode::SUCCESS);
     }
     let patience = Duration::from_millis(wait.wait_timeout);
     let deadline = Instant::now() + patience;
-    // All are looked at in turn, so that the reason of one is told while another still starts.
+    // Poll all services in turn, so that a slow service does not hide the failure of another.
     let mut left: Vec<Progress> = names.iter().map(|name| Progress::new(name)).collect();
     loop {
         let mut next = Vec::new();
@@ -90,29 +94,32 @@ pub(crate) fn wait_for(client: &Client, names: &[String], wait: &Wait) -> Result
         left = next;
         let Some(first) = left.first() else { return Ok(ExitCode::SUCCESS) };
         if Instant::now() > deadline {
-            let text = format!("{} is not as wanted after {}: {}", first.name, show_duration(patience), first.shown);
-            return Err(Error::new(text).hint(format!("why: shoal service explain {}", first.name)).code(4));
+            let text = format!("{} has not converged after {}: {}", first.name, show_duration(patience), first.shown);
+            return Err(Error::new(text)
+                .hint(format!("for details, run: shoal service explain {}", first.name))
+                .code(4));
         }
         std::thread::sleep(LOOK_EVERY);
     }
 }
 
-/// Whether a service is still waited for.
+/// The outcome of one poll of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     Wait,
     Done,
 }
 
-/// What has been seen and said of one service while it is waited for.
+/// State kept between polls of one service.
 #[derive(Debug, Default)]
 struct Progress {
     name: String,
-    /// The last line about its numbers.
+    /// The last progress line printed.
     shown: String,
-    /// Reasons that were printed, each with its count then.
+    /// Failure causes already printed, with their counts at that time.
     told: BTreeMap<String, usize>,
-    /// Whether an update has been seen under way: the state of an earlier one is not this one's end.
+    /// `true` once an update was seen in progress. Until then, a final state may belong to an
+    /// earlier update.
     begun: bool,
     converged_since: Option<Instant>,
     paused_since: Option<Instant>,
@@ -124,7 +131,7 @@ impl Progress {
         Self { name: name.to_owned(), ..Self::default() }
     }
 
-    /// Takes one look at the service: returns the lines that are new, and whether to go on waiting.
+    /// Processes one poll result. Returns the new lines to print and whether to keep waiting.
     fn look(&mut self, view: &ServiceView, now: Instant) -> (Vec<String>, Result<Verdict, Error>) {
         let mut news = Vec::new();
         let line = progress(view);
@@ -134,11 +141,11 @@ impl Progress {
         }
         for cause in &view.causes {
             let before = self.told.get(&cause.text).copied().unwrap_or_default();
-            // A crash loop is told again while it grows, a lasting reason once.
+            // Print each cause once, and repeat a crash whenever its count has doubled.
             if before == 0 || (cause.node.is_some() && cause.count >= 2 * before) {
                 self.told.insert(cause.text.clone(), cause.count.max(1));
                 let logs = if before == 0 && cause.text.starts_with(CODE) {
-                    format!(" (what it wrote: shoal service logs {})", self.name)
+                    format!(" (logs: shoal service logs {})", self.name)
                 } else {
                     String::new()
                 };
@@ -153,17 +160,18 @@ impl Progress {
         let lasts_for = |since: &mut Option<Instant>, time| now.duration_since(*since.get_or_insert(now)) >= time;
         let lasts = |since: &mut Option<Instant>| lasts_for(since, STEADY);
         let state = view.rollout.as_ref().map(|rollout| rollout.state);
-        // An update that was paused before this change began does not matter where all runs as wanted.
+        // Ignore a paused earlier update if the service has converged anyway.
         let earlier = !self.begun && view.converged();
         if let Some(state @ (RolloutState::Paused | RolloutState::RollbackPaused)) = state.filter(|_| !earlier) {
-            // The node may not have seen more yet than the end of the change before this one.
+            // The node may still be reporting the previous update, so wait to see if the pause
+            // persists.
             if !lasts(&mut self.paused_since) {
                 return Ok(Verdict::Wait);
             }
             let message = view.rollout.as_ref().map_or("", |rollout| rollout.message.as_str());
             let why = view.causes.first().map_or_else(String::new, |cause| format!(" ({})", told(cause)));
             return Err(Error::new(format!("{name}: {}: {message}{why}", state_word(state)))
-                .hint(format!("why: shoal service explain {name}")));
+                .hint(format!("for details, run: shoal service explain {name}")));
         }
         self.paused_since = None;
         if state == Some(RolloutState::RollbackCompleted)
@@ -171,13 +179,13 @@ impl Progress {
             && let Some(why) = failed_of(view)
         {
             return Err(Error::new(format!("{name}: the update failed and was rolled back: {why}"))
-                .hint(format!("why: shoal service ps --no-trunc {name}")));
+                .hint(format!("for details, run: shoal service ps --no-trunc {name}")));
         }
         match view.causes.iter().find(|cause| cause.hopeless) {
-            // An update that goes back, or the next attempt of a node that has just got the image, ends it.
+            // Fail only if the cause persists: a rollback or a successful retry may still clear it.
             Some(cause) if lasts(&mut self.hopeless_since) => {
-                return Err(Error::new(format!("{name} cannot run as wanted: {}", told(cause)))
-                    .hint(format!("more: shoal service explain {name}")));
+                return Err(Error::new(format!("{name} cannot reach its desired state: {}", told(cause)))
+                    .hint(format!("for details, run: shoal service explain {name}")));
             }
             Some(_) => {}
             None => self.hopeless_since = None,
@@ -187,23 +195,24 @@ impl Progress {
         } else if !view.converged() {
             self.converged_since = None;
         } else if lasts_for(&mut self.converged_since, steady(view)) {
-            // An instance that starts and ends at once is as wanted for a moment each time.
+            // Convergence must last, because a crash-looping instance looks healthy briefly after
+            // each start.
             return Ok(Verdict::Done);
         }
         Ok(Verdict::Wait)
     }
 }
 
-/// Begins the reason of an instance that ended by itself.
+/// Prefix of the cause reported for an instance that exited on its own.
 const CODE: &str = "exit code";
 
-/// Returns the time for which a service must be as wanted before it counts as running.
+/// Returns the time for which a service must stay converged before waiting ends.
 fn steady(view: &ServiceView) -> Duration {
     let has_check = view.service.spec.template.container.healthcheck.is_some();
     if has_check || view.running == 0 { STEADY } else { STEADY_UNCHECKED }
 }
 
-/// Puts a reason in one line.
+/// Formats a failure cause as one line.
 fn told(cause: &Cause) -> String {
     match &cause.node {
         Some(node) if cause.count > 1 => format!("failed {} times, the last on {node}: {}", cause.count, cause.text),
@@ -212,7 +221,7 @@ fn told(cause: &Cause) -> String {
     }
 }
 
-/// Why an update has been rolled back; `None` when somebody wanted to go back.
+/// Returns the failure that triggered a rollback, or `None` for a manual rollback.
 fn failed_of(view: &ServiceView) -> Option<String> {
     view.rollout.as_ref().map(|rollout| rollout.message.clone()).filter(|message| !message.is_empty())
 }
@@ -225,19 +234,20 @@ fn progress(view: &ServiceView) -> String {
     if view.finished > 0 {
         line.push_str(&format!(", {} done", view.finished));
     }
-    // An update may have ended while a slot still waits for its node.
+    // Hide a "completed" state until the service converges: a slot may still be waiting for its
+    // node.
     let is_over = |state| matches!(state, RolloutState::Completed | RolloutState::RollbackCompleted);
     if let Some(rollout) = view.rollout.as_ref().filter(|rollout| view.converged() || !is_over(rollout.state)) {
         line.push_str(&format!(", {}", state_word(rollout.state)));
     }
-    // A node of an older version tells no causes.
+    // Fall back to `no_fit`, because nodes running an older version do not report causes.
     if let Some(why) = view.no_fit.as_ref().filter(|_| view.causes.is_empty()) {
         line.push_str(&format!(", {why}"));
     }
     line
 }
 
-/// Docker's word for a state of an update.
+/// Returns docker's name for an update state.
 pub(crate) fn state_word(state: RolloutState) -> &'static str {
     match state {
         RolloutState::Updating => "updating",
@@ -273,13 +283,13 @@ mod tests {
     }
 
     #[test]
-    fn each_reason_is_told_once_and_waiting_ends_when_no_attempt_can_help() {
+    fn causes_are_printed_once_and_a_permanent_failure_stops_waiting() {
         let (mut progress, begun) = (Progress::new("web"), Instant::now());
         let at = |ms| begun + Duration::from_millis(ms);
-        // An exit may be mended by the next attempt.
+        // A crash is not permanent: the next attempt may succeed.
         let crash = view(1, None, json!([cause("exit code 3", false)]));
         let (news, verdict) = progress.look(&crash, at(0));
-        assert_eq!(news, ["1/2 running", "failed on n1: exit code 3 (what it wrote: shoal service logs web)"]);
+        assert_eq!(news, ["1/2 running", "failed on n1: exit code 3 (logs: shoal service logs web)"]);
         assert_eq!(verdict.expect("it goes on"), Verdict::Wait);
         let mut again = cause("exit code 3", false);
         again["count"] = json!(2);
@@ -287,7 +297,7 @@ mod tests {
         assert_eq!(news, ["failed 2 times, the last on n1: exit code 3"]);
         let (news, verdict) = progress.look(&crash, at(600_000));
         assert!(news.is_empty() && verdict.is_ok(), "{news:?}");
-        // A tag that does not exist is not.
+        // A missing tag is a permanent failure.
         let missing = view(1, None, json!([cause("no such tag", true), cause("exit code 3", false)]));
         let (news, verdict) = progress.look(&missing, at(600_100));
         assert_eq!(news, ["failed on n1: no such tag"]);
@@ -297,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_that_fails_decides_by_its_failure_action() {
+    fn paused_or_rolled_back_update_is_an_error() {
         let (mut progress, begun) = (Progress::new("web"), Instant::now());
         let at = |ms| begun + Duration::from_millis(ms);
         let failing = json!([cause("unhealthy: its health check failed", false)]);
@@ -308,7 +318,7 @@ mod tests {
         assert!(error.contains("paused: 1 of 2 slots failed (failed on n1: unhealthy"), "{error}");
         let back = progress.look(&view(2, Some("rollback_completed"), json!([])), at(2_300)).1;
         assert!(format!("{:?}", back.expect_err("it went back")).contains("was rolled back"));
-        // The state of an update that ended before this change began is not its end.
+        // A rollback that completed before this change is not reported as a failure.
         let mut progress = Progress::new("web");
         let done = view(2, Some("rollback_completed"), json!([]));
         assert_eq!(progress.look(&done, at(0)).1.expect("good"), Verdict::Wait);

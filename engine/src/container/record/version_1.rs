@@ -1,17 +1,18 @@
-//! Records of version 1: the container's description is called `wish` and has other names and units.
+//! Reads version 1 records, which store the configuration under the key `wish` with different field
+//! names and units.
 //!
-//! The form is frozen: no build writes it any more.
+//! This format is frozen and no longer written.
 
 use container::ContainerConfig;
 use serde_json::{Map, Value, json};
 
-/// Fields of version 1 that only have another name now.
+/// Fields renamed since version 1, as (old, new).
 const RENAMED: [(&str, &str); 4] =
     [("command", "args"), ("add_host", "hosts"), ("log", "logging"), ("restart", "restart_policy")];
 
-/// Turns the `wish` of a record of version 1 into a description.
-pub(super) fn config(wish: Value) -> serde_json::Result<ContainerConfig> {
-    let mut fields: Map<String, Value> = serde_json::from_value(wish)?;
+/// Converts the `wish` field of a version 1 record to a [`ContainerConfig`].
+pub(super) fn config(legacy: Value) -> serde_json::Result<ContainerConfig> {
+    let mut fields: Map<String, Value> = serde_json::from_value(legacy)?;
     for (old, new) in RENAMED {
         if let Some(value) = fields.remove(old) {
             fields.insert(new.to_owned(), value);
@@ -19,7 +20,7 @@ pub(super) fn config(wish: Value) -> serde_json::Result<ContainerConfig> {
     }
     let check = crate::container::health::stored::deserialize(fields.remove("health").unwrap_or_default())?;
     fields.insert("healthcheck".to_owned(), serde_json::to_value(check)?);
-    // Seconds, the greatest number for a container that is never killed.
+    // `stop_timeout` is in seconds; `u64::MAX` means never kill.
     let grace = fields.remove("stop_timeout").and_then(|seconds| seconds.as_u64());
     fields.insert("stop_grace_ms".to_owned(), json!(grace.map(|seconds| seconds.saturating_mul(1000))));
     if let Some(Value::Array(limits)) = fields.get_mut("ulimits") {
@@ -31,7 +32,7 @@ pub(super) fn config(wish: Value) -> serde_json::Result<ContainerConfig> {
     if let Some(Value::Object(mut limits)) = fields.remove("resources") {
         for (old, new) in [("memory", "memory_bytes"), ("nano_cpus", "cpu_nanos"), ("pids", "pids")] {
             let value = limits.remove(old).and_then(|value| value.as_i64());
-            // 0 meant "no limit" for processes, and is "nothing asked" now.
+            // For `pids`, 0 meant unlimited in version 1. Now 0 means unset and -1 unlimited.
             let value = value.map(|value| if old == "pids" && value <= 0 { -1 } else { value });
             limits.insert(new.to_owned(), json!(value.unwrap_or(0)));
         }
@@ -46,7 +47,7 @@ mod tests {
     use crate::container::record::Record;
     use container::RestartPolicy;
 
-    /// A record that a build of version 1 wrote.
+    /// A record in format version 1, written by an old build.
     const RECORD: &str = include_str!("version-1.json");
 
     #[test]
@@ -69,7 +70,7 @@ mod tests {
         assert_eq!(config.mounts[1].options, ["size=1048576"]);
         let check = record.health().unwrap();
         assert_eq!((check.interval, check.timeout, check.retries), (5_000_000_000, 30_000_000_000, 2));
-        // Written by this build and read again it is the same.
+        // The upgraded record must survive a write and reload unchanged.
         std::fs::write(&path, record.sparse().to_string()).unwrap();
         assert_eq!(Record::load(&path).unwrap(), record);
         std::fs::remove_file(path).unwrap();

@@ -1,6 +1,7 @@
-//! The client's side of an attached container: its terminal on one end, the monitor's socket on the other.
+//! The client side of `attach`: relays data between this process's standard streams and the
+//! monitor's socket.
 
-use super::stop::{Promise, speaking};
+use super::stop::{CleanupGuard, connect_monitor};
 use super::{Engine, Launch, Streams};
 use crate::container::ExecOptions;
 use crate::container::detach::Keys;
@@ -14,36 +15,35 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
 
-/// What an attached client wants.
+/// Options for attaching to a container.
 #[derive(Debug, Clone, Default)]
 pub struct AttachOptions {
-    /// Its stdin goes in.
+    /// Forward stdin to the container.
     pub stdin: bool,
-    /// The container has a terminal: raw mode, sizes.
+    /// The container has a terminal, so use raw mode and forward window size changes.
     pub tty: bool,
-    /// Signals this command gets go to the container.
+    /// Forward signals received by this process to the container.
     pub signals: bool,
-    /// The keys that leave without stopping.
+    /// The key sequence that detaches without stopping the container.
     pub detach_keys: Vec<u8>,
 }
 
-/// How it ended.
+/// The reason why an attach session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AttachEnd {
-    /// The container ended with this code; nothing will follow when `last`.
+    /// The container exited.
     Exited {
-        /// The exit code.
         code: i32,
-        /// No restart follows.
+        /// True if the container will not be restarted.
         last: bool,
     },
     /// The user pressed the detach keys.
     Detached,
-    /// The monitor went away without a word.
+    /// The monitor closed the connection without reporting an exit.
     Lost,
 }
 
-/// Signals that are this command's own affair.
+/// Signals that are never forwarded to the container.
 const OWN_SIGNALS: [Signal; 9] = [
     Signal::SIGCHLD,
     Signal::SIGPIPE,
@@ -56,7 +56,8 @@ const OWN_SIGNALS: [Signal; 9] = [
     Signal::SIGCONT,
 ];
 
-/// As many SIGINT and SIGTERM get a user out of a container that ignores them; docker's number.
+/// The client exits after this many SIGINT or SIGTERM signals, even if the container ignores them.
+/// docker uses the same count.
 const ENDINGS: u32 = 3;
 
 impl Engine {
@@ -66,8 +67,8 @@ impl Engine {
         if !container.state.status.is_active() {
             return Err(container.state_error("is not running: start it first"));
         }
-        let speak = || EngineError::io(format!("speak to the monitor of {}", container.name()));
-        let mut client = speaking(&container)?;
+        let speak = || EngineError::io(format!("send a request to the monitor of {}", container.name()));
+        let mut client = connect_monitor(&container)?;
         let Streams { stdin, stdout, stderr, size } = streams;
         client.send(&Request::Attach { stdin, stdout, stderr }).map_err(speak())?;
         if let Some((rows, columns)) = size {
@@ -77,13 +78,13 @@ impl Engine {
         Ok(Launch { container, client, warnings: Vec::new() })
     }
 
-    /// What an attached `run` owes after the end: give back, and remove with `--rm`. Whoever is killed before or over it leaves
-    /// it to the monitor, which waits for the word.
+    /// Cleans up after an attached `run`: releases the container's resources and, with `--rm`,
+    /// removes it. If this process dies before confirming the cleanup, the monitor runs it instead.
     pub fn after_end(&self, launch: Launch) -> Result<(), EngineError> {
-        let _promise = Promise(launch.client);
+        let _promise = CleanupGuard(launch.client);
         let id = launch.container.id();
         match self.load(id) {
-            // Another command has started it again.
+            // Another command has restarted the container.
             Ok(container) if container.state.status.is_active() => return Ok(()),
             Ok(container) => self.settle(&container),
             Err(EngineError::NoSuchContainer { .. }) => return Ok(()),
@@ -93,7 +94,8 @@ impl Engine {
     }
 }
 
-/// Carries bytes between this process's terminal and a container until it ends or the user leaves.
+/// Relays data between this process's standard streams and a container until it exits or the user
+/// detaches.
 pub fn proxy(client: &mut Client, options: &AttachOptions) -> io::Result<AttachEnd> {
     let raw = if options.tty && options.stdin { Raw::enter()? } else { None };
     let mut mask = SigSet::all();
@@ -117,9 +119,10 @@ fn carry(client: &mut Client, options: &AttachOptions, signals: &SignalFd) -> io
     let stdin = io::stdin();
     let mut endings = 0;
     let mut reading = options.stdin;
-    // Only a person types; in a file or a pipe the same bytes mean nothing.
+    // Detach keys apply only with a terminal. In a file or pipe, those bytes are ordinary data.
     let mut keys = Keys::new(if options.tty { &options.detach_keys } else { &[] });
-    // Descriptors of our own: std's stdout is line-buffered, which a terminal in raw mode must not be.
+    // Duplicate the descriptors to bypass std's line buffering, which would break raw terminal
+    // output.
     let mut stdout = std::fs::File::from(io::stdout().as_fd().try_clone_to_owned()?);
     let mut stderr = std::fs::File::from(io::stderr().as_fd().try_clone_to_owned()?);
     loop {
@@ -127,7 +130,7 @@ fn carry(client: &mut Client, options: &AttachOptions, signals: &SignalFd) -> io
             match received {
                 Received::Output(kind, bytes) => {
                     let out = if kind == Kind::Stderr { &mut stderr } else { &mut stdout };
-                    // A reader that went away (`| head`) ends nothing but our printing.
+                    // If the reader has exited (`| head`), drop the output but stay attached.
                     if let Err(error) = write_whole(out, &bytes)
                         && error.kind() != io::ErrorKind::BrokenPipe
                     {
@@ -144,9 +147,9 @@ fn carry(client: &mut Client, options: &AttachOptions, signals: &SignalFd) -> io
             PollFd::new(client.stream().as_fd(), PollFlags::POLLIN | more),
             PollFd::new(signals.as_fd(), PollFlags::POLLIN),
         ];
-        // No more is read than the monitor takes.
-        let room = reading && !client.is_waiting();
-        if room {
+        // Backpressure: stop reading stdin while data for the monitor is still queued.
+        let can_read = reading && !client.is_waiting();
+        if can_read {
             polled.push(PollFd::new(stdin.as_fd(), PollFlags::POLLIN));
         }
         match poll(&mut polled, PollTimeout::NONE) {
@@ -161,13 +164,13 @@ fn carry(client: &mut Client, options: &AttachOptions, signals: &SignalFd) -> io
                 let Ok(signal) = i32::try_from(info.ssi_signo) else { continue };
                 endings += u32::from(matches!(signal, libc::SIGINT | libc::SIGTERM));
                 if endings >= ENDINGS {
-                    let text = format!("told {endings} times to end, and the container goes on: it is left to itself");
+                    let text = format!("got {endings} SIGINT/SIGTERM signals: detaching, the container keeps running");
                     return Err(io::Error::new(io::ErrorKind::Interrupted, text));
                 }
                 forward(client, options, signal);
             }
         }
-        if room && ready[2] {
+        if can_read && ready[2] {
             let mut bytes = [0u8; 8 * 1024];
             match nix::unistd::read(&stdin, &mut bytes) {
                 Ok(0) => {
@@ -179,7 +182,7 @@ fn carry(client: &mut Client, options: &AttachOptions, signals: &SignalFd) -> io
                     client.queue_stdin(b"");
                 }
                 Ok(count) => match keys.filter(&bytes[..count]) {
-                    // An empty frame would be the end.
+                    // Do not send an empty frame, which means end of input.
                     Some(bytes) if bytes.is_empty() => {}
                     Some(bytes) => client.queue_stdin(&bytes),
                     None => return Ok(AttachEnd::Detached),
@@ -207,7 +210,7 @@ fn forward(client: &mut Client, options: &AttachOptions, signal: i32) {
     }
 }
 
-/// The monitor may be gone already; its last words are still to be read.
+/// Ignores write errors caused by an exited monitor, so that its final replies can still be read.
 fn tolerant(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) => Ok(()),
@@ -215,7 +218,7 @@ fn tolerant(result: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Writes everything, also to a descriptor that somebody has made non-blocking.
+/// Writes all of `bytes`, even if the descriptor is non-blocking.
 pub(super) fn write_whole(out: &mut std::fs::File, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         match out.write(bytes) {
@@ -231,7 +234,8 @@ pub(super) fn write_whole(out: &mut std::fs::File, mut bytes: &[u8]) -> io::Resu
     Ok(())
 }
 
-/// Carries bytes between this process's terminal and a terminal it holds itself (`exec -t`); `true` when the user left.
+/// Relays data between this process's terminal and the pty master `other` (`exec -t`). Returns true
+/// if the user detached.
 pub(super) fn terminal(
     other: std::os::fd::OwnedFd,
     ended: &std::os::fd::OwnedFd,
@@ -248,7 +252,8 @@ pub(super) fn terminal(
     mask.thread_block()?;
     let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
     let mut other = std::fs::File::from(other);
-    // It takes no more while nobody reads what the program says: never waited for.
+    // A blocking write could deadlock: the program may stop reading input until we drain its
+    // output.
     nix::fcntl::fcntl(&other, nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK))?;
     let mut typed: Vec<u8> = Vec::new();
     resize(&other);
@@ -266,11 +271,11 @@ pub(super) fn terminal(
             PollFd::new(ended.as_fd(), PollFlags::POLLIN),
             PollFd::new(signals.as_fd(), PollFlags::POLLIN),
         ];
-        let room = reading && typed.is_empty();
-        if room {
+        let can_read = reading && typed.is_empty();
+        if can_read {
             polled.push(PollFd::new(stdin.as_fd(), PollFlags::POLLIN));
         }
-        // After the end only what is left in the terminal is read.
+        // After the process has exited, only drain the remaining output.
         let timeout = if over { PollTimeout::ZERO } else { PollTimeout::NONE };
         match poll(&mut polled, timeout) {
             Ok(_) | Err(nix::Error::EINTR) => {}
@@ -284,7 +289,7 @@ pub(super) fn terminal(
                 Ok(count) if count > 0 => write_whole(&mut stdout, &bytes[..count])?,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && !over => {}
-                // EIO: the last holder of the terminal's other end has gone.
+                // EIO means that the slave side of the pty is closed.
                 _ => break false,
             }
             match other.write(&typed) {
@@ -301,7 +306,7 @@ pub(super) fn terminal(
                 resize(&other);
             }
         }
-        if room && ready[3] {
+        if can_read && ready[3] {
             let mut bytes = [0u8; 8 * 1024];
             match nix::unistd::read(&stdin, &mut bytes) {
                 Ok(0) => {
@@ -322,12 +327,12 @@ pub(super) fn terminal(
     Ok(left)
 }
 
-/// The streams and options of a command that runs in this process's terminal.
+/// Returns the [`Streams`] for attaching this process's stdout, stderr and optionally stdin.
 pub fn own_streams(stdin: bool, tty: bool) -> Streams {
     Streams { stdin, stdout: true, stderr: true, size: if tty { terminal::size() } else { None } }
 }
 
-/// Whether stdin is a terminal, which `-t` needs.
+/// Returns true if stdin is a terminal.
 pub fn stdin_is_terminal() -> bool {
     io::stdin().is_terminal()
 }

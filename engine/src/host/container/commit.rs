@@ -1,4 +1,4 @@
-//! `export` and `commit`: a container's root as a tar, its changes as an image.
+//! `export` writes a container's rootfs as a tar archive; `commit` saves its changes as an image.
 
 use super::images::image_error;
 use super::{Container, Engine};
@@ -14,18 +14,17 @@ use oci::manifest::{ImageManifest, media};
 use oci::{Descriptor, Digest, Reference};
 use std::io::{self, Write};
 
-/// What `commit` asks for.
+/// Options for `commit`.
 #[derive(Debug, Clone, Default)]
 pub struct CommitOptions {
     /// The new image's name; `None` for an image without one.
     pub name: Option<Reference>,
-    /// Who made it.
     pub author: String,
-    /// A remark for its history.
+    /// A comment for the image history.
     pub message: String,
-    /// Dockerfile instructions that change its configuration.
+    /// Dockerfile instructions to apply to the image configuration.
     pub changes: Vec<String>,
-    /// Do not freeze a running container meanwhile.
+    /// Do not pause a running container during the commit.
     pub no_pause: bool,
 }
 
@@ -36,9 +35,10 @@ impl Engine {
         let container = &locked.container;
         let step = || EngineError::io(format!("export container {}", container.name()));
         let root = self.rootfs(container)?;
-        // The image's owners, whatever the container's users are on this host.
+        // Export file owners as seen inside the container, not their mapped host ids.
         let first = self.first_id(container);
-        // Held open, it stays whole whatever becomes of the container: nobody waits for who reads the tar.
+        // An open descriptor keeps the rootfs mount alive, so the lock can be dropped and a slow
+        // reader blocks no other command.
         let held = std::fs::File::open(&root).map_err(step())?;
         self.event(&container.record, "export", &[]);
         let (container, active) = (container.id().to_owned(), locked.is_active());
@@ -54,7 +54,8 @@ impl Engine {
         written
     }
 
-    /// Unmounts the root of a container that was only looked at, unless it has been started or removed meanwhile.
+    /// Unmounts a temporarily mounted rootfs, unless the container has since been started or
+    /// removed.
     pub(super) fn release_unused(&self, id: &str) -> Result<(), EngineError> {
         match self.lock(id) {
             Ok(locked) if !locked.is_active() => self.rootfs_release(&locked.container),
@@ -63,14 +64,15 @@ impl Engine {
         }
     }
 
-    /// Makes an image of a container's changes and returns its id.
+    /// Creates an image from a container's changes and returns the image id.
     pub fn commit(&self, name: &str, options: &CommitOptions) -> Result<Digest, EngineError> {
         let container = self.find(name)?;
         if container.state.status != Status::Running || options.no_pause {
             return self.commit_frozen(&container, options);
         }
         let thaw = match self.freeze(container.id()) {
-            // Nobody freezes processes without a cgroup of their own; podman never does it for users without root.
+            // Freezing needs a cgroup, which a rootless container may lack. Commit without pausing,
+            // as rootless podman does.
             Err(EngineError::Runtime { .. }) if crate::host::roots::rootless().is_some() => {
                 return self.commit_frozen(&container, options);
             }
@@ -91,7 +93,7 @@ impl Engine {
         };
         if self.is_shifted(container) {
             return Err(EngineError::Invalid(
-                "the files of this container were given to the ids of its user namespace: its changes cannot be told from \
+                "the files of this container were chowned to the ids of its user namespace: its changes cannot be separated from \
                  its image; use export"
                     .to_owned(),
             ));
@@ -144,7 +146,7 @@ impl Engine {
     }
 }
 
-/// Passes bytes on and hashes them.
+/// A writer that hashes all bytes it forwards.
 struct Hashed<W> {
     inner: W,
     hasher: Hasher,

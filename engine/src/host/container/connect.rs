@@ -1,4 +1,5 @@
-//! `network connect`, `disconnect`, `reload`: a container's networks change while it runs, and stay changed.
+//! `network connect`, `disconnect` and `reload`. Changes apply to a running container immediately
+//! and persist across restarts.
 
 use super::{Container, Engine};
 use crate::container::check::mac_address;
@@ -12,14 +13,16 @@ use container::Endpoint;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// How long a monitor may take to hear that the networks have changed.
-const HEARD: Duration = Duration::from_secs(2);
+/// Timeout for the monitor to acknowledge a network change.
+const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// In a container's data folder while a running one is being connected: what is made then may not be on record yet.
+/// Marker file in the data directory while a running container is being connected. If it exists,
+/// some network resources may not be recorded yet.
 pub(super) const CONNECTING: &str = "connecting";
 
 impl Engine {
-    /// Connects a container to one more network, now when it runs and at every later start. Returns warnings.
+    /// Connects a container to another network, immediately if it is running and at every later
+    /// start. Returns warnings.
     pub fn network_connect(
         &self,
         network: &str,
@@ -28,7 +31,7 @@ impl Engine {
     ) -> Result<Vec<String>, EngineError> {
         if matches!(network, "host" | "none") {
             return Err(EngineError::Invalid(format!(
-                "a container is on network {network} from its start or never: run it with --network {network}"
+                "cannot connect an existing container to network {network}: run it with --network {network}"
             )));
         }
         let networks = self.networks();
@@ -38,7 +41,8 @@ impl Engine {
         if names.contains(&network.name) {
             return Err(locked.container.state_error(format!("is on network {} already", network.name)));
         }
-        // Also where it is only written down now: a start must not be what finds it wrong.
+        // Validate for stopped containers too, so that the error appears now and not at the next
+        // start.
         let mac = wanted.mac.as_deref().map(mac_address).transpose()?;
         let mut warnings = Vec::new();
         if locked.is_active() {
@@ -71,8 +75,8 @@ impl Engine {
             let before = attachments.clone();
             attachments.push(attachment);
             self.save_attachments(&locked.container, &attachments)?;
-            if let Err(error) = self.retell(&locked.container, &before, &attachments) {
-                warnings.push(format!("the container may not find names on {}: {error}", network.name));
+            if let Err(error) = self.update_network_files(&locked.container, &before, &attachments) {
+                warnings.push(format!("the container may not resolve names on {}: {error}", network.name));
             }
             std::fs::remove_file(&mark).map_err(EngineError::io(format!("remove {}", mark.display())))?;
         }
@@ -86,12 +90,13 @@ impl Engine {
         Ok(warnings)
     }
 
-    /// Disconnects a container from a network, now and for every later start. With `force`, a container that holds nothing
-    /// of the network is no error.
+    /// Disconnects a container from a network permanently. With `force`, succeeds even if it is not
+    /// connected.
     pub fn network_disconnect(&self, network: &str, container: &str, force: bool) -> Result<(), EngineError> {
         let networks = self.networks();
         if network == "none" && own_networks(&self.find(container)?)?.is_empty() {
-            // docker wants to be told before it connects such a container.
+            // Accept this as a no-op: docker requires disconnecting from `none` before connecting
+            // elsewhere.
             return Ok(());
         }
         let network = networks.find(network)?;
@@ -111,8 +116,9 @@ impl Engine {
         }
         self.save_attachments(&locked.container, &kept)?;
         if led_out && let Some(at) = self.way_out(&kept)? {
-            // As at a start without the network that is gone.
-            networks.lead_out(&kept[at], &namespace(&locked.container))?;
+            // Move the default route and published ports to the network that a fresh start would
+            // choose.
+            networks.set_default_routes(&kept[at], &namespace(&locked.container))?;
             self.publish_on(&networks, &locked.container, &mut kept[at])?;
             self.save_attachments(&locked.container, &kept)?;
         }
@@ -126,11 +132,12 @@ impl Engine {
         locked.save_record()?;
         tell(&locked.container);
         self.network_event(&network, "disconnect", Some(locked.container.id()));
-        // Last: whatever becomes of it, the container is off the network, now and at its next start.
-        if locked.is_active() { self.retell(&locked.container, &before, &kept) } else { Ok(()) }
+        // Update `hosts` and `resolv.conf` last, so that the disconnect holds even if this fails.
+        if locked.is_active() { self.update_network_files(&locked.container, &before, &kept) } else { Ok(()) }
     }
 
-    /// Publishes a running container's ports on an attachment. The monitor has held them since the start.
+    /// Publishes a running container's ports on an attachment. The monitor reserved the host ports
+    /// at start.
     fn publish_on(
         &self,
         networks: &Networks,
@@ -142,7 +149,7 @@ impl Engine {
         Ok(networks.rename(attachment, container.name())?)
     }
 
-    /// Which attachment leads out and has the published ports.
+    /// Returns the index of the attachment that has the default route and the published ports.
     fn way_out(&self, attachments: &[Attachment]) -> Result<Option<usize>, EngineError> {
         let networks = self.networks();
         let internal = |attachment: &Attachment| networks.find(&attachment.network_id).map(|network| network.internal);
@@ -150,7 +157,8 @@ impl Engine {
         Ok(super::launch::outward(internal.into_iter()))
     }
 
-    /// Makes bridges, firewall elements and published ports of running containers present again. Returns warnings.
+    /// Restores the bridges, firewall rules and published ports of running containers. Returns
+    /// warnings.
     pub fn network_reload(&self) -> Result<Vec<String>, EngineError> {
         let (containers, _) = self.all()?;
         let attachments: Vec<Attachment> = containers
@@ -162,11 +170,12 @@ impl Engine {
     }
 }
 
-/// The networks that a container joins at its start; none for one with loopback only.
+/// Returns the networks that a container joins at start. Fails if its network mode does not allow
+/// joining networks.
 fn own_networks(container: &Container) -> Result<Vec<String>, EngineError> {
     if usernet::wanted(&container.record.config.networks)?.is_some() {
         return Err(container.state_error(
-            "has the default network of users without root's rights, which joins no other: start it with --network NAME",
+            "uses the default rootless network, which cannot be combined with others: start it with --network NAME",
         ));
     }
     match Mode::parse(&container.record.config.networks)? {
@@ -178,10 +187,11 @@ fn own_networks(container: &Container) -> Result<Vec<String>, EngineError> {
     }
 }
 
-/// The monitor watches the resolvers of the container's networks. One that does not hear it watches those of before.
+/// Notifies the monitor that the networks changed, so that it supervises the right DNS resolvers.
+/// On failure it keeps supervising the old ones.
 fn tell(container: &Container) {
     if let Ok(mut client) = Client::connect(&container.run) {
-        client.send(&Request::NetworksChanged).and_then(|()| client.reply_within(HEARD)).ok();
+        client.send(&Request::NetworksChanged).and_then(|()| client.reply_within(ACK_TIMEOUT)).ok();
     }
 }
 

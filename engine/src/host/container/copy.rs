@@ -1,11 +1,11 @@
-//! `cp`: files between the host and a container, running or not.
+//! `cp`: copies files between the host and a running or stopped container.
 //!
-//! Both sides are trees with a root of their own. A container's paths are resolved by the kernel inside its root, mounts
-//! included, one call each, so neither its links nor a process that swaps directories meanwhile leads to a file of the host.
-//! No program of the container is run and nothing of it is loaded.
+//! The kernel resolves each container path inside the container's root, including mounts, in a
+//! single system call. Neither symlinks nor concurrent directory swaps can therefore reach a host
+//! file. No code from the container is executed or loaded.
 
 use super::{Container, Engine, Locked};
-use crate::container::copy::{Place, There, place};
+use crate::container::copy::{Place, TargetKind, place};
 use crate::error::EngineError;
 use crate::host::copy::{Merge, NONE_IMPLIED, Owners};
 use crate::host::rootfs::Rootfs;
@@ -25,41 +25,42 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// Links that a path may lead through; the kernel's own bound.
+/// Maximum number of symlinks followed in one path, as in the kernel.
 const LINKS_MAX: usize = 40;
 
-/// How `cp` copies.
+/// Options for `cp`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CopyOptions {
-    /// Owners and attributes stay as they are (`-a`); else everything belongs to root, or to who calls.
+    /// Preserve owners and attributes (`-a`). Otherwise copies belong to root in the container and
+    /// to the caller on the host.
     pub archive: bool,
-    /// A link that is named as the source is followed (`-L`).
+    /// Follow the source path if it is a symlink (`-L`).
     pub follow: bool,
 }
 
-/// One end of a copy: a root, and the path in it as written.
+/// The source or destination of a copy: a root and an unresolved path inside it.
 struct End<'a> {
     root: &'a Rootfs,
     path: &'a Path,
 }
 
-/// What a path was resolved to: the directory that holds it, its name there, what it is.
-struct Spot {
+/// A resolved path: its parent directory, its file name and, if it exists, its metadata.
+struct ResolvedPath {
     parent: OwnedFd,
     name: OsString,
     stat: Option<FileStat>,
 }
 
-impl Spot {
+impl ResolvedPath {
     fn is(&self, kind: SFlag) -> bool {
         self.stat.is_some_and(|stat| SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT == kind)
     }
 
-    fn there(&self) -> There {
+    fn there(&self) -> TargetKind {
         match &self.stat {
-            None => There::Nothing,
-            Some(_) if self.is(SFlag::S_IFDIR) => There::Directory,
-            Some(_) => There::File,
+            None => TargetKind::Nothing,
+            Some(_) if self.is(SFlag::S_IFDIR) => TargetKind::Directory,
+            Some(_) => TargetKind::File,
         }
     }
 
@@ -70,31 +71,32 @@ impl Spot {
 }
 
 impl End<'_> {
-    /// Whether the path means what is in a directory: `/dir/.`.
+    /// Returns true if the path refers to a directory's contents, as in `/dir/.`.
     fn is_content(&self) -> bool {
         self.path.as_os_str().as_bytes().ends_with(b"/.") || self.path == Path::new(".")
     }
 
-    /// Whether the path can only be a directory's.
+    /// Returns true if the path's syntax requires a directory, as in `dir/`.
     fn is_directory(&self) -> bool {
         self.path.as_os_str().as_bytes().ends_with(b"/") || self.is_content()
     }
 
-    /// Its last name; the root has none.
+    /// Returns the last path component, or `None` for the root.
     fn name(&self) -> Option<&OsStr> {
         self.path.file_name()
     }
 
-    /// Resolves the path inside the root; its last link too when `follow`.
-    fn spot(&self, follow: bool) -> io::Result<Spot> {
+    /// Resolves the path inside the root. With `follow`, a final symlink is followed too.
+    fn spot(&self, follow: bool) -> io::Result<ResolvedPath> {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY;
         let mut path = Path::new("/").join(self.path);
         for _ in 0..LINKS_MAX {
             let Some(name) = path.file_name().map(OsStr::to_owned) else {
-                // `/`, or a path that ends in `..`: a directory, under a name that is always there.
+                // The path is `/` or ends in `..`, so open the directory itself and address it as
+                // `.`.
                 let parent = self.root.file(&path, flags)?;
                 let stat = fstatat(&parent, ".", AtFlags::AT_SYMLINK_NOFOLLOW)?;
-                return Ok(Spot { parent, name: ".".into(), stat: Some(stat) });
+                return Ok(ResolvedPath { parent, name: ".".into(), stat: Some(stat) });
             };
             let folder = path.parent().unwrap_or_else(|| Path::new("/")).to_owned();
             let parent = self.root.file(&folder, flags)?;
@@ -103,18 +105,18 @@ impl End<'_> {
                 Err(Errno::ENOENT) => None,
                 Err(error) => return Err(error.into()),
             };
-            let spot = Spot { parent, name, stat };
+            let spot = ResolvedPath { parent, name, stat };
             if !((follow || self.is_directory()) && spot.is(SFlag::S_IFLNK)) {
                 return Ok(spot);
             }
-            // An absolute target begins at the root again, as `join` does.
+            // For an absolute link target, `join` restarts at the root.
             path = folder.join(readlinkat(&spot.parent, spot.name.as_os_str())?);
         }
         Err(Errno::ELOOP.into())
     }
 }
 
-/// Copies from one end to the other; returns the bytes of all files.
+/// Copies `from` to `to` and returns the total size of the files in bytes.
 fn copy(from: &End<'_>, to: &End<'_>, follow: bool, merge: Merge<'_>) -> io::Result<u64> {
     let refuse = |end: &End<'_>, reason: &str| io::Error::other(format!("{}: {reason}", end.path.display()));
     let of = |end: &End<'_>, error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", end.path.display()));
@@ -146,22 +148,22 @@ fn copy(from: &End<'_>, to: &End<'_>, follow: bool, merge: Merge<'_>) -> io::Res
 }
 
 impl Engine {
-    /// Copies out of a container to a path of the host; returns the bytes of all files.
+    /// Copies from a container to the host and returns the total size of the files in bytes.
     pub fn copy_out(&self, name: &str, path: &Path, to: &Path, options: CopyOptions) -> Result<u64, EngineError> {
         let step = || EngineError::io(format!("copy from container {name}"));
         let (user, group) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
         let own = move |_: u32, _: u32| (user, group);
         let to = absolute(to).map_err(EngineError::io("find the working directory"))?;
         if fs::metadata(&to).is_ok_and(|there| !there.is_file() && !there.is_dir()) {
-            // It would be replaced: `/dev/null` by a file.
+            // The copy would replace a special file such as `/dev/null` with a regular file.
             return Err(EngineError::Invalid(format!(
-                "{} is a device, a pipe or a socket: a copy goes into files and directories, `-` is the standard output",
+                "{} is a device, a pipe or a socket: copy to a file or directory, or use `-` for standard output",
                 to.display()
             )));
         }
         self.in_root(name, false, |root, first| {
             let host = Rootfs::open(Path::new("/"))?;
-            // As the container's own users see them, whatever their numbers are on this host.
+            // Map host ids back to the ids seen inside the container.
             let inside = move |user: u32, group: u32| (within(user, first), within(group, first));
             let owners: Owners<'_> = if options.archive { &inside } else { &own };
             let merge = Merge { owners, attributes: options.archive, implied: &NONE_IMPLIED };
@@ -170,7 +172,7 @@ impl Engine {
         .map_err(step())
     }
 
-    /// Copies a path of the host into a container; returns the bytes of all files.
+    /// Copies from the host into a container and returns the total size of the files in bytes.
     pub fn copy_in(&self, name: &str, from: &Path, path: &Path, options: CopyOptions) -> Result<u64, EngineError> {
         let step = || EngineError::io(format!("copy to container {name}"));
         let from = absolute(from).map_err(EngineError::io("find the working directory"))?;
@@ -185,7 +187,7 @@ impl Engine {
         .map_err(step())
     }
 
-    /// Writes a path of a container as a tar.
+    /// Writes a file or directory of a container to `out` as a tar archive.
     pub fn copy_out_tar(
         &self,
         name: &str,
@@ -208,15 +210,16 @@ impl Engine {
         .map_err(step())
     }
 
-    /// Unpacks a tar into a directory of a container. Owners are the archive's.
+    /// Unpacks a tar archive into a directory of a container, preserving its owners.
     pub fn copy_in_tar(&self, name: &str, input: impl Read + Send, path: &Path) -> Result<u64, EngineError> {
         let container = self.find(name)?;
         let step = || EngineError::io(format!("copy to container {name}"));
-        // First where nobody else is, then into the container like any other tree.
+        // Unpack into a private staging directory first, then copy that into the container.
         sweep_drafts(&container.data);
         let draft = container.data.join(format!("{DRAFT}{}", std::process::id()));
-        fs::create_dir(&draft).map_err(EngineError::io(format!("make {}", draft.display())))?;
-        // While it is locked somebody works at it. What comes between the two is swept at worst, and said to be gone.
+        fs::create_dir(&draft).map_err(EngineError::io(format!("create {}", draft.display())))?;
+        // The lock marks the directory as in use. If another copy deletes it before we lock it,
+        // this copy merely fails.
         let held = File::open(&draft).and_then(|folder| folder.lock().map(|()| folder));
         let _held = held.map_err(EngineError::io(format!("lock {}", draft.display())))?;
         let copied = unpack(&draft, input).and_then(|(folder, implied)| {
@@ -224,7 +227,7 @@ impl Engine {
                 let to = End { root, path };
                 let of = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
                 let spot = to.spot(true).map_err(of)?;
-                if spot.there() != There::Directory {
+                if spot.there() != TargetKind::Directory {
                     return Err(of(Errno::ENOTDIR.into()));
                 }
                 let owners = move |user: u32, group: u32| (first.saturating_add(user), first.saturating_add(group));
@@ -233,14 +236,16 @@ impl Engine {
             })?
             .map_err(step())
         });
-        // What cannot be removed now goes with the container.
+        // On failure, the directory is removed later with the container.
         image::store::remove_tree(&draft).ok();
         copied
     }
 
-    /// Runs `work` on a container's root as its processes see it, or will see it: volumes are where they belong. `work` also
-    /// gets the host's number of the container's user 0. Where the root maps owners, what `writes` makes files as that user: the
-    /// kernel makes none for one that the mount does not know.
+    /// Runs `work` on a container's root with its volumes mounted. `work` also receives the host
+    /// uid of the container's root user.
+    ///
+    /// If `writes` is set and the rootfs is id-mapped, files are created as that user, because the
+    /// kernel rejects owners that the mount does not map.
     fn in_root<T: Send>(
         &self,
         name: &str,
@@ -250,33 +255,35 @@ impl Engine {
         let container = self.find(name)?;
         let first = self.first_id(&container);
         let owner = Some(self.mapped_from(&container)).filter(|mapped| writes && *mapped > 0);
-        let step = || EngineError::io(format!("make files as the owner of container {name}"));
+        let step = || EngineError::io(format!("create files as the owner of container {name}"));
         let work = |root: &Rootfs| match owner {
             None => Ok(work(root, first)),
             Some(owner) => std::thread::scope(|scope| {
                 let as_owner = scope.spawn(|| kernel::user::make_files_as(owner, owner).map(|()| work(root, first)));
-                as_owner.join().unwrap_or_else(|_| Err(io::Error::other("a thread died")))
+                as_owner.join().unwrap_or_else(|_| Err(io::Error::other("a worker thread panicked")))
             }),
         };
         if container.state.status.is_active() && container.state.process.alive() {
             let root = Rootfs::open(Path::new(&format!("/proc/{}/root", container.state.process.pid)))
                 .map_err(EngineError::io(format!("open the root of container {name}")))?;
-            // Only now is it certain whose root that is: a number may be given away again.
+            // Check again after opening, in case the PID was reused.
             if container.state.process.alive() {
                 return work(&root).map_err(step());
             }
         }
         let locked = self.lock(container.id())?;
         if locked.is_active() {
-            return Err(locked.container.state_error("is just being started or stopped: try again"));
+            return Err(locked.container.state_error("is being started or stopped: try again"));
         }
-        // Who only reads holds the root itself once it is there, and nobody up: a reader of the tar may take its time.
+        // A read-only copy drops the container's lock once the rootfs is open, so a slow reader
+        // blocks nobody.
         let done = self.in_stopped(locked, writes, work);
         self.release_unused(container.id())?;
         done?.map_err(step())
     }
 
-    /// A container without processes: its mounts are made in a mount namespace of a thread's own, and go with it.
+    /// Runs `work` on a stopped container's root. The mounts are created in a temporary thread's
+    /// own mount namespace and disappear with it.
     fn in_stopped<T: Send>(
         &self,
         locked: Locked,
@@ -284,7 +291,7 @@ impl Engine {
         work: impl FnOnce(&Rootfs) -> T + Send,
     ) -> Result<T, EngineError> {
         let container = &locked.container;
-        fs::create_dir_all(&container.run).map_err(EngineError::io(format!("make {}", container.run.display())))?;
+        fs::create_dir_all(&container.run).map_err(EngineError::io(format!("create {}", container.run.display())))?;
         let path = self.rootfs(container)?;
         let binds = self.binds(container)?;
         let step = || EngineError::io(format!("open the root of container {}", container.name()));
@@ -296,10 +303,10 @@ impl Engine {
             Ok(work(&root))
         };
         let done = std::thread::scope(|scope| scope.spawn(look).join());
-        done.unwrap_or_else(|_| Err(io::Error::other("a thread died"))).map_err(failed)
+        done.unwrap_or_else(|_| Err(io::Error::other("a worker thread panicked"))).map_err(failed)
     }
 
-    /// The folders and files that are mounted over the root.
+    /// Returns the container's bind and volume mounts.
     fn binds(&self, container: &Container) -> Result<Vec<Over>, EngineError> {
         let volumes = self.volumes();
         let mut binds = Vec::new();
@@ -309,7 +316,7 @@ impl Engine {
                 MountKind::Bind => PathBuf::from(&mount.source),
                 MountKind::Volume => match volumes.find(&mount.source) {
                     Ok(volume) => volumes.prepare(&volume)?,
-                    // Made anew with the next start.
+                    // The next start recreates the volume.
                     Err(crate::volume::Error::NotFound { .. }) => continue,
                     Err(error) => return Err(error.into()),
                 },
@@ -321,21 +328,23 @@ impl Engine {
     }
 }
 
-/// An id of the host as the container knows it, whose user 0 is `first`; one that it does not know stays.
+/// Maps a host id to a container id, where `first` is the host id of the container's root. Lower
+/// ids are unchanged.
 fn within(id: u32, first: u32) -> u32 {
     id.checked_sub(first).unwrap_or(id)
 }
 
-/// What is mounted over a stopped container's root for a copy.
+/// A bind mount placed on a stopped container's root during a copy.
 struct Over {
     source: PathBuf,
-    /// The part of the source, looked up inside it; empty for the whole.
+    /// The subpath to mount, resolved inside `source`. Empty for all of it.
     part: PathBuf,
     place: PathBuf,
     read_only: bool,
 }
 
-/// Makes the mounts of a stopped container in a namespace of this thread and opens its root there.
+/// Moves this thread to a new mount namespace, creates the container's mounts there and opens its
+/// root.
 fn view(rootfs: &Path, read_only: bool, binds: &[Over]) -> io::Result<Rootfs> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     let none = None::<&str>;
@@ -347,7 +356,7 @@ fn view(rootfs: &Path, read_only: bool, binds: &[Over]) -> io::Result<Rootfs> {
     let root = Rootfs::open(rootfs)?;
     for Over { source, part, place, read_only } in binds {
         let open = || root.file(place, OFlag::O_PATH);
-        // Its place is made by the first start.
+        // The mount point may not exist before the container's first start.
         let Ok(place) = open() else { continue };
         let path = |fd: &OwnedFd| format!("/proc/self/fd/{}", fd.as_raw_fd());
         let held = match part.as_os_str().is_empty() {
@@ -364,23 +373,24 @@ fn view(rootfs: &Path, read_only: bool, binds: &[Over]) -> io::Result<Rootfs> {
     Ok(root)
 }
 
-/// Where a tar is unpacked first, in the container's data folder.
+/// Name prefix of the tar staging directories in the container's data directory.
 const DRAFT: &str = "cp-";
 
-/// Removes what killed copies have unpacked.
+/// Removes staging directories left by killed `cp` commands.
 fn sweep_drafts(data: &Path) {
     for entry in fs::read_dir(data).into_iter().flatten().flatten() {
         if entry.file_name().as_encoded_bytes().starts_with(DRAFT.as_bytes())
             && let Ok(left) = File::open(entry.path())
             && left.try_lock().is_ok()
         {
-            // Another copy may be at the same.
+            // Ignore errors: another copy may be removing it too.
             image::store::remove_tree(&entry.path()).ok();
         }
     }
 }
 
-/// Unpacks, and tells which directories the archive says nothing of.
+/// Unpacks a tar archive into `draft`. Returns that directory and the inodes of parent directories
+/// that had no entry in the archive.
 fn unpack(draft: &Path, input: impl Read) -> Result<(File, BTreeSet<u64>), EngineError> {
     let step = || EngineError::io("unpack the tar on stdin");
     let folder = File::open(draft).map_err(step())?;
@@ -402,7 +412,7 @@ fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// An absolute path that keeps what its end says: `dir/` and `dir/.` mean more than `dir`.
+/// Makes a path absolute, preserving a trailing `/` or `/.`, which matters to `cp`.
 fn absolute(path: &Path) -> io::Result<PathBuf> {
     if path.is_absolute() {
         return Ok(path.to_owned());
@@ -414,69 +424,69 @@ fn absolute(path: &Path) -> io::Result<PathBuf> {
 mod tests {
     use super::*;
 
-    /// A container's root beside a host's tree, and links in it that would lead out.
-    fn room(name: &str) -> PathBuf {
-        let room = std::env::temp_dir().join(format!("shoal-cp-{}-{name}", std::process::id()));
-        fs::create_dir_all(room.join("root/tmp")).unwrap();
-        fs::create_dir_all(room.join("host")).unwrap();
-        fs::write(room.join("host/secret"), "secret").unwrap();
-        std::os::unix::fs::symlink(room.join("host"), room.join("root/out")).unwrap();
-        std::os::unix::fs::symlink("../../../../../../../../etc", room.join("root/up")).unwrap();
-        room
+    /// Creates a container root and a host directory, with symlinks that try to escape the root.
+    fn scratch(name: &str) -> PathBuf {
+        let scratch = std::env::temp_dir().join(format!("shoal-cp-{}-{name}", std::process::id()));
+        fs::create_dir_all(scratch.join("root/tmp")).unwrap();
+        fs::create_dir_all(scratch.join("host")).unwrap();
+        fs::write(scratch.join("host/secret"), "secret").unwrap();
+        std::os::unix::fs::symlink(scratch.join("host"), scratch.join("root/out")).unwrap();
+        std::os::unix::fs::symlink("../../../../../../../../etc", scratch.join("root/up")).unwrap();
+        scratch
     }
 
-    fn to(room: &Path, path: &str, source: &Path) -> io::Result<u64> {
-        let (root, host) = (Rootfs::open(&room.join("root")).unwrap(), Rootfs::open(Path::new("/")).unwrap());
+    fn to(scratch: &Path, path: &str, source: &Path) -> io::Result<u64> {
+        let (root, host) = (Rootfs::open(&scratch.join("root")).unwrap(), Rootfs::open(Path::new("/")).unwrap());
         let merge = Merge { owners: &|user, group| (user, group), attributes: false, implied: &NONE_IMPLIED };
         copy(&End { root: &host, path: source }, &End { root: &root, path: Path::new(path) }, false, merge)
     }
 
     #[test]
-    fn links_of_a_container_lead_nowhere_but_inside() {
-        let room = room("links");
-        let source = room.join("given");
+    fn symlinks_cannot_escape_the_container() {
+        let scratch = scratch("links");
+        let source = scratch.join("given");
         fs::write(&source, "given").unwrap();
-        // Absolute and climbing links name places inside the root, which are not there.
-        assert!(to(&room, "/out/file", &source).is_err());
-        assert!(to(&room, "/up/file", &source).is_err());
-        assert!(!room.join("host/file").exists());
-        fs::create_dir(room.join("root/etc")).unwrap();
-        to(&room, "/up/file", &source).unwrap();
-        assert_eq!(fs::read_to_string(room.join("root/etc/file")).unwrap(), "given");
-        // A link in place of a file is followed inside, and its target replaced.
-        std::os::unix::fs::symlink("/etc/file", room.join("root/tmp/link")).unwrap();
+        // Absolute and `..` symlinks resolve inside the root, where their targets do not exist.
+        assert!(to(&scratch, "/out/file", &source).is_err());
+        assert!(to(&scratch, "/up/file", &source).is_err());
+        assert!(!scratch.join("host/file").exists());
+        fs::create_dir(scratch.join("root/etc")).unwrap();
+        to(&scratch, "/up/file", &source).unwrap();
+        assert_eq!(fs::read_to_string(scratch.join("root/etc/file")).unwrap(), "given");
+        // A destination symlink is followed inside the root, and its target is replaced.
+        std::os::unix::fs::symlink("/etc/file", scratch.join("root/tmp/link")).unwrap();
         fs::write(&source, "again").unwrap();
-        to(&room, "/tmp/link", &source).unwrap();
-        assert_eq!(fs::read_to_string(room.join("root/etc/file")).unwrap(), "again");
-        assert!(room.join("root/tmp/link").is_symlink());
-        fs::remove_dir_all(room).unwrap();
+        to(&scratch, "/tmp/link", &source).unwrap();
+        assert_eq!(fs::read_to_string(scratch.join("root/etc/file")).unwrap(), "again");
+        assert!(scratch.join("root/tmp/link").is_symlink());
+        fs::remove_dir_all(scratch).unwrap();
     }
 
     #[test]
-    fn trees_are_merged_and_kinds_are_never_changed() {
-        let room = room("merge");
-        let source = room.join("tree");
+    fn trees_are_merged_and_type_conflicts_fail() {
+        let scratch = scratch("merge");
+        let source = scratch.join("tree");
         fs::create_dir_all(source.join("sub")).unwrap();
         fs::write(source.join("sub/file"), "new").unwrap();
         fs::hard_link(source.join("sub/file"), source.join("twin")).unwrap();
         std::os::unix::fs::symlink("sub", source.join("link")).unwrap();
-        to(&room, "/tmp/tree", &source).unwrap();
-        let copied = room.join("root/tmp/tree");
+        to(&scratch, "/tmp/tree", &source).unwrap();
+        let copied = scratch.join("root/tmp/tree");
         assert_eq!(fs::read_to_string(copied.join("twin")).unwrap(), "new");
         assert!(copied.join("link").is_symlink());
-        // Into itself again, and its content beside it.
-        to(&room, "/tmp", &source).unwrap();
-        to(&room, "/tmp", &source.join(".")).unwrap();
-        assert!(!copied.join("tree").exists() && room.join("root/tmp/twin").exists());
-        // A file where a directory is, a link to a directory where a directory should be.
-        fs::remove_file(room.join("root/tmp/twin")).unwrap();
-        fs::create_dir(room.join("root/tmp/twin")).unwrap();
-        assert!(to(&room, "/tmp", &source.join(".")).is_err());
-        fs::remove_dir(room.join("root/tmp/twin")).unwrap();
-        fs::remove_dir_all(room.join("root/tmp/sub")).unwrap();
-        std::os::unix::fs::symlink(room.join("host"), room.join("root/tmp/sub")).unwrap();
-        assert!(to(&room, "/tmp", &source.join(".")).is_err());
-        assert!(!room.join("host/file").exists());
-        fs::remove_dir_all(room).unwrap();
+        // Copy the tree over the first copy, then copy only its contents.
+        to(&scratch, "/tmp", &source).unwrap();
+        to(&scratch, "/tmp", &source.join(".")).unwrap();
+        assert!(!copied.join("tree").exists() && scratch.join("root/tmp/twin").exists());
+        // Copying a file over a directory fails, as does copying a directory over a symlink.
+        fs::remove_file(scratch.join("root/tmp/twin")).unwrap();
+        fs::create_dir(scratch.join("root/tmp/twin")).unwrap();
+        assert!(to(&scratch, "/tmp", &source.join(".")).is_err());
+        fs::remove_dir(scratch.join("root/tmp/twin")).unwrap();
+        fs::remove_dir_all(scratch.join("root/tmp/sub")).unwrap();
+        std::os::unix::fs::symlink(scratch.join("host"), scratch.join("root/tmp/sub")).unwrap();
+        assert!(to(&scratch, "/tmp", &source.join(".")).is_err());
+        assert!(!scratch.join("host/file").exists());
+        fs::remove_dir_all(scratch).unwrap();
     }
 }

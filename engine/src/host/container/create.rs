@@ -1,4 +1,5 @@
-//! `create`: a description becomes a record. Nothing is mounted, connected or started.
+//! `create`: validates a container's configuration and stores its record. Nothing is mounted,
+//! connected or started.
 
 use super::names::Claim;
 use super::{Engine, lock_file};
@@ -16,28 +17,25 @@ use std::fs;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 
-/// How often a made-up name is made up again when it is taken.
+/// Maximum number of attempts to generate an unused name.
 const NAMES_MAX: usize = 64;
 
-/// A container that was made.
+/// The result of creating a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Created {
-    /// Its id.
     pub id: String,
-    /// Its name.
     pub name: String,
-    /// What the user should know.
     pub warnings: Vec<String>,
 }
 
 impl Engine {
-    /// Whether a container can be made as wished, as far as that can be told without making it.
+    /// Validates a configuration and its image without creating a container.
     pub fn check(&self, config: &ContainerConfig) -> Result<(), EngineError> {
         self.check_but_image(config)?;
         self.image_of(config).map(drop)
     }
 
-    /// The same without its image, which may be still to come: nobody waits for a pull to read of a typing error.
+    /// Validates a configuration without its image, so that typos are reported before a slow pull.
     pub fn check_but_image(&self, config: &ContainerConfig) -> Result<(), EngineError> {
         check(config)?;
         if let Mode::Networks(names) = Mode::parse(&config.networks)?
@@ -48,7 +46,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Makes a container; its image must be here already.
+    /// Creates a container. Its image must already be in the local store.
     pub fn create(&self, config: &ContainerConfig) -> Result<Created, EngineError> {
         let warnings = check(config)?;
         let mut config = self.with_networks_named(config)?;
@@ -59,15 +57,18 @@ impl Engine {
         let data = self.roots.container_data(&id);
         let containers = self.roots.data.join("containers");
         for folder in [&containers, &self.roots.run] {
-            fs::create_dir_all(folder).map_err(EngineError::io(format!("make {}", folder.display())))?;
+            fs::create_dir_all(folder).map_err(EngineError::io(format!("create {}", folder.display())))?;
         }
-        fs::DirBuilder::new().mode(0o700).create(&data).map_err(EngineError::io(format!("make {}", data.display())))?;
+        fs::DirBuilder::new()
+            .mode(0o700)
+            .create(&data)
+            .map_err(EngineError::io(format!("create {}", data.display())))?;
         let name = self.create_in(&data, &id, config, image)?;
         Ok(Created { id, name, warnings })
     }
 
-    /// Returns the description with each network by its name instead of its id, so that names can be
-    /// compared later.
+    /// Returns the configuration with network ids replaced by names, so that they can be compared
+    /// later.
     fn with_networks_named(&self, config: &ContainerConfig) -> Result<ContainerConfig, EngineError> {
         let mut config = config.clone();
         let Mode::Networks(names) = Mode::parse(&config.networks)? else { return Ok(config) };
@@ -83,7 +84,7 @@ impl Engine {
             }
             *given = name;
         }
-        // By two of its names it is still one.
+        // Parse again to detect a network that was given both by name and by id.
         Mode::parse(&config.networks)?;
         Ok(config)
     }
@@ -96,22 +97,24 @@ impl Engine {
         image: super::images::Found,
     ) -> Result<String, EngineError> {
         let swept =
-            || EngineError::Invalid("the new container was swept away before it was made: try again".to_owned());
+            || EngineError::Invalid("the new container was removed by a concurrent cleanup: try again".to_owned());
         fs::File::create(data.join("lock")).map_err(|_| swept())?;
-        // Held until the record is there: a name whose holder has neither record nor lock is free.
+        // Hold the lock until the record is written. A name counts as free if its container has
+        // neither a record nor a held lock.
         let lock = lock_file(data).map_err(|_| swept())?;
         if lock.metadata().map_or(0, |meta| meta.nlink()) == 0 {
             return Err(swept());
         }
         let made = self.record_in(data, id, config, image);
         if made.is_err() {
-            // Under the lock: nobody else can be at it.
+            // We hold the lock, so no other command is using the directory.
             super::remove::remove_data(data).ok();
         }
         drop(lock);
         let record = made?;
         if let Ok(container) = self.load(id) {
-            // `inspect` shows them; a start takes those that are missing.
+            // Allocate SELinux categories now so that `inspect` shows them. On failure, `start`
+            // retries.
             self.claim_categories(&container).ok();
         }
         self.event(&record, "create", &[]);
@@ -135,7 +138,7 @@ impl Engine {
             defaults: image.defaults,
             ..Record::default()
         };
-        // Refused now, not at the start: nothing that cannot run gets a name.
+        // Reject a container without a command now, before it claims a name.
         record.argv()?;
         record.name = self.claim_name(&config.name, id)?;
         let saved = self
@@ -160,19 +163,19 @@ impl Engine {
             };
         }
         for _ in 0..NAMES_MAX {
-            let name = name::made_up(random::bytes());
+            let name = name::generate(random::bytes());
             if self.names().claim(&name, id)? == Claim::Ours {
                 return Ok(name);
             }
         }
-        // Thousands of containers: the id makes it unique.
-        let name = format!("{}_{}", name::made_up(random::bytes()), &id[..6]);
+        // With thousands of containers, generated names run out. Append part of the id.
+        let name = format!("{}_{}", name::generate(random::bytes()), &id[..6]);
         self.names().claim(&name, id)?;
         Ok(name)
     }
 }
 
-/// Refuses what contradicts itself or this host; returns what the user should know.
+/// Validates the configuration against this host and returns warnings for the user.
 fn check(config: &ContainerConfig) -> Result<Vec<String>, EngineError> {
     let warnings = check::config(config, &processors(), crate::host::roots::rootless().is_some())?;
     for mount in &config.mounts {
@@ -184,7 +187,6 @@ fn check(config: &ContainerConfig) -> Result<Vec<String>, EngineError> {
     Ok(warnings)
 }
 
-/// The processors of this host.
 pub(super) fn processors() -> Processors {
     Processors {
         count: std::thread::available_parallelism().map_or(1, usize::from),

@@ -1,4 +1,5 @@
-//! `exec`: one more process in a running container, born by the runtime, without the monitor.
+//! `exec`: starts another process in a running container through the runtime. Only detached
+//! processes involve the monitor.
 
 mod carry;
 
@@ -7,7 +8,7 @@ use crate::container::ExecOptions;
 use crate::container::account;
 use crate::container::record::Status;
 use crate::error::EngineError;
-use crate::host::monitor::client::{Client, Word};
+use crate::host::monitor::client::{Client, ReplyOutcome};
 use crate::host::random;
 use crate::host::rootfs::{Program, Rootfs};
 use crate::monitor::protocol::{Reply, Request};
@@ -22,8 +23,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 impl Engine {
-    /// Runs a process in a container with this process's stdin, stdout and stderr; returns its exit code, 0 at once when
-    /// detached.
+    /// Runs a process in a container, connected to this process's standard streams. Returns its
+    /// exit code, or 0 immediately if detached.
     pub fn exec(&self, name: &str, options: &ExecOptions) -> Result<i32, EngineError> {
         let container = self.find(name)?;
         match container.state.status {
@@ -41,7 +42,7 @@ impl Engine {
         let command = options.args.join(" ");
         happened(&format!("exec_create: {command}"), &[]);
         happened(&format!("exec_start: {command}"), &[]);
-        let (folder, _held) = exec_folder(&container.run).map_err(EngineError::io("make a folder for the exec"))?;
+        let (folder, _held) = exec_folder(&container.run).map_err(EngineError::io("create the exec directory"))?;
         let ended = crate::host::file::save(&folder.join("process.json"), &process, crate::host::file::Durable::No)
             .map_err(EngineError::from)
             .and_then(|()| {
@@ -55,16 +56,17 @@ impl Engine {
             });
         let code = match ended {
             Ok(code) => Ok(code),
-            // Beside a process of ours the runtime has our stderr, and has said on it what its log says.
+            // In pipe mode the runtime has already printed its error to our stderr, so return only
+            // the exit code.
             Err(error) => match self.explain_exec(&container, &folder, &process, error) {
-                EngineError::Start { code, .. } if !options.tty && !options.detach && has_said(&folder) => {
+                EngineError::Start { code, .. } if !options.tty && !options.detach && has_logged_error(&folder) => {
                     Ok(i32::from(code))
                 }
                 error => Err(error),
             },
         };
         fs::remove_dir_all(&folder).ok();
-        // The end of one in the background is told by the monitor.
+        // For a detached process, the monitor emits `exec_die`.
         if let Ok(code) = &code
             && !options.detach
         {
@@ -73,7 +75,7 @@ impl Engine {
         code
     }
 
-    /// The process: the container's own with the user's changes.
+    /// Builds the process spec from the container's process and the exec options.
     fn exec_process(&self, container: &Container, spec: &Spec, options: &ExecOptions) -> Result<Process, EngineError> {
         let size = crate::host::terminal::size().filter(|_| options.tty && !options.detach);
         let own = spec.process.clone().unwrap_or_default();
@@ -89,7 +91,7 @@ impl Engine {
             let record = &container.record;
             let given = [&record.defaults.env, &record.config.env, &options.env];
             if !given.into_iter().flatten().any(|entry| entry.starts_with("HOME=")) {
-                // Ours so far: that of the container's own user.
+                // The current `HOME` was generated for the container's default user, so replace it.
                 process.env.retain(|entry| !entry.starts_with("HOME="));
                 process.env.push(format!("HOME={}", account.home));
             }
@@ -101,7 +103,7 @@ impl Engine {
         Ok(process)
     }
 
-    /// The root file system as the container's first process sees it.
+    /// Opens the root file system as the container's init process sees it.
     fn root_of(&self, container: &Container) -> Result<Rootfs, EngineError> {
         let path = format!("/proc/{}/root", container.state.process.pid);
         Rootfs::open(Path::new(&path)).map_err(EngineError::io(format!("open the root of {}", container.name())))
@@ -116,8 +118,10 @@ impl Engine {
         Ok(command)
     }
 
-    /// Starts a process that nobody waits for here: as a child of the monitor, which tells of its end, or of nobody where the
-    /// monitor is older or does not answer. Its terminal, if it has one, comes to the socket `console` in its folder.
+    /// Starts a detached process as a child of the monitor, which reports its exit. If the monitor
+    /// is unreachable or too old, the process runs unsupervised.
+    ///
+    /// With `tty`, the pty master is sent to the `console` socket in `folder`.
     fn exec_detached(&self, container: &Container, folder: &Path, tty: bool, id: &str) -> Result<(), EngineError> {
         let name = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let asked = Client::connect(&container.run).and_then(|mut client| {
@@ -125,15 +129,19 @@ impl Engine {
             client.reply_within(EXEC_ANSWER)
         });
         match asked {
-            Ok(Word::Said(Reply::Done)) => Ok(()),
-            Ok(Word::Said(Reply::Failed { .. })) => Err(EngineError::Start { code: 0, message: String::new() }),
-            // It may have been started all the same, or still be.
-            Ok(Word::Silent) => Err(container.state_error("takes no process now: its monitor does not answer")),
+            Ok(ReplyOutcome::Received(Reply::Done)) => Ok(()),
+            Ok(ReplyOutcome::Received(Reply::Failed { .. })) => {
+                Err(EngineError::Start { code: 0, message: String::new() })
+            }
+            // Do not fall back: the monitor may have started the process, or may still do so.
+            Ok(ReplyOutcome::TimedOut) => {
+                Err(container.state_error("cannot start a process: its monitor does not answer"))
+            }
             _ => self.exec_unwatched(container, folder, tty),
         }
     }
 
-    /// Starts a process that is left to whoever adopts it.
+    /// Starts a process without the monitor. The nearest subreaper adopts it.
     fn exec_unwatched(&self, container: &Container, folder: &Path, tty: bool) -> Result<(), EngineError> {
         let mut command = self.exec_command(container, folder)?;
         command.arg("--detach");
@@ -147,15 +155,15 @@ impl Engine {
         if status.success() { Ok(()) } else { Err(EngineError::Start { code: 0, message: String::new() }) }
     }
 
-    /// Without a terminal the process gets pipes.
+    /// Runs the process without a terminal, connected through pipes.
     fn exec_pipes(&self, container: &Container, folder: &Path, options: &ExecOptions) -> Result<i32, EngineError> {
         let mut command = self.exec_command(container, folder)?;
         command.arg("--pid-file").arg(folder.join("pid")).arg(container.id());
-        let pipes = carry::Pipes::lay(&mut command, options.interactive).map_err(EngineError::io("lay pipes"))?;
+        let pipes = carry::Pipes::lay(&mut command, options.interactive).map_err(EngineError::io("create pipes"))?;
         let mut child = command.spawn().map_err(EngineError::io("execute the runtime"))?;
-        // With its ends of the pipes.
+        // Dropping the command closes our copies of the child's pipe ends.
         drop(command);
-        let status = pipes.carry(&mut child).map_err(EngineError::io("pass on what the program says"))?;
+        let status = pipes.carry(&mut child).map_err(EngineError::io("forward the program's output"))?;
         use std::os::unix::process::ExitStatusExt;
         let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(255);
         if code != 0 && !folder.join("pid").exists() {
@@ -164,7 +172,8 @@ impl Engine {
         Ok(code)
     }
 
-    /// With a terminal this process holds its other end, and adopts the process to learn its exit code.
+    /// Runs the process on a pty. This process holds the master and becomes a subreaper to collect
+    /// the exit code.
     fn exec_tty(
         &self,
         container: &Container,
@@ -175,7 +184,7 @@ impl Engine {
         nix::sys::prctl::set_child_subreaper(true)
             .map_err(io::Error::from)
             .map_err(EngineError::io("adopt the process"))?;
-        let handle = fs::File::open(folder).map_err(EngineError::io("open the exec's folder"))?;
+        let handle = fs::File::open(folder).map_err(EngineError::io("open the exec directory"))?;
         let short = format!("/proc/self/fd/{}/console", std::os::fd::AsRawFd::as_raw_fd(&handle));
         let listener = UnixListener::bind(short).map_err(EngineError::io("listen for the terminal"))?;
         let ended = if options.detach {
@@ -186,21 +195,21 @@ impl Engine {
             let pid = fs::read_to_string(folder.join("pid")).ok().and_then(|text| text.trim().parse::<i32>().ok());
             let pid = pid.ok_or_else(|| EngineError::Runtime {
                 step: "exec".into(),
-                message: "the runtime wrote no process number".into(),
+                message: "the runtime wrote no PID".into(),
             })?;
             Some((pid, kernel::process::pidfd_open(pid).map_err(EngineError::io("watch the process"))?))
         };
-        let (stream, _) = listener.accept().map_err(EngineError::io("take the terminal"))?;
+        let (stream, _) = listener.accept().map_err(EngineError::io("receive the terminal"))?;
         let terminal = kernel::descriptor::receive_descriptor(stream.as_fd())
-            .map_err(EngineError::io("take the terminal"))?
+            .map_err(EngineError::io("receive the terminal"))?
             .ok_or_else(|| EngineError::Runtime {
                 step: "exec".into(),
                 message: "the runtime sent no terminal".into(),
             })?;
-        // Whatever becomes of this command, the program keeps its terminal.
+        // A helper keeps the pty master open, so the program survives if this command exits.
         let (gone, here) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)
             .map_err(io::Error::from)
-            .map_err(EngineError::io("make a pipe"))?;
+            .map_err(EngineError::io("create a pipe"))?;
         let copy = terminal.try_clone().map_err(EngineError::io("hold the terminal"))?;
         let mut holder = Command::new(self.monitor()?);
         holder.arg(crate::host::terminal::HOLD).stdin(Stdio::from(copy)).stdout(Stdio::from(gone));
@@ -208,7 +217,7 @@ impl Engine {
         drop(holder);
         let _here = here;
         let Some((pid, ended)) = ended else { return Ok(0) };
-        let detached = attach::terminal(terminal, &ended, options).map_err(EngineError::io("carry the terminal"))?;
+        let detached = attach::terminal(terminal, &ended, options).map_err(EngineError::io("relay terminal data"))?;
         if detached {
             return Ok(0);
         }
@@ -216,7 +225,8 @@ impl Engine {
         Ok(kernel::process::wait_child(pid, 0).ok().flatten().map_or(255, |(_, code)| code))
     }
 
-    /// Why the process did not begin: the runtime's errno, else what the root file system says.
+    /// Fills in a start error from the runtime's log. The exit code follows from the logged errno,
+    /// or else from whether the program exists in the rootfs.
     fn explain_exec(&self, container: &Container, folder: &Path, process: &Process, error: EngineError) -> EngineError {
         let EngineError::Start { .. } = error else { return error };
         let last = last_error(folder);
@@ -224,7 +234,7 @@ impl Engine {
         let message = last
             .as_ref()
             .and_then(|line| line["msg"].as_str())
-            .unwrap_or("the runtime failed without a word")
+            .unwrap_or("the runtime failed without an error message")
             .to_owned();
         let path = process.env.iter().rev().find_map(|entry| entry.strip_prefix("PATH=")).unwrap_or("/usr/bin:/bin");
         let program = process.args.first().map_or("", String::as_str);
@@ -240,25 +250,25 @@ impl Engine {
     }
 }
 
-/// How long the monitor may take to start a process: the runtime's work on a busy host.
+/// Timeout for the monitor to start a process, sized for a busy host.
 const EXEC_ANSWER: Duration = Duration::from_secs(30);
 
-/// What an exec's folder is called.
+/// Name prefix of the per-exec directories.
 const FOLDER: &str = "exec-";
 
-/// Makes a folder that is this exec's for as long as it is held, and takes those of killed ones away.
+/// Creates and locks a directory for this exec, and removes those left by killed commands.
 fn exec_folder(run: &Path) -> io::Result<(PathBuf, fs::File)> {
     for entry in fs::read_dir(run)?.flatten() {
         if entry.file_name().as_encoded_bytes().starts_with(FOLDER.as_bytes())
             && let Ok(left) = fs::File::open(entry.path())
             && left.try_lock().is_ok()
         {
-            // Another exec may be at the same; what stays is for the next.
+            // Ignore errors: another exec may be removing it too, and the next one retries.
             fs::remove_dir_all(entry.path()).ok();
         }
     }
     let name = format!("{FOLDER}{:08x}", u32::from_be_bytes(random::bytes()));
-    // Under another name until it is locked.
+    // Use a temporary name until the directory is locked, so that no other exec removes it.
     let (draft, folder) = (run.join(format!(".{name}")), run.join(&name));
     fs::create_dir(&draft)?;
     let held = fs::File::open(&draft)?;
@@ -267,7 +277,7 @@ fn exec_folder(run: &Path) -> io::Result<(PathBuf, fs::File)> {
     Ok((folder, held))
 }
 
-/// The last error in the runtime's log.
+/// Returns the last error entry in the runtime's log.
 fn last_error(folder: &Path) -> Option<serde_json::Value> {
     let mut text = String::new();
     fs::File::open(folder.join("log")).and_then(|file| file.take(64 * 1024).read_to_string(&mut text)).ok();
@@ -277,6 +287,6 @@ fn last_error(folder: &Path) -> Option<serde_json::Value> {
     })
 }
 
-fn has_said(folder: &Path) -> bool {
+fn has_logged_error(folder: &Path) -> bool {
     last_error(folder).is_some()
 }

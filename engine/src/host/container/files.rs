@@ -1,4 +1,4 @@
-//! The three files every container gets: its host name, its hosts, its resolver.
+//! Generates a container's `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf`.
 
 use super::{Container, Engine};
 use crate::container::hosts::{self, Link, edited};
@@ -10,12 +10,14 @@ use std::io::Read;
 use std::net::IpAddr;
 use std::path::Path;
 
-/// The host's resolver file when a local stub listens on a loopback address that containers cannot reach.
+/// The upstream servers of systemd-resolved, whose loopback listener containers cannot reach.
 const RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
 
 impl Engine {
-    /// Writes `hostname`, `hosts` and `resolv.conf` into the data folder and returns their mounts. The container may write to
-    /// them without end: the run folder is memory that all containers need.
+    /// Writes `hostname`, `hosts` and `resolv.conf` and returns their mounts.
+    ///
+    /// They go into the data directory because a container can grow them without limit, and the run
+    /// directory is in memory shared by all containers.
     pub(super) fn generated_files(
         &self,
         container: &Container,
@@ -24,10 +26,10 @@ impl Engine {
     ) -> Result<Vec<Mount>, EngineError> {
         let config = &container.record.config;
         let folder = match mode {
-            // One network, one set of files.
+            // Containers that share a network namespace also share these files.
             Mode::Container(name) => {
                 let other = self.find(name)?;
-                // One that was started by an older version has them in its run folder.
+                // Containers started by older versions have the files in their run directory.
                 if other.data.join("hosts").exists() { other.data } else { other.run }
             }
             _ => {
@@ -58,9 +60,9 @@ impl Engine {
             .collect())
     }
 
-    /// Tells a running container of changed networks: its own names and addresses in `hosts`, and whom it asks for others'. What it has
-    /// written there itself stays.
-    pub(super) fn retell(
+    /// Updates a running container's `hosts` and `resolv.conf` after a network change. Preserves
+    /// edits made inside the container.
+    pub(super) fn update_network_files(
         &self,
         container: &Container,
         before: &[Attachment],
@@ -70,7 +72,7 @@ impl Engine {
         let name = container.record.hostname();
         let hosts = |attachments| self.hosts(container, &mode, attachments, &name);
         let resolver = |attachments| self.resolver(container, &mode, attachments);
-        // What is no text of a usual size any more is the container's own affair.
+        // Leave a file alone if the container made it oversized or binary.
         if let Some(text) = held(&container.data.join("hosts")) {
             write(&container.data, "hosts", &edited(&text, &hosts(before)?, &hosts(after)?))?;
         }
@@ -109,8 +111,7 @@ impl Engine {
     fn resolver(&self, container: &Container, mode: &Mode, attachments: &[Attachment]) -> Result<String, EngineError> {
         let config = &container.record.config;
         let server = |text: &String| {
-            text.parse::<IpAddr>()
-                .map_err(|_| EngineError::Invalid(format!("--dns {text:?}: the address of a server is needed")))
+            text.parse::<IpAddr>().map_err(|_| EngineError::Invalid(format!("--dns {text:?}: expected an IP address")))
         };
         let wanted = resolv::Wanted {
             servers: config.dns.iter().map(server).collect::<Result<_, _>>()?,
@@ -123,17 +124,18 @@ impl Engine {
     }
 }
 
-/// What a container may have written into one of its files counts up to this many bytes.
+/// Maximum size read from a file that a container can write to.
 const HELD_BYTES_MAX: u64 = 64 << 10;
 
-/// Reads a file that a container writes to; `None` when it is larger than anybody needs, or no text.
+/// Reads a container-writable file. Returns `None` if it is unreadable, too large or not UTF-8.
 fn held(path: &Path) -> Option<String> {
     let mut text = String::new();
     let read = fs::File::open(path).ok()?.take(HELD_BYTES_MAX + 1).read_to_string(&mut text).ok()?;
     (read as u64 <= HELD_BYTES_MAX).then_some(text)
 }
 
-/// The host's servers; the ones behind a local stub when there is one.
+/// Returns the host's `resolv.conf`, or systemd-resolved's upstream list if the host uses only its
+/// loopback listener.
 fn host_resolver() -> String {
     let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let stub_only = text.lines().filter(|line| line.starts_with("nameserver")).all(|line| line.contains("127.0.0.53"));
@@ -143,11 +145,11 @@ fn host_resolver() -> String {
     text
 }
 
-/// Written in place: the file is mounted into a container that may be running.
+/// Writes a file in place, because it may be bind-mounted into a running container.
 fn write(folder: &Path, name: &str, text: &str) -> Result<(), EngineError> {
     let path = folder.join(name);
     let written = fs::write(&path, text).and_then(|()| {
-        // Whatever the umask of who started it: every user inside reads it.
+        // Every user in the container must be able to read it, regardless of our umask.
         fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o644))
     });
     written.map_err(EngineError::io(format!("write {}", path.display())))
@@ -158,7 +160,7 @@ mod tests {
     use super::{HELD_BYTES_MAX, held};
 
     #[test]
-    fn a_file_that_a_container_has_made_huge_or_no_text_is_left_alone() {
+    fn oversized_or_binary_files_are_not_read() {
         let path = std::env::temp_dir().join(format!("shoal-held-{}", std::process::id()));
         for (bytes, is_read) in [(b"1 a\n".to_vec(), true), (vec![b'a'; 65_537], false), (vec![0xff], false)] {
             std::fs::write(&path, &bytes).unwrap();

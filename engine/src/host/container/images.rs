@@ -1,4 +1,4 @@
-//! Where the engine meets the image store: what an image says, its root file system under a container.
+//! The engine's use of the image store: looking up images and mounting container root file systems.
 
 use super::{Container, Engine};
 use crate::container::image::{defaults, has_processor, likeness};
@@ -16,26 +16,26 @@ use std::fs;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
-/// Beside a container's changes while its files are given to other owners, and after.
+/// Marker files: chowning the rootfs for a user namespace is in progress, or complete.
 const SHIFTING: &str = "shifting";
 const SHIFTED: &str = "shifted";
 
-/// An image as a container needs it.
+/// The image data needed to create a container.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Found {
-    /// The digest of its configuration.
+    /// The digest of the image configuration.
     pub(super) id: String,
-    /// What it says about containers.
     pub(super) defaults: ImageDefaults,
 }
 
 impl Engine {
-    /// The image store of these roots.
+    /// Opens the image store.
     pub fn images(&self) -> Result<Store, EngineError> {
         Store::open(&self.roots().data.join("images")).map_err(|error| image_error("open the image store", error))
     }
 
-    /// Returns whether the image of a container is in the store, for the platform that was asked for.
+    /// Returns whether the image of a container is in the store, for the platform that was asked
+    /// for.
     pub fn has_image(&self, config: &ContainerConfig) -> Result<bool, EngineError> {
         match self.image_of(config) {
             Ok(_) => Ok(true),
@@ -44,7 +44,7 @@ impl Engine {
         }
     }
 
-    /// An image of this host that may have been meant by a name that is none here.
+    /// Returns the most similar local image name for a "did you mean" hint.
     pub fn similar_image(&self, name: &str) -> Option<String> {
         let images = self.images().ok()?.images().ok()?;
         let known = images.iter().flat_map(|image| &image.names).map(oci::Reference::familiar);
@@ -56,7 +56,10 @@ impl Engine {
         if config.rootfs {
             let path = Path::new(&config.image);
             if !path.is_absolute() || !path.is_dir() {
-                return Err(EngineError::Invalid(format!("--rootfs: {} is no directory", config.image)));
+                return Err(EngineError::Invalid(format!(
+                    "--rootfs: {} is not an absolute path to a directory",
+                    config.image
+                )));
             }
             return Ok(Found::default());
         }
@@ -71,7 +74,8 @@ impl Engine {
         Ok(Found { id: record.id.to_string(), defaults: defaults(config) })
     }
 
-    /// The layers of an image, bottom first, by what they are unpacked; `None` for one that is not here.
+    /// Returns the diff ids of an image's layers, bottom first, or `None` if it is not stored
+    /// locally.
     pub(super) fn ancestry(&self, name: &str) -> Result<Option<Vec<Digest>>, EngineError> {
         let store = self.images()?;
         let Ok(record) = store.find(name) else { return Ok(None) };
@@ -88,13 +92,13 @@ impl Engine {
         Ok(self.mounted(container)?.path)
     }
 
-    /// Mounts the container's root file system as its own user namespace is to see it.
+    /// Mounts the container's rootfs, with owners mapped for its user namespace if it has one.
     fn mounted(&self, container: &Container) -> Result<rootfs::Rootfs, EngineError> {
         let record = &container.record;
         let store = self.images()?;
-        let step = || format!("make the root file system of {}", record.image);
+        let step = || format!("create the root file system of {}", record.image);
         let failed = |error| image_error(&step(), error);
-        // By its id: the name may point elsewhere by now.
+        // Look the image up by id, because its tag may have moved.
         let image = find(&store, &record.image_id, &record.config.platform).map_err(failed)?;
         let request = RootfsRequest { label: self.labels(container)?.files, ..self.rootfs_request(container) };
         let plain = || rootfs::prepare(&store, &image, &request, &Silent).map_err(failed);
@@ -108,7 +112,8 @@ impl Engine {
         }
         let io = |error| EngineError::io(step())(error);
         if begun.exists() {
-            // Half the owners are changed, and nobody knows which half. The container has never run.
+            // An earlier chown pass was interrupted. The container has never run, so discard its
+            // writable layer and start over.
             rootfs::release(&store, &request).map_err(failed)?;
             for name in ["upper", "work", SHIFTING] {
                 image::store::remove_tree(&request.dir.join(name)).map_err(io)?;
@@ -125,7 +130,7 @@ impl Engine {
                 return Ok(made);
             }
         }
-        // A kernel without such mounts, or a user who may not make them: every file gets its owner once.
+        // Id-mapped mounts are unsupported or not permitted, so chown every file once.
         let made = plain()?;
         fs::write(&begun, "").map_err(io)?;
         let root = fs::File::open(&made.path).map_err(io)?;
@@ -134,18 +139,18 @@ impl Engine {
         Ok(made)
     }
 
-    /// Whether the container's files were given to the ids of its user namespace one by one, so that its changes are all of
-    /// them.
+    /// Returns true if the rootfs was chowned for a user namespace, which copies every file into
+    /// the writable layer.
     pub(super) fn is_shifted(&self, container: &Container) -> bool {
         container.data.join("rootfs").join(SHIFTED).exists()
     }
 
-    /// The folders of the image's layers, top first; mounted while the container runs, else for this look.
+    /// Returns the directories of the image's layers, top first, mounting them if needed.
     pub(super) fn image_root(&self, container: &Container) -> Result<Vec<PathBuf>, EngineError> {
         Ok(self.mounted(container)?.lower)
     }
 
-    /// Holds the image of a container that is being made, until the container is removed.
+    /// Marks a new container's image as in use until the container is removed.
     pub(super) fn claim_image(&self, record: &Record) -> Result<(), EngineError> {
         if record.config.rootfs {
             return Ok(());
@@ -171,7 +176,7 @@ impl Engine {
         }
     }
 
-    /// Unmounts the container's root file system; what was written stays.
+    /// Unmounts the container's rootfs and keeps its writable layer.
     pub(super) fn rootfs_release(&self, container: &Container) -> Result<(), EngineError> {
         if container.record.config.rootfs || !container.data.join("rootfs").exists() {
             return Ok(());
@@ -180,7 +185,7 @@ impl Engine {
             .map_err(|error| image_error(&format!("unmount the root file system of {}", container.name()), error))
     }
 
-    /// Removes what the container has written.
+    /// Removes the container's writable layer.
     pub(super) fn rootfs_remove(&self, container: &Container) -> Result<(), EngineError> {
         if container.record.config.rootfs {
             return Ok(());
@@ -189,13 +194,13 @@ impl Engine {
             .map_err(|error| image_error(&format!("remove the root file system of {}", container.name()), error))
     }
 
-    /// The folder with the container's own changes, in overlayfs's form; `None` for `--rootfs`.
+    /// Returns the container's overlayfs upper directory, or `None` for `--rootfs`.
     pub fn upper(&self, container: &Container) -> Option<PathBuf> {
         (!container.record.config.rootfs).then(|| container.data.join("rootfs/upper"))
     }
 }
 
-/// The image of that name; with `--platform` the one of this platform, also where the name has one image only.
+/// Finds an image by name. A given `platform` must match, even for a single-platform image.
 pub(super) fn find(store: &Store, name: &str, platform: &str) -> Result<ImageRecord, StoreError> {
     match platform.parse::<Platform>() {
         Ok(platform) if !name.starts_with("sha256:") => {
@@ -215,7 +220,8 @@ pub(super) fn find(store: &Store, name: &str, platform: &str) -> Result<ImageRec
 
 pub(super) fn image_error(step: &str, error: StoreError) -> EngineError {
     use StoreError::{NoPlatform, NoSuchImage, OtherPlatform};
-    // What is here for another platform only is not here: a pull may bring the one that is wanted.
+    // An image stored only for another platform counts as missing, since a pull may fetch the right
+    // one.
     let missing = matches!(error, NoSuchImage { .. } | NoPlatform { .. } | OtherPlatform { .. });
     let mut message = format!("{step}: {error}");
     let mut next = std::error::Error::source(&error);

@@ -1,7 +1,5 @@
-//! SELinux labels where the host has them: which a container has, and what of the host gets them for it.
-//!
-//! In: a container, its binds and volumes. Out: labels for its document; files that its processes may use. Without SELinux nothing here
-//! does anything.
+//! Assigns SELinux labels to containers and relabels their bind mounts and volumes. On hosts
+//! without SELinux, nothing is labelled.
 
 use super::slots::Slots;
 use super::{Container, Engine};
@@ -14,15 +12,14 @@ use oci::spec::{Mount as SpecMount, Spec};
 use std::fs;
 use std::path::Path;
 
-/// Which container has which pair of categories.
-pub(super) const CATEGORIES: Slots =
-    Slots { kind: "categories", count: PAIRS, what: "pairs of categories that SELinux keeps containers apart by" };
+/// The allocator of SELinux category pairs.
+pub(super) const CATEGORIES: Slots = Slots { kind: "categories", count: PAIRS, what: "SELinux category pairs" };
 
-/// Below the run folder: which hints were given since the host started.
+/// Subdirectory of the run directory that records the hints shown since boot.
 const HINTS: &str = "hints";
 
 impl Engine {
-    /// Takes a container's own categories, unless it has them.
+    /// Allocates an SELinux category pair for the container if it has none yet.
     pub(super) fn claim_categories(&self, container: &Container) -> Result<(), EngineError> {
         if Contexts::host().is_some() {
             self.claim(CATEGORIES, container)?;
@@ -30,7 +27,8 @@ impl Engine {
         Ok(())
     }
 
-    /// The labels of a container's processes and files; none where the host's SELinux is off or knows no containers.
+    /// Returns the labels of a container's processes and files. They are empty if SELinux is
+    /// disabled or has no container policy.
     pub fn labels(&self, container: &Container) -> Result<Labels, EngineError> {
         let Some(contexts) = Contexts::host() else { return Ok(Labels::default()) };
         let config = &container.record.config;
@@ -39,7 +37,7 @@ impl Engine {
         if options.is_empty() && (config.privileged || config.pid == "host" || config.ipc == "host") {
             return Labels::separate_from_none(contexts).map_err(refuse);
         }
-        // Who shares memory or signals with another container needs its label.
+        // A container that shares another's IPC or PID namespace needs that container's label.
         let others = [&config.ipc, &config.pid].into_iter().find_map(|text| text.strip_prefix("container:"));
         let joined = others.map(|name| self.find(name)).transpose()?.and_then(|other| running(&other));
         match joined {
@@ -49,21 +47,23 @@ impl Engine {
         .map_err(refuse)
     }
 
-    /// Labels what the engine itself has made for the container and binds into it.
+    /// Labels the generated files, such as `/etc/hosts`, that are mounted into the container.
     pub(super) fn label_own(&self, labels: &Labels, mounts: &[SpecMount]) -> Result<(), EngineError> {
         let Some(shared) = labels.shared() else { return Ok(()) };
-        // Containers of one network have one set of files.
+        // Use the shared label, because containers that share a network namespace share these
+        // files.
         mounts.iter().filter_map(|mount| mount.source.as_deref()).try_for_each(|path| give(Path::new(path), &shared))
     }
 
-    /// Labels a volume or a bind: `z` for all containers, `Z` for this one alone, a volume that is the engine's for all unless asked.
+    /// Relabels a mount's source: shared with `z`, private with `Z`. Volumes in the data directory
+    /// are shared by default.
     pub(super) fn label_mount(&self, labels: &Labels, mount: &Mount, source: &Path) -> Result<(), EngineError> {
         let Some(shared) = labels.shared() else { return Ok(()) };
         let wanted = match relabelled(mount) {
             Some('Z') => labels.files.clone().unwrap_or_default(),
             Some(_) => shared,
             None if mount.kind == MountKind::Volume && source.starts_with(&self.roots.data) => {
-                // One that a container has for itself stays its own.
+                // Keep an existing container label, which may be private to another container.
                 if label::of(source).is_some_and(|label| selinux::same_type(&label, &shared)) {
                     return Ok(());
                 }
@@ -75,7 +75,7 @@ impl Engine {
         give(&source.canonicalize().map_err(failed(source))?, &wanted)
     }
 
-    /// Says once between two starts of the host what it could confine containers by, and does not.
+    /// Warns once per boot if AppArmor or SELinux is enabled but not set up for containers.
     pub(super) fn hint_at_confinement(&self, config: &ContainerConfig, warnings: &mut Vec<String>) {
         if config.privileged || crate::host::roots::rootless().is_some() {
             return;
@@ -84,7 +84,7 @@ impl Engine {
         let hints = [("apparmor", apparmor::for_containers().hint()), ("label", crate::host::selinux::hint())];
         for (name, hint) in hints.into_iter().filter_map(|(name, hint)| Some((name, hint?))) {
             let folder = self.roots.run.join(HINTS);
-            // One that cannot be noted is not given: it would be said with every container.
+            // Skip the hint if it cannot be recorded, or it would repeat for every container.
             let first = || fs::create_dir_all(&folder).and_then(|()| fs::File::create_new(folder.join(name))).is_ok();
             if !asked(name) && first() {
                 warnings.push(hint.to_owned());
@@ -93,7 +93,7 @@ impl Engine {
     }
 }
 
-/// Refuses `z` and `Z` for what the host itself needs, be it a bind or a volume that stands for a directory of the host.
+/// Rejects `z` and `Z` if the source is a system or home directory of the host.
 pub(super) fn may_be_relabelled(mount: &Mount, source: &Path) -> Result<(), EngineError> {
     let letter = relabelled(mount).filter(|_| Contexts::host().is_some());
     let Some(letter) = letter else { return Ok(()) };
@@ -110,7 +110,7 @@ pub(super) fn may_be_relabelled(mount: &Mount, source: &Path) -> Result<(), Engi
     }
 }
 
-/// `z` or `Z`, if one was given; the last one counts.
+/// Returns the mount's last `z` or `Z` option, if any.
 fn relabelled(mount: &Mount) -> Option<char> {
     mount.options.iter().rev().find_map(|option| match option.as_str() {
         "z" => Some('z'),
@@ -119,12 +119,12 @@ fn relabelled(mount: &Mount) -> Option<char> {
     })
 }
 
-/// The values of `--security-opt label=`.
+/// Returns the values of `--security-opt label=`.
 fn options(config: &ContainerConfig) -> Vec<&str> {
     config.security_opt.iter().filter_map(|text| text.strip_prefix("label")?.strip_prefix(['=', ':'])).collect()
 }
 
-/// The labels that a container runs with.
+/// Reads a running container's labels from its `config.json`.
 fn running(container: &Container) -> Option<Labels> {
     let spec: Spec = crate::host::file::load(&container.run.join("config.json")).ok()?;
     Some(Labels { process: spec.process?.selinux_label, files: spec.linux?.mount_label })

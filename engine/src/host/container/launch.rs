@@ -1,4 +1,4 @@
-//! `start`: everything a container needs is made, its monitor is started, its first words are heard.
+//! `start`: prepares a container's resources, spawns its monitor and waits for the result.
 
 use super::prepare::Prepared;
 use super::{Container, Engine, Locked};
@@ -29,29 +29,25 @@ use std::process::{Command, Stdio};
 /// A container that has just been started, with the connection to its monitor.
 #[derive(Debug)]
 pub struct Launch {
-    /// The container.
     pub container: Container,
-    /// The connection; output arrives here when it was asked for.
+    /// The connection to the monitor. It carries the container's output if attached.
     pub client: Client,
-    /// What the user should know.
     pub warnings: Vec<String>,
 }
 
-/// What the starting command wants to see.
+/// The container streams that a client attaches to.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Streams {
-    /// It will write to stdin.
     pub stdin: bool,
-    /// It wants stdout.
     pub stdout: bool,
-    /// It wants stderr.
     pub stderr: bool,
-    /// The size of its terminal.
+    /// The size of the client's terminal as (rows, columns).
     pub size: Option<(u16, u16)>,
 }
 
 impl Engine {
-    /// Starts a container in the background; one that runs already is left as it is.
+    /// Starts a container in the background and returns warnings. Does nothing if it is already
+    /// running.
     pub fn start(&self, name: &str) -> Result<Vec<String>, EngineError> {
         let Some(locked) = self.lock_monitored(name)? else { return Ok(Vec::new()) };
         if matches!(locked.container.state.status, Status::Running | Status::Restarting) {
@@ -60,8 +56,8 @@ impl Engine {
         self.launch(locked, None).map(|launch| launch.warnings)
     }
 
-    /// Locks a container that is to be started. What runs without a monitor is stopped first; `None` if its restart policy has started it
-    /// again.
+    /// Locks a container for starting. If it is running without a monitor, stops it first. Returns
+    /// `None` if its restart policy then restarted it.
     fn lock_monitored(&self, name: &str) -> Result<Option<Locked>, EngineError> {
         let locked = self.lock(name)?;
         let alone = locked.container.abandoned && locked.container.state.status.is_active();
@@ -82,7 +78,7 @@ impl Engine {
         self.launch(locked, Some(streams))
     }
 
-    /// Starts a locked container that does not run.
+    /// Starts a locked, stopped container.
     pub(super) fn launch(&self, mut locked: Locked, streams: Option<Streams>) -> Result<Launch, EngineError> {
         if locked.container.state.status == Status::Paused {
             return Err(locked.container.state_error("is paused: unpause it first"));
@@ -93,8 +89,8 @@ impl Engine {
         if locked.container.monitored {
             return Err(locked.container.state_error("is being started by another command"));
         }
-        // What a killed monitor, a reboot or a failed start has left.
-        self.give_back(&locked.container)?;
+        // Release resources left by a killed monitor, a reboot or a failed start.
+        self.release_resources(&locked.container)?;
         let former = locked.container.state.clone();
         let mut warnings = Vec::new();
         let started = self
@@ -107,9 +103,10 @@ impl Engine {
             }
             Err(error) => {
                 self.settle(&locked.container);
-                // The first failure is the one to report; what cannot be given back now is found by the next verb.
-                self.give_back(&locked.container).ok();
-                // One that has run before has ended before, whenever that was, and is still to be started at boot.
+                // Report the original error. If releasing fails, the next command retries it.
+                self.release_resources(&locked.container).ok();
+                // A container that has run before stays `exited` rather than `created`, so its
+                // restart policy still applies at boot.
                 let former = if former.started == 0 { State::created() } else { former };
                 let status = if former.started == 0 { Status::Created } else { Status::Exited };
                 let exit_code = match &error {
@@ -125,7 +122,8 @@ impl Engine {
         }
     }
 
-    /// Makes root file system, network, mounts and files, and writes the two documents; returns the runtime's.
+    /// Sets up the rootfs, network and mounts, and writes `config.json` and `monitor.json`. Returns
+    /// the runtime spec.
     fn prepare(
         &self,
         container: &Container,
@@ -137,7 +135,7 @@ impl Engine {
             .recursive(true)
             .mode(0o700)
             .create(run)
-            .map_err(EngineError::io(format!("make {}", run.display())))?;
+            .map_err(EngineError::io(format!("create {}", run.display())))?;
         self.claim_categories(container)?;
         self.hint_at_confinement(&container.record.config, warnings);
         let labels = self.labels(container)?;
@@ -150,7 +148,8 @@ impl Engine {
         mounts.extend(self.mounts(container, &rootfs, &labels)?);
         mounts.extend(self.secret_mounts(container)?);
         if self.mapped_from(container) > 0 {
-            // What is the engine's own belongs inside to root, as on disk. What the user binds stays whose it is.
+            // Id-map secrets and the engine's own mounts so that root owns them inside the
+            // container too. The user's bind mounts are not mapped.
             let (uids, gids) = self.id_mappings(container)?;
             let roots = [&self.roots.data, &self.roots.run];
             let own = |source: &String| roots.iter().any(|root| std::path::Path::new(source).starts_with(root));
@@ -163,7 +162,7 @@ impl Engine {
         let prepared = Prepared { rootfs: rootfs.to_string_lossy().into_owned(), netns, mounts, labels };
         let mut spec = self.spec(container, &prepared)?;
         if let (Some(process), Some(size)) = (spec.process.as_mut(), streams.and_then(|streams| streams.size)) {
-            // Of its terminal, before its first look.
+            // Set the terminal size up front so that the program sees it from the start.
             process.console_size = process.terminal.then(|| console_size(size));
         }
         file::save(&run.join("config.json"), &spec, Durable::No)?;
@@ -171,7 +170,8 @@ impl Engine {
         Ok(spec)
     }
 
-    /// `--secret SOURCE[:TARGET]`: a file of the host, read-only below `/run/secrets`.
+    /// Returns a read-only bind mount for each `--secret SOURCE[:TARGET]`, by default under
+    /// `/run/secrets`.
     fn secret_mounts(&self, container: &Container) -> Result<Vec<oci::spec::Mount>, EngineError> {
         container
             .record
@@ -182,7 +182,7 @@ impl Engine {
                 let (source, target) = text.split_once(':').unwrap_or((text, ""));
                 let path = std::path::Path::new(source);
                 if !path.is_file() {
-                    return Err(EngineError::Invalid(format!("--secret {text:?}: {source} is no file")));
+                    return Err(EngineError::Invalid(format!("--secret {text:?}: {source} is not a file")));
                 }
                 let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
                 let target = if target.is_empty() { name.as_str() } else { target };
@@ -201,7 +201,8 @@ impl Engine {
             .collect()
     }
 
-    /// Makes the network namespace and connects it; returns its file, `None` for the host's.
+    /// Creates or joins the network namespace and connects it. Returns its path, or `None` for host
+    /// networking.
     fn connect(
         &self,
         container: &Container,
@@ -228,7 +229,9 @@ impl Engine {
                             Ok(true) => Some(file.to_string_lossy().into_owned()),
                             Ok(false) => return Err(other.state_error("is not running: its network cannot be joined")),
                             Err(error) => {
-                                return Err(EngineError::io(format!("hold the network of {}", other.name()))(error));
+                                return Err(EngineError::io(format!("pin the network namespace of {}", other.name()))(
+                                    error,
+                                ));
                             }
                         }
                     }
@@ -240,7 +243,7 @@ impl Engine {
         let file = container.run.join("netns");
         let others = crate::host::roots::rootless().is_some() || !self.id_mappings(container)?.0.is_empty();
         let groups = others.then(|| super::prepare::ids_known("gid_map"));
-        netns::pin(&file, groups).map_err(EngineError::io("make a network namespace"))?;
+        netns::pin(&file, groups).map_err(EngineError::io("create a network namespace"))?;
         loopback(&file)?;
         if let Some(wanted) = usernet::wanted(&config.networks)? {
             self.connect_by_process(container, &wanted, &file)?;
@@ -252,7 +255,8 @@ impl Engine {
         let mut attachments: Vec<Attachment> = Vec::new();
         for (at, network) in found.iter().enumerate() {
             let first = at == 0;
-            // Without a way out, `-p` is told to be without effect where it was asked for.
+            // If every network is internal, give the ports to the first, so that it warns that `-p`
+            // has no effect.
             let leads_out = outward.unwrap_or(0) == at;
             let own = match config.endpoints.get(&network.name) {
                 Some(own) => own.clone(),
@@ -285,7 +289,7 @@ impl Engine {
         Ok(Some(file.to_string_lossy().into_owned()))
     }
 
-    /// The default network of a user without root's rights: a process beside the container instead of a bridge.
+    /// Connects the default rootless network, which uses a helper process instead of a bridge.
     fn connect_by_process(
         &self,
         container: &Container,
@@ -294,18 +298,18 @@ impl Engine {
     ) -> Result<(), EngineError> {
         let config = &container.record.config;
         let ports = settle(&self.ports(container)?, container.id())?;
-        // A program of the host that has one of them is told now.
+        // Bind the ports briefly to report conflicts with host programs early.
         drop(reserve(&ports)?);
         let connected = usernet::start(wanted, &container.run, netns, &ports)?;
         let mut attachment = attachment(container.id(), connected, ports);
         if !config.dns.is_empty() {
-            // They are asked without help.
+            // The container queries its `--dns` servers directly.
             attachment.nameservers.clear();
         }
         self.save_attachments(container, &[attachment])
     }
 
-    /// `-p` and `-P`.
+    /// Returns the port mappings requested with `-p` and `-P`.
     pub(super) fn ports(&self, container: &Container) -> Result<Vec<network::PortMapping>, EngineError> {
         let (config, image) = (&container.record.config, &container.record.defaults);
         let invalid = |error: network::PortError| EngineError::Invalid(error.to_string());
@@ -328,12 +332,12 @@ impl Engine {
         network::publish::unique(ports).map_err(invalid)
     }
 
-    /// What connects the container now; empty when nothing does.
+    /// Returns the container's current network attachments.
     pub fn attachments(&self, container: &Container) -> Vec<Attachment> {
         file::load(&container.data.join("network.json")).unwrap_or_default()
     }
 
-    /// Writes down what connects the container.
+    /// Stores the container's network attachments in `network.json`.
     pub(crate) fn save_attachments(
         &self,
         container: &Container,
@@ -386,7 +390,8 @@ impl Engine {
         Ok(plan)
     }
 
-    /// The containers whose namespaces are joined, for restarts.
+    /// Returns the containers whose PID or IPC namespace is shared, so that the monitor can rejoin
+    /// them on restart.
     fn joins(&self, config: &ContainerConfig) -> Result<Vec<Join>, EngineError> {
         let of = |(kind, text): (&str, &str)| {
             let other = text.strip_prefix("container:").map(|name| self.find(name));
@@ -395,24 +400,26 @@ impl Engine {
         [("pid", config.pid.as_str()), ("ipc", config.ipc.as_str())].into_iter().filter_map(of).collect()
     }
 
-    /// Executes `shoal-monitor` and waits until the container runs or has failed to.
+    /// Spawns `shoal-monitor` and waits until the container has started or failed to start.
     fn spawn_monitor(
         &self,
         container: &Container,
         spec: &Spec,
         streams: Option<Streams>,
     ) -> Result<Client, EngineError> {
-        let (ours, theirs) = UnixStream::pair().map_err(EngineError::io("make a socket pair"))?;
-        fs::create_dir_all(self.roots.runtime()).map_err(EngineError::io("make the runtime's folder"))?;
-        let mut client = Client::over(ours).map_err(EngineError::io("greet the monitor"))?;
-        let mut ask = |request: &Request| client.send(request).map_err(EngineError::io("speak to the monitor"));
+        let (ours, theirs) = UnixStream::pair().map_err(EngineError::io("create a socket pair"))?;
+        fs::create_dir_all(self.roots.runtime()).map_err(EngineError::io("create the runtime's state directory"))?;
+        let mut client = Client::over(ours).map_err(EngineError::io("connect to the monitor"))?;
+        let mut ask =
+            |request: &Request| client.send(request).map_err(EngineError::io("send a request to the monitor"));
         if let Some(streams) = streams {
             ask(&Request::Attach { stdin: streams.stdin, stdout: streams.stdout, stderr: streams.stderr })?;
             ask(&Request::CleanupIsMine)?;
         }
         ask(&Request::Start)?;
         let program = self.monitor()?;
-        // From here on the container is seen to have a monitor, also when this command is killed.
+        // The monitor inherits this lock, so the container counts as monitored from here on, even
+        // if this command is killed.
         let lock = lock::take(&container.run)
             .map_err(EngineError::io("take the monitor's lock"))?
             .ok_or_else(|| container.state_error("has a monitor already"))?;
@@ -424,17 +431,18 @@ impl Engine {
             .map_err(EngineError::io(format!("execute {}", program.display())))?;
         let gone = || EngineError::Runtime {
             step: "start the monitor".to_owned(),
-            message: "it ended before the container started".to_owned(),
+            message: "it exited before the container started".to_owned(),
         };
         if !status.success() {
             return Err(gone());
         }
-        let answer = first_word(&mut client).map_err(EngineError::io("hear from the monitor"))?;
+        let answer = start_reply(&mut client).map_err(EngineError::io("read the monitor's reply"))?;
         match answer {
-            // One that takes over starts the container later.
+            // A monitor that takes over a pending restart replies `Exited` and starts the container
+            // later.
             Some(Reply::Started { .. } | Reply::Exited { last: false, .. }) => Ok(client),
             Some(Reply::Failed { code, message }) => {
-                // What was made for it is given back here.
+                // Our caller releases the resources, so the monitor can skip its cleanup.
                 client.send(&Request::Cleaned).ok();
                 let code = if code == 0 { self.start_code(spec) } else { code };
                 Err(EngineError::Start { code, message })
@@ -444,18 +452,19 @@ impl Engine {
     }
 }
 
-/// Rows and columns as the document has them.
+/// Converts (rows, columns) to the runtime spec's console size.
 pub(super) fn console_size((rows, columns): (u16, u16)) -> oci::spec::ConsoleSize {
     oci::spec::ConsoleSize { height: rows, width: columns }
 }
 
-/// Which of a container's networks leads out and has its published ports: the first that is not internal.
+/// Returns the index of the first non-internal network, which gets the default route and the
+/// published ports.
 pub(super) fn outward(internal: impl Iterator<Item = bool>) -> Option<usize> {
     internal.into_iter().position(|internal| !internal)
 }
 
-/// Waits for `Started` or `Failed`; no output comes before it.
-fn first_word(client: &mut Client) -> io::Result<Option<Reply>> {
+/// Waits for the monitor to report the result of the start, skipping replies to earlier requests.
+fn start_reply(client: &mut Client) -> io::Result<Option<Reply>> {
     loop {
         match client.reply()? {
             Some(Reply::Done | Reply::Refused { .. }) => {}
@@ -468,7 +477,8 @@ fn parse<T: std::str::FromStr>(text: &str, flag: &str) -> Result<T, EngineError>
     text.parse().map_err(|_| EngineError::Invalid(format!("{flag} {text:?}: not an address")))
 }
 
-/// The configuration of a log with the address of its server as a number: the monitor has no name service.
+/// Resolves the syslog server's host name to an IP address, because the monitor cannot resolve
+/// names.
 fn numeric(config: &LogConfig) -> Result<LogConfig, EngineError> {
     use std::net::ToSocketAddrs;
     let mut config = config.clone();
@@ -477,8 +487,7 @@ fn numeric(config: &LogConfig) -> Result<LogConfig, EngineError> {
         let port = if target.ends_with(']') || !target.contains(':') { ":514" } else { "" };
         let target = format!("{target}{port}");
         let found = target.to_socket_addrs().ok().and_then(|mut found| found.next());
-        let found =
-            found.ok_or_else(|| EngineError::Invalid(format!("syslog-address: no address of {target} is found")))?;
+        let found = found.ok_or_else(|| EngineError::Invalid(format!("syslog-address: cannot resolve {target}")))?;
         *address = format!("udp://{found}");
     }
     Ok(config)

@@ -1,4 +1,4 @@
-//! `ps`: which containers there are.
+//! `ps`: lists and filters containers.
 
 use super::{Container, Engine};
 use crate::container::filter::{Filter, Lookup};
@@ -11,14 +11,15 @@ use oci::Digest;
 /// Containers that `ps` found.
 #[derive(Debug, Clone, Default)]
 pub struct Listed {
-    /// Newest first.
+    /// The matching containers, newest first.
     pub containers: Vec<Container>,
     /// Containers whose files cannot be read, with the reason.
     pub damaged: Vec<String>,
 }
 
 impl Engine {
-    /// Lists containers, newest first; only running ones unless `all`; the `last` ones whatever they do.
+    /// Lists containers, newest first. Includes stopped ones if `all` or `last` is set or the
+    /// filter implies it. `last` limits the count.
     pub fn list(&self, all: bool, last: Option<usize>, filter: &Filter) -> Result<Listed, EngineError> {
         let all = all || last.is_some() || filter.wants_stopped();
         let (mut containers, damaged) = self.read(!all)?;

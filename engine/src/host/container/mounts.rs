@@ -1,4 +1,4 @@
-//! `-v`, `--mount`, `--tmpfs`, `--volumes-from`, an image's volumes: what is asked for becomes mounts of the document.
+//! Prepares the mounts for `-v`, `--mount`, `--tmpfs`, `--volumes-from` and an image's volumes.
 
 use super::security::kernel;
 use super::{Container, Engine};
@@ -20,20 +20,21 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-/// Below a container's run folder: parts of volumes that are mounted into it.
+/// Subdirectory of a container's run directory where volume subpaths are bind-mounted.
 const PINS: &str = "pins";
 
-/// In a container's data folder once its volumes were filled from the image: what it removes there does not come back.
+/// Marker file: the container's volumes were populated from the image. This happens only once, so
+/// deleted files do not come back.
 const FILLED: &str = "filled";
 
 impl Engine {
-    /// Gives names to volumes without one and takes over what `--volumes-from` names; at `create`, so that every start
-    /// finds the same.
+    /// Creates the container's volumes, names anonymous ones and expands `--volumes-from`. Runs at
+    /// `create`, so every start uses the same volumes.
     pub(super) fn anonymous_volumes(&self, record: &mut Record) -> Result<(), EngineError> {
         for text in record.config.volumes_from.clone() {
             let (name, access) = text.split_once(':').map_or((text.as_str(), ""), |(name, access)| (name, access));
             if !matches!(access, "" | "rw" | "ro" | "z" | "Z") {
-                return Err(EngineError::Invalid(format!("--volumes-from {text:?}: NAME[:ro|rw]")));
+                return Err(EngineError::Invalid(format!("--volumes-from {text:?}: expected NAME[:ro|rw]")));
             }
             let other = self.find(name)?;
             for mount in &other.record.config.mounts {
@@ -56,7 +57,10 @@ impl Engine {
             if mount.kind == MountKind::Volume {
                 mount.anonymous |= mount.source.is_empty();
                 if !matches!(mount.driver.as_str(), "" | "local") {
-                    return Err(EngineError::Invalid(format!("volume driver {:?}: only local is known", mount.driver)));
+                    return Err(EngineError::Invalid(format!(
+                        "volume driver {:?}: only local is supported",
+                        mount.driver
+                    )));
                 }
                 let options: BTreeMap<String, String> = mount
                     .driver_options
@@ -71,7 +75,8 @@ impl Engine {
         self.label_volumes(record)
     }
 
-    /// Labels the named volumes of a service's container with the service's name, so that `volume prune` keeps them.
+    /// Labels the named volumes of a service's container with the service's name, so that
+    /// `volume prune` keeps them.
     pub fn label_volumes(&self, record: &Record) -> Result<(), EngineError> {
         let Some(service) = record.config.labels.get(volume::SERVICE) else { return Ok(()) };
         for mount in record.config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume && !mount.anonymous) {
@@ -80,7 +85,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Turns the container's mounts into the document's; makes missing folders of `-v` and missing volumes.
+    /// Returns the container's mounts for the runtime spec, creating missing `-v` directories and
+    /// volumes.
     pub(super) fn mounts(
         &self,
         container: &Container,
@@ -95,15 +101,17 @@ impl Engine {
         Ok(mounts)
     }
 
-    /// The volumes of these roots.
+    /// Returns a handle for managing volumes.
     pub fn volumes(&self) -> Volumes {
         Volumes::new(self.roots())
     }
 
-    /// The folder of a volume, mounted if its options say so and filled from the image when it is empty.
+    /// Returns a volume's directory. Mounts it if its options require that, and populates it from
+    /// the image if it is empty.
     fn volume(&self, container: &Container, rootfs: &Path, mount: &Mount) -> Result<String, EngineError> {
         let volumes = self.volumes();
-        // Made anew when somebody has removed it with force; the note is renewed with it.
+        // Recreate the volume if it was force-removed, and register this container as its user
+        // again.
         let volume = volumes.obtain(&mount.source, &BTreeMap::new(), container.id())?;
         let folder = volumes.prepare(&volume)?;
         if !mount.no_copy && !container.data.join(FILLED).exists() {
@@ -115,7 +123,7 @@ impl Engine {
         let inside = Path::new(&mount.subpath);
         if !inside.components().all(|part| matches!(part, std::path::Component::Normal(_))) {
             return Err(EngineError::Invalid(format!(
-                "volume-subpath {:?} is no path below the volume",
+                "volume-subpath {:?} must be a relative path inside the volume",
                 mount.subpath
             )));
         }
@@ -127,7 +135,8 @@ impl Engine {
         pin(&container.run, &part).map(|place| place.to_string_lossy().into_owned()).map_err(step())
     }
 
-    /// Lets go of a removed container's volumes; anonymous ones go with it when `remove`, unless others use them.
+    /// Releases a removed container's volumes. With `remove`, also deletes its anonymous volumes
+    /// that no other container uses.
     pub(super) fn release_volumes(&self, record: &Record, remove: bool) -> Result<(), EngineError> {
         let volumes = self.volumes();
         for mount in record.config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume) {
@@ -155,7 +164,7 @@ impl Engine {
                 let source = Path::new(&mount.source);
                 has_source(mount)?;
                 if !source.exists() {
-                    make_shared(source).map_err(EngineError::io(format!("make {}", mount.source)))?;
+                    make_shared(source).map_err(EngineError::io(format!("create {}", mount.source)))?;
                 }
                 self.label_mount(labels, mount, source)?;
                 Ok(bind(mount, &mount.source, kernel()))
@@ -169,7 +178,7 @@ impl Engine {
     }
 }
 
-/// Makes a folder and those above it that users inside can enter, whatever the umask of who starts the container.
+/// Creates a directory and its parents with mode 0755, regardless of the umask.
 fn make_shared(folder: &Path) -> io::Result<()> {
     if let Some(above) = folder.parent().filter(|above| !above.exists()) {
         make_shared(above)?;
@@ -181,8 +190,10 @@ fn make_shared(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// Refuses a bind of what is not there, unless it was said that it be made: a path that was mistyped is no empty folder. A
-/// socket is never made: a folder with its name would keep the program that listens there from starting.
+/// Rejects a bind mount with a missing source unless `create_source` is set, so that a typo does
+/// not yield an empty directory.
+///
+/// Socket paths are never created: a directory there would keep the server from starting.
 pub(super) fn has_source(mount: &Mount) -> Result<(), EngineError> {
     let is_made = mount.create_source && !is_socket(&mount.source);
     if mount.kind == MountKind::Bind && !is_made && !Path::new(&mount.source).exists() {
@@ -191,8 +202,9 @@ pub(super) fn has_source(mount: &Mount) -> Result<(), EngineError> {
     Ok(())
 }
 
-/// Holds a directory that was looked up by a mount of its own, and returns its place. Its path in the volume may be made to lead
-/// elsewhere by any container that has the volume, also between two starts.
+/// Bind-mounts an open volume subdirectory under `run` and returns the mount point. Using its
+/// original path would be unsafe, because any container with the volume can replace it with a
+/// symlink.
 fn pin(run: &Path, part: &OwnedFd) -> io::Result<PathBuf> {
     let pins = run.join(PINS);
     fs::create_dir_all(&pins)?;
@@ -203,7 +215,8 @@ fn pin(run: &Path, part: &OwnedFd) -> io::Result<PathBuf> {
     Ok(place)
 }
 
-/// Takes the pins of a container off. Nothing below them is ever removed: only empty folders are.
+/// Unmounts everything mounted by [`pin`]. Removes only empty directories, so volume data is never
+/// deleted.
 pub(super) fn unpin(run: &Path) -> io::Result<()> {
     let pins = run.join(PINS);
     let entries = match fs::read_dir(&pins) {

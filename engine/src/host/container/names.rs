@@ -1,7 +1,7 @@
-//! The names of containers on disk: who holds one.
+//! The on-disk registry of container names.
 //!
-//! A name is a file `data/names/NAME` that holds an id; two commands cannot both create it. A name whose container is
-//! gone (its folder has no record and nobody holds its lock) may be taken over.
+//! Each name is a file `data/names/NAME` that contains a container id and is created atomically. A
+//! name is stale and can be reused if its container has neither a record nor a held lock.
 
 use crate::error::FileError;
 use crate::host::record::lives;
@@ -10,36 +10,36 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// Held for the moment in which a dead holder's name is taken over.
+/// Lock file held while a stale name is replaced.
 const TAKEOVER: &str = "#takeover.lock";
 
-/// The names of one data folder.
+/// The registry of container names in one data directory.
 #[derive(Debug, Clone)]
 pub(crate) struct Names {
     folder: PathBuf,
     containers: PathBuf,
 }
 
-/// What came of asking for a name.
+/// The result of claiming a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Claim {
-    /// It is ours now.
+    /// The claim succeeded.
     Ours,
-    /// It belongs to the container with this id.
+    /// The name belongs to the container with this id.
     Taken(String),
 }
 
 impl Names {
-    /// The names below a data folder.
+    /// Returns the registry in the data directory `data`.
     pub(crate) fn below(data: &Path) -> Self {
         Self { folder: data.join("names"), containers: data.join("containers") }
     }
 
-    /// Takes a name for a container.
+    /// Tries to claim `name` for the container `id`.
     pub(crate) fn claim(&self, name: &str, id: &str) -> Result<Claim, FileError> {
-        fs::create_dir_all(&self.folder).map_err(FileError::io("make", &self.folder))?;
+        fs::create_dir_all(&self.folder).map_err(FileError::io("create", &self.folder))?;
         let path = self.folder.join(name);
-        // Written aside and linked: whoever sees the name also sees the id.
+        // Write a temporary file and hard-link it, so that the name never appears without its id.
         let temporary = self.folder.join(format!("#{id}"));
         fs::File::create(&temporary)
             .and_then(|mut file| file.write_all(id.as_bytes()))
@@ -56,7 +56,8 @@ impl Names {
         if !is_taken(&first) {
             return first.map(|()| Claim::Ours);
         }
-        // Two that take over the same dead holder's name must not each remove what the other has just made.
+        // Without the lock, two commands replacing one stale name could delete each other's new
+        // file.
         let lock = fs::File::create(self.folder.join(TAKEOVER))?;
         let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
         loop {
@@ -75,7 +76,7 @@ impl Names {
         }
     }
 
-    /// Removes what killed commands have left: ids written and not yet named, names of containers that are no more.
+    /// Removes temporary files and stale names left by killed commands.
     pub(crate) fn sweep(&self) -> Result<(), FileError> {
         let Ok(entries) = fs::read_dir(&self.folder) else { return Ok(()) };
         for entry in entries.flatten() {
@@ -101,7 +102,7 @@ impl Names {
         }
         let path = self.folder.join(name);
         let remove = || -> io::Result<()> {
-            // Nobody takes it over between the second look and the removal.
+            // The lock prevents a new claim between the second check and the removal.
             let lock = fs::File::create(self.folder.join(TAKEOVER))?;
             let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
             match is_dead().map_err(io::Error::other)? {
@@ -112,7 +113,7 @@ impl Names {
         remove().map_err(FileError::io("remove", &path))
     }
 
-    /// Gives a name back if this container holds it.
+    /// Releases `name` if it belongs to the container `id`.
     pub(crate) fn release(&self, name: &str, id: &str) -> Result<(), FileError> {
         if self.holder(name)?.as_deref() == Some(id) {
             let path = self.folder.join(name);
@@ -126,7 +127,7 @@ impl Names {
         Ok(())
     }
 
-    /// The id of the container with this name.
+    /// Returns the id of the container with this name.
     pub(crate) fn holder(&self, name: &str) -> Result<Option<String>, FileError> {
         let path = self.folder.join(name);
         match fs::read_to_string(&path) {
@@ -161,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_holders_name_goes_to_one_of_those_who_ask() {
+    fn exactly_one_concurrent_claim_wins_a_stale_name() {
         let data = std::env::temp_dir().join(format!("shoal-names-race-{}", std::process::id()));
         for round in 0..50 {
             let names = Names::below(&data);
@@ -187,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn half_made_names_are_swept_and_living_ones_kept() {
+    fn sweep_removes_only_stale_files() {
         let data = std::env::temp_dir().join(format!("shoal-names-sweep-{}", std::process::id()));
         let names = Names::below(&data);
         fs::create_dir_all(data.join("names")).unwrap();

@@ -1,4 +1,4 @@
-//! A record and what is true of the host become the runtime's document.
+//! Builds the OCI runtime spec (`config.json`) from a container's record and the host's properties.
 
 use super::security::{confinement, kernel};
 use super::slots::Slots;
@@ -19,20 +19,20 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
-/// Where the container sees `shoal-monitor` when `--init` is asked for; docker's place.
+/// The path at which `--init` mounts `shoal-monitor` in the container. docker uses the same path.
 const INIT: &str = "/sbin/docker-init";
 
-/// How many ids a range of `--userns auto` has.
+/// Number of ids in one `--userns auto` range.
 const IDS: u32 = 65_536;
-/// Where those ranges begin: above every ordinary user and the usual subordinate ranges.
+/// The first host id for `--userns auto`, above ordinary users and the usual subordinate ranges.
 const IDS_FIRST: u32 = 0x1000_0000;
-/// Which container has which range; the last one ends below 2^31.
+/// The allocator of `--userns auto` ranges. The last range ends below 2^31.
 pub(super) const USER_IDS: Slots = Slots { kind: "userns", count: 16_000, what: "ranges of user ids (--userns auto)" };
 
-/// How many nodes of a directory given to `--device` are offered.
+/// Maximum number of device nodes when `--device` names a directory.
 const DEVICES_MAX: usize = 4096;
 
-/// What was made for a container before its document is written.
+/// Host resources that were set up for a container and that its runtime spec refers to.
 #[derive(Debug, Default)]
 pub(super) struct Prepared {
     /// The root file system's path.
@@ -41,12 +41,12 @@ pub(super) struct Prepared {
     pub(super) netns: Option<String>,
     /// Volumes, binds, tmpfs, generated files.
     pub(super) mounts: Vec<Mount>,
-    /// Where the host has SELinux.
+    /// SELinux labels; empty on hosts without SELinux.
     pub(super) labels: Labels,
 }
 
 impl Engine {
-    /// Builds the runtime's document.
+    /// Builds the container's OCI runtime spec.
     pub(super) fn spec(&self, container: &Container, prepared: &Prepared) -> Result<Spec, EngineError> {
         let (record, config) = (&container.record, &container.record.config);
         let root = Rootfs::open(Path::new(&prepared.rootfs))
@@ -123,7 +123,8 @@ impl Engine {
             cgroup: match config.cgroupns.as_str() {
                 "host" => Namespace::Host,
                 "private" => Namespace::Private,
-                // docker's default on cgroup v1 is the host's, where the other cannot be mounted read-only.
+                // Privileged containers default to the host's cgroup namespace, which is docker's
+                // default on cgroup v1.
                 "" if config.privileged => Namespace::Host,
                 "" => Namespace::Private,
                 other => return Err(EngineError::Invalid(format!("--cgroupns {other:?}: use private or host"))),
@@ -135,7 +136,8 @@ impl Engine {
             device_rules,
             resources: resources(&config.resources.limits, &block_device)?,
             oom_score_adj: config.oom_score_adj.or_else(default_oom_score),
-            // Whose cgroups cannot be told without root's rights: the runtime looks for one that the user may use.
+            // In rootless mode, leave the path empty so that the runtime picks a cgroup the user
+            // may write to.
             cgroups_path: match crate::host::roots::rootless() {
                 Some(_) if config.cgroup_parent.is_empty() => String::new(),
                 _ => self.cgroup_of(&container.record),
@@ -144,12 +146,13 @@ impl Engine {
         };
         let mut spec = conversion::spec(config, &resolved)?;
         if config.privileged || config.cap_add.iter().any(|name| name.eq_ignore_ascii_case("all")) {
-            // "All" is all that this process may hand on; a name that was given and cannot be had is refused by the runtime.
+            // Limit "all" to our own bounding set; the runtime rejects capabilities that it cannot
+            // grant.
             let capabilities = spec.process.as_mut().and_then(|process| process.capabilities.as_mut());
             capabilities.into_iter().for_each(within_bound);
         }
         if let Some(linux) = spec.linux.as_mut().filter(|_| own_users) {
-            // Set when the network namespace was made.
+            // The default sysctls were already set when the network namespace was created.
             let given = |name: &String| config.sysctls.contains_key(name);
             linux.sysctl.retain(|name, _| given(name) || !crate::host::netns::DEFAULTS.contains(&name.as_str()));
         }
@@ -157,7 +160,8 @@ impl Engine {
         Ok(spec)
     }
 
-    /// `--ipc`: whose `/dev/shm` the container sees. A shareable one is a mount of the host that others can bind.
+    /// Sets up `/dev/shm` according to `--ipc`. With `shareable`, it is a tmpfs on the host that
+    /// other containers can bind-mount.
     fn shared_memory(&self, container: &Container, labels: &Labels, spec: &mut Spec) -> Result<(), EngineError> {
         let config = &container.record.config;
         let source = match config.ipc.as_str() {
@@ -168,7 +172,7 @@ impl Engine {
             }
             "shareable" => {
                 let folder = container.run.join("shm");
-                fs::create_dir_all(&folder).map_err(EngineError::io(format!("make {}", folder.display())))?;
+                fs::create_dir_all(&folder).map_err(EngineError::io(format!("create {}", folder.display())))?;
                 let size = if config.shm_size == 0 { conversion::DEFAULT_SHM_BYTES } else { config.shm_size };
                 let flags =
                     nix::mount::MsFlags::MS_NOSUID | nix::mount::MsFlags::MS_NODEV | nix::mount::MsFlags::MS_NOEXEC;
@@ -185,7 +189,9 @@ impl Engine {
                     "host" => Path::new("/dev/shm").to_owned(),
                     "shareable" => target.run.join("shm"),
                     _ => {
-                        return Err(target.state_error("keeps its IPC to itself: start it with --ipc shareable"));
+                        return Err(
+                            target.state_error("does not share its IPC namespace: start it with --ipc shareable")
+                        );
                     }
                 }
             }
@@ -204,7 +210,7 @@ impl Engine {
         Ok(())
     }
 
-    /// The container's cgroup.
+    /// Returns the container's cgroup path.
     pub(crate) fn cgroup_of(&self, record: &Record) -> String {
         let parent = &record.config.cgroup_parent;
         if parent.is_empty() {
@@ -214,8 +220,8 @@ impl Engine {
         }
     }
 
-    /// Another container's namespace is held by a mount of this one's own: a path with a process number would be some other process's
-    /// once that container has ended.
+    /// Resolves a namespace option such as `--pid`. Another container's namespace is pinned with a
+    /// bind mount, because a `/proc/PID` path could refer to a different process after PID reuse.
     fn namespace(&self, container: &Container, kind: &str, text: &str) -> Result<Namespace, EngineError> {
         match text {
             "" | "private" | "shareable" | "none" => Ok(Namespace::Private),
@@ -224,7 +230,7 @@ impl Engine {
                 Some(name) => {
                     let target = self.find(name)?;
                     let file = container.run.join(format!("ns-{kind}"));
-                    let hold = || EngineError::io(format!("hold the {kind} namespace of {}", target.name()));
+                    let hold = || EngineError::io(format!("pin the {kind} namespace of {}", target.name()));
                     if !target.state.status.is_active()
                         || !netns::pin_of(target.state.process, kind, &file).map_err(hold())?
                     {
@@ -237,12 +243,13 @@ impl Engine {
         }
     }
 
-    /// The host's name is kept with `--network host`, another container's with its network.
+    /// Selects the UTS namespace from `--uts` and the network mode. Sharing another container's
+    /// network also shares its host name.
     fn uts(&self, container: &Container, mode: &Mode) -> Result<Namespace, EngineError> {
         let config = &container.record.config;
         match (config.uts.as_str(), mode) {
             ("host", _) if !config.hostname.is_empty() => {
-                Err(EngineError::Invalid("-h and --uts host exclude each other".to_owned()))
+                Err(EngineError::Invalid("-h and --uts host cannot be used together".to_owned()))
             }
             ("host", _) => Ok(Namespace::Host),
             ("" | "private", Mode::Host) if config.hostname.is_empty() => {
@@ -264,7 +271,8 @@ impl Engine {
         })
     }
 
-    /// The exit code of a start that failed for the program's sake, when the runtime did not say: looked up in the root.
+    /// Chooses the exit code for a failed start when the runtime gave no errno, by looking up the
+    /// program in the rootfs.
     pub(super) fn start_code(&self, spec: &Spec) -> u8 {
         let (Some(process), Some(root)) = (&spec.process, &spec.root) else { return 125 };
         let Ok(rootfs) = Rootfs::open(Path::new(&root.path)) else { return 125 };
@@ -277,7 +285,8 @@ impl Engine {
         }
     }
 
-    /// `--userns`: none, all of root's subordinate range, or the caller's own id kept.
+    /// Returns the uid and gid mappings for `--userns`: none for `host`, a private range for
+    /// `auto`, or the caller's own id for `keep-id`.
     pub(super) fn id_mappings(
         &self,
         container: &Container,
@@ -291,7 +300,8 @@ impl Engine {
                 let Some(user) = crate::host::roots::rootless() else {
                     return Err(EngineError::Invalid("--userns keep-id is for users other than root".to_owned()));
                 };
-                // Outside, which is the user's own namespace, the user is 0 and the subordinate ids follow.
+                // In the parent (rootless) namespace, the user has id 0 and the subordinate ids
+                // start at 1.
                 let keep = |id: u32, known: u32| {
                     let below = id.min(known - 1);
                     let above = known - 1 - below;
@@ -301,20 +311,22 @@ impl Engine {
                 let group = keep_group(user);
                 Ok((keep(user, ids_known("uid_map")), keep(group, ids_known("gid_map"))))
             }
-            "auto" if crate::host::roots::rootless().is_some() => Err(EngineError::Invalid(
-                "--userns auto needs root: without it there are keep-id and host, in a namespace of this user's"
-                    .to_owned(),
-            )),
+            "auto" if crate::host::roots::rootless().is_some() => {
+                Err(EngineError::Invalid("--userns auto needs root: in rootless mode, use keep-id or host".to_owned()))
+            }
             "auto" => {
                 let size = match options.strip_prefix("size=") {
-                    Some(text) => {
-                        text.parse().map_err(|_| EngineError::Invalid(format!("--userns {}: size=N", config.userns)))?
-                    }
+                    Some(text) => text
+                        .parse()
+                        .map_err(|_| EngineError::Invalid(format!("--userns {}: expected size=N", config.userns)))?,
                     None if options.is_empty() => 65_536,
-                    None => return Err(EngineError::Invalid(format!("--userns {}: size=N", config.userns))),
+                    None => return Err(EngineError::Invalid(format!("--userns {}: expected size=N", config.userns))),
                 };
                 if size == 0 || size > IDS {
-                    return Err(EngineError::Invalid(format!("--userns {}: size is from 1 to {IDS}", config.userns)));
+                    return Err(EngineError::Invalid(format!(
+                        "--userns {}: size must be from 1 to {IDS}",
+                        config.userns
+                    )));
                 }
                 let start = IDS_FIRST + self.claim(USER_IDS, container)? * IDS;
                 Ok((vec![one(0, start, size)], vec![one(0, start, size)]))
@@ -323,12 +335,13 @@ impl Engine {
         }
     }
 
-    /// The host's number of the container's user 0: the begin of its range with `--userns auto`.
+    /// Returns the first host id of the container's `--userns auto` range, or 0 if it has none.
     pub(super) fn first_id(&self, container: &Container) -> u32 {
         USER_IDS.of(container).map_or(0, |slot| IDS_FIRST + slot * IDS)
     }
 
-    /// The host's number to which mounts map the owner 0 of a container's files; 0 where nothing is mapped by mounts.
+    /// Returns the host id to which id-mapped mounts map owner 0, or 0 if the container uses no
+    /// such mounts.
     pub(super) fn mapped_from(&self, container: &Container) -> u32 {
         if crate::host::roots::rootless().is_some() || self.is_shifted(container) {
             0
@@ -338,13 +351,14 @@ impl Engine {
     }
 }
 
-/// The OOM score of a container that asks for none. Without one it would have its monitor's, whom the kernel kills last; that of a user
-/// without root's rights has none of its own.
+/// Returns the default `oom_score_adj`, which keeps the container from inheriting its monitor's OOM
+/// protection. Rootless monitors have no protection, so this is `None` for them.
 fn default_oom_score() -> Option<i32> {
     crate::host::roots::rootless().map_or_else(process::default_oom_score, |_| None)
 }
 
-/// Without root's rights groups may not be settable at all: a user is then only given those that were asked for.
+/// In rootless mode, removes the primary group from the supplementary groups, because `setgroups`
+/// may be denied.
 pub(super) fn own_groups(user: &mut oci::spec::User) {
     if crate::host::roots::rootless().is_some() {
         let own = user.gid;
@@ -352,7 +366,7 @@ pub(super) fn own_groups(user: &mut oci::spec::User) {
     }
 }
 
-/// Takes away what this process's own bounding set lacks.
+/// Removes the capabilities that are not in this process's bounding set.
 pub(super) fn within_bound(capabilities: &mut oci::spec::LinuxCapabilities) {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let bound = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
@@ -371,20 +385,20 @@ pub(super) fn within_bound(capabilities: &mut oci::spec::LinuxCapabilities) {
     }
 }
 
-/// How many ids this process's namespace has, of the map `uid_map` or `gid_map`; one at least.
+/// Returns the number of ids in this process's `uid_map` or `gid_map`, at least 1.
 pub(super) fn ids_known(map: &str) -> u32 {
     let text = fs::read_to_string(format!("/proc/self/{map}")).unwrap_or_default();
     let sizes = text.lines().filter_map(|line| line.split_whitespace().nth(2)?.parse::<u32>().ok());
     sizes.fold(0, u32::saturating_add).max(1)
 }
 
-/// The group of a user of the host: the one that is root's in this namespace, as its map says.
+/// Returns the host gid that is mapped to gid 0 in this namespace, falling back to `user`.
 fn keep_group(user: u32) -> u32 {
     let text = fs::read_to_string("/proc/self/gid_map").unwrap_or_default();
     text.split_whitespace().nth(1).and_then(|word| word.parse().ok()).unwrap_or(user)
 }
 
-/// Offers a device, or every device below a directory.
+/// Adds a device, or all devices under a directory, together with cgroup rules that allow access.
 fn add_device(
     device: &Device,
     devices: &mut Vec<LinuxDevice>,
@@ -403,7 +417,7 @@ fn add_device(
         for path in entries {
             let skip = ["pts", "shm", "mqueue", "console", "fd", "stdin", "stdout", "stderr", "ptmx"];
             let Some(name) = path.file_name().and_then(|name| name.to_str()) else { continue };
-            // Links would be followed out of the directory; sockets and files are not devices.
+            // Do not follow symlinks, which could lead out of the directory.
             let Ok(meta) = fs::symlink_metadata(&path) else { continue };
             let kind = meta.file_type();
             if skip.contains(&name) || !(kind.is_dir() || kind.is_char_device() || kind.is_block_device()) {
@@ -446,7 +460,7 @@ fn add_device(
     Ok(())
 }
 
-/// Major and minor number of a block device of the host.
+/// Returns the major and minor number of a host block device.
 pub(super) fn block_device(path: &str) -> Result<(i64, i64), EngineError> {
     let meta = fs::metadata(path).map_err(|error| EngineError::Invalid(format!("{path}: {error}")))?;
     if !meta.file_type().is_block_device() {

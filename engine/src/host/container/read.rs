@@ -1,5 +1,5 @@
-//! Verbs that look at one container and change nothing of its life: `logs`, `stats`, `top`, `port`, `diff`; and the small
-//! changes `rename` and `update`.
+//! Commands that leave a container's lifecycle unchanged: `logs`, `stats`, `top`, `port`, `diff`,
+//! `rename` and `update`.
 
 use super::names::Claim;
 use super::{Container, Engine};
@@ -16,9 +16,7 @@ use std::io;
 /// One measurement of `stats`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Sample {
-    /// When.
     pub time: crate::time::Nanos,
-    /// What the cgroup says.
     pub usage: Usage,
     /// Bytes received and sent by the container's interfaces.
     pub network: (u64, u64),
@@ -27,14 +25,14 @@ pub struct Sample {
 /// One line of `diff`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Change {
-    /// The path inside.
+    /// The path inside the container.
     pub path: String,
-    /// `A`, `C` or `D`.
+    /// `A` (added), `C` (changed) or `D` (deleted).
     pub kind: char,
 }
 
 impl Engine {
-    /// Reads a container's log, and goes on reading while it runs when `follow`.
+    /// Reads a container's log. With `follow`, keeps reading until the container stops.
     pub fn logs(
         &self,
         name: &str,
@@ -67,7 +65,7 @@ impl Engine {
         Ok(query.part(&container.record.config.logging, &container.data, after, bytes_max)?)
     }
 
-    /// Measures a running container.
+    /// Samples the resource usage of a running container.
     pub fn sample(&self, container: &Container) -> Sample {
         let text =
             std::fs::read_to_string(format!("/proc/{}/net/dev", container.state.process.pid)).unwrap_or_default();
@@ -78,16 +76,16 @@ impl Engine {
         }
     }
 
-    /// The processes of a container, by number in the host's namespace.
+    /// Returns the host PIDs of a container's processes.
     pub fn processes(&self, container: &Container) -> Vec<i32> {
         if crate::host::roots::rootless().is_some() {
-            // Without a cgroup of its own: what its first process has begotten.
-            return begotten(container.state.process.pid);
+            // A rootless container may have no cgroup, so list the descendants of its init process.
+            return descendants(container.state.process.pid);
         }
         cgroup::processes(&self.cgroup_of(&container.record))
     }
 
-    /// Gives a container another name.
+    /// Renames a container.
     pub fn rename(&self, old: &str, new: &str) -> Result<(), EngineError> {
         let mut locked = self.lock(old)?;
         name::check(new)?;
@@ -112,7 +110,7 @@ impl Engine {
             attachments.iter().filter(has_names).try_for_each(|attachment| networks.rename(attachment, new))?;
         }
         if let Ok(mut client) = Client::connect(&locked.container.run) {
-            // Only its log and events name it; a monitor that does not answer keeps the old name.
+            // Best effort: the monitor uses the name only in logs and events.
             client.send(&Request::Rename { name: new.to_owned() }).ok();
             client.reply_within(super::stop::ANSWER).ok();
         }
@@ -120,7 +118,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Changes limits and the restart policy of a container, also while it runs.
+    /// Updates the resource limits and restart policy of a running or stopped container.
     pub fn update(
         &self,
         name: &str,
@@ -130,11 +128,11 @@ impl Engine {
         let mut locked = self.lock(name)?;
         let config = &mut locked.container.record.config;
         change(&mut config.resources.limits);
-        // Refused now, not at the next start, which may be weeks away.
+        // Validate now rather than at the next start, which may be weeks away.
         crate::container::check::limits(&config.resources.limits, &super::create::processors())?;
         if let Some(policy) = restart {
             if config.remove && policy != container::RestartPolicy::No {
-                return Err(EngineError::Invalid("a container with --rm has no restart policy".to_owned()));
+                return Err(EngineError::Invalid("a container with --rm cannot have a restart policy".to_owned()));
             }
             config.restart_policy = policy;
         }
@@ -145,7 +143,7 @@ impl Engine {
             self.runtime_update(container, &resources)?;
             keep_for_restarts(container, resources)?;
             if let (Some(policy), Ok(mut client)) = (restart, Client::connect(&container.run)) {
-                let speak = || EngineError::io(format!("speak to the monitor of {}", container.name()));
+                let speak = || EngineError::io(format!("send a request to the monitor of {}", container.name()));
                 client.send(&Request::Restart { policy }).map_err(speak())?;
                 client.reply_within(super::stop::ANSWER).map_err(speak())?;
             }
@@ -172,11 +170,11 @@ impl Engine {
         Err(EngineError::runtime(format!("update container {}", container.name()), &output.stderr))
     }
 
-    /// What a container has changed in its root file system, sorted by path.
+    /// Returns the container's file system changes relative to its image, sorted by path.
     pub fn diff(&self, name: &str) -> Result<Vec<Change>, EngineError> {
         let container = self.find(name)?;
         let Some(upper) = self.upper(&container) else {
-            return Err(EngineError::Invalid("a container on --rootfs keeps no changes apart".to_owned()));
+            return Err(EngineError::Invalid("a container on --rootfs has no image to compare with".to_owned()));
         };
         let lower = self.image_root(&container)?;
         let mut changes = Vec::new();
@@ -189,7 +187,7 @@ impl Engine {
     /// Probes a container's health now.
     pub fn probe(&self, name: &str) -> Result<crate::container::health::Entry, EngineError> {
         let container = self.find(name)?;
-        let speak = || EngineError::io(format!("speak to the monitor of {}", container.name()));
+        let speak = || EngineError::io(format!("send a request to the monitor of {}", container.name()));
         if !container.state.status.is_active() {
             return Err(container.state_error("is not running"));
         }
@@ -199,19 +197,21 @@ impl Engine {
             match client.reply().map_err(speak())? {
                 Some(Reply::Probed { entry }) => return Ok(entry),
                 Some(Reply::Refused { message }) => return Err(EngineError::Invalid(message)),
-                Some(Reply::Exited { .. }) | None => return Err(container.state_error("ended during the probe")),
+                Some(Reply::Exited { .. }) | None => return Err(container.state_error("exited during the probe")),
                 Some(_) => {}
             }
         }
     }
 }
 
-/// Places that every container gets something mounted on; what was made there to mount on is nobody's change. Docker keeps
-/// them in a layer of its own below the container's.
+/// Mount points created in every container. `diff` hides them, as docker does by keeping them in a
+/// separate layer.
 const MOUNTED: [&str; 6] = ["/dev", "/proc", "/sys", "/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
 
-/// Reads overlayfs's form of changes: a device 0/0 is a removal; what the image has too is a change, else an addition.
-/// Returns whether something was left out.
+/// Collects changes from an overlayfs upper directory. A 0/0 device is a deletion, a path that
+/// exists in the image is a change, and anything else is an addition.
+///
+/// Returns true if a [`MOUNTED`] path was skipped.
 fn walk_upper(
     upper: &std::path::Path,
     lower: &[std::path::PathBuf],
@@ -243,7 +243,8 @@ fn walk_upper(
         let place = out.len();
         out.push(Change { path: inside.to_string_lossy().into_owned(), kind });
         if meta.is_dir() && walk_upper(&path, lower, &inside, out)? && out.len() == place + 1 {
-            // The directory is here for the sake of what was left out, unless it was changed itself.
+            // This directory contains only skipped mount points. Hide it too, unless its mode or
+            // owner changed.
             let same = |known: std::fs::Metadata| {
                 (known.mode(), known.uid(), known.gid()) == (meta.mode(), meta.uid(), meta.gid())
             };
@@ -256,8 +257,8 @@ fn walk_upper(
     Ok(left_out)
 }
 
-/// A process and all below it.
-fn begotten(first: i32) -> Vec<i32> {
+/// Returns the PID `first` and the PIDs of all its descendants.
+fn descendants(first: i32) -> Vec<i32> {
     let mut all = vec![first];
     let mut at = 0;
     while let Some(&pid) = all.get(at) {
@@ -271,7 +272,7 @@ fn begotten(first: i32) -> Vec<i32> {
     all
 }
 
-/// Sums `/proc/PID/net/dev` without loopback.
+/// Sums the received and sent bytes in `/proc/PID/net/dev`, excluding loopback.
 fn interface_bytes(text: &str) -> (u64, u64) {
     text.lines().skip(2).fold((0, 0), |(received, sent), line| {
         let Some((name, numbers)) = line.split_once(':') else { return (received, sent) };
@@ -283,7 +284,7 @@ fn interface_bytes(text: &str) -> (u64, u64) {
     })
 }
 
-/// Writes changed limits into the document by which the monitor starts the container again.
+/// Writes updated limits to `config.json`, so that they survive a restart by the monitor.
 fn keep_for_restarts(container: &Container, changed: oci::spec::LinuxResources) -> Result<(), EngineError> {
     let path = container.run.join("config.json");
     let mut spec: oci::spec::Spec = crate::host::file::load(&path)?;
@@ -301,17 +302,17 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn what_was_made_to_mount_on_is_no_change() {
-        let room = std::env::temp_dir().join(format!("shoal-diff-{}", std::process::id()));
-        let (upper, lower) = (room.join("upper"), room.join("lower"));
+    fn diff_hides_generated_mount_points() {
+        let scratch = std::env::temp_dir().join(format!("shoal-diff-{}", std::process::id()));
+        let (upper, lower) = (scratch.join("upper"), scratch.join("lower"));
         for folder in
             ["upper/etc", "upper/proc", "upper/dev/pts", "upper/home/x", "upper/var", "lower/etc", "lower/home"]
         {
-            fs::create_dir_all(room.join(folder)).unwrap();
+            fs::create_dir_all(scratch.join(folder)).unwrap();
         }
         fs::create_dir_all(lower.join("var")).unwrap();
         for file in ["upper/etc/hosts", "upper/home/x/new"] {
-            fs::write(room.join(file), "").unwrap();
+            fs::write(scratch.join(file), "").unwrap();
         }
         let changes = || {
             let mut out = Vec::new();
@@ -322,6 +323,6 @@ mod tests {
         assert_eq!(changes(), ["C /home", "A /home/x", "A /home/x/new", "C /var"]);
         fs::write(upper.join("etc/mine"), "").unwrap();
         assert_eq!(changes()[..2], ["C /etc", "A /etc/mine"]);
-        fs::remove_dir_all(&room).unwrap();
+        fs::remove_dir_all(&scratch).unwrap();
     }
 }

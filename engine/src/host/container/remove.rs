@@ -1,4 +1,5 @@
-//! `rm` and what follows every end: mounts, addresses, ports, files are given back. Each step may have been done before.
+//! `rm` and the cleanup after a container exits: releases mounts, addresses, ports and files. Every
+//! step is idempotent.
 
 use super::{Container, Engine, Locked, mounts};
 use crate::container::record::Status;
@@ -18,9 +19,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 impl Engine {
-    /// Gives back what a container that does not run still holds of the host: cgroup, network, mounts, run folder.
-    /// Goes on after a failure and reports the first.
-    pub(super) fn give_back(&self, container: &Container) -> Result<(), EngineError> {
+    /// Releases a stopped container's cgroup, network, mounts and run directory. Continues after
+    /// errors and returns the first one.
+    pub(super) fn release_resources(&self, container: &Container) -> Result<(), EngineError> {
         let id = container.id();
         let mut first = Ok(());
         let mut keep = |result: Result<(), EngineError>| {
@@ -36,21 +37,23 @@ impl Engine {
             keep(netns::unpin(&container.run.join("netns")).map_err(EngineError::io("unmount the network namespace")));
         }
         keep(self.rootfs_release(container));
-        keep(mounts::unpin(&container.run).map_err(EngineError::io("unmount the pinned parts of volumes")));
+        keep(mounts::unpin(&container.run).map_err(EngineError::io("unmount volume subpaths")));
         let unsaved = || container.state.status != Status::Removing && container.run.join(UNSAVED).exists();
         if unsaved() {
             container.state.save(&container.data, &container.run, Durable::Yes).ok();
         }
-        // With the disk still full, the state stays in the run folder.
+        // If the disk is still full, keep the run directory: it has the only current copy of the
+        // state.
         if first.is_ok() && !unsaved() {
-            // The run folder goes last: as long as it is there, the next call looks for what a crash has left.
+            // Remove the run directory last. While it exists, the next call checks for crash
+            // leftovers.
             first =
                 remove_folder(&container.run).map_err(EngineError::io(format!("remove {}", container.run.display())));
         }
         first
     }
 
-    /// Undoes every attachment; what cannot be undone stays on record for the next try.
+    /// Detaches the container from all networks. Attachments that fail stay recorded for a retry.
     fn disconnect_all(&self, container: &Container, keep: &mut dyn FnMut(Result<(), EngineError>)) {
         if crate::host::roots::rootless().is_some() {
             usernet::stop(&container.run);
@@ -58,7 +61,7 @@ impl Engine {
         let networks = self.networks();
         let record = container.data.join("network.json");
         let mut attachments = self.attachments(container);
-        // Gone with its process.
+        // A rootless attachment disappears with its helper process.
         attachments.retain(|attachment| !crate::network::usernet::is_one(attachment));
         let mut left = Vec::new();
         for attachment in &attachments {
@@ -67,8 +70,8 @@ impl Engine {
                 left.push(attachment.clone());
             }
         }
-        // What a crash between connecting and writing it down has left: it is looked for among the leases of everybody, so only
-        // where something is missing in the record.
+        // A crash between attaching and recording can leak resources. Finding them requires
+        // scanning all leases, so do that only if the record looks incomplete.
         let connecting = container.data.join(super::connect::CONNECTING);
         let own = &container.record.config.networks;
         let wanted = match (Mode::parse(own), usernet::wanted(own)) {
@@ -104,8 +107,11 @@ impl Engine {
         Err(EngineError::runtime(format!("delete {id}"), &output.stderr))
     }
 
-    /// What follows the end of a container nobody is attached to; the monitor becomes this command. One that was started
-    /// again in between is left alone. If its monitor was killed, what is left of it is stopped, and its restart policy decides.
+    /// Cleans up after a container has exited. The monitor execs this command if no client does the
+    /// cleanup.
+    ///
+    /// A container that was restarted meanwhile is left alone. If its monitor was killed, the
+    /// container is stopped and its restart policy is applied.
     pub fn cleanup(&self, name: &str) -> Result<(), EngineError> {
         let mut locked = match self.lock(name) {
             Err(EngineError::NoSuchContainer { .. }) => return Ok(()),
@@ -120,24 +126,26 @@ impl Engine {
         if locked.is_active() {
             return Ok(());
         }
-        let given_back = self.give_back(&locked.container);
+        let given_back = self.release_resources(&locked.container);
         if locked.container.record.config.remove && locked.container.state.status == Status::Exited {
             return self.remove_locked(locked, true);
         }
         given_back
     }
 
-    /// Removes a container. `force` stops a running one with SIGKILL; `volumes` takes its anonymous volumes along.
+    /// Removes a container. `force` kills it if it is running; `volumes` also removes its anonymous
+    /// volumes.
     pub fn remove(&self, name: &str, force: bool, volumes: bool) -> Result<(), EngineError> {
         let mut killing = None;
         if force {
             match self.find(name) {
                 Err(EngineError::File(damage)) if !damage.is_missing() => return self.remove_damaged(name),
-                // Whoever holds its lock now may be waiting for it to stop.
+                // Kill before locking: the lock holder may be waiting for the container to stop.
                 Ok(container) if container.monitored && container.state.status.is_active() => {
                     killing = self.kill_at_once(&container);
                 }
-                // Whoever sees to it now may be waiting for it to stop.
+                // Kill before locking: a cleanup may hold the lock while it waits for the container
+                // to stop.
                 Ok(container) if container.abandoned => {
                     container.state.process.signal(libc::SIGKILL).ok();
                 }
@@ -163,7 +171,8 @@ impl Engine {
         removed
     }
 
-    /// Removes a container whose files cannot be read: whatever is known by its id.
+    /// Removes a container with an unreadable record, releasing everything that can be found by its
+    /// id.
     fn remove_damaged(&self, name: &str) -> Result<(), EngineError> {
         let id = self.resolve(name)?;
         let data = self.roots.container_data(&id);
@@ -173,37 +182,40 @@ impl Engine {
         if crate::host::monitor::lock::held(&run) == Some(true) {
             return Err(EngineError::State {
                 name: name.to_owned(),
-                reason: format!("cannot be read and runs: kill its process (shoal-monitor {})", run.display()),
+                reason: format!(
+                    "has unreadable files and is still running: kill its process (shoal-monitor {})",
+                    run.display()
+                ),
             });
         }
         let record = Box::new(crate::container::record::Record { id: id.clone(), ..Default::default() });
         let state = crate::container::record::State::created();
         let container = Container { record, state, data: data.clone(), run, monitored: false, abandoned: false };
-        let given_back = self.give_back(&container);
+        let given_back = self.release_resources(&container);
         let removed = self.rootfs_remove(&container);
         given_back.and(removed)?;
         self.volumes().forget(&id)?;
-        self.give_slots_back(&container);
+        self.release_slots(&container);
         remove_data(&data)?;
         Ok(self.names().sweep()?)
     }
 
-    /// Removes a locked container that does not run. Until everything it holds is given back its record stays, and `rm` can
-    /// be said again.
+    /// Removes a locked, stopped container. The record stays until all resources are released, so a
+    /// failed `rm` can be repeated.
     pub(super) fn remove_locked(&self, mut locked: Locked, volumes: bool) -> Result<(), EngineError> {
         locked.container.state.status = Status::Removing;
         match file::save(&locked.container.data.join("state.json"), &locked.container.state, Durable::No) {
-            // On a full disk a removal is what makes room: it goes on without having said so.
+            // On a full disk, continue without saving the state, since the removal frees space.
             Err(error) if error.is_full() => {}
             saved => saved?,
         }
         let container = &locked.container;
-        let mut done = self.give_back(container);
+        let mut done = self.release_resources(container);
         let removed = self.rootfs_remove(container);
         done = done.and(removed);
         let released = self.release_volumes(&container.record, volumes || container.record.config.remove);
         done.and(released)?;
-        self.give_slots_back(container);
+        self.release_slots(container);
         self.event(&container.record, "destroy", &[]);
         self.names().release(container.name(), container.id())?;
         remove_data(&container.data)?;
@@ -213,7 +225,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Removes the cgroups above the containers' own, in every hierarchy. Whatever lives in one keeps it.
+    /// Removes the engine's parent cgroups from every hierarchy, if they are empty.
     fn remove_cgroup_parents(&self) {
         let cgroup = self.roots.cgroup();
         let Some(own) = cgroup.strip_prefix('/') else { return };
@@ -221,13 +233,13 @@ impl Engine {
         let hierarchies = fs::read_dir(mount).into_iter().flatten().flatten().map(|entry| entry.path());
         for hierarchy in hierarchies.chain([mount.to_owned()]) {
             let mut folder = hierarchy.join(own);
-            // HASH, then `shoal`, which other roots may share.
+            // Remove `shoal/HASH`, then `shoal`, which other engine roots may still use.
             while folder != hierarchy && fs::remove_dir(&folder).is_ok() && folder.pop() {}
         }
     }
 
-    /// Removes folders of containers without a record that nobody is making or removing: what a killed `create` or `rm` has
-    /// left. Returns how many.
+    /// Removes container directories left by a killed `create` or `rm`: those that have no record
+    /// and are not locked. Returns the number removed.
     pub fn sweep_folders(&self) -> Result<usize, EngineError> {
         let mut swept = 0;
         for id in self.ids()? {
@@ -235,7 +247,7 @@ impl Engine {
             if data.join("record.json").exists() {
                 continue;
             }
-            // Whoever makes or removes it holds its lock; a folder that has none yet gets one.
+            // A running `create` or `rm` holds the lock. Create the lock file if it is missing.
             let file = fs::OpenOptions::new().write(true).create(true).truncate(false).open(data.join("lock"));
             let Ok(file) = file else { continue };
             let Ok(_lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else { continue };
@@ -249,19 +261,21 @@ impl Engine {
         self.volumes().sweep()?;
         self.networks().forget_resolvers()?;
         if self.ids()?.is_empty() {
-            // Whoever removed the last one may have been killed before it came to this.
+            // The `rm` of the last container may have been killed before this step.
             self.remove_cgroup_parents();
         }
         Ok(swept)
     }
 }
 
-/// How often the folder of a container is taken away anew when it is no longer empty at the end. Whoever sweeps
-/// ([`Engine::sweep_folders`]) puts a lock into a folder without one, once; as many of them may come by at that moment.
+/// Maximum number of attempts to remove a container's directory. Each concurrent
+/// [`Engine::sweep_folders`] can make one attempt fail by recreating the lock file.
 const REMOVALS_MAX: usize = 64;
 
-/// Removes a container's data folder. Everything else goes first, then the record, then the lock: whoever sees a record sees
-/// a container that can be removed, and whoever waits for the lock finds nothing. What is gone already counts as removed.
+/// Removes a container's data directory, ignoring missing files.
+///
+/// The record and then the lock file are deleted last. An interrupted removal can therefore be
+/// repeated, and a command waiting for the lock finds the container gone.
 pub(super) fn remove_data(data: &Path) -> Result<(), EngineError> {
     let entries = match fs::read_dir(data) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -292,7 +306,8 @@ pub(super) fn remove_data(data: &Path) -> Result<(), EngineError> {
     removed.map_err(EngineError::io(format!("remove {}", data.display())))
 }
 
-/// Removes a folder of ours; a mount in it is taken off first, so that nothing of anybody else is ever deleted.
+/// Removes a directory tree. Unmounts file systems in it first, so that mounted data is not
+/// deleted.
 fn remove_folder(folder: &Path) -> io::Result<()> {
     let meta = match fs::symlink_metadata(folder) {
         Ok(meta) => meta,
@@ -323,14 +338,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_that_others_sweep_meanwhile_is_removed_all_the_same() {
+    fn removal_succeeds_during_a_concurrent_sweep() {
         let data = std::env::temp_dir().join(format!("shoal-removed-{}", std::process::id()));
         for _ in 0..500 {
             fs::create_dir(&data).unwrap();
             fs::write(data.join("record.json"), "{}").unwrap();
             fs::write(data.join("lock"), "").unwrap();
             std::thread::scope(|scope| {
-                // What a sweep does first: a folder that has no lock yet gets one.
+                // Imitate `sweep_folders`, which creates a missing lock file.
                 scope.spawn(|| {
                     while data.join("record.json").exists() {}
                     for _ in 0..8 {

@@ -1,7 +1,8 @@
-//! Numbers of which each belongs to one container at most: ranges of user ids, pairs of SELinux categories.
+//! Allocates numbers that must be unique per container: user id ranges and SELinux category pairs.
 //!
-//! In: a container. Out: its number, the same from its first start to its removal. A file `data/KIND/NUMBER`, made with O_EXCL, holds the
-//! container's id, and `KIND` in the container's folder the number: nothing is locked and nobody is asked.
+//! A container keeps its number until it is removed. It claims a number by creating
+//! `data/KIND/NUMBER` with `O_EXCL` and writing its id there, so no lock is needed. The file `KIND`
+//! in the container's directory stores the number.
 
 use super::labels::CATEGORIES;
 use super::prepare::USER_IDS;
@@ -10,26 +11,27 @@ use crate::error::EngineError;
 use std::fs;
 use std::io::{self, Write};
 
-/// One kind of numbers.
+/// A pool of numbers, each of which can be allocated to one container.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Slots {
-    /// The folder below `data`, and the file in a container's own.
+    /// The name of the pool's directory under `data`, and of the file in each container's
+    /// directory.
     pub(super) kind: &'static str,
-    /// How many there are.
+    /// The size of the pool.
     pub(super) count: u32,
-    /// What they are, for errors.
+    /// A description for error messages.
     pub(super) what: &'static str,
 }
 
 impl Slots {
-    /// The container's number, if it has one; one that cannot be read counts as none.
+    /// Returns the container's number, or `None` if it is missing or unreadable.
     pub(super) fn of(&self, container: &Container) -> Option<u32> {
         fs::read_to_string(container.data.join(self.kind)).ok()?.trim().parse().ok().filter(|slot| *slot < self.count)
     }
 }
 
 impl Engine {
-    /// Takes a number for a container that has none; returns its number.
+    /// Returns the container's number, allocating one if needed.
     pub(super) fn claim(&self, slots: Slots, container: &Container) -> Result<u32, EngineError> {
         if let Some(slot) = slots.of(container) {
             return Ok(slot);
@@ -43,7 +45,7 @@ impl Engine {
             let path = folder.join(slot.to_string());
             match fs::OpenOptions::new().write(true).create_new(true).open(&path) {
                 Ok(mut file) => file.write_all(container.id().as_bytes()).map_err(step())?,
-                // A killed command may have taken it for this container.
+                // A killed command may already have claimed this number for the same container.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                     if fs::read_to_string(&path).ok().as_deref() != Some(container.id()) {
                         continue;
@@ -60,11 +62,11 @@ impl Engine {
         )))
     }
 
-    /// Gives a removed container's numbers back.
-    pub(super) fn give_slots_back(&self, container: &Container) {
+    /// Frees the numbers allocated to a removed container.
+    pub(super) fn release_slots(&self, container: &Container) {
         for slots in [USER_IDS, CATEGORIES] {
             if let Some(slot) = slots.of(container) {
-                // A claim that stays only makes one number of thousands unusable.
+                // Ignore errors: a leaked claim wastes only one number out of thousands.
                 fs::remove_file(self.roots.data.join(slots.kind).join(slot.to_string())).ok();
             }
         }
@@ -78,9 +80,9 @@ mod tests {
     use crate::roots::Roots;
 
     #[test]
-    fn a_number_is_one_containers_until_that_is_removed() {
-        let room = std::env::temp_dir().join(format!("shoal-slots-{}", std::process::id()));
-        let engine = Engine::open(&Roots::below(&room)).expect("nothing is read");
+    fn number_stays_allocated_until_the_container_is_removed() {
+        let scratch = std::env::temp_dir().join(format!("shoal-slots-{}", std::process::id()));
+        let engine = Engine::open(&Roots::below(&scratch)).expect("nothing is read");
         let container = |id: &str| {
             let (data, run) = (engine.roots.container_data(id), engine.roots.container_run(id));
             fs::create_dir_all(&data).expect("writable");
@@ -100,11 +102,11 @@ mod tests {
         assert_ne!(slots[0], slots[1]);
         assert_eq!(engine.claim(few, &first).expect("it has one"), slots[0]);
         assert!(engine.claim(few, &third).is_err());
-        // A command that was killed before it had written the number down.
+        // Simulate a command that was killed before it recorded the number.
         fs::remove_file(first.data.join(few.kind)).expect("it was there");
-        assert_eq!(engine.claim(few, &first).expect("it is this one's"), slots[0]);
-        engine.give_slots_back(&first);
+        assert_eq!(engine.claim(few, &first).expect("the claim is recovered"), slots[0]);
+        engine.release_slots(&first);
         assert_eq!(engine.claim(few, &third).expect("one is free again"), slots[0]);
-        fs::remove_dir_all(room).expect("it was made here");
+        fs::remove_dir_all(scratch).expect("it was made here");
     }
 }

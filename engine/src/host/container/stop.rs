@@ -1,10 +1,11 @@
-//! `stop`, `kill`, `pause`, `unpause`, `wait`: what is asked of a running container goes to its monitor.
+//! `stop`, `kill`, `restart`, `pause`, `unpause` and `wait`. These commands work through the
+//! container's monitor.
 
 use super::{Container, Engine};
 use crate::container::record::{State, Status};
 use crate::container::stop::{signal, stop_signal, timeout_ms};
 use crate::error::EngineError;
-use crate::host::monitor::client::{Client, Word};
+use crate::host::monitor::client::{Client, ReplyOutcome};
 use crate::host::monitor::lock;
 use crate::monitor::protocol::{Reply, Request};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -13,31 +14,33 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How long a monitor may take to go after its last word.
+/// Timeout for a monitor to release its lock after reporting the container's exit.
 const SETTLE: Duration = Duration::from_secs(5);
-/// How long a monitor may take to go once it has heard that everything is cleaned up.
-const GOES: Duration = Duration::from_secs(1);
-/// How long a monitor may take to listen; it does before it starts anything.
-const REACH: Duration = Duration::from_secs(10);
-/// How long a monitor may take to answer beyond what it was asked to wait for; then it is held to be hung, and is killed.
+/// Timeout for a monitor to exit after the cleanup is confirmed.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for a new monitor to start listening on its socket.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a monitor's reply, on top of any grace period. `stop` kills a monitor that exceeds
+/// it.
 pub(super) const ANSWER: Duration = Duration::from_secs(10);
-/// How long a monitor may be found stopped (SIGSTOP, a tracer) before it is killed: it can neither stop nor log anything.
+/// A monitor that stays suspended (by SIGSTOP or a tracer) this long is killed, since it cannot
+/// stop its container.
 const STOPPED: Duration = Duration::from_secs(2);
-/// How often it is looked at while it says nothing.
-const ANSWER_LOOK: Duration = Duration::from_millis(200);
-/// How often it is tried.
-const REACH_LOOK: Duration = Duration::from_millis(2);
+/// Interval between checks on a monitor that has not replied.
+const ANSWER_POLL: Duration = Duration::from_millis(200);
+/// Interval between attempts to connect to a monitor.
+const CONNECT_POLL: Duration = Duration::from_millis(2);
 
 impl Engine {
-    /// Stops a container: its stop signal, then SIGKILL after `timeout_s` (-1 waits for ever). One that does not run is
-    /// left as it is.
+    /// Stops a container with its stop signal, followed by SIGKILL after `timeout_s` (-1 waits
+    /// forever). Succeeds if it is already stopped.
     pub fn stop(&self, name: &str, signal_text: Option<&str>, timeout_s: Option<i64>) -> Result<(), EngineError> {
         let signal = signal_text.map(signal).transpose()?;
         let container = self.find(name)?;
         let timeout = timeout_ms(&container, timeout_s)?;
         let mut answered = None;
         if container.monitored && container.state.status.is_active() {
-            // The lock is not held meanwhile: who wants it to stop sooner can say so.
+            // Wait without the lock, so that another command can request a shorter timeout.
             let heard = self.asked(&container, signal, timeout)?;
             if heard.is_some() {
                 self.settle(&container);
@@ -45,22 +48,23 @@ impl Engine {
             answered = Some(heard);
         }
         let mut locked = match self.lock(container.id()) {
-            // Removed by somebody who waited for the same.
+            // Another command removed the container once it had stopped.
             Err(EngineError::NoSuchContainer { .. }) => return Ok(()),
             other => other?,
         };
         if locked.container.abandoned && !locked.is_active() {
-            // It died without its monitor. `boot` must not start what was stopped by hand.
+            // The container exited without a monitor. Record the manual stop so that `boot` does
+            // not start it.
             locked.container.state.stopped_by_hand = true;
             locked.save_state()?;
         }
         let promise = match (locked.is_active(), answered) {
-            // It did not run: nothing of it changes.
-            (false, None) => return self.give_back(&locked.container),
+            // The container was not running; only release leftovers.
+            (false, None) => return self.release_resources(&locked.container),
             (false, Some(promise)) => promise,
-            // It had stopped, and somebody else has started it again.
+            // The container stopped, and another command has already restarted it.
             (true, Some(Some(_))) => return Ok(()),
-            // Its monitor was killed over it, and somebody else has started it again.
+            // The monitor died during the stop, and the container was restarted under a new one.
             (true, Some(None)) if locked.container.state.monitor != container.state.monitor => {
                 self.stop_locked(&locked.container, signal, timeout)?
             }
@@ -71,7 +75,7 @@ impl Engine {
             (true, None) => self.stop_locked(&locked.container, signal, timeout)?,
         };
         let container = self.load(locked.container.id())?;
-        self.give_back(&container)?;
+        self.release_resources(&container)?;
         self.event(&container.record, "stop", &[]);
         if container.record.config.remove {
             self.remove_locked(locked, false)?;
@@ -80,14 +84,16 @@ impl Engine {
         Ok(())
     }
 
-    /// Stops a container whose lock is held and waits until it has ended for good. What is returned is kept until everything is
-    /// given back: the monitor cleans up when this command is killed over it.
+    /// Stops a locked container and waits for its final exit.
+    ///
+    /// Keep the returned guard until all resources are released. If this command is killed before
+    /// that, the monitor cleans up.
     pub(super) fn stop_locked(
         &self,
         container: &Container,
         signal: Option<i32>,
         timeout_ms: Option<u64>,
-    ) -> Result<Option<Promise>, EngineError> {
+    ) -> Result<Option<CleanupGuard>, EngineError> {
         let promise = self.asked(container, signal, timeout_ms)?;
         if promise.is_some() {
             self.settle(container);
@@ -96,30 +102,32 @@ impl Engine {
         Ok(promise)
     }
 
-    /// Tells the monitor to kill and goes on; it may be gone. As long as the promise is held, what follows the end is ours.
-    pub(super) fn kill_at_once(&self, container: &Container) -> Option<Promise> {
+    /// Asks the monitor to kill the container, without waiting. The caller owns the cleanup while
+    /// it holds the returned guard. Returns `None` if the monitor is unreachable.
+    pub(super) fn kill_at_once(&self, container: &Container) -> Option<CleanupGuard> {
         let mut client = Client::connect(&container.run).ok()?;
         let stop = Request::Stop { signal: Some(libc::SIGKILL), timeout_ms: Some(0) };
         client.send(&Request::CleanupIsMine).and_then(|()| client.send(&stop)).ok()?;
-        Some(Promise(client))
+        Some(CleanupGuard(client))
     }
 
-    /// Says stop to the monitor and waits for the last word; `None` when there is none to be had.
+    /// Sends a stop request and waits for the final exit. Returns `None` if the monitor is
+    /// unreachable, hung or killed.
     fn asked(
         &self,
         container: &Container,
         signal: Option<i32>,
         timeout_ms: Option<u64>,
-    ) -> Result<Option<Promise>, EngineError> {
+    ) -> Result<Option<CleanupGuard>, EngineError> {
         let Some(mut client) = reach(container) else { return Ok(None) };
-        let speak = || EngineError::io(format!("speak to the monitor of {}", container.name()));
+        let speak = || EngineError::io(format!("send a request to the monitor of {}", container.name()));
         let asked =
             client.send(&Request::CleanupIsMine).and_then(|()| client.send(&Request::Stop { signal, timeout_ms }));
-        // It may end by itself at this very moment: its last words are then all that is to be heard.
+        // The monitor may be exiting right now. Ignore a closed socket and read its final replies.
         unless_gone(asked).map_err(speak())?;
         if container.state.status == Status::Paused {
-            // A frozen process takes no signal but in its sleep.
-            match self.runtime_verb(container, "resume") {
+            // Resume first: a frozen process cannot handle signals.
+            match self.runtime_command(container, "resume") {
                 Err(error) if lock::held(&container.run) == Some(true) && !self.is_thawed(container) => {
                     return Err(error);
                 }
@@ -130,19 +138,20 @@ impl Engine {
         let deadline = patience.and_then(|patience| Instant::now().checked_add(patience));
         let mut stopped = None;
         loop {
-            match client.reply_within(ANSWER_LOOK).map_err(speak())? {
-                Word::Said(Reply::Exited { last: true, .. } | Reply::Failed { .. }) => {
-                    return Ok(Some(Promise(client)));
+            match client.reply_within(ANSWER_POLL).map_err(speak())? {
+                ReplyOutcome::Received(Reply::Exited { last: true, .. } | Reply::Failed { .. }) => {
+                    return Ok(Some(CleanupGuard(client)));
                 }
-                Word::Gone => {
+                ReplyOutcome::Closed => {
                     lock::await_free(&container.run, SETTLE);
                     let killed =
                         self.load(container.id()).is_ok_and(|now| !now.monitored && now.state.status.is_active());
-                    // Its last word may be in the state. One that was killed has left none, and its container runs on.
-                    return Ok((!killed).then_some(Promise(client)));
+                    // A monitor that exited normally has recorded the exit in the state. A killed
+                    // one has not, and its container may still be running.
+                    return Ok((!killed).then_some(CleanupGuard(client)));
                 }
-                Word::Said(_) => {}
-                Word::Silent => {
+                ReplyOutcome::Received(_) => {}
+                ReplyOutcome::TimedOut => {
                     let at = Instant::now();
                     let since = container.state.monitor.is_stopped().then(|| *stopped.get_or_insert(at));
                     if since.is_none() {
@@ -156,31 +165,32 @@ impl Engine {
         }
     }
 
-    /// Whether a container is frozen no more: its monitor thaws it too, before it kills, and says so a moment later.
+    /// Waits briefly for the container to leave the paused state and returns true if it does. The
+    /// monitor may be resuming it concurrently before a kill.
     fn is_thawed(&self, container: &Container) -> bool {
         let deadline = Instant::now() + STOPPED;
         while Instant::now() < deadline {
             match self.load(container.id()) {
-                Ok(now) if now.state.status == Status::Paused => std::thread::sleep(REACH_LOOK),
+                Ok(now) if now.state.status == Status::Paused => std::thread::sleep(CONNECT_POLL),
                 _ => return true,
             }
         }
         false
     }
 
-    /// Waits until the monitor itself is gone: only then do its state and its files stand still.
+    /// Waits until the monitor has finished and no longer writes the container's files.
     pub(super) fn settle(&self, container: &Container) {
         if lock::held(&container.run).is_some() {
             lock::await_free(&container.run, SETTLE);
         } else if let Some(handle) = container.state.monitor.open() {
-            // A monitor of a version without the lock.
+            // Monitors of older versions hold no lock, so wait for the process to exit.
             let patience = u16::try_from(SETTLE.as_millis()).unwrap_or(u16::MAX);
             poll(&mut [PollFd::new(handle.as_fd(), PollFlags::POLLIN)], PollTimeout::from(patience)).ok();
         }
     }
 
-    /// What is left to stop where no monitor answers: nothing when it has written down the end, else a container whose
-    /// monitor was killed. Its process is killed too, its exit code is lost.
+    /// Stops a container whose monitor is dead or hung. Does nothing if the exit is already
+    /// recorded. The real exit code is lost, so 128 + signal is stored.
     fn without_monitor(
         &self,
         container: &Container,
@@ -191,13 +201,13 @@ impl Engine {
         if now.monitored
             && let Some(handle) = now.state.monitor.open()
         {
-            // It holds its lock and listens to nobody.
+            // The monitor holds its lock but does not respond, so kill it.
             kernel::process::pidfd_send_signal(handle.as_fd(), libc::SIGKILL).ok();
             lock::await_free(&container.run, SETTLE);
         } else if !now.state.status.is_active() {
             return Ok(());
         }
-        // Who listened to nobody has been waited for already.
+        // With a hung monitor we have already waited, so skip the grace period.
         let asked = !now.monitored && timeout_ms != Some(0);
         let exit_code = 128 + self.end_process(&now, asked, signal, timeout_ms)?;
         let mut state = now.state;
@@ -209,8 +219,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Ends the first process of a container without a monitor, and returns the signal that was sent last. Unless it is `asked` to end
-    /// it is killed at once.
+    /// Terminates the init process of an unmonitored container and returns the last signal sent.
+    /// With `asked`, tries the stop signal before SIGKILL.
     pub(super) fn end_process(
         &self,
         container: &Container,
@@ -224,7 +234,7 @@ impl Engine {
         };
         if asked {
             if container.state.status == Status::Paused {
-                self.runtime_verb(container, "resume")?;
+                self.runtime_command(container, "resume")?;
             }
             let signal = signal.map_or_else(|| stop_signal(container), Ok)?;
             kernel::process::pidfd_send_signal(handle.as_fd(), signal).ok();
@@ -240,12 +250,12 @@ impl Engine {
         Ok(libc::SIGKILL)
     }
 
-    /// Sends a signal to a container's first process.
+    /// Sends a signal to a container's init process.
     pub fn kill(&self, name: &str, signal_text: &str) -> Result<(), EngineError> {
         let signal = signal(signal_text)?;
         let container = self.find(name)?;
         if container.state.status == Status::Restarting && [libc::SIGKILL, stop_signal(&container)?].contains(&signal) {
-            // Nothing runs to be signalled: what is meant is that it start no more.
+            // There is no process to signal between restarts, so cancel the pending restart.
             self.stop(container.id(), None, Some(0))?;
             self.event(&container.record, "kill", &[("signal", &signal.to_string())]);
             return Ok(());
@@ -257,15 +267,18 @@ impl Engine {
             Ok(mut client) => {
                 client.send(&Request::Signal { signal }).and_then(|()| client.reply_within(ANSWER)).and_then(|word| {
                     match word {
-                        Word::Said(_) if signal == libc::SIGKILL && container.state.status == Status::Running => {
-                            // As docker: what follows finds it ended.
+                        ReplyOutcome::Received(_)
+                            if signal == libc::SIGKILL && container.state.status == Status::Running =>
+                        {
+                            // Like docker, wait so that the next command sees the container as
+                            // exited.
                             await_end(&mut client);
                             Ok(true)
                         }
-                        Word::Said(_) => Ok(true),
-                        Word::Gone => Ok(false),
-                        // It is stopped or hung: the process is signalled past it.
-                        Word::Silent => container.state.process.signal(signal).map(|()| true),
+                        ReplyOutcome::Received(_) => Ok(true),
+                        ReplyOutcome::Closed => Ok(false),
+                        // The monitor is suspended or hung, so signal the process directly.
+                        ReplyOutcome::TimedOut => container.state.process.signal(signal).map(|()| true),
                     }
                 })
             }
@@ -279,13 +292,14 @@ impl Engine {
             _ => return Err(container.state_error("is not running")),
         }
         if container.state.status == Status::Paused && signal == libc::SIGKILL {
-            self.runtime_verb(&container, "resume")?;
+            self.runtime_command(&container, "resume")?;
         }
         self.event(&container.record, "kill", &[("signal", &signal.to_string())]);
         Ok(())
     }
 
-    /// Stops and starts a container. It stays locked in between: `--rm` and other commands find it running or running.
+    /// Restarts a container. The lock is held throughout, so `--rm` and other commands cannot act
+    /// on the stopped container.
     pub fn restart(
         &self,
         name: &str,
@@ -315,53 +329,56 @@ impl Engine {
             Status::Paused => return Err(locked.container.state_error("is already paused")),
             _ => return Err(locked.container.state_error("is not running")),
         }
-        self.runtime_verb(&locked.container, "pause")?;
+        self.runtime_command(&locked.container, "pause")?;
         self.tell_paused(&locked.container, true)?;
         self.event(&locked.container.record, "pause", &[]);
         Ok(())
     }
 
-    /// Freezes a container for the sake of this process: whenever it ends, killed or not, its monitor thaws the container.
+    /// Pauses a container temporarily. The monitor resumes it when the returned connection closes,
+    /// even if this process is killed.
     pub(super) fn freeze(&self, name: &str) -> Result<Client, EngineError> {
         let locked = self.lock(name)?;
         let container = &locked.container;
         if container.state.status != Status::Running {
             return Err(container.state_error("is not running any more"));
         }
-        let speak = || EngineError::io(format!("speak to the monitor of {}", container.name()));
-        let mut client = speaking(container)?;
-        // A monitor of an older version refuses: then only an end of this process by its own will thaws.
+        let speak = || EngineError::io(format!("send a request to the monitor of {}", container.name()));
+        let mut client = connect_monitor(container)?;
+        // Older monitors reject this request. With them, the container stays paused if this process
+        // is killed.
         client.send(&Request::ThawAfterMe).map_err(speak())?;
         client.reply_within(ANSWER).map_err(speak())?;
-        // The runtime holds the connection too: were this process killed now, the monitor would wait for what it still does.
+        // Pass the connection to the runtime too. If we are killed now, the monitor then resumes
+        // the container only after the runtime has finished pausing it.
         let held = client.stream().try_clone().map_err(speak())?;
-        self.runtime_verb_with(container, "pause", Stdio::from(OwnedFd::from(held)))?;
+        self.runtime_command_with(container, "pause", Stdio::from(OwnedFd::from(held)))?;
         client.send(&Request::Paused { paused: true }).map_err(speak())?;
         refused(container, &client.reply_within(ANSWER).map_err(speak())?)?;
         self.event(&container.record, "pause", &[]);
         Ok(client)
     }
 
-    /// Thaws what [`Engine::freeze`] froze.
+    /// Resumes a container paused by [`Engine::freeze`].
     pub(super) fn thaw(&self, name: &str, mut client: Client) -> Result<(), EngineError> {
         let locked = self.lock(name)?;
         if locked.container.state.status != Status::Paused {
-            // Thawed or ended meanwhile.
+            // The container was resumed or has exited in the meantime.
             return Ok(());
         }
-        self.runtime_verb(&locked.container, "resume")?;
-        let speak = || EngineError::io(format!("speak to the monitor of {}", locked.container.name()));
+        self.runtime_command(&locked.container, "resume")?;
+        let speak = || EngineError::io(format!("send a request to the monitor of {}", locked.container.name()));
         client.send(&Request::Paused { paused: false }).map_err(speak())?;
         client.reply_within(ANSWER).map_err(speak())?;
         self.event(&locked.container.record, "unpause", &[]);
         Ok(())
     }
 
-    /// Thaws all processes of a container.
+    /// Resumes all processes of a paused container.
     pub fn unpause(&self, name: &str) -> Result<(), EngineError> {
         let locked = self.lock(name)?;
-        match (locked.container.state.status, self.runtime_verb(&locked.container, "resume")) {
-            // It may be frozen and not said to be: a full disk takes no state.
+        match (locked.container.state.status, self.runtime_command(&locked.container, "resume")) {
+            // Ignore the recorded status: on a full disk, the pause may not have been saved.
             (_, Ok(())) => {}
             (Status::Paused, Err(error)) => return Err(error),
             _ => return Err(locked.container.state_error("is not paused")),
@@ -373,18 +390,19 @@ impl Engine {
 
     fn tell_paused(&self, container: &Container, paused: bool) -> Result<(), EngineError> {
         if !container.monitored {
-            // Its monitor was killed: nobody else writes the state.
+            // The monitor is dead, so write the state ourselves.
             let status = if paused { Status::Paused } else { Status::Running };
             let state = State { status, ..container.state.clone() };
             return Ok(state.save(&container.data, &container.run, crate::host::file::Durable::No)?);
         }
-        let speak = || EngineError::io(format!("speak to the monitor of {}", container.name()));
+        let speak = || EngineError::io(format!("send a request to the monitor of {}", container.name()));
         let mut client = Client::connect(&container.run).map_err(speak())?;
         client.send(&Request::Paused { paused }).map_err(speak())?;
         refused(container, &client.reply_within(ANSWER).map_err(speak())?)
     }
 
-    /// Waits until a container ends and returns its exit code; at once for one that does not run.
+    /// Waits for a container to exit and returns its exit code. Returns immediately if it is not
+    /// running.
     pub fn wait(&self, name: &str) -> Result<i32, EngineError> {
         let container = self.find(name)?;
         if !container.state.status.is_active() {
@@ -397,7 +415,7 @@ impl Engine {
                 }
             }
         }
-        // Its monitor was killed, and nobody will know the exit code.
+        // If the monitor was killed, wait for the process itself. Its exit code is lost.
         if let Some(handle) = container.state.process.open() {
             poll(&mut [PollFd::new(handle.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE).ok();
         }
@@ -405,12 +423,12 @@ impl Engine {
         Ok(if state.status.is_active() { super::takeover::LOST_CODE } else { state.exit_code })
     }
 
-    /// Runs one verb of the runtime on a container.
-    pub(super) fn runtime_verb(&self, container: &Container, verb: &str) -> Result<(), EngineError> {
-        self.runtime_verb_with(container, verb, Stdio::null())
+    /// Runs a runtime subcommand, such as `pause`, on a container.
+    pub(super) fn runtime_command(&self, container: &Container, verb: &str) -> Result<(), EngineError> {
+        self.runtime_command_with(container, verb, Stdio::null())
     }
 
-    fn runtime_verb_with(&self, container: &Container, verb: &str, stdin: Stdio) -> Result<(), EngineError> {
+    fn runtime_command_with(&self, container: &Container, verb: &str, stdin: Stdio) -> Result<(), EngineError> {
         let output = Command::new(self.runtime()?)
             .arg("--root")
             .arg(self.roots.runtime())
@@ -425,53 +443,56 @@ impl Engine {
     }
 }
 
-/// What a command owes a monitor that leaves the cleanup to it: the word that it is done, and until then the open connection.
+/// A guard held by a command that cleans up in the monitor's place. Dropping it confirms the
+/// cleanup. If the connection closes without confirmation, the monitor cleans up.
 #[derive(Debug)]
 #[must_use]
-pub(super) struct Promise(pub(super) Client);
+pub(super) struct CleanupGuard(pub(super) Client);
 
-impl Drop for Promise {
+impl Drop for CleanupGuard {
     fn drop(&mut self) {
         if self.0.send(&Request::Cleaned).is_ok() {
-            // It answers by going; no process of ours is left behind when this command ends.
-            while let Ok(Word::Said(_)) = self.0.reply_within(GOES) {}
+            // Wait for the monitor to exit, so that this command leaves no process behind.
+            while let Ok(ReplyOutcome::Received(_)) = self.0.reply_within(EXIT_TIMEOUT) {}
         }
     }
 }
 
-/// A connection to the monitor of a running container.
-pub(super) fn speaking(container: &Container) -> Result<Client, EngineError> {
+/// Connects to the monitor of a running container.
+pub(super) fn connect_monitor(container: &Container) -> Result<Client, EngineError> {
     Client::connect(&container.run).map_err(|error| match error.kind() {
         std::io::ErrorKind::ConnectionRefused | std::io::ErrorKind::NotFound => {
             container.state_error("has lost its monitor: `shoal restart` it, or `shoal rm -f` it")
         }
-        _ => EngineError::io(format!("speak to the monitor of {}", container.name()))(error),
+        _ => EngineError::io(format!("send a request to the monitor of {}", container.name()))(error),
     })
 }
 
-/// Waits for the word of the end, for a while: nothing depends on it.
+/// Waits up to [`ANSWER`] for the monitor to report the container's exit. Ignores errors.
 fn await_end(client: &mut Client) {
     let deadline = Instant::now() + ANSWER;
     while Instant::now() < deadline {
-        match client.reply_within(ANSWER_LOOK) {
-            Ok(Word::Silent) => {}
-            Ok(Word::Said(Reply::Exited { .. }) | Word::Gone) | Err(_) => return,
-            Ok(Word::Said(_)) => {}
+        match client.reply_within(ANSWER_POLL) {
+            Ok(ReplyOutcome::TimedOut) => {}
+            Ok(ReplyOutcome::Received(Reply::Exited { .. }) | ReplyOutcome::Closed) | Err(_) => return,
+            Ok(ReplyOutcome::Received(_)) => {}
         }
     }
 }
 
-/// A monitor that does not let its container be frozen has thawed it.
-fn refused(container: &Container, word: &Word) -> Result<(), EngineError> {
+/// Converts a rejected pause to an error. The monitor has already resumed the container in that
+/// case.
+fn refused(container: &Container, word: &ReplyOutcome) -> Result<(), EngineError> {
     match word {
-        Word::Said(Reply::Refused { message }) => Err(container.state_error(message.clone())),
+        ReplyOutcome::Received(Reply::Refused { message }) => Err(container.state_error(message.clone())),
         _ => Ok(()),
     }
 }
 
-/// Connects to a monitor; one that has just been started may not listen yet. `None` when there is none.
+/// Connects to the monitor, retrying while it starts up. Returns `None` if it is absent or
+/// unreachable.
 fn reach(container: &Container) -> Option<Client> {
-    let deadline = Instant::now() + REACH;
+    let deadline = Instant::now() + CONNECT_TIMEOUT;
     loop {
         if let Ok(client) = Client::connect(&container.run) {
             return Some(client);
@@ -479,11 +500,11 @@ fn reach(container: &Container) -> Option<Client> {
         if lock::held(&container.run) != Some(true) || Instant::now() >= deadline {
             return None;
         }
-        std::thread::sleep(REACH_LOOK);
+        std::thread::sleep(CONNECT_POLL);
     }
 }
 
-/// Whether an error means that the other side, or the process, has ended.
+/// Returns true if the error means that the peer or target process has exited.
 fn is_gone(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset | io::ErrorKind::NotFound)
         || error.raw_os_error() == Some(libc::ESRCH)

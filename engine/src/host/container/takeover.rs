@@ -1,7 +1,8 @@
-//! A container whose monitor was killed: what is left of it is stopped, and its restart policy says whether it is started again.
+//! Recovers a container whose monitor was killed.
 //!
-//! In: a locked container that should run and has no monitor. Out: a container that has ended, or one with a new monitor. Its exit code
-//! and what it has said since the death of its monitor are lost, so it counts as failed.
+//! The container is stopped, and its restart policy decides whether it starts again under a new
+//! monitor. Its exit code and any output since the monitor died are lost, so the run counts as
+//! failed.
 
 use super::{Engine, Locked};
 use crate::container::record::{State, Status};
@@ -9,16 +10,20 @@ use crate::error::EngineError;
 use crate::host::clock::now;
 use crate::host::file::Durable;
 
-/// The exit code in place of one that is lost; other than 0, so that `on-failure` starts the container again.
+/// The exit code recorded when the real one is lost. It is non-zero so that `on-failure` restarts
+/// the container.
 pub(super) const LOST_CODE: i32 = 255;
 
 impl Engine {
-    /// Stops the container and starts it again; returns it where its policy leaves it down. Should this process be killed in between, the
-    /// container still counts as abandoned, and whoever notices next goes on from there.
+    /// Stops an abandoned container and applies its restart policy. Returns the lock if the
+    /// container stays stopped.
+    ///
+    /// If this process is killed midway, the container remains abandoned and the next cleanup
+    /// continues.
     pub(super) fn take_over(&self, mut locked: Locked) -> Result<Option<Locked>, EngineError> {
-        // As it was left: what `inspect` says of it is more cautious.
+        // Load the stored state, without the corrections that `Engine::load` applies.
         let mut state = State::load(&locked.container.data, &locked.container.run)?;
-        // A container that waits for its next start has ended, and its restart is counted.
+        // A `Restarting` container has already exited, and its restart is already counted.
         if state.status != Status::Restarting {
             let container = &locked.container;
             self.end_process(container, true, None, crate::container::stop::timeout_ms(container, None)?)?;
@@ -40,7 +45,7 @@ impl Engine {
         }
         let id = locked.container.id().to_owned();
         locked.container.state = state.clone();
-        // The new monitor waits for as long as the policy says, and nobody waits for it.
+        // The new monitor waits out the restart delay in the background.
         match self.launch(locked, None) {
             Ok(_) => Ok(None),
             Err(error) => {
@@ -50,8 +55,10 @@ impl Engine {
         }
     }
 
-    /// Lets the container wait for its next start after one that failed, as its monitor would have done: another container whose network
-    /// it joins may be between two monitors itself. The watchers come back to it.
+    /// Marks the container as restarting after a failed start, if its policy allows, so that a
+    /// later cleanup retries.
+    ///
+    /// The failure may be temporary: a container whose network it joins may itself be recovering.
     fn try_again(&self, id: &str, mut state: State) -> Result<(), EngineError> {
         let mut locked = self.lock(id)?;
         let container = &locked.container;

@@ -1,8 +1,7 @@
-//! Lines sent to a daemon of the host that may be slow, stuck or away: the container's monitor never waits for it longer than a
-//! moment.
+//! Sends log lines to a daemon that may be slow, hung or down, without stalling the monitor.
 //!
-//! In: whole datagrams. Out: those the daemon took, in order; of the others how many there were, said before the next that it
-//! takes. The socket is connected anew when the daemon has been.
+//! Lines that the daemon does not accept are dropped, and their count is reported once it recovers.
+//! The socket reconnects after a daemon restart.
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::io;
@@ -11,11 +10,11 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 
-/// How long a daemon that took lines until now may be busy, in ms. A living one reads its queue in far less, and a monitor that
-/// waits this long is not noticed.
+/// Maximum wait when the daemon's queue fills up. A healthy daemon drains it much faster, and a
+/// delay this short goes unnoticed.
 const BUSY_MS: u8 = 100;
 
-/// Where datagrams go.
+/// The address of the logging daemon.
 #[derive(Debug)]
 pub(super) enum Target {
     Unix(PathBuf),
@@ -61,23 +60,24 @@ impl Socket {
     }
 }
 
-/// The sending end.
+/// A non-blocking connection to a logging daemon.
 #[derive(Debug)]
 pub(super) struct Sender {
     target: Target,
     socket: Socket,
-    /// It did not take the last datagram although it was given time.
+    /// True if the last send timed out. Further sends do not wait until one succeeds.
     stuck: bool,
     lost: u64,
 }
 
 impl Sender {
-    /// Connects; an error means that nobody is there.
+    /// Connects to the daemon.
     pub(super) fn open(target: Target) -> io::Result<Self> {
         Ok(Self { socket: Socket::connect(&target)?, target, stuck: false, lost: 0 })
     }
 
-    /// Sends one line. `told` makes the datagram that says how many were lost. An error means that this one is lost too.
+    /// Sends one line, or returns an error if it was dropped. `told` builds the datagram that
+    /// reports the number of earlier drops.
     pub(super) fn send(&mut self, packet: &[u8], told: impl FnOnce(u64) -> Vec<u8>) -> io::Result<()> {
         if self.lost > 0 && self.try_send(&told(self.lost)) {
             self.lost = 0;
@@ -86,7 +86,7 @@ impl Sender {
             return Ok(());
         }
         self.lost += 1;
-        Err(io::Error::other(format!("its daemon takes no lines: {} are lost", self.lost)))
+        Err(io::Error::other(format!("the logging daemon is not accepting messages: {} lines dropped", self.lost)))
     }
 
     fn try_send(&mut self, packet: &[u8]) -> bool {
@@ -94,14 +94,14 @@ impl Sender {
             Ok(_) => self.stuck = false,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 if !self.stuck {
-                    let mut room = [PollFd::new(self.socket.as_fd(), PollFlags::POLLOUT)];
-                    poll(&mut room, PollTimeout::from(BUSY_MS)).ok();
+                    let mut writable = [PollFd::new(self.socket.as_fd(), PollFlags::POLLOUT)];
+                    poll(&mut writable, PollTimeout::from(BUSY_MS)).ok();
                     self.stuck = self.socket.send(packet).is_err();
                     return !self.stuck;
                 }
                 return false;
             }
-            // A daemon that was started again has another socket under the same name.
+            // Reconnect: a restarted daemon has a new socket at the same address.
             Err(_) => match Socket::connect(&self.target) {
                 Ok(socket) => {
                     self.socket = socket;

@@ -1,4 +1,5 @@
-//! The journal's native protocol: one datagram a line to `/run/systemd/journal/socket`, docker's field names.
+//! The `journald` log driver. Sends one native-protocol datagram per line to
+//! `/run/systemd/journal/socket`, with docker's field names.
 
 use super::datagram::{Sender, Target};
 use crate::log::{Origin, Stream, pieces};
@@ -6,7 +7,7 @@ use crate::time::Nanos;
 use container::LOG_TAG;
 use std::io;
 
-/// The writing end.
+/// A log writer that sends lines to journald.
 #[derive(Debug)]
 pub struct Writer {
     sender: Sender,
@@ -23,7 +24,7 @@ impl Writer {
             origin.id, origin.name, origin.image
         );
         let own = origin.attributes.iter().filter(|(name, _)| *name != LOG_TAG);
-        // Without a length a value ends with its line.
+        // In the `KEY=VALUE` form, a newline would terminate the value.
         let own = own.map(|(name, value)| format!("{}={}\n", key(name), value.replace('\n', " ")));
         let fields = own.fold(fields, |fields, field| fields + &field);
         Ok(Self { sender, fields })
@@ -42,7 +43,7 @@ impl Writer {
             };
             let line = piece.strip_suffix(b"\n").unwrap_or(piece);
             let told = |lost: u64| packet(4, format!("{lost} lines were lost").as_bytes());
-            // Every line is tried, also after one that failed.
+            // Keep sending the remaining lines after a failure.
             let sent = self.sender.send(&packet(priority, line), told);
             done = done.and(sent);
         }
@@ -50,7 +51,8 @@ impl Writer {
     }
 }
 
-/// A name as the journal takes it from anybody: capitals, digits and underscores, beginning with a letter.
+/// Converts a name to a valid journal field name: uppercase letters, digits and underscores,
+/// starting with a letter.
 fn key(name: &str) -> String {
     let good = |letter: char| if letter.is_ascii_alphanumeric() { letter.to_ascii_uppercase() } else { '_' };
     let key: String = name.chars().map(good).collect();

@@ -1,4 +1,5 @@
-//! docker's `json-file`: one object a line, `{"log":"…\n","stream":"stdout","time":"…"}`.
+//! docker's `json-file` log driver. Each line is an object:
+//! `{"log":"…\n","stream":"stdout","time":"…"}`.
 
 use super::rotate;
 use crate::log::{Stream, pieces};
@@ -6,16 +7,16 @@ use crate::time::{Nanos, rfc3339};
 use std::collections::BTreeMap;
 use std::io;
 
-/// The writing end.
+/// A log writer for the `json-file` format.
 #[derive(Debug)]
 pub struct Writer {
     file: rotate::File,
     buffer: Vec<u8>,
-    /// `,"attrs":{…}`, empty without any.
+    /// The pre-rendered `,"attrs":{…}` fragment; empty if there are no attributes.
     attributes: String,
 }
 
-/// One write goes out when this much has gathered, so that a flood of lines does not hold memory.
+/// The buffer is flushed at this size to bound memory use.
 const BATCH_BYTES: usize = 32 * 1024;
 
 impl Writer {
@@ -54,7 +55,8 @@ impl Writer {
     }
 }
 
-/// Writes bytes as the inside of a JSON string; bytes that are not UTF-8 become U+FFFD, as docker does.
+/// Writes bytes as the inside of a JSON string; bytes that are not UTF-8 become U+FFFD, as docker
+/// does.
 fn escape(bytes: &[u8], out: &mut Vec<u8>) {
     for chunk in bytes.utf8_chunks() {
         for &byte in chunk.valid().as_bytes() {

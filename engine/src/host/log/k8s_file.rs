@@ -1,11 +1,11 @@
-//! podman's and CRI's `k8s-file`: `TIME STREAM F|P TEXT` lines.
+//! The `k8s-file` log driver of podman and CRI. Each line is `TIME STREAM F|P TEXT`.
 
 use super::rotate;
 use crate::log::{Stream, pieces};
 use crate::time::{Nanos, rfc3339};
 use std::io;
 
-/// The writing end.
+/// A log writer for the `k8s-file` format.
 #[derive(Debug)]
 pub struct Writer {
     file: rotate::File,

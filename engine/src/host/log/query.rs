@@ -1,4 +1,4 @@
-//! `logs`: reads the files of a container oldest first, filters by time, keeps the last lines, follows what comes.
+//! `logs`: reads a container's log files oldest first, with time filters, `--tail` and `--follow`.
 
 use super::{rotate, tailing};
 use crate::host::clock::now;
@@ -13,7 +13,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-/// The largest record accepted from a log file: a piece of 16 KiB grows at most six-fold when escaped.
+/// The largest record accepted from a log file: a piece of 16 KiB grows at most six-fold when
+/// escaped.
 const RAW_LINE_BYTES_MAX: u64 = 128 * 1024;
 /// Number of extra records to read at the end of a log, so that a long line in many pieces needs no
 /// second read.
@@ -27,7 +28,7 @@ const PIECE_LOOK: Duration = Duration::from_millis(20);
 const PIECE_LOOKS_MAX: usize = 50;
 
 impl Query {
-    /// Reads what is there and hands every entry to `out`, oldest first.
+    /// Passes every existing entry that matches the query to `out`, oldest first.
     pub fn read(
         &self,
         config: &LogConfig,
@@ -37,7 +38,8 @@ impl Query {
         self.read_and_follow(config, data, out, &mut || Follow::Stop)
     }
 
-    /// Reads what is there, then what comes, until `state` says stop or `out` fails.
+    /// Reads existing entries, then follows new ones until `state` returns [`Follow::Stop`] or
+    /// `out` fails.
     pub fn read_and_follow(
         &self,
         config: &LogConfig,
@@ -138,7 +140,8 @@ impl Query {
             Ok(self.until.is_none_or(|until| entry.time <= until))
         };
         loop {
-            // The state is asked first: what was written before the end is read after it.
+            // Check the state before reading, so that output written just before the exit is not
+            // missed.
             let next = state();
             if let Some(reader) = &mut reader
                 && !drain(reader, &mut joiner, decode, &mut |entry| emit(entry, &mut gap))?
@@ -148,14 +151,14 @@ impl Query {
             let here = fs::metadata(path).ok().map(|meta| meta.ino());
             let known = reader.as_ref().map(|reader| reader.inode);
             if here.is_some() && here != known {
-                // Written between the last look and the renaming; nobody writes to this one any more.
+                // The log was rotated. Drain the lines written to the old file since our last read.
                 if let Some(reader) = &mut reader
                     && !drain(reader, &mut joiner, decode, &mut |entry| emit(entry, &mut gap))?
                 {
                     return Ok(());
                 }
                 let (files, met) = tailing::newer(path, max_file, known)?;
-                // A log of one file leaves no trace of how often it was begun anew.
+                // With a single log file, we cannot detect whether a rotation was missed.
                 gap |= known.is_some() && !met && max_file > 1;
                 for file in files {
                     let reader = reader.insert(Reader::new(file, decode)?);
@@ -291,7 +294,8 @@ fn finish(
     joiner.overdue(Nanos::MAX).into_iter().try_for_each(|line| take(line).map(drop))
 }
 
-/// Waits for a change of the folder, at most a second: a monitor that was killed changes nothing.
+/// Waits for the log directory to change. Times out after a second, because a killed monitor
+/// triggers no change.
 fn wait(notice: Option<&std::os::fd::OwnedFd>) {
     let Some(notice) = notice else {
         std::thread::sleep(std::time::Duration::from_millis(100));
@@ -375,7 +379,7 @@ impl Reader {
         }
     }
 
-    /// Passes over the rest of a line.
+    /// Skips the rest of the current line.
     pub(super) fn pass_line(&mut self) -> io::Result<()> {
         self.offset += self.file.skip_until(b'\n')? as u64;
         Ok(())

@@ -1,4 +1,4 @@
-//! A file that is renamed to `.1`, `.2`, … when it has grown too large; the oldest disappears.
+//! Size-based log rotation: full files are renamed to `.1`, `.2`, … and the oldest is deleted.
 
 use crate::time::Nanos;
 use std::fs;
@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The current file and its rules.
+/// The current log file and its rotation limits.
 #[derive(Debug)]
 pub(super) struct File {
     path: PathBuf,
@@ -14,7 +14,7 @@ pub(super) struct File {
     size: u64,
     max_size: u64,
     max_file: u32,
-    /// The time of what was written last.
+    /// The timestamp of the last record.
     latest: Nanos,
 }
 
@@ -30,22 +30,23 @@ impl File {
         Ok(Self { path: path.to_owned(), file, size, max_size, max_file: max_file.max(1), latest })
     }
 
-    /// Tells the time of what is appended next. Where the clock was set back, a note beside the file says that times do not only
-    /// grow in it.
+    /// Sets the timestamp of the next records. If the clock went backwards, creates a marker file
+    /// so that readers do not assume sorted timestamps.
     pub(super) fn at(&mut self, time: Nanos) {
         if time < self.latest {
-            // Without it `logs --since` leaves out lines, which is better than no log.
+            // Ignore errors: without the marker `logs --since` may skip lines, but logging
+            // continues.
             fs::File::create(note(&self.path)).ok();
         }
         self.latest = time;
     }
 
-    /// Appends whole records, each ended by a line feed; rotates before the record that would pass the limit, so that a batch is spread
-    /// over as many files as it needs. Only a record larger than the limit makes a file larger than it.
+    /// Appends newline-terminated records, rotating before any record that would exceed the size
+    /// limit. A file exceeds the limit only if a single record does.
     pub(super) fn append(&mut self, mut records: &[u8]) -> io::Result<()> {
         while !records.is_empty() {
-            let room = self.max_size.saturating_sub(self.size);
-            let fits = if self.max_size == 0 { records.len() } else { whole_records(records, room) };
+            let space = self.max_size.saturating_sub(self.size);
+            let fits = if self.max_size == 0 { records.len() } else { whole_records(records, space) };
             let part = match (fits, self.size) {
                 (0, 0) => first_record(records),
                 (0, _) => {
@@ -63,7 +64,7 @@ impl File {
 
     fn rotate(&mut self) -> io::Result<()> {
         if self.max_file == 1 {
-            // The only file there may be: begin it anew under the same name.
+            // Only one file is allowed, so replace it with an empty one.
             fs::remove_file(&self.path)?;
         } else {
             for number in (1..self.max_file - 1).rev() {
@@ -80,13 +81,13 @@ impl File {
     }
 }
 
-/// Length of the whole records at the beginning of `records` that fit into `room` bytes.
-fn whole_records(records: &[u8], room: u64) -> usize {
-    let room = usize::try_from(room).map_or(records.len(), |room| room.min(records.len()));
-    records[..room].iter().rposition(|&byte| byte == b'\n').map_or(0, |end| end + 1)
+/// Returns the length of the leading complete records that fit in `space` bytes.
+fn whole_records(records: &[u8], space: u64) -> usize {
+    let space = usize::try_from(space).map_or(records.len(), |space| space.min(records.len()));
+    records[..space].iter().rposition(|&byte| byte == b'\n').map_or(0, |end| end + 1)
 }
 
-/// Length of the first record, whatever its size.
+/// Returns the length of the first record.
 fn first_record(records: &[u8]) -> usize {
     records.iter().position(|&byte| byte == b'\n').map_or(records.len(), |end| end + 1)
 }
@@ -96,12 +97,12 @@ fn append(path: &Path) -> io::Result<fs::File> {
     fs::OpenOptions::new().create(true).append(true).mode(0o640).open(path)
 }
 
-/// `PATH.NUMBER`.
+/// Returns the path of a rotated file, `PATH.NUMBER`.
 pub(super) fn numbered(path: &Path, number: u32) -> PathBuf {
     beside(path, &format!(".{number}"))
 }
 
-/// Whether the clock was set back while a log was written.
+/// Returns true if the clock went backwards while this log was written.
 pub(super) fn was_set_back(path: &Path) -> bool {
     note(path).exists()
 }

@@ -6,7 +6,7 @@ use crate::time::Nanos;
 use container::{LogConfig, facility};
 use std::io;
 
-/// The writing end.
+/// A log writer that sends lines to syslog.
 #[derive(Debug)]
 pub struct Writer {
     sender: Sender,
@@ -18,7 +18,7 @@ impl Writer {
     pub(super) fn open(config: &LogConfig, origin: &Origin) -> io::Result<Self> {
         let address = config.options.get("syslog-address").map_or("unixgram:///dev/log", String::as_str);
         let target = match address.strip_prefix("udp://") {
-            // The lean monitor has no name service: the address is numeric.
+            // The monitor cannot resolve names; the engine has already resolved this address.
             Some(target) => Target::Udp(
                 target.parse().map_err(|_| io::Error::other("syslog-address: a numeric HOST:PORT is needed"))?,
             ),
@@ -39,9 +39,9 @@ impl Writer {
                 packet.extend_from_slice(line);
                 packet
             };
-            // A syslog daemon that is away loses lines, as everywhere; the container is not stopped for it.
+            // If the daemon is down, lines are dropped and the container keeps running.
             let told = |lost: u64| packet(4, format!("{lost} lines were lost").as_bytes());
-            // Every line is tried, also after one that failed.
+            // Keep sending the remaining lines after a failure.
             let sent = self.sender.send(&packet(severity, line), told);
             done = done.and(sent);
         }

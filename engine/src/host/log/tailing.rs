@@ -1,7 +1,7 @@
-//! The files of one rotated log, opened so that nothing between them is missed, and the place in them where reading begins.
+//! Opens the files of a rotated log and finds the offset at which to start reading.
 //!
-//! In: the path of the current file. Out: readers, oldest first. The writer renames while this looks: files are opened from the
-//! newest to the oldest, so that one that moves meanwhile is met twice, and never not at all.
+//! The writer may rotate concurrently. Files are opened from newest to oldest, so a renamed file
+//! may be seen twice but is never missed.
 
 use super::query::Reader;
 use super::rotate;
@@ -12,11 +12,11 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
-/// How much is read at once on the way back from the end.
+/// Block size for reading a file backwards.
 const BLOCK_BYTES: u64 = 64 * 1024;
 
-/// Every file there is, oldest first, up to but without the one with inode `known`, which must be among the older ones;
-/// `false` when it is not there any more.
+/// Opens the log files newer than the one with inode `known` and returns them oldest first. The
+/// flag is true if that inode was found.
 pub(super) fn newer(path: &Path, max_file: u32, known: Option<u64>) -> io::Result<(Vec<fs::File>, bool)> {
     let mut found: Vec<(u64, fs::File)> = Vec::new();
     let mut met = false;
@@ -24,7 +24,7 @@ pub(super) fn newer(path: &Path, max_file: u32, known: Option<u64>) -> io::Resul
         let name = if number == 0 { path.to_owned() } else { rotate::numbered(path, number) };
         let file = match fs::File::open(&name) {
             Ok(file) => file,
-            // Between two renames there may be a gap; an older one may stand behind it.
+            // A rotation in progress can leave a gap in the numbering, so keep looking.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(error),
         };
@@ -71,7 +71,8 @@ pub(super) fn last_lines(files: &mut Vec<fs::File>, count: usize) -> io::Result<
     Ok(false)
 }
 
-/// How many of the last `count` lines are in this file, and where the first of them begins.
+/// Counts up to `count` lines from the end of the file. Returns the number found and the offset of
+/// the earliest.
 fn lines_from_end(file: &fs::File, count: usize) -> io::Result<(usize, u64)> {
     let mut end = file.metadata()?.len();
     let (mut lines, mut first) = (0, true);
@@ -80,7 +81,7 @@ fn lines_from_end(file: &fs::File, count: usize) -> io::Result<(usize, u64)> {
         let mut block = vec![0; usize::try_from(end - start).unwrap_or(0)];
         file.read_exact_at(&mut block, start)?;
         for (at, _) in block.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n') {
-            // A line feed ends the line before it; what follows the last is no whole line yet.
+            // The last newline only terminates the last complete line, so do not count it.
             if first {
                 first = false;
             } else {
@@ -96,7 +97,7 @@ fn lines_from_end(file: &fs::File, count: usize) -> io::Result<(usize, u64)> {
     Ok((lines + usize::from(!first), 0))
 }
 
-/// Moves to a line before the first that was written at `since` or later, as far as times only grow.
+/// Seeks to a line shortly before `since` by binary search. Assumes that timestamps are sorted.
 pub(super) fn skip_before(file: &mut fs::File, decode: Decode, since: Nanos) -> io::Result<()> {
     let (mut low, mut high) = (0, file.metadata()?.len());
     while high - low > BLOCK_BYTES {
@@ -108,7 +109,7 @@ pub(super) fn skip_before(file: &mut fs::File, decode: Decode, since: Nanos) -> 
     }
     file.seek(SeekFrom::Start(low))?;
     if low > 0 {
-        // To the beginning of a line: the rest of this one is older still.
+        // Advance to the next line start. The skipped line is older than `since`.
         let mut byte = [0];
         let mut reader = io::BufReader::new(&*file);
         let mut passed = 0;
@@ -123,7 +124,7 @@ pub(super) fn skip_before(file: &mut fs::File, decode: Decode, since: Nanos) -> 
     Ok(())
 }
 
-/// The time of the first whole line after `offset`.
+/// Returns the timestamp of the first complete line after `offset`.
 fn line_after(file: &fs::File, offset: u64, decode: Decode) -> io::Result<Option<Nanos>> {
     let mut file = file.try_clone()?;
     file.seek(SeekFrom::Start(offset))?;

@@ -1,4 +1,4 @@
-//! Writing, rotating and reading back.
+//! Tests for writing, rotating and reading logs.
 
 use super::Writer;
 use crate::log::{Entry, Follow, LINE_BYTES_MAX, Lines, Origin, Position, Query, Stream};
@@ -7,7 +7,7 @@ use container::{LOG_TAG, LogConfig, LogNames};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// A folder of its own, removed at the end.
+/// A temporary directory, removed on drop.
 struct Folder(PathBuf);
 
 impl Folder {
@@ -45,7 +45,7 @@ fn read(config: &LogConfig, folder: &Folder, query: &Query) -> Vec<Entry> {
 const T0: Nanos = 1_700_000_000_000_000_000;
 
 #[test]
-fn what_was_written_is_read_back_by_both_file_drivers() {
+fn file_drivers_round_trip() {
     for driver in ["json-file", "local", "k8s-file"] {
         let (folder, config) = (Folder::new(), config(driver, &[]));
         let mut writer = Writer::open(&config, &folder.0, &Origin::default()).unwrap();
@@ -78,7 +78,7 @@ fn since_finds_what_was_written_after_the_clock_was_set_back() {
     let (folder, config) = (Folder::new(), config("", &[]));
     let mut writer = Writer::open(&config, &folder.0, &Origin::default()).unwrap();
     let line = "x".repeat(1000) + "\n";
-    // An hour ahead, set right in the middle: what is asked for stands behind later times.
+    // The clock starts an hour fast and is then corrected, so timestamps are not sorted.
     for number in 0..400u64 {
         let time = if number < 100 { T0 + 3_600_000_000_000 } else { T0 } + number;
         writer.write(Stream::Stdout, time, line.as_bytes()).unwrap();
@@ -119,7 +119,7 @@ fn one_write_larger_than_a_file_is_spread_over_files() {
 }
 
 #[test]
-fn lines_without_an_end_are_cut_at_their_largest_size() {
+fn unterminated_lines_are_split_at_the_size_limit() {
     let mut lines = Lines::default();
     let mut got = Vec::new();
     lines.push(b"ab", &mut |text| got.push(text.to_vec()));
@@ -150,7 +150,7 @@ fn labels_variables_and_the_tag_are_written_beside_each_line() {
 }
 
 #[test]
-fn a_follower_misses_nothing_while_the_log_rotates_faster_than_it_looks() {
+fn follower_keeps_up_with_several_rotations_between_reads() {
     let (folder, config) = (Folder::new(), config("json-file", &[("max-size", "1k"), ("max-file", "4")]));
     let mut writer = Writer::open(&config, &folder.0, &Origin::default()).unwrap();
     let mut next = 0;
@@ -161,7 +161,8 @@ fn a_follower_misses_nothing_while_the_log_rotates_faster_than_it_looks() {
         }
     };
     write(5);
-    // About 14 lines a file: a rotation, three at once, two at once, then more than are kept.
+    // A file holds about 14 lines. The first bursts cause one to three rotations; the last exceeds
+    // the retained files.
     let mut bursts = [10, 30, 20, 200].into_iter();
     let (mut got, mut gaps) = (Vec::new(), Vec::new());
     let query = Query::default();
@@ -186,9 +187,9 @@ fn a_follower_misses_nothing_while_the_log_rotates_faster_than_it_looks() {
             },
         )
         .unwrap();
-    let [gap] = gaps[..] else { panic!("told of {gaps:?}") };
+    let [gap] = gaps[..] else { panic!("expected one gap, got {gaps:?}") };
     let held = got.iter().position(|number| *number == gap).unwrap();
-    assert!(held >= 65 && gap > held, "only the last burst is too much: {got:?}");
+    assert!(held >= 65 && gap > held, "only the last burst may lose lines: {got:?}");
     assert!(got.iter().copied().eq((0..held).chain(gap..265)), "{got:?}");
 }
 
@@ -218,7 +219,7 @@ fn the_last_lines_are_found_from_the_end_over_blocks_and_files() {
 }
 
 #[test]
-fn a_stuck_syslog_loses_lines_and_not_the_container_and_one_that_is_back_is_told() {
+fn stuck_syslog_drops_lines_and_gets_the_count_on_recovery() {
     let folder = Folder::new();
     let path = folder.0.join("log");
     let daemon = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
@@ -233,9 +234,9 @@ fn a_stuck_syslog_loses_lines_and_not_the_container_and_one_that_is_back_is_told
         let count = daemon.recv(&mut bytes).unwrap();
         String::from_utf8_lossy(&bytes[..count]).into_owned()
     };
-    // More than any socket's queue holds: were it waited for, this would never end.
+    // This overflows any socket queue, so a blocking writer would hang here.
     let flood: String = (0..100_000).map(|number| format!("{number}\n")).collect();
-    assert!(writer.write(Stream::Stdout, T0, flood.as_bytes()).is_err(), "the loss is told");
+    assert!(writer.write(Stream::Stdout, T0, flood.as_bytes()).is_err(), "the loss is reported");
     assert_eq!(received(&daemon), "<30>t: 0");
     while received(&daemon).starts_with("<30>") && {
         let mut byte = [0];
@@ -252,7 +253,7 @@ fn a_stuck_syslog_loses_lines_and_not_the_container_and_one_that_is_back_is_told
     let told = received(&daemon);
     assert!(told.starts_with("<28>t: ") && told.ends_with("lines were lost"), "{told}");
     assert_eq!(received(&daemon), "<30>t: again");
-    // The daemon is started anew.
+    // Restart the daemon.
     drop(daemon);
     std::fs::remove_file(&path).unwrap();
     assert!(writer.write(Stream::Stdout, T0, b"nobody\n").is_err());
@@ -262,7 +263,8 @@ fn a_stuck_syslog_loses_lines_and_not_the_container_and_one_that_is_back_is_told
     assert_eq!(received(&daemon), "<27>t: back");
 }
 
-/// A line of 50 KB whose pieces would end in the middle of characters, were they cut by bytes alone.
+/// Returns a 50 KB line of multi-byte characters, which splitting by byte count alone would
+/// corrupt.
 fn long_line() -> String {
     format!("a{}\n", "é—".repeat(10_000))
 }
@@ -273,7 +275,7 @@ fn a_long_line_stays_whole() {
         let (folder, config) = (Folder::new(), config(driver, &[("max-size", "40k"), ("max-file", "9")]));
         let mut writer = Writer::open(&config, &folder.0, &Origin::default()).unwrap();
         let long = long_line();
-        // As the monitor gets it: in reads of a pipe, with a line of the other output in between.
+        // Feed the line in chunks, as from a pipe, with a stderr line in between.
         let mut lines = Lines::default();
         for (at, part) in long.as_bytes().chunks(5_001).enumerate() {
             lines.push(part, &mut |text| writer.write(Stream::Stdout, T0 + at as u64, text).unwrap());
@@ -296,14 +298,14 @@ fn a_long_line_stays_whole() {
 }
 
 #[test]
-fn a_log_goes_on_at_a_position_whatever_its_lines_say() {
+fn reading_resumes_at_a_position_despite_identical_lines() {
     let (folder, config) = (Folder::new(), config("json-file", &[("max-size", "1k"), ("max-file", "4")]));
     let mut writer = Writer::open(&config, &folder.0, &Origin::default()).unwrap();
     let mut written = 0;
     let mut write = |count: usize| {
         for _ in 0..count {
             written += 1;
-            // Five at a time have the same time, too.
+            // Groups of five lines also share a timestamp.
             writer.write(Stream::Stdout, T0 + written / 5, b"again\n").unwrap();
         }
     };
@@ -311,7 +313,7 @@ fn a_log_goes_on_at_a_position_whatever_its_lines_say() {
     let first = query(0).part(&config, &folder.0, None, 1 << 20).unwrap();
     assert_eq!((first.entries.len(), first.gap), (0, false));
     let mut next = first.next;
-    // Equal lines at equal times, over no, one and two rotations.
+    // Resume across zero, one and two rotations.
     for count in [1, 1, 3, 0, 20, 30] {
         write(count);
         let at: Position = next.to_string().parse().unwrap();
@@ -319,7 +321,7 @@ fn a_log_goes_on_at_a_position_whatever_its_lines_say() {
         assert_eq!((part.entries.len(), part.gap), (count, false));
         next = part.next;
     }
-    // A reader that takes little at a time gets all, oldest first.
+    // A reader with a small byte limit still gets every line.
     write(10);
     let mut got = 0;
     while got < 10 {

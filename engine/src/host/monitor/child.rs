@@ -1,5 +1,5 @@
-//! The container's process as the monitor holds it: born by the runtime's command line, its ends of pipes or terminal,
-//! its exit code.
+//! The monitor's handle on the container process: starts it through the runtime, holds its pipes or
+//! terminal, and reaps it.
 
 use crate::container::record::State;
 use crate::host::file;
@@ -17,26 +17,27 @@ use std::process::{Command, Stdio};
 #[derive(Debug)]
 pub(super) struct Child {
     pub(super) process: ProcessId,
-    /// Readable when it has ended.
+    /// A pidfd that becomes readable when the process exits.
     pub(super) handle: OwnedFd,
     pub(super) io: Ends,
 }
 
-/// The monitor's ends of its input and output.
+/// The monitor's side of the container's standard streams.
 #[derive(Debug, Default)]
 pub(super) struct Ends {
     pub(super) stdin: Option<OwnedFd>,
-    /// Stdout, or everything of a terminal.
+    /// The stdout pipe, or the pty master if there is a terminal.
     pub(super) stdout: Option<OwnedFd>,
     pub(super) stderr: Option<OwnedFd>,
-    /// The container's own end of its terminal: held, so that one who closes it for a moment finds it again.
+    /// The pty slave, kept open so that the terminal survives if the container closes and reopens
+    /// it.
     pub(super) peer: Option<OwnedFd>,
 }
 
-/// Why it did not start.
+/// A failure to start the container.
 #[derive(Debug)]
 pub(super) struct StartError {
-    /// 125, 126 or 127.
+    /// The exit code for `run`: 125, 126 or 127, or 0 if unknown.
     pub(super) code: u8,
     pub(super) message: String,
 }
@@ -51,21 +52,22 @@ const LOG: &str = "runtime.log";
 const PID_FILE: &str = "pid";
 const CONSOLE: &str = "console.sock";
 
-/// Takes hold of the namespaces that other containers have now, in place of those that they had.
+/// Pins the shared namespaces of other containers again, since those containers may have restarted.
 pub(super) fn join_anew(plan: &Plan) -> Result<(), StartError> {
     for Join { kind, state } in &plan.joins {
         let held = PathBuf::from(format!("ns-{kind}"));
         let other: State = file::load(state).unwrap_or_default();
         netns::unpin(&held)?;
         if !netns::pin_of(other.process, kind, &held)? {
-            let message = format!("the container whose {kind} namespace it joins does not run");
+            let message = format!("the container whose {kind} namespace it joins is not running");
             return Err(StartError { code: 125, message });
         }
     }
     Ok(())
 }
 
-/// Runs `runtime run --detach` in the container's run folder (the working directory) and takes hold of the process.
+/// Starts the container with `runtime run --detach` and opens a pidfd for it. The working directory
+/// must be the container's run directory.
 pub(super) fn start(plan: &Plan) -> Result<Child, StartError> {
     for left in [LOG, PID_FILE, CONSOLE] {
         fs::remove_file(left).ok();
@@ -73,7 +75,8 @@ pub(super) fn start(plan: &Plan) -> Result<Child, StartError> {
     let mut command = Command::new(&plan.runtime);
     command.arg("--root").arg(&plan.runtime_root).args(["--log", LOG, "--log-format", "json"]);
     command.args(["run", "--detach", "--bundle", ".", "--pid-file", PID_FILE]);
-    // The runtime would stay until the program says that it is ready, and nobody reads its output meanwhile.
+    // With `NOTIFY_SOCKET`, the runtime would block until the program is ready, while nothing
+    // drains the program's output.
     command.env_remove("NOTIFY_SOCKET");
     let mut ends = Ends::default();
     let mut listener = None;
@@ -101,7 +104,7 @@ pub(super) fn start(plan: &Plan) -> Result<Child, StartError> {
     }
     command.arg(&plan.id);
     let status = command.spawn().and_then(|mut child| {
-        // The parent's copies of the far ends close here: the pipes end when the container's processes do.
+        // Close our copies of the child's pipe ends, so that we see EOF when the container exits.
         drop(command);
         child.wait()
     });
@@ -116,8 +119,8 @@ pub(super) fn start(plan: &Plan) -> Result<Child, StartError> {
     let pid: i32 = fs::read_to_string(PID_FILE)?
         .trim()
         .parse()
-        .map_err(|_| StartError { code: 125, message: "the runtime wrote no process number".into() })?;
-    // Until it is waited for, the number cannot be reused: it is our child by adoption (we are its subreaper).
+        .map_err(|_| StartError { code: 125, message: "the runtime wrote no PID".into() })?;
+    // As subreaper we have adopted the process, so its PID cannot be reused until we reap it.
     let handle = kernel::process::pidfd_open(pid)?;
     let process = ProcessId::of(pid).unwrap_or(ProcessId { pid, start: 0 });
     if let Some(listener) = listener {
@@ -149,7 +152,8 @@ fn nonblocking(fd: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// What the runtime said when it failed: the errno of its log's last error when it gives one, else its words.
+/// Builds a start error from the runtime's log, or else from its stderr. A logged exec errno
+/// determines the exit code.
 fn explain(stderr: Option<&OwnedFd>) -> StartError {
     let mut text = String::new();
     if let Ok(bytes) = crate::host::file::read(LOG.as_ref(), crate::host::file::DOCUMENT_BYTES_MAX) {
@@ -173,10 +177,13 @@ fn explain(stderr: Option<&OwnedFd>) -> StartError {
         }
         text = String::from_utf8_lossy(&bytes).trim().to_owned();
     }
-    StartError { code: 0, message: if text.is_empty() { "the runtime failed without a word".into() } else { text } }
+    StartError {
+        code: 0,
+        message: if text.is_empty() { "the runtime failed without an error message".into() } else { text },
+    }
 }
 
-/// `docker run`'s exit code for a command that could not be executed.
+/// Maps an exec errno to the exit code that `docker run` uses.
 pub(crate) fn code_of_errno(errno: i32) -> u8 {
     match errno {
         libc::ENOENT | libc::ENOTDIR => 127,
@@ -199,13 +206,13 @@ struct LogLine {
 pub(super) fn reap(process: ProcessId) -> i32 {
     match kernel::process::wait_child(process.pid, 0) {
         Ok(Some((_, code))) => code,
-        // Not our child: the runtime did not let it be adopted. Its code cannot be known.
+        // The process was not reparented to us, so its exit code is unavailable.
         _ => 255,
     }
 }
 
-/// Reaps orphans that were handed to us, but none of `keep`: those are waited for elsewhere. `false` when one of them has ended and
-/// hides the others from view.
+/// Reaps exited orphans, except the PIDs in `keep`, which are reaped elsewhere. Returns false if an
+/// exited `keep` process blocks the scan; call again later.
 pub(super) fn reap_orphans(keep: &[i32]) -> bool {
     while let Ok(Some(pid)) = kernel::process::ended_child() {
         if keep.contains(&pid) || kernel::process::wait_child(pid, libc::WNOHANG).is_err() {
@@ -215,7 +222,7 @@ pub(super) fn reap_orphans(keep: &[i32]) -> bool {
     true
 }
 
-/// Thaws the container; whether it was frozen.
+/// Resumes a paused container and returns true on success.
 pub(super) fn resume(plan: &Plan) -> bool {
     let mut command = Command::new(&plan.runtime);
     command.arg("--root").arg(&plan.runtime_root).args(["resume", &plan.id]);
@@ -223,11 +230,11 @@ pub(super) fn resume(plan: &Plan) -> bool {
     command.status().is_ok_and(|status| status.success())
 }
 
-/// Removes what the runtime keeps of a container that has ended: its state and its cgroup.
+/// Deletes the runtime's state and the cgroup of an exited container.
 pub(super) fn force_delete(plan: &Plan) {
     let mut command = Command::new(&plan.runtime);
     command.arg("--root").arg(&plan.runtime_root).args(["delete", "--force", &plan.id]);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    // A container the runtime does not know is what is wanted.
+    // Ignore errors: the runtime may already have deleted the container.
     command.status().ok();
 }

@@ -18,16 +18,16 @@ pub enum Received {
 
 /// Result of waiting for an answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Word {
+pub enum ReplyOutcome {
     /// A control message.
-    Said(Reply),
-    /// Nothing yet.
-    Silent,
-    /// The monitor has gone.
-    Gone,
+    Received(Reply),
+    /// The timeout expired.
+    TimedOut,
+    /// The monitor closed the connection.
+    Closed,
 }
 
-/// The client's end of a connection.
+/// A connection to a container's monitor.
 #[derive(Debug)]
 pub struct Client {
     stream: UnixStream,
@@ -37,14 +37,15 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to the monitor of the container with this run folder, however long its path.
+    /// Connects to the monitor in the run directory `run`. Works even if the path exceeds the
+    /// length limit of socket addresses.
     pub fn connect(run: &Path) -> io::Result<Self> {
         let folder = std::fs::File::open(run)?;
         let stream = UnixStream::connect(format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd()))?;
         Self::over(stream)
     }
 
-    /// Speaks over a stream that is already connected.
+    /// Wraps a connected stream and sends `Hello`.
     pub fn over(stream: UnixStream) -> io::Result<Self> {
         let mut client = Self { stream, buffer: Vec::new(), waiting: Vec::new() };
         client.send(&Request::Hello { version: VERSION })?;
@@ -57,7 +58,7 @@ impl Client {
         self.write()
     }
 
-    /// Sends bytes for stdin; nothing ends it.
+    /// Sends bytes to the container's stdin. An empty slice signals end of input.
     pub fn send_stdin(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.queue_stdin(bytes);
         self.write()
@@ -68,12 +69,12 @@ impl Client {
         self.stream.write_all(&waiting)
     }
 
-    /// Takes in a request that [`Client::flush`] will send.
+    /// Queues a request for [`Client::flush`].
     pub fn queue(&mut self, request: &Request) {
         put_control(&mut self.waiting, request);
     }
 
-    /// Takes in bytes for stdin that [`Client::flush`] will send; nothing ends it.
+    /// Queues stdin bytes for [`Client::flush`]. An empty slice signals end of input.
     pub fn queue_stdin(&mut self, bytes: &[u8]) {
         put(&mut self.waiting, Kind::Stdin, bytes);
     }
@@ -83,7 +84,8 @@ impl Client {
         !self.waiting.is_empty()
     }
 
-    /// Sends what the monitor takes now. Whoever waits for it with both hands full of its output would wait for ever.
+    /// Sends as much queued data as possible without blocking. Blocking could deadlock, because the
+    /// monitor may be waiting for us to read its output.
     pub fn flush(&mut self) -> io::Result<()> {
         use nix::sys::socket::{MsgFlags, send};
         while !self.waiting.is_empty() {
@@ -100,12 +102,12 @@ impl Client {
         Ok(())
     }
 
-    /// The socket, for polling.
+    /// Returns the socket, for polling.
     pub fn stream(&self) -> &UnixStream {
         &self.stream
     }
 
-    /// Waits for the next message; `None` when the monitor has gone. `Hello` is taken in silently.
+    /// Waits for the next message, skipping `Hello`. Returns `None` once the connection is closed.
     pub fn receive(&mut self) -> io::Result<Option<Received>> {
         loop {
             if let Some(received) = self.buffered()? {
@@ -117,7 +119,7 @@ impl Client {
         }
     }
 
-    /// The next message that has already arrived.
+    /// Returns the next buffered message without reading from the socket.
     pub fn buffered(&mut self) -> io::Result<Option<Received>> {
         while let Some((kind, payload)) = take(&self.buffer)? {
             let end = payload.end;
@@ -135,7 +137,7 @@ impl Client {
         Ok(None)
     }
 
-    /// Reads once; `false` at the end of the stream.
+    /// Reads from the socket into the buffer once. Returns false at end of stream.
     pub fn fill(&mut self) -> io::Result<bool> {
         let mut bytes = [0u8; 16 * 1024];
         loop {
@@ -152,14 +154,14 @@ impl Client {
         }
     }
 
-    /// As [`reply`](Self::reply), but waits no longer than `patience` for bytes to arrive.
-    pub fn reply_within(&mut self, patience: Duration) -> io::Result<Word> {
-        self.stream.set_read_timeout(Some(patience))?;
+    /// Like [`reply`](Self::reply), but with a read timeout.
+    pub fn reply_within(&mut self, timeout: Duration) -> io::Result<ReplyOutcome> {
+        self.stream.set_read_timeout(Some(timeout))?;
         let word = match self.reply() {
-            Ok(Some(reply)) => Ok(Word::Said(reply)),
-            Ok(None) => Ok(Word::Gone),
+            Ok(Some(reply)) => Ok(ReplyOutcome::Received(reply)),
+            Ok(None) => Ok(ReplyOutcome::Closed),
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
-                Ok(Word::Silent)
+                Ok(ReplyOutcome::TimedOut)
             }
             Err(error) => Err(error),
         };
@@ -167,7 +169,7 @@ impl Client {
         word
     }
 
-    /// Waits for the next control message and drops output on the way.
+    /// Waits for the next control message, discarding container output.
     pub fn reply(&mut self) -> io::Result<Option<Reply>> {
         loop {
             match self.receive()? {

@@ -1,34 +1,34 @@
-//! One client of the monitor: bytes in, bytes out, never blocking, always bounded.
+//! The monitor's side of a client connection, with non-blocking I/O and bounded buffers.
 
 use crate::monitor::core::ClientId;
 use crate::monitor::protocol::{self, Kind, Reply, Request};
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 
-/// How much output may wait for a slow client before the container's output is no longer read, in bytes.
+/// When this much output is queued for a client, the monitor stops reading from the container.
 pub(super) const WAITING_BYTES_MAX: usize = 256 * 1024;
 
-/// One client.
+/// A client connected to the monitor.
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) id: ClientId,
     pub(super) stream: UnixStream,
     input: Vec<u8>,
     output: Vec<u8>,
-    /// It wants output of these two.
+    /// True if the client is attached to stdout.
     pub(super) stdout: bool,
     pub(super) stderr: bool,
-    /// It writes to stdin.
+    /// True if the client is attached to stdin.
     pub(super) stdin: bool,
-    /// It cleans up after the end.
+    /// True if the client will clean up after the container exits.
     pub(super) cleans_up: bool,
-    /// The process whose start it waits for.
+    /// The id of the exec whose start the client is waiting for.
     pub(super) exec: Option<String>,
-    /// Its first frame was a `Hello` of a version we know.
+    /// True once the client has sent a valid `Hello`.
     greeted: bool,
 }
 
-/// What came from a client.
+/// A frame received from a client.
 #[derive(Debug)]
 pub(super) enum Incoming {
     Request(Request),
@@ -54,12 +54,12 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Whether bytes wait to be written.
+    /// Returns true if output is queued.
     pub(super) fn has_output(&self) -> bool {
         !self.output.is_empty()
     }
 
-    /// Whether it is so slow that the container's output must wait.
+    /// Returns true if the output queue exceeds [`WAITING_BYTES_MAX`].
     pub(super) fn is_full(&self) -> bool {
         self.output.len() > WAITING_BYTES_MAX
     }
@@ -72,7 +72,7 @@ impl Connection {
         protocol::put(&mut self.output, kind, bytes);
     }
 
-    /// Writes what the socket takes; `false` when the client is gone.
+    /// Writes queued output without blocking. Returns false if the client has disconnected.
     pub(super) fn flush(&mut self) -> bool {
         while !self.output.is_empty() {
             match self.stream.write(&self.output) {
@@ -89,7 +89,7 @@ impl Connection {
         true
     }
 
-    /// Reads once and hands out whole frames; an error means the client is gone or speaks nonsense.
+    /// Reads once and returns the complete frames. Fails on disconnect or a protocol violation.
     pub(super) fn fill(&mut self) -> io::Result<Vec<Incoming>> {
         let mut bytes = [0u8; 8 * 1024];
         match self.stream.read(&mut bytes) {
@@ -109,12 +109,12 @@ impl Connection {
                     Ok(_) if !self.greeted => return Err(io::Error::other("no greeting")),
                     Ok(request) => {
                         if let Request::Attach { stdin, .. } = request {
-                            // Its first input may be in the same read.
+                            // Set this now, because stdin frames may follow in the same read.
                             self.stdin = stdin;
                         }
                         frames.push(Incoming::Request(request));
                     }
-                    // A request of a newer client: it is told, and the connection goes on.
+                    // Probably a request from a newer client. Reject it but keep the connection.
                     Err(_) => self.reply(&Reply::Refused { message: "this monitor is older than the command".into() }),
                 },
                 Kind::Stdin if self.stdin => frames.push(Incoming::Stdin(bytes.to_vec())),
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn input_in_the_same_read_as_its_attachment_is_taken() {
+    fn stdin_in_the_same_read_as_attach_is_accepted() {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
         let mut connection = Connection::new(ClientId(0), ours).unwrap();
         let mut bytes = Vec::new();
@@ -147,7 +147,7 @@ mod tests {
         assert!(
             matches!(&frames[..], [Incoming::Request(Request::Attach { .. }), Incoming::Stdin(text)] if text == b"early")
         );
-        // Who has not attached has no input to give.
+        // A client that has not attached may not send stdin.
         let (ours, mut theirs) = UnixStream::pair().unwrap();
         let mut connection = Connection::new(ClientId(0), ours).unwrap();
         let mut bytes = Vec::new();

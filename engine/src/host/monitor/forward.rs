@@ -1,12 +1,11 @@
-//! Published ports that the kernel cannot lead to a container: those of `[::1]`, those of the host's IPv6 addresses where the
-//! container has none, and those of users without root's rights. In: listening addresses, each with a target, perhaps the network
-//! namespace in which the targets are. Out: bytes and datagrams carried to them and back.
+//! A userspace TCP and UDP proxy for published ports that the kernel cannot forward: ports on
+//! `[::1]`, IPv6 ports of IPv4-only containers, and rootless ports.
 //!
-//! Threads of the monitor, which sleep until somebody connects; each has a table of files of its own. Bounded in connections, in
-//! clients of UDP and in what waits for a slow side.
+//! The proxy runs on monitor threads that sleep while idle, each with its own descriptor table.
+//! Connections, UDP clients and buffers are all bounded.
 
 use crate::host::network::reserve;
-use crate::host::network::resolver::door::only_resolvers_have;
+use crate::host::network::resolver::redirect::only_resolvers_have;
 use crate::network::publish::Forward;
 use crate::network::{Error, Step};
 use container::Protocol;
@@ -25,24 +24,25 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// How many ports one thread forwards: each is an open file of its thousand, and so are connections and clients.
+/// Ports per thread. Ports, connections and UDP clients together must fit the limit of 1024
+/// descriptors.
 const PORTS_A_THREAD: usize = 200;
-/// How many ports one monitor forwards. Further ones are only held.
+/// Maximum number of ports that one monitor proxies. Additional ports are only reserved.
 pub(super) const FORWARDS_MAX: usize = 64 * PORTS_A_THREAD;
-/// How many connections a thread carries at a time; a further one takes the place of the one that was silent longest.
+/// Maximum connections per thread. A new connection evicts the one that has been idle longest.
 const PAIRS_MAX: usize = 256;
-/// How many are accepted before those that are there get their turn.
+/// Maximum connections accepted per round, so that existing ones are not starved.
 const ACCEPTED_MAX: usize = 32;
-/// How many clients of UDP are remembered at a time; the one that was silent longest is forgotten.
+/// Maximum UDP clients per thread. A new client evicts the one that has been idle longest.
 const CLIENTS_MAX: usize = 256;
-/// How long a silent client of UDP is remembered; the kernel's own time for a flow without an answer.
+/// Idle timeout for UDP clients, equal to the kernel's conntrack timeout for unreplied flows.
 const SILENT: Duration = Duration::from_secs(30);
-/// How much waits for a side that does not read, in bytes each way.
+/// Buffer limit per direction of a connection.
 const WAITING_BYTES_MAX: usize = 32 * 1024;
 /// The thread's stack, in bytes.
 const STACK_BYTES: usize = 128 * 1024;
 
-/// The listening ends; their ports are held as long as they are.
+/// Listening sockets, each with its target address.
 #[derive(Debug)]
 struct Listeners(Vec<(Listener, SocketAddr)>);
 
@@ -53,7 +53,7 @@ enum Listener {
 }
 
 impl Listeners {
-    /// Listens on every address; one of a family that this host lacks is left out.
+    /// Listens on every address, skipping address families that the host does not support.
     fn open(forwards: &[Forward]) -> Result<Self, Error> {
         let mut listeners = Vec::new();
         for forward in forwards {
@@ -63,7 +63,7 @@ impl Listeners {
             let fd = match bound {
                 Ok(Some(fd)) => fd,
                 Ok(None) => continue,
-                // Whoever has the port on all addresses answers on this one too.
+                // The socket bound to the wildcard address serves this address too.
                 Err(_) if forward.beside => continue,
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
                     if only_resolvers_have(forward.listen.ip(), forward.listen.port(), forward.protocol) {
@@ -80,8 +80,8 @@ impl Listeners {
                     Listener::Udp(socket)
                 }
                 _ => {
-                    // Connections inherit it: those that end here hold the port against no later monitor. Who listens holds it
-                    // against everybody all the same.
+                    // Accepted connections inherit `SO_REUSEADDR`, so lingering ones do not block
+                    // the next monitor from binding. The listener still has the port exclusively.
                     setsockopt(&fd, sockopt::ReuseAddr, &true).map_err(io::Error::from).step(step)?;
                     listen(&fd, Backlog::MAXALLOWABLE).map_err(io::Error::from).step(step)?;
                     let socket = TcpListener::from(fd);
@@ -95,12 +95,14 @@ impl Listeners {
     }
 }
 
-/// Listens on every address and carries from now on. `inside` is the file of the namespace in which the targets are.
-pub(super) fn lead(forwards: &[Forward], inside: Option<&Path>) -> Result<Vec<Carrying>, Error> {
+/// Starts proxy threads for `forwards`. `inside` is the network namespace from which to connect to
+/// the targets.
+pub(super) fn lead(forwards: &[Forward], inside: Option<&Path>) -> Result<Vec<ProxyThread>, Error> {
     let leading = forwards.chunks(PORTS_A_THREAD).take(FORWARDS_MAX / PORTS_A_THREAD).map(|part| {
         let (part, inside) = (part.to_vec(), inside.map(Path::to_owned));
-        Carrying::begin(move |over| {
-            // A kernel without the call has one table for all, and room for few ports.
+        ProxyThread::begin(move |over| {
+            // If the kernel cannot unshare the descriptor table, all threads share one limit and
+            // fewer ports fit.
             kernel::descriptor::own_files(over).ok();
             let listeners = Listeners::open(&part)?;
             if let Some(netns) = inside {
@@ -113,17 +115,19 @@ pub(super) fn lead(forwards: &[Forward], inside: Option<&Path>) -> Result<Vec<Ca
     leading.collect()
 }
 
-/// A thread at work. Once this is dropped it has ended, and its ports are free: a monitor may live on with its last words.
+/// A running proxy thread. Dropping it joins the thread and frees its ports, even if the monitor
+/// keeps running.
 #[derive(Debug)]
-pub(super) struct Carrying {
+pub(super) struct ProxyThread {
     stop: Option<OwnedFd>,
     thread: Option<JoinHandle<()>>,
-    /// The other end, which the thread has open for itself.
+    /// The read end of the `stop` pipe, which the thread polls.
     _over: Arc<OwnedFd>,
 }
 
-impl Carrying {
-    /// Starts a thread that prepares and then carries until this is dropped; returns once it is prepared.
+impl ProxyThread {
+    /// Spawns a thread that calls `prepare` and then proxies until the handle is dropped. Returns
+    /// once `prepare` has finished.
     fn begin(prepare: impl FnOnce(BorrowedFd<'_>) -> Result<Listeners, Error> + Send + 'static) -> Result<Self, Error> {
         let step = || "start the thread that forwards ports".to_owned();
         let (over, stop) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC).map_err(io::Error::from).step(step)?;
@@ -133,7 +137,7 @@ impl Carrying {
         let work = move || match prepare(own.as_fd()) {
             Ok(Listeners(listeners)) => {
                 tell.send(Ok(())).ok();
-                Carrier { listeners, pairs: Vec::new(), clients: HashMap::new(), over: own }.run();
+                ProxyLoop { listeners, pairs: Vec::new(), clients: HashMap::new(), over: own }.run();
             }
             Err(error) => drop(tell.send(Err(error))),
         };
@@ -144,10 +148,10 @@ impl Carrying {
     }
 }
 
-impl Drop for Carrying {
+impl Drop for ProxyThread {
     fn drop(&mut self) {
         drop(self.stop.take());
-        // It never waits for anything but this.
+        // The thread blocks only in `poll`, so it exits as soon as the pipe closes.
         self.thread.take().map(JoinHandle::join);
     }
 }
@@ -165,7 +169,7 @@ impl Half {
         !self.ended && self.waiting.len() < WAITING_BYTES_MAX
     }
 
-    /// Reads and writes what goes without waiting; an error ends the connection.
+    /// Moves as much data as possible without blocking. On error, the connection must be closed.
     fn pump(&mut self, mut from: &TcpStream, mut to: &TcpStream) -> io::Result<()> {
         let mut buffer = [0; 8 * 1024];
         while self.wants_more() {
@@ -187,14 +191,14 @@ impl Half {
         }
         if self.ended && self.waiting.is_empty() && !self.told {
             self.told = true;
-            // It may have closed already.
+            // The peer may already have closed the connection.
             to.shutdown(Shutdown::Write).ok();
         }
         Ok(())
     }
 }
 
-/// One connection and its continuation.
+/// A proxied connection: the client socket and the socket to the container.
 #[derive(Debug)]
 struct Pair {
     client: TcpStream,
@@ -210,11 +214,11 @@ impl Pair {
         let family = if target.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
         let fd = socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None)?;
         match connect(fd.as_raw_fd(), &SockaddrStorage::from(target)) {
-            // What it comes to is told with the first byte.
+            // A failed connect is reported by the first read or write.
             Ok(()) | Err(nix::Error::EINPROGRESS) => {}
             Err(error) => return Err(error.into()),
         }
-        // Small answers at once, as without us.
+        // Disable Nagle's algorithm so that the proxy does not delay small messages.
         setsockopt(&fd, sockopt::TcpNoDelay, &true)?;
         client.set_nodelay(true)?;
         Ok(Self {
@@ -230,12 +234,13 @@ impl Pair {
         self.there.told && self.back.told
     }
 
-    /// Says that it is over. It is taken out at the end of a round, whose numbers must hold.
+    /// Marks the connection as closed. It is removed after the poll round, so that indices stay
+    /// valid.
     fn end(&mut self) {
         (self.there.told, self.back.told) = (true, true);
     }
 
-    /// What each side is waited for; nothing for a side that owes nothing.
+    /// Returns the poll flags for the client and server sockets.
     fn wants(&self) -> [PollFlags; 2] {
         let side = |reads: &Half, writes: &Half| {
             let mut flags = PollFlags::empty();
@@ -246,7 +251,7 @@ impl Pair {
         [side(&self.there, &self.back), side(&self.back, &self.there)]
     }
 
-    /// Carries what goes; `false` when it is over.
+    /// Relays data in both directions. Returns false once the connection is finished.
     fn carry(&mut self) -> bool {
         self.last = Instant::now();
         let carried =
@@ -262,17 +267,17 @@ struct Client {
     last: Instant,
 }
 
-/// The loop.
+/// The state of a proxy thread's event loop.
 #[derive(Debug)]
-struct Carrier {
+struct ProxyLoop {
     listeners: Vec<(Listener, SocketAddr)>,
     pairs: Vec<Pair>,
     clients: HashMap<(usize, SocketAddr), Client>,
-    /// Its other end is closed when it is over.
+    /// A pipe whose write end is closed to stop the thread.
     over: Arc<OwnedFd>,
 }
 
-/// What became ready.
+/// The source of a poll event.
 #[derive(Debug, Clone, Copy)]
 enum What {
     Listener(usize),
@@ -281,7 +286,7 @@ enum What {
     Over,
 }
 
-impl Carrier {
+impl ProxyLoop {
     fn run(mut self) {
         loop {
             for what in self.wait() {
@@ -338,7 +343,7 @@ impl Carrier {
                         let open = self.pairs.iter_mut().filter(|pair| !pair.is_over());
                         open.min_by_key(|pair| pair.last).into_iter().for_each(Pair::end);
                     }
-                    // A container that cannot be reached closes its clients' connections.
+                    // If the container is unreachable, the client connection is dropped.
                     self.pairs.extend(Pair::new(client, *target));
                 }
             }
@@ -357,7 +362,7 @@ impl Carrier {
                         },
                     };
                     client.last = Instant::now();
-                    // Lost, as on any way.
+                    // Ignore errors: UDP may drop datagrams.
                     client.socket.send(&buffer[..count]).ok();
                 }
             }
@@ -374,7 +379,7 @@ impl Carrier {
                     client.last = Instant::now();
                     listener.send_to(&buffer[..count], key.1).ok();
                 }
-                // Nobody listens there: the next datagram tries again.
+                // Nothing is listening in the container; the next datagram tries again.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
                 Err(_) => return,
             }
@@ -394,19 +399,19 @@ fn datagrams_to(target: SocketAddr) -> io::Result<UdpSocket> {
 mod tests {
     use super::*;
 
-    /// A carrier from a free port to `target`; its own address, and what keeps it.
-    fn carried(protocol: Protocol, target: SocketAddr) -> (SocketAddr, Carrying) {
+    /// Starts a proxy from a free port to `target` and returns its address and handle.
+    fn carried(protocol: Protocol, target: SocketAddr) -> (SocketAddr, ProxyThread) {
         let listen: SocketAddr = "127.0.0.1:0".parse().unwrap();
         let listeners = Listeners::open(&[Forward { listen, protocol, target, beside: false }]).unwrap();
         let address = match &listeners.0[0].0 {
             Listener::Tcp(socket) => socket.local_addr(),
             Listener::Udp(socket) => socket.local_addr(),
         };
-        (address.unwrap(), Carrying::begin(|_| Ok(listeners)).unwrap())
+        (address.unwrap(), ProxyThread::begin(|_| Ok(listeners)).unwrap())
     }
 
     #[test]
-    fn a_connection_is_carried_both_ways_to_its_end() {
+    fn connection_is_proxied_both_ways_until_eof() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let (address, carrying) = carried(Protocol::Tcp, server.local_addr().unwrap());
         let serve = std::thread::spawn(move || {
@@ -423,7 +428,7 @@ mod tests {
         client.read_to_end(&mut received).unwrap();
         assert!(received == sent, "{} of {} bytes", received.len(), sent.len());
         serve.join().unwrap();
-        // Nobody listens any more: the connection ends.
+        // The server is gone, so the proxy closes new connections.
         let mut client = TcpStream::connect(address).unwrap();
         assert!(matches!(client.read(&mut [0; 1]), Ok(0) | Err(_)));
         drop(carrying);
@@ -431,11 +436,11 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_free_for_the_next_monitor_although_a_connection_of_the_last_lingers() {
+    fn port_can_be_rebound_despite_a_lingering_connection() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let (address, carrying) = carried(Protocol::Tcp, server.local_addr().unwrap());
         let mut client = TcpStream::connect(address).unwrap();
-        // The container's side ends first, and the client never does.
+        // The container closes its side while the client stays connected.
         drop(server.accept().unwrap());
         assert_eq!(client.read(&mut [0]).unwrap(), 0);
         assert!(reserve::bind(address.ip(), address.port(), Protocol::Tcp).is_err(), "it is held");
@@ -444,10 +449,10 @@ mod tests {
     }
 
     #[test]
-    fn more_ports_than_one_thread_has_files_for_are_led_and_one_that_is_taken_is_told() {
+    fn ports_are_spread_over_threads_and_conflicts_are_reported() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let target = server.local_addr().unwrap();
-        // Addresses that no other test has.
+        // Use addresses that no other test binds.
         let forward = |number: usize| {
             let [_, _, high, low] = u32::try_from(number).unwrap().to_be_bytes();
             Forward { listen: ([127, 91, high, low], 18_091).into(), protocol: Protocol::Tcp, target, beside: false }

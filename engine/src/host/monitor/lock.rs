@@ -1,9 +1,12 @@
-//! `monitor.lock` in a container's run folder: whoever holds it is, or is about to be, the container's monitor.
+//! `monitor.lock` in a container's run directory, which is locked while the container has a
+//! monitor.
 //!
-//! The launcher takes it before it executes the monitor and hands the open file on; the monitor keeps it until it ends or
-//! becomes the cleanup. So a monitor is seen from before its birth to after its last word, whatever becomes of its launcher.
-//! An open-file-description lock, since such a lock is inherited with the descriptor and can be asked about without being
-//! taken: `ps` never stands in a launcher's way. `fcntl_locking(2)`
+//! The launcher takes the lock and passes the descriptor to the monitor, which holds it until the
+//! container's final exit. The lock thus covers the monitor's startup even if the launcher is
+//! killed.
+//!
+//! It is an open file description lock (`fcntl_locking(2)`). Such locks are inherited and can be
+//! tested without acquiring them, so `ps` never blocks a launcher.
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
@@ -12,12 +15,11 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// The file's name.
 const LOCK: &str = "monitor.lock";
-/// How often a lock that is about to be given back is looked at.
+/// Polling interval while waiting for the lock to be released.
 const LOOK: Duration = Duration::from_millis(2);
 
-/// Takes the right to be the monitor of the container with this run folder; `None` while another has it.
+/// Tries to take the monitor lock in `run`. Returns `None` if it is already held.
 pub fn take(run: &Path) -> io::Result<Option<File>> {
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(run.join(LOCK))?;
     match fcntl(&file, FcntlArg::F_OFD_SETLK(&whole())) {
@@ -27,7 +29,8 @@ pub fn take(run: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Whether a monitor lives; `None` when no lock was ever made here (a monitor of an older version may live).
+/// Returns whether the lock is held, or `None` if there is no lock file. Monitors of older versions
+/// create none.
 pub fn held(run: &Path) -> Option<bool> {
     let file = File::open(run.join(LOCK)).ok()?;
     let mut lock = whole();
@@ -41,9 +44,9 @@ fn whole() -> libc::flock {
     libc::flock { l_type: short(libc::F_WRLCK), l_whence: short(libc::SEEK_SET), l_start: 0, l_len: 0, l_pid: 0 }
 }
 
-/// Waits until no monitor lives; `false` when one still does after `patience`.
-pub fn await_free(run: &Path, patience: Duration) -> bool {
-    let deadline = Instant::now() + patience;
+/// Waits for the lock to be released. Returns false on timeout.
+pub fn await_free(run: &Path, timeout: Duration) -> bool {
+    let deadline = Instant::now() + timeout;
     while held(run) == Some(true) {
         if Instant::now() >= deadline {
             return false;
@@ -58,20 +61,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_is_one_monitors_and_goes_with_its_last_descriptor() {
-        let room = std::env::temp_dir().join(format!("shoal-monitor-lock-{}", std::process::id()));
-        std::fs::create_dir_all(&room).unwrap();
-        assert_eq!(held(&room), None);
-        let first = take(&room).unwrap().expect("free");
+    fn lock_is_exclusive_and_released_with_its_last_descriptor() {
+        let scratch = std::env::temp_dir().join(format!("shoal-monitor-lock-{}", std::process::id()));
+        std::fs::create_dir_all(&scratch).unwrap();
+        assert_eq!(held(&scratch), None);
+        let first = take(&scratch).unwrap().expect("free");
         let inherited = first.try_clone().unwrap();
-        assert_eq!(held(&room), Some(true));
-        assert!(take(&room).unwrap().is_none());
+        assert_eq!(held(&scratch), Some(true));
+        assert!(take(&scratch).unwrap().is_none());
         drop(first);
-        assert_eq!(held(&room), Some(true), "the copy keeps it");
-        assert!(!await_free(&room, Duration::from_millis(5)));
+        assert_eq!(held(&scratch), Some(true), "the copy keeps it");
+        assert!(!await_free(&scratch, Duration::from_millis(5)));
         drop(inherited);
-        assert_eq!(held(&room), Some(false));
-        assert!(await_free(&room, Duration::ZERO) && take(&room).unwrap().is_some());
-        std::fs::remove_dir_all(&room).unwrap();
+        assert_eq!(held(&scratch), Some(false));
+        assert!(await_free(&scratch, Duration::ZERO) && take(&scratch).unwrap().is_some());
+        std::fs::remove_dir_all(&scratch).unwrap();
     }
 }

@@ -1,6 +1,5 @@
-//! Notices that the kernel kills in a container for want of memory, at once: cgroup v1 raises a counter, v2 touches a file.
-//!
-//! In: a cgroup. Out: a descriptor that becomes readable. Nothing wakes up while nothing happens.
+//! Detects OOM kills in a container without periodic polling, using an eventfd on cgroup v1 and
+//! inotify on v2.
 
 use crate::host::cgroup;
 use std::fs::{self, File};
@@ -11,9 +10,9 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 #[derive(Debug)]
 pub(super) struct Oom {
     signal: OwnedFd,
-    /// v1 tells before it kills; the count follows.
+    /// True on cgroup v1, which notifies before the kill counter is incremented.
     early: bool,
-    /// How many kills were told already.
+    /// Number of kills already reported.
     told: u64,
 }
 
@@ -33,7 +32,8 @@ impl Oom {
         Some(Self { signal, early, told: 0 })
     }
 
-    /// Whether the kernel has killed since the last answer. `woken` is whether the descriptor was readable.
+    /// Returns true if an OOM kill occurred since the last call. Pass `woken` if the descriptor was
+    /// readable.
     pub(super) fn happened(&mut self, path: &str, woken: bool) -> bool {
         if woken {
             let mut told = [0u8; 1024];

@@ -1,7 +1,7 @@
-//! The resolvers of a container's networks, watched by its monitor: one that dies is started anew.
+//! Supervises the DNS resolvers of a container's networks and restarts any that die.
 //!
-//! In: what connects the container (`network.json`), what each resolver says of itself. Out: handles to poll, a time to look
-//! again. All monitors of a network notice at once; they look at different times, and the first of them has it started.
+//! All monitors on a network notice a resolver's exit at once. Each waits a different delay, and
+//! the first to check restarts it.
 
 use crate::host::file;
 use crate::host::network::resolver;
@@ -12,34 +12,35 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// How far apart the monitors of a network look after its resolver has ended.
+/// Maximum jitter before a monitor checks on an exited resolver.
 const SPREAD_MS: u32 = 500;
-/// When a resolver that could not be started is tried again.
+/// Retry delay after a resolver failed to start.
 const AGAIN: Duration = Duration::from_secs(5);
-/// When one that was started, or that another monitor is starting, is asked again who it is.
+/// Delay before checking again on a resolver that is still starting.
 const SOON: Duration = Duration::from_millis(200);
 
 /// The resolvers of one container.
 #[derive(Debug, Default)]
 pub(super) struct Resolvers {
     alive: Vec<OwnedFd>,
-    /// When they are looked at next.
+    /// Time of the next check.
     pub(super) due: Option<Instant>,
 }
 
 impl Resolvers {
-    /// What becomes readable when one of them ends.
+    /// Returns descriptors that become readable when a resolver exits.
     pub(super) fn handles(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         self.alive.iter().map(AsFd::as_fd)
     }
 
-    /// One has ended: looks after a while that is another in every monitor.
+    /// Schedules a check after a resolver has exited. The delay is derived from our PID to stagger
+    /// the monitors.
     pub(super) fn ended(&mut self) {
         self.alive.clear();
         self.due = Some(Instant::now() + Duration::from_millis(u64::from(std::process::id() % SPREAD_MS)));
     }
 
-    /// Looks at the next turn of the loop.
+    /// Schedules an immediate check.
     pub(super) fn look_anew(&mut self) {
         self.alive.clear();
         self.due = Some(Instant::now());
@@ -57,7 +58,7 @@ impl Resolvers {
             };
             match revived {
                 Ok(Some(handle)) => self.alive.push(handle),
-                // Its names are missed until the next look; the container goes on.
+                // Name resolution may fail until the next check; the container keeps running.
                 Ok(None) => self.due = Some(Instant::now() + SOON),
                 Err(_) => self.due = Some(self.due.unwrap_or_else(|| Instant::now() + AGAIN)),
             }
@@ -65,7 +66,7 @@ impl Resolvers {
     }
 }
 
-/// The folders of the networks that have a resolver and this container.
+/// Returns the run directories of the container's networks that have a resolver.
 fn folders(plan: &Plan) -> Vec<PathBuf> {
     if plan.networks.as_os_str().is_empty() {
         return Vec::new();

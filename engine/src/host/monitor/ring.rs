@@ -1,9 +1,8 @@
-//! The monitors of one engine watch each other in a ring: each watches the next one by container id, and the last one the first.
+//! The monitors of an engine supervise each other in a ring ordered by container id.
 //!
-//! In: the run folders and states of the other containers. Out: handles to poll, and the command `container cleanup` for each
-//! container whose monitor was killed. That command decides what follows, under the container's lock: several watchers that notice one
-//! death do no harm. However many monitors there are, each holds one descriptor for its neighbour and wakes up only when that one ends
-//! or another comes between them.
+//! Each monitor watches the next one and runs `container cleanup` if that monitor is killed. The
+//! command takes the container's lock, so duplicate runs are harmless. A monitor holds one
+//! descriptor for its successor and wakes only when that one exits or a new one joins between them.
 
 use super::lock;
 use crate::container::record::State;
@@ -20,13 +19,14 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Pause between the end or start of a neighbour and the next look: when many end at once, a monitor looks once.
+/// Delay between a change of neighbours and the next scan, so that many exits cause only one scan.
 const SOON: Duration = Duration::from_millis(100);
-/// Pause after a cleanup that has changed nothing.
+/// Delay before retrying an unsuccessful cleanup.
 const AGAIN: Duration = Duration::from_secs(5);
-/// Maximum number of cleanups that one monitor runs at once. Each is a process that stops a container.
+/// Maximum number of cleanups that one monitor runs at once. Each is a process that stops a
+/// container.
 const CLEANUPS_MAX: usize = 16;
-/// The folder of all run folders, seen from a monitor's own, which is its working directory.
+/// The parent of all run directories, relative to the monitor's working directory.
 const ALL: &str = "..";
 
 /// A monitor's progress in joining the ring.
@@ -35,9 +35,9 @@ enum Place {
     /// Its container has not been started yet.
     #[default]
     Outside,
-    /// The monitor before it does not know of it yet.
+    /// The predecessor has not been notified yet.
     New,
-    /// It watches, and is watched.
+    /// The monitor has joined the ring.
     Member,
 }
 
@@ -45,34 +45,34 @@ enum Place {
 #[derive(Debug, Default)]
 pub(super) struct Ring {
     place: Place,
-    /// Readable when the next monitor has ended.
+    /// A pidfd of the next monitor.
     next: Option<OwnedFd>,
     cleanups: Vec<Cleanup>,
-    /// Time of the next look.
+    /// Time of the next scan.
     pub(super) due: Option<Instant>,
     /// The connection to the monitor before this one, until that one answers.
     told: Option<OwnedFd>,
 }
 
-/// A command that sees to the container of a killed monitor.
+/// A `container cleanup` process for a container whose monitor was killed.
 #[derive(Debug)]
 struct Cleanup {
     id: String,
     process: ProcessId,
-    /// Readable when it has ended; `None` from then on.
+    /// A pidfd of the process; `None` after it has exited.
     handle: Option<OwnedFd>,
-    /// Earliest time for another one.
+    /// Earliest time for a retry.
     again: Instant,
 }
 
-/// The state of a container's monitor, as its files tell it.
+/// The state of another monitor, derived from its lock and state files.
 #[derive(Debug)]
 enum Found {
-    /// It lives.
+    /// The monitor is alive; this is its pidfd.
     Alive(OwnedFd),
-    /// It was killed, and its container should run.
+    /// The monitor died while its container was active.
     Killed,
-    /// It has ended in order, or has not begun: then it will say so.
+    /// The monitor exited normally, or is still starting and will announce itself.
     Neither,
 }
 
@@ -92,7 +92,7 @@ impl Ring {
         self.told = None;
     }
 
-    /// Joins at the next turn of the loop. By now the container's state must say who its monitor is.
+    /// Schedules joining the ring. The saved state must name this monitor before the next scan.
     pub(super) fn join(&mut self) {
         if self.place == Place::Outside {
             self.place = Place::New;
@@ -100,18 +100,19 @@ impl Ring {
         }
     }
 
-    /// Another monitor has joined, and took this one for the one before it.
+    /// Handles a notification from a monitor that considers this one its predecessor.
     pub(super) fn joined(&mut self, plan: &Plan) {
         match self.place {
-            // This one watches nobody yet, and may never do.
+            // We are not in the ring yet and may never be, so pass the notification to our
+            // predecessor.
             Place::Outside => self.told = walk(&plan.id, Direction::Back).find_map(|id| tell(&id)),
             Place::New | Place::Member => self.changed(),
         }
     }
 
-    /// Looks a moment later: a neighbour or a cleanup has ended, or another monitor has joined.
+    /// Schedules a scan after a neighbour or cleanup has exited, or another monitor has joined.
     pub(super) fn changed(&mut self) {
-        // Not polled any more; a living one is found again.
+        // Stop polling the successor. The scan finds it again if it is alive.
         self.next = None;
         for cleanup in self.cleanups.iter_mut().filter(|cleanup| !cleanup.process.alive()) {
             cleanup.handle = None;
@@ -123,7 +124,7 @@ impl Ring {
         self.due = Some(self.due.map_or(time, |due| due.min(time)));
     }
 
-    /// Finds the next living monitor, and has the containers of killed ones on the way there seen to.
+    /// Finds the next live monitor and starts a cleanup for each killed one before it.
     pub(super) fn look(&mut self, plan: &Plan) {
         self.due = None;
         self.next = None;
@@ -145,11 +146,12 @@ impl Ring {
         }
         self.cleanups.retain(|cleanup| cleanup.handle.is_some() || killed.contains(&cleanup.id));
         for id in killed {
-            self.see_to(id);
+            self.start_cleanup(id);
         }
     }
 
-    /// Leaves the next monitor to the one before this one. The returned connection is to be kept for a while.
+    /// Leaves the ring and notifies the predecessor. Keep the returned connection open so that the
+    /// message can be read.
     pub(super) fn leave(self, plan: &Plan) -> Option<OwnedFd> {
         if self.place == Place::Outside {
             return None;
@@ -157,8 +159,8 @@ impl Ring {
         walk(&plan.id, Direction::Back).find_map(|id| tell(&id))
     }
 
-    /// Begins a cleanup, unless one runs or has just failed.
-    fn see_to(&mut self, id: String) {
+    /// Starts a cleanup, unless one is running or failed recently.
+    fn start_cleanup(&mut self, id: String) {
         let now = Instant::now();
         if let Some(former) = self.cleanups.iter().position(|cleanup| cleanup.id == id) {
             let Cleanup { handle, again, .. } = &self.cleanups[former];
@@ -171,7 +173,7 @@ impl Ring {
             self.cleanups.remove(former);
         }
         if self.cleanups.iter().filter(|cleanup| cleanup.handle.is_some()).count() >= CLEANUPS_MAX {
-            // The end of one of them is the next time to look.
+            // The next scan runs when one of the cleanups exits.
             return;
         }
         match clean_up(&id) {
@@ -183,8 +185,9 @@ impl Ring {
     }
 }
 
-/// Goes once round the ring from the container `own`, without it. The folder is read anew for each step, since a monitor must not need
-/// more memory where there are more containers; nearly always the first step is the last.
+/// Iterates over the other container ids in ring order, starting next to `own`.
+///
+/// Each step rereads the directory to keep memory use constant. One step is almost always enough.
 fn walk(own: &str, direction: Direction) -> impl Iterator<Item = String> {
     let step = move |last: Option<&String>| {
         let all = fs::read_dir(ALL).into_iter().flatten().flatten();
@@ -194,7 +197,7 @@ fn walk(own: &str, direction: Direction) -> impl Iterator<Item = String> {
 }
 
 fn find(plan: &Plan, id: &str, boot_id: &str) -> Found {
-    // First the lock, then the state: a monitor writes its last word before it gives the lock back.
+    // Check the lock before the state: a monitor saves its final state before it releases the lock.
     let held = lock::held(&Path::new(ALL).join(id));
     let state: State = match State::load(&plan.data.with_file_name(id), &Path::new(ALL).join(id)) {
         Ok(state) => state,
@@ -204,14 +207,15 @@ fn find(plan: &Plan, id: &str, boot_id: &str) -> Found {
         return Found::Neither;
     }
     match (state.monitor.open(), held) {
-        // One of an older version has no lock.
+        // Monitors of older versions have no lock file.
         (Some(handle), Some(true) | None) => Found::Alive(handle),
         (None, Some(true)) => Found::Neither,
         (_, Some(false)) | (None, None) => Found::Killed,
     }
 }
 
-/// Tells a monitor that it has another neighbour; `None` where none listens. Never waits, not even for one that is stopped.
+/// Notifies a monitor that its neighbours changed, without blocking. Returns `None` if it is not
+/// listening.
 fn tell(id: &str) -> Option<OwnedFd> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let stream = socket(AddressFamily::Unix, SockType::Stream, flags, None).ok()?;
@@ -223,12 +227,12 @@ fn tell(id: &str) -> Option<OwnedFd> {
     Some(stream)
 }
 
-/// Starts the command that the container's own monitor would have become in the end.
+/// Spawns the cleanup command from the container's `monitor.json`.
 fn clean_up(id: &str) -> io::Result<(ProcessId, OwnedFd)> {
     let plan: Plan = file::load(&Path::new(ALL).join(id).join("monitor.json")).map_err(io::Error::other)?;
     let (program, arguments) = plan.cleanup.split_first().ok_or(io::ErrorKind::InvalidData)?;
     let mut command = Command::new(program);
-    // Its end is heard of with that of every other child.
+    // The main loop reaps this child along with the orphans.
     let child = command.args(arguments).current_dir("/").stdin(Stdio::null()).spawn()?;
     let pid = i32::try_from(child.id()).map_err(io::Error::other)?;
     Ok((ProcessId::of(pid).unwrap_or_default(), kernel::process::pidfd_open(pid)?))

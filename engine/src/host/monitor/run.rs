@@ -1,9 +1,7 @@
-//! The shell of the monitor: one poll loop that tells [`Core`] what has happened and carries out
-//! what it decides.
+//! The monitor's poll loop, which feeds events to [`Core`] and executes its actions.
 //!
-//! In: the plan, the container's process, its pipes or terminal, clients. Out: processes, signals,
-//! files, replies. What needs no decision about the container's life stays here: streams, further
-//! processes ([`execs`]), ports, resolvers, and the ring of monitors.
+//! Work that involves no lifecycle decision is handled here directly: streams, exec processes
+//! ([`execs`]), ports, resolvers and the ring of monitors.
 
 mod deliver;
 mod execs;
@@ -14,7 +12,7 @@ mod streams;
 
 use super::child::{self, Child, StartError};
 use super::connection::{Connection, Incoming};
-use super::forward::{self, Carrying, FORWARDS_MAX};
+use super::forward::{self, FORWARDS_MAX, ProxyThread};
 use super::oom::Oom;
 use super::resolvers::Resolvers;
 use super::ring::Ring;
@@ -31,7 +29,7 @@ use crate::monitor::{PLAN_VERSION, Plan};
 use crate::network::Attachment;
 use crate::process::ProcessId;
 use execs::Execs;
-use probe::{Probe, Remains};
+use probe::{Leftovers, Probe};
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -45,37 +43,33 @@ use streams::Streams;
 /// Maximum number of clients that one monitor serves. A further one waits in the socket's queue.
 const CLIENTS_MAX: usize = 256;
 
-/// Why a monitor could not begin.
+/// An error during monitor startup.
 #[derive(Debug, thiserror::Error)]
 pub enum MonitorError {
-    /// Not called as the engine calls it.
-    #[error("usage: shoal-monitor RUN-FOLDER (the engine starts it; it is no command for people)")]
+    /// The command-line arguments are invalid.
+    #[error("usage: shoal-monitor RUN-FOLDER (internal: started by shoal, not meant to be run by hand)")]
     Usage,
-    /// Its folder, plan or socket cannot be used.
+    /// A system call failed.
     #[error("{step}: {source}")]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         step: &'static str,
-        /// Why not.
         source: io::Error,
     },
-    /// Its plan cannot be read.
+    /// `monitor.json` or `state.json` cannot be read.
     #[error(transparent)]
     Plan(#[from] crate::error::FileError),
-    /// Its plan is of another version.
-    #[error("monitor.json has version {version}, this shoal-monitor knows {PLAN_VERSION}")]
-    Version {
-        /// The plan's version.
-        version: u32,
-    },
+    /// `monitor.json` has an unsupported version.
+    #[error("monitor.json has version {version}, this shoal-monitor supports {PLAN_VERSION}")]
+    Version { version: u32 },
 }
 
 fn step(step: &'static str) -> impl FnOnce(io::Error) -> MonitorError {
     move |source| MonitorError::Io { step, source }
 }
 
-/// The whole life of a monitor. Descriptor 0 is the connection of the command that starts the
-/// container, descriptor 1 its [`super::lock`].
+/// Runs the monitor. Descriptor 0 must be a connection to the launching command, and descriptor 1
+/// the held [`super::lock`].
 pub fn main(arguments: &[std::ffi::OsString]) -> Result<(), MonitorError> {
     let [folder] = arguments else { return Err(MonitorError::Usage) };
     kernel::descriptor::close_inherited();
@@ -85,10 +79,9 @@ pub fn main(arguments: &[std::ffi::OsString]) -> Result<(), MonitorError> {
         return Err(MonitorError::Version { version: plan.version });
     }
     let launcher = io::stdin().as_fd().try_clone_to_owned().map_err(step("take descriptor 0"))?;
-    // Kept until the container's end, never handed to a child: while it is held, this container has
-    // a monitor.
+    // Holding this lock marks the container as monitored, so children must not inherit it.
     let lock = io::stdout().as_fd().try_clone_to_owned().map_err(step("take descriptor 1"))?;
-    kernel::process::daemonize().map_err(step("become a session of its own"))?;
+    kernel::process::daemonize().map_err(step("start a new session"))?;
     let null = fs::OpenOptions::new().read(true).write(true).open("/dev/null").map_err(step("open /dev/null"))?;
     nix::unistd::dup2_stdin(&null).map_err(io::Error::from).map_err(step("close descriptor 0"))?;
     nix::unistd::dup2_stdout(&null).map_err(io::Error::from).map_err(step("close descriptor 1"))?;
@@ -100,33 +93,33 @@ pub fn main(arguments: &[std::ffi::OsString]) -> Result<(), MonitorError> {
     listener.set_nonblocking(true).map_err(step("listen"))?;
     let cleanup = Monitor::new(plan, listener, UnixStream::from(launcher))?.run(lock);
     if let Some((program, arguments)) = cleanup.as_deref().and_then(<[String]>::split_first) {
-        // The monitor becomes the command that cleans up: no process more than needed.
+        // Exec instead of spawning, to avoid an extra process.
         return Err(step("execute the cleanup")(Command::new(program).args(arguments).exec()));
     }
     Ok(())
 }
 
-/// One monitor.
+/// The monitor's state and open resources.
 struct Monitor {
     plan: Plan,
     core: Core,
     listener: UnixListener,
     connections: Vec<Connection>,
-    /// The number of the next client.
+    /// The id for the next client.
     next_client: u64,
     /// Opened by the first start.
     log: Option<Writer>,
     child: Option<Child>,
     streams: Streams,
     probe: Option<Probe>,
-    probe_remains: Option<Remains>,
-    /// Readable when a child has ended.
+    probe_remains: Option<Leftovers>,
+    /// Becomes readable when a child process exits.
     children: BorrowedFd<'static>,
-    /// Orphans may have ended that are still to be reaped.
+    /// True if exited orphans may still need reaping.
     orphans: bool,
     oom: Option<Oom>,
-    /// Held from the first start until the end of the monitor.
-    ports: Option<(Reservation, Vec<Carrying>)>,
+    /// Port reservations and proxies, held from the first start until the final exit.
+    ports: Option<(Reservation, Vec<ProxyThread>)>,
     names: Resolvers,
     ring: Ring,
     execs: Execs,
@@ -155,7 +148,7 @@ impl Monitor {
             streams: Streams::default(),
             probe: None,
             probe_remains: None,
-            children: kernel::process::ended_children().map_err(step("hear of children's ends"))?,
+            children: kernel::process::ended_children().map_err(step("watch for child exits"))?,
             orphans: false,
             oom: None,
             ports: None,
@@ -163,36 +156,36 @@ impl Monitor {
             ring: Ring::default(),
             execs: Execs::default(),
         };
-        monitor.connect(launcher).map_err(step("speak to the command"))?;
+        monitor.connect(launcher).map_err(step("connect to the launching command"))?;
         Ok(monitor)
     }
 
-    /// Runs until the container has ended for good; returns the cleanup command when nobody else
-    /// has cleaned up.
+    /// Runs until the container's final exit. Returns the cleanup command if the cleanup is still
+    /// to be done.
     fn run(mut self, lock: OwnedFd) -> Option<Vec<String>> {
         while !self.core.is_over() {
             self.wait();
         }
         let Self { connections, listener, log, ports, plan, ring, .. } = self;
-        // Before anybody hears of the end: whoever does may start the container again, on the same
-        // ports.
+        // Release everything before reporting the exit, because a client may immediately restart
+        // the container on the same ports.
         fs::remove_file(SOCKET).ok();
         drop((listener, log, ports));
         drop(lock);
-        // A slow client can delay the end of this monitor: the one before it watches the next from
-        // now on.
+        // A slow client can delay our exit, so leave the ring now and let the predecessor watch our
+        // successor.
         let told = if connections.is_empty() { None } else { ring.leave(&plan) };
         let clean_up = || {
-            // Should it fail, the next verb gives back what is left.
+            // If this fails, the next command on the container releases the leftovers.
             let mut words = plan.cleanup.iter();
             drop(words.next().map(|program| Command::new(program).args(words).spawn()));
         };
-        let is_mine = deliver::deliver(connections, deliver::PATIENCE, clean_up);
+        let is_mine = deliver::deliver(connections, deliver::CLEANUP_TIMEOUT, clean_up);
         drop(told);
         is_mine.then_some(plan.cleanup)
     }
 
-    /// One round: waits for something, then does everything that is due.
+    /// Runs one loop iteration: polls, then handles ready descriptors and expired timers.
     fn wait(&mut self) {
         let ready = self.poll();
         if ready.listener {
@@ -232,7 +225,7 @@ impl Monitor {
         self.reap_orphans(ready.children);
         self.timers();
         if !self.core.is_over() {
-            // The last replies are delivered after the end.
+            // After the final exit, `deliver` sends the remaining replies instead.
             let gone =
                 self.connections.iter_mut().filter_map(|connection| (!connection.flush()).then_some(connection.id));
             let gone = gone.collect();
@@ -240,7 +233,7 @@ impl Monitor {
         }
     }
 
-    /// Tells the core of an event, and does what it decides.
+    /// Passes an event to the core and executes the resulting actions.
     fn tell(&mut self, event: Event) {
         let now = || Now { clock: Instant::now(), time: now() };
         self.core.handle(now(), event);
@@ -251,13 +244,13 @@ impl Monitor {
         }
     }
 
-    /// Does one thing; returns the outcome where the core waits for it.
+    /// Executes one action. Returns an event if the core needs to know the outcome.
     fn carry_out(&mut self, action: Action) -> Option<Event> {
         match action {
             Action::Start => return Some(self.start()),
             Action::Signal(signal) => {
                 if let Some(child) = &self.child {
-                    // A process that has just ended needs no signal.
+                    // Ignore errors: the process may have just exited.
                     kernel::process::pidfd_send_signal(child.handle.as_fd(), signal).ok();
                 }
             }
@@ -277,8 +270,8 @@ impl Monitor {
                 if state.status.is_active() {
                     self.ring.join();
                 }
-                // The run folder is the current one. Where nothing can be written the container
-                // goes on, and clients still hear the end over the socket.
+                // `.` is the run directory. If saving fails, the container keeps running and
+                // clients still receive its exit over the socket.
                 let saved = state.save(&self.plan.data, Path::new("."), durable);
                 return saved.err().map(|error| Event::WriteFailed { message: error.to_string() });
             }
@@ -301,7 +294,7 @@ impl Monitor {
 
     fn accept(&mut self) {
         while let Ok((stream, _)) = self.listener.accept() {
-            // A client that has gone already needs no answer.
+            // Ignore errors: the client may already have disconnected.
             self.connect(stream).ok();
             if self.connections.len() >= CLIENTS_MAX {
                 break;
@@ -320,14 +313,14 @@ impl Monitor {
         self.disconnect(gone);
     }
 
-    /// Forgets clients that have gone.
+    /// Removes disconnected clients.
     fn disconnect(&mut self, gone: Vec<ClientId>) {
         for client in gone {
             let Some(at) = self.connections.iter().position(|connection| connection.id == client) else { continue };
             let left = self.connections.remove(at);
             self.tell(Event::ClientLeft { client, remaining: self.connections.len() });
-            // Stdin of an attached `run -i` ends with its client. A terminal stays: the user may
-            // have left it to come back.
+            // For an attached `run -i`, close stdin when the last writer leaves. Keep a terminal
+            // open, since the user may reattach.
             if left.stdin
                 && self.plan.stdin_once
                 && !self.plan.tty
@@ -341,7 +334,7 @@ impl Monitor {
 
     fn handle(&mut self, at: usize, frame: Incoming) {
         let request = match frame {
-            // Sent before it could know that this container takes no input.
+            // Discard input for a container that has no stdin.
             Incoming::Stdin(_) if !self.connections[at].stdin => return,
             Incoming::Stdin(bytes) if bytes.is_empty() => {
                 // Without `stdin_once` other clients may still write.
@@ -356,7 +349,7 @@ impl Monitor {
         };
         let client = self.connections[at].id;
         let event = match request {
-            // After the end, `deliver` hears them.
+            // `Connection` handles `Hello`, and `deliver` handles `Cleaned` after the final exit.
             Request::Hello { .. } | Request::Cleaned => return,
             Request::Start => Event::Launch,
             Request::Signal { signal } => Event::Signal { client, signal },
@@ -406,7 +399,7 @@ impl Monitor {
         self.tell(event);
     }
 
-    /// Starts the container; returns what has become of it.
+    /// Starts the container and returns `Started` or `NotStarted`.
     fn start(&mut self) -> Event {
         match self.try_start() {
             Ok(child) => {
@@ -427,13 +420,13 @@ impl Monitor {
     fn try_start(&mut self) -> Result<Child, StartError> {
         let refused = |message| StartError { code: 125, message };
         if self.log.is_none() {
-            // Nobody wants a container whose words are lost.
+            // Fail the start rather than lose the container's output.
             self.log = Some(self.open_log().map_err(refused)?);
         }
         if self.ports.is_none() {
             self.ports = Some(self.hold_ports().map_err(|error| refused(error.to_string()))?);
         }
-        // What the first start joins is held by the command that launched the monitor.
+        // For the first start, the launcher has already pinned the shared namespaces.
         if self.core.state().started > 0 {
             child::join_anew(&self.plan)?;
         }
@@ -447,9 +440,9 @@ impl Monitor {
         Writer::open(log, data, &origin).map_err(|error| format!("initialize the log driver {}: {error}", log.driver()))
     }
 
-    /// Takes the host's ports: those that are led to the container here, and the others against
-    /// other programs.
-    fn hold_ports(&self) -> Result<(Reservation, Vec<Carrying>), crate::network::Error> {
+    /// Starts proxies for the ports that need them, and reserves the other published ports so that
+    /// no host program binds them.
+    fn hold_ports(&self) -> Result<(Reservation, Vec<ProxyThread>), crate::network::Error> {
         let carrying = forward::lead(&self.plan.forwards, self.plan.is_users.then_some(Path::new("netns")))?;
         let led = &self.plan.forwards[..self.plan.forwards.len().min(FORWARDS_MAX)];
         let held = reserve_but(&self.plan.ports, |address, port| {
@@ -459,7 +452,7 @@ impl Monitor {
         Ok((held, carrying))
     }
 
-    /// Lets go of ports that are not published any more, and takes those that are by now.
+    /// Updates port reservations and proxies after a network change.
     fn ports_anew(&mut self) {
         let attachments: Vec<Attachment> = file::load(&self.plan.data.join("network.json")).unwrap_or_default();
         let former = (self.plan.ports.clone(), self.plan.forwards.clone());
@@ -468,17 +461,18 @@ impl Monitor {
             return;
         }
         if self.ports.take().is_some() {
-            // One that a program of the host has taken meanwhile is lost to localhost alone.
+            // This fails if a host program took a port meanwhile. Kernel forwarding still works in
+            // that case.
             self.ports = self.hold_ports().ok();
         }
     }
 
-    /// The container's process has ended: the rest of its output and its exit code are taken, and
-    /// what it leaves is removed.
+    /// Handles the exit of the container's process: drains its output, reaps it and deletes its
+    /// runtime state.
     fn exited(&mut self) {
         let Some(child) = &mut self.child else { return };
         let process = child.process;
-        // From now on the end of its output is the end of its terminal.
+        // Close our copy of the pty slave so that the master reports end of file.
         child.io.peer = None;
         self.drain();
         let code = child::reap(process);
@@ -496,7 +490,7 @@ impl Monitor {
         self.tell(Event::Exited { code });
     }
 
-    /// Tells that the kernel has killed in the container, as soon as it has.
+    /// Reports any new OOM kill to the core.
     fn look_for_oom(&mut self, woken: bool) {
         let happened = match &mut self.oom {
             Some(oom) => oom.happened(&self.plan.cgroup, woken),
@@ -524,10 +518,11 @@ impl Monitor {
         }
     }
 
-    /// Reaps what others have left to us: processes of a container in the host's PID namespace,
-    /// which would count against its limit for ever, resolvers, and what a broken probe left
-    /// inside. A PID namespace ends only when every process in it has been reaped, so the end of
-    /// the container's first process, which is waited for here, would wait for us.
+    /// Reaps adopted orphans: container processes in the host's PID namespace, resolvers, and
+    /// leftovers of failed probes.
+    ///
+    /// Zombies would count against the container's PID limit. They would also block the exit of its
+    /// init process, which waits until every process in its PID namespace is reaped.
     fn reap_orphans(&mut self, woken: bool) {
         if woken {
             nix::unistd::read(self.children, &mut [0; 8]).ok();
@@ -555,7 +550,7 @@ impl Monitor {
             id: self.plan.id.clone(),
             attributes,
         };
-        // A lost event stops nothing.
+        // Events are best effort.
         events::append(&self.plan.events, &event).ok();
     }
 }

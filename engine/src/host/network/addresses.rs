@@ -1,6 +1,5 @@
-//! Selects the addresses that this host uses towards other machines. In: the kernel's links and
-//! addresses. Out: the addresses without those of loopback, the overlay's device and container
-//! bridges.
+//! Lists the addresses that this host uses to talk to other machines. Loopback, the overlay device
+//! and container bridges are excluded.
 
 use crate::network::overlay::DEVICE;
 use kernel::netlink::link::{self, Link};
@@ -19,7 +18,8 @@ pub fn host_addresses() -> io::Result<BTreeSet<IpAddr>> {
     Ok(outward(&links, &addresses).map(|(_, found)| found.address).collect())
 }
 
-/// Pairs addresses with their interfaces and leaves out loopback, the overlay's device and container bridges.
+/// Pairs addresses with their interfaces and leaves out loopback, the overlay's device and
+/// container bridges.
 pub(crate) fn outward<'a>(
     links: &'a [Link],
     addresses: &'a [HostAddress],

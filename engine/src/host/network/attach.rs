@@ -1,6 +1,8 @@
-//! A container's link to a network, made and unmade. In: a [`Network`], an [`Attach`]. Out: an [`Attachment`]; on the host a
-//! lease, a veth pair, a member's file, elements in `inet shoal`. Every step is safe to repeat and undone when a later one
-//! fails; [`Networks::sweep`] removes what a killed process left without a record.
+//! Attaches containers to networks and detaches them.
+//!
+//! An [`Attach`] request for a [`Network`] yields an [`Attachment`], backed by an address lease, a
+//! veth pair, a member file and elements in the table `inet shoal`. Every step is idempotent and is
+//! rolled back if a later one fails. [`Networks::sweep`] cleans up after a killed process.
 
 mod bridge;
 mod ports;
@@ -16,7 +18,7 @@ use crate::host::network::Networks;
 use crate::network::{
     ATTACHMENT_VERSION, Attach, Attachment, Driver, Error, Member, Network, PublishedPort, Step, Subnet, plan,
 };
-use bridge::{build, deaf, frames_are_filtered};
+use bridge::{build, disable_router_advertisements, frames_are_filtered};
 use ipnet::IpNet;
 use kernel::file::Durable;
 use kernel::netlink::link::{self, PortMode, VethEnd};
@@ -30,19 +32,20 @@ use std::os::fd::AsFd;
 use std::path::Path;
 
 impl Networks {
-    /// Connects a container's namespace to a network: addresses, routes, names, published ports.
+    /// Connects a container's namespace to a network and sets up addresses, routes, DNS names and
+    /// published ports.
     ///
-    /// On failure nothing of it stays.
+    /// The attachment is rolled back on failure.
     pub fn attach(&self, network: &Network, request: &Attach) -> Result<Attachment, Error> {
         if self.uplink.is_none() {
             return self.attach_here(network, request);
         }
         if network.driver == Driver::Macvlan {
             return Err(Error::Invalid {
-                reason: format!("network {} is a macvlan: links on the host's interfaces need root", network.name),
+                reason: format!("network {} is a macvlan network, which requires root", network.name),
             });
         }
-        // The host's ports are asked for outside.
+        // Choose host ports before entering the rootless network namespace.
         let ports = settle(&request.ports, &request.container)?.iter().map(PublishedPort::wanted).collect();
         let request = Attach { ports, ..request.clone() };
         let attachment = self.make(|| self.attach_here(network, &request))?;
@@ -79,7 +82,8 @@ impl Networks {
         match self.attach_steps(network, request, &mut attachment) {
             Ok(()) => Ok(attachment),
             Err(error) => {
-                // What is left over is swept with the container; the first failure is the one to report.
+                // Report the original error. Any leftovers are cleaned up when the container is
+                // removed.
                 let _ = self.detach(&attachment);
                 Err(error)
             }
@@ -87,7 +91,7 @@ impl Networks {
     }
 
     fn attach_steps(&self, network: &Network, request: &Attach, out: &mut Attachment) -> Result<(), Error> {
-        // Until the member is enrolled nobody removes the network under it.
+        // Prevent removal of the network until the member file is written.
         let _use = self.hold(network)?;
         self.lease(network, request, out)?;
         let mac = request.mac.unwrap_or_else(|| plan::container_mac(out.ipv4(), &out.container, &network.id));
@@ -106,7 +110,8 @@ impl Networks {
             Driver::Macvlan => link_macvlan(network, &mut host, &netns, mac, &out.interface)?,
         }
         configure(network, request, &mut inside, out)?;
-        // The host can ask servers on its own loopback, and the network's resolver is a process of the host.
+        // Containers cannot reach DNS servers on the host's loopback. The network's resolver runs
+        // on the host, so it can forward queries to them.
         let stands_in = network.driver == Driver::Bridge && !network.internal && request.dns.is_empty();
         let stands_in = stands_in && !network.has_names() && resolver::only_the_host_can_ask();
         if network.has_names() || stands_in {
@@ -115,21 +120,22 @@ impl Networks {
         if network.driver == Driver::Bridge && !network.internal {
             out.ports = self.publish_here(out, &request.ports)?;
             if self.uplink.is_none() {
-                // A program of the host that has one of them is told now; the monitor takes them for as long as it lives.
+                // Fail early if a host program uses one of the ports. The monitor reserves them
+                // later.
                 drop(reserve(&out.ports)?);
             }
         } else if !request.ports.is_empty() {
-            out.warnings.push(format!("network {} publishes no ports; -p is without effect on it", network.name));
+            out.warnings.push(format!("network {} publishes no ports; -p has no effect on it", network.name));
         }
         self.enrol(&network.id, &request.name, out)?;
         if !network.has_names() && !stands_in {
             return Ok(());
         }
         match self.resolve(network) {
-            // Without it nothing but names of elsewhere is missing.
+            // Not fatal: only lookups of external names will fail.
             Err(error) if stands_in => {
                 out.warnings.push(format!(
-                    "the host's name servers are on its loopback, where containers cannot ask them: use --dns ({error})"
+                    "the host's name servers are on its loopback, where containers cannot reach them: use --dns ({error})"
                 ));
                 Ok(())
             }
@@ -144,7 +150,7 @@ impl Networks {
                 && !network.subnets.iter().any(|subnet| subnet.subnet.contains(&address))
             {
                 return Err(Error::Invalid {
-                    reason: format!("{option} {address} is in no subnet of network {}", network.name),
+                    reason: format!("{option} {address} is not in any subnet of network {}", network.name),
                 });
             }
         }
@@ -192,12 +198,13 @@ impl Networks {
         let request = link::veth_request(outer, inner, netns.as_fd(), bridge.index, bridge.mtu);
         let mut made = link::apply(host, &request);
         if made.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EEXIST)) {
-            // A killed process's link: the name follows from the ids, so it is this container's and nobody else's.
+            // A killed process left this link behind. Its name is derived from the container and
+            // network ids, so it is safe to remove.
             link::remove(host, &out.host_interface).step(|| format!("remove the stale link {}", out.host_interface))?;
             made = link::apply(host, &request);
         }
         made.step(|| {
-            format!("make the veth pair {} - {} on bridge {}", out.host_interface, out.interface, bridge.name)
+            format!("create the veth pair {} - {} on bridge {}", out.host_interface, out.interface, bridge.name)
         })?;
         let mode = PortMode { hairpin: frames_are_filtered(), isolated: !network.talks() };
         if mode != PortMode::default() {
@@ -209,12 +216,12 @@ impl Networks {
         Ok(())
     }
 
-    /// Undoes an attachment. Repeatable; what is gone already is fine. Goes on after a failure and returns the first.
+    /// Removes an attachment. Idempotent. Continues after a failure and returns the first error.
     pub fn detach(&self, attachment: &Attachment) -> Result<(), Error> {
         let run = self.run_folder(&attachment.network_id);
         let members = run.join("members");
         let member = members.join(format!("{}.json", attachment.container));
-        // A killed rename's.
+        // Remove the temporary file of an interrupted rename.
         let _ = fs::remove_file(members.join(format!(".{}", attachment.container)));
         let unlinked = self.undo(|| {
             let unpublished = self.unpublish(attachment, &attachment.ports);
@@ -224,23 +231,24 @@ impl Networks {
         let withdrawn = absent(fs::remove_file(&member)).map(|_| ()).step(|| format!("remove {}", member.display()));
         let leases = self.leases(&attachment.network_id);
         let released = attachment.addresses.iter().try_for_each(|net| {
-            leases.give_back(&attachment.container, net.addr()).step(|| format!("give back {}", net.addr()))
+            leases.give_back(&attachment.container, net.addr()).step(|| format!("release address {}", net.addr()))
         });
         self.close();
-        let forgotten = match resolver::door::is_left(&run) {
+        let forgotten = match resolver::redirect::is_left(&run) {
             true => self.find(&attachment.network_id).map_or(Ok(()), |network| self.forget_resolver(&network)),
             false => Ok(()),
         };
         unlinked.and(withdrawn).and(released).and(forgotten)
     }
 
-    /// Takes the namespace of a user's bridges down when no container is on any network.
+    /// Removes the rootless network namespace if no container is attached to any network.
     fn close(&self) {
         let Some(uplink) = &self.uplink else { return };
         let none_on = |network: &Network| self.members(network).is_ok_and(|members| members.is_empty());
         uplink.close(|| {
             let idle = self.list().ok().filter(|networks| networks.iter().all(none_on));
-            // One that has not seen its last member go would answer the next in a namespace that nobody is in.
+            // Stop the resolvers. A leftover resolver would keep listening in the old namespace,
+            // where new containers cannot reach it.
             idle.iter().flatten().for_each(|network| resolver::end(&self.run_folder(&network.id)));
             idle.is_some()
         });
@@ -255,7 +263,8 @@ impl Networks {
             .step(|| format!("remove link {}", attachment.host_interface))
     }
 
-    /// Removes everything that any network holds for a container, record or not: after a crash, and with `rm -f`.
+    /// Releases a container's resources on all networks, even if no attachment was recorded. Used
+    /// after a crash and by `rm -f`.
     pub fn sweep(&self, container: &str) -> Result<(), Error> {
         let mut first = Ok(());
         for network in self.list()? {
@@ -266,24 +275,24 @@ impl Networks {
         first
     }
 
-    /// Takes away what killed resolvers have left.
+    /// Removes the DNS redirects left behind by killed resolvers.
     #[cfg(feature = "client")]
     pub(crate) fn forget_resolvers(&self) -> Result<(), Error> {
         self.list()?.iter().try_for_each(|network| self.forget_resolver(network))
     }
 
-    /// The same for one network, once nobody is on it.
+    /// Removes the DNS redirect of a network's dead resolver, if the network has no members.
     fn forget_resolver(&self, network: &Network) -> Result<(), Error> {
         let run = self.run_folder(&network.id);
-        if !resolver::door::is_left(&run) || resolver::lives(&run) || !self.members(network)?.is_empty() {
+        if !resolver::redirect::is_left(&run) || resolver::lives(&run) || !self.members(network)?.is_empty() {
             return Ok(());
         }
-        // Whoever connects a container now leads questions anew.
+        // If a container is being attached right now, that attach sets up the redirect again.
         let Some(_alone) = self.hold_alone(network)? else { return Ok(()) };
         let gateways = network.subnets.iter().map(|subnet| subnet.gateway);
         self.undo(|| {
-            let step = || format!("lead questions to network {} no more", network.name);
-            resolver::door::close(&run, gateways).step(step)
+            let step = || format!("remove the DNS redirect of network {}", network.name);
+            resolver::redirect::close(&run, gateways).step(step)
         })
     }
 
@@ -310,10 +319,11 @@ impl Networks {
         absent(fs::remove_file(&member)).step(|| format!("remove {}", member.display()))?;
         addresses
             .iter()
-            .try_for_each(|address| leases.give_back(container, *address).step(|| format!("give back {address}")))
+            .try_for_each(|address| leases.give_back(container, *address).step(|| format!("release address {address}")))
     }
 
-    /// Disconnects a running container: like [`Networks::detach`], and the interface inside goes too.
+    /// Disconnects a running container. Like [`Networks::detach`], but also removes the interface
+    /// inside the container.
     pub fn disconnect(&self, attachment: &Attachment, netns: &Path) -> Result<(), Error> {
         let removed = Socket::open_in(Family::Route, netns)
             .and_then(|mut inside| link::remove(&mut inside, &attachment.interface))
@@ -321,9 +331,9 @@ impl Networks {
         self.detach(attachment).and(removed)
     }
 
-    /// Leads a running container's traffic out by this attachment.
-    pub fn lead_out(&self, attachment: &Attachment, netns: &Path) -> Result<(), Error> {
-        let step = || format!("add the default route by network {}", attachment.network);
+    /// Points a running container's default routes at this attachment's gateways.
+    pub fn set_default_routes(&self, attachment: &Attachment, netns: &Path) -> Result<(), Error> {
+        let step = || format!("add the default route via network {}", attachment.network);
         let mut inside = Socket::open_in(Family::Route, netns).step(step)?;
         let interface = link::find(&mut inside, &attachment.interface)
             .step(step)?
@@ -333,7 +343,8 @@ impl Networks {
         })
     }
 
-    /// Makes bridges and firewall elements present again for these attachments, after `nft flush ruleset` or the like.
+    /// Restores the bridges and firewall elements of these attachments, for example after
+    /// `nft flush ruleset`. Returns any warnings.
     pub fn reload(&self, attachments: &[Attachment]) -> Result<Vec<String>, Error> {
         let networks = self.list()?;
         let on_one = |one: &Attachment| networks.iter().any(|network| network.id == one.network_id);
@@ -353,7 +364,7 @@ impl Networks {
             if network.has_names() {
                 self.resolve(&network)?;
             }
-            resolver::door::lead_again(&self.run_folder(&network.id))?;
+            resolver::redirect::restore(&self.run_folder(&network.id))?;
             let mut firewall = Firewall::open().step(|| "open nf_tables".to_owned())?;
             for attachment in of {
                 let missing: Vec<PublishedPort> = attachment
@@ -374,7 +385,7 @@ impl Networks {
         Ok(warnings)
     }
 
-    /// Gives a member another name: it is known by it from now on, and by the former one no more.
+    /// Changes the name under which an attached container is known on the network.
     pub fn rename(&self, attachment: &Attachment, name: &str) -> Result<(), Error> {
         self.enrol(&attachment.network_id, name, attachment)
     }
@@ -436,7 +447,7 @@ fn link_macvlan(
             })?,
     };
     link::apply(host, &link::macvlan_request(interface, parent, Some(mac), netns.as_fd(), network.mtu))
-        .step(|| format!("make macvlan interface {interface}"))
+        .step(|| format!("create macvlan interface {interface}"))
 }
 
 /// Sets up the container's side: loopback, the interface, addresses, default routes.
@@ -452,11 +463,11 @@ fn configure(network: &Network, request: &Attach, inside: &mut Socket, out: &Att
     link::up(inside, index("lo")?).step(|| "set lo up".to_owned())?;
     let interface = index(&out.interface)?;
     let has_ipv6 = out.ipv6().is_some();
-    // A macvlan's link is the user's own, and so are its routers.
+    // A macvlan interface is on the user's own network, whose IPv6 routers are trusted.
     if !(has_ipv6 && network.driver == Driver::Macvlan) {
-        in_namespace(&request.netns, || deaf(&out.interface, has_ipv6))
+        in_namespace(&request.netns, || disable_router_advertisements(&out.interface, has_ipv6))
             .and_then(|done| done)
-            .step(|| format!("close {} to router advertisements", out.interface))?;
+            .step(|| format!("disable router advertisements on {}", out.interface))?;
     }
     for address in &out.addresses {
         route::address_add(inside, interface, *address)
@@ -468,12 +479,12 @@ fn configure(network: &Network, request: &Attach, inside: &mut Socket, out: &Att
     }
     for gateway in &out.gateways {
         route::route_add(inside, &route::Route::default(*gateway, interface))
-            .step(|| format!("add the default route by {gateway}"))?;
+            .step(|| format!("add the default route via {gateway}"))?;
     }
     Ok(())
 }
 
-/// Sets loopback up in a namespace: all that `--network none` has.
+/// Brings up the loopback interface in a namespace. This is the only setup for `--network none`.
 pub fn loopback(netns: &Path) -> Result<(), Error> {
     let step = || format!("set lo up in {}", netns.display());
     let mut inside = Socket::open_in(Family::Route, netns).step(step)?;

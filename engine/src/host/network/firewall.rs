@@ -1,5 +1,7 @@
-//! The host's packet filter as shoal uses it: one table, `inet shoal`. In: networks and published ports. Out: elements in the
-//! kernel's sets, each change one transaction. Never touches a table of anybody else and never runs a program.
+//! Manages the nftables table `inet shoal` over netlink.
+//!
+//! Networks and published ports are stored as set elements and changed in transactions. This module
+//! never modifies other tables and runs no external program.
 
 pub(crate) mod conntrack;
 pub(crate) mod table;
@@ -21,21 +23,19 @@ pub(crate) struct Firewall {
     socket: Socket,
 }
 
-/// A base chain of somebody else that drops what it does not know, on the way of packets of containers.
+/// A third-party base chain whose `drop` policy affects container traffic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ForeignDrop {
-    /// Whether it is on the way to the host itself, where the resolvers of networks are, and not on that through it.
+    /// True for the input hook, which affects DNS queries to the host; false for the forward hook.
     pub(crate) input: bool,
     /// `ip`, `ip6` or `inet`.
     pub(crate) family: &'static str,
-    /// The table.
     pub(crate) table: String,
-    /// The chain.
     pub(crate) chain: String,
 }
 
 impl ForeignDrop {
-    /// Returns the commands that let containers through, for a person to run.
+    /// Returns the commands that the user can run to allow container traffic.
     pub(crate) fn remedy(&self, prefix: &str) -> Vec<String> {
         if self.input {
             let questions = |protocol: &str| match (self.chain.as_str(), self.table.as_str()) {
@@ -68,12 +68,12 @@ impl ForeignDrop {
 }
 
 impl Firewall {
-    /// Opens nf_tables in the caller's network namespace and makes the table where it is absent.
+    /// Opens nf_tables in the current network namespace and creates the table if it is missing.
     pub(crate) fn open() -> io::Result<Self> {
         Self::with(Socket::open(Family::Netfilter)?)
     }
 
-    /// Opens nf_tables where the table is present already.
+    /// Opens nf_tables, or returns `None` if the table is missing or outdated.
     pub(crate) fn present() -> io::Result<Option<Self>> {
         let mut firewall = Self { socket: Socket::open(Family::Netfilter)? };
         Ok(firewall.current()?.then_some(firewall))
@@ -83,7 +83,8 @@ impl Firewall {
         let mut firewall = Self { socket };
         if !firewall.current()? {
             match firewall.commit(table::create()) {
-                // Another process made it in between, or it holds an older generation's rules.
+                // Either another process just created the table, or it holds an older generation of
+                // rules.
                 Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {
                     if !firewall.current()? {
                         firewall.commit(table::upgrade())?;
@@ -115,14 +116,15 @@ impl Firewall {
         }
     }
 
-    /// Makes a network's elements present.
+    /// Adds a network's elements to the sets. Idempotent.
     pub(crate) fn network_add(&mut self, rules: &NetworkRules) -> io::Result<()> {
         let mut batch = Batch::new(TABLE);
         for (set, elements) in network_elements(rules) {
             batch.add(set, &elements, false);
         }
         match self.commit(batch) {
-            // Ranges that are there already: some kernels say so even without EXCL. Each alone, then.
+            // Some kernels return EEXIST for existing ranges even without EXCL. Retry one set at a
+            // time.
             Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {
                 for (set, elements) in network_elements(rules) {
                     let mut batch = Batch::new(TABLE);
@@ -135,7 +137,7 @@ impl Firewall {
         }
     }
 
-    /// Removes a network's elements; absent ones are fine.
+    /// Removes a network's elements, ignoring missing ones.
     pub(crate) fn network_remove(&mut self, rules: &NetworkRules) -> io::Result<()> {
         for (set, elements) in network_elements(rules) {
             let mut batch = Batch::new(TABLE);
@@ -145,7 +147,7 @@ impl Firewall {
         Ok(())
     }
 
-    /// Keeps interfaces of the host apart: nothing is led from one to another but what somebody else translates addresses for.
+    /// Blocks forwarding between the given host interfaces, except for connections that use NAT.
     pub(crate) fn keep_apart(&mut self, apart: &Apart, ipv6: bool) -> io::Result<()> {
         let mut batch = Batch::new(TABLE);
         for (set, elements) in apart_elements(apart, ipv6).iter().filter(|(_, elements)| !elements.is_empty()) {
@@ -154,14 +156,14 @@ impl Firewall {
         self.commit(batch)
     }
 
-    /// Whether this interface was kept apart since the table was made.
+    /// Returns true if `keep_apart` was called for this interface since the table was created.
     pub(crate) fn knows_apart(&mut self, interface: &str) -> io::Result<bool> {
         let apart = Apart { all: vec![interface.to_owned()], from: Vec::new() };
         let [.., (set, pairs)] = apart_elements(&apart, false);
         Ok(self.find(set, &pairs)?.is_some())
     }
 
-    /// Publishes ports, all or none. The error carries which one is taken.
+    /// Publishes ports atomically. On a conflict, the error identifies the port in use.
     pub(crate) fn publish(&mut self, ports: &[PortElement]) -> Result<(), PublishFailure> {
         if ports.is_empty() {
             return Ok(());
@@ -183,7 +185,7 @@ impl Firewall {
         }
     }
 
-    /// Removes those of the ports that still lead to their container; a port that another container took since stays.
+    /// Unpublishes ports, except those that now point to another container.
     pub(crate) fn unpublish(&mut self, ports: &[PortElement]) -> io::Result<()> {
         let mut batch = Batch::new(TABLE);
         let mut any = false;
@@ -196,14 +198,14 @@ impl Firewall {
         if any { tolerate(self.commit(batch), libc::ENOENT) } else { Ok(()) }
     }
 
-    /// Removes a port whatever it leads to; an absent one is fine.
+    /// Unpublishes a port regardless of its target. A missing port is not an error.
     pub(crate) fn unpublish_key(&mut self, port: &PortElement) -> io::Result<()> {
         let mut batch = Batch::new(TABLE);
         batch.remove(port.map(), &[port.element()]);
         tolerate(self.commit(batch), libc::ENOENT)
     }
 
-    /// Removes every published port that leads to one of the addresses.
+    /// Removes every published port that points to one of the addresses.
     pub(crate) fn unpublish_targets(&mut self, targets: &[IpAddr]) -> io::Result<()> {
         for map in ["port4", "port6", "addrport4", "addrport6"] {
             let length = if map.ends_with('4') { 4 } else { 16 };
@@ -213,7 +215,8 @@ impl Firewall {
                 .filter(|(_, data)| targets.iter().any(|target| data.get(..length) == Some(&octets(*target))))
                 .map(|(key, _)| nftables::Element::key(key))
                 .collect();
-            // One transaction each: a neighbour that removes the same key at the same time fails only that one.
+            // Use one transaction per key, so that a concurrent removal of one key does not fail
+            // the rest.
             for element in gone {
                 let mut batch = Batch::new(TABLE);
                 batch.remove(map, &[element]);
@@ -240,7 +243,8 @@ impl Firewall {
         Ok(self.socket.query(&b)?.iter().flat_map(elements).collect())
     }
 
-    /// Asks where a host port leads: `Some(true)` to this element's container, `Some(false)` elsewhere, `None` nowhere.
+    /// Returns whether a host port points to this element's container, or `None` if it is not
+    /// published.
     pub(crate) fn target(&mut self, port: &PortElement) -> io::Result<Option<bool>> {
         let nftables::Data::Value(expected) = port.element().data else { return Ok(None) };
         Ok(self.lookup(port.map(), port.element())?.map(|found| found == expected))
@@ -252,7 +256,7 @@ impl Firewall {
         Ok(answers.iter().find_map(|answer| elements(answer).into_iter().find_map(|(_, data)| data)))
     }
 
-    /// Asks for elements by their keys; `None` when one is absent.
+    /// Looks up elements by key. Returns `None` if any is missing.
     fn find(&mut self, set: &str, keys: &[nftables::Element]) -> io::Result<Option<Vec<Message>>> {
         let mut b = Buffer::message(GETSETELEM, 0, &[INET, 0, 0, 0]);
         encode_elements(&mut b, TABLE, set, keys, false);
@@ -263,8 +267,8 @@ impl Firewall {
         }
     }
 
-    /// Finds base chains of others that would drop forwarded packets, and with `input` those to the host, and know nothing of
-    /// our bridges.
+    /// Finds third-party forward chains that have a `drop` policy and no rule for our bridges. With
+    /// `input`, also checks input chains.
     pub(crate) fn foreign_drops(&mut self, prefix: &str, input: bool) -> io::Result<Vec<ForeignDrop>> {
         const INPUT: u32 = 1;
         const FORWARD: u32 = 2;
@@ -290,14 +294,15 @@ impl Firewall {
         if found.is_empty() {
             return Ok(found);
         }
-        // A rule that names our bridges' prefix is the remedy already applied.
+        // A rule that mentions our bridge prefix means that the user has already added an
+        // exception.
         let rules = self.socket.dump(GETRULE, &[0, 0, 0, 0])?;
         found.retain(|chain| {
             !rules.iter().any(|rule| {
                 let attributes = rule.payload.get(4..).unwrap_or_default();
                 let within = Attributes::find(attributes, 2).map(text).unwrap_or_default();
                 Attributes::find(attributes, 1).map(text).as_deref() == Some(&chain.table)
-                    // A rule about forwarding in the same table lets no question through.
+                    // An exception in a forward chain does not let DNS queries reach the host.
                     && (!chain.input || within.to_ascii_lowercase().contains("input"))
                     && Attributes::find(attributes, 4)
                         .is_some_and(|body| body.windows(prefix.len()).any(|window| window == prefix.as_bytes()))
@@ -307,10 +312,10 @@ impl Firewall {
     }
 }
 
-/// Why ports were not published.
+/// An error publishing ports.
 #[derive(Debug)]
 pub(crate) enum PublishFailure {
-    /// The port at this place of the list is taken.
+    /// The port at this index is already in use.
     Taken(usize),
     /// The kernel refused for another reason.
     Kernel(io::Error),
@@ -325,10 +330,10 @@ impl From<PublishFailure> for io::Error {
     }
 }
 
-/// A key and, of a map's, its data.
+/// An element's key and, for maps, its value.
 type Element = (Vec<u8>, Option<Vec<u8>>);
 
-/// Reads the elements in one answer.
+/// Parses the elements of a netlink reply.
 fn elements(message: &Message) -> Vec<Element> {
     let Some(list) = message.payload.get(4..).and_then(|bytes| Attributes::find(bytes, 3)) else { return Vec::new() };
     let value = |element: &[u8], kind| {

@@ -1,5 +1,7 @@
-//! Addresses of one network: one file an address, made by `link(2)`, so the file system is the lock. In: a folder, a subnet,
-//! a container. Out: an address that nobody else holds. No daemon, no database.
+//! Allocates IP addresses within a network.
+//!
+//! Each lease is a file named after the address and created atomically with `link(2)`, so no daemon
+//! or database is needed.
 
 use crate::network::plan;
 use ipnet::IpNet;
@@ -14,14 +16,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 #[derive(Debug, Clone)]
 pub(crate) struct Leases {
     folder: PathBuf,
-    /// Where a living container has a folder named by its id: a lease without one is stale.
+    /// Parent of the container directories. A lease is stale if its container has no directory
+    /// here.
     containers: PathBuf,
 }
 
-/// Why no address was given.
+/// An error leasing an address.
 #[derive(Debug)]
 pub(crate) enum Refusal {
-    /// The wanted address belongs to this container.
+    /// The requested address is leased to the container with this id.
     Taken(String),
     /// Every address of the subnet is held.
     Exhausted,
@@ -36,12 +39,13 @@ impl From<io::Error> for Refusal {
 }
 
 impl Leases {
-    /// Names the leases below a network's run-time folder.
+    /// Returns a handle to the leases in a network's runtime directory.
     pub(crate) fn new(network_run: &Path, containers: &Path) -> Self {
         Self { folder: network_run.join("leases"), containers: containers.to_owned() }
     }
 
-    /// Takes the wanted address, or the next free one. A container that asks again keeps what it has.
+    /// Leases the `wanted` address, or the next free one. A container may request an address that
+    /// it already holds.
     pub(crate) fn take(
         &self,
         container: &str,
@@ -53,7 +57,8 @@ impl Leases {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         fs::create_dir_all(&self.folder)?;
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        // Written first and linked into place, so that nobody ever reads a lease without its holder.
+        // Write a temporary file and hard-link it into place, so that readers never see an empty
+        // lease.
         let draft = self.folder.join(format!(".{}-{number}-{container}", std::process::id()));
         fs::write(&draft, container)?;
         let taken = match wanted {
@@ -85,7 +90,7 @@ impl Leases {
         let candidates: Vec<IpAddr> = plan::candidates(subnet, range, reserved, last).collect();
         for address in &candidates {
             if self.link(draft, *address)? {
-                // A hint only: two writers at once cost a few more tries, never an address.
+                // This file is only a hint. A race between writers just costs a few extra attempts.
                 fs::write(&hint, address.to_string())?;
                 return Ok(*address);
             }
@@ -106,13 +111,14 @@ impl Leases {
         }
     }
 
-    /// Takes over an address whose holder is gone, or is this container. Under a lock, for two that reclaim at once.
+    /// Takes over an address leased to a removed container or to this one. A lock serializes
+    /// concurrent attempts.
     fn reclaim(&self, draft: &Path, container: &str, address: IpAddr) -> io::Result<bool> {
         let lock = File::create(self.folder.with_file_name("reclaim.lock"))?;
         let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
         match self.holder(address)? {
             Some(holder) if holder == container => return Ok(true),
-            // The folder of a container is made before its first lease and removed after its last.
+            // A container's directory outlives all of its leases, so this lease is stale.
             Some(holder) if !holder.is_empty() && !self.containers.join(&holder).exists() => self.remove(address)?,
             Some(_) => return Ok(false),
             None => {}
@@ -129,7 +135,7 @@ impl Leases {
         absent(fs::read_to_string(self.path(address)))
     }
 
-    /// Gives an address back if this container holds it.
+    /// Releases an address if this container holds it.
     pub(crate) fn give_back(&self, container: &str, address: IpAddr) -> io::Result<()> {
         if self.holder(address)?.as_deref() == Some(container) { self.remove(address) } else { Ok(()) }
     }
@@ -139,7 +145,7 @@ impl Leases {
         Ok(self.all()?.into_iter().filter(|(_, holder)| holder == container).map(|(address, _)| address).collect())
     }
 
-    /// Removes what a killed process of this container has written and not yet linked.
+    /// Removes the container's temporary lease files left by a killed process.
     pub(crate) fn remove_drafts(&self, container: &str) -> io::Result<()> {
         let Some(entries) = absent(fs::read_dir(&self.folder))? else { return Ok(()) };
         for entry in entries {
@@ -182,7 +188,7 @@ pub(crate) fn absent<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 mod tests {
     use super::*;
 
-    fn room(name: &str) -> (PathBuf, Leases) {
+    fn scratch(name: &str) -> (PathBuf, Leases) {
         let root = std::env::temp_dir().join(format!("shoal-ipam-{}-{name}", std::process::id()));
         let leases = Leases::new(&root.join("net"), &root.join("containers"));
         for id in ["a", "b", "c"] {
@@ -196,8 +202,8 @@ mod tests {
     }
 
     #[test]
-    fn addresses_come_in_turns_and_are_not_reused_at_once() {
-        let (root, leases) = room("turns");
+    fn addresses_are_allocated_round_robin() {
+        let (root, leases) = scratch("turns");
         let gateway: IpAddr = "10.1.0.1".parse().expect("an address");
         let take = |id| leases.take(id, subnet(), None, vec![gateway], None).expect("free").to_string();
         assert_eq!(take("a"), "10.1.0.2");
@@ -208,8 +214,8 @@ mod tests {
     }
 
     #[test]
-    fn a_wanted_address_is_refused_while_its_holder_lives_and_taken_from_the_gone() {
-        let (root, leases) = room("wanted");
+    fn requested_address_is_reclaimed_only_from_removed_container() {
+        let (root, leases) = scratch("wanted");
         let wanted = Some("10.1.0.5".parse().expect("an address"));
         assert!(leases.take("a", subnet(), None, vec![], wanted).is_ok());
         assert!(leases.take("a", subnet(), None, vec![], wanted).is_ok());
@@ -220,22 +226,22 @@ mod tests {
     }
 
     #[test]
-    fn a_full_subnet_takes_back_the_leases_of_the_gone_only() {
-        let (root, leases) = room("full");
+    fn full_subnet_reclaims_only_stale_leases() {
+        let (root, leases) = scratch("full");
         let take = |id: &str| leases.take(id, subnet(), None, vec![], None);
         for id in ["a", "b", "c", "gone", "a", "b"] {
             take(id).expect("six addresses are free");
         }
         fs::create_dir_all(root.join("containers/d")).expect("a scratch folder");
-        assert_eq!(take("d").expect("the gone one's").to_string(), "10.1.0.4");
+        assert_eq!(take("d").expect("the stale lease is reclaimed").to_string(), "10.1.0.4");
         assert!(matches!(take("e"), Err(Refusal::Exhausted)));
         assert_eq!(leases.of("a").expect("readable").len(), 2);
         fs::remove_dir_all(root).expect("removable");
     }
 
     #[test]
-    fn a_killed_takers_draft_goes_with_its_container_alone() {
-        let (root, leases) = room("drafts");
+    fn remove_drafts_affects_only_the_given_container() {
+        let (root, leases) = scratch("drafts");
         leases.take("a", subnet(), None, vec![], None).expect("free");
         let draft = |id: &str| root.join("net/leases").join(format!(".7-0-{id}"));
         for id in ["a", "b"] {
@@ -248,8 +254,8 @@ mod tests {
     }
 
     #[test]
-    fn takers_at_once_never_share_an_address() {
-        let (root, leases) = room("race");
+    fn concurrent_leases_are_unique() {
+        let (root, leases) = scratch("race");
         let wide: IpNet = "10.2.0.0/24".parse().expect("a network");
         let mut all: Vec<IpAddr> = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..8)

@@ -1,6 +1,7 @@
-//! Makes the overlay's wanted state true: device, neighbours, routes, rules, the table `shoal-mesh`. In: [`Wanted`]. Out: changed
-//! kernel objects. Repeatable; the first call after a start also removes what an earlier process left that is no longer wanted,
-//! without touching what is.
+//! Applies the desired overlay state ([`Wanted`]) to the kernel: the VXLAN device, neighbour
+//! entries, routes, routing rules and the table `shoal-mesh`.
+//!
+//! Applying is idempotent. The first call also removes obsolete state left by an earlier process.
 
 mod guard;
 mod services;
@@ -29,32 +30,34 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
-/// Maximum time that ports opened by [`Overlay::open`] stay open while the wanted state lacks them.
-/// Their container may have exited at once.
+/// Maximum time that a port opened by [`Overlay::open`] stays open without appearing in the desired
+/// state. Its container may have exited immediately.
 const OPENED_MAX: Duration = Duration::from_secs(30);
 
-/// What this process made true last.
+/// The overlay state that this process last applied.
 #[derive(Debug, Default)]
 pub struct Overlay {
     applied: Option<Wanted>,
-    /// Ports opened by [`Overlay::open`] that the wanted state lacks so far, with the time of
-    /// opening.
+    /// Ports opened by [`Overlay::open`] that are not yet in the desired state, and when they were
+    /// opened.
     opened: BTreeMap<OpenPort, Instant>,
-    /// Removed containers whose connections [`end_connections`] has yet to end.
+    /// Removed containers that have not yet been passed to [`end_connections`].
     gone: BTreeSet<IpAddr>,
     sources: Sources,
-    /// Whether this kernel has no zones of connections, as far as was seen.
+    /// True if the kernel turned out not to support conntrack zones.
     unzoned: bool,
 }
 
 impl Overlay {
-    /// Knows nothing yet: the first [`Overlay::apply`] looks at the kernel.
+    /// Creates an empty state. The first [`Overlay::apply`] reconciles with the kernel.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Makes the wanted state true. After a failure the next call starts from the kernel's state again. A peer that the kernel
-    /// refuses is passed over, and told at the end: one bad address must not keep all others from being reached.
+    /// Applies the desired state. After a failure, the next call reconciles with the kernel again.
+    ///
+    /// If the kernel rejects a peer, the other peers are still configured and the error is returned
+    /// at the end.
     pub fn apply(&mut self, wanted: &Wanted) -> Result<(), Error> {
         self.opened.retain(|port, since| !wanted.published.contains(port) && since.elapsed() < OPENED_MAX);
         let mut wanted = wanted.clone();
@@ -75,7 +78,8 @@ impl Overlay {
         commit(batch, "open ports of a container in table inet shoal-mesh")
     }
 
-    /// Returns true while a container may serve connections, as far as the last [`Self::apply`] knew.
+    /// Returns true if the container may still serve connections, according to the last
+    /// [`Self::apply`].
     pub fn is_standing(&self, container: IpAddr) -> bool {
         self.applied.as_ref().is_some_and(|applied| applied.standing.contains(&container))
     }
@@ -93,8 +97,8 @@ impl Overlay {
         let device = device(&mut socket, &wanted.local)?;
         let known: BTreeSet<Peer> = before.as_ref().map(|before| before.peers.clone()).unwrap_or_default();
         let mut refused = None;
-        // Ports first when a backend's node leaves, ways first when one comes: one order serves both, since a way that is not
-        // used yet does no harm and one that is still used is removed last.
+        // Add new routes before updating the ports and remove old routes afterwards, so that every
+        // backend always has a route.
         for peer in wanted.peers.difference(&known) {
             if let Err(error) = add_peer(&mut socket, &wanted.local, device, peer) {
                 refused.get_or_insert(error);
@@ -112,7 +116,7 @@ impl Overlay {
             changed?;
         }
         if before.is_none() {
-            loopback().step(|| format!("let answers to 127.0.0.1 arrive by {DEVICE}"))?;
+            loopback().step(|| format!("enable route_localnet on {DEVICE}"))?;
         }
         if refused.is_none() {
             self.applied = Some(wanted.clone());
@@ -133,18 +137,18 @@ impl Overlay {
         before: Option<&Wanted>,
         wanted: &Wanted,
     ) -> Result<(), Error> {
-        let (ways, ended) = match before {
+        let (routes, ended) = match before {
             Some(before) => {
                 self.gone.extend(before.standing.difference(&wanted.standing));
                 self.gone.retain(|address| !wanted.standing.contains(address));
                 let mut left = before.peers.difference(&wanted.peers);
                 (left.try_for_each(|peer| remove_peer(socket, &wanted.local, device, peer, wanted)), Ok(()))
             }
-            None => (remove_strangers(socket, &wanted.local, device, &wanted.peers), end_lost(wanted)),
+            None => (remove_stale_routes(socket, &wanted.local, device, &wanted.peers), end_lost(wanted)),
         };
         let flows = forget_gone(before, wanted);
         let services = services::forget_gone(before.map(|before| &before.services), &wanted.services);
-        ways.and(ended).and(flows).and(services)
+        routes.and(ended).and(flows).and(services)
     }
 
     /// Creates the table again if it is missing, and returns true in that case: a restart of the
@@ -160,17 +164,17 @@ impl Overlay {
         }
         self.applied = None;
         let done = self.make(&wanted);
-        // After a failure it is tried again at the next look.
+        // Keep the desired state, so that the next call retries after a failure.
         self.applied.get_or_insert(wanted);
         done.map(|()| true)
     }
 
-    /// Removes everything: the node leaves.
+    /// Removes the overlay's device, routes and table when the node leaves the mesh.
     pub fn remove(&mut self, local: &Local) -> Result<(), Error> {
         self.applied = None;
         let mut socket = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
         if let Some(device) = link::find(&mut socket, DEVICE).step(|| format!("look up {DEVICE}"))? {
-            remove_strangers(&mut socket, local, device.index, &BTreeSet::new())?;
+            remove_stale_routes(&mut socket, local, device.index, &BTreeSet::new())?;
             link::remove(&mut socket, DEVICE).step(|| format!("remove {DEVICE}"))?;
         }
         route::refuse_no_more(&mut socket).step(|| "remove the routes that refuse unused addresses".to_owned())?;
@@ -180,9 +184,10 @@ impl Overlay {
     }
 }
 
-/// Makes the device present and returns its number. One with another address (the node's subnet changed) is replaced.
+/// Ensures that the overlay device exists and returns its index. Replaces the device if the node's
+/// subnet has changed.
 fn device(socket: &mut Socket, local: &Local) -> Result<u32, Error> {
-    let step = || format!("make device {DEVICE}");
+    let step = || format!("create device {DEVICE}");
     let found = link::find(socket, DEVICE).step(step)?;
     if let Some(found) = found {
         if found.address == mac(local.subnet) {
@@ -191,7 +196,7 @@ fn device(socket: &mut Socket, local: &Local) -> Result<u32, Error> {
         link::remove(socket, DEVICE).step(|| format!("replace device {DEVICE}"))?;
     }
     link::apply(socket, &link::vxlan_request(DEVICE, mac(local.subnet), local.port, local.inner_mtu()))
-        .step(|| format!("make device {DEVICE} on UDP port {} (is another vxlan on that port?)", local.port))?;
+        .step(|| format!("create device {DEVICE} on UDP port {} (is another vxlan on that port?)", local.port))?;
     let made = link::find(socket, DEVICE).step(step)?.ok_or_else(|| Error::NotFound { name: DEVICE.to_owned() })?;
     let address = Ipv4Net::new(device_address(local.subnet), 32).expect("32 is a prefix length of IPv4");
     route::address_add(socket, made.index, IpNet::V4(address))
@@ -203,7 +208,8 @@ fn device(socket: &mut Socket, local: &Local) -> Result<u32, Error> {
     Ok(made.index)
 }
 
-/// Nobody advertises routers there, and addresses are unique by the nodes' subnets.
+/// Enables IPv6 on the overlay device, without autoconfiguration or duplicate address detection.
+/// The overlay has no routers to discover, and per-node subnets keep addresses unique.
 fn settings6() -> io::Result<()> {
     for (name, value) in [("disable_ipv6", "0"), ("accept_ra", "0"), ("autoconf", "0"), ("accept_dad", "0")] {
         fs::write(format!("/proc/sys/net/ipv6/conf/{DEVICE}/{name}"), value)?;
@@ -211,10 +217,12 @@ fn settings6() -> io::Result<()> {
     Ok(())
 }
 
-/// Clients' addresses arrive by a device that no route to them uses: the reverse path filter must let them.
+/// Enables forwarding and relaxes reverse path filtering on the overlay device. Client packets
+/// arrive on it although the route to the client uses another interface.
 fn settings() -> io::Result<()> {
     let read = |name: &str| fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter")).unwrap_or_default();
-    // The stricter of `all` and the device counts, and 2 (any way back will do) is the most that can be undone here.
+    // The kernel uses the higher of the `all` and per-device values. If `all` enables the filter,
+    // loose mode (2) is the most permissive choice.
     let value = if read("all").trim() == "0" { "0" } else { "2" };
     fs::write(format!("/proc/sys/net/ipv4/conf/{DEVICE}/rp_filter"), value)?;
     fs::write("/proc/sys/net/ipv4/ip_forward", "1")
@@ -227,34 +235,36 @@ fn loopback() -> io::Result<()> {
     fs::write(format!("/proc/sys/net/ipv4/conf/{DEVICE}/route_localnet"), "1")
 }
 
-/// The ways to a peer's containers, and the way back for connections that came by this peer.
-fn ways(local: &Local, device: u32, peer: &Peer) -> Vec<Route> {
+/// Returns the routes to a peer's containers, and the return routes for connections that arrived
+/// through that peer.
+fn routes(local: &Local, device: u32, peer: &Peer) -> Vec<Route> {
     let via = |gateway| Via::Tunnel { id: u64::from(local.vni), remote: peer.underlay, local: peer.local, gateway };
     let via4 = via(IpAddr::V4(device_address(peer.subnet)));
     let anywhere = Ipv4Net::new(Ipv4Addr::UNSPECIFIED, 0).expect("0 is a prefix length");
     let anywhere6 = Ipv6Net::new(Ipv6Addr::UNSPECIFIED, 0).expect("0 is a prefix length");
     let back = Some(TABLE_BASE + slot(peer.subnet));
-    let mut ways = vec![
+    let mut routes = vec![
         Route { destination: IpNet::V4(peer.subnet), via: via4, interface: device, table: None },
         Route { destination: IpNet::V4(anywhere), via: via4, interface: device, table: back },
     ];
     if let Some(subnet) = peer.subnet6 {
         let via6 = via(IpAddr::V6(device_address6(peer.subnet)));
-        ways.extend([
+        routes.extend([
             Route { destination: IpNet::V6(subnet), via: via6, interface: device, table: None },
             Route { destination: IpNet::V6(anywhere6), via: via6, interface: device, table: back },
         ]);
     }
-    ways
+    routes
 }
 
-/// What a peer's device is called on the link, in each family that is used.
+/// Returns the addresses of a peer's overlay device, one per address family in use.
 fn gateways(peer: &Peer) -> impl Iterator<Item = IpAddr> {
     let six = peer.subnet6.map(|_| IpAddr::V6(device_address6(peer.subnet)));
     std::iter::once(IpAddr::V4(device_address(peer.subnet))).chain(six)
 }
 
-/// What leads answers to the way back, in each family that is used.
+/// Returns the policy routing rules that send replies back through a peer, one per address family
+/// in use.
 fn back_rules<'a>(local: &'a Local, peer: &Peer) -> impl Iterator<Item = route::Rule<'a>> + use<'a> {
     let slot = slot(peer.subnet);
     let families = if peer.subnet6.is_some() { &[false, true][..] } else { &[false] };
@@ -269,32 +279,32 @@ fn back_rules<'a>(local: &'a Local, peer: &Peer) -> impl Iterator<Item = route::
 }
 
 fn add_peer(socket: &mut Socket, local: &Local, device: u32, peer: &Peer) -> Result<(), Error> {
-    let step = || format!("add the way to {} by {}", peer.subnet, peer.underlay);
+    let step = || format!("add the route to {} via {}", peer.subnet, peer.underlay);
     for gateway in gateways(peer) {
         route::neighbour_add(socket, device, gateway, mac(peer.subnet)).step(step)?;
     }
-    for way in ways(local, device, peer) {
-        route::route_add(socket, &way).step(step)?;
+    for entry in routes(local, device, peer) {
+        route::route_add(socket, &entry).step(step)?;
     }
     back_rules(local, peer).try_for_each(|rule| route::rule_add(socket, &rule).step(step))
 }
 
 fn remove_peer(socket: &mut Socket, local: &Local, device: u32, peer: &Peer, wanted: &Wanted) -> Result<(), Error> {
-    // A node that moved to another address has its ways replaced already.
+    // If the node only changed its address, its routes have already been replaced.
     if wanted.peers.iter().any(|other| other.subnet == peer.subnet) {
         return Ok(());
     }
-    let step = || format!("remove the way to {}", peer.subnet);
+    let step = || format!("remove the route to {}", peer.subnet);
     back_rules(local, peer).try_for_each(|rule| route::rule_remove(socket, &rule).step(step))?;
-    for way in ways(local, device, peer) {
-        route::route_remove(socket, &way).step(step)?;
+    for entry in routes(local, device, peer) {
+        route::route_remove(socket, &entry).step(step)?;
     }
     gateways(peer).try_for_each(|gateway| route::neighbour_remove(socket, device, gateway).step(step))
 }
 
-/// Removes ways of an earlier process to nodes that are no peers any more.
-fn remove_strangers(socket: &mut Socket, local: &Local, device: u32, peers: &BTreeSet<Peer>) -> Result<(), Error> {
-    let step = || "remove ways that are no longer wanted".to_owned();
+/// Removes routes and rules that an earlier process added for nodes that are no longer peers.
+fn remove_stale_routes(socket: &mut Socket, local: &Local, device: u32, peers: &BTreeSet<Peer>) -> Result<(), Error> {
+    let step = || "remove obsolete overlay routes".to_owned();
     let keep: BTreeSet<Ipv4Net> = peers.iter().map(|peer| peer.subnet).collect();
     let keep6: BTreeSet<Ipv6Net> = peers.iter().filter_map(|peer| peer.subnet6).collect();
     for (table, destination) in route::by_interface(socket, device).step(step)? {
@@ -302,13 +312,13 @@ fn remove_strangers(socket: &mut Socket, local: &Local, device: u32, peers: &BTr
         let wanted = match destination {
             _ if is_back => keep.iter().any(|net| TABLE_BASE + slot(*net) == table),
             IpNet::V4(subnet) => keep.contains(&subnet) || subnet.prefix_len() == 32,
-            // The kernel's own of the link stay.
+            // Keep the link routes that the kernel added itself.
             IpNet::V6(subnet) => keep6.contains(&subnet) || !subnet.network().is_unique_local(),
         };
         if !wanted {
             let table = is_back.then_some(table);
-            let way = Route { destination, via: Via::Link, interface: device, table };
-            route::route_remove_any(socket, &way).step(step)?;
+            let entry = Route { destination, via: Via::Link, interface: device, table };
+            route::route_remove_any(socket, &entry).step(step)?;
         }
     }
     for (ipv6, mark, table) in route::rules_at(socket, RULE_PRIORITY).step(step)? {
@@ -342,27 +352,28 @@ fn is_present() -> io::Result<bool> {
     }
 }
 
-/// The name of a port's chain and map.
-fn room(port: u16, protocol: Protocol) -> String {
+/// Returns the name of a port's chain and of its IPv4 backend map.
+fn chain_name(port: u16, protocol: Protocol) -> String {
     format!("{protocol}-{port}")
 }
 
-/// The name of the map of its IPv6 backends.
-fn six(room: &str) -> String {
-    format!("{room}-6")
+/// Returns the name of a port's IPv6 backend map.
+fn six(chain: &str) -> String {
+    format!("{chain}-6")
 }
 
 fn key(port: u16, protocol: Protocol) -> Vec<u8> {
     [part(&[protocol.number()]), part(&port.to_be_bytes())].concat()
 }
 
-/// Changes the table from one state to the other in one transaction; from nothing known, replaces it whole, with zones or
-/// without.
+/// Updates the table from `before` to `wanted` in one transaction. Without `before`, replaces the
+/// whole table, using conntrack zones if `zones` is set.
 fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(), Error> {
     let mut batch = Batch::new(TABLE);
     match before {
         None => {
-            // Made so that it can be removed, removed with all an earlier process left, made anew: no packet sees a gap.
+            // Create the table so that deleting it cannot fail, then delete and recreate it. The
+            // transaction is atomic, so packets never see a missing table.
             batch.table(false).table_remove().table(true);
             frame(&mut batch, &wanted.local, zones);
             services::frame(&mut batch, &wanted.local);
@@ -431,9 +442,9 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
     let from = |name: &[u8]| Rule::new().meta(meta::IIFNAME, R1).equals(R1, name);
     const NEW: u32 = 8;
     if zones {
-        // A client may use one port of its own towards two nodes. Both may choose one container, and there the two would be
-        // one connection: the later would be answered with the earlier's numbers, or not at all. Each peer's are apart here
-        // (the zone is the low half of the peer's mark); the kernel gives the later another source port towards the container.
+        // A client may use the same source port towards two nodes. If both pick the same container,
+        // conntrack would treat the two connections as one. Give each peer its own zone (the low
+        // half of its mark), so that the kernel assigns the second connection another source port.
         batch
             .chain("zone", hook("filter", 0, -300))
             .rule("zone", &from(&device).link_header(6, 6, R1).map("peers", R1, R1).ct_zone_of_origin(R1));
@@ -458,7 +469,8 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
         batch.rule(chain, &to_port(Rule::new().family(IPV4).destined_here()));
         if local.subnet6.is_some() {
             let six = || Rule::new().family(IPV6);
-            // Addresses that mean something on one link alone (fe80::/10), and ::1, find no way back.
+            // Skip link-local sources (fe80::/10) and ::1, because replies to them cannot be
+            // routed.
             let of_link = six().network_header(8, 2, R1).mask(R1, &[0xff, 0xc0]).equals(R1, &[0xfe, 0x80]);
             let loopback = six().network_header(24, 16, R1).equals(R1, &Ipv6Addr::LOCALHOST.octets());
             batch
@@ -468,11 +480,12 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
         }
     }
     homeward(batch, local);
-    // What this host itself sends to 127.0.0.1 leaves by the device with that source.
+    // Masquerade the host's connections to 127.0.0.1, which would enter the overlay with a loopback
+    // source.
     let loopback =
         |rule: Rule| rule.family(IPV4).network_header(12, 4, R1).mask(R1, &[255, 0, 0, 0]).equals(R1, &[127, 0, 0, 0]);
     batch.rule("postrouting", &loopback(Rule::new().meta(meta::OIFNAME, R1).equals(R1, &device)).masquerade());
-    // Containers reach the world under this host's address, each other under their own.
+    // Apply source NAT to outbound traffic, but not to traffic between containers.
     let leaves =
         |rule: Rule| rule.meta(meta::OIFNAME, R1).differs(R1, &device).meta(meta::OIFNAME, R1).differs(R1, &bridge);
     let mut out = |family, (offset, length), subnet: IpNet, sources| {
@@ -490,8 +503,10 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
     }
 }
 
-/// Leaves questions to the resolvers of this host to them where a service publishes port 53: a container's to its gateway, this
-/// host's own to that of the mesh and to resolvers on its loopback, of which systemd's has 127.0.0.53. At 127.0.0.1 the service answers.
+/// Keeps local DNS working when a service publishes port 53.
+///
+/// Exempts queries from containers to their gateway, and from the host to the mesh gateway or to
+/// loopback resolvers such as systemd's 127.0.0.53. Queries to 127.0.0.1 go to the service.
 fn questions(batch: &mut Batch<'_>, local: &Local) {
     let question = || Rule::new().transport_header(2, 2, R1).equals(R1, &53_u16.to_be_bytes());
     let to = |bits: u8, network: Ipv4Addr| {
@@ -558,11 +573,11 @@ fn peers(batch: &mut Batch<'_>, peers: &BTreeSet<Peer>) {
     }
 }
 
-/// Elements in one message: a nested attribute is at most 64 KiB long.
+/// Maximum elements per message, because a nested attribute is limited to 64 KiB.
 const ELEMENTS_MAX: usize = 500;
 
 fn open_port(batch: &mut Batch<'_>, port: u16, protocol: Protocol, backends: &BTreeSet<Backend>) {
-    let name = room(port, protocol);
+    let name = chain_name(port, protocol);
     let of = |address| Kind::Map(Type::concat(&[address, Type::PORT]));
     batch.set(&name, Type::INTEGER, of(Type::IPV4_ADDR)).set(&six(&name), Type::INTEGER, of(Type::IPV6_ADDR));
     batch.chain(&name, None);
@@ -572,7 +587,7 @@ fn open_port(batch: &mut Batch<'_>, port: u16, protocol: Protocol, backends: &BT
 }
 
 fn fill_port(batch: &mut Batch<'_>, port: u16, protocol: Protocol, backends: &BTreeSet<Backend>, clear: bool) {
-    let name = room(port, protocol);
+    let name = chain_name(port, protocol);
     if clear {
         batch.chain_flush(&name).set_flush(&name).set_flush(&six(&name));
     }
@@ -581,7 +596,8 @@ fn fill_port(batch: &mut Batch<'_>, port: u16, protocol: Protocol, backends: &BT
     }
 }
 
-/// Fills the map of one family and makes the rule that picks from it; without backends there is none.
+/// Fills the backend map of one address family and adds a rule that picks a random entry. Does
+/// nothing if there are no backends.
 fn fill_map(batch: &mut Batch<'_>, chain: &str, family: u8, map: &str, list: &[Backend]) {
     let Ok(count @ 1..) = u32::try_from(list.len()) else { return };
     let elements: Vec<Element> = (0u32..)
@@ -594,20 +610,22 @@ fn fill_map(batch: &mut Batch<'_>, chain: &str, family: u8, map: &str, list: &[B
     for some in elements.chunks(ELEMENTS_MAX) {
         batch.add(map, some, false);
     }
-    // The port follows the address, in whole registers.
+    // The port is in the first register after the address.
     let port = if family == IPV4 { R32 + 1 } else { R2 };
     batch.rule(chain, &Rule::new().family(family).random(count, R1).map(map, R1, R1).dnat(family, R1, port));
 }
 
 fn close_port(batch: &mut Batch<'_>, port: u16, protocol: Protocol) {
-    let name = room(port, protocol);
+    let name = chain_name(port, protocol);
     let element = Element { key: key(port, protocol), data: Data::None, range_end: false };
     batch.remove("ingress", &[element]).chain_flush(&name).chain_remove(&name).set_remove(&name);
     batch.set_remove(&six(&name));
 }
 
-/// UDP flows stick to where they went first for as long as they last: those of a changed port that lead elsewhere than to a
-/// backend of today must be forgotten, also those that found none and went to this host itself.
+/// Deletes the conntrack entries of UDP flows to changed ports, unless they point to a current
+/// backend.
+///
+/// A flow otherwise keeps its first target, which is the host itself if there was no backend.
 fn forget_gone(before: Option<&Wanted>, wanted: &Wanted) -> Result<(), Error> {
     let of = |wanted: &Wanted, port: u16| -> BTreeSet<IpAddr> {
         let backends = wanted.ports.get(&(port, Protocol::Udp)).into_iter().flatten();
@@ -630,8 +648,8 @@ fn end_lost(wanted: &Wanted) -> Result<(), Error> {
     end_tcp(|port, container| wanted.has_lost(None, port, container))
 }
 
-/// Ends the TCP connections that published ports led to these containers, so that clients notice
-/// and reconnect. Reads the host's whole conntrack table, so urgent work should not wait for it.
+/// Terminates TCP connections from published ports to removed containers, so that clients
+/// reconnect. This reads the whole conntrack table, so keep it off latency-sensitive paths.
 pub fn end_connections(is_gone: impl Fn(IpAddr) -> bool) -> Result<(), Error> {
     end_tcp(|_, container| is_gone(container))
 }

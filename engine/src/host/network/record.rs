@@ -1,10 +1,11 @@
-//! The records of networks on disk: made, found, listed, removed. In: a folder and a request. Out:
-//! [`Network`]. One flock guards the choice of subnets while networks are made or removed; no
-//! container's start ever waits for it but the first.
+//! Creates, finds, lists and removes [`Network`] records on disk.
+//!
+//! A file lock serializes creation and removal, which keeps subnets unique. Starting a container
+//! takes that lock only if the default network has yet to be created.
 
 use super::Networks;
 use super::ipam::absent;
-use crate::network::record::{VERSION, check_name, draw_up, is_name};
+use crate::network::record::{VERSION, build_record, check_name, is_name};
 use crate::network::{Create, DEFAULT, Error, Member, Network, Step};
 use ipnet::IpNet;
 use kernel::netlink::{Family, Socket, link, route};
@@ -13,31 +14,32 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::Path;
 
-/// A bound for records that are read: none comes near it.
+/// Size limit for reading a record, far above any real size.
 const RECORD_BYTES_MAX: u64 = 1 << 20;
 
 impl Networks {
-    /// Makes a network's record; the bridge itself comes with its first container.
+    /// Creates a network's record. The bridge is created when the first container attaches.
     pub fn create(&self, request: &Create) -> Result<Network, Error> {
         check_name(&request.name)?;
-        fs::create_dir_all(&self.data).step(|| format!("make {}", self.data.display()))?;
+        fs::create_dir_all(&self.data).step(|| format!("create {}", self.data.display()))?;
         let _lock = self.lock()?;
         self.create_locked(request)
     }
 
     fn lock(&self) -> Result<Flock<File>, Error> {
         let path = self.data.join(".lock");
-        let file = File::create(&path).step(|| format!("make {}", path.display()))?;
+        let file = File::create(&path).step(|| format!("create {}", path.display()))?;
         Flock::lock(file, FlockArg::LockExclusive)
             .map_err(|(_, errno)| Error::Io { step: format!("lock {}", path.display()), source: errno.into() })
     }
 
-    /// Keeps a network from being removed while a container is connected to it.
+    /// Takes a shared lock that prevents removal of the network while a container is being
+    /// attached.
     pub(crate) fn hold(&self, network: &Network) -> Result<Flock<File>, Error> {
         self.lock_one(network, FlockArg::LockShared)
     }
 
-    /// Locks a network against every connection of a container; `None` while a container is being connected.
+    /// Tries to lock a network exclusively. Returns `None` if it is already locked or was removed.
     pub(crate) fn hold_alone(&self, network: &Network) -> Result<Option<Flock<File>>, Error> {
         match self.lock_one(network, FlockArg::LockExclusiveNonblock) {
             Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::WouldBlock => Ok(None),
@@ -50,10 +52,10 @@ impl Networks {
         let folder = self.data.join(&network.name);
         let path = folder.join("lock");
         let missing = || Error::NotFound { name: network.name.clone() };
-        let file = absent(File::create(&path)).step(|| format!("make {}", path.display()))?.ok_or_else(missing)?;
+        let file = absent(File::create(&path)).step(|| format!("create {}", path.display()))?.ok_or_else(missing)?;
         let lock = Flock::lock(file, how)
             .map_err(|(_, errno)| Error::Io { step: format!("lock {}", path.display()), source: errno.into() })?;
-        // Removed while this waited, and perhaps made anew under the same name.
+        // The network may have been removed or recreated while we waited for the lock.
         let same = read(&folder)?.is_some_and(|now| now.id == network.id);
         if same { Ok(lock) } else { Err(missing()) }
     }
@@ -64,7 +66,7 @@ impl Networks {
         }
         let id = new_id().step(|| "read random bytes for the network's id".to_owned())?;
         let taken = self.taken()?;
-        let network = draw_up(request, &id, &taken, self.salt, crate::host::clock::now())?;
+        let network = build_record(request, &id, &taken, self.salt, crate::host::clock::now())?;
         self.check_bridge(&network)?;
         let draft = self.data.join(format!(".new-{id}"));
         let write = || -> std::io::Result<()> {
@@ -77,37 +79,37 @@ impl Networks {
         Ok(network)
     }
 
-    /// Refuses a bridge whose name an interface of the host or another network has.
+    /// Rejects a bridge name that a host interface or another network already uses.
     fn check_bridge(&self, network: &Network) -> Result<(), Error> {
         let name = &network.bridge;
         if name.is_empty() {
             return Ok(());
         }
         if let Some(other) = self.list()?.into_iter().find(|other| other.bridge == *name) {
-            return Err(Error::Invalid { reason: format!("bridge {name} is that of network {}", other.name) });
+            return Err(Error::Invalid { reason: format!("bridge {name} is already used by network {}", other.name) });
         }
         let step = || format!("look up bridge {name}");
         let mut socket = Socket::open(Family::Route).step(step)?;
         match link::find(&mut socket, name).step(step)? {
-            Some(_) => Err(Error::Invalid {
-                reason: format!("{name} is an interface of this host already: give the network's bridge another name"),
-            }),
+            Some(_) => {
+                Err(Error::Invalid { reason: format!("interface {name} already exists: choose another bridge name") })
+            }
             None => Ok(()),
         }
     }
 
-    /// Returns the subnets that a new one must not overlap: the host's routes and addresses, and the networks of these roots.
+    /// Returns the subnets used by the host's routes and addresses and by existing networks.
     fn taken(&self) -> Result<Vec<IpNet>, Error> {
         let mut taken = Socket::open(Family::Route)
             .and_then(|mut socket| route::networks_in_use(&mut socket))
             .step(|| "list this host's routes".to_owned())?;
-        // The way out of a user's networks.
+        // In rootless mode, the uplink's subnet is taken too.
         taken.extend(self.uplink.as_ref().map(|_| crate::network::usernet::SUBNET));
         taken.extend(self.list()?.iter().flat_map(|network| network.subnets.iter().map(|subnet| subnet.subnet)));
         Ok(taken)
     }
 
-    /// Finds a network by name, id or a prefix of its id. The default one is made when it is first asked for.
+    /// Finds a network by name, id or id prefix. Creates the default network on first use.
     pub fn find(&self, name: &str) -> Result<Network, Error> {
         if is_name(name)
             && let Some(network) = read(&self.data.join(name))?
@@ -127,7 +129,7 @@ impl Networks {
     }
 
     fn make_default(&self) -> Result<Network, Error> {
-        fs::create_dir_all(&self.data).step(|| format!("make {}", self.data.display()))?;
+        fs::create_dir_all(&self.data).step(|| format!("create {}", self.data.display()))?;
         let _lock = self.lock()?;
         if let Some(network) = read(&self.data.join(DEFAULT))? {
             return Ok(network);
@@ -135,7 +137,7 @@ impl Networks {
         self.create_locked(&Create { name: DEFAULT.to_owned(), ..Create::default() })
     }
 
-    /// Lists the networks, by name. The default one is listed once it was made.
+    /// Lists the networks, sorted by name. The default network appears only after its first use.
     pub fn list(&self) -> Result<Vec<Network>, Error> {
         let entries = absent(fs::read_dir(&self.data)).step(|| format!("list {}", self.data.display()))?;
         let mut networks = Vec::new();
@@ -156,7 +158,7 @@ impl Networks {
             return Err(Error::Predefined { name: network.name });
         }
         let _lock = self.lock()?;
-        // Waits for containers that are just being connected; those that come later find no network.
+        // Wait for attaches in progress. Later ones fail with "not found".
         let _alone = self.lock_one(&network, FlockArg::LockExclusive)?;
         let members = self.members(&network)?;
         let alive: Vec<&str> = members
@@ -170,10 +172,10 @@ impl Networks {
         self.undo(|| {
             crate::host::network::attach::dismantle(&network)?;
             let gateways = network.subnets.iter().map(|subnet| subnet.gateway);
-            crate::host::network::resolver::door::close(&self.run_folder(&network.id), gateways)
-                .step(|| format!("lead questions to network {} no more", network.name))
+            crate::host::network::resolver::redirect::close(&self.run_folder(&network.id), gateways)
+                .step(|| format!("remove the DNS redirect of network {}", network.name))
         })?;
-        // The record goes first by rename: a name never points at half a network.
+        // Rename the directory first, so that readers never see a partly deleted network.
         let gone = self.data.join(format!(".old-{}", network.id));
         let clear = || -> std::io::Result<()> {
             fs::rename(self.data.join(&network.name), &gone)?;
@@ -211,7 +213,8 @@ fn read(folder: &Path) -> Result<Option<Network>, Error> {
     Ok(Some(network))
 }
 
-/// Reads the members of a network's run-time folder, by container; a half-gone file is left out.
+/// Reads a network's member files, sorted by container id. Skips files that are removed
+/// concurrently.
 pub(super) fn members(run: &Path) -> Result<Vec<Member>, Error> {
     let folder = run.join("members");
     let Some(entries) = absent(fs::read_dir(&folder)).step(|| format!("list {}", folder.display()))? else {

@@ -1,5 +1,4 @@
-//! Binds one host port without listening. In: address, port, protocol. Out: the socket, or `None` where this host lacks the
-//! family or protocol. Never accepts, never reads.
+//! Reserves a host port by binding a socket without listening on it.
 
 use container::Protocol;
 use nix::errno::Errno;
@@ -11,12 +10,13 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
 
-/// Binds one port of one address.
+/// Binds a port on one address. Returns `None` if the address family or protocol is unsupported.
 pub(crate) fn bind(address: IpAddr, port: u16, protocol: Protocol) -> io::Result<Option<OwnedFd>> {
     bind_as(address, port, protocol, false)
 }
 
-/// Binds a port of one address which a process of ours has on all addresses, if that lets others.
+/// Binds a port with `SO_REUSEADDR`, to share it with a shoal process bound to the wildcard
+/// address.
 pub(crate) fn bind_beside(address: IpAddr, port: u16, protocol: Protocol) -> io::Result<Option<OwnedFd>> {
     bind_as(address, port, protocol, true)
 }
@@ -26,7 +26,7 @@ fn bind_as(address: IpAddr, port: u16, protocol: Protocol, beside: bool) -> io::
     let (kind, number) = match protocol {
         Protocol::Tcp => (SockType::Stream, SockProtocol::Tcp),
         Protocol::Udp => (SockType::Datagram, SockProtocol::Udp),
-        // Few kernels have SCTP sockets loaded; the firewall's element alone holds the port then.
+        // Few kernels have the SCTP module loaded, so only the firewall element claims the port.
         Protocol::Sctp => return Ok(None),
     };
     let fd = match socket(family, kind, SockFlag::SOCK_CLOEXEC, number) {
@@ -43,14 +43,15 @@ fn bind_as(address: IpAddr, port: u16, protocol: Protocol, beside: bool) -> io::
     let place = SockaddrStorage::from(SocketAddr::new(address, port));
     let mut bound = bind_fd(fd.as_raw_fd(), &place);
     if bound == Err(Errno::EADDRINUSE) && protocol == Protocol::Tcp {
-        // Connections of a server that has ended hold the port for a minute (TIME_WAIT), against those alone who do not say this.
-        // It is said only then: a port held with it would not be held against a program that says it too.
+        // TIME_WAIT connections of an exited server block the port for a minute unless
+        // `SO_REUSEADDR` is set. Use it only as a fallback, because it lets other programs with
+        // `SO_REUSEADDR` bind the port too.
         setsockopt(&fd, ReuseAddr, &true)?;
         bound = bind_fd(fd.as_raw_fd(), &place);
     }
     match bound {
         Ok(()) => Ok(Some(fd)),
-        // The wildcard of a family that is switched off.
+        // This address family is disabled on the host.
         Err(Errno::EADDRNOTAVAIL) if address.is_unspecified() => Ok(None),
         Err(error) => Err(error.into()),
     }
@@ -63,7 +64,7 @@ mod tests {
     use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
     #[test]
-    fn a_port_is_free_once_its_server_has_ended_and_not_before() {
+    fn port_can_be_reserved_only_after_its_server_exits() {
         let here = IpAddr::from(Ipv4Addr::LOCALHOST);
         let server = TcpListener::bind((here, 0)).unwrap();
         let port = server.local_addr().unwrap().port();
@@ -80,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_is_held_is_held_against_everybody() {
+    fn reserved_port_cannot_be_bound_again() {
         let here = IpAddr::from(Ipv4Addr::LOCALHOST);
         let port = TcpListener::bind((here, 0)).unwrap().local_addr().unwrap().port();
         let held = bind(here, port, Protocol::Tcp).unwrap();

@@ -1,11 +1,14 @@
-//! The resolver of one network: a small process on the bridge's addresses, port 53, started with the network's first container
-//! and gone with its last. In: the members' files, queries. Out: answers; other questions go on to the host's servers. One poll
-//! loop for UDP; TCP connections, which are rare, have a thread each.
+//! The per-network DNS resolver process.
 //!
-//! Started as `shoal-monitor resolver FOLDER`; any process that attaches a container makes sure that it runs ([`ensure`]).
+//! It serves port 53 on the bridge's addresses while the network has containers. It resolves
+//! container names from the member files and forwards other queries to the host's DNS servers. UDP
+//! uses one poll loop; TCP connections are rare and get a thread each.
+//!
+//! The process runs as `shoal-monitor resolver FOLDER`. [`ensure`] starts it when a container is
+//! attached.
 
-pub(crate) mod door;
 mod forward;
+pub(crate) mod redirect;
 mod tcp;
 mod watch;
 
@@ -33,10 +36,11 @@ use watch::Watch;
 
 /// Queries read from one socket before the others get their turn.
 const BATCH: usize = 64;
-/// A member who is enrolled while the last one leaves keeps the process; how often that may repeat before it gives up.
-const COMEBACKS_MAX: usize = 16;
+/// Maximum number of times the resolver cancels its exit because a container joined during
+/// shutdown.
+const RESTARTS_MAX: usize = 16;
 
-/// What the process must know, in `run/networks/ID/resolver.json`.
+/// Resolver configuration, stored in `run/networks/ID/resolver.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Config {
     version: u32,
@@ -44,10 +48,11 @@ struct Config {
     network_id: String,
     listen: Vec<IpAddr>,
     subnets: Vec<IpNet>,
-    /// Whether it answers the members' names; on the default network it only asks on.
+    /// Enables resolution of container names. False on the default network, where queries are only
+    /// forwarded.
     #[serde(default = "yes")]
     names: bool,
-    /// Who is asked in place of the host's servers, where those cannot be reached from the network's namespace.
+    /// Upstream servers to use if the host's servers are unreachable from the network's namespace.
     #[serde(default)]
     beyond: Vec<IpAddr>,
 }
@@ -56,17 +61,18 @@ fn yes() -> bool {
     true
 }
 
-/// Keeps the process although no container is connected, in `run/networks/ID`: a node of the mesh answers names too.
+/// Marker file in `run/networks/ID` that keeps the resolver running without containers. Mesh nodes
+/// use it to serve service names.
 pub(crate) const KEPT: &str = "kept";
-/// How long a process may take to be gone once it was killed.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Who the process is, in `run/networks/ID`.
+/// Time to wait for a killed resolver to exit.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// File in `run/networks/ID` that identifies the resolver process.
 const PROCESS: &str = "resolver.pid";
 /// The version of [`Config`].
 const VERSION: u32 = 1;
 
-/// Makes sure that the network's resolver runs: where nobody holds its lock, starts it and waits until it answers. `beyond` is asked
-/// in place of the host's servers.
+/// Starts the network's resolver unless one is running, and waits until it is ready. `beyond`
+/// overrides the host's DNS servers.
 pub(crate) fn ensure(network: &Network, folder: &Path, beyond: Option<IpAddr>) -> Result<(), Error> {
     let config = Config {
         version: VERSION,
@@ -80,7 +86,8 @@ pub(crate) fn ensure(network: &Network, folder: &Path, beyond: Option<IpAddr>) -
     let what = || format!("start the resolver of network {}", network.name);
     match lock(folder, FlockArg::LockExclusiveNonblock).step(what)? {
         None => return Ok(()),
-        // Let go at once: the process takes it itself; should two be started, the second sees the first and ends.
+        // Release the lock so that the resolver can take it. If two resolvers start, the second one
+        // exits.
         Some(lock) => drop(lock),
     }
     let path = folder.join("resolver.json");
@@ -89,7 +96,7 @@ pub(crate) fn ensure(network: &Network, folder: &Path, beyond: Option<IpAddr>) -
     spawn(&program(), folder).step(what)
 }
 
-/// Starts the process and waits until it answers, or has seen that another does.
+/// Starts the resolver and waits until it is ready or has found another instance running.
 fn spawn(program: &Path, folder: &Path) -> io::Result<()> {
     let output = Command::new(program)
         .arg("resolver")
@@ -105,8 +112,10 @@ fn spawn(program: &Path, folder: &Path) -> io::Result<()> {
     Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
 }
 
-/// Makes sure, in a monitor, that a resolver which ran before runs; returns what becomes readable when it ends. `None` where it
-/// does not say who it is.
+/// Restarts a resolver if it has died. Called by container monitors.
+///
+/// Returns a pidfd that becomes readable when the resolver exits, or `None` if its process is
+/// unknown.
 pub(crate) fn revive(folder: &Path) -> io::Result<Option<OwnedFd>> {
     if let Some(free) = lock(folder, FlockArg::LockExclusiveNonblock)? {
         drop(free);
@@ -116,50 +125,50 @@ pub(crate) fn revive(folder: &Path) -> io::Result<Option<OwnedFd>> {
     Ok(process.and_then(ProcessId::open))
 }
 
-/// Whether a network's resolver lives, which ends with the last member by itself.
+/// Returns true if the network's resolver is running.
 pub(crate) fn lives(folder: &Path) -> bool {
     matches!(lock(folder, FlockArg::LockExclusiveNonblock), Ok(None))
 }
 
-/// Ends a network's resolver.
+/// Kills a network's resolver.
 pub(crate) fn end(folder: &Path) {
     if let Ok(process) = crate::host::file::load::<ProcessId>(&folder.join(PROCESS)) {
-        process.end(PATIENCE);
+        process.end(TIMEOUT);
     }
 }
 
-/// Ends a network's resolver if it runs another build of the program than the installed one. A
-/// resolver from before an upgrade would otherwise apply its older rules for as long as the host
-/// has containers.
+/// Kills a network's resolver if its executable differs from the installed one. Otherwise a
+/// resolver from before an upgrade would run for as long as the host has containers.
 pub(crate) fn end_outdated(folder: &Path) {
     let Ok(process) = crate::host::file::load::<ProcessId>(&folder.join(PROCESS)) else { return };
-    // `/proc/PID/exe` leads to the file that the process was started from, even after another file
-    // took that name.
+    // `/proc/PID/exe` refers to the original executable even after that file has been replaced.
     if process.alive() && are_different(Path::new(&format!("/proc/{}/exe", process.pid)), &program()) {
-        process.end(PATIENCE);
+        process.end(TIMEOUT);
     }
 }
 
-/// Returns true if both paths exist and lead to different files.
+/// Returns true if both paths exist and install to different files.
 fn are_different(one: &Path, other: &Path) -> bool {
     let file = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     matches!((file(one), file(other)), (Some(one), Some(other)) if one != other)
 }
 
-/// Whether the host's name servers are all on its own loopback, where a container finds but itself.
+/// Returns true if all of the host's DNS servers are on loopback, where containers cannot reach
+/// them.
 pub(crate) fn only_the_host_can_ask() -> bool {
     let servers = |path: &str| fs::read_to_string(path).map(|text| resolv::parse(&text).servers).unwrap_or_default();
     hidden(&servers(forward::RESOLV_CONF), &servers(forward::SYSTEMD_CONF))
 }
 
-/// As [`only_the_host_can_ask`]; `behind` are the servers behind systemd's stub.
+/// Implements [`only_the_host_can_ask`]. `own` lists the host's servers, and `behind` the upstream
+/// servers of systemd-resolved.
 fn hidden(own: &[IpAddr], behind: &[IpAddr]) -> bool {
     let local = |servers: &[IpAddr]| servers.iter().all(IpAddr::is_loopback);
-    let stub = own.iter().all(|server| *server == IpAddr::from([127, 0, 0, 53]));
-    !own.is_empty() && local(own) && (!stub || local(behind))
+    let systemd = own.iter().all(|server| *server == IpAddr::from([127, 0, 0, 53]));
+    !own.is_empty() && local(own) && (!systemd || local(behind))
 }
 
-/// The monitor's program: `SHOAL_MONITOR`, beside this one, or on the path.
+/// Locates `shoal-monitor`: from `SHOAL_MONITOR`, next to the current executable, or in `PATH`.
 fn program() -> PathBuf {
     if let Some(path) = std::env::var_os("SHOAL_MONITOR") {
         return path.into();
@@ -180,14 +189,15 @@ fn lock(folder: &Path, how: FlockArg) -> io::Result<Option<Flock<File>>> {
     }
 }
 
-/// The process: `shoal-monitor resolver FOLDER`. Goes to the background once it can answer; ends with the last member.
+/// Runs `shoal-monitor resolver FOLDER`. Daemonizes once it is ready, and exits when the last
+/// container leaves the network.
 pub fn main(arguments: &[OsString]) -> Result<(), Error> {
     let [folder] = arguments else {
         return Err(Error::Invalid { reason: "usage: shoal-monitor resolver FOLDER".to_owned() });
     };
     kernel::descriptor::close_inherited();
     let folder = PathBuf::from(folder);
-    // Waits: ensure() of another process may hold it for the instant of its look.
+    // Exit if another resolver already serves this network.
     let Some(mut held) = claim(&folder)? else { return Ok(()) };
     let path = folder.join("resolver.json");
     let bytes = fs::read(&path).step(|| format!("read {}", path.display()))?;
@@ -197,16 +207,17 @@ pub fn main(arguments: &[OsString]) -> Result<(), Error> {
         return Err(Error::Record { path, reason: format!("version {} is not {VERSION}", config.version) });
     }
     let mut server = Server::open(&config, &folder)?;
-    background().step(|| "go to the background".to_owned())?;
-    // For those who watch it; without it they look from time to time.
+    background().step(|| "daemonize".to_owned())?;
+    // Monitors use this file to watch the process. Without it they fall back to polling.
     crate::host::file::save(&folder.join(PROCESS), &ProcessId::own(), crate::host::file::Durable::No).ok();
-    for _ in 0..COMEBACKS_MAX {
+    for _ in 0..RESTARTS_MAX {
         server.serve()?;
-        // Whoever publishes port 53 has the gateway's too from now on.
-        door::close(&folder, config.listen.iter().copied()).ok();
+        // Remove the redirect, so that a published port 53 now also covers the gateway address.
+        redirect::close(&folder, config.listen.iter().copied()).ok();
         drop(server);
         drop(held);
-        // Whoever enrolled before the lock fell saw it held and started nobody: look again.
+        // A container that joined while we still held the lock started no new resolver, so check
+        // again.
         if !is_needed(&folder) {
             break;
         }
@@ -219,7 +230,8 @@ pub fn main(arguments: &[OsString]) -> Result<(), Error> {
     Ok(())
 }
 
-/// Takes the lock, or tells that another resolver has it. Tries for a moment: `ensure` holds it for the instant of its look.
+/// Takes the resolver lock, or returns `None` if another resolver holds it. Retries for 100 ms,
+/// because `ensure` briefly takes the lock to probe it.
 fn claim(folder: &Path) -> Result<Option<Flock<File>>, Error> {
     let deadline = Instant::now() + Duration::from_millis(100);
     loop {
@@ -233,13 +245,14 @@ fn claim(folder: &Path) -> Result<Option<Flock<File>>, Error> {
     }
 }
 
-/// Whether anybody needs the process: a container, or whoever keeps it.
+/// Returns true if the network has a member or the `KEPT` marker exists.
 fn is_needed(folder: &Path) -> bool {
     let members = fs::read_dir(folder.join("members")).into_iter().flatten().flatten();
     folder.join(KEPT).exists() || members.into_iter().any(|entry| watch::container(&entry.file_name()).is_some())
 }
 
-/// Leaves session, terminal and working directory; the caller's wait ends.
+/// Daemonizes the process. The parent exits, which signals readiness to the process that spawned
+/// it.
 fn background() -> io::Result<()> {
     kernel::process::daemonize()?;
     std::env::set_current_dir("/")?;
@@ -250,27 +263,27 @@ fn background() -> io::Result<()> {
     Ok(())
 }
 
-/// What the loop and the TCP threads share.
+/// State shared between the poll loop and the TCP threads.
 #[derive(Debug)]
 struct Shared {
     config: Config,
     names: RwLock<Names>,
 }
 
-/// How a query goes on.
+/// The action to take for a query.
 #[derive(Debug)]
 enum Next {
-    /// This is the reply.
+    /// Send this reply.
     Reply(Vec<u8>),
-    /// Ask these servers, or the host's servers if the list is empty. Send the reply if no server
-    /// knows the name.
+    /// Forward to these servers, or to the host's if the list is empty. The second field is a
+    /// fallback reply, used if no server knows the name.
     Forward(Vec<IpAddr>, Option<Vec<u8>>),
-    /// Not worth an answer.
+    /// Ignore the message.
     Drop,
 }
 
 impl Shared {
-    /// Decides one query. `bytes` bounds the reply.
+    /// Decides how to handle a query. `bytes` limits the size of the reply.
     fn decide(&self, message: &[u8], client: IpAddr, bytes: Option<usize>, random: u64) -> (Next, Option<dns::Query>) {
         let query = match dns::parse(message) {
             Ok(query) => query,
@@ -282,7 +295,8 @@ impl Shared {
             && !self.config.listen.contains(&client)
             && !is_of_this_host(client)
         {
-            // A container of another network, or a neighbour of the host that routes by it: nothing here is its business.
+            // Refuse outsiders, such as containers on other networks or machines that route through
+            // this host.
             return (Next::Reply(dns::failure(message, &query, Code::Refused)), Some(query));
         }
         let asked = match self.config.names {
@@ -296,7 +310,7 @@ impl Shared {
             Outcome::Unknown => None,
         };
         let next = if !self.is_container(client) {
-            // The host itself: answering names is fine, but asking on for it could go round for ever.
+            // Never forward queries from the host itself, which could create a loop.
             Next::Reply(fallback.unwrap_or_else(|| dns::failure(message, &query, Code::Refused)))
         } else {
             match names.upstreams(&self.config.network_id, client) {
@@ -315,12 +329,12 @@ impl Shared {
     }
 }
 
-/// Whether this host has an address: only then can a socket be bound to it.
+/// Returns true if the address is local, which is tested by binding a socket to it.
 fn is_of_this_host(address: IpAddr) -> bool {
     address.is_loopback() || UdpSocket::bind((address, 0)).is_ok()
 }
 
-/// What there is to do.
+/// The event sources that `poll` reported as ready.
 #[derive(Debug)]
 struct Ready {
     /// A member's file changed.
@@ -342,31 +356,31 @@ struct Server {
     tcp: Vec<TcpListener>,
     forwarder: Forwarder,
     random: u64,
-    /// Whoever keeps the process has made this file.
+    /// Path of the `KEPT` marker file.
     kept: PathBuf,
 }
 
 impl Server {
     fn open(config: &Config, folder: &Path) -> Result<Self, Error> {
         let mut names = Names::default();
-        // Watched before read, so that nothing falls between.
+        // Watching starts before the files are read, so that no change is missed.
         let watch = Watch::open(folder, &mut names).step(|| format!("watch {}", folder.display()))?;
-        let (mut udp, mut tcp, mut doors) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut udp, mut tcp, mut redirects) = (Vec::new(), Vec::new(), Vec::new());
         for address in &config.listen {
-            let step = || format!("listen on {address} for the names of network {}", config.network);
-            let (socket, listener, port) = door::listen(*address).step(step)?;
+            let step = || format!("listen on {address} for DNS queries of network {}", config.network);
+            let (socket, listener, port) = redirect::listen(*address).step(step)?;
             udp.push(socket);
             tcp.push(listener);
-            doors.push((*address, port));
+            redirects.push((*address, port));
         }
-        door::lead(folder, &doors)?;
+        redirect::install(folder, &redirects)?;
         let shared = Arc::new(Shared { config: config.clone(), names: RwLock::new(names) });
         let random = crate::host::clock::now() | 1;
         let (forwarder, kept) = (Forwarder::new(config.listen.clone(), random), folder.join(KEPT));
         Ok(Self { shared, watch, udp, tcp, forwarder, random, kept })
     }
 
-    /// Answers until the last member is gone.
+    /// Serves queries until the resolver is no longer needed.
     fn serve(&mut self) -> Result<(), Error> {
         let mut buffer = vec![0u8; 4096];
         loop {
@@ -413,7 +427,7 @@ impl Server {
         })
     }
 
-    /// Takes in changed members; returns whether any member of this network is left, or it is kept.
+    /// Reloads changed member files. Returns true if the resolver is still needed.
     fn update(&mut self) -> Result<bool, Error> {
         let mut names = self.shared.names.write().unwrap_or_else(std::sync::PoisonError::into_inner);
         self.watch.update(&mut names).step(|| "read the members' files".to_owned())?;
@@ -427,7 +441,7 @@ impl Server {
             self.random = self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
             match self.shared.decide(message, client.ip(), None, self.random) {
                 (Next::Reply(reply), _) => {
-                    // A client that is gone or whose buffer is full asks again.
+                    // Ignore send errors; DNS clients retry.
                     let _ = self.udp[at].send_to(&reply, client);
                 }
                 (Next::Forward(servers, fallback), Some(query)) => {
@@ -450,23 +464,23 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_asks_itself_is_told_from_one_with_servers_elsewhere() {
-        let (stub, local, far) = (ip("127.0.0.53"), ip("127.0.0.1"), ip("192.0.2.1"));
-        assert!(hidden(&[local], &[]) && hidden(&[ip("::1"), local], &[far]) && hidden(&[stub], &[]));
-        assert!(!hidden(&[stub], &[far]), "behind the stub there are servers");
+    fn detects_loopback_only_name_servers() {
+        let (systemd, local, far) = (ip("127.0.0.53"), ip("127.0.0.1"), ip("192.0.2.1"));
+        assert!(hidden(&[local], &[]) && hidden(&[ip("::1"), local], &[far]) && hidden(&[systemd], &[]));
+        assert!(!hidden(&[systemd], &[far]), "systemd-resolved has upstream servers");
         assert!(!hidden(&[local, far], &[]) && !hidden(&[], &[]));
     }
 
     #[test]
-    fn a_program_that_was_replaced_is_told_from_the_new_one() {
+    fn detects_a_replaced_executable() {
         let own = std::env::current_exe().expect("a program");
         assert!(!are_different(Path::new("/proc/self/exe"), &own));
         assert!(are_different(Path::new("/proc/self/exe"), Path::new("/proc/self/stat")));
-        assert!(!are_different(Path::new("/proc/self/exe"), Path::new("shoal-monitor-on-the-path")), "nobody knows");
+        assert!(!are_different(Path::new("/proc/self/exe"), Path::new("shoal-monitor-on-the-path")), "missing file");
     }
 
     #[test]
-    fn strangers_are_refused_and_a_network_without_names_tells_none() {
+    fn refuses_unknown_clients_and_networks_without_name_resolution() {
         let config = |names| Config {
             version: VERSION,
             network: "web".to_owned(),
@@ -486,7 +500,7 @@ mod tests {
         };
         const REFUSED: u8 = 5;
         assert_eq!(code(&shared, "10.0.0.1"), 0, "the host itself");
-        assert_eq!(code(&shared, "10.0.0.9"), REFUSED, "nobody has this address");
+        assert_eq!(code(&shared, "10.0.0.9"), REFUSED, "unassigned address");
         assert_eq!(code(&shared, "10.0.7.7"), REFUSED, "a container of another network");
         shared.config = config(false);
         assert_eq!(code(&shared, "10.0.0.1"), REFUSED);

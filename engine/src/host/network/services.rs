@@ -1,8 +1,8 @@
-//! Host ports that services of the mesh have on this host: `run/service-ports.json`.
+//! Records the host ports used by mesh services in `service-ports.json`.
 //!
-//! In: the ports that the node process routes, with their services. Out: the service that has a port. The kernel leads packets to
-//! such a port to the service before any container sees them, so a container that wants the port is told when it starts. The
-//! file counts while the process that wrote it runs.
+//! Service ports take precedence over container ports in the firewall, so a container that
+//! publishes one fails to start. The file is valid only while the node process that wrote it is
+//! running.
 
 use super::Networks;
 use crate::host::file::{self, Durable};
@@ -31,7 +31,8 @@ struct Entry {
 }
 
 impl Networks {
-    /// Says which ports of this host services have, for as long as the calling process runs.
+    /// Records the host ports used by services. The record is valid until the calling process
+    /// exits.
     pub fn set_service_ports(&self, ports: &ServicePorts) -> Result<(), Error> {
         let entry = |((port, protocol), service): (&(u16, Protocol), &String)| Entry {
             port: *port,
@@ -43,7 +44,7 @@ impl Networks {
         saved.map_err(io::Error::other).step(|| "write the ports of services".to_owned())
     }
 
-    /// The ports that services have; none without a node process.
+    /// Returns the host ports used by services, or an empty map if no node process is running.
     pub(crate) fn service_ports(&self) -> ServicePorts {
         let document: Option<Document> = file::load(&self.run.join(FILE)).ok();
         let ports = document.filter(|document| document.version == VERSION && document.node.alive());
@@ -65,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_a_service_is_refused_on_every_address_and_its_neighbours_are_not() {
+    fn only_mappings_that_conflict_with_a_service_port_are_rejected() {
         let folder = std::env::temp_dir().join(format!("shoal-service-ports-{}", std::process::id()));
         let networks = Networks::new(&Roots::below(&folder));
         std::fs::create_dir_all(&networks.run).expect("a folder");
@@ -81,7 +82,7 @@ mod tests {
         for text in ["8080:80/udp", "8081:80", "80", "8080-8081:80", "[::1]:8080:80"] {
             assert_eq!(refused(text, &known), None, "{text}");
         }
-        // What a process has left that ended counts no more.
+        // A file written by a process that has exited is ignored.
         let path = networks.run.join(FILE);
         let text = std::fs::read_to_string(&path).expect("it is there");
         let start = format!("\"start\":{}", ProcessId::own().start);

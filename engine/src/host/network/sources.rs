@@ -1,5 +1,5 @@
-//! Fixed source addresses for the connections of containers to other machines. In: the kernel's
-//! links and addresses. Out: elements of the maps `sources4` and `sources6` in both tables.
+//! Maintains fixed source addresses for outgoing container connections, in the maps `sources4` and
+//! `sources6` of the tables `shoal` and `shoal-mesh`.
 //!
 //! With `masquerade`, the kernel drops connections as soon as their interface goes down, even for a
 //! second. With `snat` to a fixed address they survive, but the kernel does not notice when that
@@ -23,7 +23,7 @@ pub(crate) const LEASE: Duration = Duration::from_secs(60);
 /// expiring.
 const RENEW_EVERY: Duration = Duration::from_secs(20);
 
-/// Interface name, and true for IPv4 → the interface's fixed address.
+/// Fixed source addresses, keyed by interface name and address family (true for IPv4).
 type Fixed = BTreeMap<(String, bool), IpAddr>;
 
 /// The source addresses that this process wrote last, and the time of that write.
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_fixed_when_it_is_permanent_and_alone() {
+    fn only_a_single_permanent_address_is_fixed() {
         let links = [link(2, "eth0"), link(3, "eth1"), link(4, "eth2")];
         let addresses = [
             address(2, "192.0.2.1", true),
@@ -135,7 +135,7 @@ mod tests {
         let eth0 = ("eth0".to_owned(), true);
         assert_eq!(found, Fixed::from([(eth0.clone(), addresses[0].address)]));
 
-        // The uplink is away for a moment, or has another address.
+        // The uplink briefly loses its address, disappears, or gets a new address.
         assert_eq!(fixed(&found, &links, &[]), found);
         assert!(fixed(&found, &links[1..], &[]).is_empty());
         let moved = [address(2, "192.0.2.9", true)];
@@ -143,7 +143,7 @@ mod tests {
         assert_eq!(after[&eth0], moved[0].address);
         assert_eq!(lost(&found, &after, &moved), BTreeSet::from([addresses[0].address]));
         assert!(lost(&found, &found, &[]).is_empty());
-        // A second address beside the first makes connections choose again, and ends none.
+        // Adding a second address does not break connections from the first.
         let both = [addresses[0], moved[0]];
         assert!(lost(&found, &fixed(&found, &links, &both), &both).is_empty());
     }

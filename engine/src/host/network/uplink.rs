@@ -1,8 +1,9 @@
-//! The network namespace that holds the bridges of a user without root's rights: the host's own takes none of them.
+//! The network namespace that holds the bridges in rootless mode, since an unprivileged user cannot
+//! create them in the host's namespace.
 //!
-//! In: a folder. Out: a place to work in, made for the first container on a network, connected to the world by one process of
-//! [`usernet`], gone with the last container. The host, and containers with a process of their own, are outside: published ports
-//! are led in by the monitors.
+//! It is created for the first attached container and removed with the last. One [`usernet`]
+//! process provides outbound connectivity, and the container monitors proxy published ports into
+//! it.
 
 use super::attach;
 use super::usernet;
@@ -16,40 +17,41 @@ use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// How often a namespace is made that somebody takes down before it is used.
+/// Maximum attempts to create the namespace while other processes keep removing it.
 const TURNS_MAX: usize = 16;
 
-/// The namespace of one pair of roots.
+/// A handle to an engine's rootless network namespace.
 #[derive(Debug, Clone)]
 pub(crate) struct Uplink {
     folder: PathBuf,
 }
 
 impl Uplink {
-    /// Names the one below a run-time folder; nothing is made yet.
+    /// Returns a handle to the namespace under `run`, without creating it.
     pub(crate) fn below(run: &Path) -> Self {
         Self { folder: run.join("uplink") }
     }
 
-    /// The file that the namespace is mounted on.
+    /// Returns the file on which the namespace is bind-mounted.
     pub(crate) fn netns(&self) -> PathBuf {
         self.folder.join("netns")
     }
 
-    /// Whether it is there: a file that nothing is mounted on is of a namespace that is gone, as after the host went down.
+    /// Returns true if the namespace is mounted. The file alone may be left over from before a
+    /// reboot.
     pub(crate) fn is_present(&self) -> bool {
         let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
         device(&self.netns()).is_some_and(|own| Some(own) != device(&self.folder))
     }
 
-    /// Where name servers of the host's loopback are asked from inside.
+    /// Returns the address inside the namespace that forwards to the host's DNS servers.
     pub(crate) fn nameserver(&self) -> Option<IpAddr> {
         usernet::nameserver(&self.folder)
     }
 
-    /// Makes it present and connected. While the result is held nobody takes it down.
+    /// Creates and connects the namespace if needed. The returned lock prevents its removal.
     pub(crate) fn open(&self) -> Result<Flock<File>, Error> {
-        fs::create_dir_all(&self.folder).step(|| format!("make {}", self.folder.display()))?;
+        fs::create_dir_all(&self.folder).step(|| format!("create {}", self.folder.display()))?;
         let lock = |how| self.lock(how).step(|| format!("lock {}", self.folder.display()));
         for _ in 0..TURNS_MAX {
             let held = lock(FlockArg::LockShared)?;
@@ -61,7 +63,7 @@ impl Uplink {
             self.make()?;
         }
         Err(Error::Invalid {
-            reason: "the network namespace of this user's networks comes and goes: try again".to_owned(),
+            reason: "the rootless network namespace was repeatedly removed during setup: try again".to_owned(),
         })
     }
 
@@ -75,7 +77,7 @@ impl Uplink {
         }
         let file = self.netns();
         if !self.is_present() {
-            let step = || "make a network namespace for this user's networks".to_owned();
+            let step = || "create the rootless network namespace".to_owned();
             netns::unpin(&file).step(step)?;
             netns::pin(&file, None).step(step)?;
             attach::loopback(&file)?;
@@ -85,12 +87,13 @@ impl Uplink {
         Ok(())
     }
 
-    /// Does `work` inside, on a thread of its own.
+    /// Runs `work` on a new thread inside the namespace.
     pub(crate) fn within<T: Send>(&self, work: impl FnOnce() -> Result<T, Error> + Send) -> Result<T, Error> {
-        in_namespace(&self.netns(), work).step(|| "enter the network namespace of this user's networks".to_owned())?
+        in_namespace(&self.netns(), work).step(|| "enter the rootless network namespace".to_owned())?
     }
 
-    /// Takes it down unless somebody holds it or `idle` says no. What cannot be taken down now is taken down next time.
+    /// Removes the namespace if it is unlocked and `idle` returns true. Errors are ignored; a later
+    /// call tries again.
     pub(crate) fn close(&self, idle: impl FnOnce() -> bool) {
         if let Ok(_alone) = self.lock(FlockArg::LockExclusiveNonblock)
             && idle()

@@ -1,8 +1,8 @@
-//! The network of a user without root's rights: a process of pasta(1) or slirp4netns(1) carries what leaves a network namespace, and
-//! what comes to published ports, as that user's own traffic.
+//! Rootless networking through pasta(1) or slirp4netns(1). These helpers relay a namespace's
+//! outgoing traffic and published ports over ordinary sockets.
 //!
-//! In: a namespace, ports of the host. Out: the running process, written down in a folder so that it can be ended, and how the
-//! namespace is connected. Which of the two programs runs is decided here, how it is spoken to in their own files.
+//! This module selects the helper and records its process so that it can be stopped later. The
+//! submodules handle each helper's details.
 
 mod pasta;
 mod slirp;
@@ -19,10 +19,10 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Maximum time for a process to begin, and to end after it was killed.
-const PATIENCE: Duration = Duration::from_secs(10);
-const LOOK: Duration = Duration::from_millis(5);
-/// The version of the record of a process.
+/// Timeout for a helper to start, or to exit after being killed.
+const TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Format version of `Record`.
 const VERSION: u32 = 1;
 
 fn step(step: impl Into<String>) -> impl FnOnce(io::Error) -> UsernetError {
@@ -30,7 +30,7 @@ fn step(step: impl Into<String>) -> impl FnOnce(io::Error) -> UsernetError {
 }
 
 impl Program {
-    /// The file that tells of its process.
+    /// Returns the name of the file that records this helper's process.
     fn record(self) -> &'static str {
         match self {
             Self::Pasta => "pasta.json",
@@ -48,7 +48,7 @@ impl Program {
 }
 
 impl Wanted {
-    /// The program to run: pasta before slirp4netns, as podman chooses.
+    /// Selects the helper to run. Like podman, prefers pasta to slirp4netns.
     fn choose(&self) -> Result<(Program, PathBuf), UsernetError> {
         let found = match self.program {
             Some(program) => program.find().map(|path| (program, path)),
@@ -62,8 +62,8 @@ impl Wanted {
     }
 }
 
-/// Starts a process for the namespace `netns`, with its files in `folder`. It leads those of `ports` to the namespace that it can;
-/// [`forwards`](crate::network::usernet::forwards) returns the others.
+/// Starts a helper for the namespace `netns`, with its files in `folder`. The helper forwards the
+/// ports that it supports; [`forwards`](crate::network::usernet::forwards) returns the rest.
 pub(crate) fn start(
     wanted: &Wanted,
     folder: &Path,
@@ -72,7 +72,7 @@ pub(crate) fn start(
 ) -> Result<Connected, UsernetError> {
     let (program, path) = wanted.choose()?;
     if let Some(port) = ports.iter().find(|port| port.protocol == container::Protocol::Sctp) {
-        let said = format!("publishes tcp and udp alone, not {}/sctp", port.container_port);
+        let said = format!("can publish only tcp and udp, not {}/sctp", port.container_port);
         return Err(UsernetError::Refused { program: program.name(), said });
     }
     match program {
@@ -85,7 +85,7 @@ pub(crate) fn start(
 struct Record {
     version: u32,
     process: ProcessId,
-    /// Address inside that leads to the host's own name servers.
+    /// Address inside the namespace that forwards to the host's DNS servers.
     #[serde(default)]
     nameserver: Option<IpAddr>,
 }
@@ -98,7 +98,7 @@ fn write_down(
 ) -> Result<(), UsernetError> {
     let text = serde_json::to_vec(&Record { version: VERSION, process, nameserver }).map_err(io::Error::other);
     text.and_then(|text| fs::write(folder.join(program.record()), text))
-        .map_err(step(format!("write down the process of {}", program.name())))
+        .map_err(step(format!("record the process of {}", program.name())))
 }
 
 fn recorded(program: Program, folder: &Path) -> Option<Record> {
@@ -106,21 +106,21 @@ fn recorded(program: Program, folder: &Path) -> Option<Record> {
     (record.version == VERSION).then_some(record)
 }
 
-/// Returns the address that leads to the host's own name servers, for the process whose files are in `folder`.
+/// Returns the DNS forwarding address of the helper recorded in `folder`.
 pub(crate) fn nameserver(folder: &Path) -> Option<IpAddr> {
     Program::ALL.into_iter().find_map(|program| recorded(program, folder)?.nameserver)
 }
 
-/// Returns whether the process whose files are in `folder` runs.
+/// Returns true if the helper recorded in `folder` is running.
 pub(crate) fn runs(folder: &Path) -> bool {
     Program::ALL.into_iter().any(|program| recorded(program, folder).is_some_and(|record| record.process.alive()))
 }
 
-/// Ends the process whose files are in `folder`; none is what is wanted.
+/// Kills the helper recorded in `folder`, if any, and removes its files.
 pub(crate) fn stop(folder: &Path) {
     for program in Program::ALL {
         if let Some(Record { process, .. }) = recorded(program, folder) {
-            process.end(PATIENCE);
+            process.end(TIMEOUT);
         }
         fs::remove_file(folder.join(program.record())).ok();
     }
@@ -129,15 +129,15 @@ pub(crate) fn stop(folder: &Path) {
     }
 }
 
-/// Makes an error of a program's output, on one line.
+/// Builds a one-line error from a helper's log files.
 fn said(program: Program, files: &[PathBuf]) -> UsernetError {
     let text: String = files.iter().filter_map(|path| fs::read_to_string(path).ok()).collect();
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    let said = if lines.is_empty() { "it ended without a word".to_owned() } else { lines.join("; ") };
+    let said = if lines.is_empty() { "exited without an error message".to_owned() } else { lines.join("; ") };
     UsernetError::Refused { program: program.name(), said }
 }
 
-/// The addresses and gateways that a namespace's interface has been given.
+/// Returns the addresses and gateways of an interface in a namespace.
 fn configuration(netns: &Path, interface: &str) -> io::Result<(Vec<IpNet>, Vec<IpAddr>)> {
     let mut inside = Socket::open_in(Family::Route, netns)?;
     let found = link::find(&mut inside, interface)?;
@@ -145,7 +145,7 @@ fn configuration(netns: &Path, interface: &str) -> io::Result<(Vec<IpNet>, Vec<I
     Ok((route::addresses(&mut inside, index)?, route::gateways(&mut inside)?))
 }
 
-/// Returns the program that these values of `--network` ask for, for the calling user.
+/// Returns the helper, if any, that these `--network` values select for the current user.
 #[cfg(feature = "client")]
 pub(crate) fn wanted(networks: &[String]) -> Result<Option<Wanted>, UsernetError> {
     crate::network::usernet::wanted(networks, crate::host::roots::rootless().is_some())
@@ -156,11 +156,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_is_not_ours_is_never_ended() {
+    fn stop_does_not_kill_a_process_with_a_reused_pid() {
         let folder = std::env::temp_dir().join(format!("shoal-usernet-{}", std::process::id()));
         fs::create_dir(&folder).unwrap();
         let own = ProcessId::own();
-        // The number is this test's own; whoever had it began at another time.
+        // Simulate PID reuse: record this test's PID with a different start time.
         write_down(Program::Pasta, &folder, ProcessId { start: own.start + 1, ..own }, None).unwrap();
         assert!(!runs(&folder));
         stop(&folder);

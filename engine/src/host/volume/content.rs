@@ -1,6 +1,6 @@
-//! Exports and imports a volume's content as a tar, and moves volumes to other hosts. In: names,
-//! untrusted streams. Out: files below the volume. A failed [`Volumes::install`] leaves no volume;
-//! a failed [`Volumes::import`] leaves the files that it has unpacked.
+//! Exports and imports volume content as tar archives, and moves volumes between hosts. Input
+//! streams are untrusted. A failed [`Volumes::install`] leaves no volume; a failed
+//! [`Volumes::import`] leaves the files unpacked so far.
 //!
 //! While a volume moves to another node, its folder holds the file `leaving`, and no container
 //! starts with the volume. A volume that came from another host holds the file `arrived` until the
@@ -24,8 +24,8 @@ use std::time::Instant;
 const LEAVING: &str = "leaving";
 /// File in a volume's folder that is locked while its content is read.
 const READING: &str = "reading";
-/// File in a volume's folder from its arrival to its first use. It contains the sender's mark of
-/// the content.
+/// Marker file that exists from a volume's arrival until its first use. It contains the sender's
+/// identifier for the content.
 const ARRIVED: &str = "arrived";
 /// Name prefix of the files that collect a volume's content while it is received.
 pub(super) const PART: &str = ".part-";
@@ -36,7 +36,7 @@ const ENTRIES_MAX: usize = 100_000;
 const MOVES_MAX: usize = 1_000;
 /// Size of a block of a tar, in bytes.
 const TAR_BLOCK_BYTES: usize = 512;
-/// In a volume's folder; locked while content is unpacked into the volume.
+/// File in a volume's directory that is locked during an import.
 const IMPORTING: &str = "importing";
 
 /// Size and age of a volume's content.
@@ -61,7 +61,7 @@ impl Volumes {
         let path = self.prepare(&volume)?.canonicalize().step(step)?;
         let (Some(parent), Some(last)) = (path.parent(), path.file_name()) else {
             return Err(Error::Invalid {
-                reason: format!("volume {name} is the root of this host: it is not exported"),
+                reason: format!("volume {name} is the host's root directory and cannot be exported"),
             });
         };
         let parent = OwnedFd::from(File::open(parent).step(step)?);
@@ -76,7 +76,7 @@ impl Volumes {
     pub fn import(&self, name: &str, input: impl Read + Send) -> Result<(), Error> {
         let volume = self.find(name)?;
         let path = self.data.join(name).join(IMPORTING);
-        let mark = File::create(&path).step(|| format!("make {}", path.display()))?;
+        let mark = File::create(&path).step(|| format!("create {}", path.display()))?;
         if mark.try_lock().is_err() {
             return Err(importing(name));
         }
@@ -88,7 +88,7 @@ impl Volumes {
         unpacked
     }
 
-    /// Returns why a volume cannot be removed now: its content is being imported or exported.
+    /// Returns an error to report if the volume is being imported or exported.
     pub(super) fn in_transfer(&self, name: &str) -> Option<Error> {
         let mark = File::open(self.data.join(name).join(READING));
         if mark.is_ok_and(|mark| matches!(mark.try_lock(), Err(fs::TryLockError::WouldBlock))) {
@@ -109,9 +109,8 @@ impl Volumes {
         if self.users(&volume.name)?.is_empty() { self.unmount(volume) } else { Ok(()) }
     }
 
-    /// Creates a volume with content from another host. The volume appears complete or not at all:
-    /// `input` must fail if its bytes are not those that the sender meant. [`Self::arrived`]
-    /// returns `mark` until the first use.
+    /// Atomically creates a volume with content from another host. `input` must return an error if
+    /// its data is corrupt. [`Self::arrived`] returns `mark` until the first use.
     pub fn install(
         &self,
         name: &str,
@@ -128,13 +127,13 @@ impl Volumes {
             // One call for the whole file system is faster than one for each of thousands of files.
             nix::unistd::syncfs(File::open(draft)?).map_err(io::Error::from)
         })?;
-        // The sender puts its copy aside after this: the volume's name has to be on disk, too.
+        // Make the rename durable too, because the sender retires its copy after this.
         let synced = File::open(&self.data).and_then(|folder| folder.sync_all());
         synced.step(|| format!("write the name of volume {name} to disk"))?;
         Ok(volume)
     }
 
-    /// Returns the mark of a volume that came from another host and that no container has used since.
+    /// Returns the `mark` passed to [`Self::install`], unless the volume has been used since.
     pub fn arrived(&self, name: &str) -> Option<String> {
         fs::read_to_string(self.data.join(name).join(ARRIVED)).ok()
     }
@@ -175,7 +174,7 @@ impl Volumes {
                 done => done,
             },
         };
-        done.step(|| format!("note in {} that volume {name} moves", path.display()))
+        done.step(|| format!("update the move marker {} of volume {name}", path.display()))
     }
 
     /// Returns the node that a volume's content is being moved to.
@@ -191,7 +190,7 @@ impl Volumes {
         }
         match fs::remove_file(self.data.join(name).join(ARRIVED)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(Error::Io { step: format!("note that volume {name} is used"), source: error })
+                Err(Error::Io { step: format!("record that volume {name} is used"), source: error })
             }
             _ => Ok(()),
         }
@@ -226,8 +225,8 @@ impl Volumes {
         self.set_leaving(name, None)
     }
 
-    /// Returns where the data of a volume that is not here any more has moved to, and when, in milliseconds since 1970: what the
-    /// latest old copy says.
+    /// Returns the destination node and time (Unix milliseconds) of the volume's latest move.
+    /// Returns `None` if the volume exists here or no copy was left behind.
     pub fn moved_to(&self, name: &str) -> Result<Option<(String, u64)>, Error> {
         if self.read(name)?.is_some() {
             return Ok(None);
@@ -242,7 +241,8 @@ impl Volumes {
 
     /// Returns the volumes that are moving away, each with its destination node.
     pub fn all_leaving(&self) -> Result<BTreeMap<String, String>, Error> {
-        // Not by their records: one that cannot be read must not keep the others from being found.
+        // List directories rather than records, so that one corrupt record does not hide the
+        // others.
         let entries = match fs::read_dir(&self.data) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
             entries => entries.step(|| format!("list {}", self.data.display()))?,
@@ -309,20 +309,19 @@ fn unpack(folder: &Path, input: impl Read + Send) -> io::Result<()> {
         let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
         io::Error::other(format!("{error}{cause}"))
     })?;
-    // Read to the end of the stream: `input` may report only there that the bytes are not those
-    // that the sender meant.
+    // Read to the end of the stream, because `input` may report corruption only there.
     let mut tail = reader.into_inner();
     let _ = io::copy(&mut tail, &mut io::sink())?;
     if tail.zeros < TAR_BLOCK_BYTES {
         return Err(io::Error::new(
             io::ErrorKind::UnexpectedEof,
-            "the archive is empty or was cut: its end is missing",
+            "the archive is empty or was cut short: its end marker is missing",
         ));
     }
     Ok(())
 }
 
-/// Counts the zeros at the end of a stream: a whole tar ends with empty blocks.
+/// A reader that counts trailing zero bytes, since a complete tar archive ends with zero blocks.
 struct Tail<R> {
     inner: R,
     zeros: usize,
@@ -339,13 +338,13 @@ impl<R: Read> Read for Tail<R> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{make, room};
+    use super::super::tests::{make, scratch};
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn a_volume_survives_its_tar_with_modes_links_and_its_own_folder() {
-        let (root, volumes) = room("export");
+    fn tar_round_trip_preserves_modes_and_links() {
+        let (root, volumes) = scratch("export");
         let from = volumes.path(&make(&volumes, "data"));
         fs::create_dir(from.join("sub")).expect("writable");
         fs::write(from.join("sub/a"), "hello").expect("writable");
@@ -370,13 +369,13 @@ mod tests {
         assert_eq!(fs::read_to_string(to.join("own")).expect("there"), "kept");
         assert!(volumes.import("copy", &b"no tar, and long enough to look like none at all"[..]).is_err());
         assert!(volumes.install("half", &BTreeMap::new(), "", &tar[..700]).is_err());
-        assert!(volumes.find("half").is_err(), "half a volume is none");
+        assert!(volumes.find("half").is_err(), "a failed install leaves no volume");
         fs::remove_dir_all(root).expect("removable");
     }
 
     #[test]
-    fn a_volume_that_leaves_is_not_used_and_its_old_copy_has_another_name() {
-        let (root, volumes) = room("leaving");
+    fn moving_volume_is_unusable_and_its_old_copy_is_renamed() {
+        let (root, volumes) = scratch("leaving");
         let volume = make(&volumes, "data");
         fs::write(volumes.path(&volume).join("a"), "hello").expect("writable");
         volumes.set_leaving("data", Some("n2")).expect("writable");
@@ -397,7 +396,7 @@ mod tests {
         fs::remove_dir_all(root).expect("removable");
     }
 
-    /// A stream in the middle of which somebody tries to remove the volume.
+    /// A stream that checks on every read or write that the volume cannot be removed.
     struct Remover<'a, T>(&'a Volumes, T);
 
     impl<T: Read> Read for Remover<'_, T> {
@@ -418,25 +417,25 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_not_removed_while_its_content_passes_and_a_cut_tar_is_no_success() {
-        let (root, volumes) = room("passing");
+    fn transfer_blocks_removal_and_truncated_tar_fails() {
+        let (root, volumes) = scratch("passing");
         let volume = make(&volumes, "data");
         fs::write(volumes.path(&volume).join("a"), "hello").expect("writable");
         let tar = volumes.export("data", Remover(&volumes, Vec::new())).expect("readable").1;
         volumes.import("data", Remover(&volumes, tar.as_slice())).expect("unpacked");
-        // Cut behind the last entry: only the empty blocks are missing.
+        // Truncate after the last entry, so that only the final zero blocks are missing.
         let whole = tar.iter().rposition(|byte| *byte != 0).expect("a file") / TAR_BLOCK_BYTES + 1;
         for cut in [0, whole * TAR_BLOCK_BYTES] {
             let error = volumes.import("data", &tar[..cut]).expect_err("it was cut");
             assert!(std::error::Error::source(&error).is_some_and(|why| why.to_string().contains("cut")), "{error:?}");
         }
-        let _ = volumes.remove("data").expect("nobody is at it");
+        let _ = volumes.remove("data").expect("no transfer is running");
         fs::remove_dir_all(root).expect("removable");
     }
 
     #[test]
-    fn an_arrival_is_known_as_one_until_a_container_uses_it() {
-        let (root, volumes) = room("arrived");
+    fn arrival_mark_is_cleared_on_first_use() {
+        let (root, volumes) = scratch("arrived");
         let tar = volumes.export(&make(&volumes, "data").name, Vec::new()).expect("readable");
         let copy = volumes.install("copy", &BTreeMap::new(), "7 abc", tar.as_slice()).expect("unpacked");
         assert_eq!(volumes.arrived("copy").as_deref(), Some("7 abc"));

@@ -1,6 +1,6 @@
-//! Finds out whether data exists on this host alone: a volume on NFS is visible on every host, and
-//! one in memory is lost at a restart. In: a volume or a path, and the kernel's list of mounts.
-//! Out: yes or no, and how much data there is.
+//! Determines whether a volume or path holds persistent data that exists only on this host, and
+//! measures it. NFS does not count because other hosts see it, nor does tmpfs because a reboot
+//! erases it.
 
 use super::Volumes;
 use crate::time::{Nanos, rfc3339};
@@ -49,7 +49,7 @@ impl Volumes {
     /// yet.
     ///
     /// # Errors
-    /// When its record or its place cannot be read.
+    /// Fails if the volume's record or directory cannot be read.
     pub fn is_local(&self, name: &str) -> Result<bool, Error> {
         match self.find(name) {
             Ok(volume) => self.keeps(&volume),
@@ -61,7 +61,7 @@ impl Volumes {
     fn keeps(&self, volume: &Volume) -> Result<bool, Error> {
         match options::parse(&volume.options)? {
             Source::Folder => Ok(true),
-            Source::Bind { device } => is_local(&device).step(|| format!("look at {}", device.display())),
+            Source::Bind { device } => is_local(&device).step(|| format!("inspect {}", device.display())),
             Source::Mount { kind, .. } => Ok(stays(&kind)),
         }
     }
@@ -113,7 +113,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn the_file_system_of_a_path_says_whether_its_data_stays() {
+    fn file_system_type_decides_whether_data_is_local() {
         let mountinfo = "36 35 8:1 / / rw,noatime shared:1 - ext4 /dev/sda1 rw\n\
                          40 36 0:48 / /srv/share rw - nfs4 host:/export rw\n\
                          41 36 0:49 / /run rw shared:2 master:3 - tmpfs tmpfs rw\n";

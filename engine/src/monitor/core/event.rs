@@ -1,4 +1,4 @@
-//! Events that a monitor decides on, and the actions that it decides: plain values.
+//! The inputs and outputs of the monitor's state machine.
 
 use crate::container::health::Entry;
 use crate::monitor::protocol::Reply;
@@ -7,153 +7,129 @@ use crate::time::Nanos;
 use container::{HealthCheck, RestartPolicy};
 use std::time::{Duration, Instant};
 
-/// The present time on both clocks.
+/// The current monotonic and system time.
 #[derive(Debug, Clone, Copy)]
 pub struct Now {
-    /// The clock that timers follow.
+    /// Monotonic time, for timers.
     pub clock: Instant,
-    /// The time of day, for records.
+    /// System time, for stored timestamps.
     pub time: Nanos,
 }
 
-/// A client's connection; each gets a number of its own.
+/// The unique id of a client connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ClientId(pub u64);
 
-/// The part of a monitor's plan that its decisions depend on.
+/// The settings that the monitor's state machine needs.
 #[derive(Debug, Clone, Default)]
 pub struct Config {
-    /// Restart policy.
     pub restart: RestartPolicy,
-    /// The signal that a stop begins with.
+    /// The default signal for stopping the container.
     pub stop_signal: i32,
-    /// Maximum time between a start and its end.
+    /// Maximum duration of one run (`--timeout`).
     pub timeout: Option<Duration>,
     /// The health check, if it has a command to run.
     pub health: Option<HealthCheck>,
-    /// The former monitor was killed: the container is started after the pause that its restart
-    /// policy asks for.
+    /// True if this monitor replaces a killed one. It then starts the container after the restart
+    /// delay.
     pub takes_over: bool,
 }
 
-/// Something that has happened.
+/// An input to the monitor's state machine.
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// The time that [`super::Core::poll_timeout`] named has come.
+    /// The deadline from [`super::Core::poll_timeout`] has passed.
     Tick,
     /// The command that launched the monitor wants the container started.
     Launch,
-    /// Outcome of [`Action::Start`]: the container's first process runs.
+    /// [`Action::Start`] succeeded with this init process.
     Started(ProcessId),
-    /// Outcome of [`Action::Start`]: there is no process.
+    /// [`Action::Start`] failed.
     NotStarted {
-        /// 125, 126 or 127; 0 when the cause is not known.
+        /// The exit code for `run`: 125, 126 or 127, or 0 if unknown.
         code: u8,
-        /// Cause of the failure.
         message: String,
     },
-    /// The container's first process has ended, and with it everything else in the container.
+    /// The container's init process has exited.
     Exited {
-        /// Its exit code, 128 + signal when a signal ended it.
+        /// The exit code, or 128 + signal if it was killed.
         code: i32,
     },
-    /// A client wants the container stopped for good.
+    /// A client requests a stop without restart.
     Stop {
-        /// The client.
         client: ClientId,
-        /// The signal in place of [`Config::stop_signal`].
+        /// Overrides [`Config::stop_signal`].
         signal: Option<i32>,
-        /// Time until SIGKILL; `None` for ever.
+        /// Time until SIGKILL; `None` waits forever.
         grace: Option<Duration>,
     },
-    /// A client wants a signal sent to the first process.
-    Signal {
-        /// The client.
-        client: ClientId,
-        /// The signal's number.
-        signal: i32,
-    },
-    /// A client is about to freeze the container, which is to be thawed should the client go before
-    /// [`Event::Resumed`].
-    Freeze {
-        /// The client.
-        client: ClientId,
-    },
+    /// A client requests a signal for the init process.
+    Signal { client: ClientId, signal: i32 },
+    /// A client is about to pause the container. The monitor resumes it if the client disconnects
+    /// before [`Event::Resumed`].
+    Freeze { client: ClientId },
     /// A client has frozen the container.
-    Paused {
-        /// The client.
-        client: ClientId,
-    },
+    Paused { client: ClientId },
     /// A client has thawed the container.
-    Resumed {
-        /// The client.
-        client: ClientId,
-    },
+    Resumed { client: ClientId },
     /// Outcome of [`Action::Thaw`], if the container was frozen.
     Thawed,
     /// A client wants the container's health probed now.
-    Probe {
-        /// The client.
-        client: ClientId,
-    },
-    /// Outcome of [`Action::StartProbe`], if the container has not ended meanwhile.
+    Probe { client: ClientId },
+    /// The probe started by [`Action::StartProbe`] has finished. Not sent if the container exited
+    /// first.
     ProbeEnded {
         /// The probe's id in events; `None` if it did not start.
         id: Option<String>,
-        /// Its result.
         entry: Entry,
     },
-    /// A client's connection has ended.
+    /// A client has disconnected.
     ClientLeft {
-        /// The client.
         client: ClientId,
         /// Number of clients that are still connected.
         remaining: usize,
     },
-    /// The kernel has killed a process of the container for want of memory.
+    /// The OOM killer has killed a process in the container.
     OomKill,
     /// The restart policy was changed.
     Policy(RestartPolicy),
-    /// The state or the log could not be written. The container goes on.
-    WriteFailed {
-        /// Cause of the failure.
-        message: String,
-    },
+    /// The state or the log could not be written. The container keeps running.
+    WriteFailed { message: String },
 }
 
-/// Something to do.
+/// An operation that the state machine asks its driver to perform.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
     /// Start the container; answered with [`Event::Started`] or [`Event::NotStarted`].
     Start,
-    /// Send a signal to the first process.
+    /// Send a signal to the init process.
     Signal(i32),
     /// Thaw the container's processes; answered with [`Event::Thawed`] if they were frozen.
     Thaw,
     /// Run the health check's command; answered with [`Event::ProbeEnded`].
     StartProbe,
-    /// Kill the probe that runs, and all that it has started; its end is still told.
+    /// Kill the running probe and its descendants. [`Event::ProbeEnded`] still follows.
     KillProbe,
-    /// Write down [`super::Core::state`].
+    /// Save [`super::Core::state`] to disk.
     Save(Durable),
     /// Append an event of the container to the events file.
     Emit {
-        /// The event's action, as `start`.
+        /// The event's action, such as `start`.
         action: String,
-        /// Attributes besides those of each event of the container.
+        /// Attributes in addition to the container's name, image and labels.
         attributes: Vec<(&'static str, String)>,
     },
     /// Answer one client.
     Reply(ClientId, Reply),
-    /// Tell all clients.
+    /// Send a reply to all clients.
     Broadcast(Reply),
 }
 
-/// Need for a state to have reached the disk before the next action.
+/// Specifies whether a saved state must be synced to disk before the next action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durable {
-    /// A power cut may lose it.
+    /// Not synced; a power failure may lose the state.
     No,
-    /// A power cut leaves the former state or this one.
+    /// Synced; a power failure leaves either the old or the new state.
     Yes,
 }

@@ -1,7 +1,5 @@
-//! The times of health probes: when one is due, and when one that runs has taken too long.
-//!
-//! In: the health check, the results of probes. Out: actions to start and kill probes, health in
-//! the state. The meaning of results is decided in [`crate::container::health`].
+//! Schedules health probes and enforces their timeout. [`crate::container::health`] evaluates the
+//! results.
 
 use super::{Activity, ClientId, Core, Life, Now};
 use crate::container::health::{Entry, timeout_ns};
@@ -9,29 +7,29 @@ use crate::monitor::core::{Action, Durable};
 use crate::monitor::protocol::Reply;
 use std::time::{Duration, Instant};
 
-/// The exit code in the record of a probe that took too long; docker's.
+/// The exit code recorded for a timed-out probe, as in docker.
 const TIMED_OUT: i32 = -1;
 
-/// The state of a living container's health probes.
+/// The probe state of a running or paused container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Probing {
     /// The next probe begins at this time, or as soon as the container is thawed.
     Waiting(Instant),
-    /// A probe runs, and is killed at this time.
+    /// A probe is running and times out at this instant.
     Running(Instant),
-    /// A probe is frozen with the container; this much of its time is left.
+    /// A probe is paused with the container and has this much of its timeout left.
     Frozen(Duration),
-    /// A probe took too long and was killed; its end is awaited.
+    /// A probe timed out and was killed, but has not exited yet.
     Killed,
 }
 
 impl Probing {
-    /// Plans the next probe `pause` nanoseconds from now.
+    /// Schedules the next probe `pause` nanoseconds from now.
     pub(super) fn next(now: Instant, pause: u64) -> Self {
         Self::Waiting(now + Duration::from_nanos(pause))
     }
 
-    /// Returns the time of the next [`super::Event::Tick`] that matters to probes.
+    /// Returns the time at which a probe must next be started or killed.
     pub(super) fn due(&self, is_paused: bool) -> Option<Instant> {
         match self {
             Self::Waiting(due) => Some(*due).filter(|_| !is_paused),
@@ -40,7 +38,7 @@ impl Probing {
         }
     }
 
-    /// Stops the time of a running probe while the container is frozen, and lets it go on.
+    /// Suspends or resumes a running probe's timeout as the container is paused or resumed.
     pub(super) fn freeze(&mut self, now: Instant, is_frozen: bool) {
         *self = match *self {
             Self::Running(deadline) if is_frozen => Self::Frozen(deadline.saturating_duration_since(now)),
@@ -78,7 +76,7 @@ impl Core {
         if !self.askers.contains(&client) {
             self.askers.push(client);
         }
-        // The result of a probe that runs already will do.
+        // If a probe is already running, the client gets its result.
         if let Life::Alive(run) = &mut self.life
             && let Some(probing @ Probing::Waiting(_)) = &mut run.probing
         {
@@ -116,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_of_a_probe_stands_still_while_the_container_is_frozen() {
+    fn probe_timeout_is_suspended_while_paused() {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         let mut probing = Probing::Running(after(2));

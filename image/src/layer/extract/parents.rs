@@ -1,8 +1,8 @@
-//! The directory of an entry: found or made, as the entry's layer alone would have it.
+//! Opens or creates the parent directory of a layer entry.
 //!
-//! In: the path of a directory that an entry lies in. Out: its handle. A symbolic link that this layer made leads on. One
-//! that a lower layer left, or a file, is replaced by a real directory, because overlayfs shows the layer's directory and
-//! hides what lies below it: docker, podman and containerd do so.
+//! Symlinks created by the current layer are followed. A symlink or file from a lower layer is
+//! replaced by a directory, because overlayfs would hide it too. This matches docker, podman and
+//! containerd.
 
 use super::{ExtractError, Extractor, Whiteouts, failed, inode, is_whiteout, open_directory, refused, split};
 use crate::layer::tar::Entry;
@@ -11,13 +11,13 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
-/// The most symbolic links that lead to one directory, as in the kernel.
+/// Maximum number of symlinks followed in one path, as in the kernel.
 const LINKS_MAX: usize = 40;
-/// The most components of names that are looked at one by one in a layer. Each costs some microseconds.
+/// Maximum number of path components resolved individually per layer. Each takes microseconds.
 const STEPS_MAX: u64 = 10_000_000;
 
 impl Extractor {
-    /// The handle of the directory of an entry; missing ones are made.
+    /// Opens the parent directory of an entry, creating missing directories.
     pub(super) fn parent(&mut self, directory: &[u8], entry: &Entry) -> Result<OwnedFd, ExtractError> {
         if let Some((path, fd)) = self.parent.take()
             && path == directory
@@ -38,7 +38,7 @@ impl Extractor {
         }
     }
 
-    /// The directory of an entry in a tree that lower layers have filled.
+    /// Opens or creates an entry's parent directory in a tree that also contains lower layers.
     fn parent_among_layers(&mut self, directory: &[u8], entry: &Entry) -> Result<OwnedFd, ExtractError> {
         match sys::open_no_links(&self.root, directory, OFlags::RDONLY | OFlags::DIRECTORY) {
             Ok(fd) => {
@@ -54,9 +54,9 @@ impl Extractor {
         }
     }
 
-    /// Goes to a directory component by component. Returns it and its path without links.
+    /// Resolves `directory` one component at a time. Returns its descriptor and symlink-free path.
     fn walk(&mut self, directory: &[u8], entry: &Entry) -> Result<(OwnedFd, Vec<u8>), ExtractError> {
-        let step = "make the directory of";
+        let step = "create the directory of";
         let io = |errno: Errno| failed(step, &entry.path)(errno.into());
         let mut at = self.root.try_clone().map_err(failed(step, &entry.path))?;
         let mut path = Vec::new();
@@ -65,7 +65,7 @@ impl Extractor {
         while let Some(name) = todo.pop() {
             self.steps += 1;
             if self.steps > STEPS_MAX {
-                return Err(refused(entry, "the names of the layer are too deep altogether"));
+                return Err(refused(entry, "the layer's paths have too many components in total"));
             }
             match name.as_slice() {
                 b"" | b"." => continue,
@@ -94,7 +94,7 @@ impl Extractor {
                     }
                     continue;
                 }
-                Some(_) if is_own => return Err(refused(entry, "its directory is not a directory")),
+                Some(_) if is_own => return Err(refused(entry, "its parent is not a directory")),
                 Some(_) => {
                     rustix::fs::unlinkat(&at, name.as_slice(), AtFlags::empty()).map_err(io)?;
                     self.make_parent(&at, &name, false, entry)?
@@ -109,14 +109,14 @@ impl Extractor {
         Ok((at, path))
     }
 
-    /// Opens a directory by a path without links; the root by an empty one.
+    /// Opens a directory without following symlinks. An empty path means the root.
     fn open_real(&self, path: &[u8]) -> Result<OwnedFd, Errno> {
         let path = if path.is_empty() { b"." } else { path };
         sys::open_no_links(&self.root, path, OFlags::RDONLY | OFlags::DIRECTORY)
     }
 
-    /// Remembers that the layer has something in a directory, so that its whiteouts spare the directory and those above.
-    /// `path` has no links. Each directory is looked at once a layer.
+    /// Marks `path` and its ancestors as part of the current layer, so that the layer's whiteouts
+    /// do not remove them. `path` must not contain symlinks.
     fn mark_made(&mut self, path: &[u8], entry: &Entry) -> Result<(), ExtractError> {
         let mut path = path;
         while !path.is_empty() {
@@ -130,10 +130,10 @@ impl Extractor {
         Ok(())
     }
 
-    /// Makes directories that the layer does not mention: 0755, root's, as every other tool does.
+    /// Creates missing parent directories with mode 0755, as other container tools do.
     fn make_parents(&mut self, directory: &[u8], entry: &Entry) -> Result<OwnedFd, ExtractError> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY;
-        let step = "make the directory of";
+        let step = "create the directory of";
         let mut at = self.root.try_clone().map_err(failed(step, &entry.path))?;
         let mut end = 0;
         for component in directory.split(|b| *b == b'/') {
@@ -142,7 +142,7 @@ impl Extractor {
             at = match sys::open_in_root(&self.root, path, flags) {
                 Ok(fd) => fd,
                 Err(Errno::NOENT) => self.make_parent(&at, component, false, entry)?,
-                // A whiteout of this layer: what is made there hides the directory below.
+                // This layer has a whiteout here. Replace it with an opaque directory.
                 Err(Errno::NOTDIR) if !self.options.whiteouts.apply() && is_whiteout(&at, component) => {
                     rustix::fs::unlinkat(&at, component, AtFlags::empty())
                         .map_err(|errno| failed(step, &entry.path)(errno.into()))?;
@@ -154,7 +154,7 @@ impl Extractor {
         Ok(at)
     }
 
-    /// Makes one directory that the layer does not mention. `opaque`: the one below was removed by the layer.
+    /// Creates one missing parent directory. With `opaque`, it hides the lower layers' directory.
     fn make_parent(
         &mut self,
         at: &OwnedFd,
@@ -162,11 +162,11 @@ impl Extractor {
         opaque: bool,
         entry: &Entry,
     ) -> Result<OwnedFd, ExtractError> {
-        let io = |errno: Errno| failed("make the directory of", &entry.path)(errno.into());
+        let io = |errno: Errno| failed("create the directory of", &entry.path)(errno.into());
         match rustix::fs::mkdirat(at, component, Mode::from_raw_mode(0o755)) {
             Ok(()) => {}
             Err(Errno::EXIST) => {
-                return Err(self.absent(entry, "its directory is a symbolic link to something that is not there"));
+                return Err(self.absent(entry, "its parent is a dangling symbolic link"));
             }
             Err(errno) => return Err(io(errno)),
         }
@@ -181,7 +181,7 @@ impl Extractor {
         Ok(made)
     }
 
-    /// Returns the path of a directory of the tree, links resolved.
+    /// Returns the path of `directory` relative to the root, with symlinks resolved.
     fn real_path(&self, directory: &OwnedFd) -> Vec<u8> {
         let path = |fd: &OwnedFd| {
             let name = format!("/proc/self/fd/{}", fd.as_raw_fd());

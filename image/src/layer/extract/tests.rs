@@ -1,5 +1,6 @@
-//! Hostile layers, unpacked beside a canary that must stay as it is; and what whiteouts do. Without root: owners and
-//! devices are compared in the integration suite.
+//! Tests of whiteouts and of malicious layers, which must not modify files outside the root.
+//!
+//! These run unprivileged. The integration suite covers owners and devices.
 
 use super::*;
 use crate::layer::write::Writer;
@@ -28,7 +29,7 @@ fn link(path: &str, kind: Kind, target: &str) -> Entry {
     Entry { link: target.as_bytes().to_vec(), ..entry(path, kind) }
 }
 
-/// A tar of entries; files hold their own path.
+/// Builds a tar in which each file contains its own path.
 fn tar(entries: &[Entry]) -> Vec<u8> {
     let mut writer = Writer::new(Vec::new());
     for entry in entries {
@@ -43,10 +44,10 @@ fn tar(entries: &[Entry]) -> Vec<u8> {
     writer.finish().unwrap()
 }
 
-/// A directory with `root`, and beside it `outside` with a file and a mode that must not change.
-struct Scene(tempfile::TempDir);
+/// A temporary directory with the destination `root` and a sibling `outside` that must not change.
+struct Fixture(tempfile::TempDir);
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("root")).unwrap();
@@ -108,11 +109,12 @@ use Kind::{Directory, File, HardLink, Symlink};
 #[test]
 fn links_never_lead_outside() {
     for target in ["OUTSIDE", "../outside", "../../../../../../../../OUTSIDE"] {
-        let scene = Scene::new();
-        let target = target.replace("OUTSIDE", scene.outside().trim_start_matches('/'));
+        let fixture = Fixture::new();
+        let target = target.replace("OUTSIDE", fixture.outside().trim_start_matches('/'));
         for absolute in [target.clone(), format!("/{target}")] {
-            let scene = Scene::new();
-            // Through a link to a file, to a directory, over it, below it, as a hard link's target, as a whiteout's place.
+            let fixture = Fixture::new();
+            // Try to write through the symlink, overwrite it, and use it in hard links and
+            // whiteouts.
             let attempts: [&[Entry]; 6] = [
                 &[link("x", Symlink, &absolute), entry("x/evil", File)],
                 &[link("x", Symlink, &absolute), entry("x/evil/deep", Directory)],
@@ -122,9 +124,9 @@ fn links_never_lead_outside() {
                 &[link("x", Symlink, &absolute), entry("x/.wh.canary", File), entry("x/.wh..wh..opq", File)],
             ];
             for entries in attempts {
-                // Refused or contained: both are right, touching the canary is not.
-                let _ = scene.unpack(&[entries], Whiteouts::Apply);
-                let _ = scene.unpack(&[entries], Whiteouts::OverlayUser);
+                // Unpacking may fail or succeed, as long as the canary is untouched.
+                let _ = fixture.unpack(&[entries], Whiteouts::Apply);
+                let _ = fixture.unpack(&[entries], Whiteouts::OverlayUser);
             }
         }
     }
@@ -132,39 +134,39 @@ fn links_never_lead_outside() {
 
 #[test]
 fn a_directory_replaces_a_link_and_never_changes_its_target() {
-    let scene = Scene::new();
+    let fixture = Fixture::new();
     let entries =
-        [link("x", Symlink, &scene.outside()), Entry { mode: 0o700, ..entry("x", Directory) }, entry("x/f", File)];
-    scene.unpack(&[&entries], Whiteouts::Apply).unwrap();
-    assert_eq!(std::fs::symlink_metadata(scene.root().join("x")).unwrap().mode() & 0o170_777, 0o040_700);
-    assert_eq!(scene.names(), ["x", "x/f"]);
+        [link("x", Symlink, &fixture.outside()), Entry { mode: 0o700, ..entry("x", Directory) }, entry("x/f", File)];
+    fixture.unpack(&[&entries], Whiteouts::Apply).unwrap();
+    assert_eq!(std::fs::symlink_metadata(fixture.root().join("x")).unwrap().mode() & 0o170_777, 0o040_700);
+    assert_eq!(fixture.names(), ["x", "x/f"]);
 }
 
 #[test]
-fn names_that_climb_are_refused_and_absolute_ones_stay_inside() {
+fn dot_dot_paths_are_rejected_and_absolute_paths_stay_inside() {
     for path in ["../evil", "a/../../evil", "..", "a/.."] {
-        let scene = Scene::new();
-        assert!(scene.unpack(&[&[entry(path, File)]], Whiteouts::Apply).is_err(), "{path}");
+        let fixture = Fixture::new();
+        assert!(fixture.unpack(&[&[entry(path, File)]], Whiteouts::Apply).is_err(), "{path}");
         let hard = [entry("f", File), link("l", HardLink, "../outside/canary")];
-        assert!(scene.unpack(&[&hard], Whiteouts::Apply).is_err());
+        assert!(fixture.unpack(&[&hard], Whiteouts::Apply).is_err());
     }
-    let scene = Scene::new();
-    let path = format!("{}/evil", scene.outside());
-    scene.unpack(&[&[entry(&path, File)]], Whiteouts::Apply).unwrap();
+    let fixture = Fixture::new();
+    let path = format!("{}/evil", fixture.outside());
+    fixture.unpack(&[&[entry(&path, File)]], Whiteouts::Apply).unwrap();
 }
 
 #[test]
 fn a_link_named_like_the_root_is_refused() {
     for path in [".", "/", "./"] {
-        let scene = Scene::new();
-        let evil = link(path, Symlink, &scene.outside());
-        assert!(scene.unpack(&[&[evil, entry("f", File)]], Whiteouts::Apply).is_err(), "{path}");
+        let fixture = Fixture::new();
+        let evil = link(path, Symlink, &fixture.outside());
+        assert!(fixture.unpack(&[&[evil, entry("f", File)]], Whiteouts::Apply).is_err(), "{path}");
     }
 }
 
 #[test]
-fn whiteouts_remove_what_lower_layers_left_and_spare_the_layer_itself() {
-    let scene = Scene::new();
+fn whiteouts_affect_only_lower_layers() {
+    let fixture = Fixture::new();
     let lower = [
         entry("d", Directory),
         entry("d/old", File),
@@ -181,22 +183,22 @@ fn whiteouts_remove_what_lower_layers_left_and_spare_the_layer_itself() {
         entry(".wh.never", File),
         entry("d/sub", Directory),
     ];
-    scene.unpack(&[&lower, &upper], Whiteouts::Apply).unwrap();
-    assert_eq!(scene.names(), ["d", "d/late", "d/new", "d/sub", "kept"]);
+    fixture.unpack(&[&lower, &upper], Whiteouts::Apply).unwrap();
+    assert_eq!(fixture.names(), ["d", "d/late", "d/new", "d/sub", "kept"]);
 }
 
 #[test]
 fn whiteout_and_entry_of_one_name_in_one_layer_leave_the_entry() {
     for upper in [[entry(".wh.x", File), entry("x", File)], [entry("x", File), entry(".wh.x", File)]] {
-        let scene = Scene::new();
-        scene.unpack(&[&[entry("x", Directory), entry("x/old", File)], &upper], Whiteouts::Apply).unwrap();
-        assert_eq!(scene.names(), ["x"]);
+        let fixture = Fixture::new();
+        fixture.unpack(&[&[entry("x", Directory), entry("x/old", File)], &upper], Whiteouts::Apply).unwrap();
+        assert_eq!(fixture.names(), ["x"]);
     }
 }
 
 #[test]
 fn many_opaque_markers_cost_no_more_than_one() {
-    let scene = Scene::new();
+    let fixture = Fixture::new();
     let mut lower = vec![entry("d", Directory)];
     lower.extend((0..50).map(|n| entry(&format!("d/{n}"), File)));
     let mut upper: Vec<Entry> = (0..50).map(|n| entry(&format!("d/new{n}"), File)).collect();
@@ -204,19 +206,19 @@ fn many_opaque_markers_cost_no_more_than_one() {
     // Whiteouts of the directory itself clear it in the same way.
     upper.extend((0..500).flat_map(|_| [entry("d", Directory), entry(".wh.d", File)]));
     let mut extractor =
-        Extractor::new(sys::open_dir(&scene.root()).unwrap(), Options { whiteouts: Whiteouts::Apply, owners: false });
+        Extractor::new(sys::open_dir(&fixture.root()).unwrap(), Options { whiteouts: Whiteouts::Apply, owners: false });
     for layer in [&lower, &upper] {
         extractor.layer(&mut Reader::new(tar(layer).as_slice())).unwrap();
     }
-    assert_eq!(scene.names().len(), 51);
+    assert_eq!(fixture.names().len(), 51);
     assert_eq!(extractor.cleared, 1, "the directory is read once for a thousand markers");
 }
 
 #[test]
-fn a_layer_says_what_it_needs_of_those_below() {
+fn a_layer_reports_its_dependencies_on_lower_layers() {
     let alone = |entries: &[Entry]| {
-        let scene = Scene::new();
-        let root = sys::open_dir(&scene.root()).unwrap();
+        let fixture = Fixture::new();
+        let root = sys::open_dir(&fixture.root()).unwrap();
         let mut extractor = Extractor::new(root, Options { whiteouts: Whiteouts::OverlayUser, owners: false });
         let done = extractor.layer(&mut Reader::new(tar(entries).as_slice()));
         let mut implied = extractor.implied();
@@ -232,15 +234,15 @@ fn a_layer_says_what_it_needs_of_those_below() {
     assert!(matches!(alone(&through), Err(ExtractError::Below { .. })));
     for needs in [vec![link("hard", HardLink, "file")], vec![link("hard", HardLink, "a/b/file")]] {
         assert!(matches!(alone(&needs), Err(ExtractError::Below { .. })), "{needs:?}");
-        // With nothing below it is wrong.
-        let merged = Scene::new().unpack(&[&needs], Whiteouts::Merge);
+        // In a merged tree no lower layer can provide the target, so the entry is invalid.
+        let merged = Fixture::new().unpack(&[&needs], Whiteouts::Merge);
         assert!(matches!(merged, Err(ExtractError::Refused { .. })), "{merged:?}");
     }
 }
 
-/// The expected names are those that docker 20.10 and podman 4.3 show of the same two layers.
+/// The expected names come from running the same two layers with docker 20.10 and podman 4.3.
 #[test]
-fn links_of_lower_layers_are_hidden_and_those_of_the_layer_itself_lead_on() {
+fn only_symlinks_of_the_current_layer_are_followed() {
     let lower = [
         entry("real", Directory),
         entry("real/old", File),
@@ -269,14 +271,14 @@ fn links_of_lower_layers_are_hidden_and_those_of_the_layer_itself_lead_on() {
         (&[link("deep/own", Symlink, "../deep/../abs"), entry("deep/own/new", File)], &["abs/new", "deep/own"]),
     ];
     let before = {
-        let scene = Scene::new();
-        scene.unpack(&[&lower], Whiteouts::Merge).unwrap();
-        scene.names()
+        let fixture = Fixture::new();
+        fixture.unpack(&[&lower], Whiteouts::Merge).unwrap();
+        fixture.names()
     };
     for (upper, expected) in cases {
-        let scene = Scene::new();
-        scene.unpack(&[&lower, upper], Whiteouts::Merge).unwrap();
-        let names = scene.names();
+        let fixture = Fixture::new();
+        fixture.unpack(&[&lower, upper], Whiteouts::Merge).unwrap();
+        let names = fixture.names();
         let new: Vec<&String> = names.iter().filter(|name| !before.contains(name)).collect();
         assert_eq!(new, expected, "{upper:?}");
         let is_cleared = upper.iter().any(|entry| entry.path == b".wh..wh..opq");
@@ -286,7 +288,7 @@ fn links_of_lower_layers_are_hidden_and_those_of_the_layer_itself_lead_on() {
 
 #[test]
 fn types_replace_each_other_and_hard_links_keep_their_file() {
-    let scene = Scene::new();
+    let fixture = Fixture::new();
     let first = [
         entry("a", Directory),
         entry("a/f", File),
@@ -295,49 +297,50 @@ fn types_replace_each_other_and_hard_links_keep_their_file() {
         link("s", Symlink, "b"),
     ];
     let second = [entry("a", File), entry("b", Directory), entry("s", File), link("d", HardLink, "c")];
-    scene.unpack(&[&first, &second], Whiteouts::Apply).unwrap();
-    assert_eq!(scene.names(), ["a", "b", "c", "d", "s"]);
-    assert_eq!(std::fs::read_to_string(scene.root().join("d")).unwrap(), "b");
-    assert_eq!(std::fs::metadata(scene.root().join("c")).unwrap().nlink(), 2);
-    assert_eq!(std::fs::read_to_string(scene.root().join("s")).unwrap(), "s");
+    fixture.unpack(&[&first, &second], Whiteouts::Apply).unwrap();
+    assert_eq!(fixture.names(), ["a", "b", "c", "d", "s"]);
+    assert_eq!(std::fs::read_to_string(fixture.root().join("d")).unwrap(), "b");
+    assert_eq!(std::fs::metadata(fixture.root().join("c")).unwrap().nlink(), 2);
+    assert_eq!(std::fs::read_to_string(fixture.root().join("s")).unwrap(), "s");
 }
 
 #[test]
 fn times_and_modes_of_directories_come_last() {
-    let scene = Scene::new();
+    let fixture = Fixture::new();
     let entries = [
         Entry { mode: 0o750, mtime: (1_234_567_890, 5), ..entry("", Directory) },
         Entry { mode: 0o500, mtime: (1_111_111_111, 0), ..entry("d", Directory) },
         entry("d/f", File),
     ];
-    scene.unpack(&[&entries], Whiteouts::Apply).unwrap();
-    let d = std::fs::metadata(scene.root().join("d")).unwrap();
+    fixture.unpack(&[&entries], Whiteouts::Apply).unwrap();
+    let d = std::fs::metadata(fixture.root().join("d")).unwrap();
     assert_eq!((d.mode() & 0o777, d.mtime()), (0o500, 1_111_111_111));
-    let root = std::fs::metadata(scene.root()).unwrap();
+    let root = std::fs::metadata(fixture.root()).unwrap();
     assert_eq!((root.mode() & 0o777, root.mtime(), root.mtime_nsec()), (0o750, 1_234_567_890, 5));
-    std::fs::set_permissions(scene.root().join("d"), std::fs::Permissions::from_mode(0o700)).unwrap();
+    std::fs::set_permissions(fixture.root().join("d"), std::fs::Permissions::from_mode(0o700)).unwrap();
 }
 
 #[test]
 fn attributes_of_overlayfs_itself_are_not_taken_from_layers() {
-    let scene = Scene::new();
+    let fixture = Fixture::new();
     let evil = vec![(b"user.overlay.redirect".to_vec(), b"/etc".to_vec()), (b"user.fine".to_vec(), b"1".to_vec())];
-    scene.unpack(&[&[Entry { xattrs: evil, ..entry("f", File) }]], Whiteouts::Apply).unwrap();
+    fixture.unpack(&[&[Entry { xattrs: evil, ..entry("f", File) }]], Whiteouts::Apply).unwrap();
     let mut names = vec![0; 4096];
-    let length = rustix::fs::listxattr(scene.root().join("f"), &mut names).unwrap();
+    let length = rustix::fs::listxattr(fixture.root().join("f"), &mut names).unwrap();
     let names = String::from_utf8_lossy(&names[..length]).into_owned();
     assert!(!names.contains("overlay"), "{names}");
 }
 
 #[test]
-fn two_sizes_for_one_entry_follow_the_extended_header() {
-    // The header claims 0 bytes, PAX 512; what follows looks like a header. A reader that believes the header would
-    // unpack a smuggled file.
+fn the_pax_size_overrides_the_header_size() {
+    // The ustar size is 0, the PAX size is 512, and the data looks like a header. A reader that
+    // used the ustar size would unpack a smuggled file.
     let mut inner = Writer::new(Vec::new());
     inner.plain_file("smuggled", 0, &mut &b""[..]).unwrap();
     let smuggled = inner.finish().unwrap();
     let mut raw = tar(&[Entry { mtime: (1, 5), ..entry("outer", File) }]);
-    // Blocks: PAX header, PAX data, header of "outer", its data. Replace the data by the smuggled header and the sizes.
+    // The blocks are: PAX header, PAX data, header of "outer", its data. Patch the sizes and
+    // replace the data with the smuggled header.
     let pax = b"12 size=512\n";
     raw[512..1024].fill(0);
     raw[512..512 + pax.len()].copy_from_slice(pax);
@@ -349,8 +352,8 @@ fn two_sizes_for_one_entry_follow_the_extended_header() {
         raw[start + 148..start + 156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
     }
     raw[1536..2048].copy_from_slice(&smuggled[..512]);
-    let scene = Scene::new();
-    scene.unpack_raw(&[raw], Whiteouts::Apply).unwrap();
-    assert_eq!(scene.names(), ["outer"]);
-    assert_eq!(std::fs::metadata(scene.root().join("outer")).unwrap().len(), 512);
+    let fixture = Fixture::new();
+    fixture.unpack_raw(&[raw], Whiteouts::Apply).unwrap();
+    assert_eq!(fixture.names(), ["outer"]);
+    assert_eq!(std::fs::metadata(fixture.root().join("outer")).unwrap().len(), 512);
 }

@@ -1,11 +1,10 @@
-//! The records of PAX extended headers.
+//! Parses and validates untrusted PAX extended headers.
 //!
-//! In: the data of a header nobody trusts. Out: what it says about the next entry, each value bounded and checked. Keys that
-//! only some readers obey are refused where they would change what is read.
+//! Global headers that would alter entries are rejected, because only some tar readers honour them.
 
 use super::{Extent, TarError, XATTR_NAME_BYTES_MAX, XATTR_VALUE_BYTES_MAX, header};
 
-/// What the PAX header in front of an entry says.
+/// The values of a PAX header, which apply to the next entry.
 #[derive(Debug, Default)]
 pub(super) struct Pax {
     pub(super) path: Option<Vec<u8>>,
@@ -26,7 +25,7 @@ pub(super) struct PaxSparse {
     pub(super) real_size: Option<u64>,
     pub(super) map: Vec<Extent>,
     pub(super) seen: bool,
-    /// An offset (form 0.0) that waits for its length.
+    /// An offset in sparse format 0.0 whose length record has not been read yet.
     pub(super) pending: Option<u64>,
 }
 
@@ -45,8 +44,8 @@ pub(super) fn parse_pax(data: &[u8], at: u64) -> Result<Pax, TarError> {
 
 impl Pax {
     fn take(&mut self, key: &[u8], value: &[u8], at: u64) -> Result<(), TarError> {
-        let number = || decimal(value).ok_or_else(|| header(at, "an extended header holds a number that is none"));
-        // POSIX: an empty value takes back what was said before.
+        let number = || decimal(value).ok_or_else(|| header(at, "an extended header contains an invalid number"));
+        // POSIX: an empty value unsets the key.
         let given = !value.is_empty();
         match key {
             b"path" => self.path = given.then(|| value.to_vec()),
@@ -55,7 +54,7 @@ impl Pax {
             b"uid" => self.uid = given.then(number).transpose()?,
             b"gid" => self.gid = given.then(number).transpose()?,
             b"mtime" => {
-                let time = || decimal_time(value).ok_or_else(|| header(at, "mtime is no time"));
+                let time = || decimal_time(value).ok_or_else(|| header(at, "invalid mtime"));
                 self.mtime = given.then(time).transpose()?;
             }
             b"GNU.sparse.major" => self.sparse.major = Some(number()?),
@@ -81,7 +80,7 @@ impl Pax {
                 if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
                     self.take_xattr(name, value, at)?;
                 }
-                // Anything else (atime, ctime, comment, vendors' keys) says nothing that a file system keeps.
+                // Other keys (atime, ctime, comment, vendor keys) are ignored.
             }
         }
         self.sparse.seen |= key.starts_with(b"GNU.sparse.");
@@ -103,7 +102,7 @@ impl Pax {
     }
 }
 
-/// The records `LENGTH KEY=VALUE\n` of an extended header.
+/// Iterates over the `LENGTH KEY=VALUE\n` records of an extended header.
 fn records(data: &[u8], at: u64) -> impl Iterator<Item = Result<(&[u8], &[u8]), TarError>> {
     let mut rest = data;
     std::iter::from_fn(move || {
@@ -129,7 +128,7 @@ fn records(data: &[u8], at: u64) -> impl Iterator<Item = Result<(&[u8], &[u8]), 
     })
 }
 
-/// Global headers may comment; what would change the entries that follow is refused, because readers disagree about it.
+/// Rejects a global header that would alter later entries, because tar readers disagree on those.
 pub(super) fn refuse_meaningful_globals(data: &[u8], at: u64) -> Result<(), TarError> {
     for record in records(data, at) {
         let (key, _) = record?;
@@ -163,7 +162,7 @@ pub(super) fn decimal(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// `[-]SECONDS[.FRACTION]` as whole seconds (rounded down) and nanoseconds.
+/// Parses `[-]SECONDS[.FRACTION]` into seconds, rounded down, and nanoseconds.
 fn decimal_time(text: &[u8]) -> Option<(i64, u32)> {
     let text = std::str::from_utf8(text).ok()?;
     let (negative, text) = match text.strip_prefix('-') {

@@ -1,4 +1,4 @@
-//! What the reader takes and what it refuses.
+//! Tests of the tar reader with malformed input.
 
 use super::*;
 use crate::layer::write::Writer;
@@ -20,7 +20,7 @@ fn an_empty_stream_and_an_empty_archive_have_no_entries() {
     assert!(Reader::new(empty.as_slice()).next_entry().unwrap().is_none());
 }
 
-/// An archive of one file, for changing bytes in.
+/// Returns a small valid archive for tests to corrupt.
 fn archive() -> Vec<u8> {
     let mut writer = Writer::new(Vec::new());
     writer.plain_directory("some").unwrap();
@@ -29,7 +29,7 @@ fn archive() -> Vec<u8> {
     writer.finish().unwrap()
 }
 
-/// Gives every header block the checksum that it should have: damage is then seen by what reads the fields.
+/// Repairs all header checksums so that corrupted fields reach the parser.
 fn with_checksums(mut raw: Vec<u8>) -> Vec<u8> {
     for block in raw.chunks_exact_mut(512).filter(|block| block[257..262] == *b"ustar") {
         block[148..156].fill(b' ');
@@ -42,7 +42,7 @@ fn with_checksums(mut raw: Vec<u8>) -> Vec<u8> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
     #[test]
-    fn damaged_headers_are_read_or_refused_in_bounds(
+    fn corrupt_headers_never_yield_unsafe_entries(
         damage in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..12),
         cut in any::<prop::sample::Index>(),
     ) {
@@ -72,11 +72,11 @@ fn names_and_attributes_of_a_layer_have_a_budget() {
     let mut all = Reader::new(raw.as_slice());
     let mut bytes = 0;
     while let Some(entry) = all.next_entry().unwrap() {
-        bytes += entry.facts_bytes();
+        bytes += entry.metadata_bytes();
     }
     for (left, fits) in [(bytes, true), (bytes - 1, false)] {
         let mut reader = Reader::new(raw.as_slice());
-        reader.facts_left = left;
+        reader.metadata_left = left;
         let read = std::iter::from_fn(|| reader.next_entry().transpose()).collect::<Result<Vec<_>, _>>();
         assert_eq!(read.is_ok(), fits, "{read:?}");
     }
@@ -93,7 +93,7 @@ fn device_numbers_that_the_kernel_would_cut_off_are_refused() {
         Reader::new(raw.as_slice()).next_entry().map(|entry| entry.unwrap().device)
     };
     assert_eq!(device(4095, (1 << 20) - 1).unwrap(), (4095, (1 << 20) - 1));
-    // The kernel makes 0:0 of these, which hides what lower layers have.
+    // The kernel would truncate these to 0:0, an overlayfs whiteout.
     assert!(device(4096, 0).unwrap_err().to_string().contains("device number"));
     assert!(device(0, 1 << 20).unwrap_err().to_string().contains("device number"));
 }

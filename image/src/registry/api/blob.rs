@@ -1,4 +1,4 @@
-//! A blob's bytes on their way out: whole, a range of them, or their head alone.
+//! Handles `GET` and `HEAD` requests for blobs, including range requests.
 
 use super::reply::{Reply, blob_unknown, set, status, text};
 use super::{DIGEST, Registry};
@@ -18,16 +18,16 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
-/// Bytes read from disk at once when a blob is sent: large reads, small enough that a thousand clients fit in memory.
+/// Read size for serving blobs. Small enough that buffers for a thousand clients fit in memory.
 const READ_BYTES: usize = 256 << 10;
 
 impl Registry {
     pub(super) fn blob(&self, repository: &str, digest: &Digest, headers: &HeaderMap, head: bool) -> Reply {
-        // Who asks with HEAD is about to push a manifest that names it.
+        // Clients send HEAD before pushing a manifest that uses the blob, so protect it from GC.
         let size = if head && !self.read_only {
-            self.shelf.renew_blob(repository, digest)?
+            self.storage.renew_blob(repository, digest)?
         } else {
-            self.shelf.blob(repository, digest)?
+            self.storage.blob(repository, digest)?
         };
         let Some(size) = size else { return Err(blob_unknown()) };
         let mut answer = status(StatusCode::OK);
@@ -52,14 +52,14 @@ impl Registry {
                 (first, last - first + 1)
             }
             Range::Unsatisfiable => {
-                let refusal = Refusal::new(Code::SizeInvalid, "no byte of this range exists");
+                let refusal = Refusal::new(Code::SizeInvalid, "the range is outside the blob");
                 let refusal = refusal.status(StatusCode::RANGE_NOT_SATISFIABLE);
                 return Err(refusal.header(CONTENT_RANGE, format!("bytes */{size}")));
             }
         };
         set(answer.headers_mut(), CONTENT_LENGTH, &length.to_string());
         if !head {
-            let Some(file) = self.shelf.blobs.open(digest)? else { return Err(blob_unknown()) };
+            let Some(file) = self.storage.blobs.open(digest)? else { return Err(blob_unknown()) };
             *answer.body_mut() = file_body(file, first, length);
         }
         Ok(answer)
@@ -73,7 +73,7 @@ fn file_body(file: File, first: u64, length: u64) -> UnsyncBoxBody<Bytes, io::Er
             return Ok::<_, io::Error>(None);
         }
         let take = usize::try_from(left).unwrap_or(usize::MAX).min(READ_BYTES);
-        // Read in place: the page cache answers in microseconds, a thread hop costs more. The runtime has several threads.
+        // Read on the async thread: a page cache hit is cheaper than moving to a blocking thread.
         let mut buffer = vec![0; take];
         file.read_exact_at(&mut buffer, at)?;
         Ok(Some((Frame::data(Bytes::from(buffer)), (file, at + take as u64, left - take as u64))))

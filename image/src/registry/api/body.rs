@@ -1,4 +1,4 @@
-//! A body as it arrives: piece by piece, in time, and no longer than it may be.
+//! Reads request bodies with limits on idle time, transfer rate and size.
 
 use super::Registry;
 use super::reply::text;
@@ -11,12 +11,12 @@ use hyper::body::{Body, Frame};
 use oci::manifest::MANIFEST_BYTES_MAX;
 use std::time::Duration;
 
-/// How long a client may be silent within a body: what it sent stays, and it can go on with the upload.
+/// Default idle timeout for a request body. An upload that times out can be resumed.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// Bytes a second that a body must bring over each [`SILENCE_MAX`]: less than any line that can carry an image.
+/// Minimum body rate in bytes per second, averaged over [`SILENCE_MAX`]. Any usable link is faster.
 const RATE_MIN: u64 = 256;
 
-/// How fast a body comes, counted over the time that was spent waiting for it.
+/// A body's transfer rate, measured only over the time spent waiting for the client.
 #[derive(Default)]
 pub(super) struct Pace {
     waited: Duration,
@@ -24,7 +24,7 @@ pub(super) struct Pace {
 }
 
 impl Registry {
-    /// The next piece of a body, which must come in time.
+    /// Returns the next body frame. Fails if the client is idle or too slow.
     pub(super) async fn next_frame<B>(
         &self,
         body: &mut B,
@@ -35,7 +35,8 @@ impl Registry {
     {
         let late = |what: &str| {
             let seconds = self.silence_max.as_secs();
-            let message = format!("{what} of the body arrived for {seconds} s; what did arrive stays");
+            let message =
+                format!("the request body timed out: received {what} for {seconds} s; uploads can be resumed");
             Refusal::new(Code::BlobUploadInvalid, message).status(StatusCode::REQUEST_TIMEOUT)
         };
         let began = tokio::time::Instant::now();
@@ -44,23 +45,23 @@ impl Registry {
         pace.bytes += frame.iter().flatten().filter_map(Frame::data_ref).map(|data| data.len() as u64).sum::<u64>();
         if pace.waited >= self.silence_max {
             let least = u64::try_from(pace.waited.as_millis()).unwrap_or(u64::MAX).saturating_mul(RATE_MIN) / 1000;
-            // The end of a body is never late.
+            // The minimum rate does not apply once the body is complete.
             if frame.is_some() && pace.bytes < least {
-                return Err(late("next to nothing"));
+                return Err(late("too little data"));
             }
             *pace = Pace::default();
         }
         Ok(frame)
     }
 
-    /// A manifest's bytes, no more than one may have.
+    /// Reads a manifest body, enforcing the manifest size limit.
     pub(super) async fn bounded<B>(&self, mut body: B, headers: &HeaderMap) -> Result<Vec<u8>, Refusal>
     where
         B: Body<Data = Bytes> + Unpin,
         B::Error: std::fmt::Display,
     {
         let too_large = || {
-            Refusal::new(Code::ManifestInvalid, format!("a manifest may have {MANIFEST_BYTES_MAX} bytes"))
+            Refusal::new(Code::ManifestInvalid, format!("a manifest may have at most {MANIFEST_BYTES_MAX} bytes"))
                 .status(StatusCode::PAYLOAD_TOO_LARGE)
         };
         let length = text(headers, &CONTENT_LENGTH).and_then(|text| text.parse::<u64>().ok());
@@ -70,8 +71,8 @@ impl Registry {
         let mut raw = Vec::new();
         let mut pace = Pace::default();
         while let Some(frame) = self.next_frame(&mut body, &mut pace).await? {
-            let frame =
-                frame.map_err(|error| Refusal::new(Code::ManifestInvalid, format!("the body broke off: {error}")))?;
+            let frame = frame
+                .map_err(|error| Refusal::new(Code::ManifestInvalid, format!("failed to read the body: {error}")))?;
             let Ok(bytes) = frame.into_data() else { continue };
             if (raw.len() + bytes.len()) as u64 > MANIFEST_BYTES_MAX {
                 return Err(too_large());

@@ -1,4 +1,4 @@
-//! What a repository holds, page by page: the catalogue, tags, referrers.
+//! Paginated listings of repositories, tags and referrers.
 
 use super::reply::{Reply, document, json, set, value, with_link};
 use super::{FILTERS, Registry};
@@ -8,28 +8,28 @@ use http::header::CONTENT_TYPE;
 use oci::digest::Digest;
 use oci::manifest::media;
 
-/// Names listed in one answer when the client asks for more or says nothing.
+/// Default and maximum number of names per page.
 const PAGE_MAX: usize = 1000;
-/// Bytes of one referrers answer (a registry paginates rather than sends more than a manifest's size).
+/// Maximum size of a page of referrers, equal to the manifest size limit.
 const REFERRERS_BYTES_MAX: usize = 4 << 20;
 
 impl Registry {
     pub(super) fn catalog(&self, query: &[(String, String)]) -> Reply {
-        let (page, next) = page(self.shelf.repositories()?, query, "/v2/_catalog")?;
+        let (page, next) = page(self.storage.repositories()?, query, "/v2/_catalog")?;
         Ok(with_link(json(StatusCode::OK, document(&serde_json::json!({ "repositories": page }))), next))
     }
 
     pub(super) fn tags(&self, repository: &str, query: &[(String, String)]) -> Reply {
-        if !self.shelf.exists(repository) {
+        if !self.storage.exists(repository) {
             return Err(Refusal::new(Code::NameUnknown, "no such repository"));
         }
-        let (page, next) = page(self.shelf.tags(repository)?, query, &format!("/v2/{repository}/tags/list"))?;
+        let (page, next) = page(self.storage.tags(repository)?, query, &format!("/v2/{repository}/tags/list"))?;
         Ok(with_link(json(StatusCode::OK, document(&serde_json::json!({ "name": repository, "tags": page }))), next))
     }
 
     pub(super) fn referrers(&self, repository: &str, subject: &Digest, query: &[(String, String)]) -> Reply {
         let wanted = value(query, "artifactType");
-        let mut all = self.shelf.referrers(repository, subject)?;
+        let mut all = self.storage.referrers(repository, subject)?;
         if let Some(wanted) = wanted {
             all.retain(|descriptor| descriptor.artifact_type.as_deref() == Some(wanted));
         }
@@ -37,7 +37,7 @@ impl Registry {
             all.retain(|descriptor| descriptor.digest.to_string().as_str() > last);
         }
         all.sort_by_key(|descriptor| descriptor.digest.to_string());
-        // Pages are cut by bytes, as the specification asks.
+        // Paginate by response size, as the specification requires.
         let mut bytes = 0;
         let fits = all.iter().take_while(|descriptor| {
             bytes += document(&serde_json::json!(descriptor)).len() + 1;
@@ -63,13 +63,13 @@ impl Registry {
     }
 }
 
-/// distribution-spec "Listing Tags": "the tags MUST be in lexical order (i.e. case-insensitive alphanumeric order)". Names
-/// that differ in case alone are told apart by their bytes, so that `last` names one place.
+/// Returns the sort key of a name. Distribution-spec "Listing Tags" requires case-insensitive
+/// order. Ties are broken by byte order so that the `last` parameter is unambiguous.
 fn lexical(name: &str) -> (String, &str) {
     (name.to_ascii_lowercase(), name)
 }
 
-/// Sorts a list, cuts it by `n` and `last`, and names the next page.
+/// Returns the sorted page selected by the `n` and `last` parameters, and the next page's URL.
 fn page(
     mut all: Vec<String>,
     query: &[(String, String)],

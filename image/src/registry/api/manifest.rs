@@ -1,4 +1,4 @@
-//! Manifests: read by tag or digest, taken in once everything they name is there, removed.
+//! Handles requests to read, push and delete manifests.
 
 use super::reply::{Reply, accepted, created, full, set, status, text, value};
 use super::{DIGEST, Push, Registry, SUBJECT, TAG};
@@ -12,17 +12,17 @@ use oci::descriptor::Descriptor;
 use oci::digest::{Algorithm, Digest};
 use oci::manifest::{MANIFEST_BYTES_MAX, Manifest, media};
 
-/// Tags that one manifest push by digest may set.
+/// Maximum number of `?tag=` parameters used from one manifest push.
 const TAGS_A_PUSH_MAX: usize = 10;
 
 impl Registry {
     pub(super) fn find(&self, repository: &str, name: &Name) -> Result<Descriptor, Refusal> {
         let found = match name {
-            Name::Tag(tag) => self.shelf.tag(repository, tag)?,
-            Name::Digest(digest) => self.shelf.manifest(repository, digest)?,
+            Name::Tag(tag) => self.storage.tag(repository, tag)?,
+            Name::Digest(digest) => self.storage.manifest(repository, digest)?,
         };
         found.ok_or_else(|| {
-            if self.shelf.exists(repository) {
+            if self.storage.exists(repository) {
                 Refusal::new(Code::ManifestUnknown, "no such manifest in this repository")
             } else {
                 Refusal::new(Code::NameUnknown, "no such repository")
@@ -32,7 +32,7 @@ impl Registry {
 
     pub(super) fn manifest(&self, repository: &str, name: &Name, headers: &HeaderMap) -> Reply {
         let descriptor = self.find(repository, name)?;
-        let raw = crate::source::read(&*self.shelf.blobs, &descriptor.digest, MANIFEST_BYTES_MAX)?
+        let raw = crate::source::read(&*self.storage.blobs, &descriptor.digest, MANIFEST_BYTES_MAX)?
             .ok_or_else(|| Refusal::new(Code::ManifestUnknown, "no such manifest in this repository"))?;
         let etag = format!("\"{}\"", descriptor.digest);
         let unchanged = text(headers, &IF_NONE_MATCH).is_some_and(|all| all.split(',').any(|one| one.trim() == etag));
@@ -61,7 +61,7 @@ impl Registry {
         B::Error: std::fmt::Display,
     {
         let raw = self.bounded(body, headers).await?;
-        // By digest its algorithm decides; with a tag `?digest=` may name one, else sha256.
+        // Take the hash algorithm from the digest in the path or in `?digest=`. Default to sha256.
         let (expected, mut tags) = match name {
             Name::Digest(digest) => (Some(digest), Vec::new()),
             Name::Tag(tag) => (value(query, "digest").map(route::digest).transpose()?, vec![tag]),
@@ -75,11 +75,11 @@ impl Registry {
         let manifest = Manifest::parse_with(raw, declared.as_deref(), algorithm)
             .map_err(|error| Refusal::new(Code::ManifestInvalid, error.to_string()))?;
         if let Some(expected) = expected.filter(|expected| expected != manifest.digest()) {
-            let message = format!("the manifest is {}, not {expected}", manifest.digest());
+            let message = format!("the manifest's digest is {}, not {expected}", manifest.digest());
             return Err(Refusal::new(Code::DigestInvalid, message));
         }
         let subject = manifest.subject().map(|subject| subject.digest);
-        let descriptor = self.off(|| self.shelve(repository, &manifest, subject.as_ref(), &tags)).await?;
+        let descriptor = self.off(|| self.store_manifest(repository, &manifest, subject.as_ref(), &tags)).await?;
         let mut answer = created(&format!("/v2/{repository}/manifests/{}", descriptor.digest), &descriptor.digest);
         if let Some(subject) = subject {
             set(answer.headers_mut(), SUBJECT, &subject.to_string());
@@ -95,8 +95,8 @@ impl Registry {
         Ok(answer)
     }
 
-    /// Stores a manifest and its tags, once everything it names is there.
-    pub(super) fn shelve(
+    /// Checks that a manifest's children exist, then stores the manifest and its tags.
+    pub(super) fn store_manifest(
         &self,
         repository: &str,
         manifest: &Manifest,
@@ -108,28 +108,29 @@ impl Registry {
         descriptor.platform = None;
         descriptor.artifact_type = manifest.artifact_type().map(str::to_owned);
         descriptor.annotations = manifest.annotations().clone();
-        let stays = self.shelf.put_tagged(repository, &descriptor, manifest.raw(), subject, tags, !self.fixed_tags)?;
+        let stays =
+            self.storage.put_tagged(repository, &descriptor, manifest.raw(), subject, tags, !self.fixed_tags)?;
         match stays {
             None => Ok(descriptor),
             Some(tag) => {
-                let message = format!("tag {tag} names another manifest, and tags of this registry do not move");
+                let message = format!("tag {tag} points to another manifest, and tags in this registry are immutable");
                 Err(Refusal::new(Code::Denied, message).status(StatusCode::CONFLICT))
             }
         }
     }
 
-    /// Every blob and manifest that a manifest names must be in the repository; its subject need not.
+    /// Checks that the repository has every child of `manifest`. Its `subject` may be missing.
     fn check_children(&self, repository: &str, manifest: &Manifest) -> Result<(), Refusal> {
         for child in manifest.children() {
-            // Layers from elsewhere may stay elsewhere.
+            // Layers with external URLs do not have to be uploaded.
             if media::is_foreign_layer(&child.media_type) || (!child.urls.is_empty() && manifest.image().is_some()) {
                 continue;
             }
             let there = if manifest.index().is_some() {
-                self.shelf.manifest(repository, &child.digest)?.is_some()
-                    || self.shelf.blob(repository, &child.digest)?.is_some()
+                self.storage.manifest(repository, &child.digest)?.is_some()
+                    || self.storage.blob(repository, &child.digest)?.is_some()
             } else {
-                match self.shelf.renew_blob(repository, &child.digest)? {
+                match self.storage.renew_blob(repository, &child.digest)? {
                     Some(size) if size != child.size => {
                         let message = format!("{} has {size} bytes, the manifest says {}", child.digest, child.size);
                         return Err(Refusal::new(Code::ManifestInvalid, message));
@@ -149,13 +150,13 @@ impl Registry {
         let descriptor = self.find(repository, name)?;
         match name {
             Name::Tag(tag) => {
-                self.shelf.delete_tag(repository, tag)?;
+                self.storage.delete_tag(repository, tag)?;
             }
             Name::Digest(digest) => {
-                let raw = crate::source::read(&*self.shelf.blobs, digest, MANIFEST_BYTES_MAX)?.unwrap_or_default();
+                let raw = crate::source::read(&*self.storage.blobs, digest, MANIFEST_BYTES_MAX)?.unwrap_or_default();
                 let parsed = Manifest::parse_with(raw, Some(&descriptor.media_type), digest.algorithm()).ok();
                 let subject = parsed.as_ref().and_then(|manifest| manifest.subject()).map(|subject| subject.digest);
-                self.shelf.delete_manifest(repository, digest, subject.as_ref())?;
+                self.storage.delete_manifest(repository, digest, subject.as_ref())?;
             }
         }
         accepted()

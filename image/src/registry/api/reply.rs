@@ -1,4 +1,4 @@
-//! The forms that answers have in common.
+//! Helpers for building HTTP responses.
 
 use super::DIGEST;
 use crate::registry::error::{Code, Refusal};
@@ -10,10 +10,10 @@ use http_body_util::{BodyExt as _, Full};
 use oci::digest::Digest;
 use std::io;
 
-/// What is sent back.
+/// An HTTP response from the registry.
 pub type Answer = Response<UnsyncBoxBody<Bytes, io::Error>>;
 
-/// An answer, or why there is none.
+/// The result of a request handler.
 pub(super) type Reply = Result<Answer, Refusal>;
 
 pub(super) fn refuse(refusal: &Refusal) -> Answer {
@@ -69,7 +69,7 @@ pub(super) fn full(bytes: Bytes) -> UnsyncBoxBody<Bytes, io::Error> {
 }
 
 pub(super) fn set(headers: &mut HeaderMap, name: HeaderName, text: &str) {
-    // Everything written here is a digest, a number, a checked name or a media type from a parsed manifest.
+    // Callers pass digests, numbers and validated names, so parsing is not expected to fail.
     if let Ok(value) = text.parse() {
         headers.insert(name, value);
     }

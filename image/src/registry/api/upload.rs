@@ -1,4 +1,4 @@
-//! A blob's bytes on their way in: started, continued, finished, or mounted from another repository.
+//! Handles blob uploads and cross-repository mounts.
 
 use super::body::Pace;
 use super::reply::{Answer, Reply, created, set, status, text, value};
@@ -28,24 +28,24 @@ impl Registry {
         if let Some(digest) = value(query, "mount").and_then(|text| text.parse::<Digest>().ok()) {
             let mount = || {
                 let there = match value(query, "from") {
-                    Some(from) => route::name(from).is_ok() && self.shelf.blob(from, &digest)?.is_some(),
-                    // "Anonymous mount": any repository will do. With users each may read every repository.
-                    None => self.shelf.any_holds(&digest)?,
+                    Some(from) => route::name(from).is_ok() && self.storage.blob(from, &digest)?.is_some(),
+                    // Without `from`, mount from any repository. All users may read all of them.
+                    None => self.storage.any_holds(&digest)?,
                 };
-                Ok(there && self.shelf.link_blob(repository, &digest)?)
+                Ok(there && self.storage.link_blob(repository, &digest)?)
             };
             if self.off(mount).await? {
                 return Ok(created(&format!("/v2/{repository}/blobs/{digest}"), &digest));
             }
         }
         let digest = value(query, "digest").map(route::digest).transpose()?;
-        let upload = self.off(|| self.uploads.start(&self.shelf, repository, whose)).await?;
+        let upload = self.off(|| self.uploads.start(&self.storage, repository, whose)).await?;
         let mut upload = upload.lock_owned().await;
         match digest {
             Some(digest) => {
                 let outcome = self.receive(&mut upload, headers, body).await;
                 if outcome.is_err() {
-                    // Nobody knows this session's name, so nobody can go on with it.
+                    // The client never received the upload id, so it cannot resume.
                     upload.cancel();
                     self.uploads.forget(&upload.id);
                 }
@@ -93,13 +93,14 @@ impl Registry {
     }
 
     pub(super) async fn complete(&self, repository: &str, upload: &mut Upload, digest: &Digest) -> Reply {
-        let outcome = self.off(|| upload.finish(&self.shelf, repository, digest)).await;
+        let outcome = self.off(|| upload.finish(&self.storage, repository, digest)).await;
         self.uploads.forget(&upload.id);
         outcome?;
         Ok(created(&format!("/v2/{repository}/blobs/{digest}"), digest))
     }
 
-    /// Appends a body to an upload. What arrived before a connection broke stays: the client asks for the status and goes on.
+    /// Appends a body to an upload. If the connection breaks, the client can resume after the bytes
+    /// already received.
     pub(super) async fn receive<B>(&self, upload: &mut Upload, headers: &HeaderMap, mut body: B) -> Result<(), Refusal>
     where
         B: Body<Data = Bytes> + Unpin,
@@ -109,8 +110,8 @@ impl Registry {
         let declared = text(headers, &CONTENT_RANGE).and_then(route::chunk_range).map(|(first, last)| last - first + 1);
         let mut pace = Pace::default();
         while let Some(frame) = self.next_frame(&mut body, &mut pace).await? {
-            let frame =
-                frame.map_err(|error| Refusal::new(Code::BlobUploadInvalid, format!("the body broke off: {error}")))?;
+            let frame = frame
+                .map_err(|error| Refusal::new(Code::BlobUploadInvalid, format!("failed to read the body: {error}")))?;
             let Ok(bytes) = frame.into_data() else { continue };
             if declared.is_some_and(|length| upload.offset() - before + bytes.len() as u64 > length) {
                 return Err(Refusal::new(Code::SizeInvalid, "the body is longer than its Content-Range"));
@@ -124,7 +125,8 @@ impl Registry {
     }
 }
 
-/// The chunk must begin where the upload ends (distribution-spec "Pushing a blob in chunks").
+/// Checks that a chunk starts at the upload's offset (distribution-spec "Pushing a blob in
+/// chunks").
 fn check_order(repository: &str, upload: &Upload, headers: &HeaderMap) -> Result<(), Refusal> {
     let Some(declared) = text(headers, &CONTENT_RANGE) else { return Ok(()) };
     let wrong = |message: String| {
@@ -138,7 +140,7 @@ fn check_order(repository: &str, upload: &Upload, headers: &HeaderMap) -> Result
         return Err(wrong("Content-Range must be FIRST-LAST".to_owned()));
     };
     if first != upload.offset() {
-        return Err(wrong(format!("the next chunk begins at {}, not {first}", upload.offset())));
+        return Err(wrong(format!("the next chunk must start at {}, not {first}", upload.offset())));
     }
     let length = text(headers, &CONTENT_LENGTH).and_then(|text| text.parse::<u64>().ok());
     if length.is_some_and(|length| length != last - first + 1) {
@@ -147,7 +149,7 @@ fn check_order(repository: &str, upload: &Upload, headers: &HeaderMap) -> Result
     Ok(())
 }
 
-/// Where an upload stands.
+/// Builds a response with an upload's location, id and received range.
 pub(super) fn upload_answer(code: StatusCode, repository: &str, upload: &Upload) -> Answer {
     let mut answer = status(code);
     set(answer.headers_mut(), LOCATION, &upload::location(repository, &upload.id));

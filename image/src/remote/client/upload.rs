@@ -1,4 +1,4 @@
-//! Blobs go to a registry: mounted from another repository, or uploaded in pieces from where an earlier upload stopped.
+//! Sends blobs to a registry by cross-repository mount or by resumable chunked upload.
 
 use super::{Repository, encode, header};
 use crate::fetch;
@@ -13,20 +13,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Bytes of the largest piece of an upload: what a cut connection costs to send again.
+/// Maximum chunk size in bytes. It limits the data resent after a broken connection.
 const PIECE_MAX: u64 = 32 << 20;
-/// Bytes of the smallest piece that is tried. nginx takes 1 MiB unless told otherwise; some gateways take a million bytes.
+/// Minimum chunk size in bytes. It fits nginx's default limit of 1 MiB and some gateways' 1 MB.
 const PIECE_MIN: u64 = 512 << 10;
 
-/// Bytes of the answer to a PUT.
+/// Maximum size of the response to a PUT, in bytes.
 const ANSWER_MAX: u64 = 1 << 20;
 
-/// The size of the pieces in which blobs are sent to one repository. All blobs share it.
+/// The adaptive chunk size, shared by all uploads to one repository.
 #[derive(Debug)]
 pub(super) struct Pieces {
-    /// The largest piece that may pass, in bytes; smaller after each refusal.
+    /// Current upper limit in bytes. It shrinks when chunks are rejected.
     largest: AtomicU64,
-    /// Minimum that the registry asks for (`OCI-Chunk-Min-Length`), in bytes; the last piece may be smaller.
+    /// The registry's `OCI-Chunk-Min-Length` in bytes. The last chunk may be smaller.
     smallest: AtomicU64,
 }
 
@@ -41,13 +41,13 @@ impl Pieces {
         self.largest.load(Ordering::Relaxed).max(self.smallest.load(Ordering::Relaxed))
     }
 
-    /// Makes pieces smaller after one of `bytes` was refused. Returns `false` when no smaller one can be sent.
+    /// Reduces the chunk size after a chunk of `bytes` failed. Returns `false` at the minimum size.
     fn shrink(&self, bytes: u64) -> bool {
         let floor = self.smallest.load(Ordering::Relaxed).max(PIECE_MIN);
         if bytes <= floor {
             return false;
         }
-        // Powers of two meet the limits that people configure.
+        // Round down to a power of two, since proxy limits are usually configured that way.
         let half = 1 << (bytes - 1).ilog2();
         self.largest.fetch_min(half.max(floor), Ordering::Relaxed);
         true
@@ -64,34 +64,34 @@ impl Pieces {
 /// The outcome of an upload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Uploaded {
-    /// It was there.
+    /// The repository already had the blob.
     Existed,
-    /// The registry took it over from another repository.
+    /// The blob was mounted from another repository.
     Mounted,
-    /// It was sent.
+    /// The blob was uploaded.
     Sent,
 }
 
-/// A registry's answer to a request to mount a blob.
+/// The result of a blob mount request.
 enum Mount {
-    /// It is there now.
+    /// The blob was mounted.
     Done,
-    /// It does not; an upload was begun here instead.
+    /// The registry started an upload at this URL instead.
     Upload(String),
-    /// It does not.
+    /// The registry rejected the request.
     No,
 }
 
 /// Receiver of an upload's progress.
 pub trait Watch: Send + Sync {
-    /// The registry has this many bytes.
+    /// Reports the total number of bytes that the registry has received.
     fn sent(&self, bytes: u64);
 
-    /// The next bytes go to this place; it is where another process can go on.
+    /// Reports the URL for the next chunk. Another process can resume the upload from it.
     fn moves_to(&self, place: &str);
 }
 
-/// A function receives the number of bytes alone.
+/// Lets a closure receive byte counts and ignore upload URLs.
 impl<F: Fn(u64) + Send + Sync> Watch for F {
     fn sent(&self, bytes: u64) {
         self(bytes);
@@ -101,8 +101,10 @@ impl<F: Fn(u64) + Send + Sync> Watch for F {
 }
 
 impl Repository {
-    /// Brings a blob to the registry: skips what is there, goes on with the upload that an earlier process left at
-    /// `begun`, mounts from `mount_from`, else uploads. `watch` is told how far it is.
+    /// Pushes a blob unless the repository already has it, reporting progress to `watch`.
+    ///
+    /// First tries to resume the upload at the URL `begun`, then to mount the blob from a
+    /// repository in `mount_from`, and finally starts a new upload.
     pub async fn push_blob(
         &self,
         blob: &Descriptor,
@@ -115,7 +117,7 @@ impl Repository {
             return Ok(Uploaded::Existed);
         }
         if let Some(begun) = begun {
-            // A registry that forgot the upload, or that is not where it was, gets a new one.
+            // If the old upload has expired or is unreachable, start a new one.
             if let Ok(Some((place, offset))) = self.upload_status(begun).await
                 && (1..=blob.size).contains(&offset)
             {
@@ -126,7 +128,7 @@ impl Repository {
         }
         let mut begun = None;
         for from in mount_from.iter().filter(|from| **from != self.name) {
-            // A token service may refuse what we know only by name: then the bytes are sent.
+            // The token server may deny access to `from`. Ignore that and fall back to uploading.
             let Ok(answer) = self.ask_mount(&blob.digest, from).await else { continue };
             let before = match answer {
                 Mount::Done => begun.take(),
@@ -148,7 +150,7 @@ impl Repository {
         Ok(Uploaded::Sent)
     }
 
-    /// Mounts a blob from another repository of the same registry; `false` when the registry does not do it.
+    /// Mounts a blob from another repository of the same registry. Returns `false` if it declines.
     pub async fn mount(&self, digest: &Digest, from: &str) -> Result<bool> {
         match self.ask_mount(digest, from).await? {
             Mount::Done => Ok(true),
@@ -169,12 +171,12 @@ impl Repository {
         Ok(match response.status() {
             StatusCode::CREATED => Mount::Done,
             StatusCode::ACCEPTED => location(&response).map_or(Mount::No, Mount::Upload),
-            // A registry without mounts, or one that does not let us read there.
+            // The registry does not support mounts or denies read access to `from`.
             _ => Mount::No,
         })
     }
 
-    /// Ends an upload that nobody will go on with. One that stays is the registry's to sweep.
+    /// Cancels an upload. Errors are ignored, since registries expire abandoned uploads.
     async fn cancel(&self, begun: String) {
         let cancel = self.upload_request(Method::DELETE, begun);
         let _ = self.transport.send(&self.target, &cancel).await;
@@ -199,7 +201,8 @@ impl Repository {
         watch: &dyn Watch,
     ) -> Result<()> {
         let (mut place, mut offset) = (first, from);
-        // Only bytes beyond all that came before are progress: a registry may forget uploads again and again.
+        // Reset the failure count only at a new highest offset. Otherwise a registry that keeps
+        // losing the upload would cause endless retries.
         let (mut furthest, mut failures) = (from, 0);
         loop {
             watch.moves_to(&place);
@@ -236,7 +239,7 @@ impl Repository {
                 else {
                     return Err(error);
                 };
-                // Smaller pieces pass where requests are ended after some time, or cut for their size without a word.
+                // Smaller chunks help with proxies that time out or silently drop large requests.
                 if matches!(error, Error::TooSlow { .. }) || failures > 1 {
                     self.pieces.shrink(length);
                 }
@@ -249,7 +252,7 @@ impl Repository {
                     watch.sent(blob.size);
                     return Ok(());
                 }
-                // The next request shows whether the registry is back.
+                // The status request failed too. Retry the same chunk.
                 Err(error) if error.is_transient() => {}
                 Err(error) => return Err(error),
             }
@@ -257,7 +260,7 @@ impl Repository {
         }
     }
 
-    /// Asks how far an upload came; `None` when the blob is there.
+    /// Returns the URL and offset at which to continue, or `None` if the blob is already complete.
     async fn resume(
         &self,
         blob: &Descriptor,
@@ -265,11 +268,11 @@ impl Repository {
         offset: u64,
         error: &Error,
     ) -> Result<Option<(String, u64)>> {
-        // The finishing request may have been carried out although its answer was lost.
+        // The final PUT may have succeeded even though its response was lost.
         if !matches!(error, Error::TooLarge { .. }) && self.blob_size(&blob.digest).await?.is_some() {
             return Ok(None);
         }
-        // `0-0` may be one byte: a start at 0 that was refused for its order is told from it by a new upload.
+        // `Range: 0-0` means zero bytes or one. If offset 0 was just rejected, start a new upload.
         let refused = offset == 0 && is_out_of_order(error);
         Ok(Some(match self.upload_status(&place).await? {
             Some((place, at)) if at <= blob.size && !(refused && at == 0) => (place, at),
@@ -277,7 +280,7 @@ impl Repository {
         }))
     }
 
-    /// Sends `length` bytes; returns where the next ones go.
+    /// Sends a chunk of `length` bytes and returns the URL for the next one.
     async fn send_chunk(&self, file: &Arc<File>, place: &str, offset: u64, length: u64) -> Result<String> {
         let body = Body::File { file: Arc::clone(file), offset, length };
         let request = self
@@ -316,7 +319,8 @@ impl Repository {
         self.pieces.learn(&response);
         let range = header(&response, &RANGE).unwrap_or_default();
         let last = range.trim_start_matches("bytes=").split_once('-').and_then(|(_, last)| last.parse::<u64>().ok());
-        // `0-0` is what registries say for nothing; one byte sent twice would be refused, so begin at 0 and learn.
+        // Registries report `0-0` for an empty upload. `resume` handles the case that it meant one
+        // byte.
         let offset = last.filter(|last| *last > 0).map_or(0, |last| last + 1);
         Ok(Some((location(&response).unwrap_or_else(|_| place.to_owned()), offset)))
     }
@@ -326,7 +330,7 @@ impl Repository {
     }
 }
 
-/// Names the proxy that ends an upload: registries do not answer so to the bytes of a blob.
+/// Converts the statuses that indicate a proxy's size or time limit into specific errors.
 fn of_proxy(error: Error, bytes: u64, after: Duration) -> Error {
     match error {
         Error::Status { status: StatusCode::PAYLOAD_TOO_LARGE, host, .. } => Error::TooLarge { host, bytes },
@@ -341,13 +345,13 @@ fn is_resumable(error: &Error) -> bool {
     error.is_transient() || is_out_of_order(error) || error.is_not_found()
 }
 
-/// Takes the answer to a PUT, which may come from a login page.
+/// Checks that a PUT succeeded and was not answered by a login page. Returns the response headers.
 pub(super) async fn accepted(response: Response) -> Result<HeaderMap> {
     if !matches!(response.status().as_u16(), 200 | 201 | 202 | 204) {
         return Err(transport::refused(&Method::PUT, response).await);
     }
     let (url, headers) = (response.url().clone(), response.headers().clone());
-    // What a registry says here is for nobody; a broken answer is one that it gave.
+    // The body is only needed to detect a login page, so ignore read errors.
     let body = transport::bounded(response, ANSWER_MAX).await.unwrap_or_default();
     if transport::is_web_page(false, &body) { Err(Error::web_page(&url)) } else { Ok(headers) }
 }
@@ -359,9 +363,10 @@ fn is_out_of_order(error: &Error) -> bool {
 fn location(response: &Response) -> Result<String> {
     let url = response.url();
     let text = header(response, &LOCATION).ok_or_else(|| Error::protocol(url, "began an upload without a Location"))?;
-    let next = url.join(&text).map_err(|_| Error::protocol(url, "names an upload Location that is not a URL"))?;
+    let next = url.join(&text).map_err(|_| Error::protocol(url, "sent an upload Location that is not a URL"))?;
     if url.scheme() == "https" && next.scheme() != "https" {
-        // A proxy that ends TLS often makes its registry write http: the host is the same, so stay on TLS.
+        // A registry behind a TLS proxy often returns http URLs. Keep https if the host is the
+        // same.
         let same = next.host_str() == url.host_str();
         let mut fixed = next.clone();
         if same && fixed.set_scheme("https").is_ok() {
@@ -378,7 +383,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_shrink_to_what_a_proxy_takes_and_the_registry_allows() {
+    fn chunks_shrink_down_to_the_registry_minimum() {
         let pieces = Pieces::default();
         assert_eq!(pieces.size(), PIECE_MAX);
         let mut sizes = Vec::new();

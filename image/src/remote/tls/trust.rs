@@ -1,9 +1,8 @@
-//! Whom a connection trusts: the host's authorities, those the user gave, and a server's own certificate when the user gave that.
+//! Verifies server certificates against the system's CAs and user-supplied `ca.crt` files.
 //!
-//! In: the certificates of `ca.crt` files. Out: a verifier. A chain to an authority is judged by webpki. What webpki never
-//! takes is a server that shows a certificate which is itself given as the authority and marked as one (`openssl req -x509`
-//! makes such); docker, curl and podman take it, and so does this: byte for byte the given certificate, of this name, within
-//! its time, and for servers. Nothing that chains to it becomes good by that.
+//! webpki validates certificate chains, but rejects a server certificate that is marked as a CA, as
+//! those from `openssl req -x509` are. Like docker, curl and podman, this verifier accepts one if
+//! it is identical to a supplied certificate and its name, validity period and key usage match.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
@@ -12,7 +11,7 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 use std::sync::Arc;
 
-/// Judges servers by authorities, and by their own certificate where that is among those given.
+/// Accepts a server certificate that chains to a trusted CA or was itself supplied by the user.
 #[derive(Debug)]
 pub(super) struct Verifier {
     chains: rustls_platform_verifier::Verifier,
@@ -20,18 +19,19 @@ pub(super) struct Verifier {
 }
 
 impl Verifier {
-    /// Trusts `given` beside the host's authorities.
+    /// Creates a verifier that trusts `given` in addition to the system's CAs.
     pub(super) fn new(given: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Result<Self, Error> {
-        // webpki asks no authority whether it is one, so that is asked here.
+        // webpki does not check the CA flag of trust anchors, so filter by it here.
         let authorities: Vec<_> = given.iter().filter(|one| is_authority(one)).cloned().collect();
         let judge = rustls_platform_verifier::Verifier::new_with_extra_roots;
-        // On a host without authorities of its own webpki wants at least one.
+        // webpki needs at least one root. If the system has none, fall back to all of `given`.
         let chains = judge(authorities, Arc::clone(&provider)).or_else(|_| judge(given.clone(), provider))?;
         Ok(Self { chains, given })
     }
 }
 
-/// Whether others may chain to this certificate. Before version 3 certificates could not say so.
+/// Returns `true` if the certificate may sign others. Versions before X.509 v3 have no CA flag and
+/// count as CAs.
 fn is_authority(certificate: &CertificateDer<'_>) -> bool {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return true };
     parsed.is_ca() || parsed.version() != x509_parser::x509::X509Version::V3
@@ -51,7 +51,7 @@ impl ServerCertVerifier for Verifier {
         if !self.given.iter().any(|given| given.as_ref() == end_entity.as_ref()) {
             return Err(refused);
         }
-        in_its_time_and_for_servers(end_entity, now)?;
+        check_validity_and_usage(end_entity, now)?;
         rustls::client::verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -79,8 +79,8 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// What a chain would have been asked about its first certificate besides its name.
-fn in_its_time_and_for_servers(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
+/// Checks that the certificate is currently valid and allows server authentication.
+fn check_validity_and_usage(certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
     let bad = |error| Err(Error::InvalidCertificate(error));
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
         return bad(CertificateError::BadEncoding);
@@ -116,7 +116,7 @@ mod tests {
         params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().clone()
     }
 
-    /// Seconds since 1970 of 2026-01-01, and of 2035-01-01.
+    /// Unix timestamps of 2026-01-01 and 2035-01-01.
     const WITHIN: u64 = 1_767_225_600;
     const AFTER: u64 = 2_051_222_400;
 
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_servers_own_certificate_given_as_the_authority_is_taken_marked_as_one_or_not() {
+    fn a_trusted_self_signed_certificate_is_accepted_with_or_without_ca_flag() {
         for ca in [IsCa::Ca(BasicConstraints::Unconstrained), IsCa::ExplicitNoCa, IsCa::NoCa] {
             let own = make(|params| params.is_ca = ca.clone());
             assert!(judge(&own, &own, NAME, WITHIN), "{ca:?}");
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_that_a_servers_own_certificate_signed_becomes_good() {
+    fn a_trusted_non_ca_certificate_cannot_sign_others() {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(vec![NAME.to_owned()]).unwrap();
         params.is_ca = IsCa::ExplicitNoCa;
@@ -159,7 +159,7 @@ mod tests {
         let child = CertificateParams::new(vec!["victim.test".to_owned()]).unwrap();
         let child = child.signed_by(&KeyPair::generate().unwrap(), &own, &key).unwrap();
         assert!(!judge(own.der(), child.der(), "victim.test", WITHIN));
-        // One that is an authority may sign for others.
+        // A CA certificate may sign other certificates.
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let own = params.self_signed(&key).unwrap();

@@ -1,9 +1,8 @@
-//! Mirrors that failed a moment ago: a mirror that is down costs one pull its short time limit, not every pull.
+//! Tracks recently failed mirrors, so that only one pull waits for a dead mirror to time out.
 //!
-//! In: a mirror's base URL and why it failed. Out: the failures that still count. `mirrors/HEX` (the SHA-256 of the base)
-//! in the image store holds `shoal-mirror 1`, the base, the time of the failure in seconds since 1970, and the reason, a
-//! line each, so that later processes know it too. It is a hint: a file that is lost, damaged or cannot be written costs
-//! the next pull one try.
+//! Processes share failures through `mirrors/HEX` in the image store, where `HEX` is the SHA-256 of
+//! the base URL. The file has four lines: `shoal-mirror 1`, the base URL, the Unix time and the
+//! reason. Losing it only causes one extra attempt.
 
 use crate::sys;
 use kernel::file::{self, Durable};
@@ -15,11 +14,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Time for which a mirror is skipped after a failure.
 pub(super) const SKIPPED_FOR: Duration = Duration::from_secs(5 * 60);
-/// The first line of a file.
+/// The first line of a failure file, with the format version.
 const HEADER: &str = "shoal-mirror 1";
-/// Characters of a reason.
+/// Maximum length of a failure reason, in characters.
 const REASON_MAX: usize = 400;
-/// Bytes of a file that are read.
+/// Maximum number of bytes read from a failure file.
 const FILE_MAX: u64 = 16 << 10;
 
 /// A failure of a mirror.
@@ -32,7 +31,8 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    /// Returns the rest of the time for which the mirror is skipped; `None` if that is over, or if the failure lies in the future.
+    /// Returns the remaining time to skip the mirror. `None` if the failure is old or in the
+    /// future.
     pub(super) fn left(&self, now: u64) -> Option<Duration> {
         let past = Duration::from_secs(now.checked_sub(self.at)?);
         SKIPPED_FOR.checked_sub(past).filter(|left| !left.is_zero())
@@ -48,21 +48,21 @@ pub(super) struct Mirrors {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The last failure by base; `None` for a mirror without one.
+    /// The last failure of each mirror, if any, keyed by base URL.
     failures: HashMap<String, Option<Failure>>,
-    /// Bases of mirrors that have answered.
+    /// Base URLs of mirrors that have responded.
     answered: HashSet<String>,
-    /// Bases that the user was told about.
+    /// Base URLs of mirrors whose failure was reported to the user.
     told: HashSet<String>,
 }
 
 impl Mirrors {
-    /// Keeps failures in `folder` too, and knows those of other processes.
+    /// Creates a tracker that shares failures with other processes through `folder`.
     pub(super) fn kept_in(folder: PathBuf) -> Self {
         Self { folder: Some(folder), state: Mutex::default() }
     }
 
-    /// The failure for which a mirror is passed over, and for how much longer.
+    /// Returns the mirror's recent failure and the remaining time to skip it.
     pub(super) fn failure(&self, base: &str) -> Option<(Failure, Duration)> {
         let mut state = self.state();
         let known = state.failures.entry(base.to_owned());
@@ -71,18 +71,18 @@ impl Mirrors {
         Some((failure, left))
     }
 
-    /// Passes over a mirror from now on.
+    /// Records a failure of the mirror.
     pub(super) fn failed(&self, base: &str, reason: &str) {
         let reason = reason.chars().filter(|c| !c.is_control()).take(REASON_MAX).collect();
         let failure = Failure { at: now(), reason };
         if let Some(folder) = &self.folder {
-            // A folder that cannot be written (a full disk) costs the next process one try.
+            // Ignore write errors: the next process will just try the mirror again.
             let _ = write(folder, base, &failure);
         }
         self.state().failures.insert(base.to_owned(), Some(failure));
     }
 
-    /// Notes that a mirror works.
+    /// Records a response from the mirror and clears its failure.
     pub(super) fn answers(&self, base: &str) {
         let mut state = self.state();
         state.answered.insert(base.to_owned());
@@ -98,7 +98,7 @@ impl Mirrors {
         self.state().answered.contains(base)
     }
 
-    /// Returns `true` once for each mirror: the user is told once.
+    /// Returns `true` only on the first call for each mirror, to avoid repeated messages.
     pub(super) fn tells(&self, base: &str) -> bool {
         self.state().told.insert(base.to_owned())
     }
@@ -129,7 +129,7 @@ fn read(path: &Path, base: &str) -> Option<Failure> {
 
 fn write(folder: &Path, base: &str, failure: &Failure) -> std::io::Result<()> {
     sys::create_dirs(folder)?;
-    // Files of mirrors that nobody uses any more, and drafts of killed processes, go with the next failure.
+    // Remove expired failure files and leftover temporary files.
     for entry in std::fs::read_dir(folder)?.flatten() {
         let age = entry.metadata().and_then(|metadata| metadata.modified()).ok().and_then(|at| at.elapsed().ok());
         if age.is_some_and(|age| age > SKIPPED_FOR) {
@@ -147,7 +147,7 @@ mod tests {
     const BASE: &str = "https://m.example/v2";
 
     #[test]
-    fn another_process_knows_a_failure_until_it_is_over_or_the_mirror_answers() {
+    fn failures_are_shared_until_they_expire_or_the_mirror_responds() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("mirrors");
         let open = || Mirrors::kept_in(folder.clone());
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_and_a_folder_that_cannot_be_written_count_as_no_failure() {
+    fn corrupt_or_unwritable_failure_files_are_tolerated() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(name(BASE));
         let now = now();
@@ -179,7 +179,7 @@ mod tests {
         }
         let mirrors = Mirrors::kept_in(path.join("below a file"));
         mirrors.failed(BASE, "x");
-        assert!(mirrors.failure(BASE).is_some(), "this process knows it");
+        assert!(mirrors.failure(BASE).is_some(), "the failure is still kept in memory");
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! Tokens and passwords: a registry's challenge in, an `Authorization` header out.
+//! Builds the `Authorization` header in response to a registry's challenge.
 //!
-//! Credentials go to the registry's own origin and to a token realm of its domain, nowhere else. Tokens are kept for as long
-//! as they last, one for each endpoint and scope.
+//! Credentials are sent only to the registry and to token servers in its domain. Tokens are cached
+//! per endpoint and scope until they expire.
 
 use super::{Request, Transport, bounded, challenges, is_html, is_web_page, parse_url, retry_after_of, same_origin};
 use crate::remote::auth::{self, Credentials};
@@ -13,22 +13,22 @@ use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use reqwest::{Method, Response, StatusCode, Url};
 use std::time::{Duration, Instant};
 
-/// Bytes of a token answer.
+/// Maximum size of a token response, in bytes.
 const TOKEN_BODY_MAX: u64 = 1 << 20;
 /// Lifetime of a token without `expires_in`, as in the token specification.
 const TOKEN_LIFE_DEFAULT: Duration = Duration::from_secs(60);
-/// A token this near its end is fetched anew.
+/// Tokens are refreshed this long before they expire.
 const TOKEN_MARGIN: Duration = Duration::from_secs(10);
-/// Tokens kept at once; a mirror of thousands of repositories must not grow without end.
+/// Maximum number of cached tokens, to bound memory when mirroring many repositories.
 const TOKENS_MAX: usize = 1024;
 
-/// Registries that one request may be led to, each with a token of its own.
-const VISITS_MAX: usize = 3;
+/// Maximum number of challenges answered for other registries that a request is redirected to.
+const REDIRECT_CHALLENGES_MAX: usize = 3;
 
-/// The base of an endpoint and the scopes of a token.
+/// Key of the token cache: an endpoint's base URL and the scopes.
 pub(super) type TokenKey = (String, Vec<String>);
 
-/// A header that a registry accepts.
+/// A cached `Authorization` header and its expiry.
 #[derive(Debug, Clone)]
 pub(super) struct Granted {
     header: HeaderValue,
@@ -65,7 +65,7 @@ impl Transport {
                     return Ok(self.remember(key, granted));
                 }
                 (Challenge::Basic, Credentials::Basic { user, password }) => {
-                    // Remembered for these scopes alone: files name other users for other repositories of a registry.
+                    // Cache per scope, because other repositories may use different credentials.
                     let header = basic(user, password);
                     return Ok(self.remember(key, Granted { header, until: None }));
                 }
@@ -73,18 +73,25 @@ impl Transport {
             }
         }
         let reason = match (challenges.is_empty(), credentials == Credentials::Anonymous) {
-            (true, _) => "it asks for credentials without saying how",
+            (true, _) => "it requires authentication but sent no WWW-Authenticate challenge",
             (false, true) => "it needs credentials and none are stored",
-            (false, false) => "it offers no way of proving who we are that this client knows",
+            (false, false) => "it offers no supported authentication method",
         };
         Err(self.unauthorized(endpoint, reason))
     }
 
-    /// Goes on where redirects led to another registry that wants a token: it gets one that anybody can have. The credentials
-    /// of the first registry stay there, and those of the second are not used either: the first one chose the path.
-    pub(super) async fn visit(&self, endpoint: &Endpoint, request: &Request, mut denied: Response) -> Result<Response> {
+    /// Retries with an anonymous token after a redirect to another registry returned 401.
+    ///
+    /// No credentials are used, not even the second registry's, because the first one chose the
+    /// URL.
+    pub(super) async fn retry_anonymously(
+        &self,
+        endpoint: &Endpoint,
+        request: &Request,
+        mut denied: Response,
+    ) -> Result<Response> {
         let mut before = None;
-        for _ in 0..VISITS_MAX {
+        for _ in 0..REDIRECT_CHALLENGES_MAX {
             let url = denied.url().clone();
             let challenges = challenges(&denied);
             let bearer = challenges.iter().find_map(|challenge| match challenge {
@@ -95,11 +102,11 @@ impl Transport {
             let there = Endpoint {
                 base: url.origin().ascii_serialization(),
                 registry: host(&url),
-                tls: self.led_tls(&endpoint.tls, &url),
+                tls: self.redirect_tls(&endpoint.tls, &url),
                 headers: Vec::new(),
                 ..endpoint.clone()
             };
-            let header = self.visitor_token(&there, &url, bearer, before.take()).await?;
+            let header = self.anonymous_token(&there, &url, bearer, before.take()).await?;
             let way = (&there.tls, self.connect_limit(endpoint));
             let response = self.follow(way, url, request, &HeaderMap::new(), Some(header.clone())).await?;
             if response.status() != StatusCode::UNAUTHORIZED {
@@ -112,7 +119,7 @@ impl Transport {
         Err(Error::protocol(&parse_url(&endpoint.base)?, &reason))
     }
 
-    async fn visitor_token(
+    async fn anonymous_token(
         &self,
         there: &Endpoint,
         url: &Url,
@@ -142,7 +149,7 @@ impl Transport {
 
     fn credentials(&self, endpoint: &Endpoint) -> Result<Credentials> {
         match &self.identity.explicit {
-            // Given for the command's registry: a mirror is somebody else.
+            // Explicit credentials are for the registry itself and must not reach a mirror.
             Some(explicit) if !endpoint.mirror => Ok(explicit.clone()),
             _ => Ok(auth::find(&self.identity.files, &endpoint.registry, &endpoint.repository)?),
         }
@@ -165,11 +172,11 @@ impl Transport {
         credentials: &Credentials,
     ) -> Result<Granted> {
         let realm = parse_url(&bearer.realm).map_err(|_| {
-            Error::protocol(base, &format!("names a token realm that is not a URL: {:.80}", bearer.realm))
+            Error::protocol(base, &format!("sent a token realm that is not a URL: {:.80}", bearer.realm))
         })?;
         let trusted = realm_belongs(base, &realm);
         if !trusted && *credentials != Credentials::Anonymous {
-            // Asking anonymously is harmless; the registry decides whether that is enough.
+            // Only anonymous token requests may go to another domain.
             let reason = format!(
                 "its token realm {} belongs to another domain, so the credentials are not sent there",
                 realm.host_str().unwrap_or_default()
@@ -183,7 +190,7 @@ impl Transport {
             wanted.push(asked);
         }
         let home = same_origin(base, &realm);
-        let tls = if home { endpoint.tls.clone() } else { self.led_tls(&endpoint.tls, &realm) };
+        let tls = if home { endpoint.tls.clone() } else { self.redirect_tls(&endpoint.tls, &realm) };
         let client = self.client((tls, false, self.connect_limit(endpoint)))?;
         let mut query: Vec<(&str, &str)> = Vec::new();
         query.extend(bearer.service.as_deref().map(|service| ("service", service)));
@@ -233,8 +240,9 @@ impl Transport {
     }
 }
 
-/// Returns `true` if a token realm may see the credentials of a registry: it is the same host, or one of the same
-/// registered domain (auth.docker.io for registry-1.docker.io), and not plain http for an https registry.
+/// Returns `true` if a token realm may see the credentials of a registry: it is the same host, or
+/// one of the same registered domain (auth.docker.io for registry-1.docker.io), and not plain http
+/// for an https registry.
 fn realm_belongs(base: &Url, realm: &Url) -> bool {
     if base.scheme() == "https" && realm.scheme() != "https" {
         return false;
@@ -243,7 +251,7 @@ fn realm_belongs(base: &Url, realm: &Url) -> bool {
     ours == theirs || registered_domain(ours).is_some_and(|ours| registered_domain(theirs) == Some(ours))
 }
 
-/// The scope that a request for a manifest or a blob needs, from its path (`/v2/NAME/manifests/…`).
+/// Derives the pull scope from a request path such as `/v2/NAME/manifests/…`.
 fn scope_of(path: &str) -> Option<String> {
     let rest = path.split_once("/v2/")?.1;
     let name = ["/manifests/", "/blobs/", "/tags/"].iter().find_map(|part| Some(rest.rsplit_once(part)?.0))?;
@@ -262,7 +270,7 @@ fn header(value: &str, endpoint: &Endpoint) -> Result<HeaderValue> {
     let mut value = HeaderValue::try_from(value).map_err(|_| Error::Unauthorized {
         registry: endpoint.registry.clone(),
         repository: endpoint.repository.clone(),
-        reason: "the token holds characters that no header may carry".to_owned(),
+        reason: "the token contains characters that are invalid in an HTTP header".to_owned(),
     })?;
     value.set_sensitive(true);
     Ok(value)
@@ -297,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_go_to_no_realm_of_another_owner() {
+    fn credentials_are_not_sent_to_realms_of_other_domains() {
         for (registry, realm) in [
             ("https://registry-1.docker.io/v2", "https://evil.example/token"),
             ("https://docker.io/v2", "https://notdocker.io/t"),

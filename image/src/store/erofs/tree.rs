@@ -1,7 +1,7 @@
-//! The tree that the entries of one layer make, in memory: what the kernel will show when the index is mounted.
+//! The in-memory file tree of one layer, from which its EROFS index is built.
 //!
-//! In: entries of a tar in order, later ones replacing earlier ones. Out: nodes. Whiteouts become overlayfs's forms. Names
-//! are resolved inside the tree, links included, exactly as the unpacker resolves them inside a directory.
+//! Later tar entries replace earlier ones, and whiteouts are converted to overlayfs form. Paths and
+//! symlinks are resolved exactly as when unpacking to a directory.
 
 use crate::layer::RootEntry;
 use crate::layer::extract::{ExtractError, split};
@@ -10,17 +10,17 @@ use crate::layer::whiteout::{self, Name};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
-/// The most nodes of a layer: some 2 GiB of memory. Real layers have fewer than a million.
+/// Maximum number of nodes per layer, about 2 GiB of memory. Real layers have under a million.
 const NODES_MAX: usize = 8 << 20;
-/// How many links are followed in one name (the kernel's MAXSYMLINKS).
+/// Maximum number of symlinks followed in one path (the kernel's MAXSYMLINKS).
 const LINKS_MAX: usize = 40;
 
-/// Steps from directory to directory that all names of a layer may take: thirty for each of [`NODES_MAX`] nodes.
+/// Maximum number of path components resolved per layer, about 30 times [`NODES_MAX`].
 const STEPS_MAX: u64 = 1 << 28;
-/// Bytes of the paths of directories that no entry mentions. They are kept; real layers have a handful.
+/// Maximum total path length of implicitly created directories. Real layers have only a few.
 const IMPLIED_BYTES_MAX: usize = 64 << 20;
 
-/// A file, a directory or something else.
+/// An inode of the tree.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) content: Content,
@@ -29,22 +29,22 @@ pub(crate) struct Node {
     pub(crate) gid: u32,
     pub(crate) mtime: (i64, u32),
     pub(crate) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-    /// How many names it has; 0 once it was replaced.
+    /// The link count. 0 means that the node was replaced.
     pub(crate) links: u32,
-    /// The directory it is in (for directories).
+    /// Node id of the parent. Used only for directories.
     pub(crate) parent: usize,
-    /// Whether it hides the directory of lower layers.
+    /// Set for a directory that hides the contents of lower layers.
     pub(crate) opaque: bool,
-    /// Whether it is a directory that no entry mentions, made for what is in it.
+    /// Set for a parent directory that has no tar entry of its own.
     pub(crate) implied: bool,
 }
 
-/// What a node is.
+/// The type and content of a node.
 #[derive(Debug)]
 pub(crate) enum Content {
-    /// A directory: names and nodes.
+    /// A directory, mapping names to node ids.
     Directory(BTreeMap<Box<[u8]>, usize>),
-    /// A file: its size, and where its data begin in the tar; of a sparse one, where they belong.
+    /// A regular file. `offset` locates its data in the tar, and `extents` is set if it is sparse.
     File { size: u64, offset: u64, extents: Option<Vec<Extent>> },
     /// A symbolic link and its target.
     Symlink(Vec<u8>),
@@ -54,7 +54,7 @@ pub(crate) enum Content {
     Block(u32, u32),
     /// A named pipe.
     Fifo,
-    /// Something that hides what lower layers have under its name.
+    /// An overlayfs whiteout, which hides the same path in lower layers.
     Whiteout,
 }
 
@@ -80,20 +80,20 @@ impl Node {
 pub(crate) struct Tree {
     pub(crate) nodes: Vec<Node>,
     pub(crate) root_entry: Option<RootEntry>,
-    /// The directory of the last entry.
+    /// Cached parent directory of the previous entry.
     last: Option<(Vec<u8>, usize)>,
-    /// Steps taken so far.
+    /// Number of path components resolved so far.
     steps: Cell<u64>,
-    /// Bytes of the implied directories' paths so far.
+    /// Total path length of the implicitly created directories.
     implied_bytes: usize,
 }
 
-/// Why an entry does not fit.
+/// An error from adding an entry to the tree.
 #[derive(Debug)]
 pub(crate) enum TreeError {
-    /// It must not be unpacked at all.
+    /// The entry is invalid or unsafe.
     Extract(ExtractError),
-    /// It means something only together with the layers below.
+    /// The entry depends on a lower layer.
     Below(String),
 }
 
@@ -104,7 +104,7 @@ impl Tree {
         Self { nodes: vec![root], root_entry: None, last: None, steps: Cell::new(0), implied_bytes: 0 }
     }
 
-    /// Takes the next entry.
+    /// Adds a tar entry to the tree.
     pub(crate) fn add(&mut self, entry: &Entry) -> Result<(), TreeError> {
         if self.nodes.len() > NODES_MAX {
             return Err(refused(entry, "the layer has too many entries"));
@@ -200,7 +200,7 @@ impl Tree {
     fn white_out(&mut self, parent: usize, target: &[u8]) {
         match self.child(parent, target) {
             Some(there) => {
-                // The layer's own entry stays; a directory hides the one below.
+                // Keep this layer's own entry. If it is a directory, make it opaque.
                 if matches!(self.nodes[there].content, Content::Directory(_)) {
                     self.nodes[there].opaque = true;
                 }
@@ -213,8 +213,8 @@ impl Tree {
         }
     }
 
-    /// The directory `path`; missing parts are made: 0755, root's. Each part is looked at once, in the directory that the
-    /// parts before it led to.
+    /// Returns the node of the directory `path`, creating missing components as root with
+    /// mode 0755. Each component is resolved only once.
     fn directory(&mut self, path: &[u8], entry: &Entry) -> Result<usize, TreeError> {
         let mut end = 0;
         let mut at = 0;
@@ -227,7 +227,7 @@ impl Tree {
             }
             at = match self.child(at, component).map(|there| (there, &self.nodes[there].content)) {
                 Some((_, Content::Symlink(_))) => {
-                    return Err(below(entry, "its directory is a link to something that this layer does not have"));
+                    return Err(below(entry, "its parent is a symbolic link to a path that this layer does not have"));
                 }
                 Some((there, Content::Whiteout)) => {
                     self.unlink(at, component, there);
@@ -235,11 +235,11 @@ impl Tree {
                     node.opaque = true;
                     self.insert(at, component, node)
                 }
-                Some(_) => return Err(refused(entry, "its directory is not a directory")),
+                Some(_) => return Err(refused(entry, "its parent is not a directory")),
                 None => {
                     self.implied_bytes += end;
                     if self.implied_bytes > IMPLIED_BYTES_MAX {
-                        return Err(refused(entry, "the layer has too many directories that it does not mention"));
+                        return Err(refused(entry, "the layer has too many directories without a tar entry"));
                     }
                     let mut node = Node::new(Content::Directory(BTreeMap::new()), at);
                     node.implied = true;
@@ -250,15 +250,15 @@ impl Tree {
         Ok(at)
     }
 
-    /// The directory that `path` leads to from `at`, links followed with the root as `/`; `None` when something is missing
-    /// or in the way. `followed` counts the links of one name.
+    /// Resolves the directory `path` from node `at`, following symlinks and counting them in
+    /// `followed`. Returns `None` if a component is missing or not a directory.
     fn resolve(&self, at: usize, path: &[u8], followed: &mut usize, entry: &Entry) -> Result<Option<usize>, TreeError> {
         let mut todo: Vec<&[u8]> = path.split(|b| *b == b'/').rev().collect();
         let mut at = at;
         while let Some(component) = todo.pop() {
             self.steps.set(self.steps.get() + 1);
             if self.steps.get() > STEPS_MAX {
-                return Err(refused(entry, "the names of the layer are too deep altogether"));
+                return Err(refused(entry, "the layer's paths have too many components in total"));
             }
             at = match component {
                 b"" | b"." => at,
@@ -327,10 +327,10 @@ impl Tree {
         }
     }
 
-    /// The directories that no entry mentions.
+    /// Returns the paths of directories that have no tar entry of their own.
     pub(crate) fn implied(&self) -> Vec<Vec<u8>> {
         let mut implied = Vec::new();
-        // Names and the length of the path before them: one path is written, whatever the depth.
+        // Each item is (node, length of the parent's path, name), so one path buffer can be reused.
         let mut todo: Vec<(usize, usize, &[u8])> = vec![(0, 0, b"")];
         let mut path: Vec<u8> = Vec::new();
         while let Some((id, before, name)) = todo.pop() {
@@ -352,7 +352,7 @@ impl Tree {
         implied
     }
 
-    /// Gives a node what the entry says of it.
+    /// Copies the entry's metadata to a node.
     fn set(&mut self, id: usize, entry: &Entry) {
         let node = &mut self.nodes[id];
         node.implied = false;
@@ -381,7 +381,8 @@ mod tests {
     use crate::layer::tar::Reader;
     use crate::layer::write::Writer;
 
-    /// The tree of these names: a directory when it ends in `/`, `name -> target` a symbolic link, else an empty file.
+    /// Builds a tree in which `name/` is a directory, `name -> target` a symlink, and the rest
+    /// files.
     fn tree(names: impl IntoIterator<Item = String>) -> Result<Tree, TreeError> {
         let mut tree = Tree::new();
         for name in names {
@@ -406,8 +407,8 @@ mod tests {
     }
 
     #[test]
-    fn the_steps_of_a_name_are_as_many_as_its_parts() {
-        // 200 directories at the bottom of 2000: each entry walks down once.
+    fn path_resolution_is_linear_in_the_number_of_components() {
+        // Create 200 directories at depth 2000. Each entry must walk the path only once.
         let deep = "d/".repeat(2000);
         let tree = tree((0..200).map(|number| format!("{deep}{number}/file"))).unwrap();
         assert_eq!(tree.implied().len(), 2200);
@@ -416,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn links_in_the_middle_of_a_name_lead_where_they_led() {
+    fn symlinks_in_the_middle_of_a_path_are_followed() {
         let names =
             ["a/b/", "l -> a", "a/up -> ../c", "abs -> /a/b", "c/", "l/b/one", "l/up/two", "abs/three", "l/b/new/four"];
         let tree = tree(names.map(str::to_owned)).unwrap();

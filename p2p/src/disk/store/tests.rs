@@ -1,13 +1,13 @@
-//! What is durable stays, whatever the disk does between two syncs.
+//! Tests that data reported as durable survives power failures and a full disk.
 
 use std::sync::{Arc, Mutex, mpsc};
 
 use super::*;
 
-/// A write that was not synced yet: where, and what.
+/// The offset and data of an unsynced write.
 type Write = (usize, Vec<u8>);
 
-/// A disk that forgets or tears writes that were not synced when it is cut.
+/// A simulated disk that loses or tears unsynced writes on power failure.
 #[derive(Debug, Clone, Default)]
 struct Torn {
     now: Arc<Mutex<Vec<u8>>>,
@@ -16,7 +16,7 @@ struct Torn {
     full: Arc<std::sync::atomic::AtomicBool>,
 }
 
-/// Passes on which batches are durable.
+/// Forwards the numbers of durable batches to a channel.
 fn tell(told: &mpsc::Sender<u64>, it: Told) {
     match it {
         Told::Batch(upto) => told.send(upto).unwrap(),
@@ -26,12 +26,12 @@ fn tell(told: &mpsc::Sender<u64>, it: Told) {
 }
 
 impl Torn {
-    /// The disk after a cut: of the writes since the last sync some happened, some did not, one is torn in half.
+    /// Returns the disk after a power failure. Each unsynced write is randomly kept, lost or torn.
     fn cut(&self, seed: u64) -> Self {
         let mut image = self.synced.lock().unwrap().clone();
-        let mut dice = crate::node::Dice(seed);
+        let mut rng = crate::node::Rng(seed);
         for (at, data) in self.pending.lock().unwrap().iter() {
-            let keep = match dice.below(3) {
+            let keep = match rng.below(3) {
                 0 => 0,
                 1 => data.len() / 2,
                 _ => data.len(),
@@ -85,7 +85,7 @@ impl StorageBackend for Torn {
 }
 
 #[test]
-fn what_was_said_to_be_durable_survives_a_cut_at_any_write() {
+fn durable_batches_survive_a_power_failure_at_any_write() {
     for seed in 0..40 {
         let disk = Torn::default();
         let (told, durable) = mpsc::channel();
@@ -93,7 +93,7 @@ fn what_was_said_to_be_durable_survives_a_cut_at_any_write() {
         assert_eq!((found.epoch, found.rows.len()), (0, 0));
         store.keep_epoch(seed + 1).unwrap();
         store.put(0, vec![]).unwrap();
-        assert_eq!(durable.recv().unwrap(), 0, "and with it the epoch before it");
+        assert_eq!(durable.recv().unwrap(), 0, "batch 0 and the earlier epoch are durable");
         let mut said = 0;
         let last = 3 + seed % 7;
         for number in 1..=last {
@@ -109,7 +109,7 @@ fn what_was_said_to_be_durable_survives_a_cut_at_any_write() {
                 }
             }
         }
-        // The cut comes while the last batches may be under way.
+        // Cut the power while the last batches may still be in flight.
         let after = disk.cut(seed);
         while let Ok(upto) = durable.try_recv() {
             let _ = upto;
@@ -127,7 +127,7 @@ fn what_was_said_to_be_durable_survives_a_cut_at_any_write() {
 }
 
 #[test]
-fn a_store_reads_back_what_it_kept_and_forgets_what_it_was_told_to() {
+fn writes_and_deletions_survive_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("t.redb");
     let (told, durable) = mpsc::channel();
@@ -141,7 +141,7 @@ fn a_store_reads_back_what_it_kept_and_forgets_what_it_was_told_to() {
 }
 
 #[test]
-fn a_full_disk_is_told_and_the_same_disk_opens_again_with_what_was_durable() {
+fn a_full_disk_is_reported_and_durable_rows_survive() {
     let disk = Torn::default();
     let (told, heard) = mpsc::channel();
     let (store, _) = Store::open_backend(disk.clone(), move |it| told.send(it).unwrap()).unwrap();
@@ -149,7 +149,7 @@ fn a_full_disk_is_told_and_the_same_disk_opens_again_with_what_was_durable() {
     assert!(matches!(heard.recv().unwrap(), Told::Batch(1)));
     disk.full.store(true, std::sync::atomic::Ordering::Relaxed);
     store.put(2, vec![(2, Some(vec![2; 300]))]).unwrap();
-    assert!(matches!(heard.recv().unwrap(), Told::Failed(_)), "nothing after it is called durable");
+    assert!(matches!(heard.recv().unwrap(), Told::Failed(_)), "the failed batch must not be reported durable");
     drop(store);
     disk.full.store(false, std::sync::atomic::Ordering::Relaxed);
     let (told, heard) = mpsc::channel();
@@ -160,7 +160,7 @@ fn a_full_disk_is_told_and_the_same_disk_opens_again_with_what_was_durable() {
 }
 
 #[test]
-fn a_store_whose_listener_waits_makes_nobody_wait_who_hands_over_batches() {
+fn put_does_not_block_when_the_listener_blocks() {
     let (gate, opened) = mpsc::channel::<()>();
     let opened = Mutex::new(opened);
     let (store, _) = Store::open_backend(Torn::default(), move |_| {

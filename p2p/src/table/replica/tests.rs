@@ -1,8 +1,8 @@
-//! What merging promises, by minimal scenarios and by random histories.
+//! Scenario and property tests for merging rows.
 
 use super::*;
 
-const WALL: u64 = 1_790_000_000_000;
+const UNIX_MS: u64 = 1_790_000_000_000;
 
 fn replica(node: u64) -> Replica {
     Replica::new(NodeId(node), "default".into(), 1)
@@ -13,7 +13,7 @@ fn kv(id: &str) -> Key {
 }
 
 fn put(at: &mut Replica, id: &str, body: &str, name: u64) -> Vec<u8> {
-    let stand = at.write(kv(id), Some(Body(body.as_bytes().to_vec())), WALL + name, name, 1).unwrap();
+    let stand = at.write(kv(id), Some(Body(body.as_bytes().to_vec())), UNIX_MS + name, name, 1).unwrap();
     codec::encode(&stand[0])
 }
 
@@ -26,7 +26,7 @@ fn conflicts(at: &Replica) -> usize {
 }
 
 #[test]
-fn a_later_writing_replaces_and_an_earlier_one_is_ignored() {
+fn a_later_write_replaces_and_an_earlier_one_is_ignored() {
     let (mut a, mut b) = (replica(1), replica(2));
     let first = put(&mut a, "x", "1", 1);
     let second = put(&mut a, "x", "2", 2);
@@ -38,7 +38,7 @@ fn a_later_writing_replaces_and_an_earlier_one_is_ignored() {
 }
 
 #[test]
-fn concurrent_writings_choose_the_same_winner_and_keep_the_loser() {
+fn concurrent_writes_choose_the_same_winner_and_keep_the_loser() {
     let (mut a, mut b) = (replica(1), replica(2));
     let from_a = put(&mut a, "x", "from a", 1);
     let from_b = put(&mut b, "x", "from b", 2);
@@ -50,11 +50,11 @@ fn concurrent_writings_choose_the_same_winner_and_keep_the_loser() {
 }
 
 #[test]
-fn a_loser_that_two_nodes_settle_stands_everywhere_and_what_stood_becomes_the_conflict() {
+fn resolving_a_conflict_on_two_nodes_converges_and_swaps_the_loser() {
     let (mut a, mut b, mut late) = (replica(1), replica(2), replica(3));
     let first = put(&mut a, "x", "old", 1);
     b.merge(&first).unwrap();
-    // One edit here, two there: the side with more edits wins.
+    // `a` edits once and `b` twice. The side with more edits wins.
     let here = put(&mut a, "x", "deploy", 2);
     put(&mut b, "x", "alone", 3);
     let there = put(&mut b, "x", "alone again", 4);
@@ -85,14 +85,14 @@ fn a_loser_that_two_nodes_settle_stands_everywhere_and_what_stood_becomes_the_co
 }
 
 #[test]
-fn what_claims_no_time_gives_way_to_a_writing_or_deletion_of_the_same_moment_by_a_clock_that_is_behind() {
+fn a_write_dated_zero_loses_even_against_a_slow_clock() {
     for deletes in [false, true] {
         let (mut a, mut b) = (replica(9), replica(2));
         let first = put(&mut a, "x", "1", 1);
         b.merge(&first).unwrap();
         let yields = a.write(kv("x"), Some(Body(b"by itself".to_vec())), 0, 2, 1).unwrap();
         let text = (!deletes).then(|| Body(b"by somebody".to_vec()));
-        let stands = b.write(kv("x"), text, WALL - 3_600_000, 3, 1).unwrap();
+        let stands = b.write(kv("x"), text, UNIX_MS - 3_600_000, 3, 1).unwrap();
         a.merge(&codec::encode(&stands[0])).unwrap();
         b.merge(&codec::encode(&yields[0])).unwrap();
         let wanted = (!deletes).then_some("by somebody");
@@ -101,14 +101,14 @@ fn what_claims_no_time_gives_way_to_a_writing_or_deletion_of_the_same_moment_by_
 }
 
 #[test]
-fn the_earlier_of_two_claims_stands_and_an_operators_write_stands_over_both() {
+fn the_earlier_claim_wins_and_an_operator_write_beats_both() {
     for (first, second) in [(1, 2), (2, 1)] {
         let (mut a, mut b) = (replica(first), replica(second));
-        let claim = |at: &mut Replica, text: &str, wall_ms| {
-            let claimed = super::super::earlier_first(wall_ms);
-            codec::encode(&at.write(kv("x"), Some(Body(text.into())), claimed, wall_ms, 1).unwrap()[0])
+        let claim = |at: &mut Replica, text: &str, unix_ms| {
+            let claimed = super::super::earlier_first(unix_ms);
+            codec::encode(&at.write(kv("x"), Some(Body(text.into())), claimed, unix_ms, 1).unwrap()[0])
         };
-        let (early, late) = (claim(&mut a, "early", WALL), claim(&mut b, "late", WALL + 60_000));
+        let (early, late) = (claim(&mut a, "early", UNIX_MS), claim(&mut b, "late", UNIX_MS + 60_000));
         a.merge(&late).unwrap();
         b.merge(&early).unwrap();
         assert_eq!((body(&a, "x").as_deref(), body(&b, "x").as_deref()), (Some("early"), Some("early")));
@@ -120,7 +120,7 @@ fn the_earlier_of_two_claims_stands_and_an_operators_write_stands_over_both() {
 }
 
 #[test]
-fn two_values_of_the_greatest_size_written_at_once_are_both_kept_and_all_agree() {
+fn concurrent_maximum_size_writes_are_both_kept() {
     use super::super::row::{ANCESTORS_MAX, BODY_MAX};
     let site = "s".repeat(SITE_MAX);
     let key = Key::site(site.clone(), Table::KV, "k".repeat(KEY_ID_MAX));
@@ -128,7 +128,7 @@ fn two_values_of_the_greatest_size_written_at_once_are_both_kept_and_all_agree()
     let (mut a, mut b, mut c) = (node(1), node(2), node(3));
     let mut last = Vec::new();
     for (side, at) in [(&mut a, 1u64), (&mut b, 2)] {
-        // Many writings first, so that the loser names as many ancestors as a row can.
+        // Write repeatedly, so that the losing row has the maximum number of ancestors.
         for n in 0..=ANCESTORS_MAX as u64 {
             let size = if n == ANCESTORS_MAX as u64 { BODY_MAX } else { 1 };
             let body = Body(vec![u8::try_from(at).unwrap(); size]);
@@ -146,13 +146,13 @@ fn two_values_of_the_greatest_size_written_at_once_are_both_kept_and_all_agree()
     assert_eq!(a.rows().root(), c.rows().root());
     let lost = stand.iter().find(|row| row.key.table == Table::CONFLICT).expect("the loser is kept");
     let packed = codec::encode(lost);
-    assert!(packed.len() + 64 <= crate::wire::FRAME_MAX, "it travels: {} bytes", packed.len());
+    assert!(packed.len() + 64 <= crate::wire::FRAME_MAX, "must fit in a frame: {} bytes", packed.len());
     assert_eq!(codec::decode(&lost.body.0).unwrap().body.0.len(), BODY_MAX);
-    assert!(node(4).merge(&packed).is_ok(), "and is taken in from the wire");
+    assert!(node(4).merge(&packed).is_ok(), "peers must accept the conflict row");
 }
 
 #[test]
-fn an_ancestor_that_lost_on_the_way_is_no_conflict_in_the_end() {
+fn a_conflict_is_dropped_when_its_loser_is_an_ancestor_of_the_winner() {
     let (mut a, mut b, mut c) = (replica(1), replica(2), replica(3));
     let x = put(&mut a, "k", "x", 1);
     let y = put(&mut a, "k", "y", 9);
@@ -186,14 +186,19 @@ fn the_seventeenth_ancestor_makes_a_false_conflict_and_never_a_loss() {
 }
 
 #[test]
-fn nobody_makes_a_key_that_cannot_be_written_any_more() {
+fn a_key_at_the_maximum_generation_stays_writable() {
     let mut a = replica(1);
     let x = codec::decode(&put(&mut a, "x", "1", 1)).unwrap();
     let Version::Shared { id, .. } = x.version else { unreachable!() };
-    // The key itself, and the place where a loser of its next writing would be looked for.
+    // Saturate the generation of both the row and its conflict row.
     for key in [kv("x"), Replica::conflict_key(position(&x.key), None, id)] {
-        let version =
-            Version::Shared { generation: codec::COUNT_MAX, time_ms: WALL, writer: NodeId(2), id, ancestors: vec![] };
+        let version = Version::Shared {
+            generation: codec::COUNT_MAX,
+            time_ms: UNIX_MS,
+            writer: NodeId(2),
+            id,
+            ancestors: vec![],
+        };
         a.merge(&codec::encode(&Row { key, version, deleted: false, body: Body(vec![b'2']) })).unwrap();
     }
     for text in ["3", "4"] {
@@ -222,13 +227,13 @@ fn owned_rows_are_refused_from_everybody_else() {
     });
     assert!(matches!(a.merge(&shared), Err(Refusal::WrongKind { .. })));
     let foreign = Key::owned(Table::INSTANCE, NodeId(2), "web");
-    assert!(matches!(a.write(foreign, Some(Body::default()), WALL, 1, 1), Err(Refusal::WrongOwner { .. })));
+    assert!(matches!(a.write(foreign, Some(Body::default()), UNIX_MS, 1, 1), Err(Refusal::WrongOwner { .. })));
 }
 
 #[test]
 fn an_evicted_node_is_forgotten_and_stays_so() {
     let (mut a, mut b) = (replica(1), replica(2));
-    let own = b.write(Key::owned(Table::INSTANCE, NodeId(2), "web"), Some(Body::default()), WALL, 1, 1).unwrap();
+    let own = b.write(Key::owned(Table::INSTANCE, NodeId(2), "web"), Some(Body::default()), UNIX_MS, 1, 1).unwrap();
     let packed = codec::encode(&own[0]);
     a.merge(&packed).unwrap();
     assert_eq!(a.evict(NodeId(2)).len(), 1);
@@ -239,10 +244,10 @@ fn an_evicted_node_is_forgotten_and_stays_so() {
 #[test]
 fn a_row_of_another_site_or_of_a_reader_is_refused() {
     let (mut a, mut b) = (replica(1), Replica::new(NodeId(2), "eu".into(), 1));
-    let row = b.write(Key::site("eu", Table::KV, "x"), Some(Body::default()), WALL, 1, 1).unwrap();
+    let row = b.write(Key::site("eu", Table::KV, "x"), Some(Body::default()), UNIX_MS, 1, 1).unwrap();
     assert!(matches!(a.merge(&codec::encode(&row[0])), Err(Refusal::WrongSite { .. })));
     a.mark_reader(NodeId(2), true);
-    let row = b.write(kv("x"), Some(Body::default()), WALL, 2, 1).unwrap();
+    let row = b.write(kv("x"), Some(Body::default()), UNIX_MS, 2, 1).unwrap();
     assert!(matches!(a.merge(&codec::encode(&row[0])), Err(Refusal::Writer { .. })));
 }
 
@@ -256,20 +261,20 @@ fn a_row_of_an_unknown_table_is_kept_and_relayed_verbatim() {
     let packed = codec::encode(&row);
     a.merge(&packed).unwrap();
     assert_eq!(a.rows().packed(position(&row.key)).unwrap(), &packed[..]);
-    assert!(matches!(a.write(row.key, Some(Body::default()), WALL, 5, 1), Err(Refusal::Level { .. })));
+    assert!(matches!(a.write(row.key, Some(Body::default()), UNIX_MS, 5, 1), Err(Refusal::Level { .. })));
 }
 
 #[test]
-fn a_deletion_travels_and_its_day_can_be_dropped() {
+fn a_deletion_replicates_and_its_tombstone_can_be_dropped() {
     let (mut a, mut b) = (replica(1), replica(2));
     let live = put(&mut a, "x", "1", 1);
     b.merge(&live).unwrap();
-    let gone = a.write(kv("x"), None, WALL, 2, 1).unwrap();
+    let gone = a.write(kv("x"), None, UNIX_MS, 2, 1).unwrap();
     b.merge(&codec::encode(&gone[0])).unwrap();
     assert_eq!(body(&b, "x"), None);
     assert!(b.merge(&live).unwrap().is_empty(), "the live row does not come back");
-    assert!(matches!(a.write(kv("x"), None, WALL, 3, 1), Err(Refusal::Missing { .. })));
-    let day = u32::try_from(WALL / tombstone::DAY_MS).unwrap();
+    assert!(matches!(a.write(kv("x"), None, UNIX_MS, 3, 1), Err(Refusal::Missing { .. })));
+    let day = u32::try_from(UNIX_MS / tombstone::DAY_MS).unwrap();
     assert_eq!(b.rows().tombstones(), 1);
     assert_eq!(b.drop_tombstones(day).len(), 1);
     assert!(b.rows().is_empty());
@@ -277,8 +282,8 @@ fn a_deletion_travels_and_its_day_can_be_dropped() {
 }
 
 proptest::proptest! {
-    /// Any history of three writers, exchanged in any order with duplicates, ends in one state, and every writing is in it,
-    /// in a conflict row, or an ancestor of something that is.
+    /// Three writers converge regardless of delivery order and duplicates. Every write ends up as
+    /// the current row, in a conflict row, or as an ancestor of one of these.
     #[test]
     fn every_order_of_arrival_ends_in_the_same_rows(
         steps in proptest::collection::vec((0usize..3, 0usize..3, 0u8..4), 1..40),
@@ -290,12 +295,12 @@ proptest::proptest! {
             let name = n as u64 + 1;
             match act {
                 0 | 1 => {
-                    for row in nodes[*who].write(kv("k"), Some(Body(vec![*act, u8::try_from(n).unwrap()])), WALL + order[n] % 9, name, 1).unwrap() {
+                    for row in nodes[*who].write(kv("k"), Some(Body(vec![*act, u8::try_from(n).unwrap()])), UNIX_MS + order[n] % 9, name, 1).unwrap() {
                         written.push(codec::encode(&row));
                     }
                 }
                 2 => {
-                    for row in nodes[*who].write(kv("k"), None, WALL, name, 1).unwrap_or_default() {
+                    for row in nodes[*who].write(kv("k"), None, UNIX_MS, name, 1).unwrap_or_default() {
                         written.push(codec::encode(&row));
                     }
                 }
@@ -305,7 +310,7 @@ proptest::proptest! {
                 }
             }
         }
-        // Everything reaches everybody, each in its own order.
+        // Deliver every row to every node, in a different order for each.
         for (at, node) in nodes.iter_mut().enumerate() {
             let mut mine = written.clone();
             mine.sort_by_key(|row| blake3::hash(&[&row[..], &order[at].to_be_bytes()].concat()).as_bytes()[0]);
@@ -319,14 +324,15 @@ proptest::proptest! {
         }
         proptest::prop_assert_eq!(nodes[0].rows().root(), nodes[1].rows().root());
         proptest::prop_assert_eq!(nodes[1].rows().root(), nodes[2].rows().root());
-        // Nothing is lost.
+        // Check that no write was lost.
         let mut known: BTreeSet<u64> = BTreeSet::new();
         for (_, packed) in nodes[0].rows().all() {
             let row = codec::decode(packed).unwrap();
             let inner = if row.key.table == Table::CONFLICT && !row.deleted { codec::decode(&row.body.0).unwrap() } else { row };
             if let Version::Shared { id, ancestors, .. } = inner.version { known.insert(id); known.extend(ancestors); }
         }
-        // Two writings of one content at once (both sides delete) count as one: what either replaced was replaced on purpose.
+        // Concurrent writes with equal content count as one, so the ancestors of both are accounted
+        // for.
         for packed in &written {
             let row = codec::decode(packed).unwrap();
             let held = nodes[0].rows().get(&row.key);
@@ -341,7 +347,7 @@ proptest::proptest! {
             if row.key.table != Table::KV { continue; }
             let Version::Shared { id, .. } = row.version else { unreachable!() };
             let same_content = nodes[0].rows().get(&row.key).is_some_and(|held| (held.deleted, held.body) == (row.deleted, row.body));
-            proptest::prop_assert!(known.contains(&id) || same_content || steps.len() > 16 || row.deleted, "writing {} is lost", id);
+            proptest::prop_assert!(known.contains(&id) || same_content || steps.len() > 16 || row.deleted, "write {} is lost", id);
         }
     }
 }

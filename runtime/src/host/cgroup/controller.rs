@@ -1,7 +1,6 @@
-//! What is written to each controller's files for `linux.resources`, for the v1 and the v2 interface.
+//! Translates `linux.resources` into writes to cgroup v1 and v2 files, one module per controller.
 //!
-//! One file a controller, each with `apply_v1` and `apply_v2`. Zero means "not set" wherever runc reads it so, because
-//! engines write zeros for absent values.
+//! Zero means "not set" wherever it does in runc, because engines send zeros for absent values.
 
 pub(super) mod blkio;
 pub(super) mod cpu;
@@ -15,12 +14,12 @@ pub(super) mod pids;
 pub(super) mod rdma;
 pub(super) mod unified;
 
-/// A number that is set and not zero.
+/// Maps `Some(0)` to `None`.
 fn some<T: Copy + Default + PartialEq>(value: Option<T>) -> Option<T> {
     value.filter(|value| *value != T::default())
 }
 
-/// -1 as v2 writes it; every other number as it is.
+/// Formats a limit for cgroup v2, where -1 becomes `max`.
 fn max_or(value: i64) -> String {
     if value == -1 { "max".to_owned() } else { value.to_string() }
 }

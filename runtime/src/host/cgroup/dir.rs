@@ -1,6 +1,6 @@
-//! One cgroup directory: reads and writes of its small files, each error naming file and value.
+//! Reads and writes the files of one cgroup directory. Errors name the file and the value.
 //!
-//! Never creates a file: on a real cgroup they are the kernel's, on a fixture tree they are the test's.
+//! Files are never created here: the kernel or a test fixture provides them.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 
 use super::error::CgroupError;
 
-/// The most that is read of one file. The longest in practice (`memory.stat`, `cgroup.procs` of a huge cgroup)
-/// stays far below; a fixture or a bind mount must not exhaust memory.
+/// Maximum number of bytes read from one file. Real cgroup files are far smaller; the limit keeps a
+/// file mounted over one from exhausting memory.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// What is asked for at once: a page, which most files of a cgroup do not fill by half.
+/// Size of the first read: one page. Most cgroup files are less than half that size.
 const FIRST_READ: usize = 4096;
 
-/// A directory of one hierarchy.
+/// A cgroup directory in one hierarchy.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Dir<'a> {
     path: &'a Path,
@@ -44,7 +44,7 @@ impl<'a> Dir<'a> {
         self.write_open(name, value).map(drop)
     }
 
-    /// The same, for a caller that closes many files at once.
+    /// Writes a value and returns the open file, so that the caller can close many files at once.
     pub(super) fn write_open(self, name: &str, value: &str) -> Result<OwnedFd, CgroupError> {
         let path = self.file(name);
         put(&path, value).map_err(|cause| CgroupError::Write { path, value: value.to_owned(), cause })
@@ -80,13 +80,13 @@ impl<'a> Dir<'a> {
         }
     }
 
-    /// Reads one number; `max` is `u64::MAX`, a negative number (v1's "no limit") too.
+    /// Reads a number. Both `max` and negative values (v1's "no limit") yield `u64::MAX`.
     pub(super) fn number(self, name: &str) -> Result<u64, CgroupError> {
         let text = self.read(name)?;
         number(&text).ok_or_else(|| CgroupError::parse(&self.file(name), &text, "a number"))
     }
 
-    /// Reads one number of a file that may be absent.
+    /// Reads a number, or returns `None` if the file does not exist.
     pub(super) fn number_if(self, name: &str) -> Result<Option<u64>, CgroupError> {
         let Some(text) = self.read_if(name)? else { return Ok(None) };
         number(&text).map(Some).ok_or_else(|| CgroupError::parse(&self.file(name), &text, "a number"))
@@ -107,7 +107,8 @@ impl<'a> Dir<'a> {
         Ok(pairs)
     }
 
-    /// The number behind one key of a `key value` file; `None` if the file or the key is not there.
+    /// Returns the value of `key` in a file of `key value` lines, or `None` if the file or key is
+    /// missing.
     pub(super) fn value_of(self, name: &str, key: &str) -> Result<Option<u64>, CgroupError> {
         match self.pairs(name) {
             Ok(pairs) => Ok(pairs.into_iter().find(|(found, _)| found == key).map(|(_, value)| value)),
@@ -134,7 +135,7 @@ impl Writer {
     }
 }
 
-/// Reads a number as cgroup files write it.
+/// Parses a number from a cgroup file. `max` and negative values yield `u64::MAX`.
 pub(super) fn number(text: &str) -> Option<u64> {
     let text = text.trim();
     match text {
@@ -154,7 +155,8 @@ fn get(path: &Path) -> io::Result<String> {
     let mut text = vec![0; FIRST_READ];
     let length = file.read(&mut text)?;
     text.truncate(length);
-    // The kernel fills a page with whole lines: far less than one is all there is, and the call that says so is saved.
+    // The kernel fills the page with whole lines, so a read of at most half a page is the whole
+    // file. Skip the extra read that would return EOF.
     if length > FIRST_READ / 2 {
         file.take(FILE_BYTES_MAX).read_to_end(&mut text)?;
     }

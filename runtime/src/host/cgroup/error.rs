@@ -1,151 +1,110 @@
-//! What can go wrong with a cgroup. Every message names the object, the cause and, where there is one, the next step.
+//! Cgroup errors. Each message names the object, the cause and, if possible, a fix.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use super::systemd::BusError;
 
-/// Why an operation on a cgroup failed.
+/// An error from a cgroup operation.
 #[derive(Debug, thiserror::Error)]
 pub enum CgroupError {
     /// A file could not be read.
     #[error("read {path}: {}", crate::error::words(.cause))]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// What the kernel answered.
-        cause: io::Error,
-    },
+    Read { path: PathBuf, cause: io::Error },
     /// A file did not accept a value.
     #[error("write {value:?} to {path}: {}", crate::error::words(.cause))]
-    Write {
-        /// The file.
-        path: PathBuf,
-        /// What was written.
-        value: String,
-        /// What the kernel answered.
-        cause: io::Error,
-    },
-    /// A file holds something that is not what the kernel documents.
+    Write { path: PathBuf, value: String, cause: io::Error },
+    /// A file's contents do not have the documented format.
     #[error("parse {path}: {text:?} is not {expected}")]
     Parse {
-        /// The file.
         path: PathBuf,
-        /// What it holds, cut to a readable length.
+        /// The contents, truncated for display.
         text: String,
-        /// What it should hold.
+        /// A description of the expected format.
         expected: &'static str,
     },
-    /// A directory could not be made.
+    /// A directory could not be created.
     #[error("create cgroup {path}: {}", crate::error::words(.cause))]
-    Create {
-        /// The directory.
-        path: PathBuf,
-        /// What the kernel answered.
-        cause: io::Error,
-    },
+    Create { path: PathBuf, cause: io::Error },
     /// A directory could not be removed in time.
     #[error("remove cgroup {path}: {}{detail}", crate::error::words(.cause))]
     Remove {
-        /// The directory.
         path: PathBuf,
-        /// What the kernel answered last.
+        /// The error from the last attempt.
         cause: io::Error,
-        /// Who is still inside, if anybody.
+        /// A description of the processes still in the cgroup, if any.
         detail: String,
     },
     /// `cgroupsPath` or the path of a sub-cgroup cannot be used.
     #[error("cgroup path {path:?}: {reason}")]
-    Path {
-        /// The path as written.
-        path: String,
-        /// What is wrong with it.
-        reason: &'static str,
-    },
-    /// The cgroup exists and processes live in it.
+    Path { path: String, reason: &'static str },
+    /// The cgroup already exists and contains processes.
     #[error("container's cgroup is not empty: {count} process(es) found in {path}")]
-    NotEmpty {
-        /// The directory.
-        path: PathBuf,
-        /// How many processes.
-        count: usize,
-    },
-    /// The cgroup was not there when the container was planned, and somebody else has made it since.
-    #[error("cgroup {path} was made by another command at the same moment; choose another cgroupsPath or try again")]
-    Taken {
-        /// The directory.
-        path: PathBuf,
-    },
+    NotEmpty { path: PathBuf, count: usize },
+    /// Another process created the cgroup between planning and creation.
+    #[error("cgroup {path} was created concurrently by another command; choose another cgroupsPath or try again")]
+    Taken { path: PathBuf },
     /// The cgroup exists and is frozen.
     #[error("container's cgroup {path} is unexpectedly frozen")]
-    Frozen {
-        /// The directory.
-        path: PathBuf,
-    },
-    /// A limit was asked for that nothing on this host can enforce.
+    Frozen { path: PathBuf },
+    /// This host cannot enforce a requested limit.
     #[error("cannot set {what}: {reason}")]
     Unavailable {
-        /// The limit.
+        /// The requested limit.
         what: String,
-        /// Why not, and what would help.
+        /// The cause and a suggested fix.
         reason: String,
     },
-    /// A value that makes no sense.
+    /// A configuration value is invalid.
     #[error("invalid {what} {value:?}: {reason}")]
     Invalid {
-        /// The field.
+        /// The name of the setting.
         what: &'static str,
-        /// Its value.
         value: String,
-        /// What is wrong.
         reason: String,
     },
-    /// A limit below what is in use, and the user asked to have that refused.
+    /// A limit is not above the current usage, and `checkBeforeUpdate` is set.
     #[error("rejecting {what} {limit} <= usage {usage}")]
     BelowUsage {
-        /// Which limit.
+        /// The name of the limit.
         what: &'static str,
         /// The limit in bytes.
         limit: i64,
         /// The usage in bytes.
         usage: u64,
     },
-    /// Something did not happen in time.
+    /// An operation timed out.
     #[error("{what} did not finish within {ms} ms")]
     Timeout {
-        /// What.
+        /// The operation that timed out.
         what: String,
-        /// How long it was waited for.
         ms: u64,
     },
     /// No cgroup file system was found.
     #[error("no cgroup hierarchy is mounted: mount cgroup2 on /sys/fs/cgroup, or use --cgroup-manager disabled")]
     NoHierarchy,
-    /// The eBPF device filter was refused.
+    /// The kernel rejected an operation on the eBPF device filter.
     #[error("{step} the device filter for {path}: {}", crate::error::words(.cause))]
     DeviceFilter {
-        /// `load`, `attach` or `detach`.
+        /// The failed operation, such as `load` or `attach`.
         step: &'static str,
-        /// The cgroup.
         path: PathBuf,
-        /// What the kernel answered.
         cause: io::Error,
     },
-    /// systemd did not do as asked.
+    /// A request to systemd failed.
     #[error("systemd: {0}")]
     Systemd(#[from] BusError),
-    /// The saved state was written by a version that this one cannot read.
+    /// The stored state has a newer format than this build supports.
     #[error("cgroup state version {found} is not supported (this version reads up to {supported})")]
     StateVersion {
-        /// What the file says.
         found: u32,
-        /// What is known here.
+        /// The highest supported version.
         supported: u32,
     },
 }
 
 impl CgroupError {
-    /// The kernel's error number behind this error, if there is one.
+    /// Returns the underlying errno, if any.
     pub fn errno(&self) -> Option<i32> {
         match self {
             Self::Read { cause, .. }
@@ -157,12 +116,12 @@ impl CgroupError {
         }
     }
 
-    /// Whether the file or directory is not there (or is being removed).
+    /// Returns `true` if the file or directory does not exist or is being removed.
     pub fn is_missing(&self) -> bool {
         matches!(self.errno(), Some(libc::ENOENT | libc::ENODEV))
     }
 
-    /// Whether an unprivileged user simply may not do this.
+    /// Returns `true` for a permission error or a read-only file system.
     pub(super) fn is_permission(&self) -> bool {
         matches!(self.errno(), Some(libc::EACCES | libc::EPERM | libc::EROFS))
     }

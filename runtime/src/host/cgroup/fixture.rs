@@ -1,4 +1,4 @@
-//! A directory tree with files, for tests: what a cgroup looks like to code that only reads and writes.
+//! A test fixture that imitates a cgroup hierarchy with ordinary files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use super::dir::Dir;
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// Removed when dropped.
+/// A temporary directory tree, removed on drop.
 pub(crate) struct Tree {
     root: PathBuf,
 }

@@ -1,7 +1,8 @@
-//! Which cgroup hierarchies this process sees, and where it sits in each.
+//! Discovers the mounted cgroup hierarchies and this process's cgroup in each.
 //!
-//! In: the text of `/proc/self/mountinfo` and `/proc/self/cgroup`. Out: a [`Layout`]. Knows v1, hybrid (also with
-//! controllers that live on the unified tree) and v2, co-mounted and split. cgroups(7)
+//! Builds a [`Layout`] from `/proc/self/mountinfo` and `/proc/self/cgroup`. Supports v1 (co-mounted
+//! or split), v2, and hybrid hosts, including those with controllers on the unified hierarchy. See
+//! cgroups(7).
 
 use std::fs;
 use std::io;
@@ -10,8 +11,8 @@ use std::path::{Component, Path, PathBuf};
 use super::dir::Dir;
 use super::error::CgroupError;
 
-/// The v1 controllers a container is put into, in the order they are joined. `cpuset` comes first because joining it
-/// before it has CPUs and memory nodes fails: its set-up must not be left half done behind the others.
+/// The v1 controllers that a container joins, in order. `cpuset` is first because it needs CPUs and
+/// memory nodes before a process can join, so its setup should finish before the others start.
 const V1_CONTROLLERS: [&str; 15] = [
     "cpuset",
     "devices",
@@ -30,27 +31,27 @@ const V1_CONTROLLERS: [&str; 15] = [
     "name=systemd",
 ];
 
-/// No table of mounts is longer.
+/// Maximum number of bytes read from a procfs file such as mountinfo.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// The interface version of one hierarchy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Version {
-    /// One of the old hierarchies.
+    /// A legacy (v1) hierarchy.
     V1,
     /// The unified hierarchy.
     V2,
 }
 
-/// The kind of host.
+/// The combination of cgroup versions mounted on the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// No cgroup file system is mounted.
     Absent,
-    /// Only old hierarchies.
+    /// Only v1 hierarchies.
     V1,
-    /// Old hierarchies and the unified one.
+    /// Both v1 hierarchies and the unified hierarchy.
     Hybrid,
     /// Only the unified hierarchy.
     V2,
@@ -59,13 +60,12 @@ pub enum Mode {
 /// One mounted hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hierarchy {
-    /// Its interface version.
     pub version: Version,
-    /// Its controllers; for v1 a name appears as `name=systemd`.
+    /// The controllers. A named v1 hierarchy appears as, for example, `name=systemd`.
     pub controllers: Vec<String>,
-    /// Where it is mounted.
+    /// The mount point.
     pub mount: PathBuf,
-    /// The directory of this process.
+    /// The cgroup directory of the current process.
     pub own: PathBuf,
 }
 
@@ -82,12 +82,12 @@ impl Layout {
         Self::read().map(|(layout, _)| layout)
     }
 
-    /// The same, with the table of mounts it was read from.
+    /// Reads the layout of this process and also returns the mountinfo text.
     pub fn read() -> Result<(Self, String), CgroupError> {
         Self::read_under(Path::new("/"))
     }
 
-    /// Reads the layout of a tree that looks like a host, for fixtures: `proc/self/…` and the mount points below `root`.
+    /// Reads the layout from a test fixture, resolving `proc/self/…` and mount points under `root`.
     pub fn probe_under(root: &Path) -> Result<Self, CgroupError> {
         Self::read_under(root).map(|(layout, _)| layout)
     }
@@ -109,8 +109,8 @@ impl Layout {
         Ok((layout, mountinfo))
     }
 
-    /// Pure: the hierarchies named by `/proc/self/cgroup`, each with its mount. The controllers of the unified one are
-    /// not in these texts and stay empty.
+    /// Parses the contents of `/proc/self/mountinfo` and `/proc/self/cgroup`. The unified
+    /// hierarchy's controller list stays empty, because neither file contains it.
     pub fn parse(mountinfo: &str, own: &str) -> Self {
         let mounts: Vec<CgroupMount> = mountinfo.lines().filter_map(CgroupMount::parse).collect();
         let mut v1: Vec<(usize, Hierarchy)> = Vec::new();
@@ -134,7 +134,7 @@ impl Layout {
         Self { hierarchies: v1.into_iter().map(|(_, hierarchy)| hierarchy).chain(unified).collect() }
     }
 
-    /// The kind of host.
+    /// Returns the combination of cgroup versions that is mounted.
     pub fn mode(&self) -> Mode {
         let v2 = self.unified().is_some();
         match (self.hierarchies.len(), v2) {
@@ -145,7 +145,7 @@ impl Layout {
         }
     }
 
-    /// The unified hierarchy.
+    /// Returns the unified (v2) hierarchy, if mounted.
     pub fn unified(&self) -> Option<&Hierarchy> {
         self.hierarchies.iter().find(|hierarchy| hierarchy.version == Version::V2)
     }
@@ -159,7 +159,9 @@ struct CgroupMount<'a> {
 }
 
 impl<'a> CgroupMount<'a> {
-    /// `36 31 0:33 ROOT POINT rw,relatime [optional…] - TYPE SOURCE SUPER_OPTIONS`, proc_pid_mountinfo(5)
+    /// Parses a mountinfo line if it describes a cgroup mount. The format, from
+    /// proc_pid_mountinfo(5):
+    /// `36 31 0:33 ROOT POINT rw,relatime [optional…] - TYPE SOURCE SUPER_OPTIONS`
     fn parse(line: &'a str) -> Option<Self> {
         let (left, right) = line.split_once(" - ")?;
         let mut right = right.split(' ');
@@ -183,27 +185,30 @@ impl<'a> CgroupMount<'a> {
     }
 }
 
-/// The mount to use when a hierarchy is mounted several times: the one below `/sys/fs/cgroup`, else the first.
+/// Returns the first matching mount, preferring one under `/sys/fs/cgroup`.
 fn best<'m, 'a>(mounts: &'m [CgroupMount<'a>], fits: impl Fn(&CgroupMount<'a>) -> bool) -> Option<&'m CgroupMount<'a>> {
     let usual = mounts.iter().find(|mount| fits(mount) && mount.point.starts_with("/sys/fs/cgroup"));
     usual.or_else(|| mounts.iter().find(|mount| fits(mount)))
 }
 
-/// The part of `own` below the root of the mount. A process in a container without a cgroup namespace is shown the
-/// host's path, while its mount starts at the container's cgroup; one outside the mount's root counts as at its top.
+/// Returns the cgroup path `own` relative to the mount's `root`, or an empty path if it lies
+/// outside.
+///
+/// In a container without a cgroup namespace, `/proc/self/cgroup` shows the host's path, while the
+/// mount starts at the container's cgroup.
 fn inside<'a>(root: &str, own: &'a str) -> &'a Path {
     let relative = Path::new(own).strip_prefix(root).unwrap_or_else(|_| Path::new(""));
     let climbs = relative.components().any(|component| component == Component::ParentDir);
     if climbs { Path::new("") } else { relative }
 }
 
-/// `path` as a path below `root`, whether it is written as absolute or not.
+/// Joins `path` to `root`, treating an absolute `path` as relative.
 pub(super) fn below(root: &Path, path: &Path) -> PathBuf {
     let relative = path.strip_prefix("/").unwrap_or(path);
     if relative.as_os_str().is_empty() { root.to_owned() } else { root.join(relative) }
 }
 
-/// mountinfo writes space, tab, newline and backslash as three octal digits.
+/// Decodes mountinfo's octal escapes for space, tab, newline and backslash.
 fn unescape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
@@ -229,9 +234,10 @@ fn read(path: &Path) -> Result<String, CgroupError> {
     fs::File::open(path).and_then(whole).map_err(|cause| CgroupError::Read { path: path.to_owned(), cause })
 }
 
-/// Reads to the end: the kernel gives whole lines, and stops before one that does not fit, however little came before it.
+/// Reads until EOF. A short read does not imply EOF, because procfs stops before any line that does
+/// not fit.
 fn whole(file: impl io::Read) -> io::Result<String> {
-    // Room from the start, and no question for a size: that of a file of procfs is not known before.
+    // Preallocate instead of querying the size, which procfs does not report.
     let mut bytes = Vec::with_capacity(8 * 1024);
     io::Read::read_to_end(&mut io::Read::take(file, FILE_BYTES_MAX), &mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
@@ -245,7 +251,7 @@ mod tests {
         lines.join("\n")
     }
 
-    /// A file of procfs as the kernel serves it: whole lines, as many as fit.
+    /// A reader that imitates procfs: each read returns as many whole lines as fit.
     struct Lines(Vec<String>);
 
     impl io::Read for Lines {
@@ -261,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_line_early_in_the_table_does_not_end_it() {
+    fn a_long_line_does_not_truncate_mountinfo() {
         let long = format!("31 23 0:28 / /mnt rw - overlay overlay lowerdir={}\n", "/l".repeat(1900));
         let lines = vec![
             "30 23 0:27 / / rw - tmpfs tmpfs rw\n".to_owned(),

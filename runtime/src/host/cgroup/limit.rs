@@ -1,7 +1,8 @@
-//! Applying `linux.resources` to a container's cgroup, each part where its controller is.
+//! Applies `linux.resources` to a container's cgroup, writing each limit to the hierarchy that has
+//! its controller.
 //!
-//! In: the resources of `config.json` or of `update`. Out: written files, and what had to be left out as warnings. A limit
-//! that cannot be set is an error that names the controller.
+//! Settings that have no effect on this host produce warnings. A limit that cannot be set is an
+//! error that names the controller.
 
 use std::path::Path;
 
@@ -10,12 +11,13 @@ use oci::spec::LinuxResources;
 use super::controller::{blkio, cpu, cpuset, devices, hugetlb, memory, network, pids, rdma, unified};
 use super::dir::Dir;
 use super::layout::Version;
-use super::place::Home;
+use super::place::Location;
 use super::{Cgroup, CgroupError, Manager};
 use crate::plan::device_rules;
 
 impl Cgroup {
-    /// Applies all of `linux.resources`, device rules included. Returns what had to be left out, for the log.
+    /// Applies all of `linux.resources`, including device rules. Returns warnings about skipped
+    /// settings.
     pub fn apply(&self, resources: &LinuxResources) -> Result<Vec<String>, CgroupError> {
         let mut warnings = self.update(resources)?;
         if self.manager != Manager::Disabled {
@@ -24,8 +26,8 @@ impl Cgroup {
         Ok(warnings)
     }
 
-    /// Applies `linux.resources` to a container that runs: everything but the device rules, which plug-ins may have
-    /// widened since it was made.
+    /// Applies `linux.resources` to a running container. Device rules are left unchanged, because
+    /// device plugins may have extended them since creation.
     pub fn update(&self, resources: &LinuxResources) -> Result<Vec<String>, CgroupError> {
         let mut warnings = Vec::new();
         if self.manager == Manager::Disabled {
@@ -36,7 +38,7 @@ impl Cgroup {
         }
         if let Some(unit) = &self.unit {
             if let Some(memory) = &resources.memory {
-                self.with("memory", "memory limits", |home, dir| match home.version {
+                self.with("memory", "memory limits", |location, dir| match location.version {
                     Version::V1 => {
                         memory::below_usage(dir, memory, "memory.usage_in_bytes", "memory.memsw.usage_in_bytes")
                     }
@@ -54,7 +56,7 @@ impl Cgroup {
             self.with("pids", "pids limit", |_, dir| pids::apply(dir, pids))?;
         }
         if let Some(memory) = resources.memory.as_ref().filter(|memory| asks_for_memory(memory)) {
-            self.with("memory", "memory limits", |home, dir| match home.version {
+            self.with("memory", "memory limits", |location, dir| match location.version {
                 Version::V1 => memory::apply_v1(dir, memory, warnings),
                 Version::V2 => memory::apply_v2(dir, memory, warnings),
             })?;
@@ -63,15 +65,15 @@ impl Cgroup {
             self.apply_cpu(cpu)?;
         }
         if let Some(io) = resources.block_io.as_ref().filter(|io| asks_for_io(io)) {
-            let name = if self.home_of("io").is_some() { "io" } else { "blkio" };
-            self.with(name, "block I/O limits", |home, dir| match home.version {
+            let name = if self.location_of("io").is_some() { "io" } else { "blkio" };
+            self.with(name, "block I/O limits", |location, dir| match location.version {
                 Version::V1 => blkio::apply_v1(dir, io),
                 Version::V2 => blkio::apply_v2(dir, io, warnings),
             })?;
         }
         if !resources.hugepage_limits.is_empty() {
-            self.with("hugetlb", "huge page limits", |home, dir| {
-                hugetlb::apply(dir, home.version, &resources.hugepage_limits)
+            self.with("hugetlb", "huge page limits", |location, dir| {
+                hugetlb::apply(dir, location.version, &resources.hugepage_limits)
             })?;
         }
         if !resources.rdma.is_empty() {
@@ -96,13 +98,13 @@ impl Cgroup {
         let set = |text: &Option<String>| text.as_deref().is_some_and(|text| !text.is_empty());
         let times = oci::spec::LinuxCpu { cpus: None, mems: None, ..cpu.clone() };
         if asks_for_cpu(&times) {
-            self.with("cpu", "cpu limits", |home, dir| match home.version {
+            self.with("cpu", "cpu limits", |location, dir| match location.version {
                 Version::V1 => cpu::apply_v1(dir, &times),
                 Version::V2 => cpu::apply_v2(dir, &times),
             })?;
         }
         if set(&cpu.cpus) || set(&cpu.mems) {
-            self.with("cpuset", "cpus and memory nodes", |home, dir| match home.version {
+            self.with("cpuset", "cpus and memory nodes", |location, dir| match location.version {
                 Version::V1 => cpuset::apply_v1(dir, cpu),
                 Version::V2 => cpuset::apply_v2(dir, cpu),
             })?;
@@ -116,7 +118,9 @@ impl Cgroup {
         }
         for name in resources.unified.keys() {
             let controller = unified::check(name)?;
-            if controller != "cgroup" && self.home_of(controller).is_some_and(|home| home.version == Version::V1) {
+            if controller != "cgroup"
+                && self.location_of(controller).is_some_and(|location| location.version == Version::V1)
+            {
                 return Err(CgroupError::Unavailable {
                     what: format!("unified resource {name:?}"),
                     reason: format!(
@@ -125,21 +129,21 @@ impl Cgroup {
                 });
             }
         }
-        let Some(home) = self.homes.iter().find(|home| home.version == Version::V2) else {
+        let Some(location) = self.locations.iter().find(|location| location.version == Version::V2) else {
             return Err(CgroupError::Unavailable {
                 what: "unified resources".to_owned(),
                 reason: "this host has no cgroup v2 hierarchy".to_owned(),
             });
         };
-        unified::apply(Dir::new(&home.dir), &resources.unified)
+        unified::apply(Dir::new(&location.dir), &resources.unified)
     }
 
     fn apply_devices(&self, resources: &LinuxResources, warnings: &mut Vec<String>) -> Result<(), CgroupError> {
         let rules = device_rules::rules(&resources.devices).map_err(devices::invalid)?;
-        let result = if let Some(home) = self.home_of("devices") {
-            devices::apply_v1(Dir::new(&home.dir), &rules)
-        } else if let Some(home) = self.homes.iter().find(|home| home.version == Version::V2) {
-            devices::apply_v2(Dir::new(&home.dir), &rules)
+        let result = if let Some(location) = self.location_of("devices") {
+            devices::apply_v1(Dir::new(&location.dir), &rules)
+        } else if let Some(location) = self.locations.iter().find(|location| location.version == Version::V2) {
+            devices::apply_v2(Dir::new(&location.dir), &rules)
         } else if self.rootless {
             return Ok(());
         } else {
@@ -149,7 +153,8 @@ impl Cgroup {
             });
         };
         match result {
-            // Without privilege nobody may set device rules; without privilege nobody may make device nodes either.
+            // Unprivileged users cannot set device rules. They cannot create device nodes either,
+            // so a warning is enough.
             Err(error) if self.rootless => {
                 warnings.push(format!("device rules are not applied: {error}"));
                 Ok(())
@@ -162,9 +167,9 @@ impl Cgroup {
         &self,
         controller: &str,
         what: &str,
-        act: impl FnOnce(&Home, Dir<'_>) -> Result<(), CgroupError>,
+        act: impl FnOnce(&Location, Dir<'_>) -> Result<(), CgroupError>,
     ) -> Result<(), CgroupError> {
-        let Some(home) = self.home_of(controller) else {
+        let Some(location) = self.location_of(controller) else {
             return Err(CgroupError::Unavailable {
                 what: what.to_owned(),
                 reason: format!(
@@ -172,9 +177,11 @@ impl Cgroup {
                 ),
             });
         };
-        match act(home, Dir::new(&home.dir)) {
-            // On v2 a missing file means that the parent does not hand out the controller.
-            Err(error) if home.version == Version::V2 && error.is_missing() && !error_names_dir(&error, &home.dir) => {
+        match act(location, Dir::new(&location.dir)) {
+            // On v2, a missing file means that the parent has not enabled the controller.
+            Err(error)
+                if location.version == Version::V2 && error.is_missing() && !error_names_dir(&error, &location.dir) =>
+            {
                 Err(CgroupError::Unavailable {
                     what: what.to_owned(),
                     reason: format!("{error}: is +{controller} in the parent's cgroup.subtree_control?"),

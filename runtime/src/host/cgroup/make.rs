@@ -1,7 +1,6 @@
-//! Making a container's cgroup and putting processes into it.
+//! Creates a container's cgroup directories, enables their controllers and attaches processes.
 //!
-//! In: the planned [`Home`]s. Out: directories that exist, with their controllers handed down, and processes in them. Never
-//! adopts a directory with processes in it.
+//! An existing cgroup is reused only if it contains no processes.
 
 use std::fs::File;
 use std::os::fd::OwnedFd;
@@ -11,107 +10,113 @@ use std::time::Instant;
 use super::controller::{cpuset, freezer};
 use super::dir::Dir;
 use super::layout::{self, Version};
-use super::place::{self, Home};
+use super::place::{self, Location};
 use super::{Cgroup, CgroupError, Manager, tree};
 use crate::host::sys::open::close_all;
 
 impl Cgroup {
-    /// Refuses a place where somebody lives, then makes the directories. Under systemd the directories come with
-    /// [`Cgroup::attach`], because a scope needs a process to begin with.
+    /// Creates the cgroup directories. Fails if an existing one is frozen or contains processes.
+    ///
+    /// Under systemd, [`Cgroup::attach`] creates them instead, because a scope cannot start without
+    /// a process.
     pub fn create(&mut self) -> Result<(), CgroupError> {
-        for home in self.homes.iter().filter(|home| !home.made) {
-            refuse_inhabited(home)?;
+        for location in self.locations.iter().filter(|location| !location.made) {
+            ensure_unused(location)?;
         }
         if self.manager != Manager::Cgroupfs {
             return Ok(());
         }
-        let mut homes = std::mem::take(&mut self.homes);
-        let mut kept = Vec::with_capacity(homes.len());
-        for home in homes.drain(..) {
-            match self.make(home) {
-                Ok(home) => kept.push(home),
-                Err(error) if self.forgives(&error) => {}
+        let mut locations = std::mem::take(&mut self.locations);
+        let mut kept = Vec::with_capacity(locations.len());
+        for location in locations.drain(..) {
+            match self.make(location) {
+                Ok(location) => kept.push(location),
+                Err(error) if self.tolerates(&error) => {}
                 Err(error) => {
-                    self.homes = kept;
-                    // The first error is the one to report; directories that stay behind would be its consequence.
+                    self.locations = kept;
+                    // Clean up, but report the original error even if cleanup fails.
                     let _ = self.delete();
                     return Err(error);
                 }
             }
         }
-        self.homes = kept;
+        self.locations = kept;
         Ok(())
     }
 
-    fn make(&self, mut home: Home) -> Result<Home, CgroupError> {
-        if home.version == Version::V2 {
-            let parent = home.dir.parent().unwrap_or(&home.mount).to_owned();
-            tree::make(&parent, &home.mount)?;
-            enable_controllers(&home, &parent)?;
+    fn make(&self, mut location: Location) -> Result<Location, CgroupError> {
+        if location.version == Version::V2 {
+            let parent = location.dir.parent().unwrap_or(&location.mount).to_owned();
+            tree::make(&parent, &location.mount)?;
+            enable_controllers(&location, &parent)?;
         }
-        let planned = home.made;
-        home.made = tree::make(&home.dir, &home.mount)?;
-        if planned && !home.made {
-            // Somebody else was faster since the plan: a container that is being made at this moment, which may not
-            // have put its process in yet.
-            return Err(CgroupError::Taken { path: home.dir });
+        let planned = location.made;
+        location.made = tree::make(&location.dir, &location.mount)?;
+        if planned && !location.made {
+            // The directory appeared after planning. It may belong to another container that has
+            // not attached its process yet.
+            return Err(CgroupError::Taken { path: location.dir });
         }
-        match self.furnish(&home) {
-            Err(error) if home.made => {
-                // The first error is the one to report; a directory that stays behind would be its consequence.
-                let _ = tree::remove(&home.dir, Instant::now());
+        match self.initialize(&location) {
+            Err(error) if location.made => {
+                // Clean up, but report the original error even if cleanup fails.
+                let _ = tree::remove(&location.dir, Instant::now());
                 Err(error)
             }
-            furnished => furnished.map(|()| home),
+            furnished => furnished.map(|()| location),
         }
     }
 
-    /// What a directory needs before a process can enter it.
-    fn furnish(&self, home: &Home) -> Result<(), CgroupError> {
-        if home.has("cpuset") && home.version == Version::V1 {
-            cpuset::inherit_v1(&home.dir, &home.mount, home.made)?;
+    /// Prepares a cgroup directory so that a process can join it.
+    fn initialize(&self, location: &Location) -> Result<(), CgroupError> {
+        if location.has("cpuset") && location.version == Version::V1 {
+            cpuset::inherit_v1(&location.dir, &location.mount, location.made)?;
         }
-        if home.version == Version::V2 {
-            settle_type(home)?;
+        if location.version == Version::V2 {
+            settle_type(location)?;
             if let Some(owner) = self.owner {
-                delegate(home, owner)?;
+                delegate(location, owner)?;
             }
         }
         Ok(())
     }
 
-    /// Without privilege and without a path of its own a container simply stays where its parent is.
-    fn forgives(&self, error: &CgroupError) -> bool {
+    /// Returns `true` for a permission error in a rootless container without `cgroupsPath`. Such a
+    /// container stays in the caller's cgroup.
+    fn tolerates(&self, error: &CgroupError) -> bool {
         self.rootless && !self.path_given && error.is_permission()
     }
 
-    /// A descriptor for `CLONE_INTO_CGROUP`: only where one v2 directory is all there is to enter and we make it.
+    /// Returns a descriptor for `CLONE_INTO_CGROUP`. Only available on pure v2 with the cgroupfs
+    /// manager.
     pub fn clone_fd(&self) -> Option<OwnedFd> {
         if self.manager != Manager::Cgroupfs || !self.is_pure_v2() {
             return None;
         }
-        File::open(&self.homes.first()?.dir).ok().map(OwnedFd::from)
+        File::open(&self.locations.first()?.dir).ok().map(OwnedFd::from)
     }
 
-    /// Moves a process into every directory, back to back: after the first write the kernel's grace period is paid for.
-    /// Under systemd this starts the scope.
+    /// Moves a process into the cgroup in every hierarchy. Under systemd, this starts the scope.
+    ///
+    /// The writes are issued back to back, so only the first waits for the kernel's RCU grace
+    /// period.
     pub fn attach(&mut self, pid: i32) -> Result<(), CgroupError> {
         let v2 = self.is_pure_v2();
         if let Some(unit) = &mut self.unit {
             unit.start(pid, v2)?;
             return self.enter_unit(pid);
         }
-        let (mut index, mut files) = (0, Vec::with_capacity(self.homes.len()));
-        while index < self.homes.len() {
-            match tree::attach_open(Dir::new(&self.homes[index].dir), pid) {
+        let (mut index, mut files) = (0, Vec::with_capacity(self.locations.len()));
+        while index < self.locations.len() {
+            match tree::attach_open(Dir::new(&self.locations[index].dir), pid) {
                 Ok(file) => {
                     index += 1;
                     files.push(file);
                 }
-                Err(error) if self.forgives(&error) => {
-                    let home = self.homes.remove(index);
-                    if home.made {
-                        tree::remove(&home.dir, Instant::now())?;
+                Err(error) if self.tolerates(&error) => {
+                    let location = self.locations.remove(index);
+                    if location.made {
+                        tree::remove(&location.dir, Instant::now())?;
                     }
                 }
                 Err(error) => return Err(error),
@@ -121,23 +126,24 @@ impl Cgroup {
         Ok(())
     }
 
-    /// systemd makes the directories of the controllers it manages; the others are made and entered here.
+    /// Creates and joins the unit's cgroup in the hierarchies that systemd does not manage.
     fn enter_unit(&mut self, pid: i32) -> Result<(), CgroupError> {
-        let mut rest = std::mem::take(&mut self.homes).into_iter();
-        while let Some(home) = rest.next() {
-            let systemds = home.version == Version::V2 || home.has("name=systemd");
-            // A directory that systemd has made for the unit is no stranger's.
-            let entered = self.make(Home { made: false, ..home.clone() }).and_then(|made| {
+        let mut rest = std::mem::take(&mut self.locations).into_iter();
+        while let Some(location) = rest.next() {
+            let systemds = location.version == Version::V2 || location.has("name=systemd");
+            // Clear `made`, so that a directory created by systemd is not reported as a conflict.
+            let entered = self.make(Location { made: false, ..location.clone() }).and_then(|made| {
                 let attached = if systemds { Ok(()) } else { tree::attach(Dir::new(&made.dir), pid) };
-                self.homes.push(made);
+                self.locations.push(made);
                 attached
             });
             match entered {
                 Ok(()) => {}
-                Err(error) if self.forgives(&error) => {}
+                Err(error) if self.tolerates(&error) => {}
                 Err(error) => {
-                    // Whoever takes the container back needs to know of all of it.
-                    self.homes.extend(rest);
+                    // Keep the remaining directories in the list, so that rollback removes them
+                    // too.
+                    self.locations.extend(rest);
                     return Err(error);
                 }
             }
@@ -145,26 +151,27 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Puts one more process (of `exec`) into the container's cgroup, or with `sub` into a cgroup below it. `sub` is
-    /// `PATH`, or `CONTROLLERS:PATH` for some v1 hierarchies only.
+    /// Adds an `exec` process to the container's cgroup, or to its sub-cgroup `sub`.
+    ///
+    /// `sub` is `PATH`, or `CONTROLLERS:PATH` to select specific v1 hierarchies.
     pub fn add_process(&self, pid: i32, sub: Option<&str>) -> Result<(), CgroupError> {
         let (only, path) = match sub.unwrap_or("").split_once(':') {
             Some((only, path)) => (Some(only.split(',').collect::<Vec<_>>()), path),
             None => (None, sub.unwrap_or("")),
         };
         let inner = place::relative(path)?;
-        let unknown = only.iter().flatten().find(|name| self.home_of(name).is_none());
+        let unknown = only.iter().flatten().find(|name| self.location_of(name).is_none());
         if let Some(unknown) = unknown {
             return Err(CgroupError::Unavailable {
                 what: format!("cgroup {path:?} for controller {unknown:?}"),
-                reason: "the container is in no hierarchy of that controller".to_owned(),
+                reason: "the container has no cgroup for that controller".to_owned(),
             });
         }
-        for home in &self.homes {
-            let chosen = only.as_ref().is_none_or(|names| names.iter().any(|name| home.has(name)));
-            let dir = if chosen { home.dir.join(&inner) } else { home.dir.clone() };
-            if home.version == Version::V2 && inner.as_os_str().is_empty() {
-                self.add_to_v2(home, pid)?;
+        for location in &self.locations {
+            let chosen = only.as_ref().is_none_or(|names| names.iter().any(|name| location.has(name)));
+            let dir = if chosen { location.dir.join(&inner) } else { location.dir.clone() };
+            if location.version == Version::V2 && inner.as_os_str().is_empty() {
+                self.add_to_v2(location, pid)?;
                 continue;
             }
             match tree::attach(Dir::new(&dir), pid) {
@@ -175,14 +182,16 @@ impl Cgroup {
         Ok(())
     }
 
-    /// A container that moved its processes into sub-cgroups and handed out controllers has made its own cgroup one
-    /// that nobody may enter (EBUSY): then the place of its first process is right.
-    fn add_to_v2(&self, home: &Home, pid: i32) -> Result<(), CgroupError> {
-        match tree::attach(Dir::new(&home.dir), pid) {
+    /// Adds a process to a v2 cgroup.
+    ///
+    /// If the container has enabled controllers for sub-cgroups, its own cgroup rejects processes
+    /// with EBUSY. The process then joins the sub-cgroup of the container's lowest pid.
+    fn add_to_v2(&self, location: &Location, pid: i32) -> Result<(), CgroupError> {
+        match tree::attach(Dir::new(&location.dir), pid) {
             Err(error) if matches!(error.errno(), Some(libc::EBUSY | libc::EOPNOTSUPP)) => {
-                let first = tree::pids(&home.dir, true)?.into_iter().find(|pid| *pid > 0);
-                let Some(dir) = first.and_then(|first| v2_place_of(&home.mount, first)) else { return Err(error) };
-                if !dir.starts_with(&home.dir) {
+                let first = tree::pids(&location.dir, true)?.into_iter().find(|pid| *pid > 0);
+                let Some(dir) = first.and_then(|first| v2_place_of(&location.mount, first)) else { return Err(error) };
+                if !dir.starts_with(&location.dir) {
                     return Err(error);
                 }
                 tree::attach(Dir::new(&dir), pid)
@@ -193,35 +202,35 @@ impl Cgroup {
     }
 }
 
-/// runc's rule: a container may be put into a directory that exists, but not where processes live.
-fn refuse_inhabited(home: &Home) -> Result<(), CgroupError> {
-    if !home.dir.exists() {
+/// Like runc, accepts an existing cgroup only if it is empty and not frozen.
+fn ensure_unused(location: &Location) -> Result<(), CgroupError> {
+    if !location.dir.exists() {
         return Ok(());
     }
-    let count = tree::pids(&home.dir, true)?.len();
+    let count = tree::pids(&location.dir, true)?.len();
     if count > 0 {
-        return Err(CgroupError::NotEmpty { path: home.dir.clone(), count });
+        return Err(CgroupError::NotEmpty { path: location.dir.clone(), count });
     }
-    let dir = Dir::new(&home.dir);
-    let frozen = match home.version {
-        Version::V1 => home.has("freezer") && freezer::is_frozen_v1(dir)?,
+    let dir = Dir::new(&location.dir);
+    let frozen = match location.version {
+        Version::V1 => location.has("freezer") && freezer::is_frozen_v1(dir)?,
         Version::V2 => freezer::is_frozen_v2(dir)?,
     };
-    if frozen { Err(CgroupError::Frozen { path: home.dir.clone() }) } else { Ok(()) }
+    if frozen { Err(CgroupError::Frozen { path: location.dir.clone() }) } else { Ok(()) }
 }
 
-/// Hands every controller of the hierarchy down to `parent`'s children. A controller that cannot be handed out is only
-/// missed when a limit needs it: the error then names it.
-fn enable_controllers(home: &Home, parent: &Path) -> Result<(), CgroupError> {
+/// Enables all controllers for the children of `parent`. Write failures are ignored here; setting a
+/// limit that needs the controller reports it later.
+fn enable_controllers(location: &Location, parent: &Path) -> Result<(), CgroupError> {
     let missing = |dir: Dir<'_>| -> Result<Vec<&str>, CgroupError> {
         let enabled = dir.read_if("cgroup.subtree_control")?.unwrap_or_default();
         let enabled: Vec<&str> = enabled.split_ascii_whitespace().collect();
-        Ok(home.controllers.iter().map(String::as_str).filter(|name| !enabled.contains(name)).collect())
+        Ok(location.controllers.iter().map(String::as_str).filter(|name| !enabled.contains(name)).collect())
     };
     if missing(Dir::new(parent))?.is_empty() {
         return Ok(());
     }
-    let mut chain: Vec<&Path> = parent.ancestors().take_while(|dir| dir.starts_with(&home.mount)).collect();
+    let mut chain: Vec<&Path> = parent.ancestors().take_while(|dir| dir.starts_with(&location.mount)).collect();
     chain.reverse();
     for path in chain {
         let dir = Dir::new(path);
@@ -239,26 +248,28 @@ fn enable_controllers(home: &Home, parent: &Path) -> Result<(), CgroupError> {
     Ok(())
 }
 
-/// A child of a threaded cgroup starts as "domain invalid": it can only become threaded.
-fn settle_type(home: &Home) -> Result<(), CgroupError> {
-    let dir = Dir::new(&home.dir);
+/// Makes a "domain invalid" cgroup threaded. A child of a threaded cgroup starts in that unusable
+/// state.
+fn settle_type(location: &Location) -> Result<(), CgroupError> {
+    let dir = Dir::new(&location.dir);
     match dir.read_if("cgroup.type")?.as_deref() {
         Some("domain invalid") => dir.write("cgroup.type", "threaded"),
         _ => Ok(()),
     }
 }
 
-/// Gives the directory and the files of `/sys/kernel/cgroup/delegate` to the container's root user. cgroups(7)
-fn delegate(home: &Home, owner: u32) -> Result<(), CgroupError> {
+/// Delegates the cgroup to `owner` by chowning the directory and the files listed in
+/// `/sys/kernel/cgroup/delegate`. See cgroups(7).
+fn delegate(location: &Location, owner: u32) -> Result<(), CgroupError> {
     let listed = std::fs::read_to_string("/sys/kernel/cgroup/delegate");
     let listed = listed.as_deref().unwrap_or("cgroup.procs\ncgroup.subtree_control\ncgroup.threads\n");
     let chown = |path: PathBuf| match nix::unistd::chown(&path, Some(owner.into()), None) {
         Ok(()) | Err(nix::errno::Errno::ENOENT) => Ok(()),
         Err(errno) => Err(CgroupError::Write { path, value: format!("owner {owner}"), cause: errno.into() }),
     };
-    chown(home.dir.clone())?;
+    chown(location.dir.clone())?;
     for name in listed.lines().filter(|name| !name.is_empty() && !name.contains('/')) {
-        chown(home.dir.join(name))?;
+        chown(location.dir.join(name))?;
     }
     Ok(())
 }

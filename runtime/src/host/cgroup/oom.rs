@@ -1,6 +1,7 @@
-//! Tells when the kernel killed something in a container for want of memory, and when the container's cgroup is gone.
+//! Watches a container's cgroup for out-of-memory events and for its removal.
 //!
-//! v1: an eventfd registered through `cgroup.event_control`. v2: `memory.events`, which wakes a poll when it changes.
+//! On v1 this uses an eventfd registered through `cgroup.event_control`. On v2 it polls
+//! `memory.events`.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
@@ -15,22 +16,22 @@ use super::dir::Dir;
 use super::layout::Version;
 use super::{Cgroup, CgroupError};
 
-/// The longest sleep. The end of a v2 cgroup is a change like any other and wakes the poll; should it be missed, this
-/// bounds how long.
+/// Maximum duration of one poll. Limits the delay if the wake-up for an emptied v2 cgroup is
+/// missed.
 const SLICE: Duration = Duration::from_secs(1);
 
-/// What was seen.
+/// The result of [`OomWatch::wait`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seen {
-    /// The kernel ran out of the container's memory.
+    /// The container ran out of memory.
     Oom,
-    /// The container's last process is gone, or its cgroup is.
+    /// The container's last process exited, or its cgroup was removed.
     Gone,
-    /// Nothing until the time was over.
+    /// No event occurred.
     Nothing,
 }
 
-/// A watch on one container.
+/// A watcher for the out-of-memory events of one container.
 #[derive(Debug)]
 pub struct OomWatch {
     dir: PathBuf,
@@ -44,20 +45,20 @@ enum Source {
 }
 
 impl OomWatch {
-    /// Starts to watch.
+    /// Starts watching `cgroup`.
     pub fn open(cgroup: &Cgroup) -> Result<Self, CgroupError> {
-        let Some(home) = cgroup.home_of("memory") else {
+        let Some(location) = cgroup.location_of("memory") else {
             return Err(CgroupError::Unavailable {
                 what: "OOM notification".to_owned(),
-                reason: "the container is in no cgroup of the memory controller".to_owned(),
+                reason: "the container has no cgroup for the memory controller".to_owned(),
             });
         };
-        let dir = Dir::new(&home.dir);
+        let dir = Dir::new(&location.dir);
         let open = |name: &str| {
             let path = dir.file(name);
             File::open(&path).map_err(|cause| CgroupError::Read { path, cause })
         };
-        let source = match home.version {
+        let source = match location.version {
             Version::V1 => {
                 let control = open("memory.oom_control")?;
                 let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)
@@ -71,10 +72,10 @@ impl OomWatch {
                 Source::V2 { memory: open("memory.events")?, cgroup: open("cgroup.events")?, kills }
             }
         };
-        Ok(Self { dir: home.dir.clone(), source })
+        Ok(Self { dir: location.dir.clone(), source })
     }
 
-    /// Waits for something to happen, at most so long.
+    /// Waits up to `timeout` for an event.
     pub fn wait(&mut self, timeout: Duration) -> Result<Seen, CgroupError> {
         let dir = self.dir.clone();
         let dir = Dir::new(&dir);
@@ -85,14 +86,14 @@ impl OomWatch {
                 if woken {
                     let _ = event.read();
                 }
-                // The kernel signals the end of a cgroup through the same descriptor.
+                // The kernel also signals the eventfd when the cgroup is removed.
                 if !dir.has("cgroup.event_control") {
                     return Ok(Seen::Gone);
                 }
                 Ok(if woken { Seen::Oom } else { Seen::Nothing })
             }
             Source::V2 { memory, cgroup, kills: before } => {
-                // Reading arms the poll again.
+                // Read both files to re-arm the poll.
                 drain(memory);
                 drain(cgroup);
                 let mut fds =
@@ -144,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rising_count_is_one_event_and_an_empty_cgroup_the_end() {
+    fn reports_each_oom_kill_once_and_an_empty_cgroup_as_gone() {
         let tree = Tree::new(&[("memory.events", "oom 0\noom_kill 2\n"), ("cgroup.events", "populated 1\nfrozen 0\n")]);
         let mut watch = watch(&tree);
         let short = Duration::from_millis(1);

@@ -1,40 +1,38 @@
-//! Where a container's cgroup lies. In: `cgroupsPath`, the container's id, the layout. Out: a directory per hierarchy.
+//! Resolves `cgroupsPath` to one directory per hierarchy, without I/O.
 //!
-//! Pure. runtime-spec config-linux.md "Cgroups Path": an absolute path counts from the mount point, a relative one from
-//! a place the runtime chooses; here, as in runc, from the caller's own cgroup (v1) or from its parent (v2, where a
-//! cgroup with processes cannot hand out controllers).
+//! An absolute path starts at the mount point (runtime-spec config-linux.md, "Cgroups Path"). As in
+//! runc, a relative path starts at the caller's cgroup on v1. On v2 it starts at that cgroup's
+//! parent, because a cgroup with processes cannot enable controllers for its children.
 
 use std::path::{Component, Path, PathBuf};
 
 use super::error::CgroupError;
 use super::layout::{Hierarchy, Layout, Mode, Version, below};
 
-/// The longest path accepted, in bytes: what the kernel's `PATH_MAX` leaves once a mount point is put in front.
+/// Maximum path length in bytes, chosen so that mount point plus path fit in `PATH_MAX`.
 const PATH_BYTES_MAX: usize = 3072;
 
-/// A directory in one hierarchy.
+/// A container's cgroup directory in one hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Home {
-    /// The hierarchy's interface.
+pub struct Location {
     pub version: Version,
-    /// The controllers that act through this directory.
+    /// The controllers attached to this hierarchy.
     pub controllers: Vec<String>,
-    /// The directory.
     pub dir: PathBuf,
-    /// Where the hierarchy is mounted; `dir` lies below.
+    /// The hierarchy's mount point, an ancestor of `dir`.
     pub mount: PathBuf,
-    /// Whether we made the directory. Only then it is ever removed.
+    /// True if the runtime created the directory and must therefore remove it.
     pub made: bool,
 }
 
-impl Home {
-    /// Whether the controller acts through this directory.
+impl Location {
+    /// Returns `true` if this hierarchy has `controller`.
     pub fn has(&self, controller: &str) -> bool {
         self.controllers.iter().any(|name| name == controller)
     }
 }
 
-/// The path of a cgroup inside its hierarchies, as the user wrote it and without anything that climbs.
+/// A validated `cgroupsPath` without `..` components.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CgroupsPath {
     pub(super) absolute: bool,
@@ -42,7 +40,7 @@ pub(super) struct CgroupsPath {
 }
 
 impl CgroupsPath {
-    /// Reads `cgroupsPath`; an absent or empty one is the container's id.
+    /// Parses `cgroupsPath`, defaulting to the container id if it is absent or empty.
     pub(super) fn parse(path: Option<&str>, id: &str) -> Result<Self, CgroupError> {
         let text = path.filter(|path| !path.is_empty()).unwrap_or(id);
         let inner = relative(text)?;
@@ -65,7 +63,7 @@ impl CgroupsPath {
     }
 }
 
-/// A path without `.`, empty and absolute parts; `..` is refused: nothing a bundle says may climb.
+/// Normalizes a path to a relative one. Rejects `..`, so that a bundle cannot escape the hierarchy.
 pub(super) fn relative(text: &str) -> Result<PathBuf, CgroupError> {
     if text.len() > PATH_BYTES_MAX {
         return Err(refused(&text.chars().take(64).collect::<String>(), "it is too long"));
@@ -84,28 +82,28 @@ pub(super) fn relative(text: &str) -> Result<PathBuf, CgroupError> {
     Ok(inner)
 }
 
-/// The homes of a container under the cgroupfs manager.
-pub(super) fn homes(layout: &Layout, path: &CgroupsPath) -> Vec<Home> {
-    let home = |hierarchy: &Hierarchy| Home {
+/// Returns a container's cgroup directories under the cgroupfs manager.
+pub(super) fn locations(layout: &Layout, path: &CgroupsPath) -> Vec<Location> {
+    let location = |hierarchy: &Hierarchy| Location {
         version: hierarchy.version,
         controllers: hierarchy.controllers.clone(),
         dir: path.dir(hierarchy, layout.mode()),
         mount: hierarchy.mount.clone(),
         made: false,
     };
-    layout.hierarchies.iter().map(home).collect()
+    layout.hierarchies.iter().map(location).collect()
 }
 
-/// The homes of a container whose cgroup systemd makes: the unit's path below every hierarchy.
-pub(super) fn unit_homes(layout: &Layout, unit_path: &Path) -> Vec<Home> {
-    let home = |hierarchy: &Hierarchy| Home {
+/// Returns a container's cgroup directories under systemd: `unit_path` in every hierarchy.
+pub(super) fn unit_locations(layout: &Layout, unit_path: &Path) -> Vec<Location> {
+    let location = |hierarchy: &Hierarchy| Location {
         version: hierarchy.version,
         controllers: hierarchy.controllers.clone(),
         dir: below(&hierarchy.mount, unit_path),
         mount: hierarchy.mount.clone(),
         made: false,
     };
-    layout.hierarchies.iter().map(home).collect()
+    layout.hierarchies.iter().map(location).collect()
 }
 
 pub(super) fn refused(path: &str, reason: &'static str) -> CgroupError {
@@ -142,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn climbing_the_root_and_endless_paths_are_refused() {
+    fn parent_components_the_root_and_overlong_paths_are_rejected() {
         for path in ["../../x", "/a/../../b", "..", "/", "a\nb", &"x/".repeat(4000)] {
             assert!(CgroupsPath::parse(Some(path), "id").is_err(), "{path:.20}");
         }

@@ -1,7 +1,8 @@
-//! Intel RDT: a class of service for the container in the resctrl file system, and what it uses there.
+//! Intel RDT support: manages the container's class of service ([`Group`]) in the resctrl file
+//! system.
 //!
-//! In: `linux.intelRdt`, the mount point. Out: a [`Group`], made, filled, measured, removed. runtime-spec
-//! config-linux.md "Intel RDT"; kernel Documentation/filesystems/resctrl.rst. Never removes a class it did not make.
+//! A pre-existing class is never removed. See runtime-spec config-linux.md, "Intel RDT", and the
+//! kernel's Documentation/filesystems/resctrl.rst.
 
 use std::fs;
 use std::io;
@@ -13,21 +14,21 @@ use serde::{Deserialize, Serialize};
 use super::dir::Dir;
 use super::error::CgroupError;
 
-/// A class of service.
+/// An Intel RDT class of service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
-    /// Where resctrl is mounted.
+    /// The mount point of resctrl.
     pub mount: PathBuf,
     /// The directory of the class.
     pub dir: PathBuf,
-    /// Whether we made the class.
+    /// True if the runtime created the class.
     pub made: bool,
-    /// The monitoring group of the container inside the class, if it was asked for.
+    /// The container's monitoring group, if monitoring is enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub monitoring: Option<PathBuf>,
 }
 
-/// The mount point of resctrl in the text of `/proc/self/mountinfo`.
+/// Finds the resctrl mount point in the contents of `/proc/self/mountinfo`.
 pub fn mount_point(mountinfo: &str) -> Option<PathBuf> {
     let mut lines = mountinfo.lines();
     lines.find_map(|line| {
@@ -40,12 +41,12 @@ pub fn mount_point(mountinfo: &str) -> Option<PathBuf> {
 }
 
 impl Group {
-    /// Makes (or joins, where `closID` names one that exists) the class, and writes its schemata.
+    /// Creates the class and writes its schemata, or joins the existing class named by `closID`.
     pub fn create(mount: Option<&Path>, id: &str, rdt: &LinuxIntelRdt) -> Result<Self, CgroupError> {
         let Some(mount) = mount else {
             return Err(CgroupError::Unavailable {
                 what: "intelRdt".to_owned(),
-                reason: "resctrl is not mounted: the processor or the kernel lacks it, or mount -t resctrl resctrl /sys/fs/resctrl".to_owned(),
+                reason: "resctrl is not mounted: if the CPU and kernel support it, run mount -t resctrl resctrl /sys/fs/resctrl".to_owned(),
             });
         };
         let class = rdt.clos_id.as_deref().filter(|class| !class.is_empty());
@@ -66,7 +67,7 @@ impl Group {
         match filled {
             Ok(()) => Ok(group),
             Err(error) => {
-                // What cannot be filled is not kept; the first error is the one to report.
+                // Remove the partly configured class and report the original error.
                 let _ = group.delete();
                 Err(error)
             }
@@ -93,7 +94,7 @@ impl Group {
         Ok(())
     }
 
-    /// Changes the schemata of a container that runs.
+    /// Updates the schemata of a running container.
     pub fn update(&self, rdt: &LinuxIntelRdt) -> Result<(), CgroupError> {
         let lines = schemata(rdt);
         if lines.is_empty() {
@@ -103,7 +104,7 @@ impl Group {
         }
     }
 
-    /// Removes what was made.
+    /// Removes the monitoring group, and the class if the runtime created it.
     pub fn delete(&self) -> Result<(), CgroupError> {
         let own = self.made.then_some(&self.dir);
         for dir in [self.monitoring.as_ref(), own].into_iter().flatten() {
@@ -123,17 +124,18 @@ impl Group {
     }
 }
 
-/// The lines to write. The lines of `schemata` come last, so they win; the old fields may hold several lines.
+/// Returns the schemata lines to write. Lines from `schemata` come last, so they override
+/// `l3CacheSchema` and `memBwSchema`.
 fn schemata(rdt: &LinuxIntelRdt) -> Vec<String> {
     let old = [rdt.l3_cache_schema.as_deref(), rdt.mem_bw_schema.as_deref()];
     let old = old.into_iter().flatten().flat_map(str::lines);
-    // An L3 field that smuggles in a bandwidth line is ignored by runc; the bandwidth has a field of its own.
+    // Unlike runc, this does not drop bandwidth lines found in `l3CacheSchema`.
     let lines = old.chain(rdt.schemata.iter().flat_map(|lines| lines.lines()));
     lines.map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect()
 }
 
-/// A class that exists may be joined if it already has what the container asks for: changing it would change it for
-/// everybody in it.
+/// Checks that an existing class already has the requested schemata. Changing them would affect its
+/// other members.
 fn agree(dir: Dir<'_>, lines: &[String]) -> Result<(), CgroupError> {
     let text = dir.read("schemata")?;
     let has: Vec<&str> = text.lines().map(str::trim).collect();
@@ -156,7 +158,10 @@ fn agree(dir: Dir<'_>, lines: &[String]) -> Result<(), CgroupError> {
 
 fn plain(name: &str) -> Result<&str, CgroupError> {
     if name.contains(['/', '\n', '\0']) || name == "." || name == ".." || name.is_empty() {
-        return Err(CgroupError::Path { path: name.to_owned(), reason: "a class of service is one plain name" });
+        return Err(CgroupError::Path {
+            path: name.to_owned(),
+            reason: "a class of service must be a plain file name",
+        });
     }
     Ok(name)
 }
@@ -172,10 +177,10 @@ fn make(dir: &Path) -> Result<(), CgroupError> {
     }
 }
 
-/// Limits and usage, in the shape of runc's `intel_rdt`.
+/// RDT limits and usage, in the format of runc's `intel_rdt` object.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct RdtStats {
-    /// What the L3 cache can do.
+    /// Capabilities of L3 cache allocation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub l3_cache_info: Option<L3CacheInfo>,
     /// The L3 line of the root class.
@@ -184,7 +189,7 @@ pub struct RdtStats {
     /// The L3 line of the container's class.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub l3_cache_schema: String,
-    /// What the memory bandwidth control can do.
+    /// Capabilities of memory bandwidth allocation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mem_bw_info: Option<MemBwInfo>,
     /// The bandwidth line of the root class.
@@ -201,45 +206,45 @@ pub struct RdtStats {
     pub cmt_stats: Option<Vec<CmtStats>>,
 }
 
-/// `info/L3`.
+/// L3 cache allocation capabilities, read from `info/L3`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct L3CacheInfo {
-    /// The mask of all bits.
+    /// The bitmask that covers the whole cache.
     pub cbm_mask: String,
-    /// The least number of bits.
+    /// Minimum number of bits that a mask must set.
     pub min_cbm_bits: u64,
-    /// How many classes there can be.
+    /// Maximum number of classes.
     pub num_closids: u64,
 }
 
-/// `info/MB`.
+/// Memory bandwidth allocation capabilities, read from `info/MB`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct MemBwInfo {
-    /// The step, in percent.
+    /// Allocation granularity, in percent.
     pub bandwidth_gran: u64,
-    /// Whether the delay grows with the throttle.
+    /// 1 if the delay scale is linear.
     pub delay_linear: u64,
-    /// The least, in percent.
+    /// Minimum bandwidth, in percent.
     pub min_bandwidth: u64,
-    /// How many classes there can be.
+    /// Maximum number of classes.
     pub num_closids: u64,
 }
 
-/// Bytes through memory.
+/// Memory traffic counters of one NUMA node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct MbmStats {
-    /// On all nodes.
+    /// Bytes transferred to and from all memory.
     #[serde(skip_serializing_if = "is_zero")]
     pub mbm_total_bytes: u64,
-    /// On the local node.
+    /// Bytes transferred to and from local memory.
     #[serde(skip_serializing_if = "is_zero")]
     pub mbm_local_bytes: u64,
 }
 
-/// Bytes in the cache.
+/// Cache usage on one NUMA node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct CmtStats {
-    /// Bytes.
+    /// Bytes occupied in the last-level cache.
     #[serde(skip_serializing_if = "is_zero")]
     pub llc_occupancy: u64,
 }
@@ -282,7 +287,7 @@ fn stats(mount: &Path, class: &Path, monitored: &Path) -> Result<RdtStats, Cgrou
     Ok(stats)
 }
 
-/// `mon_data/mon_L3_00/{mbm_total_bytes,mbm_local_bytes,llc_occupancy}`, a directory for each node.
+/// Reads the monitoring counters from the per-node directories, such as `mon_data/mon_L3_00`.
 fn monitor(data: &Path, stats: &mut RdtStats) -> Result<(), CgroupError> {
     let Ok(entries) = fs::read_dir(data) else { return Ok(()) };
     let mut nodes: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()).collect();
@@ -338,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn climbing_names_and_a_missing_mount_are_refused() {
+    fn path_traversal_and_a_missing_mount_are_rejected() {
         let tree = Tree::new(&[]);
         assert!(Group::create(Some(tree.root()), "c1", &rdt(Some("../x"), "")).is_err());
         assert!(Group::create(None, "c1", &rdt(None, "")).unwrap_err().to_string().contains("mount -t resctrl"));

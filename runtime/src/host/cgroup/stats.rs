@@ -1,7 +1,7 @@
-//! What a container uses, read from its cgroup, in the shape of runc's `events --stats`.
+//! Resource usage of a container, in the format of runc's `events --stats`.
 //!
-//! Out: [`Stats`], serialized field by field as consumers of runc parse it: what runc leaves out when it is zero is left
-//! out here. A file that is not there (a controller that is not mounted, a kernel without it) counts as nothing used.
+//! [`Stats`] serializes like runc's output, and omits the same fields when they are zero. A missing
+//! cgroup file counts as zero usage.
 
 mod read;
 #[cfg(test)]
@@ -18,38 +18,32 @@ fn zero(value: &u64) -> bool {
     *value == 0
 }
 
-/// Everything.
+/// All resource statistics of a container.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Stats {
-    /// CPU time.
     pub cpu: Cpu,
     /// CPUs and memory nodes (v1).
     pub cpuset: CpuSet,
-    /// Memory.
     pub memory: Memory,
-    /// Tasks.
     pub pids: Pids,
-    /// Block devices.
     pub blkio: Blkio,
     /// Huge pages by size.
     pub hugetlb: BTreeMap<String, Hugetlb>,
-    /// Intel RDT.
     pub intel_rdt: RdtStats,
-    /// Network interfaces; runc fills it only for networks it makes itself, which no engine asks for.
+    /// Present for compatibility. runc fills this only for networks that it creates, which no
+    /// engine requests.
     pub network_interfaces: Option<Vec<NetworkInterface>>,
-    /// RDMA objects; not part of runc's output, so absent unless there are some.
+    /// RDMA usage. Omitted when empty, because runc has no such field.
     #[serde(skip_serializing_if = "Rdma::is_empty")]
     pub rdma: Rdma,
 }
 
-/// CPU time.
+/// CPU statistics.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Cpu {
-    /// Time used.
     pub usage: CpuUsage,
-    /// Time denied.
     pub throttling: Throttling,
-    /// Time waited for.
+    /// CPU pressure.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub psi: Option<Psi>,
 }
@@ -57,35 +51,35 @@ pub struct Cpu {
 /// CPU time in nanoseconds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct CpuUsage {
-    /// All.
+    /// Total CPU time.
     #[serde(skip_serializing_if = "zero")]
     pub total: u64,
-    /// All, by CPU.
+    /// Total time per CPU.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub percpu: Vec<u64>,
-    /// In the kernel, by CPU.
+    /// Kernel time per CPU.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub percpu_kernel: Vec<u64>,
-    /// In user space, by CPU.
+    /// User time per CPU.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub percpu_user: Vec<u64>,
-    /// In the kernel.
+    /// Time spent in the kernel.
     pub kernel: u64,
-    /// In user space.
+    /// Time spent in user space.
     pub user: u64,
 }
 
-/// Periods of the CPU quota.
+/// CPU quota throttling counters.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Throttling {
-    /// Periods with a quota.
+    /// Number of elapsed quota periods.
     #[serde(skip_serializing_if = "zero")]
     pub periods: u64,
-    /// Periods in which it ran out.
+    /// Number of periods in which the quota was exhausted.
     #[serde(skip_serializing_if = "zero")]
     pub throttled_periods: u64,
-    /// Time waited for the next, in nanoseconds.
+    /// Total time throttled, in nanoseconds.
     #[serde(skip_serializing_if = "zero")]
     pub throttled_time: u64,
 }
@@ -93,61 +87,51 @@ pub struct Throttling {
 /// Pressure stall information. Documentation/accounting/psi.rst
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Psi {
-    /// Some tasks waited.
+    /// Time during which at least one task was stalled.
     pub some: PsiData,
-    /// All tasks waited.
+    /// Time during which all non-idle tasks were stalled.
     pub full: PsiData,
 }
 
-/// Shares of time in percent, and the sum in microseconds.
+/// Stall times from one line of a pressure file.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct PsiData {
-    /// Of the last 10 seconds.
+    /// Percentage of the last 10 seconds spent stalled.
     pub avg10: f64,
-    /// Of the last minute.
+    /// Percentage of the last minute spent stalled.
     pub avg60: f64,
-    /// Of the last five minutes.
+    /// Percentage of the last five minutes spent stalled.
     pub avg300: f64,
-    /// Since the start.
+    /// Total stall time, in microseconds.
     pub total: u64,
 }
 
-/// The cpuset (v1).
+/// Cpuset settings (v1). Each field holds the `cpuset.*` file of the same name.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct CpuSet {
-    /// CPUs.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cpus: Vec<u16>,
-    /// The flag of that name.
     pub cpu_exclusive: u64,
     /// Memory nodes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mems: Vec<u16>,
-    /// The flag of that name.
     pub mem_hardwall: u64,
-    /// The flag of that name.
     pub mem_exclusive: u64,
-    /// The flag of that name.
     pub memory_migrate: u64,
-    /// The flag of that name.
     pub memory_spread_page: u64,
-    /// The flag of that name.
     pub memory_spread_slab: u64,
-    /// The value of that name.
     pub memory_pressure: u64,
-    /// The flag of that name.
     pub sched_load_balance: u64,
-    /// The value of that name.
     pub sched_relax_domain_level: i64,
 }
 
-/// Memory in bytes.
+/// Memory statistics, in bytes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Memory {
     /// Page cache.
     #[serde(skip_serializing_if = "zero")]
     pub cache: u64,
-    /// Memory.
+    /// Memory usage without swap.
     pub usage: MemoryEntry,
     /// Memory and swap together.
     pub swap: MemoryEntry,
@@ -156,54 +140,53 @@ pub struct Memory {
     /// Kernel memory of TCP (v1).
     #[serde(rename = "kernelTCP")]
     pub kernel_tcp: MemoryEntry,
-    /// `memory.stat` as it is.
+    /// All entries of `memory.stat`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub raw: BTreeMap<String, u64>,
-    /// Time waited for memory.
+    /// Memory pressure.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub psi: Option<Psi>,
 }
 
-/// One counter of memory.
+/// Usage and limit of one kind of memory, in bytes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct MemoryEntry {
-    /// The limit; the highest number is none.
+    /// The limit. `u64::MAX` means unlimited.
     pub limit: u64,
-    /// In use.
+    /// Current usage.
     #[serde(skip_serializing_if = "zero")]
     pub usage: u64,
-    /// The most that ever was.
+    /// Peak usage.
     #[serde(skip_serializing_if = "zero")]
     pub max: u64,
-    /// How often the limit was hit.
+    /// Number of times the limit was hit.
     pub failcnt: u64,
 }
 
-/// Tasks.
+/// The number of tasks and its limit.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Pids {
-    /// Now.
     #[serde(skip_serializing_if = "zero")]
     pub current: u64,
-    /// At most; 0 is no limit.
+    /// Maximum number of tasks, or 0 if unlimited.
     #[serde(skip_serializing_if = "zero")]
     pub limit: u64,
 }
 
-/// Block devices.
+/// Block I/O statistics.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Blkio {
-    /// Bytes.
+    /// Bytes transferred.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub io_service_bytes_recursive: Vec<BlkioEntry>,
-    /// Operations.
+    /// Number of I/O operations.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub io_serviced_recursive: Vec<BlkioEntry>,
-    /// Operations that wait.
+    /// Number of queued operations.
     #[serde(rename = "ioQueueRecursive", skip_serializing_if = "Vec::is_empty")]
     pub io_queued_recursive: Vec<BlkioEntry>,
-    /// Time between start and end, in nanoseconds.
+    /// Time from dispatch to completion, in nanoseconds.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub io_service_time_recursive: Vec<BlkioEntry>,
     /// Time in queues, in nanoseconds.
@@ -212,13 +195,12 @@ pub struct Blkio {
     /// Merged operations.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub io_merged_recursive: Vec<BlkioEntry>,
-    /// Time of the device, in milliseconds.
+    /// Device time allocated to the cgroup, in milliseconds.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub io_time_recursive: Vec<BlkioEntry>,
-    /// Sectors.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sectors_recursive: Vec<BlkioEntry>,
-    /// Time waited for devices.
+    /// I/O pressure.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub psi: Option<Psi>,
 }
@@ -226,16 +208,13 @@ pub struct Blkio {
 /// One counter of one device.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct BlkioEntry {
-    /// Major number.
     #[serde(skip_serializing_if = "zero")]
     pub major: u64,
-    /// Minor number.
     #[serde(skip_serializing_if = "zero")]
     pub minor: u64,
-    /// As `Read`.
+    /// The operation, such as `Read`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub op: String,
-    /// The count.
     #[serde(skip_serializing_if = "zero")]
     pub value: u64,
 }
@@ -243,17 +222,17 @@ pub struct BlkioEntry {
 /// Huge pages of one size, in bytes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Hugetlb {
-    /// In use (reserved, where the kernel counts that).
+    /// Bytes in use, including reservations if the kernel tracks them.
     #[serde(skip_serializing_if = "zero")]
     pub usage: u64,
-    /// The most that ever was (v1).
+    /// Peak usage (v1 only).
     #[serde(skip_serializing_if = "zero")]
     pub max: u64,
-    /// How often the limit was hit.
+    /// Number of times the limit was hit.
     pub failcnt: u64,
 }
 
-/// RDMA objects.
+/// RDMA limits and usage.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Rdma {
     /// Limits by device.
@@ -271,11 +250,8 @@ impl Rdma {
 /// RDMA objects of one device.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct RdmaEntry {
-    /// The device.
     pub device: String,
-    /// Handles.
     pub hca_handles: u64,
-    /// Objects.
     pub hca_objects: u64,
 }
 
@@ -296,11 +272,11 @@ pub struct NetworkInterface {
 }
 
 impl Cgroup {
-    /// Reads what the container uses.
+    /// Reads the container's current resource usage.
     pub fn stats(&self) -> Result<Stats, CgroupError> {
         let mut stats = Stats::default();
-        for home in self.homes() {
-            read::home(home, &mut stats)?;
+        for location in self.locations() {
+            read::location(location, &mut stats)?;
         }
         Ok(stats)
     }

@@ -1,9 +1,11 @@
-//! The systemd manager: a container is a transient scope, made, changed and stopped over D-Bus.
+//! The systemd cgroup manager, which runs a container as a transient scope ([`Unit`]) controlled
+//! over D-Bus.
 //!
-//! In: `cgroupsPath` as `slice:prefix:name`, `linux.resources`, annotations `org.systemd.property.NAME`. Out: a [`Unit`]
-//! and its place in the hierarchy. The limits are told to systemd as properties, so that its own reload does not undo
-//! them, and are also written to the files. Every conversation has a deadline: a dead bus is an error, never a hang.
-//! org.freedesktop.systemd1(5), systemd.resource-control(5)
+//! `cgroupsPath` has the form `slice:prefix:name`, and `org.systemd.property.NAME` annotations set
+//! unit properties. Limits are written to the cgroup files and also set as properties, so that a
+//! systemd reload does not undo them. Every D-Bus call has a deadline.
+//!
+//! See org.freedesktop.systemd1(5) and systemd.resource-control(5).
 
 mod bus;
 mod properties;
@@ -24,28 +26,29 @@ use wire::{Value, Writer};
 
 pub use bus::BusError;
 
-/// How long systemd may take for a job. runc waits as long.
+/// Timeout for a systemd job, equal to runc's.
 const JOB_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Who is told to start a unit when nothing names a prefix.
+/// The unit name prefix used when `cgroupsPath` is not set.
 const PREFIX: &str = "shoal";
 
 const SYSTEMD: &str = "org.freedesktop.systemd1";
 const MANAGER: &str = "org.freedesktop.systemd1.Manager";
 
-/// A systemd unit that is a container's cgroup.
+/// The systemd unit that owns a container's cgroup.
 #[derive(Debug, Clone, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct Unit {
-    /// Its name, as `shoal-ID.scope`.
+    /// The unit name, such as `shoal-ID.scope`.
     pub name: String,
-    /// The slice it lies in, as `machine.slice`.
+    /// The parent slice, such as `machine.slice`.
     pub slice: String,
-    /// Whether it belongs to the user's own systemd.
+    /// True if the unit belongs to the user's systemd instance.
     pub user: bool,
-    /// Whether systemd has made it for this container. Only then it is ever stopped: another unit may have its name.
-    #[serde(default = "before_it_was_kept")]
+    /// True once systemd has started the unit for this container. Until then it must not be
+    /// stopped, because an unrelated unit may have the same name.
+    #[serde(default = "default_started")]
     started: bool,
-    /// Limits to begin with; only known to the process that makes the container.
+    /// The initial limits. They are not stored, so only the creating process has them.
     #[serde(skip)]
     resources: LinuxResources,
     #[serde(skip)]
@@ -64,7 +67,7 @@ impl Unit {
         };
         let name = if name.ends_with(".slice") { (*name).to_owned() } else { format!("{prefix}-{name}.scope") };
         if name.contains(['/', '\0', '\n']) || name.len() > 255 {
-            return Err(refused(&name, "not the name of a unit"));
+            return Err(refused(&name, "not a valid unit name"));
         }
         let slice = if slice.is_empty() { default } else { slice };
         expand_slice(slice)?;
@@ -78,12 +81,13 @@ impl Unit {
         })
     }
 
-    /// Whether systemd has made it for this container.
+    /// Returns `true` if systemd started this unit for the container.
     pub(super) fn is_started(&self) -> bool {
         self.started
     }
 
-    /// Where systemd puts the unit, below every mount point. A user's systemd lives in a cgroup of its own.
+    /// Returns the unit's cgroup path within a hierarchy. User units are nested in the cgroup of
+    /// the user's systemd instance.
     pub(super) fn path(&self) -> Result<PathBuf, CgroupError> {
         let inner = expand_slice(&self.slice)?.join(&self.name);
         if !self.user {
@@ -93,7 +97,7 @@ impl Unit {
         Ok(super::layout::below(Path::new(&own), &inner))
     }
 
-    /// Starts the scope with the process in it and waits until systemd says that it stands.
+    /// Starts the scope with `pid` in it and waits for the start job to finish.
     pub(super) fn start(&mut self, pid: i32, v2: bool) -> Result<(), CgroupError> {
         let mut bus = Bus::connect(self.user)?;
         let version = bus.version()?;
@@ -104,7 +108,7 @@ impl Unit {
         let deadline = Instant::now() + JOB_TIMEOUT;
         for attempt in 0..2 {
             match self.start_once(&mut bus, &all, deadline) {
-                // A unit of that name that failed earlier is forgotten, once.
+                // A failed unit with this name may remain. Reset it and retry once.
                 Err(BusError::Refused { name, .. }) if name.ends_with("UnitExists") && attempt == 0 => {
                     let _ = self.reset(&mut bus);
                 }
@@ -123,12 +127,12 @@ impl Unit {
         body.string(&self.name);
         body.string("replace");
         body.properties(all);
-        // a(sa(sv)): no further units.
+        // The `aux` argument, of type a(sa(sv)): no auxiliary units.
         body.empty_array(8);
         bus.job("StartTransientUnit", "ssa(sv)a(sa(sv))", body, &self.name, deadline)
     }
 
-    /// Tells systemd the limits of a unit that runs.
+    /// Updates the resource properties of a running unit.
     pub(super) fn set_properties(&self, resources: &LinuxResources, v2: bool) -> Result<(), CgroupError> {
         let mut bus = Bus::connect(self.user)?;
         let version = bus.version()?;
@@ -138,14 +142,14 @@ impl Unit {
         }
         let mut body = Writer::default();
         body.string(&self.name);
-        // Until the next boot, as the unit itself.
+        // `runtime = true`: like the unit itself, the change does not survive a reboot.
         body.boolean(true);
         body.properties(&limits);
         bus.call(SYSTEMD, "/org/freedesktop/systemd1", MANAGER, "SetUnitProperties", "sba(sv)", body)?;
         Ok(())
     }
 
-    /// Stops the unit; one that is not there any more is fine.
+    /// Stops the unit. Succeeds if it no longer exists.
     pub(super) fn stop(&self) -> Result<(), CgroupError> {
         let mut bus = Bus::connect(self.user)?;
         let mut body = Writer::default();
@@ -166,14 +170,15 @@ impl Unit {
     }
 }
 
-/// Records from before `started` was kept are of containers that stand.
-fn before_it_was_kept() -> bool {
+/// Default for older state files without `started`: assume that the unit was started.
+fn default_started() -> bool {
     true
 }
 
-/// `a-b.slice` lies in `a.slice`: the path of a slice is in its name. systemd.slice(5)
+/// Expands a slice name to its path: `a-b.slice` becomes `/a.slice/a-b.slice`. See
+/// systemd.slice(5).
 fn expand_slice(slice: &str) -> Result<PathBuf, CgroupError> {
-    let bad = || refused(slice, "not the name of a slice");
+    let bad = || refused(slice, "not a valid slice name");
     let name = slice.strip_suffix(".slice").filter(|name| !name.is_empty() && !slice.contains('/')).ok_or_else(bad)?;
     let mut path = PathBuf::from("/");
     if name == "-" {

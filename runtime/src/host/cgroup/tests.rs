@@ -1,4 +1,4 @@
-//! Cgroups planned, made and limited on fixture trees of every layout.
+//! Tests of cgroup planning, creation and limits on fixture trees.
 
 use std::fs;
 
@@ -19,7 +19,7 @@ fn request<'a>(path: Option<&'a str>, id: &'a str) -> Request<'a> {
     }
 }
 
-/// A host whose memory and cpu are v1 and whose hugetlb is on the unified tree.
+/// Returns a fixture host with memory and cpu on v1 and hugetlb on v2.
 fn hybrid() -> Tree {
     let tree = Tree::new(&[
         (
@@ -74,7 +74,7 @@ fn a_limit_without_its_controller_is_an_error_that_names_it() {
 }
 
 #[test]
-fn a_place_where_somebody_lives_is_refused_and_left_alone() {
+fn a_cgroup_with_processes_is_rejected_and_left_unchanged() {
     let tree = hybrid();
     tree.put("cg/cpu/c1/cgroup.procs", "");
     tree.put("cg/cpu/c1/inner/cgroup.procs", "77\n");
@@ -115,7 +115,7 @@ fn the_state_survives_a_round_trip_and_a_newer_one_is_refused() {
     let cgroup = Cgroup::plan(&request(Some("/a/b"), "c1"), &Layout::probe_under(tree.root()).unwrap()).unwrap();
     let text = serde_json::to_string(&cgroup.state()).unwrap();
     let read: CgroupState = serde_json::from_str(&text).unwrap();
-    assert_eq!(Cgroup::open(&read).unwrap().homes(), cgroup.homes());
+    assert_eq!(Cgroup::open(&read).unwrap().locations(), cgroup.locations());
     let newer: CgroupState = serde_json::from_str(&text.replacen("\"version\":1", "\"version\":2", 1)).unwrap();
     assert!(matches!(Cgroup::open(&newer), Err(CgroupError::StateVersion { found: 2, .. })));
 }
@@ -154,7 +154,7 @@ fn a_unified_resource_goes_to_v2_only_where_v2_has_the_controller() {
 }
 
 #[test]
-fn a_disabled_manager_touches_nothing_and_says_so() {
+fn a_disabled_manager_changes_nothing_and_warns() {
     let disabled = Request { manager: Manager::Disabled, ..request(None, "c1") };
     let mut cgroup = Cgroup::plan(&disabled, &Layout::default()).unwrap();
     cgroup.create().unwrap();
@@ -165,7 +165,7 @@ fn a_disabled_manager_touches_nothing_and_says_so() {
 }
 
 #[test]
-fn a_host_without_cgroups_is_named() {
+fn a_host_without_cgroups_is_an_error() {
     assert!(matches!(Cgroup::plan(&request(None, "c1"), &Layout::default()), Err(CgroupError::NoHierarchy)));
 }
 
@@ -183,7 +183,7 @@ fn a_directory_that_another_command_made_since_the_plan_is_refused_and_left() {
 }
 
 #[test]
-fn only_a_cgroup_that_was_made_for_the_container_is_the_containers() {
+fn a_pre_existing_cgroup_is_not_owned_or_removed() {
     let tree = hybrid();
     let layout = Layout::probe_under(tree.root()).unwrap();
     for dir in ["cg/memory/me/c1", "cg/cpu/c1", "cg/unified/c1"] {

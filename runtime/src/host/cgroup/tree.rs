@@ -1,4 +1,4 @@
-//! Directories of cgroups: make, list the processes, remove. Every wait has a deadline.
+//! Creates and removes cgroup directories and lists their processes. Every wait has a deadline.
 
 use std::fs;
 use std::io;
@@ -10,22 +10,25 @@ use std::time::{Duration, Instant};
 use super::dir::Dir;
 use super::error::CgroupError;
 
-/// Deeper than any tree of cgroups that works (a container may nest as it likes; the walk must end).
+/// Maximum recursion depth, needed because a container can nest cgroups arbitrarily deep.
 const DEPTH_MAX: usize = 64;
 
-/// How long `cgroup.procs` may refuse a new task. A process that was just made can be in a state in which it cannot
-/// be moved yet (EINVAL); it leaves it by itself.
+/// Time to keep retrying a write to `cgroup.procs`. Moving a newly created process can briefly fail
+/// with EINVAL.
 const ATTACH_TIMEOUT: Duration = Duration::from_millis(150);
 const ATTACH_PAUSE: Duration = Duration::from_millis(2);
 
-/// Makes a directory and its parents. Says whether the directory itself is new; parents made here stay, as they do
-/// with other runtimes: another container may be entering them at this moment.
+/// Creates a directory and its parents. Returns `true` if `dir` did not exist before.
+///
+/// As in other runtimes, the parents are never removed, because another container may be about to
+/// use them.
 pub(super) fn make(dir: &Path, mount: &Path) -> Result<bool, CgroupError> {
     let failed = |cause| CgroupError::Create { path: dir.to_owned(), cause };
     if dir == mount {
         return if dir.is_dir() { Ok(false) } else { Err(failed(io::Error::from_raw_os_error(libc::ENOENT))) };
     }
-    // A parent can vanish between its making and ours, when somebody else cleans up: try again, but not for ever.
+    // Retry a bounded number of times, because another process may remove a parent that was just
+    // created.
     for _ in 0..DEPTH_MAX {
         match fs::create_dir(dir) {
             Ok(()) => return Ok(true),
@@ -45,7 +48,7 @@ pub(super) fn attach(dir: Dir<'_>, pid: i32) -> Result<(), CgroupError> {
     attach_open(dir, pid).map(drop)
 }
 
-/// The same, for a caller that closes many files at once.
+/// Like [`attach`], but returns the open file so that the caller can close many files at once.
 pub(super) fn attach_open(dir: Dir<'_>, pid: i32) -> Result<OwnedFd, CgroupError> {
     let deadline = Instant::now() + ATTACH_TIMEOUT;
     loop {
@@ -58,7 +61,8 @@ pub(super) fn attach_open(dir: Dir<'_>, pid: i32) -> Result<OwnedFd, CgroupError
     }
 }
 
-/// The processes of a cgroup, and of all below it. A cgroup that is not there has none.
+/// Returns the sorted pids in a cgroup and, if `recursive`, in its descendants. A missing cgroup
+/// counts as empty.
 pub(super) fn pids(dir: &Path, recursive: bool) -> Result<Vec<i32>, CgroupError> {
     let mut found = Vec::new();
     collect(dir, recursive, 0, &mut found)?;
@@ -76,7 +80,7 @@ fn collect(path: &Path, recursive: bool, depth: usize, found: &mut Vec<i32>) -> 
     };
     let Some(text) = text else { return Ok(()) };
     for line in text.lines() {
-        // 0 is a process outside our pid namespace: it exists, but cannot be named.
+        // Processes outside our pid namespace are listed as 0. Keep them, so that they are counted.
         found.push(
             line.trim().parse().map_err(|_| CgroupError::parse(&dir.file("cgroup.procs"), line, "a process id"))?,
         );
@@ -89,7 +93,7 @@ fn collect(path: &Path, recursive: bool, depth: usize, found: &mut Vec<i32>) -> 
     Ok(())
 }
 
-/// The directories directly below.
+/// Returns the immediate subdirectories of `path`.
 pub(super) fn children(path: &Path) -> Result<Vec<PathBuf>, CgroupError> {
     let failed = |cause| CgroupError::Read { path: path.to_owned(), cause };
     let entries = match fs::read_dir(path) {
@@ -115,8 +119,8 @@ fn gone(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENODEV))
 }
 
-/// Removes a cgroup and all below it, until the deadline. A cgroup whose last process died a moment ago is busy for a
-/// little while.
+/// Removes a cgroup and its descendants. Retries until `deadline`, because a cgroup stays busy
+/// briefly after its last process exits.
 pub(super) fn remove(dir: &Path, deadline: Instant) -> Result<(), CgroupError> {
     let mut pause = Duration::from_micros(200);
     loop {
@@ -126,18 +130,19 @@ pub(super) fn remove(dir: &Path, deadline: Instant) -> Result<(), CgroupError> {
         };
         let busy = matches!(error.raw_os_error(), Some(libc::EBUSY | libc::ENOTEMPTY));
         if !busy || Instant::now() >= deadline {
-            return Err(CgroupError::Remove { path: dir.to_owned(), cause: error, detail: inhabitants(dir) });
+            return Err(CgroupError::Remove { path: dir.to_owned(), cause: error, detail: describe_remaining(dir) });
         }
         thread::sleep(pause);
         pause = (pause * 2).min(Duration::from_millis(20));
     }
 }
 
-/// Leaves first. On a cgroup file system rmdir(2) takes a directory away although it shows files.
+/// Makes one attempt to remove a cgroup tree, leaves first. On cgroupfs, rmdir(2) succeeds although
+/// the directory contains control files.
 fn remove_once(dir: &Path, depth: usize) -> io::Result<()> {
     match fs::remove_dir(dir) {
         Err(error) if gone(&error) => return Ok(()),
-        // EBUSY: processes or children; ENOTEMPTY does not come from cgroup file systems.
+        // cgroupfs reports both remaining processes and child cgroups as EBUSY, never ENOTEMPTY.
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) && depth < DEPTH_MAX => {}
         result => return result,
     }
@@ -154,10 +159,10 @@ fn remove_once(dir: &Path, depth: usize) -> io::Result<()> {
     }
 }
 
-fn inhabitants(dir: &Path) -> String {
+fn describe_remaining(dir: &Path) -> String {
     match pids(dir, true) {
         Ok(pids) if pids.is_empty() => String::new(),
-        Ok(pids) => format!(" (processes {} live in it; kill them and delete again)", listed(&pids)),
+        Ok(pids) => format!(" (processes {} are still in it; kill them and delete again)", listed(&pids)),
         Err(_) => String::new(),
     }
 }

@@ -1,5 +1,5 @@
-//! The last steps before execve: session, limits, labels, user, capabilities, working directory. Shared by the first
-//! process and by `exec`.
+//! The last steps before execve: session, limits, labels, user, capabilities, working directory.
+//! Shared by the first process and by `exec`.
 //!
 //! The order matters and each step says why it stands where it does.
 
@@ -26,7 +26,8 @@ use crate::plan::process::{Process, Seccomp};
 use crate::plan::rlimits;
 use crate::plan::seccomp::Filter;
 
-/// Sets the resource limits; in a user namespace some can only be set by the parent, which is then asked to.
+/// Sets the resource limits. Asks the parent to set them if this process lacks permission, as in a
+/// user namespace.
 pub fn set_limits(process: &Process, channel: &Channel) -> Result<()> {
     for limit in &process.rlimits {
         match sys::set_limit(0, limit.resource, limit.soft, limit.hard) {
@@ -41,7 +42,8 @@ pub fn set_limits(process: &Process, channel: &Channel) -> Result<()> {
     Ok(())
 }
 
-/// Settings that need the privileges of the runtime.
+/// Applies the scheduler, I/O priority, memory policy and personality. Must run before privileges
+/// are dropped.
 pub fn prepare(process: &Process) -> Result<()> {
     if let Some(attr) = process.scheduler {
         schedule::set_attr(attr).during(|| "set the scheduler")?;
@@ -58,8 +60,8 @@ pub fn prepare(process: &Process) -> Result<()> {
     Ok(())
 }
 
-/// What a process says about itself in procfs before it is hidden, for itself and those it makes: its OOM adjustment and
-/// its labels.
+/// Writes the OOM score adjustment and security labels to procfs. Children inherit both. Must run
+/// before the process becomes non-dumpable.
 pub fn describe(process: &Process, procfs: &Procfs) -> Result<()> {
     if let Some(adjustment) = process.oom_score_adj {
         procfs.write("self/oom_score_adj", &adjustment.to_string())?;
@@ -67,10 +69,11 @@ pub fn describe(process: &Process, procfs: &Procfs) -> Result<()> {
     Labels::open(process, procfs)?.apply()
 }
 
-/// The labels the kernel applies at execve and to keys: files of `/proc/self/attr` and what goes there.
+/// Security labels for `execve` and new keys, with the open `/proc/self/attr` files to write them
+/// to.
 ///
-/// They are opened while procfs is still certain to be the host's and the files of this process in it are its own: those
-/// of a hidden one belong to the host's root. They are applied after the hooks, which would else get them, too.
+/// The files are opened early, because they belong to host root once the process is non-dumpable.
+/// The labels are written after the hooks have run, so that the hooks do not inherit them.
 #[derive(Debug)]
 pub struct Labels<'a>(Vec<Label<'a>>);
 
@@ -79,12 +82,12 @@ struct Label<'a> {
     file: OwnedFd,
     name: &'static str,
     text: Cow<'a, str>,
-    /// What the host lacks where it does not take the label.
+    /// The (feature, config field, label) to report if the kernel rejects the label.
     lack: (&'static str, &'static str, &'a str),
 }
 
 impl<'a> Labels<'a> {
-    /// Opens what the labels of `process` need.
+    /// Opens the procfs files needed to set the labels of `process`.
     pub fn open(process: &'a Process, procfs: &Procfs) -> Result<Self> {
         let mut labels = Vec::new();
         let mut open = |name: &'static str, text: Cow<'a, str>, lack| match procfs.to_write(name) {
@@ -116,7 +119,7 @@ impl<'a> Labels<'a> {
         Ok(Self(labels))
     }
 
-    /// Writes them.
+    /// Writes the labels.
     pub fn apply(self) -> Result<()> {
         self.0.iter().try_for_each(|Label { file, name, text, lack }| match nix::unistd::write(file, text.as_bytes()) {
             Err(Errno::ENOENT | Errno::EINVAL) => Err(lacking(*lack)),
@@ -125,53 +128,56 @@ impl<'a> Labels<'a> {
     }
 }
 
-/// The security module `what` is not there for the label of `field`.
+/// Returns the error for a label in `field` that cannot be applied because the host lacks `what`.
 pub fn lacking((what, field, label): (&str, &str, &str)) -> Error {
     Error::HostLack { what: what.into(), hint: format!("{field} {label:?} cannot be applied; leave it empty") }
 }
 
-/// Whether the host has SELinux: its file system is mounted where it always is.
+/// Returns `true` if selinuxfs is mounted at `/sys/fs/selinux`.
 pub fn selinux_is_there() -> bool {
     std::fs::exists("/sys/fs/selinux/enforce").unwrap_or(false)
 }
 
-/// A session keyring of the container's own, so that keys of the caller stay with the caller.
+/// Joins a per-container session keyring, so that the container cannot access the caller's keys.
 pub fn join_keyring(process: &Process, id: &str) -> Result<()> {
     if !process.new_keyring {
         return Ok(());
     }
     let name = CString::new(format!("_ses.{id}")).expect("a container id has no NUL");
     let key = match sys::join_session_keyring(&name) {
-        // No keyrings in this kernel, forbidden by an outer filter, or the user's quota is used up: go on with the old
-        // one, as every runtime does.
+        // Keyrings are unsupported, blocked by seccomp or over quota. Keep the current one, as
+        // other runtimes do.
         Err(Errno::ENOSYS | Errno::EPERM | Errno::EACCES | Errno::EDQUOT) => return Ok(()),
         joined => joined.during(|| "join a session keyring")?,
     };
     let described = sys::keyring_description(key).during(|| "describe the session keyring")?;
     let permissions = described.split(';').nth(3).and_then(|text| u32::from_str_radix(text, 16).ok());
     let Some(permissions) = permissions else { return Ok(()) };
-    // The user of the container may search the ring (UserSearch), whoever owns it.
+    // Add user search permission (KEY_USR_SEARCH), so that the container can find the keyring.
     const USER_SEARCH: u32 = 0x0008_0000;
     sys::set_key_permissions(key, permissions | USER_SEARCH).during(|| "set the permissions of the session keyring")
 }
 
-/// Closes everything but the standard streams, what the caller wants its program to inherit, and `kept`.
+/// Closes all descriptors except stdio, the `preserved` ones that follow it, and `kept`.
 ///
-/// From here on paths of the container's choice are looked up (its working directory, its program, its `PATH`): a
-/// descriptor of the host that is only marked close-on-exec could be reached through `/proc/self/fd` (CVE-2024-21626).
-/// The owners of what is closed here never run again: this process only executes its program, or ends.
-pub fn part_with_the_host(preserved: u32, kept: &[RawFd]) -> Result<()> {
+/// The next steps resolve paths that the container controls. Close-on-exec is not enough, because
+/// such a path could reach a host descriptor through `/proc/self/fd` (CVE-2024-21626).
+///
+/// The owners of the closed descriptors must not be used or dropped afterwards. The process may
+/// only execute its program or exit.
+pub fn close_host_fds(preserved: u32, kept: &[RawFd]) -> Result<()> {
     sys::close_all_but(3u32.saturating_add(preserved), kept).during(|| "close descriptors")
 }
 
-/// Becomes the user of `process` in its working directory, and finds the program it will execute.
+/// Switches to the user and working directory of `process`. Returns the path of the program to
+/// execute.
 pub fn become_user_in(process: &Process, channel: &Channel, streams: &Streams) -> Result<CString> {
-    // While CAP_CHOWN is there, and no filter can forbid it.
+    // Do this first, while we have CAP_CHOWN and no seccomp filter.
     give_streams(process, streams)?;
     sys::set_umask(process.umask);
-    // As runc does: what root inside may enter first, then what the user may.
+    // Like runc, try to enter the directory as root, and retry later as the target user.
     let entered = nix::unistd::chdir(process.cwd.as_str());
-    // Without no_new_privs a filter can only be installed with CAP_SYS_ADMIN, which goes next.
+    // Without no_new_privs, installing a filter needs CAP_SYS_ADMIN, which the next step drops.
     if let Some(seccomp) = process.seccomp.as_ref().filter(|_| !process.no_new_privileges) {
         install(seccomp, channel)?;
     }
@@ -183,28 +189,30 @@ pub fn become_user_in(process: &Process, channel: &Channel, streams: &Streams) -
     find_program(process)
 }
 
-/// Gives the standard streams to the user of `process`, who could otherwise not open `/dev/stdout` again.
+/// Makes the user of `process` the owner of the stdio streams, so that it can reopen `/dev/stdout`.
 ///
-/// As runc does it: the owner only, and where it cannot be done (an owner that is not mapped here, a read-only file
-/// system) it is left. Unlike runc, a device of the host, as `/dev/null` or the caller's own terminal, stays the host's.
+/// Like runc, this leaves the group unchanged and ignores failures, such as an unmapped owner or a
+/// read-only file system. Unlike runc, it skips host devices such as `/dev/null` or the caller's
+/// terminal.
 fn give_streams(process: &Process, streams: &Streams) -> Result<()> {
     let (input, output, errors) = (std::io::stdin(), std::io::stdout(), std::io::stderr());
     for (stream, found) in [input.as_fd(), output.as_fd(), errors.as_fd()].into_iter().zip(streams) {
         let found = (*found).during(|| "examine a standard stream")?;
         let device = matches!(found.st_mode & libc::S_IFMT, libc::S_IFCHR | libc::S_IFBLK);
         if found.st_uid != process.uid && (process.terminal || !device) {
-            // Then the program has the stream all the same, and only cannot open it a second time.
+            // If this fails, the program can still use the stream but cannot reopen it.
             let _ = nix::unistd::fchown(stream, Some(process.uid.into()), None);
         }
     }
     Ok(())
 }
 
-/// Sets what must be last.
+/// Sets no_new_privs if requested, then installs the seccomp filter if it has a listener.
 pub fn finish(process: &Process, channel: &Channel) -> Result<()> {
     if process.no_new_privileges {
         sys::no_new_privileges().during(|| "set no_new_privs")?;
-        // A listener must reach its agent while the parent is there.
+        // Install it now, because the parent must still be running to pass the listener to the
+        // agent.
         if let Some(seccomp) = process.seccomp.as_ref().filter(|seccomp| seccomp.filter.notify) {
             install(seccomp, channel)?;
         }
@@ -220,18 +228,21 @@ fn install(seccomp: &Seccomp, channel: &Channel) -> Result<()> {
     channel.expect(|message| matches!(message, ToChild::Listened).then_some(()))
 }
 
-/// Becomes the user of `process`, with its capabilities. Returns those that could not be made ambient.
+/// Switches to the user and capabilities of `process`. Returns the ambient capabilities that could
+/// not be raised.
 fn become_user(process: &Process) -> Result<Vec<u32>> {
     let capabilities = process.capabilities;
-    // While CAP_SETPCAP is still there.
+    // Do this first, while we still have CAP_SETPCAP.
     drop_bounding(capabilities.bounding)?;
     if process.uid != 0 {
-        // The permitted set must survive the change of user, to be cut to what was asked for. execve ends this.
+        // Keep the permitted set across the uid change, so that it can be reduced afterwards.
+        // execve resets this flag.
         sys::keep_capabilities(true).during(|| "keep capabilities")?;
     }
     match sys::setgroups(&process.groups) {
         Ok(()) => {}
-        // A user namespace without helpers has setgroups closed: nothing to set is no failure.
+        // setgroups is denied in an unprivileged user namespace. That is fine if there are no
+        // groups to set.
         Err(Errno::EPERM) if process.groups.is_empty() => {}
         Err(errno) => return Err(errno).during(|| "set the supplementary groups"),
     }
@@ -247,7 +258,7 @@ fn drop_bounding(keep: u64) -> Result<()> {
         }
         match sys::bounding_drop(capability) {
             Ok(()) => {}
-            // The kernel knows no more.
+            // This number is beyond the kernel's last capability.
             Err(Errno::EINVAL) => break,
             Err(errno) => return Err(errno).during(|| "drop capabilities from the bounding set"),
         }
@@ -259,7 +270,8 @@ fn set_capabilities(sets: Capabilities) -> Result<Vec<u32>> {
     let wanted = CapSets { effective: sets.effective, permitted: sets.permitted, inheritable: sets.inheritable };
     sys::capset(wanted).during(|| "set the capabilities")?;
     if sets.permitted & sets.inheritable != 0 {
-        // Those of the caller; without this pair of sets the kernel has emptied this one.
+        // Clear ambient capabilities inherited from the caller. If the two sets are disjoint, the
+        // kernel has already done so.
         sys::ambient_clear().during(|| "empty the ambient capabilities")?;
     }
     // Only what is permitted and inheritable can be ambient.
@@ -267,15 +279,16 @@ fn set_capabilities(sets: Capabilities) -> Result<Vec<u32>> {
     Ok(wanted.filter(|capability| sys::ambient_raise(*capability).is_err()).collect())
 }
 
-/// Makes sure that the working directory is entered (`entered` tells how that went before the change of user) and inside
-/// the root.
+/// Verifies that the working directory is inside the container's root. `entered` is the result of
+/// the earlier `chdir` as root, which is retried if it was denied.
 fn enter_directory(path: &str, entered: nix::Result<()>) -> Result<()> {
     let entered = match entered {
         Err(Errno::EACCES | Errno::EPERM) => nix::unistd::chdir(path),
         entered => entered,
     };
     entered.during(|| format!("chdir to cwd ({path:?}) set in config.json failed"))?;
-    // A directory outside (a leaked descriptor's, CVE-2024-21626) has no path from here.
+    // A directory outside the root, reached through a leaked descriptor (CVE-2024-21626), has no
+    // absolute path.
     match nix::unistd::getcwd() {
         Ok(here) if here.is_absolute() => Ok(()),
         _ => {
@@ -284,7 +297,7 @@ fn enter_directory(path: &str, entered: nix::Result<()>) -> Result<()> {
     }
 }
 
-/// The file to execute for `process`: as it is if it has a slash, else the first in `PATH`.
+/// Resolves the program to execute, searching `PATH` unless the name contains a slash.
 fn find_program(process: &Process) -> Result<CString> {
     let name = &process.args[0];
     let exec = |reason: &str| Error::Exec { program: name.clone(), reason: reason.to_owned() };
@@ -311,7 +324,7 @@ fn find_program(process: &Process) -> Result<CString> {
     Err(exec(if denied { "permission denied" } else { "executable file not found in $PATH" }))
 }
 
-/// Where programs are looked for when the environment does not say.
+/// The search path used when the environment has no `PATH`.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 fn executable(path: &str) -> nix::Result<CString> {
@@ -320,7 +333,7 @@ fn executable(path: &str) -> nix::Result<CString> {
         return Err(Errno::EISDIR);
     }
     match nix::unistd::faccessat(nix::fcntl::AT_FDCWD, path, AccessFlags::X_OK, nix::fcntl::AtFlags::AT_EACCESS) {
-        // A filter that does not know the call: the bits must do, execve has the last word.
+        // A seccomp filter may block the call. Fall back to the mode bits; execve checks again.
         Err(Errno::ENOSYS | Errno::EPERM) if found.st_mode & 0o111 != 0 => {}
         Err(Errno::ENOSYS | Errno::EPERM) => return Err(Errno::EACCES),
         answer => answer?,
@@ -328,7 +341,8 @@ fn executable(path: &str) -> nix::Result<CString> {
     CString::new(path).map_err(|_| Errno::EINVAL)
 }
 
-/// The environment of `process`, with `HOME` from the container's own `/etc/passwd` where it is missing or empty.
+/// Returns the environment of `process`. A missing or empty `HOME` is taken from the container's
+/// `/etc/passwd`.
 pub fn environment(process: &Process, extra: &[String]) -> Vec<String> {
     let mut env = last_of_each(process.env.iter().chain(extra));
     if !env.iter().any(|pair| pair.strip_prefix("HOME=").is_some_and(|home| !home.is_empty())) {
@@ -338,7 +352,8 @@ pub fn environment(process: &Process, extra: &[String]) -> Vec<String> {
     env
 }
 
-/// Of a variable that is set twice the last stands, as with runc: `getenv(3)` would find the first.
+/// Removes duplicate variables, keeping the last value like runc. `getenv(3)` would return the
+/// first.
 fn last_of_each<'a>(pairs: impl DoubleEndedIterator<Item = &'a String>) -> Vec<String> {
     let mut seen = HashSet::new();
     let name = |pair: &'a String| pair.split_once('=').map_or(pair.as_str(), |(name, _)| name);
@@ -347,7 +362,7 @@ fn last_of_each<'a>(pairs: impl DoubleEndedIterator<Item = &'a String>) -> Vec<S
     last
 }
 
-/// The home directory of `uid`, `/` if nobody says.
+/// Returns the home directory of `uid`, or `/` if it has none.
 fn home(uid: u32) -> String {
     let passwd = accounts().unwrap_or_default();
     let line = |line: &str| {
@@ -358,8 +373,8 @@ fn home(uid: u32) -> String {
     passwd.lines().find_map(line).filter(|home| !home.is_empty()).unwrap_or_else(|| "/".into())
 }
 
-/// The container's `/etc/passwd`, as far as [`ACCOUNTS_LEN_MAX`]. It is the image's: a fifo must not stop us, a device
-/// must not be read at all.
+/// Reads up to [`ACCOUNTS_LEN_MAX`] bytes of the container's `/etc/passwd`. The image is untrusted,
+/// so anything but a regular file is treated as empty.
 fn accounts() -> std::io::Result<String> {
     let mut options = std::fs::OpenOptions::new();
     let file = options.read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open("/etc/passwd")?;
@@ -371,10 +386,11 @@ fn accounts() -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
-/// What is read of the container's accounts: some ten thousand of them.
+/// Maximum number of bytes read from `/etc/passwd`, enough for about 10,000 accounts.
 const ACCOUNTS_LEN_MAX: u64 = 1 << 20;
 
-/// Puts back what signals do: a caller that ignores SIGPIPE, as we do, must not make its containers ignore it.
+/// Resets ignored signals to their default action, so that the container does not inherit, for
+/// example, an ignored SIGPIPE.
 pub fn reset_signals(procfs: &Procfs) -> Result<()> {
     let status = procfs.read("self/status")?;
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -383,13 +399,14 @@ pub fn reset_signals(procfs: &Procfs) -> Result<()> {
     Ok(())
 }
 
-/// The filter of a process that may gain no privileges: installing it needs none either, so that can wait until the end.
+/// Returns the seccomp filter if it can be installed right before `execve`. That requires
+/// no_new_privs and a filter without a listener.
 pub fn late_filter(process: &Process) -> Option<&Filter> {
     let filter = &process.seccomp.as_ref()?.filter;
     (process.no_new_privileges && !filter.notify).then_some(filter)
 }
 
-/// Executes `program`; returns only the failure.
+/// Executes `program`. Returns only on failure.
 pub fn execute(process: &Process, program: &CString, env: &[String]) -> Result<Infallible> {
     let exec = |errno: Errno| Error::Execve { program: process.args[0].clone(), errno: errno as i32 };
     let args = Vector::new(&process.args).map_err(exec)?;
@@ -398,7 +415,7 @@ pub fn execute(process: &Process, program: &CString, env: &[String]) -> Result<I
     if let Some(wanted) = &process.landlock {
         super::confine::confine(wanted)?;
     }
-    // As late as possible: then the filter has to allow nothing but execve.
+    // Install the filter last, so that execve is the only runtime call it has to allow.
     if let Some(filter) = late_filter(process) {
         install_filter(&filter.program, filter.flags).during(|| "install the seccomp filter")?;
     }
@@ -411,5 +428,38 @@ mod tests {
     fn a_variable_that_is_set_twice_has_its_last_value() {
         let pairs = ["A=1", "B=2", "A=3", "C"].map(str::to_owned);
         assert_eq!(super::last_of_each(pairs.iter()), ["B=2", "A=3", "C"]);
+    }
+
+    /// podman (`getOCIRuntimeError`) and the docker CLI (`toStatusError`) search for the cause at
+    /// the end of these errors to choose exit code 126 or 127.
+    #[test]
+    fn program_lookup_errors_keep_runcs_wording() {
+        let lookup = |program: &str| {
+            let spec = oci::spec::Process {
+                args: vec![program.to_owned()],
+                env: vec!["PATH=/etc".to_owned()],
+                cwd: "/".to_owned(),
+                ..oci::spec::Process::default()
+            };
+            let process = crate::plan::process::compile(&spec, &mut Vec::new()).expect("valid");
+            super::find_program(&process).expect_err("not executable").to_string()
+        };
+        insta::assert_snapshot!(
+            lookup("nope"),
+            @r#"unable to start container process: exec: "nope": executable file not found in $PATH"#
+        );
+        insta::assert_snapshot!(
+            lookup("/nope"),
+            @r#"unable to start container process: exec: "/nope": stat /nope: no such file or directory"#
+        );
+        insta::assert_snapshot!(
+            lookup("passwd"),
+            @r#"unable to start container process: exec: "passwd": permission denied"#
+        );
+        // Only docker reads this one.
+        insta::assert_snapshot!(
+            lookup("/etc"),
+            @r#"unable to start container process: exec: "/etc": is a directory"#
+        );
     }
 }

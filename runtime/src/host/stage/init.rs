@@ -1,7 +1,7 @@
-//! The container's first process, from its birth to execve.
+//! The container's init process, from `clone` to `execve`.
 //!
-//! It applies the plan's steps in order, tells the parent when it is ready or which step failed, waits for the start,
-//! and becomes the program.
+//! It applies the plan's steps in order, reports readiness or failure to the parent, waits for the
+//! start signal and executes the program.
 
 use std::convert::Infallible;
 use std::mem::ManuallyDrop;
@@ -25,54 +25,53 @@ use crate::namespaces::{Kind, Namespaces};
 use crate::plan::{Plan, Step, mounts::Propagation};
 use crate::trace::Trace;
 
-/// Everything the new process brings from its parent.
+/// The state that the init process inherits from its parent.
 #[derive(Debug)]
 pub struct Init<'a> {
-    /// The container.
     pub container: &'a Container,
-    /// What to do.
     pub plan: &'a Plan,
-    /// To the parent.
+    /// The channel to the parent.
     pub channel: Channel,
     /// The host's procfs.
     pub procfs: &'a Procfs,
-    /// Whether this process has to hide at once, because it was not born hidden and may.
+    /// True if the process starts dumpable and must become non-dumpable right away.
     pub hide: bool,
-    /// Lends the namespaces of this process to `exec` while it waits for `start`. The process is hidden, so without root nobody
-    /// could open them from outside.
+    /// Send namespace descriptors to `exec` on request while waiting for `start`. A non-root user
+    /// cannot open them through procfs, because the process is non-dumpable.
     pub lends: bool,
-    /// The table of mounts of the parent, if this process has a copy of them.
+    /// The parent's mountinfo, if this process has a copy of its mount namespace.
     pub mounts: Option<&'a String>,
-    /// Where the terminal's master goes.
+    /// The socket that receives the terminal master.
     pub console: Option<OwnedFd>,
-    /// For a container that waits for `start`.
+    /// The start socket, if the container waits for the `start` command.
     pub listener: Option<OwnedFd>,
     /// Namespaces this process joins itself, in order.
     pub joins: Vec<(Kind, OwnedFd)>,
-    /// The root file system as the parent has opened it, for a root that may not walk to it.
+    /// The rootfs mount opened by the parent, in case the container's root cannot reach it by path.
     pub root: Option<OwnedFd>,
     /// Bind mount sources the parent has opened.
     pub sources: Vec<Option<OwnedFd>>,
-    /// The state hooks get; its pid is filled in as the container sees it.
+    /// The state passed to hooks. Its pid is set to the one seen inside the container.
     pub state: State,
-    /// Variables beyond the configuration's.
+    /// Environment variables to add to the configured ones.
     pub env: Vec<String>,
-    /// Descriptors from 3 on that the program inherits.
+    /// Number of extra descriptors, starting at 3, that the program inherits.
     pub preserved: u32,
-    /// Whether the parent has told it to execute its program as soon as it is ready.
+    /// True if the parent allowed executing the program without waiting for a start message.
     pub told: bool,
-    /// Receiver of its phases.
+    /// The sink for debug messages about each setup step.
     pub trace: Trace,
 }
 
-/// Runs the first process; returns only what failed, after the parent (or `start`) was told.
+/// Runs the init process. Returns an exit code only on failure, after reporting the error to the
+/// parent or to `start`.
 pub fn run(init: Init<'_>) -> i32 {
-    // Its descriptors are closed as numbers before the program is looked for, and must not be closed again here.
+    // Skip the destructor: setup closes these descriptors by number, so it would close them twice.
     let mut init = ManuallyDrop::new(init);
     match set_up(&mut init).and_then(|labels| finish(&mut init, labels)) {
         Ok(never) => match never {},
         Err(error) => {
-            // Nobody can be told when the parent is gone.
+            // If the parent is gone, there is nowhere to report the error.
             let _ = init.channel.send(&FromChild::Failed(error));
             1
         }
@@ -80,9 +79,9 @@ pub fn run(init: Init<'_>) -> i32 {
 }
 
 fn set_up<'a>(init: &mut Init<'a>) -> Result<Option<Labels<'a>>> {
-    // The parent's mask would take bits from every node and directory that is made.
+    // Clear the umask, so that device nodes and directories get exactly the requested modes.
     sys::set_umask(0);
-    // A session of its own: signals of the caller's terminal are the caller's.
+    // Start a new session, so that signals from the caller's terminal do not reach the container.
     nix::unistd::setsid().during(|| "start a session")?;
     if init.hide {
         parent::hide()?;
@@ -103,8 +102,9 @@ fn set_up<'a>(init: &mut Init<'a>) -> Result<Option<Labels<'a>>> {
     Ok(labels)
 }
 
-/// Enters or makes the namespaces that could not be made at birth, and becomes root of a user namespace. The labels, if
-/// their files would be out of reach later.
+/// Joins or creates the namespaces that `clone` could not set up, and becomes root in the user
+/// namespace. In a new user namespace, also opens and returns the label files, which are
+/// inaccessible later.
 fn namespaces<'a>(init: &mut Init<'a>) -> Result<Option<Labels<'a>>> {
     let (plan, wanted) = (init.plan, &init.plan.namespaces);
     for (kind, fd) in std::mem::take(&mut init.joins) {
@@ -121,12 +121,14 @@ fn namespaces<'a>(init: &mut Init<'a>) -> Result<Option<Labels<'a>>> {
         loopback(wanted, &init.channel)?;
         return Ok(None);
     }
-    // After this, files of our own in procfs belong to the host's root. Who has joined has written them before.
+    // Open the label files now, before our procfs files become owned by host root. When joining an
+    // existing user namespace, the labels were already written.
     let labels = wanted.creates(Kind::User).then(|| Labels::open(&plan.process, init.procfs)).transpose()?;
     sys::setresgid(0).during(|| "become group 0 of the user namespace")?;
     sys::setresuid(0).during(|| "become user 0 of the user namespace")?;
-    // Whoever is root outside may do everything to a process of this user namespace, with no capability there, and every
-    // pid namespace above sees it: but for being hidden it would show the host's root, in which it still stands.
+    // Become non-dumpable. The namespace's owner needs no capability to inspect this process, and
+    // can see it from any ancestor pid namespace. That would expose the host's root, which is still
+    // our `/`.
     parent::hide()?;
     loopback(wanted, &init.channel)?;
     Ok(labels)
@@ -138,7 +140,7 @@ fn loopback(namespaces: &Namespaces, channel: &Channel) -> Result<()> {
         return Ok(());
     }
     match network::loopback_up() {
-        // A runtime inside a container may have CAP_SYS_ADMIN alone.
+        // When nested in a container, the runtime may have CAP_SYS_ADMIN but not CAP_NET_ADMIN.
         Err(nix::Error::EPERM) => channel.send(&FromChild::Warning(
             "the container has no 127.0.0.1: without CAP_NET_ADMIN its loopback interface stays down".into(),
         )),
@@ -180,7 +182,7 @@ fn apply(
             if *namespace {
                 tree.cgroups().places = places(init.plan, init.procfs);
                 unshare(Kind::Cgroup.flag())
-                    .map_err(|errno| lacks::namespaces(errno, Kind::Cgroup.flag(), "make a cgroup namespace"))?;
+                    .map_err(|errno| lacks::namespaces(errno, Kind::Cgroup.flag(), "create a cgroup namespace"))?;
             }
             Ok(())
         }
@@ -194,8 +196,8 @@ fn apply(
         Step::Sysctl { key, value } => init.procfs.write(&format!("sys/{}", crate::plan::sysctl::path(key)), value),
         Step::Hooks => run_hooks(init, tree),
         Step::Console => {
-            let (master, other) = console::open(tree.room())?;
-            console::cover_dev_console(tree.room(), other.as_fd())?;
+            let (master, other) = console::open(tree.root_dir())?;
+            console::cover_dev_console(tree.root_dir(), other.as_fd())?;
             let socket =
                 init.console.take().ok_or_else(|| Error::Bug { what: "a terminal without a socket".into() })?;
             console::take(other.as_fd(), init.plan.process.console_size)?;
@@ -211,10 +213,10 @@ fn apply(
     }
 }
 
-/// Where this process is in each hierarchy, if a mount will have to know.
+/// Reads `/proc/self/cgroup` if the plan has a cgroup mount.
 fn places(plan: &Plan, procfs: &Procfs) -> Option<String> {
     let wanted = plan.steps.iter().any(|step| matches!(step, Step::Mount(mount) if mount.is_cgroup()));
-    // Without it the mount is made in another way.
+    // If this fails, the cgroup mount falls back to new mounts instead of bind mounts.
     wanted.then(|| procfs.read("self/cgroup").ok()).flatten()
 }
 
@@ -234,23 +236,23 @@ fn run_hooks(init: &mut Init<'_>, tree: &Tree) -> Result<()> {
     //= runtime-spec runtime.md "State"
     //# For hooks executed in the container namespace, it is the pid as seen by the container.
     init.state.pid = nix::unistd::getpid().as_raw();
-    nix::unistd::fchdir(tree.room().root()).during(|| "enter the root file system for the hooks")?;
+    nix::unistd::fchdir(tree.root_dir().root()).during(|| "enter the root file system for the hooks")?;
     hooks::run("createContainer", &lists.create_container, &init.state, hooks::Environment::Given(&[]))
 }
 
-/// The namespaces of this process that `exec` will join, in the order in which they are joined.
+/// Opens the namespaces to send to `exec`, in join order.
 fn own_namespaces(init: &Init<'_>) -> Result<Vec<OwnedFd>> {
     let kinds = Kind::all().filter(|kind| init.lends && init.plan.namespaces.has(*kind));
     kinds.map(|kind| init.procfs.namespace("self", kind.proc_name())).collect()
 }
 
-/// What `kill` may end a container with that was created and not started, as it does in runc.
+/// Signals that terminate a container that is created but not yet started, as in runc.
 const ENDS_THE_WAIT: [nix::libc::c_int; 5] =
     [nix::libc::SIGHUP, nix::libc::SIGINT, nix::libc::SIGQUIT, nix::libc::SIGABRT, nix::libc::SIGTERM];
 
 fn finish<'a>(init: &mut Init<'a>, labels: Option<Labels<'a>>) -> Result<Infallible> {
     let process = &init.plan.process;
-    // The first look at the new root; the user who opens is still the runtime's.
+    // Open the container's /dev/null while still running as the runtime's user.
     let streams = streams::own_null(init.procfs)?;
     match labels {
         Some(labels) => labels.apply()?,
@@ -264,7 +266,7 @@ fn finish<'a>(init: &mut Init<'a>, labels: Option<Labels<'a>>) -> Result<Infalli
         sys::end_on(&ENDS_THE_WAIT);
     }
     if !init.plan.namespaces.has(Kind::User) {
-        // The last file of procfs was written: nothing needs to be seen any more.
+        // All procfs writes are done, so the process can become non-dumpable.
         parent::hide()?;
     }
     become_process::set_limits(process, &init.channel)?;
@@ -272,7 +274,7 @@ fn finish<'a>(init: &mut Init<'a>, labels: Option<Labels<'a>>) -> Result<Infalli
     let namespaces = own_namespaces(init)?;
     let lent = namespaces.iter().map(AsRawFd::as_raw_fd);
     let kept: Vec<_> = listener.into_iter().chain([init.channel.as_fd().as_raw_fd()]).chain(lent).collect();
-    become_process::part_with_the_host(init.preserved, &kept)?;
+    become_process::close_host_fds(init.preserved, &kept)?;
     let program = become_process::become_user_in(process, &init.channel, &streams)?;
     let env = become_process::environment(process, &init.env);
     become_process::finish(process, &init.channel)?;

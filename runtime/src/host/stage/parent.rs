@@ -1,4 +1,5 @@
-//! The command's side of a birth: making the new process in its namespaces, and serving it until it is ready.
+//! The parent's side of container setup: clones the child into its namespaces and serves its
+//! requests until it is ready.
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
@@ -16,16 +17,15 @@ use crate::namespaces::{Kind, Namespaces};
 use crate::plan::process::Seccomp;
 use crate::plan::rlimits;
 
-/// Kinds that are made after birth: the cgroup namespace once the process is in its cgroup, the time namespace once its
-/// offsets are written.
+/// Namespaces created after `clone`. The cgroup namespace needs the process to be in its cgroup,
+/// and the time namespace needs its offsets written first.
 const LATER: [Kind; 2] = [Kind::Cgroup, Kind::Time];
 
-/// A new process.
+/// A newly spawned child process.
 #[derive(Debug)]
-pub struct Born {
-    /// Its pid, seen from here.
+pub struct Spawned {
+    /// The pid in the parent's pid namespace.
     pub pid: i32,
-    /// A descriptor for it.
     pub pidfd: OwnedFd,
 }
 
@@ -40,28 +40,31 @@ pub fn open_joins(namespaces: &Namespaces) -> Result<Vec<(Kind, OwnedFd)>> {
     namespaces.join.iter().map(open).collect()
 }
 
-/// Lets every process that this one makes from now on be born hidden: nobody inside can look into it, nor into its
-/// descriptors of the host, before it has executed its program (CVE-2016-9962).
+/// If running as root, makes this process non-dumpable, so that its children start that way. The
+/// container then cannot inspect them or their host descriptors before `execve` (CVE-2016-9962).
 ///
-/// For root, whose files in procfs stay its own; those of another user would be the host's root's, and the id maps could
-/// not be written. Such a user's process hides itself as soon as it can, before it is in reach.
-pub fn bear_hidden(euid: u32) -> Result<()> {
+/// Other users cannot do this yet: the child's procfs files would belong to host root, so the id
+/// maps could not be written. Their children call [`hide`] themselves as early as possible.
+pub fn hide_children(euid: u32) -> Result<()> {
     if euid == 0 { hide() } else { Ok(()) }
 }
 
-/// Hides this process. What it may not show are its root, its descriptors and its memory, all of the host.
+/// Makes this process non-dumpable, so that the container cannot reach its root directory,
+/// descriptors or memory.
 pub fn hide() -> Result<()> {
-    super::super::sys::process::set_dumpable(false).during(|| "hide from the container")
+    super::super::sys::process::set_dumpable(false).during(|| "clear the dumpable flag")
 }
 
-/// Makes the process that runs `child`, in `cgroup` if the kernel can do that at birth.
+/// Spawns a process that runs `child`. The returned flag is `true` if it was cloned directly into
+/// `cgroup`.
 ///
-/// `child` gets the namespaces it still has to join. The pid namespace can only be joined by a parent, and with a new
-/// user namespace nothing outside can be joined from within: those are entered here, around the birth, and left again.
+/// `child` receives the namespaces that it still has to join. It cannot join a pid namespace
+/// itself, nor outside namespaces from within a new user namespace. The parent enters those before
+/// the clone and leaves them afterwards.
 ///
-/// `conceal` runs in the process in between, if there is one, before it joins the user namespace: whoever is root there
-/// could else look into it and into the one it makes, which stand in the host's root until the container has its own.
-/// What that one still has to write about itself in procfs is written there.
+/// If an intermediate process is needed, it calls `conceal` before joining the user namespace.
+/// `conceal` must finish all procfs writes and make the process non-dumpable. Otherwise root in
+/// that namespace could reach the host's file system through it.
 pub fn spawn(
     namespaces: &Namespaces,
     joins: Vec<(Kind, OwnedFd)>,
@@ -69,7 +72,7 @@ pub fn spawn(
     cgroup: Option<BorrowedFd<'_>>,
     conceal: impl FnOnce() -> Result<()>,
     child: impl FnOnce(Vec<(Kind, OwnedFd)>) -> i32,
-) -> Result<(Born, bool)> {
+) -> Result<(Spawned, bool)> {
     let around =
         |kind: Kind| kind == Kind::Pid || namespaces.creates(Kind::User) && !matches!(kind, Kind::Mount | Kind::User);
     let own: Vec<_> = joins
@@ -77,10 +80,11 @@ pub fn spawn(
         .filter(|(kind, _)| around(*kind))
         .map(|(kind, _)| Ok((*kind, procfs.namespace("self", kind.proc_name())?)))
         .collect::<Result<_>>()?;
-    // A user without root's rights can enter namespaces of the user's own, and none of the host's: not even the one left.
+    // Check that we could return afterwards. An unprivileged user cannot re-enter the host's
+    // namespaces.
     let returns = own.iter().all(|(kind, fd)| setns(fd.as_fd(), kind.flag()) != Err(Errno::EPERM));
     if namespaces.intermediate() || !returns {
-        let bear = || {
+        let spawn_child = || {
             let time = namespaces.creates(Kind::Time).then(|| time_offsets(procfs)).transpose()?;
             conceal()?;
             join(&joins)?;
@@ -88,16 +92,16 @@ pub fn spawn(
                 make_time(&file, namespaces)?;
             }
             let flags = flags(namespaces);
-            let lacking = |errno| lacks::namespaces(errno, flags, "make the container's process");
+            let lacking = |errno| lacks::namespaces(errno, flags, "create the container's process");
             clone3(flags, None, true).map_err(lacking)
         };
-        return through_intermediate(cgroup, bear, || child(Vec::new()));
+        return through_intermediate(cgroup, spawn_child, || child(Vec::new()));
     }
     let (outer, inner): (Vec<_>, Vec<_>) = joins.into_iter().partition(|(kind, _)| around(*kind));
     for (kind, fd) in &outer {
         setns(fd.as_fd(), kind.flag()).during(|| format!("join the {} namespace", kind.word()))?;
     }
-    let (side, placed) = birth(flags(namespaces), cgroup);
+    let (side, placed) = clone_child(flags(namespaces), cgroup);
     if matches!(side, Ok(Side::Child)) {
         exit_now(child(inner));
     }
@@ -105,8 +109,8 @@ pub fn spawn(
         setns(fd.as_fd(), kind.flag()).during(|| format!("leave the {} namespace", kind.word()))?;
     }
     match side? {
-        Side::Parent { pid, pidfd } => Ok((Born { pid, pidfd }, placed)),
-        Side::Child => Err(Error::Bug { what: "two sides of one birth".into() }),
+        Side::Parent { pid, pidfd } => Ok((Spawned { pid, pidfd }, placed)),
+        Side::Child => Err(Error::Bug { what: "the child reached the parent's code".into() }),
     }
 }
 
@@ -114,25 +118,27 @@ fn enter((kind, fd): &(Kind, OwnedFd)) -> Result<()> {
     setns(fd.as_fd(), kind.flag()).during(|| format!("join the {} namespace", kind.word()))
 }
 
-/// Joins namespaces, the user namespace among them. The others are joined first with the caller's capabilities; those that this
-/// failed for are tried again in the user namespace, which may own them.
+/// Joins namespaces, including the user namespace. The others are tried first with the caller's
+/// capabilities, and retried after entering the user namespace, which may own them.
 fn join(joins: &[(Kind, OwnedFd)]) -> Result<()> {
     let (user, mut left): (Vec<_>, Vec<_>) = joins.iter().partition(|(kind, _)| *kind == Kind::User);
     left.retain(|one| enter(one).is_err());
     user.into_iter().chain(left).try_for_each(enter)
 }
 
-/// The file of this process that takes the offsets of its new time namespace.
+/// Opens this process's `timens_offsets` file for writing.
 pub fn time_offsets(procfs: &Procfs) -> Result<OwnedFd> {
     procfs.to_write("self/timens_offsets").map_err(|errno| match errno {
-        Errno::ENOENT => lacks::namespaces(Errno::EINVAL, Kind::Time.flag(), "make a time namespace"),
+        Errno::ENOENT => lacks::namespaces(Errno::EINVAL, Kind::Time.flag(), "create a time namespace"),
         errno => Error::Failed { operation: "open /proc/self/timens_offsets".into(), errno: errno as i32 },
     })
 }
 
-/// Makes a time namespace for the processes of this one, with its offsets, which can be written until one is in it.
+/// Creates a time namespace for this process's children and writes its offsets, which is only
+/// possible before a process enters it.
 pub fn make_time(offsets: &OwnedFd, namespaces: &Namespaces) -> Result<()> {
-    unshare(Kind::Time.flag()).map_err(|errno| lacks::namespaces(errno, Kind::Time.flag(), "make a time namespace"))?;
+    unshare(Kind::Time.flag())
+        .map_err(|errno| lacks::namespaces(errno, Kind::Time.flag(), "create a time namespace"))?;
     let lines = namespaces.time_offsets.concat();
     if !lines.is_empty() {
         let written = nix::unistd::write(offsets, lines.as_bytes());
@@ -141,15 +147,16 @@ pub fn make_time(offsets: &OwnedFd, namespaces: &Namespaces) -> Result<()> {
     Ok(())
 }
 
-/// Makes a process, in `cgroup` where the kernel allows that; tells whether it did.
-fn birth(flags: u64, cgroup: Option<BorrowedFd<'_>>) -> (Result<Side>, bool) {
+/// Clones a process, directly into `cgroup` if possible. The returned flag is `true` in that case.
+fn clone_child(flags: u64, cgroup: Option<BorrowedFd<'_>>) -> (Result<Side>, bool) {
     let plain = || {
-        let lacking = |errno| lacks::namespaces(errno, flags, "make the container's process");
+        let lacking = |errno| lacks::namespaces(errno, flags, "create the container's process");
         clone3(flags, None, false).map_err(lacking)
     };
     let Some(cgroup) = cgroup else { return (plain(), false) };
     match clone3(flags, Some(cgroup), false) {
-        // Old kernels, threaded or delegated cgroups: be born here and move.
+        // CLONE_INTO_CGROUP can fail on old kernels and for threaded or delegated cgroups. Clone
+        // normally and let the caller move the process.
         Err(
             Errno::EBUSY
             | Errno::EACCES
@@ -158,14 +165,14 @@ fn birth(flags: u64, cgroup: Option<BorrowedFd<'_>>) -> (Result<Side>, bool) {
             | Errno::EPERM
             | Errno::EOPNOTSUPP
             | Errno::E2BIG
-            // No process may be made in a cgroup with `pids.max` 0, but one may be moved there.
+            // With `pids.max` 0, cloning into the cgroup fails but moving a process there works.
             | Errno::EAGAIN,
         ) => (plain(), false),
-        side => (side.map_err(|errno| lacks::namespaces(errno, flags, "make the container's process")), true),
+        side => (side.map_err(|errno| lacks::namespaces(errno, flags, "create the container's process")), true),
     }
 }
 
-/// Sets one resource limit of the new process, with this one's privileges.
+/// Sets a resource limit of the child, using the parent's privileges.
 fn set_limit(pid: i32, limit: &rlimits::Limit) -> Result<()> {
     super::super::sys::process::set_limit(pid, limit.resource, limit.soft, limit.hard)
         .during(|| rlimits::describe(limit))
@@ -175,25 +182,26 @@ fn flags(namespaces: &Namespaces) -> u64 {
     namespaces.create.iter().filter(|kind| !LATER.contains(kind)).fold(0, |flags, kind| flags | kind.flag())
 }
 
-/// Makes a process that joins namespaces and gives birth (`bear`) to the wanted one as this process's child.
+/// Spawns the child through an intermediate process. That process calls `spawn_child`, which joins
+/// namespaces and clones the child with `CLONE_PARENT`.
 fn through_intermediate(
     cgroup: Option<BorrowedFd<'_>>,
-    bear: impl FnOnce() -> Result<Side>,
+    spawn_child: impl FnOnce() -> Result<Side>,
     child: impl FnOnce() -> i32,
-) -> Result<(Born, bool)> {
+) -> Result<(Spawned, bool)> {
     let (to_parent, from_intermediate) = crate::host::handshake::pair()?;
-    let (side, placed) = birth(0, cgroup);
+    let (side, placed) = clone_child(0, cgroup);
     let intermediate = match side? {
         Side::Child => {
             drop(from_intermediate);
-            let code = match bear() {
+            let code = match spawn_child() {
                 Ok(Side::Child) => {
                     drop(to_parent);
                     child()
                 }
                 Ok(Side::Parent { pid, .. }) => i32::from(to_parent.send(&FromChild::Born(pid)).is_err()),
                 Err(error) => {
-                    // Nobody can be told when the parent is gone.
+                    // If the parent is gone, there is nowhere to report the error.
                     let _ = to_parent.send(&FromChild::Failed(error));
                     1
                 }
@@ -208,40 +216,42 @@ fn through_intermediate(
     match answer {
         Some(FromChild::Born(pid)) => {
             let pidfd = pidfd_open(pid).during(|| "open the new process")?;
-            Ok((Born { pid, pidfd }, placed))
+            Ok((Spawned { pid, pidfd }, placed))
         }
         Some(FromChild::Failed(error)) => Err(error),
-        _ => Err(Error::state("unable to start container process: the intermediate process has ended")),
+        _ => Err(Error::state("unable to start container process: the intermediate process exited")),
     }
 }
 
-/// What a process of `exec` joins.
+/// The namespaces and cgroup that an `exec` process joins.
 #[derive(Debug)]
 pub struct Join<'a> {
-    /// The container's first process.
+    /// A pidfd for the container's init process.
     pub target: BorrowedFd<'a>,
-    /// Kinds of namespaces.
+    /// The `CLONE_NEW*` flags of the namespaces to join.
     pub kinds: u64,
-    /// The namespaces themselves where they cannot be joined through the process.
+    /// Namespace descriptors, used if joining through the pidfd is not permitted.
     pub lent: &'a [(Kind, OwnedFd)],
-    /// The container's cgroup, where a process can be born in it.
+    /// The container's cgroup, if `CLONE_INTO_CGROUP` can be used.
     pub cgroup: Option<BorrowedFd<'a>>,
 }
 
-/// Makes the process that runs `child`, which gets the kinds it still has to join.
+/// Spawns a process for an existing container. `child` receives the flags of the namespaces that it
+/// still has to join.
 ///
-/// Only a parent can join a pid namespace for its child; without a user namespace that is this process, which makes no
-/// other child afterwards. With one, a process in between joins everything first.
+/// Joining a pid namespace only affects children. Without a user namespace, the current process
+/// joins it and must not spawn anything else afterwards. With one, an intermediate process joins
+/// all namespaces first.
 ///
-/// `conceal` runs in the new process before anything but its pid namespace is joined: whoever may look into other
-/// processes of the container's user namespace could else look into this one, and into its descriptors of the host
-/// (CVE-2016-9962). In the pid namespace root's is hidden from its birth.
+/// `conceal` must make the new process non-dumpable. It runs before any namespace other than the
+/// pid namespace is joined, so that the container cannot reach host descriptors (CVE-2016-9962).
+/// When running as root, the process is non-dumpable from the start.
 pub fn spawn_into(
     join: &Join<'_>,
     conceal: impl FnOnce() -> Result<()>,
     child: impl FnOnce(Result<u64>) -> i32,
-) -> Result<(Born, bool)> {
-    bear_hidden(super::super::probe::effective_uid())?;
+) -> Result<(Spawned, bool)> {
+    hide_children(super::super::probe::effective_uid())?;
     let pid_kind = join.kinds & Kind::Pid.flag();
     if join.kinds & Kind::User.flag() != 0 {
         return through_intermediate(
@@ -252,7 +262,7 @@ pub fn spawn_into(
                     [] => setns(join.target, join.kinds).during(|| "join the container's namespaces")?,
                     lent => lent.iter().try_for_each(enter)?,
                 }
-                clone3(0, None, true).during(|| "make the process")
+                clone3(0, None, true).during(|| "create the process")
             },
             || child(Ok(0)),
         );
@@ -260,51 +270,48 @@ pub fn spawn_into(
     if pid_kind != 0 {
         setns(join.target, pid_kind).during(|| "join the container's pid namespace")?;
     }
-    let (side, placed) = birth(0, join.cgroup);
+    let (side, placed) = clone_child(0, join.cgroup);
     match side? {
         Side::Child => exit_now(child(conceal().map(|()| join.kinds & !pid_kind))),
-        Side::Parent { pid, pidfd } => Ok((Born { pid, pidfd }, placed)),
+        Side::Parent { pid, pidfd } => Ok((Spawned { pid, pidfd }, placed)),
     }
 }
 
-/// Closes, in the new process, descriptors that are the command's alone. Their owners in this copy of the command's
-/// memory never run again; dropping them would do more than close (a lock is shared with the command).
-pub fn part_with(fds: &[BorrowedFd<'_>]) {
+/// Closes the parent's descriptors in the child.
+///
+/// They are closed by number, and the child must never drop their owners: that would also release a
+/// lock shared with the parent.
+pub fn close_parent_fds(fds: &[BorrowedFd<'_>]) {
     for fd in fds {
-        // Open since before the birth.
+        // Closing cannot fail, because the descriptor was open at the time of the clone.
         let _ = nix::unistd::close(fd.as_raw_fd());
     }
 }
 
-/// Ends a process that must not go on.
-pub fn discard(born: &Born) {
-    // It may have ended by itself.
-    let _ = super::super::sys::clone::pidfd_send_signal(born.pidfd.as_fd(), libc::SIGKILL);
-    let _ = nix::sys::wait::waitpid(nix::unistd::Pid::from_raw(born.pid), None);
+/// Kills and reaps a child process.
+pub fn discard(spawned: &Spawned) {
+    // The process may already have exited.
+    let _ = super::super::sys::clone::pidfd_send_signal(spawned.pidfd.as_fd(), libc::SIGKILL);
+    let _ = nix::sys::wait::waitpid(nix::unistd::Pid::from_raw(spawned.pid), None);
 }
 
-/// What the new process may need while it is set up.
+/// The data that the parent needs to serve the child's requests during setup.
 #[derive(Debug)]
 pub struct Service<'a> {
-    /// Its namespaces.
     pub namespaces: &'a Namespaces,
-    /// Facts about the host.
     pub facts: &'a HostFacts,
     /// The host's procfs.
     pub procfs: &'a Procfs,
-    /// Hooks to run for it.
     pub hooks: &'a Hooks,
-    /// The state hooks get.
+    /// The state passed to hooks.
     pub state: &'a State,
-    /// Its resource limits.
     pub limits: &'a [rlimits::Limit],
-    /// Its system call filter.
     pub seccomp: Option<&'a Seccomp>,
 }
 
 impl Service<'_> {
-    /// Writes the id maps of a new user namespace once it waits for them, and the OOM adjustment: afterwards the process
-    /// is hidden, and what procfs has of it belongs to root.
+    /// Waits for the child to request its id maps and writes them. Also writes the OOM score
+    /// adjustment, because the child's procfs files belong to root once it is non-dumpable.
     pub fn map_ids(&self, channel: &Channel, pid: i32, oom_score_adj: Option<i32>) -> Result<()> {
         if !self.namespaces.creates(Kind::User) {
             return Ok(());
@@ -321,7 +328,8 @@ impl Service<'_> {
         channel.send(&ToChild::Mapped)
     }
 
-    /// Gives the notify descriptor of a filter to its agent. runtime-spec config-linux.md "Seccomp", "listenerPath"
+    /// Gives the notify descriptor of a filter to its agent. runtime-spec config-linux.md
+    /// "Seccomp", "listenerPath"
     fn hand_over(&self, listener: &OwnedFd, pid: i32) -> Result<()> {
         let Some(seccomp) = self.seccomp else { return Err(Error::Bug { what: "a listener without a filter".into() }) };
         let state = ContainerProcessState {
@@ -336,7 +344,7 @@ impl Service<'_> {
         console::send_named(agent.as_fd(), &text, listener)
     }
 
-    /// Serves the new process until it is ready to execute its program. Returns what it had to leave out.
+    /// Serves the child's requests until it is ready to execute its program. Returns its warnings.
     pub fn until_ready(&self, channel: &Channel, pid: i32) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
         loop {
@@ -374,15 +382,15 @@ pub fn until_executed(channel: &Channel) -> Result<()> {
     }
 }
 
-/// Why the new process said nothing: what waitpid knows.
+/// Builds the error for a child that exited without reporting why, using its wait status.
 fn died(pid: i32) -> Error {
     let status = nix::sys::wait::waitpid(nix::unistd::Pid::from_raw(pid), None);
     let how = match status {
         Ok(nix::sys::wait::WaitStatus::Signaled(_, signal, _)) => {
-            format!("was killed by {signal}; a memory limit below what the start needs does that")
+            format!("was killed by {signal}; the memory limit may be too low")
         }
-        Ok(nix::sys::wait::WaitStatus::Exited(_, code)) => format!("ended with code {code}"),
-        _ => "has ended".into(),
+        Ok(nix::sys::wait::WaitStatus::Exited(_, code)) => format!("exited with code {code}"),
+        _ => "exited".into(),
     };
     Error::state(format!("unable to start container process: the new process {how}"))
 }

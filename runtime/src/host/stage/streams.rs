@@ -1,14 +1,13 @@
-//! Standard streams that are the host's `/dev/null` become the container's own.
+//! Replaces stdio streams that refer to the host's `/dev/null` with the container's, like runc.
 //!
-//! A descriptor of the host's device is a file of a mount that the container does not have: CRIU could not write it into
-//! a checkpoint, and the container would hold the host's file system. runc does the same.
+//! A descriptor for the host's device keeps a host mount busy, and CRIU cannot checkpoint it.
 
 use std::os::fd::{AsFd, OwnedFd};
 
 use nix::sys::stat::FileStat;
 
 use super::super::procfs::Procfs;
-use super::super::room::stat;
+use super::super::root_dir::stat;
 use super::super::sys::open::openat2;
 use super::super::sys::process::dup_to;
 use crate::error::{During, Result};
@@ -16,13 +15,13 @@ use crate::error::{During, Result};
 /// The number of the null device, kernel Documentation/admin-guide/devices.txt.
 const NULL: libc::dev_t = libc::makedev(1, 3);
 
-/// What is known about the three standard streams.
+/// The `stat` results for stdin, stdout and stderr.
 pub type Streams = [nix::Result<FileStat>; 3];
 
-/// Reopens standard streams that are the null device in the root file system this process stands in; what the streams
-/// then are.
+/// Reopens each stdio stream that is the null device from the current root. Returns the resulting
+/// status of all three.
 ///
-/// A container without the device keeps the host's: it has no other.
+/// If the container has no `/dev/null`, the streams stay unchanged.
 pub fn own_null(procfs: &Procfs) -> Result<Streams> {
     let (input, output, errors) = (std::io::stdin(), std::io::stdout(), std::io::stderr());
     let mut found = [input.as_fd(), output.as_fd(), errors.as_fd()].map(stat);
@@ -41,8 +40,8 @@ pub fn own_null(procfs: &Procfs) -> Result<Streams> {
     Ok(found)
 }
 
-/// Opens the container's `/dev/null` if that is what it should be: looked at before it is opened, since opening a fifo
-/// or another device of a hostile image has effects.
+/// Opens the container's `/dev/null` after verifying that it is the null device. Opening a fifo or
+/// another device from a hostile image could have side effects.
 fn open(procfs: &Procfs) -> Option<(OwnedFd, FileStat)> {
     let root = nix::fcntl::AT_FDCWD;
     let flags = libc::O_PATH | libc::O_NOFOLLOW | libc::O_CLOEXEC;

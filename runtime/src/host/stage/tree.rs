@@ -1,7 +1,9 @@
-//! Applying the steps that make a container's file system: mounts, nodes, links, hidden and read-only paths, the root.
+//! Builds a container's file system: mounts, device nodes, symlinks, masked and read-only paths,
+//! and the switch to the new root.
 //!
-//! Runs in the new process, in its mount namespace, while the host's tree is still `/`. Each mount is built detached
-//! and attached with one call; every path inside the root goes through [`Room`].
+//! This runs in the child's mount namespace while `/` is still the host's root. Most mounts are
+//! configured while detached and then attached in one call. Paths inside the rootfs are resolved
+//! through [`RootDir`].
 
 use std::ffi::OsString;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -16,7 +18,7 @@ use nix::unistd::{UnlinkatFlags, fchdir, fchownat, symlinkat, unlinkat};
 
 use super::super::cgroup_mount::Known;
 use super::super::lacks;
-use super::super::room::{Room, is_directory, stat};
+use super::super::root_dir::{RootDir, is_directory, stat};
 use super::super::sys::mount::{self, Attr};
 use super::super::sys::open::close_all;
 use super::become_process::{lacking, selinux_is_there};
@@ -27,47 +29,51 @@ use crate::plan::Entry;
 use crate::plan::devices::Node;
 use crate::plan::mounts::{Mount, Propagation, PropagationFlag, Source, clean};
 
-/// The tree under construction.
+/// A container's mount tree during setup.
 #[derive(Debug)]
 pub struct Tree {
-    room: Room,
-    /// Bind mount sources opened where the new process may not look, by index of the mount.
+    root_dir: RootDir,
+    /// Bind mount sources opened by the parent, indexed like `mounts`.
     sources: Vec<Option<OwnedFd>>,
-    /// A directory that is a file system made here, and its root: what is missing right below it is made there.
+    /// The path and root of the new `/dev` tmpfs, used to create mount points in it without a
+    /// lookup.
     fresh: Option<(String, OwnedFd)>,
-    /// The parent directory of the last node or link, which usually is that of the next.
+    /// The cached parent directory of the last device node or symlink.
     parent: Option<(String, OwnedFd)>,
-    /// The host's `/dev/null`, for hidden files.
+    /// The host's `/dev/null`, used to mask files.
     null: Option<OwnedFd>,
-    /// The first hidden directory: an empty read-only tmpfs that all others share.
+    /// An empty read-only tmpfs, shared by all masked directories.
     empty: Option<OwnedFd>,
     /// The procfs and sysfs that were mounted.
     views: Views,
-    /// Whether mounts of the host and of this tree still see each other.
+    /// True if mounts still propagate between the host and this tree.
     shared: bool,
-    /// Descriptors that have done their work; many are closed by one call.
+    /// Descriptors that are no longer needed, collected to be closed in one batch.
     spent: Vec<OwnedFd>,
-    /// What is known about the cgroup mounts of the host.
+    /// Cached information about the host's cgroup mounts.
     cgroups: Known,
-    /// True if the current directory may change while mounts are made. False in a container that exists already.
-    roams: bool,
-    /// The SELinux label of file systems that no entry of `mounts` is about; those that are have it among their options.
+    /// True if mounting may change the current directory. False in an existing container.
+    may_chdir: bool,
+    /// The SELinux label for file systems that the runtime adds itself. Entries of `mounts` carry
+    /// it in their options.
     label: Option<String>,
     /// The path of the root file system on the host.
     rootfs: PathBuf,
-    /// True if a bind mount keeps the flags of its source (`ro`, `nosuid`, …), as in a user namespace.
+    /// True if a bind mount keeps the flags of its source (`ro`, `nosuid`, …), as in a user
+    /// namespace.
     keeps_flags: bool,
 }
 
-/// How many descriptors may wait for being closed: with what else is open fewer than any sensible limit.
+/// Maximum number of descriptors waiting to be closed, well below any reasonable `RLIMIT_NOFILE`.
 const SPENT_MAX: usize = 128;
 
 const RDONLY: Attr = Attr { set: libc::MOUNT_ATTR_RDONLY, clear: 0, propagation: 0 };
 
-/// Sets how the copied host tree and the host see each other, and makes the root file system a mount of its own. The current
-/// directory is anywhere until the root is entered.
+/// Sets the mount propagation between host and container, and bind-mounts the rootfs on itself. The
+/// current directory is unspecified until [`Tree::enter`].
 ///
-/// `opened` is a detached copy of the root file system from the parent, for a process that may not walk to it.
+/// `opened` is the parent's detached clone of the rootfs, used if this process cannot access its
+/// path.
 pub fn begin(
     propagation: Option<Propagation>,
     rootfs: &Path,
@@ -98,18 +104,18 @@ pub fn begin(
             tree
         }
     };
-    Ok(Tree { shared, roams: true, ..Tree::of(Room::new(root), sources, cgroups) })
+    Ok(Tree { shared, may_chdir: true, ..Tree::of(RootDir::new(root), sources, cgroups) })
 }
 
-/// The same with a root file system to which no path leads. It comes to lie over `/`, where lookups of this process do not
-/// see it: they begin below.
+/// Like [`begin`], for a rootfs whose path is inaccessible. The rootfs is attached on top of `/`.
+/// Host paths still resolve, because this process's root remains the mount underneath.
 fn begin_opened(
     propagation: Propagation,
     tree: OwnedFd,
     sources: Vec<Option<OwnedFd>>,
     cgroups: Known,
 ) -> Result<Tree> {
-    let operation = || "attach the root file system, to which the container's root may not walk";
+    let operation = || "attach the root file system opened by the parent process";
     mount::setattr_path(b"/", propagation.attr(), true).during(|| "set the propagation of /")?;
     let shared = propagation.flag == PropagationFlag::Shared;
     if shared {
@@ -119,15 +125,16 @@ fn begin_opened(
     let top = nix::fcntl::open("/", flags, Mode::empty()).during(operation)?;
     mount::attach(tree.as_fd(), top.as_fd()).during(operation)?;
     let spent = vec![top];
-    Ok(Tree { shared, spent, ..Tree::of(Room::new(tree), sources, cgroups) })
+    Ok(Tree { shared, spent, ..Tree::of(RootDir::new(tree), sources, cgroups) })
 }
 
-/// Keeps the mount of the root itself from spreading to the host, and lets pivot_root(2) work.
+/// Makes the mount that contains `rootfs` private. pivot_root(2) requires this, and it keeps the
+/// rootfs mount from propagating to the host.
 fn make_parent_private(rootfs: &Path) -> Result<()> {
     let private = Attr { propagation: libc::MS_PRIVATE, ..Attr::default() };
     for path in rootfs.ancestors() {
         match mount::setattr_path(path.as_os_str().as_encoded_bytes(), private, false) {
-            // No mount point: the parent's then.
+            // Not a mount point. Try the parent directory.
             Err(Errno::EINVAL) => {}
             answer => return answer.during(|| format!("make the mount on {} private", path.display())),
         }
@@ -136,17 +143,17 @@ fn make_parent_private(rootfs: &Path) -> Result<()> {
 }
 
 impl Tree {
-    /// The tree of a container that exists already, seen from a process inside.
+    /// Creates a `Tree` for an existing container. The calling process must be inside it.
     pub fn inside(root: OwnedFd, sources: Vec<Option<OwnedFd>>) -> Self {
-        Self::of(Room::new(root), sources, Known::default())
+        Self::of(RootDir::new(root), sources, Known::default())
     }
 
-    fn of(room: Room, sources: Vec<Option<OwnedFd>>, cgroups: Known) -> Self {
+    fn of(root_dir: RootDir, sources: Vec<Option<OwnedFd>>, cgroups: Known) -> Self {
         let (views, spent) = (Views::default(), Vec::new());
         let (fresh, parent, null, empty) = (None, None, None, None);
-        let (shared, roams, label, keeps_flags, rootfs) = (false, false, None, false, PathBuf::new());
+        let (shared, may_chdir, label, keeps_flags, rootfs) = (false, false, None, false, PathBuf::new());
         Self {
-            room,
+            root_dir,
             sources,
             fresh,
             parent,
@@ -156,7 +163,7 @@ impl Tree {
             shared,
             spent,
             cgroups,
-            roams,
+            may_chdir,
             label,
             rootfs,
             keeps_flags,
@@ -168,7 +175,7 @@ impl Tree {
         Self { keeps_flags: namespaces.has(Kind::User), rootfs: rootfs.to_owned(), ..self }
     }
 
-    /// The same with the `mountLabel` of the configuration, which a host without SELinux refuses.
+    /// Sets the SELinux `mountLabel`. Fails if a label is given but the host has no SELinux.
     pub fn labelled(self, label: Option<&String>) -> Result<Self> {
         match label.filter(|label| !label.is_empty()) {
             Some(label) if !selinux_is_there() => Err(lacking(("SELinux", "mountLabel", label))),
@@ -176,13 +183,14 @@ impl Tree {
         }
     }
 
-    /// Options of a file system that is made here for no entry of `mounts`.
+    /// Returns the mount options `own` plus the SELinux label, for a file system that the runtime
+    /// adds itself.
     pub fn options(&self, own: &[(&str, &str)]) -> Vec<(String, Option<String>)> {
         let label = self.label.as_deref().map(|label| ("context", label));
         own.iter().copied().chain(label).map(|(key, value)| (key.to_owned(), Some(value.to_owned()))).collect()
     }
 
-    /// Takes descriptors that are no longer needed.
+    /// Queues descriptors to be closed in a batch.
     pub fn spend(&mut self, fds: impl IntoIterator<Item = OwnedFd>) {
         self.spent.extend(fds);
         if self.spent.len() > SPENT_MAX {
@@ -190,22 +198,22 @@ impl Tree {
         }
     }
 
-    /// Closes what is spent.
+    /// Closes the queued descriptors.
     fn close_spent(&mut self) {
         close_all(std::mem::take(&mut self.spent));
     }
 
-    /// What is known about the cgroup mounts of the host.
+    /// Returns the cached information about the host's cgroup mounts.
     pub fn cgroups(&mut self) -> &mut Known {
         &mut self.cgroups
     }
 
-    /// The room paths are resolved in.
-    pub fn room(&self) -> &Room {
-        &self.room
+    /// Returns the handle that resolves paths inside the rootfs.
+    pub fn root_dir(&self) -> &RootDir {
+        &self.root_dir
     }
 
-    /// Makes one mount.
+    /// Creates and attaches one mount.
     pub fn mount(&mut self, wanted: &Mount) -> Result<()> {
         self.parent = None;
         let operation = || wanted.describe();
@@ -233,23 +241,27 @@ impl Tree {
         Ok(())
     }
 
-    /// A detached copy of what lies at a path of the host. Where the container has a user namespace, whose root may not walk to the
-    /// root file system, what is in it is looked for from there.
+    /// Returns a detached clone of the host path `path`. In a user namespace, paths inside the
+    /// rootfs are resolved from its descriptor, because the container's root may not have access to
+    /// its parents.
     fn source(&self, path: &str, recursive: bool) -> nix::Result<OwnedFd> {
         match Path::new(&clean(path)).strip_prefix(&self.rootfs).ok().and_then(Path::to_str) {
             Some(inside) if self.keeps_flags => {
-                let source = self.room.open(inside, libc::O_PATH)?;
+                let source = self.root_dir.open(inside, libc::O_PATH)?;
                 mount::clone_tree(source.as_fd(), b"", recursive)
             }
             _ => mount::clone_tree(AT_FDCWD, path.as_bytes(), recursive),
         }
     }
 
-    /// Makes an ordinary mount of a kernel's own file system with one call, on the directory itself whatever its path
-    /// leads to by then. False where that does not fit or fails: nothing was mounted, and the longer way knows why.
+    /// Fast path: mounts a simple virtual file system with one mount(2) call on the already opened
+    /// target directory.
+    ///
+    /// Returns `false`, with nothing mounted, if this does not apply or fails. The regular path
+    /// then reports any error.
     fn mount_at_once(&mut self, wanted: &Mount) -> bool {
         let Source::Filesystem { kind, source, options } = &wanted.source else { return false };
-        let plain = self.roams && (kind != "mqueue" || self.label.is_none());
+        let plain = self.may_chdir && (kind != "mqueue" || self.label.is_none());
         let Some((flags, options)) = at_once(wanted, kind, options).filter(|_| plain) else { return false };
         let Ok(target) = self.directory(&wanted.destination) else { return false };
         if fchdir(&target).is_err() || mount::mount_here(kind, source, flags, &options).is_err() {
@@ -259,27 +271,27 @@ impl Tree {
         let covered = self.views.covered(&wanted.destination);
         self.spend(covered);
         if kind == "tmpfs" && clean(&wanted.destination) == "/dev" {
-            let root = self.room.open(&wanted.destination, libc::O_PATH | libc::O_DIRECTORY);
+            let root = self.root_dir.open(&wanted.destination, libc::O_PATH | libc::O_DIRECTORY);
             self.fresh = root.ok().map(|root| (wanted.destination.clone(), root));
         }
         true
     }
 
-    /// The directory `path`, made with all its parents where it is missing.
+    /// Opens the directory `path`, creating it and its parents if missing.
     fn directory(&self, path: &str) -> nix::Result<OwnedFd> {
         let below =
             self.fresh.as_ref().and_then(|(base, root)| Some((path.strip_prefix(base)?.strip_prefix('/')?, root)));
         if let Some((name, root)) = below.filter(|(name, _)| !name.is_empty() && !name.contains('/')) {
-            // Only an attempt: what is found at the path afterwards counts.
+            // This is only a shortcut. The lookup below handles any failure.
             let _ = mkdirat(root, name, Mode::from_bits_truncate(0o755));
         }
-        self.room.directory(path, 0o755)
+        self.root_dir.directory(path, 0o755)
     }
 
-    /// Gives a detached mount its attributes and attaches it where it belongs.
+    /// Sets the attributes of a detached mount and attaches it at its destination.
     pub fn place(&mut self, wanted: &Mount, detached: &OwnedFd) -> Result<()> {
         let operation = || wanted.describe();
-        // A new file system got its attributes when it was mounted, unless it had to be filled first.
+        // New file systems already got their attributes from fsmount, except with `tmpcopyup`.
         if (wanted.is_bind() || wanted.copy_up) && (wanted.replaces_source_flags || !wanted.attr.is_empty()) {
             self.set_attributes(detached, wanted)?;
         }
@@ -300,18 +312,19 @@ impl Tree {
         set_propagation(detached, wanted)
     }
 
-    /// Gives a bind mount its attributes. As with runc they replace those of the source, be it on a disk that is mounted
-    /// `noexec`; where the kernel keeps the source's, only what was asked for by name has to change.
+    /// Sets the attributes of a bind mount. As in runc, they replace the source's flags, including
+    /// `noexec`. If the kernel has locked those flags, only the explicitly requested ones change.
     fn set_attributes(&self, detached: &OwnedFd, wanted: &Mount) -> Result<()> {
         const REPLACED: u64 =
             libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
         let mut asked = wanted.attr;
         if asked.clear & libc::MOUNT_ATTR__ATIME != 0 {
-            // A named setting of access times replaces the source's for directories too.
+            // An explicit atime option also overrides the source's `nodiratime`.
             asked.clear |= libc::MOUNT_ATTR_NODIRATIME & !asked.set;
         }
         let set = |attr| mount::setattr(detached.as_fd(), attr, false);
-        // Root of a user namespace can lift none. The source may have been opened by the host's root, for whom the kernel would.
+        // A user namespace must not clear locked flags. Check that here, because the kernel would
+        // allow it for a source that host root opened.
         if self.keeps_flags {
             refuse_lifting_locked_flags(detached, asked, wanted)?;
             return set(asked).during(|| wanted.describe());
@@ -328,21 +341,24 @@ impl Tree {
     fn cover(&mut self, wanted: &Mount, detached: &OwnedFd) -> Result<()> {
         let operation = || wanted.describe();
         if !is_directory(detached.as_fd()).during(operation)? {
-            return Err(Error::refusal(format!("mounts[{}].source", wanted.index), "is no directory, and / is one"));
+            return Err(Error::refusal(
+                format!("mounts[{}].source", wanted.index),
+                "must be a directory to be mounted on /",
+            ));
         }
         if self.shared {
             // The host must not see what is mounted in the new root, nor the new root itself.
             let private = Attr { propagation: libc::MS_PRIVATE, ..Attr::default() };
-            mount::setattr(self.room.root(), private, false).during(operation)?;
+            mount::setattr(self.root_dir.root(), private, false).during(operation)?;
             let slave = Attr { propagation: libc::MS_SLAVE, ..Attr::default() };
             mount::setattr(detached.as_fd(), slave, true).during(operation)?;
         }
-        mount::attach(detached.as_fd(), self.room.root()).during(operation)?;
+        mount::attach(detached.as_fd(), self.root_dir.root()).during(operation)?;
         set_propagation(detached, wanted)?;
         let covered = self.views.covered("/");
         self.spend(covered);
         (self.fresh, self.parent) = (None, None);
-        self.room = Room::new(detached.try_clone().during(operation)?);
+        self.root_dir = RootDir::new(detached.try_clone().during(operation)?);
         Ok(())
     }
 
@@ -360,16 +376,18 @@ impl Tree {
         let made = filesystem(kind, source, with_mode.as_deref().unwrap_or(options), attr, &mut spent);
         self.spend(spent);
         match made {
-            // Only the owner of the network (IPC) namespace may mount its view; the host's is what there is to see.
+            // Mounting sysfs or mqueue requires owning the network or IPC namespace. Bind the
+            // host's instead.
             Err(Error::Failed { errno: libc::EPERM, .. }) if kind == "sysfs" => self.instead("/sys", wanted),
             Err(Error::Failed { errno: libc::EPERM, .. }) if kind == "mqueue" => self.instead("/dev/mqueue", wanted),
-            // Its file system is older than this mount, and takes no label as an option.
+            // The mqueue superblock already exists, so the label cannot be passed as a mount
+            // option.
             Ok(detached) if kind == "mqueue" => {
                 self.label_root(&detached).during(|| format!("label {}", wanted.destination))?;
                 Ok(detached)
             }
             Ok(detached) if wanted.copy_up => {
-                if let Ok(old) = self.room.open(&wanted.destination, libc::O_RDONLY | libc::O_DIRECTORY) {
+                if let Ok(old) = self.root_dir.open(&wanted.destination, libc::O_RDONLY | libc::O_DIRECTORY) {
                     super::super::copy_up::copy(&old, &detached)
                         .during(|| format!("copy {} into its tmpfs", wanted.destination))?;
                 }
@@ -383,7 +401,8 @@ impl Tree {
         }
     }
 
-    /// Gives the root of a mount the label that the container may use, where the policy lets it have one.
+    /// Sets the container's SELinux label on the root of a mount, if the policy supports labels
+    /// there.
     fn label_root(&self, detached: &OwnedFd) -> nix::Result<()> {
         let Some(label) = &self.label else { return Ok(()) };
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
@@ -394,12 +413,13 @@ impl Tree {
         }
     }
 
-    /// The permissions of the directory that a tmpfs without any of its own covers: what was private stays private.
+    /// For a tmpfs without a `mode` option, returns the mode of the directory it covers, so that a
+    /// private directory stays private.
     fn covered_mode(&self, wanted: &Mount, kind: &str, options: &[(String, Option<String>)]) -> Option<String> {
         if kind != "tmpfs" || options.iter().any(|(key, _)| key == "mode") {
             return None;
         }
-        let covered = self.room.open(&wanted.destination, libc::O_PATH | libc::O_DIRECTORY).ok()?;
+        let covered = self.root_dir.open(&wanted.destination, libc::O_PATH | libc::O_DIRECTORY).ok()?;
         stat(covered.as_fd()).ok().map(|found| format!("{:o}", found.st_mode & 0o7777))
     }
 
@@ -409,15 +429,16 @@ impl Tree {
         Ok(tree)
     }
 
-    /// The directory or file a mount goes on, made where it is missing.
+    /// Opens the mount point, creating the directory or file if missing.
     fn target(&self, wanted: &Mount, detached: &OwnedFd) -> Result<OwnedFd> {
         let path = &wanted.destination;
         let operation = || wanted.describe();
         if let Source::Filesystem { kind, .. } = &wanted.source
             && is_kernel_view(kind)
         {
-            // An image that turns /proc into a link would make later writes to it go elsewhere (CVE-2019-18837).
-            return match self.room.plain_directory(&clean(path), 0o755) {
+            // An image that turns /proc into a link would make later writes to it go elsewhere
+            // (CVE-2019-18837).
+            return match self.root_dir.plain_directory(&clean(path), 0o755) {
                 Err(Errno::ELOOP) => Err(Error::refusal(
                     format!("mounts[{}].destination", wanted.index),
                     format!("filesystem {kind:?} must be mounted on ordinary directory, and {path} is a symbolic link"),
@@ -425,34 +446,35 @@ impl Tree {
                 found => found.during(operation),
             };
         }
-        if wanted.is_bind() && super::super::room::is_directory(detached.as_fd()).is_ok_and(|is| !is) {
-            return self.room.file(path).during(operation);
+        if wanted.is_bind() && super::super::root_dir::is_directory(detached.as_fd()).is_ok_and(|is| !is) {
+            return self.root_dir.file(path).during(operation);
         }
         if clean(path) == "/proc" {
             let kind = fstatfs(detached).during(operation)?.filesystem_type();
             if kind != PROC_SUPER_MAGIC {
-                return Err(Error::refusal(format!("mounts[{}].source", wanted.index), "is no procfs"));
+                return Err(Error::refusal(format!("mounts[{}].source", wanted.index), "is not a procfs"));
             }
         }
         self.directory(path).during(operation)
     }
 
-    /// The parent directory and the last part of a path in `/dev`.
+    /// Returns the parent directory of `path` and its last component. The directory is cached for
+    /// the next call.
     fn parent<'a>(&mut self, path: &'a str) -> nix::Result<(&OwnedFd, &'a str)> {
         let (directory, name) = path.rsplit_once('/').ok_or(Errno::EINVAL)?;
         if name.is_empty() || name == ".." {
             return Err(Errno::EINVAL);
         }
         if self.parent.as_ref().is_none_or(|(known, _)| known != directory) {
-            self.parent = Some((directory.to_owned(), self.room.directory(directory, 0o755)?));
+            self.parent = Some((directory.to_owned(), self.root_dir.directory(directory, 0o755)?));
         }
         Ok((&self.parent.as_ref().expect("set two lines above").1, name))
     }
 
-    /// Makes one device node.
+    /// Creates a device node.
     pub fn device(&mut self, node: &Node) -> Result<()> {
-        let operation = || format!("make the device {}", node.path);
-        // A fifo can be made without any privilege, and one of the host has nothing to do with it.
+        let operation = || format!("create the device {}", node.path);
+        // Never bind a fifo from the host. Creating one needs no privileges.
         if node.bind && node.kind != libc::S_IFIFO {
             return self.bind_device(node).during(operation);
         }
@@ -471,7 +493,8 @@ impl Tree {
                 unlinkat(parent, name, UnlinkatFlags::NoRemoveDir).during(operation)?;
                 mknodat(parent, name, kind, mode, number).during(operation)?;
             }
-            // No CAP_MKNOD here, as in a container: the host's node will do.
+            // Without CAP_MKNOD, for example when nested in a container, bind the host's node
+            // instead.
             Err(Errno::EPERM) if node.kind != libc::S_IFIFO => return self.bind_device(node).during(operation),
             Err(errno) => return Err(errno).during(operation),
         }
@@ -489,13 +512,13 @@ impl Tree {
         if found.st_mode & libc::S_IFMT != node.kind || found.st_rdev != makedev(node.major, node.minor) {
             return Err(Errno::ENODEV);
         }
-        let target = self.room.file(&node.path)?;
+        let target = self.root_dir.file(&node.path)?;
         mount::attach(detached.as_fd(), target.as_fd())
     }
 
-    /// Makes one symbolic link.
+    /// Creates a symlink.
     pub fn link(&mut self, target: &str, path: &str, replace: bool) -> Result<()> {
-        let operation = || format!("make the link {path}");
+        let operation = || format!("create the link {path}");
         let (parent, name) = self.parent(path).during(operation)?;
         match symlinkat(target, parent, name) {
             Err(Errno::EEXIST) if replace && readlinkat(parent, name).is_ok_and(|there| there == target) => Ok(()),
@@ -508,26 +531,26 @@ impl Tree {
         }
     }
 
-    /// Makes the working directory, unless it is there.
+    /// Creates the working directory if it is missing.
     pub fn working_directory(&self, path: &str) -> Result<()> {
         if path == "/" {
             return Ok(());
         }
-        self.room.directory(path, 0o755).map(drop).during(|| format!("make the working directory {path}"))
+        self.root_dir.directory(path, 0o755).map(drop).during(|| format!("create the working directory {path}"))
     }
 
-    /// What is at `path`, unless nothing is.
+    /// Opens `path`, or returns `None` if it does not exist.
     fn there(&mut self, path: &str) -> nix::Result<Option<OwnedFd>> {
-        match self.views.open(path).unwrap_or_else(|| self.room.open(path, libc::O_PATH)) {
+        match self.views.open(path).unwrap_or_else(|| self.root_dir.open(path, libc::O_PATH)) {
             Err(Errno::ENOENT | Errno::ENOTDIR) => Ok(None),
             found => found.map(Some),
         }
     }
 
-    /// Makes the mount at `path` read-only, once nothing more has to be made there.
+    /// Makes the mount at `path` read-only. Call this after creating everything inside it.
     pub fn readonly_mount(&mut self, path: &str) -> Result<()> {
         let operation = || format!("make the mount on {path} read-only");
-        let root = self.room.open(path, libc::O_PATH | libc::O_DIRECTORY).during(operation)?;
+        let root = self.root_dir.open(path, libc::O_PATH | libc::O_DIRECTORY).during(operation)?;
         mount::setattr(root.as_fd(), RDONLY, false).during(operation)?;
         self.spend([root]);
         Ok(())
@@ -545,7 +568,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Hides one path: a directory under an empty one, a file under `/dev/null`.
+    /// Masks a path by mounting an empty tmpfs over a directory, or `/dev/null` over a file.
     pub fn masked_path(&mut self, path: &str) -> Result<()> {
         let operation = || format!("mask {path}");
         let Some(target) = self.there(path).during(operation)? else { return Ok(()) };
@@ -573,7 +596,8 @@ impl Tree {
         Ok(())
     }
 
-    /// The host's `/dev/null`: the device itself, whatever a root file system holds under that name (CVE-2025-31133).
+    /// Returns the host's verified `/dev/null`. The one in the rootfs cannot be trusted
+    /// (CVE-2025-31133).
     fn null(&mut self) -> nix::Result<&OwnedFd> {
         if self.null.is_none() {
             let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
@@ -589,12 +613,12 @@ impl Tree {
 
     /// Makes the mount of the root read-only.
     pub fn readonly_root(&self) -> Result<()> {
-        mount::setattr(self.room.root(), RDONLY, false).during(|| "make the root file system read-only")
+        mount::setattr(self.root_dir.root(), RDONLY, false).during(|| "make the root file system read-only")
     }
 
-    /// Makes the root file system `/`, and the current directory.
+    /// Switches the root and the current directory to the rootfs.
     pub fn enter(&mut self, entry: Entry) -> Result<()> {
-        self.views.check(&self.room)?;
+        self.views.check(&self.root_dir)?;
         self.spent.extend(self.views.take());
         let directories = [self.parent.take(), self.fresh.take()].map(|known| known.map(|(_, fd)| fd));
         self.spent.extend([self.null.take(), self.empty.take()].into_iter().chain(directories).flatten());
@@ -604,12 +628,12 @@ impl Tree {
                 let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
                 let old = self.shared.then(|| nix::fcntl::open("/", flags, Mode::empty()));
                 let old = old.transpose().during(|| "open the host's root")?;
-                fchdir(self.room.root()).during(|| "enter the root file system")?;
+                fchdir(self.root_dir.root()).during(|| "enter the root file system")?;
                 mount::pivot_root_here().during(|| "pivot_root")?;
                 if let Some(old) = old {
                     // Unmounting a shared tree would unmount the host's.
                     let slave = Attr { propagation: libc::MS_SLAVE, ..Attr::default() };
-                    mount::setattr(old.as_fd(), slave, true).during(|| "part with the host's mounts")?;
+                    mount::setattr(old.as_fd(), slave, true).during(|| "stop propagation to the host's mounts")?;
                 }
                 nix::mount::umount2(".", nix::mount::MntFlags::MNT_DETACH).during(|| "unmount the host's root")?;
                 nix::unistd::chdir("/").during(|| "enter /")
@@ -617,33 +641,36 @@ impl Tree {
             Entry::Move => {
                 let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
                 let slash = nix::fcntl::open("/", flags, Mode::empty()).during(|| "open the host's root")?;
-                self.part_with_kernel_views()?;
-                mount::attach(self.room.root(), slash.as_fd()).during(|| "move the root file system over /")?;
+                self.unmount_host_views()?;
+                mount::attach(self.root_dir.root(), slash.as_fd()).during(|| "move the root file system over /")?;
                 self.chroot()
             }
             Entry::Chroot => self.chroot(),
         }
     }
 
-    /// Takes away every procfs and sysfs of the host. Moving the root only covers the host's tree: its whole views of the
-    /// kernel would stay in the mount namespace, and with one of them there a nested user namespace of the container may
-    /// mount another, without what is masked and read-only in the container's.
-    fn part_with_kernel_views(&self) -> Result<()> {
+    /// Unmounts all procfs and sysfs mounts of the host.
+    ///
+    /// Without pivot_root, they would stay in the mount namespace. The kernel would then let a
+    /// nested user namespace mount a new instance, bypassing the container's masked and read-only
+    /// paths.
+    fn unmount_host_views(&self) -> Result<()> {
         let mounts = super::super::procfs::read_file("/proc/self/mountinfo")?;
-        let rootfs = std::fs::read_link(format!("/proc/self/fd/{}", self.room.root().as_raw_fd()));
+        let rootfs = std::fs::read_link(format!("/proc/self/fd/{}", self.root_dir.root().as_raw_fd()));
         let rootfs = rootfs.during(|| "find the root file system among the mounts")?;
         for path in kernel_views(&mounts, &rootfs).iter().rev() {
-            let operation = || format!("take away the host's {}", path.display());
+            let operation = || format!("unmount the host's {}", path.display());
             let bytes = path.as_os_str().as_encoded_bytes();
             let private = Attr { propagation: libc::MS_PRIVATE, ..Attr::default() };
             match mount::setattr_path(bytes, private, false) {
-                // Hidden below another mount, or gone with the one above it.
+                // The mount is covered by another one, or was detached with its parent.
                 Err(Errno::EINVAL | Errno::ENOENT) => continue,
                 answer => answer.during(operation)?,
             }
             let flags = nix::mount::MntFlags::MNT_DETACH | nix::mount::MntFlags::UMOUNT_NOFOLLOW;
             match nix::mount::umount2(path, flags) {
-                // Locked: it came from the host into a user namespace of the container's. Covered at least.
+                // Mounts inherited into a user namespace are locked. Cover it with an empty tmpfs
+                // instead.
                 Err(Errno::EINVAL | Errno::EPERM) => {
                     let empty = filesystem("tmpfs", "tmpfs", &[], libc::MOUNT_ATTR_RDONLY, &mut Vec::new())?;
                     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
@@ -657,13 +684,14 @@ impl Tree {
     }
 
     fn chroot(&self) -> Result<()> {
-        fchdir(self.room.root()).during(|| "enter the root file system")?;
+        fchdir(self.root_dir.root()).during(|| "enter the root file system")?;
         nix::unistd::chroot(".").during(|| "chroot")?;
         nix::unistd::chdir("/").during(|| "enter /")
     }
 }
 
-/// Refuses attributes that contradict those of a bind mount's source, which nobody may lift in a user namespace.
+/// Rejects attributes that would change a locked flag of the bind mount's source, which is not
+/// allowed in a user namespace.
 fn refuse_lifting_locked_flags(source: &OwnedFd, asked: Attr, wanted: &Mount) -> Result<()> {
     use nix::sys::statvfs::{FsFlags, fstatvfs};
     const LOCKED: [(u64, FsFlags, &str); 4] = [
@@ -687,7 +715,7 @@ fn refuse_lifting_locked_flags(source: &OwnedFd, asked: Attr, wanted: &Mount) ->
     Err(Error::Failed { operation, errno: libc::EPERM })
 }
 
-/// Sets how a mount that is attached and its source see each other.
+/// Applies the propagation options to an attached mount.
 fn set_propagation(attached: &OwnedFd, wanted: &Mount) -> Result<()> {
     wanted.propagation.iter().try_for_each(|propagation| {
         mount::setattr(attached.as_fd(), propagation.attr(), propagation.recursive)
@@ -695,7 +723,7 @@ fn set_propagation(attached: &OwnedFd, wanted: &Mount) -> Result<()> {
     })
 }
 
-/// Whether a file system of this kind shows the kernel and its host.
+/// Returns `true` for procfs and sysfs, which expose kernel state.
 fn is_kernel_view(kind: &str) -> bool {
     matches!(kind, "proc" | "sysfs")
 }
@@ -711,7 +739,7 @@ fn kernel_views(mountinfo: &str, rootfs: &Path) -> Vec<PathBuf> {
     mountinfo.lines().filter_map(view).collect()
 }
 
-/// A path as it was before the kernel wrote blanks in it as `\040`.
+/// Decodes mountinfo's octal escapes, such as `\040` for a space.
 fn unescaped(text: &str) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -725,12 +753,12 @@ fn unescaped(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// File systems of the kernel's own that are the same whichever way they are mounted. procfs is not among them: its mount
-/// has to be held by a descriptor.
+/// File systems eligible for the mount(2) fast path. procfs is excluded because [`Views`] needs a
+/// descriptor for its mount.
 const AT_ONCE: [&str; 3] = ["tmpfs", "devpts", "mqueue"];
 
-/// Attributes of a mount with their flag of mount(2). A read-only one is not among them: mount(2) would make the file
-/// system itself read-only, for everybody who shares it.
+/// Mount attributes and their mount(2) flags. Read-only is excluded, because mount(2) would apply
+/// it to the superblock and so to all its mounts.
 const FLAGS: [(u64, libc::c_ulong); 7] = [
     (libc::MOUNT_ATTR_NOSUID, libc::MS_NOSUID),
     (libc::MOUNT_ATTR_NODEV, libc::MS_NODEV),
@@ -741,7 +769,8 @@ const FLAGS: [(u64, libc::c_ulong); 7] = [
     (libc::MOUNT_ATTR_NOSYMFOLLOW, 256),
 ];
 
-/// The flags and the options of mount(2) for a mount that it can make just as well.
+/// Returns the flags and option string for mount(2), or `None` if that call cannot express the
+/// mount.
 fn at_once(wanted: &Mount, kind: &str, options: &[(String, Option<String>)]) -> Option<(libc::c_ulong, String)> {
     let plain = !wanted.copy_up && wanted.recursive_attr.is_empty() && wanted.propagation.is_empty();
     let in_proc = clean(&wanted.destination) == "/proc";
@@ -759,7 +788,8 @@ fn at_once(wanted: &Mount, kind: &str, options: &[(String, Option<String>)]) -> 
     let mut text = String::new();
     for (key, value) in options {
         let words = [Some(key), value.as_ref()];
-        // A comma would part the text elsewhere; words like these are flags that mount(2) takes in another way.
+        // Commas and quotes would break the option string, and mount(2) expects superblock options
+        // as flags.
         if words.into_iter().flatten().any(|word| word.contains([',', '"', '\\'])) || SUPERBLOCK.contains(&key.as_str())
         {
             return None;
@@ -770,14 +800,15 @@ fn at_once(wanted: &Mount, kind: &str, options: &[(String, Option<String>)]) -> 
             None => text.push_str(&format!("{comma}{key}")),
         }
     }
-    // mount(2) takes one page.
+    // mount(2) limits the option string to one page.
     (left == 0 && text.len() < 4000).then_some((flags, text))
 }
 
-/// Options that are of every file system.
+/// Generic options that apply to every file system type.
 const SUPERBLOCK: [&str; 9] = ["ro", "rw", "sync", "async", "dirsync", "lazytime", "nolazytime", "mand", "source"];
 
-/// A detached mount of a new file system. What it was made with goes to `spent`.
+/// Creates a file system and returns it as a detached mount. Pushes the fsopen descriptor to
+/// `spent`.
 pub fn filesystem(
     kind: &str,
     source: &str,
@@ -810,7 +841,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_one_call_cannot_say_is_mounted_the_longer_way() {
+    fn the_fast_path_skips_mounts_it_cannot_express() {
         let option = |key: &str, value: Option<&str>| (key.to_owned(), value.map(str::to_owned));
         let source = Source::Filesystem { kind: "tmpfs".into(), source: "tmpfs".into(), options: Vec::new() };
         let with = |set| Mount { attr: Attr { set, ..Attr::default() }, ..Mount::plain(1, "/dev", source.clone()) };
@@ -835,7 +866,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hosts_views_of_the_kernel_are_found_and_the_containers_are_not() {
+    fn only_host_procfs_and_sysfs_mounts_are_listed() {
         let info = "20 1 0:19 / /sys rw - sysfs sysfs rw\n21 1 0:20 / /proc rw,nosuid shared:5 - proc proc rw\n\
                     22 1 0:21 / /my\\040proc rw - proc proc rw\n23 1 0:22 / /b/rootfs/proc rw - proc proc rw\n\
                     24 1 0:23 / /dev rw - devtmpfs d rw\n";

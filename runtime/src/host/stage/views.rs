@@ -1,41 +1,40 @@
-//! The procfs and sysfs of a container under construction, held by their own descriptors.
+//! Tracks the container's procfs and sysfs mounts ("views") by descriptor during setup.
 //!
-//! Who can write the root file system from elsewhere can move `/proc` away between its mount and the masks, and put a
-//! directory that looks like it in its place. What has to be hidden or read-only is therefore looked for from the mount
-//! itself: it is covered wherever that has come to be. In the end the path must still lead to the mount, else the start
-//! is refused.
+//! An attacker who can write to the rootfs could replace `/proc` with a look-alike after it is
+//! mounted but before paths are masked. Masked and read-only paths are therefore resolved from the
+//! mount's descriptor. A final check fails the start if the path no longer leads to that mount.
 
 use std::os::fd::{AsFd, OwnedFd};
 
 use nix::errno::Errno;
 
-use super::super::room::Room;
-use super::super::sys::mount::whereabouts;
+use super::super::root_dir::RootDir;
+use super::super::sys::mount::file_id;
 use super::super::sys::open::openat2;
 use crate::error::{During, Error, Result};
 use crate::plan::mounts::clean;
 
-/// Every procfs and sysfs that was mounted and is not covered, the last one last.
+/// The procfs and sysfs mounts that are still visible, in mount order.
 #[derive(Debug, Default)]
 pub(super) struct Views(Vec<View>);
 
 #[derive(Debug)]
 struct View {
-    /// Where it was mounted.
+    /// The mount point.
     point: String,
     /// The root of the mount.
     root: OwnedFd,
-    /// Whether something below it was looked for.
+    /// True if a path was resolved through this mount.
     used: bool,
 }
 
 impl Views {
-    /// Remembers the file system with this root at `destination`.
+    /// Records the mount with descriptor `root` at `destination`.
     pub(super) fn add(&mut self, destination: &str, root: OwnedFd) {
         self.0.push(View { point: clean(destination), root, used: false });
     }
 
-    /// Takes those that a new mount on `destination` covers.
+    /// Removes and returns the mounts that a new mount on `destination` covers.
     pub(super) fn covered(&mut self, destination: &str) -> Vec<OwnedFd> {
         if self.0.is_empty() {
             return Vec::new();
@@ -44,8 +43,8 @@ impl Views {
         self.0.extract_if(.., |view| below(&view.point, &path).is_some()).map(|view| view.root).collect()
     }
 
-    /// What is at `path` in the view mounted above it, if one is. A path with `..` may lead anywhere and is in none, and a
-    /// view is not in itself.
+    /// Opens `path` through the tracked mount that contains it. Returns `None` if there is no such
+    /// mount, if `path` is the mount point itself, or if it contains `..`.
     pub(super) fn open(&mut self, path: &str) -> Option<nix::Result<OwnedFd>> {
         if path.split('/').any(|part| part == "..") {
             return None;
@@ -58,19 +57,19 @@ impl Views {
         Some(openat2(view.root.as_fd(), rest.as_bytes(), libc::O_PATH, 0, rules))
     }
 
-    /// Fails where the path of a view in which something was looked for leads to another mount by now, be it one of the
-    /// same file system.
-    pub(super) fn check(&self, room: &Room) -> Result<()> {
+    /// Checks that each used mount is still at its path. Another mount of the same file system
+    /// counts as a mismatch.
+    pub(super) fn check(&self, root_dir: &RootDir) -> Result<()> {
         for view in self.0.iter().filter(|view| view.used) {
             let operation = || format!("examine {}", view.point);
-            // What a link leads to is only compared, never used.
-            let there = match whereabouts(room.root(), view.point.trim_start_matches('/')) {
+            // Following symlinks is safe here, because the result is only compared.
+            let there = match file_id(root_dir.root(), view.point.trim_start_matches('/')) {
                 Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => None,
                 found => Some(found.during(operation)?),
             };
-            if there != Some(whereabouts(view.root.as_fd(), "").during(operation)?) {
+            if there != Some(file_id(view.root.as_fd(), "").during(operation)?) {
                 return Err(Error::state(format!(
-                    "{} is no longer what was mounted there: somebody who can write the root file system has replaced it",
+                    "{} is no longer what was mounted there: another process replaced it during setup",
                     view.point
                 )));
             }
@@ -78,13 +77,13 @@ impl Views {
         Ok(())
     }
 
-    /// The descriptors, once all is done.
+    /// Removes and returns all mount descriptors.
     pub(super) fn take(&mut self) -> impl Iterator<Item = OwnedFd> + use<> {
         std::mem::take(&mut self.0).into_iter().map(|view| view.root)
     }
 }
 
-/// What of `path` is below `point`; both are clean. Empty for the point itself.
+/// Returns `path` relative to `point`, or `None` if it lies outside. Both must be normalized.
 fn below<'a>(path: &'a str, point: &str) -> Option<&'a str> {
     if point == "/" {
         return Some(&path[1..]);
@@ -98,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_below_a_point_is_told_by_whole_names() {
+    fn below_compares_whole_path_components() {
         assert_eq!(below("/proc/kcore", "/proc"), Some("kcore"));
         assert_eq!(below("/proc", "/proc"), Some(""));
         assert_eq!(below("/process", "/proc"), None);
@@ -107,24 +106,24 @@ mod tests {
     }
 
     #[test]
-    fn a_view_is_asked_until_it_is_covered() {
+    fn paths_resolve_through_a_mount_until_it_is_covered() {
         let folder = std::env::temp_dir().join(format!("shoal-views-{}", std::process::id()));
         std::fs::create_dir_all(folder.join("proc/sys")).expect("writable");
         let open = |path: &str| {
             let flags = nix::fcntl::OFlag::O_PATH | nix::fcntl::OFlag::O_CLOEXEC;
             nix::fcntl::open(&folder.join(path), flags, nix::sys::stat::Mode::empty()).expect("it is there")
         };
-        let (room, mut views) = (Room::new(open("")), Views::default());
+        let (root_dir, mut views) = (RootDir::new(open("")), Views::default());
         views.add("/./proc/", open("proc"));
-        views.check(&room).expect("nothing was looked for");
+        views.check(&root_dir).expect("nothing was looked for");
         assert!(views.open("/proc/sys").expect("below").is_ok());
         assert_eq!(views.open("/proc/none").expect("below").err(), Some(Errno::ENOENT));
         assert!(["/proc/../etc", "/sys", "/proc"].iter().all(|path| views.open(path).is_none()));
-        views.check(&room).expect("it is still there");
+        views.check(&root_dir).expect("it is still there");
         std::fs::rename(folder.join("proc"), folder.join("elsewhere")).expect("ours");
-        assert!(views.check(&room).is_err());
+        assert!(views.check(&root_dir).is_err());
         std::fs::create_dir_all(folder.join("proc/sys")).expect("writable");
-        assert!(views.check(&room).is_err(), "a look-alike");
+        assert!(views.check(&root_dir).is_err(), "a look-alike");
         assert!(views.covered("/proc/sys").is_empty());
         assert_eq!(views.covered("/").len(), 1);
         assert!(views.open("/proc/sys").is_none());

@@ -1,7 +1,7 @@
-//! Waiting for a container's lock, never for ever.
+//! Waits for a container's lock with a timeout. Errors name the process that holds it.
 //!
-//! In: an attempt that does not wait. Out: what it gave, or a refusal that names the process in the way. A command that
-//! a hook runs on its own container waits for one that waits for the hook: that is refused at once.
+//! A hook that runs a command on its own container would deadlock with the lock holder. This case
+//! is detected and fails early.
 
 use std::time::{Duration, Instant};
 
@@ -10,44 +10,45 @@ use nix::errno::Errno;
 use super::super::procfs::read_file;
 use crate::error::Error;
 
-/// How long another command may hold the lock before this one gives up.
+/// Timeout for acquiring the lock.
 const WAIT: Duration = Duration::from_secs(10);
 
 /// The longest pause between two attempts.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 
-/// How many generations of processes are looked through for the lock's holder.
+/// Maximum number of ancestor processes to compare with the lock holder.
 const ANCESTORS_MAX: usize = 64;
 
-/// Why the lock was not taken.
+/// The reason why the lock could not be acquired.
 #[derive(Debug)]
 pub(super) enum Refused {
     /// Locking itself failed.
     Failed(Errno),
-    /// This process was started, directly or not, by the holder, who waits for it.
+    /// An ancestor process holds the lock and is waiting for this process.
     Ancestor(i32),
-    /// The time is over.
+    /// The wait timed out. Holds the pid of the lock holder, if known.
     TimedOut(Option<i32>),
 }
 
 impl Refused {
-    /// The error to show; `operation` says what was wanted.
+    /// Converts this to a user-facing error. `operation` describes the attempted action.
     pub(super) fn into_error(self, operation: impl FnOnce() -> String) -> Error {
         match self {
             Self::Failed(errno) => Error::Failed { operation: operation(), errno: errno as i32 },
             Self::Ancestor(pid) => Error::state(format!(
                 "the container is in use by process {pid}, which has started this command and waits for it; \
-                 use it after that has ended"
+                 try again after that process exits"
             )),
             Self::TimedOut(pid) => {
                 let who = pid.map_or_else(|| "another command".into(), |pid| format!("process {pid}"));
-                Error::state(format!("the container is in use by {who}; try again when that has ended, or end it"))
+                Error::state(format!("the container is in use by {who}; try again after it exits, or kill it"))
             }
         }
     }
 }
 
-/// Repeats `attempt` (which answers `EWOULDBLOCK` while the file `inode` is locked) until it succeeds or the time is over.
+/// Retries `attempt` while it returns `EWOULDBLOCK`, until the timeout. `inode` identifies the
+/// locked file, to look up its holder.
 pub(super) fn wait<T>(inode: impl Fn() -> u64, attempt: impl FnMut() -> nix::Result<T>) -> Result<T, Refused> {
     wait_for(inode, WAIT, attempt)
 }
@@ -68,7 +69,7 @@ fn wait_for<T>(
         }
         let now = Instant::now();
         let end = *deadline.get_or_insert(now + time);
-        // Looked at after a while: most commands are over before.
+        // Look up the holder only after several retries, since most commands finish sooner.
         if pause >= PAUSE_MAX || now >= end {
             let holder = holder(inode());
             if let Some(pid) = holder.filter(|pid| is_ancestor(*pid)) {
@@ -83,19 +84,20 @@ fn wait_for<T>(
     }
 }
 
-/// The process that holds a lock of the kind flock(2) on the file `inode`, as far as it can be seen from here.
+/// Returns the pid that holds a flock(2) on `inode`, according to `/proc/locks`.
 fn holder(inode: u64) -> Option<i32> {
     let suffix = format!(":{inode}");
     read_file("/proc/locks").ok()?.lines().find_map(|line| {
         let mut fields = line.split_ascii_whitespace();
-        // `1: FLOCK ADVISORY WRITE 1234 00:1a:5678 0 EOF`; those who wait have `->` after the number.
+        // Holders look like `1: FLOCK ADVISORY WRITE 1234 00:1a:5678 0 EOF`. Waiters have `->`
+        // after the number.
         (fields.nth(1)? == "FLOCK").then_some(())?;
         let pid = fields.nth(2)?.parse::<i32>().ok()?;
         fields.next()?.ends_with(&suffix).then_some(pid)
     })
 }
 
-/// Whether `pid` is this process, its parent, or the parent of one of those.
+/// Returns `true` if `pid` is this process or one of its ancestors.
 fn is_ancestor(pid: i32) -> bool {
     let mut here = i32::try_from(std::process::id()).unwrap_or(0);
     for _ in 0..ANCESTORS_MAX {
@@ -112,7 +114,7 @@ fn is_ancestor(pid: i32) -> bool {
 
 fn parent_of(pid: i32) -> Option<i32> {
     let text = read_file(&format!("/proc/{pid}/stat")).ok()?;
-    // State, then the parent, behind the name in parentheses.
+    // The parent pid is the second field after the parenthesized name.
     text[text.rfind(')')? + 1..].split_ascii_whitespace().nth(1)?.parse().ok()
 }
 
@@ -152,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_ancestors_are_known() {
+    fn ancestors_of_this_process_are_recognized() {
         let own = i32::try_from(std::process::id()).unwrap();
         assert!(is_ancestor(own));
         assert!(is_ancestor(parent_of(own).unwrap()));

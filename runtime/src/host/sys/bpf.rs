@@ -1,4 +1,5 @@
-//! bpf(2): loads a device program and attaches it to a cgroup. `libc` has neither the constants nor the union.
+//! bpf(2): loads a device program and attaches it to a cgroup. `libc` has neither the constants nor
+//! the union.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
@@ -15,11 +16,10 @@ const BPF_CGROUP_DEVICE: u32 = 6;
 const BPF_F_ALLOW_MULTI: u32 = 2;
 const BPF_F_REPLACE: u32 = 4;
 
-/// More programs on one cgroup than the kernel accepts (`BPF_CGROUP_MAX_PROGS` is 64).
+/// The kernel's limit on programs per cgroup (`BPF_CGROUP_MAX_PROGS`).
 const PROGRAMS_MAX: usize = 64;
 
-/// Where `name` stands in `struct bpf_prog_info`: after type, id, tag, two lengths, two pointers, load time, uid,
-/// the number of maps and the pointer to them.
+/// Byte offset of `name` in `struct bpf_prog_info`.
 const INFO_NAME_AT: usize = 64;
 const INFO_BYTES: usize = 80;
 
@@ -86,8 +86,9 @@ fn address<T>(data: *const T) -> u64 {
 
 /// Calls bpf(2) with one of the structs above, each a prefix of `union bpf_attr`.
 fn call<T>(command: libc::c_int, attributes: &mut T) -> io::Result<libc::c_long> {
-    // SAFETY: `attributes` is a live, exclusively borrowed struct whose size is passed along; every pointer inside it
-    // was made by the caller in this file from data that outlives the call. The kernel treats missing tail fields as 0.
+    // SAFETY: `attributes` is a live, exclusively borrowed struct whose size is passed along; every
+    // pointer inside it was made by the caller in this file from data that outlives the call. The
+    // kernel treats missing tail fields as 0.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(attributes), size_of::<T>()) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
@@ -113,7 +114,7 @@ pub fn load_device_program(instructions: &[u64], name: &str) -> io::Result<Owned
     call(BPF_PROG_LOAD, &mut attributes).map(new_fd)
 }
 
-/// Adds a program to those of a cgroup.
+/// Attaches a program to a cgroup, keeping any existing ones.
 pub fn attach(cgroup: &impl AsFd, program: &impl AsFd) -> io::Result<()> {
     let mut attributes = Attach {
         target_fd: number(cgroup),
@@ -125,7 +126,7 @@ pub fn attach(cgroup: &impl AsFd, program: &impl AsFd) -> io::Result<()> {
     call(BPF_PROG_ATTACH, &mut attributes).map(drop)
 }
 
-/// Puts a program in the place of another in one step (since Linux 5.6).
+/// Atomically replaces the attached program `old` (Linux 5.6+).
 pub fn replace(cgroup: &impl AsFd, program: &impl AsFd, old: &impl AsFd) -> io::Result<()> {
     let mut attributes = Attach {
         target_fd: number(cgroup),
@@ -137,7 +138,7 @@ pub fn replace(cgroup: &impl AsFd, program: &impl AsFd, old: &impl AsFd) -> io::
     call(BPF_PROG_ATTACH, &mut attributes).map(drop)
 }
 
-/// Takes a program off a cgroup.
+/// Detaches a program from a cgroup.
 pub fn detach(cgroup: &impl AsFd, program: &impl AsFd) -> io::Result<()> {
     let mut attributes = Attach {
         target_fd: number(cgroup),
@@ -148,7 +149,7 @@ pub fn detach(cgroup: &impl AsFd, program: &impl AsFd) -> io::Result<()> {
     call(BPF_PROG_DETACH, &mut attributes).map(drop)
 }
 
-/// The ids of the device programs attached to this very cgroup.
+/// Returns the ids of the device programs attached directly to a cgroup.
 pub fn attached(cgroup: &impl AsFd) -> io::Result<Vec<u32>> {
     let mut ids = [0u32; PROGRAMS_MAX];
     let mut attributes = Query {
@@ -168,7 +169,7 @@ pub fn program_by_id(id: u32) -> io::Result<OwnedFd> {
     call(BPF_PROG_GET_FD_BY_ID, &mut ById { id, ..ById::default() }).map(new_fd)
 }
 
-/// The name a program was loaded with.
+/// Returns the name of a loaded program.
 pub fn program_name(program: &impl AsFd) -> io::Result<String> {
     let mut buffer = [0u8; INFO_BYTES];
     let mut attributes = Info {

@@ -1,4 +1,4 @@
-//! Making processes and watching them: clone3(2) and what `kernel` has of process descriptors.
+//! Process creation and namespaces: clone3(2), pidfds, setns(2) and unshare(2).
 
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
@@ -8,23 +8,18 @@ use super::{check, errno};
 
 const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
 
-/// Which side of a [`clone3`] this is.
+/// The result of [`clone3`] in the parent or in the child.
 #[derive(Debug)]
 pub enum Side {
     /// The caller, with the child's pid (in the caller's pid namespace) and its pidfd.
-    Parent {
-        /// The child.
-        pid: i32,
-        /// A descriptor that stands for exactly this process.
-        pidfd: OwnedFd,
-    },
+    Parent { pid: i32, pidfd: OwnedFd },
     /// The new process.
     Child,
 }
 
-/// Copies this process with the namespaces of `flags`, born in `cgroup` if one is given.
+/// Forks this process into the new namespaces in `flags`, and into `cgroup` if given.
 ///
-/// With `sibling` the child's parent is the caller's parent.
+/// With `sibling`, the child's parent is the caller's parent (`CLONE_PARENT`).
 pub fn clone3(flags: u64, cgroup: Option<BorrowedFd<'_>>, sibling: bool) -> nix::Result<Side> {
     let mut pidfd: RawFd = -1;
     let mut all = flags | libc::CLONE_PIDFD as u64;
@@ -39,7 +34,7 @@ pub fn clone3(flags: u64, cgroup: Option<BorrowedFd<'_>>, sibling: bool) -> nix:
         pidfd: std::ptr::from_mut(&mut pidfd) as u64,
         child_tid: 0,
         parent_tid: 0,
-        // With CLONE_PARENT the kernel takes over the exit signal and insists on none here.
+        // With CLONE_PARENT the exit signal is inherited, and the kernel requires 0 here.
         exit_signal: if sibling { 0 } else { libc::SIGCHLD as u64 },
         stack: 0,
         stack_size: 0,
@@ -48,9 +43,9 @@ pub fn clone3(flags: u64, cgroup: Option<BorrowedFd<'_>>, sibling: bool) -> nix:
         set_tid_size: 0,
         cgroup: cgroup.map_or(0, |fd| fd.as_raw_fd() as u64),
     };
-    // SAFETY: no memory is shared (no CLONE_VM) and no stack is given, so this behaves as fork(2); the program is
-    // single-threaded (I3), so no lock is held by a thread that does not exist in the child. `args` and `pidfd`
-    // outlive the call.
+    // SAFETY: no memory is shared (no CLONE_VM) and no stack is given, so this behaves as fork(2);
+    // the program is single-threaded (I3), so no lock is held by a thread that does not exist in
+    // the child. `args` and `pidfd` outlive the call.
     let pid = check(unsafe { libc::syscall(libc::SYS_clone3, &raw const args, size_of::<libc::clone_args>()) })?;
     if pid == 0 {
         return Ok(Side::Child);
@@ -60,38 +55,40 @@ pub fn clone3(flags: u64, cgroup: Option<BorrowedFd<'_>>, sibling: bool) -> nix:
     Ok(Side::Parent { pid, pidfd: unsafe { OwnedFd::from_raw_fd(pidfd) } })
 }
 
-/// A descriptor for the process `pid`.
+/// Opens a pidfd for `pid`.
 pub fn pidfd_open(pid: i32) -> nix::Result<OwnedFd> {
     kernel::process::pidfd_open(pid).map_err(errno)
 }
 
-/// Sends `signal` to the process of `pidfd`; 0 asks whether it exists.
+/// Sends `signal` through a pidfd. Signal 0 only checks that the process exists.
 pub fn pidfd_send_signal(pidfd: BorrowedFd<'_>, signal: i32) -> nix::Result<()> {
     kernel::process::pidfd_send_signal(pidfd, signal).map_err(errno)
 }
 
-/// Enters the namespaces of `kinds` (`CLONE_NEW…`) of the process behind `fd`, or the namespace `fd` itself.
+/// Joins the namespaces in `kinds` (`CLONE_NEW*` flags). `fd` is a pidfd or a namespace descriptor.
 pub fn setns(fd: BorrowedFd<'_>, kinds: u64) -> nix::Result<()> {
     let kinds = libc::c_int::try_from(kinds).map_err(|_| Errno::EINVAL)?;
-    // SAFETY: a live descriptor and a number.
+    // SAFETY: the descriptor is open, and the call takes no pointers.
     check(unsafe { libc::setns(fd.as_raw_fd(), kinds) }.into()).map(drop)
 }
 
 /// Moves this process into new namespaces of `kinds`.
 pub fn unshare(kinds: u64) -> nix::Result<()> {
     let kinds = libc::c_int::try_from(kinds).map_err(|_| Errno::EINVAL)?;
-    // SAFETY: a number; the program is single-threaded.
+    // SAFETY: the call takes no pointers, and the program is single-threaded.
     check(unsafe { libc::unshare(kinds) }.into()).map(drop)
 }
 
-/// Ends this process at once, without unwinding or exit handlers that belong to the parent's copy. Under a filter that denies
-/// even that it dies of a fault, which no filter can deny: `_exit` of a C library would try for ever.
+/// Exits immediately, without unwinding or running exit handlers inherited from the parent.
+///
+/// Aborts if a seccomp filter denies the exit calls, where libc's `_exit` would loop forever.
 pub fn exit_now(code: i32) -> ! {
-    // SAFETY: numbers; a call that is allowed does not return.
+    // SAFETY: neither call takes a pointer.
     unsafe {
         libc::syscall(libc::SYS_exit_group, code);
         libc::syscall(libc::SYS_exit, code);
     }
-    // SAFETY: it ends with an instruction that user space may not execute.
+    // SAFETY: `abort` has no preconditions. If signals are blocked too, it crashes on an illegal
+    // instruction.
     unsafe { libc::abort() }
 }

@@ -1,8 +1,8 @@
-//! Which file this process runs from: mmap(2), mremap(2), prctl(2) `PR_SET_MM_EXE_FILE`.
+//! Switches the running process to another mount of its own executable, without `execve`.
 //!
-//! In: a descriptor of the same program by way of another mount. Out: a process whose code, data and `/proc/PID/exe`
-//! lead to that mount, as if it had been executed from there. The kernel checks it: as long as one piece of the old
-//! file is mapped it refuses (`EBUSY`), and the caller does what it would have done otherwise.
+//! The program's segments are remapped with mmap(2) and mremap(2), and `/proc/PID/exe` is updated
+//! with prctl(2). The kernel rejects that update with `EBUSY` while any part of the old file is
+//! still mapped. The caller then falls back to re-executing.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::sync::atomic::Ordering;
@@ -14,7 +14,7 @@ use super::process::WORDS;
 
 const PAGE: usize = 4096;
 
-/// One part of the program in memory that comes from its file.
+/// A file-backed ELF segment in memory.
 #[derive(Debug, Clone, Copy)]
 struct Part {
     start: usize,
@@ -23,7 +23,7 @@ struct Part {
     flags: u32,
 }
 
-/// The parts of this program, and what is read-only after its start.
+/// The program's loaded segments and its RELRO address range.
 #[derive(Debug)]
 struct Parts {
     parts: Vec<Part>,
@@ -31,17 +31,19 @@ struct Parts {
 }
 
 fn parts() -> nix::Result<Parts> {
-    // SAFETY: asks for numbers the kernel gave this process at execve.
+    // SAFETY: `getauxval` only reads the auxiliary vector.
     let [table, count, size] =
         [libc::AT_PHDR, libc::AT_PHNUM, libc::AT_PHENT].map(|kind| unsafe { libc::getauxval(kind) });
     let [table, count, size] = [table, count, size].map(|number| usize::try_from(number).unwrap_or(0));
     if table == 0 || size != size_of::<libc::Elf64_Phdr>() {
         return Err(Errno::ENOEXEC);
     }
-    // SAFETY: the kernel's own words for where the program's headers lie in memory and how many there are.
+    // SAFETY: the kernel supplied the address and count of the program headers, and the entry size
+    // was checked above.
     let headers = unsafe { std::slice::from_raw_parts(table as *const libc::Elf64_Phdr, count) };
     let number = |number: u64| usize::try_from(number).map_err(|_| Errno::EOVERFLOW);
-    // The headers follow the file's own header, with which the first part begins; that tells where it was put.
+    // Compute the load address. The program headers directly follow the ELF header, which starts
+    // the first segment.
     let first = headers.iter().find(|one| one.p_type == libc::PT_LOAD && one.p_offset == 0).ok_or(Errno::ENOEXEC)?;
     let base = table.wrapping_sub(size_of::<libc::Elf64_Ehdr>()).wrapping_sub(number(first.p_vaddr)?);
     let mut parts = Vec::with_capacity(count);
@@ -60,9 +62,10 @@ fn parts() -> nix::Result<Parts> {
     Ok(Parts { parts, read_only: read_only.transpose()? })
 }
 
-/// Goes on from `file`, which has to be another way to the very file this process was executed from.
+/// Remaps the program from `file`, which must be the running executable opened through another
+/// mount.
 ///
-/// After an error the process runs as well as before, from the old file or from both.
+/// After an error the process keeps working, though some segments may already be remapped.
 pub fn continue_from(file: BorrowedFd<'_>) -> nix::Result<()> {
     let Parts { parts, read_only } = parts()?;
     for part in &parts {
@@ -71,8 +74,8 @@ pub fn continue_from(file: BorrowedFd<'_>) -> nix::Result<()> {
             for (flag, bit) in [(libc::PF_R, libc::PROT_READ), (libc::PF_X, libc::PROT_EXEC)] {
                 protection |= if part.flags & flag == 0 { 0 } else { bit };
             }
-            // SAFETY: the same bytes of the same file (its inode cannot be written while it is executed) come to the
-            // same place with the same protection, in one step: nothing that runs or points there notices.
+            // SAFETY: this atomically maps identical bytes at the same address with the same
+            // protection. The file cannot be modified while it is being executed.
             check(unsafe {
                 libc::syscall(
                     libc::SYS_mmap,
@@ -89,13 +92,14 @@ pub fn continue_from(file: BorrowedFd<'_>) -> nix::Result<()> {
         }
     }
     if let Some((start, end)) = read_only.filter(|(start, end)| end > start) {
-        // SAFETY: the linker says that these whole pages are not written any more once the program has begun.
+        // SAFETY: RELRO pages are never written after relocation.
         check(unsafe { libc::syscall(libc::SYS_mprotect, start, end - start, libc::PROT_READ) })?;
     }
-    // The first takes CAP_SYS_ADMIN or CAP_CHECKPOINT_RESTORE, the second CAP_SYS_RESOURCE of the first user namespace.
+    // PR_SET_MM_MAP needs CAP_SYS_ADMIN or CAP_CHECKPOINT_RESTORE. The fallback needs
+    // CAP_SYS_RESOURCE in the initial user namespace.
     set_layout(file, &parts).or_else(|_| {
         let (option, fd) = (libc::PR_SET_MM_EXE_FILE, file.as_raw_fd());
-        // SAFETY: a live descriptor and plain numbers.
+        // SAFETY: the descriptor is open, and the call takes no pointers.
         check(unsafe { libc::prctl(libc::PR_SET_MM, option, fd as u64, 0u64, 0u64) }.into()).map(drop)
     })
 }
@@ -120,21 +124,23 @@ struct MemoryMap {
     exe_fd: u32,
 }
 
-/// Tells the kernel the file of the program together with where everything is, which is as it was.
+/// Sets the executable with `PR_SET_MM_MAP`. That call also requires the memory layout, so the
+/// current one is passed.
 fn set_layout(file: BorrowedFd<'_>, parts: &[Part]) -> nix::Result<()> {
     let words = WORDS.load(Ordering::Relaxed);
     if words.is_null() {
         return Err(Errno::EINVAL);
     }
-    // SAFETY: `main` was called with this vector; the kernel lays down, one after the other: the words, a null, the
-    // environment, a null. The texts of both follow each other too, and then the name of the program.
+    // SAFETY: `words` is the argv of `main`. The kernel lays out argv, a null pointer, envp and
+    // another null pointer contiguously. Their strings are contiguous too, followed by the
+    // executable's name.
     let (first, variables) = unsafe {
         let count = (0..).take_while(|at| !(*words.add(*at)).is_null()).count();
         (*words, *words.add(count + 1))
     };
-    // SAFETY: asks for a number the kernel gave this process at execve.
+    // SAFETY: `getauxval` only reads the auxiliary vector.
     let name = unsafe { libc::getauxval(libc::AT_EXECFN) };
-    // SAFETY: asks where the heap ends.
+    // SAFETY: `brk(0)` only returns the current end of the heap.
     let brk = check(unsafe { libc::syscall(libc::SYS_brk, 0) })?;
     let brk = u64::try_from(brk).map_err(|_| Errno::EINVAL)?;
     let variables = if variables.is_null() { name } else { variables as u64 };
@@ -146,7 +152,7 @@ fn set_layout(file: BorrowedFd<'_>, parts: &[Part]) -> nix::Result<()> {
         end_code: end(code),
         start_data: data.start as u64,
         end_data: end(data),
-        // What the heap has grown to stays: nothing gives it back.
+        // The heap never shrinks, so its current end can serve as its start.
         start_brk: brk,
         brk,
         start_stack: words as u64,
@@ -158,22 +164,22 @@ fn set_layout(file: BorrowedFd<'_>, parts: &[Part]) -> nix::Result<()> {
         ..MemoryMap::default()
     };
     let option = libc::PR_SET_MM_MAP;
-    // SAFETY: a structure of the kernel's shape, with its size, that outlives the call.
+    // SAFETY: `map` has the kernel's layout and the given size, and outlives the call.
     check(unsafe { libc::prctl(libc::PR_SET_MM, option, &raw const map, size_of::<MemoryMap>(), 0u64) }.into())
         .map(drop)
 }
 
-/// Puts a copy that belongs to no file in the place of the program's data.
+/// Replaces a writable segment with an anonymous copy.
 fn replace_data(part: &Part) -> nix::Result<()> {
     let protection = libc::PROT_READ | libc::PROT_WRITE;
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-    // SAFETY: new memory at a place of the kernel's choice.
+    // SAFETY: the kernel picks the address, so no existing mapping is affected.
     let copy = check(unsafe { libc::syscall(libc::SYS_mmap, 0usize, part.length, protection, flags, -1, 0usize) })?;
     let copy = usize::try_from(copy).map_err(|_| Errno::EOVERFLOW)?;
-    // SAFETY: both are `length` bytes that can be read and written. This program has one thread (I3), and between the
-    // copy and the move nothing is called but the kernel, which writes to neither: `errno` is only set by a failure,
-    // and lies in the data only where the C library puts it there; it is read after the move has failed, in its place.
-    // The move replaces the old pages by the same bytes in one step.
+    // SAFETY: both regions are `length` bytes long, readable and writable. The program is
+    // single-threaded (I3), so nothing writes to the segment between the copy and the mremap.
+    // `errno` may live there, but is only set on failure, when the old pages stay in place. The
+    // mremap atomically replaces the pages with identical ones.
     check(unsafe {
         std::ptr::copy_nonoverlapping(part.start as *const u8, copy as *mut u8, part.length);
         libc::syscall(

@@ -10,7 +10,7 @@ const CREATE_RULESET_VERSION: u32 = 1;
 const RULE_PATH_BENEATH: libc::c_int = 1;
 const RULE_NET_PORT: libc::c_int = 2;
 
-/// The kernel's `struct landlock_ruleset_attr`, as of interface version 4; older ones take it while the end is zero.
+/// `struct landlock_ruleset_attr` as of ABI 4. Older kernels accept it if `network` is zero.
 #[repr(C)]
 struct Ruleset {
     files: u64,
@@ -29,7 +29,7 @@ struct NetPort {
     port: u64,
 }
 
-/// The version of the kernel's interface.
+/// Returns the kernel's Landlock ABI version.
 pub fn version() -> nix::Result<u32> {
     // SAFETY: no structure is passed when the version is asked for.
     let answer = check(unsafe {
@@ -38,18 +38,18 @@ pub fn version() -> nix::Result<u32> {
     u32::try_from(answer).map_err(|_| Errno::EINVAL)
 }
 
-/// A set of rules that denies these rights until they are allowed.
+/// Creates a ruleset that denies the given rights unless a rule allows them.
 pub fn ruleset(files: u64, network: u64) -> nix::Result<OwnedFd> {
     let attr = Ruleset { files, network };
-    // SAFETY: a structure that outlives the call, with its own size.
+    // SAFETY: `attr` has the given size and outlives the call.
     let fd = check(unsafe {
         libc::syscall(libc::SYS_landlock_create_ruleset, &raw const attr, size_of::<Ruleset>(), 0u32)
     })?;
-    // SAFETY: the kernel made this descriptor for us alone.
+    // SAFETY: the descriptor is newly created and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(RawFd::try_from(fd).map_err(|_| Errno::EBADF)?) })
 }
 
-/// Allows rights on what is at and below `path`.
+/// Allows the given rights on `path` and everything below it.
 pub fn allow_path(rules: BorrowedFd<'_>, allowed: u64, path: BorrowedFd<'_>) -> nix::Result<()> {
     let attr = PathBeneath { allowed, parent: path.as_raw_fd() };
     // SAFETY: two live descriptors and a structure of the rule's type that outlives the call.
@@ -69,8 +69,8 @@ pub fn allow_port(rules: BorrowedFd<'_>, allowed: u64, port: u16) -> nix::Result
     .map(drop)
 }
 
-/// Puts this process, and all it will make, under the rules; it must have given up gaining privileges.
+/// Enforces the ruleset on this process and its future children. Requires no_new_privs.
 pub fn restrict_self(rules: BorrowedFd<'_>) -> nix::Result<()> {
-    // SAFETY: a live descriptor and a plain number.
+    // SAFETY: the descriptor is open, and the call takes no pointers.
     check(unsafe { libc::syscall(libc::SYS_landlock_restrict_self, rules.as_raw_fd(), 0u32) }).map(drop)
 }

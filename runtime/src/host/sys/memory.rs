@@ -1,48 +1,49 @@
-//! The program's memory: an allocator for one thread and a short life.
+//! A memory allocator for a short-lived, single-threaded program.
 //!
-//! In and out: blocks, as the language asks for them. Small ones come in classes from memory that is part of the
-//! program and costs nothing before it is touched, then from the kernel in large pieces; a block that is given back
-//! serves the next one of its class. A command that lasts (`run` in the foreground, `events`) therefore does not grow,
-//! and one that is over at once asks the kernel for nothing. Nothing small is ever returned to the kernel.
+//! Small blocks are grouped in size classes. They come from a static arena first, and then from
+//! large mmap chunks, so short commands need no system call. Freed blocks are reused through
+//! per-class free lists, so long-running commands do not grow. Small blocks are never returned to
+//! the kernel.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::UnsafeCell;
 use std::ptr::null_mut;
 
-/// The part that is always there. Most commands need half of it.
+/// Size of the static arena. Most commands use about half of it.
 const FIRST_LEN: usize = 256 * 1024;
 
-/// How much is taken from the kernel at once.
+/// Size of each chunk mapped once the static arena is full.
 const PIECE_LEN: usize = 1 << 20;
 
-/// Blocks are multiples of this and begin at multiples of it.
+/// Alignment and size granularity of small blocks.
 const GRAIN: usize = 16;
 
-/// Up to here there is a class for every multiple of the grain, above for every power of two.
+/// Up to this size, each multiple of [`GRAIN`] is a size class. Above it, each power of two is.
 const FINE_MAX: usize = 1024;
 const FINE: usize = FINE_MAX / GRAIN;
 
-/// From here on a block is the kernel's own.
+/// Blocks larger than this get their own mapping.
 const SMALL_MAX: usize = 128 * 1024;
 const CLASSES: usize = FINE + 7;
 
 #[repr(C, align(4096))]
 struct First(UnsafeCell<[u8; FIRST_LEN]>);
 
-// SAFETY: touched by the allocator only, which one thread uses (I3).
+// SAFETY: only the allocator accesses the arena, and the program is single-threaded (I3).
 unsafe impl Sync for First {}
 
 static FIRST: First = First(UnsafeCell::new([0; FIRST_LEN]));
 
 struct State {
-    /// Fresh memory, all zero: where it begins and ends; 0 before the first block.
+    /// `next..end` is the unused, zeroed part of the current chunk. Both are 0 before the first
+    /// allocation.
     next: usize,
     end: usize,
-    /// The last block given back of each class; each holds the address of the one before.
+    /// The head of each size class's free list. A free block stores the address of the next one.
     free: [usize; CLASSES],
 }
 
-/// The allocator.
+/// A global allocator for single-threaded programs only.
 #[derive(Debug)]
 pub struct OneThread {
     state: UnsafeCell<State>,
@@ -54,10 +55,10 @@ impl std::fmt::Debug for State {
     }
 }
 
-// SAFETY: the program has one thread (I3); a process it makes has a copy of its own.
+// SAFETY: the program is single-threaded (I3), and forked children get their own copy.
 unsafe impl Sync for OneThread {}
 
-/// The class of a size and what a block of it has; `None` for one of the kernel's.
+/// Returns the class index and block size for `size`, or `None` if it needs its own mapping.
 fn class(size: usize) -> Option<(usize, usize)> {
     if size <= FINE_MAX {
         let grains = size.div_ceil(GRAIN).max(1);
@@ -70,19 +71,19 @@ fn class(size: usize) -> Option<(usize, usize)> {
 
 fn map(size: usize) -> usize {
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-    // SAFETY: new memory at a place of the kernel's choice.
+    // SAFETY: the kernel picks the address, so no existing mapping is affected.
     let at = unsafe { libc::mmap(null_mut(), size, libc::PROT_READ | libc::PROT_WRITE, flags, -1, 0) };
     if at == libc::MAP_FAILED { 0 } else { at as usize }
 }
 
 impl OneThread {
-    /// An allocator that has given nothing yet.
+    /// Creates an empty allocator.
     #[expect(clippy::new_without_default, reason = "made once, as a static")]
     pub const fn new() -> Self {
         Self { state: UnsafeCell::new(State { next: 0, end: 0, free: [0; CLASSES] }) }
     }
 
-    /// Memory nobody has used yet.
+    /// Allocates `size` bytes of unused, zeroed memory. Returns 0 if out of memory.
     fn fresh(state: &mut State, size: usize) -> usize {
         if state.next == 0 {
             state.next = FIRST.0.get() as usize;
@@ -101,21 +102,22 @@ impl OneThread {
     }
 }
 
-// SAFETY: blocks are as large as asked for, aligned (small ones to the grain, the kernel's to a page, others refused),
-// never given twice before they come back, and stay where they are. The class of a block follows from its layout, which
-// the caller repeats when giving it back.
+// SAFETY: blocks have at least the requested size, never move, and are not reused until freed.
+// Small blocks are aligned to `GRAIN` and mappings to a page; larger alignments fail. The size
+// class is derived from the layout, which the caller passes again when freeing.
 unsafe impl GlobalAlloc for OneThread {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if layout.align() > GRAIN {
             return if layout.align() <= 4096 { map(layout.size().max(1)) as *mut u8 } else { null_mut() };
         }
         let Some((class, size)) = class(layout.size()) else { return map(layout.size()) as *mut u8 };
-        // SAFETY: one thread, and nothing below calls back into the allocator: the only reference to the state.
+        // SAFETY: this is the only reference to the state, because there is one thread and no
+        // reentrant call.
         let state = unsafe { &mut *self.state.get() };
         match state.free[class] {
             0 => Self::fresh(state, size) as *mut u8,
             block => {
-                // SAFETY: a block that was given back holds the address of the one before it, or 0.
+                // SAFETY: a free block stores the address of the next free block, or 0.
                 state.free[class] = unsafe { *(block as *const usize) };
                 block as *mut u8
             }
@@ -125,13 +127,13 @@ unsafe impl GlobalAlloc for OneThread {
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         let is_used = layout.align() <= GRAIN
             && class(layout.size()).is_some_and(|(class, _)| {
-                // SAFETY: as in `alloc`; the reference ends with the expression.
+                // SAFETY: there is one thread, and the reference does not outlive this expression.
                 unsafe { (&*self.state.get()).free[class] != 0 }
             });
-        // SAFETY: the caller's layout.
+        // SAFETY: the caller guarantees a valid layout.
         let block = unsafe { self.alloc(layout) };
         if is_used {
-            // SAFETY: a block of at least this size (a used one is there, so it is not null). Fresh memory is zero.
+            // SAFETY: the block came from a free list, so it is non-null and large enough.
             unsafe { block.write_bytes(0, layout.size()) };
         }
         block
@@ -139,12 +141,13 @@ unsafe impl GlobalAlloc for OneThread {
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         match class(layout.size()).filter(|_| layout.align() <= GRAIN) {
-            // SAFETY: a mapping of this size that `alloc` has made.
+            // SAFETY: `alloc` created this mapping with the same size.
             None => unsafe {
                 libc::munmap(block.cast(), layout.size().max(1));
             },
             Some((class, _)) => {
-                // SAFETY: as in `alloc`; the block is the allocator's again and has room for one address.
+                // SAFETY: there is one thread, so the reference is unique. The freed block is large
+                // enough to hold an address.
                 unsafe {
                     let state = &mut *self.state.get();
                     *block.cast::<usize>() = state.free[class];
@@ -160,15 +163,16 @@ unsafe impl GlobalAlloc for OneThread {
         match (before, after) {
             (Some(before), Some(after)) if before == after => return block,
             (None, None) => {
-                // SAFETY: a mapping of the old size that `alloc` has made.
+                // SAFETY: `alloc` created this mapping with the old size.
                 let moved = unsafe { libc::mremap(block.cast(), layout.size().max(1), size, libc::MREMAP_MAYMOVE) };
                 return if moved == libc::MAP_FAILED { null_mut() } else { moved.cast() };
             }
             _ => {}
         }
-        // SAFETY: the caller's alignment with a size the caller has checked against it.
+        // SAFETY: the caller guarantees that `size` is valid for this alignment.
         let wanted = unsafe { Layout::from_size_align_unchecked(size, layout.align()) };
-        // SAFETY: two blocks that do not overlap, each at least as long as what is copied; the old one is given back.
+        // SAFETY: the blocks do not overlap, and both hold the copied length. The old one is freed
+        // with its own layout.
         unsafe {
             let moved = self.alloc(wanted);
             if !moved.is_null() {
@@ -185,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn classes_hold_what_they_are_asked_for_and_their_number_is_right() {
+    fn size_classes_cover_all_small_sizes() {
         let mut last = 0;
         for size in 1..=SMALL_MAX {
             let (class, whole) = class(size).unwrap();
@@ -197,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_come_back_keep_their_bytes_when_they_grow_and_are_zero_when_asked() {
+    fn blocks_are_reused_zeroed_and_resized_correctly() {
         let memory = OneThread::new();
         let layout = |size| Layout::from_size_align(size, 8).unwrap();
         // SAFETY: every block is used within its size and given back once, with its layout.

@@ -1,5 +1,7 @@
-//! The mount API of descriptors: open_tree(2), fsopen(2), fsconfig(2), fsmount(2), mount_setattr(2), move_mount(2); and
-//! mount(2) on the current directory, which does in one call what takes six of those.
+//! Wrappers for the descriptor-based mount API: open_tree(2), fsopen(2), fsconfig(2), fsmount(2),
+//! mount_setattr(2) and move_mount(2).
+//!
+//! [`mount_here`] uses classic mount(2), which replaces about six of those calls in simple cases.
 
 use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -10,13 +12,12 @@ use super::{c_path, check, errno};
 pub use crate::plan::mount_options::Attr;
 
 fn owned(fd: libc::c_long) -> nix::Result<OwnedFd> {
-    // SAFETY: every caller passes a descriptor the kernel has just made for it alone.
+    // SAFETY: all callers pass a newly created descriptor that has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(RawFd::try_from(fd).map_err(|_| Errno::EBADF)?) })
 }
 
-/// A detached copy of the mount at `path` below `dir`; with `recursive` of everything mounted under it too.
-///
-/// An empty path copies `dir` itself.
+/// Returns a detached clone of the mount at `path` relative to `dir`, including submounts if
+/// `recursive`. An empty path refers to `dir` itself.
 pub fn clone_tree(dir: BorrowedFd<'_>, path: &[u8], recursive: bool) -> nix::Result<OwnedFd> {
     let path = c_path(path)?;
     let mut flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
@@ -30,15 +31,14 @@ pub fn clone_tree(dir: BorrowedFd<'_>, path: &[u8], recursive: bool) -> nix::Res
     owned(check(unsafe { libc::syscall(libc::SYS_open_tree, dir.as_raw_fd(), path.as_ptr(), flags) })?)
 }
 
-/// A detached copy of the mount at the absolute `path`, alone, with `attr`.
-///
-/// One call where the kernel has it (since Linux 6.15), two elsewhere.
+/// Returns a non-recursive detached clone of the mount at the absolute `path`, with `attr` applied.
+/// Takes one system call on Linux 6.15+ and two otherwise.
 pub fn clone_with(path: &[u8], attr: Attr) -> nix::Result<OwnedFd> {
-    /// The same number on every architecture Rust's standard library knows.
+    /// The system call number, identical on all supported architectures.
     const SYS_OPEN_TREE_ATTR: libc::c_long = 467;
     let (text, how) = (c_path(path)?, raw(attr));
     let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
-    // SAFETY: a NUL-terminated path and a structure that outlive the call, with its own size.
+    // SAFETY: a NUL-terminated path and a structure of the given size, all valid during the call.
     let answer = check(unsafe {
         libc::syscall(
             SYS_OPEN_TREE_ATTR,
@@ -52,25 +52,26 @@ pub fn clone_with(path: &[u8], attr: Attr) -> nix::Result<OwnedFd> {
     if let Ok(fd) = answer {
         return owned(fd);
     }
-    // Unknown, or forbidden by an outer filter: whatever else it is, the two calls will say it.
+    // The call may be unsupported or blocked by seccomp. The fallback reports any other error.
     let tree = clone_tree(nix::fcntl::AT_FDCWD, path, false)?;
     setattr(tree.as_fd(), attr, false)?;
     Ok(tree)
 }
 
-/// Mounts a new file system on the current directory, with `MS_*` flags and the options as one text.
+/// Mounts a new file system on the current directory, with `MS_*` flags and comma-separated
+/// options.
 pub fn mount_here(kind: &str, source: &str, flags: libc::c_ulong, options: &str) -> nix::Result<()> {
     let [kind, source, options] = [kind, source, options].map(|text| c_path(text.as_bytes()));
     let (kind, source, options) = (kind?, source?, options?);
     let pointer = |text: &CString| if text.is_empty() { std::ptr::null() } else { text.as_ptr() };
-    // SAFETY: NUL-terminated texts that outlive the call, or none.
+    // SAFETY: each pointer is null or a C string that outlives the call.
     check(
         unsafe { libc::mount(pointer(&source), c".".as_ptr(), kind.as_ptr(), flags, pointer(&options).cast()) }.into(),
     )
     .map(drop)
 }
 
-/// A context to configure a file system of type `kind`.
+/// Opens a configuration context for a file system of type `kind`.
 pub fn fsopen(kind: &str) -> nix::Result<OwnedFd> {
     let kind = c_path(kind.as_bytes())?;
     // SAFETY: a NUL-terminated name that outlives the call.
@@ -99,7 +100,7 @@ pub fn fsconfig_set(context: BorrowedFd<'_>, key: &str, value: Option<&str>) -> 
 /// Creates the configured file system and returns a detached mount of it with `MOUNT_ATTR_*` bits.
 pub fn fsmount(context: BorrowedFd<'_>, attr: u64) -> nix::Result<OwnedFd> {
     fsconfig(context, libc::FSCONFIG_CMD_CREATE, None, None)?;
-    // SAFETY: a live descriptor and plain numbers.
+    // SAFETY: the descriptor is open, and the call takes no pointers.
     owned(check(unsafe { libc::syscall(libc::SYS_fsmount, context.as_raw_fd(), libc::FSMOUNT_CLOEXEC, attr) })?)
 }
 
@@ -108,12 +109,12 @@ pub fn set_label(file: BorrowedFd<'_>, label: &str) -> nix::Result<()> {
     let label = CString::new(label).map_err(|_| Errno::EINVAL)?;
     let bytes = label.as_bytes_with_nul();
     let name = c"security.selinux".as_ptr();
-    // SAFETY: the name is a C string, and the value is as long as the kernel is told.
+    // SAFETY: the name is a C string, and the value pointer is valid for the given length.
     let answer = unsafe { libc::fsetxattr(file.as_raw_fd(), name, bytes.as_ptr().cast(), bytes.len(), 0) };
     check(answer.into()).map(drop)
 }
 
-/// What the kernel wrote about the last failure of a context, if it did.
+/// Reads the kernel's error message from a file system context, if there is one.
 pub fn fs_message(context: BorrowedFd<'_>) -> Option<String> {
     let mut text = [0u8; 256];
     let length = nix::unistd::read(context, &mut text).ok()?;
@@ -130,7 +131,8 @@ pub fn attach(mount: BorrowedFd<'_>, target: BorrowedFd<'_>) -> nix::Result<()> 
     .map(drop)
 }
 
-/// Attaches the detached `mount` on `name`, which is no path, in the directory `dir`; a symbolic link is not followed.
+/// Attaches the detached `mount` on the entry `name` of `dir`, without following a symlink. `name`
+/// must be a single component.
 pub fn attach_at(mount: BorrowedFd<'_>, dir: BorrowedFd<'_>, name: &str) -> nix::Result<()> {
     let name = c_path(name.as_bytes())?;
     let flags = libc::MOVE_MOUNT_F_EMPTY_PATH;
@@ -143,7 +145,8 @@ pub fn attach_at(mount: BorrowedFd<'_>, dir: BorrowedFd<'_>, name: &str) -> nix:
 
 fn setattr_at(dir: RawFd, path: &[u8], flags: i32, attr: &libc::mount_attr) -> nix::Result<()> {
     let path = c_path(path)?;
-    // SAFETY: a live descriptor, a NUL-terminated path and a structure that outlive the call, with its own size.
+    // SAFETY: a live descriptor, a NUL-terminated path and a structure of the given size, all valid
+    // during the call.
     check(unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
@@ -161,13 +164,13 @@ fn raw(attr: Attr) -> libc::mount_attr {
     libc::mount_attr { attr_set: attr.set, attr_clr: attr.clear, propagation: attr.propagation, userns_fd: 0 }
 }
 
-/// Changes the mount behind `mount`, with `recursive` all below it.
+/// Sets the attributes of `mount`, and of its submounts if `recursive`.
 pub fn setattr(mount: BorrowedFd<'_>, attr: Attr, recursive: bool) -> nix::Result<()> {
     let flags = libc::AT_EMPTY_PATH | if recursive { libc::AT_RECURSIVE } else { 0 };
     setattr_at(mount.as_raw_fd(), b"", flags, &raw(attr))
 }
 
-/// Changes the mount whose root is the absolute `path`, with `recursive` all below it.
+/// Sets the attributes of the mount at the absolute `path`, and of its submounts if `recursive`.
 pub fn setattr_path(path: &[u8], attr: Attr, recursive: bool) -> nix::Result<()> {
     setattr_at(libc::AT_FDCWD, path, if recursive { libc::AT_RECURSIVE } else { 0 }, &raw(attr))
 }
@@ -183,17 +186,18 @@ pub fn pivot_root_here() -> nix::Result<()> {
     check(unsafe { libc::syscall(libc::SYS_pivot_root, c".".as_ptr(), c".".as_ptr()) }).map(drop)
 }
 
-/// Which file of which mount a path leads to.
+/// The identity of a file: its mount, device and inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Whereabouts {
-    /// The mount; 0 on kernels that do not tell (before 5.8).
+pub struct FileId {
+    /// The mount id, or 0 before Linux 5.8.
     pub mount: u64,
     device: (u32, u32),
     inode: u64,
 }
 
-/// Where `path`, whose last part is not followed as a link, is below `dir`; an empty path means `dir` itself.
-pub fn whereabouts(dir: BorrowedFd<'_>, path: &str) -> nix::Result<Whereabouts> {
+/// Returns the identity of `path` relative to `dir`, without following a final symlink. An empty
+/// path refers to `dir` itself.
+pub fn file_id(dir: BorrowedFd<'_>, path: &str) -> nix::Result<FileId> {
     let path = c_path(path.as_bytes())?;
     let flags = libc::AT_SYMLINK_NOFOLLOW | libc::AT_NO_AUTOMOUNT | libc::AT_EMPTY_PATH;
     let wanted = libc::STATX_INO | libc::STATX_MNT_ID;
@@ -202,8 +206,8 @@ pub fn whereabouts(dir: BorrowedFd<'_>, path: &str) -> nix::Result<Whereabouts> 
     check(unsafe {
         libc::syscall(libc::SYS_statx, dir.as_raw_fd(), path.as_ptr(), flags, wanted, found.as_mut_ptr())
     })?;
-    // SAFETY: numbers only, zeroed before the call filled them in.
+    // SAFETY: the struct holds only integers and was zero-initialized.
     let found = unsafe { found.assume_init() };
     let mount = if found.stx_mask & libc::STATX_MNT_ID != 0 { found.stx_mnt_id } else { 0 };
-    Ok(Whereabouts { mount, device: (found.stx_dev_major, found.stx_dev_minor), inode: found.stx_ino })
+    Ok(FileId { mount, device: (found.stx_dev_major, found.stx_dev_minor), inode: found.stx_ino })
 }

@@ -6,9 +6,10 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
 use super::check;
 
-/// Brings the loopback interface of this process's network namespace up; the kernel gives it 127.0.0.1 and ::1.
+/// Brings the loopback interface of this process's network namespace up; the kernel gives it
+/// 127.0.0.1 and ::1.
 pub fn loopback_up() -> nix::Result<()> {
-    // Every socket takes these calls, also where the kernel has no IPv4.
+    // Any socket accepts this ioctl, and a unix socket works even without IPv4 support.
     let socket = socket(AddressFamily::Unix, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
     // SAFETY: a structure of plain numbers, for which zeros are valid.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };

@@ -1,4 +1,5 @@
-//! What a process is: identity, capabilities, prctl(2) attributes, descriptors, keyring, execve(2).
+//! System calls for process attributes: credentials, capabilities, prctl(2), descriptors, keyrings
+//! and execve(2).
 
 use std::convert::Infallible;
 use std::ffi::{CStr, CString, OsStr, OsString};
@@ -13,11 +14,11 @@ use super::check;
 /// The three sets of capset(2), as bit masks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
 pub struct CapSets {
-    /// What is checked.
+    /// Capabilities used for permission checks.
     pub effective: u64,
-    /// What may be made effective.
+    /// Capabilities that may be made effective.
     pub permitted: u64,
-    /// What survives execve together with a file's own.
+    /// Capabilities that an executed file with matching file capabilities can inherit.
     pub inheritable: u64,
 }
 
@@ -37,7 +38,7 @@ struct CapData {
     inheritable: u32,
 }
 
-/// The low and the high half of a mask.
+/// Splits a mask into its low and high 32 bits.
 fn halves(mask: u64) -> [u32; 2] {
     [u32::try_from(mask & 0xffff_ffff).expect("masked to 32 bits"), u32::try_from(mask >> 32).expect("shifted by 32")]
 }
@@ -55,7 +56,7 @@ pub fn capset(sets: CapSets) -> nix::Result<()> {
     check(unsafe { libc::syscall(libc::SYS_capset, &raw const header, data.as_ptr()) }).map(drop)
 }
 
-/// The capability sets of this thread.
+/// Returns the capability sets of this thread.
 pub fn capget() -> nix::Result<CapSets> {
     let header = CapHeader { version: LINUX_CAPABILITY_VERSION_3, pid: 0 };
     let mut data = [CapData::default(), CapData::default()];
@@ -69,17 +70,19 @@ pub fn capget() -> nix::Result<CapSets> {
     })
 }
 
-/// What the language's own start-up does and this program needs: descriptors 0, 1 and 2 are open, and a broken pipe is
-/// an error instead of a death. The rest of it (guard pages, handlers for stack overflows) costs more calls than many a
-/// command.
+/// Performs the necessary part of Rust's start-up: ensures that descriptors 0, 1 and 2 are open,
+/// and ignores SIGPIPE.
+///
+/// Stack overflow handling is skipped, because it needs more system calls than many commands do.
 pub fn begin() {
     let mut standard = [0, 1, 2].map(|fd| libc::pollfd { fd, events: 0, revents: 0 });
-    // SAFETY: three structures that outlive the call.
+    // SAFETY: `standard` holds three entries and outlives the call.
     let answer = unsafe { libc::poll(standard.as_mut_ptr(), 3, 0) };
     for fd in standard.iter().filter(|one| answer < 0 || one.revents & libc::POLLNVAL != 0).map(|one| one.fd) {
-        // SAFETY: a plain number; whether it is open.
+        // SAFETY: F_GETFD has no side effects.
         let open = unsafe { libc::fcntl(fd, libc::F_GETFD) } >= 0;
-        // SAFETY: a constant path. The lowest free number is taken, which is this one, and stays open for good.
+        // SAFETY: the path is a constant C string. `open` returns the lowest free descriptor, which
+        // is `fd`, and it is never closed.
         if !open && unsafe { libc::open(c"/dev/null".as_ptr(), libc::O_RDWR) } != fd {
             super::clone::exit_now(1);
         }
@@ -88,27 +91,28 @@ pub fn begin() {
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
 }
 
-/// Where the kernel has put the words of the command line, once they were read.
+/// The process's argv pointer, set by [`Words::read`].
 pub(super) static WORDS: AtomicPtr<*const libc::c_char> = AtomicPtr::new(std::ptr::null_mut());
 
-/// The words of the command line as the C library hands them to `main`.
+/// The argv pointer that libc passes to `main`.
 #[derive(Debug)]
 #[repr(transparent)]
 pub struct Words(*const *const libc::c_char);
 
 impl Words {
-    /// The `count` words.
+    /// Copies the `count` arguments.
     pub fn read(&self, count: libc::c_int) -> Vec<OsString> {
         WORDS.store(self.0.cast_mut(), Ordering::Relaxed);
-        // SAFETY: only the C library makes this value, as the second argument of `main`: a vector of as many strings
-        // as the first one says, which live as long as the process.
+        // SAFETY: this value can only be the argv of `main`, which holds `count` C strings that
+        // live as long as the process.
         let word = |at| unsafe { CStr::from_ptr(*self.0.add(at)) };
         (0..usize::try_from(count).unwrap_or(0)).map(|at| OsStr::from_bytes(word(at).to_bytes()).to_owned()).collect()
     }
 }
 
 fn prctl(option: i32, arg2: u64, arg3: u64) -> nix::Result<i32> {
-    // SAFETY: only options that take plain numbers are passed here; the unused arguments are zero as the kernel wants.
+    // SAFETY: only options that take plain numbers are passed here; the unused arguments are zero
+    // as the kernel wants.
     Errno::result(unsafe { libc::prctl(option, arg2, arg3, 0u64, 0u64) })
 }
 
@@ -127,43 +131,44 @@ pub fn ambient_clear() -> nix::Result<()> {
     prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_CLEAR_ALL as u64, 0).map(drop)
 }
 
-/// Whether capabilities survive a change of user.
+/// Sets the flag that preserves permitted capabilities across a uid change.
 pub fn keep_capabilities(keep: bool) -> nix::Result<()> {
     prctl(libc::PR_SET_KEEPCAPS, keep.into(), 0).map(drop)
 }
 
-/// Whether others of the same user may look into this process.
+/// Sets the dumpable flag, which allows other processes of the same user to inspect this one.
 pub fn set_dumpable(dumpable: bool) -> nix::Result<()> {
     prctl(libc::PR_SET_DUMPABLE, dumpable.into(), 0).map(drop)
 }
 
-/// Sets the mask of file modes. The raw call: a filter may deny it, for which wrappers have no answer.
+/// Sets the umask. Uses the raw system call, because wrappers assume it cannot fail but seccomp may
+/// deny it.
 pub fn set_umask(mask: u32) {
-    // SAFETY: a plain number.
+    // SAFETY: the call takes no pointers.
     unsafe { libc::syscall(libc::SYS_umask, mask) };
 }
 
-/// Gives up gaining privileges for good.
+/// Sets no_new_privs, which permanently prevents gaining privileges through `execve`.
 pub fn no_new_privileges() -> nix::Result<()> {
     prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0).map(drop)
 }
 
-/// Makes orphaned grandchildren children of this process.
+/// Makes this process a subreaper, which adopts orphaned descendants.
 pub fn set_child_subreaper() -> nix::Result<()> {
     prctl(libc::PR_SET_CHILD_SUBREAPER, 1, 0).map(drop)
 }
 
 /// Sets real, effective and saved user id.
 ///
-/// The raw call: the C library's would signal every thread, and there is one.
+/// Uses the raw system call, because libc's synchronization across threads is not needed.
 pub fn setresuid(uid: u32) -> nix::Result<()> {
-    // SAFETY: plain numbers; the program is single-threaded.
+    // SAFETY: the call takes no pointers, and the program is single-threaded.
     check(unsafe { libc::syscall(libc::SYS_setresuid, uid, uid, uid) }).map(drop)
 }
 
 /// Sets real, effective and saved group id.
 pub fn setresgid(gid: u32) -> nix::Result<()> {
-    // SAFETY: plain numbers; the program is single-threaded.
+    // SAFETY: the call takes no pointers, and the program is single-threaded.
     check(unsafe { libc::syscall(libc::SYS_setresgid, gid, gid, gid) }).map(drop)
 }
 
@@ -173,7 +178,8 @@ pub fn setgroups(gids: &[u32]) -> nix::Result<()> {
     check(unsafe { libc::syscall(libc::SYS_setgroups, gids.len(), gids.as_ptr()) }).map(drop)
 }
 
-/// Closes descriptors from `first` on, but for those in `kept`. Their owners in this process must never run again.
+/// Closes all descriptors from `first` upward, except `kept`. Their owners must not be used or
+/// dropped afterwards.
 pub fn close_all_but(first: u32, kept: &[RawFd]) -> nix::Result<()> {
     let mut kept: Vec<u32> = kept.iter().filter_map(|fd| u32::try_from(*fd).ok()).filter(|fd| *fd >= first).collect();
     kept.sort_unstable();
@@ -181,7 +187,7 @@ pub fn close_all_but(first: u32, kept: &[RawFd]) -> nix::Result<()> {
     for until in kept.into_iter().map(Some).chain([None]) {
         let last = until.map_or(u32::MAX, |fd| fd.wrapping_sub(1));
         if until.is_none_or(|fd| fd > from) {
-            // SAFETY: plain numbers; the caller states that no owner of what is closed uses it afterwards.
+            // SAFETY: the caller guarantees that the closed descriptors are never used again.
             check(unsafe { libc::syscall(libc::SYS_close_range, from, last, 0) })?;
         }
         from = until.map_or(from, |fd| fd + 1);
@@ -189,9 +195,10 @@ pub fn close_all_but(first: u32, kept: &[RawFd]) -> nix::Result<()> {
     Ok(())
 }
 
-/// Whether a descriptor is open and is passed on by execve: then it was passed to this program, whose own are not.
+/// Returns `true` if `fd` is open without close-on-exec. The runtime sets that flag on its own
+/// descriptors, so such a descriptor came from the caller.
 pub fn is_inherited(fd: RawFd) -> bool {
-    // SAFETY: F_GETFD only asks.
+    // SAFETY: F_GETFD has no side effects.
     let flags = unsafe { libc::fcntl(fd, libc::F_GETFD) };
     flags >= 0 && flags & libc::FD_CLOEXEC == 0
 }
@@ -203,11 +210,11 @@ pub fn join_session_keyring(name: &CStr) -> nix::Result<libc::c_long> {
     check(unsafe { libc::syscall(libc::SYS_keyctl, KEYCTL_JOIN_SESSION_KEYRING, name.as_ptr()) })
 }
 
-/// The permissions of a key, as `keyctl describe` words them: the sixth field of `type;uid;gid;perm;description`.
+/// Returns a key's description, in the form `type;uid;gid;perm;description`.
 pub fn keyring_description(key: libc::c_long) -> nix::Result<String> {
     const KEYCTL_DESCRIBE: libc::c_int = 6;
     let mut text = [0u8; 512];
-    // SAFETY: the buffer is as long as stated.
+    // SAFETY: the pointer is valid for the given length.
     let length =
         check(unsafe { libc::syscall(libc::SYS_keyctl, KEYCTL_DESCRIBE, key, text.as_mut_ptr(), text.len()) })?;
     let length = usize::try_from(length).map_err(|_| Errno::EINVAL)?.min(text.len());
@@ -217,19 +224,20 @@ pub fn keyring_description(key: libc::c_long) -> nix::Result<String> {
 /// Replaces the permissions of a key.
 pub fn set_key_permissions(key: libc::c_long, permissions: u32) -> nix::Result<()> {
     const KEYCTL_SETPERM: libc::c_int = 5;
-    // SAFETY: plain numbers.
+    // SAFETY: the call takes no pointers.
     check(unsafe { libc::syscall(libc::SYS_keyctl, KEYCTL_SETPERM, key, permissions) }).map(drop)
 }
 
-/// Sets the execution domain and returns the former one.
+/// Sets the execution domain.
 pub fn personality(domain: u64) -> nix::Result<()> {
-    // SAFETY: a plain number.
+    // SAFETY: the call takes no pointers.
     check(unsafe { libc::personality(domain) }.into()).map(drop)
 }
 
-/// Puts the actions of the signals in `ignored` (bit N for signal N + 1) back to the default and unblocks all signals.
+/// Puts the actions of the signals in `ignored` (bit N for signal N + 1) back to the default and
+/// unblocks all signals.
 ///
-/// Handlers of our own end at execve by themselves; only what is ignored would be inherited.
+/// `execve` resets signal handlers, but ignored signals would stay ignored.
 pub fn reset_signals(ignored: u64) {
     /// The kernel's structure: handler, flags, restorer, mask.
     #[repr(C)]
@@ -247,9 +255,9 @@ pub fn reset_signals(ignored: u64) {
     unsafe { libc::syscall(libc::SYS_rt_sigprocmask, libc::SIG_SETMASK, &raw const none, 0usize, 8usize) };
 }
 
-/// Lets each of `signals` end this process; execve(2) forgets it.
+/// Installs handlers that exit the process on each of `signals`, until `execve` resets them.
 ///
-/// The first process of a pid namespace is reached only by signals it has a handler for.
+/// This is needed because pid 1 of a namespace ignores signals that have no handler.
 pub fn end_on(signals: &[libc::c_int]) {
     extern "C" fn end(signal: libc::c_int) {
         // SAFETY: _exit(2) is safe in a handler and does not return.
@@ -262,14 +270,14 @@ pub fn end_on(signals: &[libc::c_int]) {
     }
 }
 
-/// An argument vector for execve(2), made before anything can fail.
+/// A list of C strings for execve(2), converted in advance.
 #[derive(Debug)]
 pub struct Vector {
     texts: Vec<CString>,
 }
 
 impl Vector {
-    /// The vector of `texts`; `EINVAL` when one has a NUL inside.
+    /// Converts `texts` to C strings. Fails with `EINVAL` if one contains a NUL.
     pub fn new<T: AsRef<[u8]>>(texts: impl IntoIterator<Item = T>) -> nix::Result<Self> {
         let texts = texts.into_iter().map(|text| super::c_path(text.as_ref())).collect::<nix::Result<_>>()?;
         Ok(Self { texts })
@@ -283,7 +291,8 @@ impl Vector {
 /// Executes `program`; returns only when that failed.
 pub fn execve(program: &CStr, args: &Vector, env: &Vector) -> nix::Result<Infallible> {
     let (args, env) = (args.pointers(), env.pointers());
-    // SAFETY: a NUL-terminated path and two NULL-terminated vectors of such strings, alive until the call replaces us.
+    // SAFETY: a NUL-terminated path and two NULL-terminated vectors of such strings, alive until
+    // the call replaces us.
     check(unsafe { libc::execve(program.as_ptr(), args.as_ptr(), env.as_ptr()) }.into())?;
     Err(Errno::EINVAL)
 }
@@ -291,7 +300,8 @@ pub fn execve(program: &CStr, args: &Vector, env: &Vector) -> nix::Result<Infall
 /// Executes the file behind `file`; returns only when that failed.
 pub fn execve_fd(file: BorrowedFd<'_>, args: &Vector, env: &Vector) -> nix::Result<Infallible> {
     let (args, env) = (args.pointers(), env.pointers());
-    // SAFETY: a live descriptor, an empty path and two NULL-terminated vectors, alive until the call replaces us.
+    // SAFETY: a live descriptor, an empty path and two NULL-terminated vectors, alive until the
+    // call replaces us.
     check(unsafe {
         libc::syscall(
             libc::SYS_execveat,
@@ -305,19 +315,20 @@ pub fn execve_fd(file: BorrowedFd<'_>, args: &Vector, env: &Vector) -> nix::Resu
     Err(Errno::EINVAL)
 }
 
-/// Makes `from` also known as `to`, replacing what `to` was; survives execve.
+/// Duplicates `from` onto descriptor `to`, without close-on-exec.
 pub fn dup_to(from: BorrowedFd<'_>, to: RawFd) -> nix::Result<()> {
     if from.as_raw_fd() == to {
         // SAFETY: clears the close-on-exec flag of a live descriptor.
         return check(unsafe { libc::fcntl(to, libc::F_SETFD, 0) }.into()).map(drop);
     }
-    // SAFETY: `to` is a number whose owner, if any, gave it up to the payload: callers pass 0, 1, 2 or preserved ones.
+    // SAFETY: callers pass only stdio or preserved descriptors as `to`, and no Rust value owns
+    // those.
     check(unsafe { libc::dup2(from.as_raw_fd(), to) }.into()).map(drop)
 }
 
 /// Sets the NIS domain name of this uts namespace.
 pub fn set_domainname(name: &str) -> nix::Result<()> {
-    // SAFETY: a pointer to as many bytes as stated.
+    // SAFETY: the pointer is valid for the given length.
     check(unsafe { libc::setdomainname(name.as_ptr().cast(), name.len()) }.into()).map(drop)
 }
 

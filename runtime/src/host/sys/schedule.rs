@@ -1,4 +1,5 @@
-//! CPU, I/O and memory placement: sched_setattr(2), ioprio_set(2), sched_setaffinity(2), set_mempolicy(2).
+//! CPU, I/O and memory placement: sched_setattr(2), ioprio_set(2), sched_setaffinity(2),
+//! set_mempolicy(2).
 
 use super::check;
 use crate::plan::schedule::Attr;
@@ -14,39 +15,40 @@ pub fn set_attr(mut attr: Attr) -> nix::Result<()> {
 pub fn set_io_priority(class: u32, priority: u32) -> nix::Result<()> {
     const IOPRIO_WHO_PROCESS: i32 = 1;
     const IOPRIO_CLASS_SHIFT: u32 = 13;
-    // SAFETY: plain numbers.
+    // SAFETY: the call takes no pointers.
     check(unsafe { libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, class << IOPRIO_CLASS_SHIFT | priority) })
         .map(drop)
 }
 
-/// Restricts this process to the CPUs of `mask`, a bit each.
+/// Restricts this process to the CPUs in the bit mask.
 pub fn set_affinity(mask: &[u64]) -> nix::Result<()> {
-    // SAFETY: the buffer is as long as stated.
+    // SAFETY: the pointer is valid for the given length.
     check(unsafe { libc::syscall(libc::SYS_sched_setaffinity, 0, size_of_val(mask), mask.as_ptr()) }).map(drop)
 }
 
 /// Lets this process run on every CPU of its cpuset, whatever its parent was restricted to.
 pub fn reset_affinity() {
-    // The kernel cuts the mask to the cpuset. Where it refuses the call, the process keeps what it has.
+    // The kernel intersects the mask with the cpuset. On failure, the current affinity stays.
     let _ = set_affinity(&[u64::MAX; 128]);
 }
 
-/// The CPUs of this process, a bit each; at most 8,192.
+/// Returns this process's CPU affinity as a bit mask of up to 8,192 CPUs.
 pub fn affinity() -> nix::Result<Vec<u64>> {
     let mut mask = vec![0u64; 128];
-    // SAFETY: the buffer is as long as stated.
+    // SAFETY: the pointer is valid for the given length.
     let length =
         check(unsafe { libc::syscall(libc::SYS_sched_getaffinity, 0, size_of_val(&mask[..]), mask.as_mut_ptr()) })?;
     mask.truncate(usize::try_from(length).unwrap_or(0).div_ceil(size_of::<u64>()));
     Ok(mask)
 }
 
-/// Sets the NUMA policy of this process: mode with flags, and the nodes of `mask`, a bit each.
+/// Sets this process's NUMA policy. `mode` includes the flags, and `mask` has one bit per node.
 pub fn set_memory_policy(mode: i32, mask: &[u64]) -> nix::Result<()> {
     let bits = mask.len() * u64::BITS as usize;
     let pointer = if mask.is_empty() { std::ptr::null() } else { mask.as_ptr() };
-    // The kernel reads one bit less than it is told. SAFETY: the mask has as many bits as it will read.
+    // The kernel reads one bit fewer than `maxnode`, so add one.
     let bits = if mask.is_empty() { 0 } else { bits + 1 };
-    // SAFETY: as above; an empty mask is NULL with length 0.
+    // SAFETY: the kernel reads exactly the bits in `mask`. An empty mask is passed as NULL with
+    // length 0.
     check(unsafe { libc::syscall(libc::SYS_set_mempolicy, mode, pointer, bits) }).map(drop)
 }

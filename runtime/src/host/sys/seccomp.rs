@@ -16,13 +16,13 @@ struct Program {
     instructions: *const sock_filter,
 }
 
-/// Installs the filter with the flags; with `NEW_LISTENER` among them the notify descriptor comes back. Without
-/// CAP_SYS_ADMIN the caller must have set `no_new_privs` before.
+/// Installs a seccomp filter. Returns the listener descriptor if `flags` includes `NEW_LISTENER`.
+/// Requires CAP_SYS_ADMIN or no_new_privs.
 pub fn install(program: &[sock_filter], flags: u32) -> io::Result<Option<OwnedFd>> {
     let length = libc::c_ushort::try_from(program.len()).map_err(|_| io::Error::from_raw_os_error(libc::EINVAL))?;
     let argument = Program { length, instructions: program.as_ptr() };
-    // SAFETY: `argument` and the instructions it points to live until the call returns; `sock_filter` has the layout
-    // of the kernel's struct of that name.
+    // SAFETY: `argument` and the instructions it points to live until the call returns;
+    // `sock_filter` has the layout of the kernel's struct of that name.
     let result =
         unsafe { libc::syscall(libc::SYS_seccomp, SET_MODE_FILTER, libc::c_ulong::from(flags), &raw const argument) };
     if result < 0 {
@@ -36,8 +36,9 @@ pub fn install(program: &[sock_filter], flags: u32) -> io::Result<Option<OwnedFd
     Ok(Some(unsafe { OwnedFd::from_raw_fd(fd) }))
 }
 
-/// Installs the filter in the process that `command` makes, right before it executes its program.
+/// Makes the child spawned by `command` install the filter right before `execve`.
 pub fn install_in(command: &mut Command, program: Vec<sock_filter>, flags: u32) {
-    // SAFETY: between fork and execve `install` makes one system call and neither allocates nor locks.
+    // SAFETY: between fork and execve `install` makes one system call and neither allocates nor
+    // locks.
     unsafe { command.pre_exec(move || install(&program, flags).map(drop)) };
 }

@@ -4,19 +4,19 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 use super::{check, errno};
 
-/// Unlocks the other side of the pseudo terminal `master`.
+/// Unlocks the slave of the pseudoterminal `master`.
 pub fn unlock(master: BorrowedFd<'_>) -> nix::Result<()> {
     let unlocked: libc::c_int = 0;
     // SAFETY: TIOCSPTLCK reads one int, which outlives the call.
     check(unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCSPTLCK, &raw const unlocked) }.into()).map(drop)
 }
 
-/// Opens the other side of `master` without any path.
+/// Opens the slave of `master` without a path lookup.
 pub fn peer(master: BorrowedFd<'_>) -> nix::Result<OwnedFd> {
     kernel::terminal::terminal_peer(master).map_err(errno)
 }
 
-/// The number N of `/dev/pts/N` behind `master`.
+/// Returns the number N of the slave device `/dev/pts/N`.
 pub fn number(master: BorrowedFd<'_>) -> nix::Result<u32> {
     let mut number: libc::c_uint = 0;
     // SAFETY: TIOCGPTN writes one unsigned int, which outlives the call.
@@ -35,7 +35,7 @@ pub fn set_size(terminal: BorrowedFd<'_>, rows: u16, columns: u16) -> nix::Resul
     kernel::terminal::set_window_size(terminal, rows, columns).map_err(errno)
 }
 
-/// The size of `terminal`, as rows and columns.
+/// Returns the size of `terminal` as (rows, columns).
 pub fn size(terminal: BorrowedFd<'_>) -> nix::Result<(u16, u16)> {
     kernel::terminal::window_size(terminal).map_err(errno)
 }

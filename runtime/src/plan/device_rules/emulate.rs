@@ -1,16 +1,17 @@
-//! The device cgroup of v1 as the kernel keeps it: a default and a list of exceptions.
+//! A model of the cgroup v1 devices controller, which stores a default and a list of exceptions.
 //!
-//! From what a cgroup has and what it should have follows the shortest list of lines to write: rules that stay are not
-//! touched, so a running container never loses a device for a moment. Documentation/admin-guide/cgroup-v1/devices.rst
+//! It computes the minimal writes between two states. Unchanged rules are not rewritten, so a
+//! running container never loses access to a device temporarily. See
+//! Documentation/admin-guide/cgroup-v1/devices.rst.
 
 use std::collections::BTreeMap;
 
 use super::{Access, DeviceError, Devices, Kind, Rule};
 
-/// A default and its exceptions.
+/// The state of a v1 devices cgroup: a default policy and its exceptions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Emulated {
-    /// Whether devices without an exception are allowed.
+    /// True if devices without an exception are allowed.
     pub allow: bool,
     exceptions: BTreeMap<Devices, Access>,
 }
@@ -18,14 +19,14 @@ pub struct Emulated {
 /// One write to `devices.allow` or `devices.deny`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
-    /// To `devices.allow`, or to `devices.deny`.
+    /// True for `devices.allow`, false for `devices.deny`.
     pub allow: bool,
-    /// What is written.
+    /// The line to write, such as `c 1:3 rwm`.
     pub text: String,
 }
 
 impl Emulated {
-    /// The state that the rules describe.
+    /// Builds the state that `rules` describe.
     pub fn from_rules(rules: &[Rule]) -> Result<Self, DeviceError> {
         let mut state = Self { allow: false, exceptions: BTreeMap::new() };
         for rule in rules {
@@ -38,7 +39,7 @@ impl Emulated {
         Ok(state)
     }
 
-    /// The state that `devices.list` shows. A cgroup that allows by default hides its exceptions there.
+    /// Parses `devices.list`. The file omits the exceptions if the default is allow.
     pub fn from_list(text: &str) -> Result<Self, DeviceError> {
         let mut state = Self { allow: false, exceptions: BTreeMap::new() };
         for line in text.lines().filter(|line| !line.is_empty()) {
@@ -56,7 +57,8 @@ impl Emulated {
         *entry = entry.or(access);
     }
 
-    /// Takes devices out of the exceptions: from every narrower one too; out of a wider one v1 cannot.
+    /// Removes `access` from all exceptions that `devices` covers. Fails if it would split a wider
+    /// exception, which v1 cannot express.
     fn remove(&mut self, devices: Devices, access: Access) -> Result<(), DeviceError> {
         for (wide, has) in &self.exceptions {
             if wide.overlaps(&devices) && !devices.covers(wide) && !has.and(access).is_empty() {
@@ -72,10 +74,10 @@ impl Emulated {
         Ok(())
     }
 
-    /// The writes that lead from this state to the target.
+    /// Returns the writes that change this state into `target`.
     pub fn transition(&self, target: &Self) -> Vec<Line> {
         let mut lines = Vec::new();
-        // What a cgroup denies while it allows by default cannot be read back: start over.
+        // The exceptions of a default-allow cgroup cannot be read back, so reset it first.
         let start_over = self.allow || self.allow != target.allow;
         if start_over {
             lines.push(Line { allow: target.allow, text: "a".to_owned() });
@@ -95,13 +97,13 @@ impl Emulated {
         lines
     }
 
-    /// Whether a cgroup that shows `shown` in `devices.list` is in this state, as far as that can be seen.
+    /// Returns `true` if `shown`, parsed from `devices.list`, is consistent with this state.
     pub fn is_shown_by(&self, shown: &Self) -> bool {
         self.allow == shown.allow && (self.allow || self.exceptions == shown.exceptions)
     }
 }
 
-/// `c 1:3 rwm`; `Some(None)` is the line of a cgroup that allows by default, `a *:* rwm`.
+/// Parses a line such as `c 1:3 rwm`. Returns `Some(None)` for the allow-all line `a *:* rwm`.
 fn parse_line(line: &str) -> Option<Option<(Devices, Access)>> {
     let mut words = line.split_ascii_whitespace();
     let kind = match words.next()? {

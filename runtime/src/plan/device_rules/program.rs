@@ -1,9 +1,11 @@
-//! Device rules as an eBPF program of type `BPF_PROG_TYPE_CGROUP_DEVICE`. bpf(2), kernel `include/uapi/linux/bpf.h`
+//! Device rules as an eBPF program of type `BPF_PROG_TYPE_CGROUP_DEVICE`. bpf(2), kernel
+//! `include/uapi/linux/bpf.h`
 //!
-//! The program is a chain of comparisons from the last rule to the first: it ends at the first rule that settles the
-//! request. Neighbours that settle everything about devices of one kind in the same way share their comparisons and their
-//! answer: the kernel follows every branch before it accepts a program, which is most of what loading one costs. It calls
-//! no helper and has no loop.
+//! The program checks the rules from last to first and exits at the first one that decides the
+//! request. It has no loops or helper calls.
+//!
+//! Adjacent full-access rules with the same device type and verdict share their comparisons. Fewer
+//! branches load faster, because the kernel's verifier walks every one.
 
 use super::{Access, Devices, Kind, Rule};
 
@@ -25,7 +27,7 @@ const MAJOR: u8 = 4;
 const MINOR: u8 = 5;
 const SCRATCH: u8 = 6;
 
-/// One instruction as the kernel's `struct bpf_insn` lays it out on a little-endian machine.
+/// Encodes one `struct bpf_insn` in native byte order.
 fn instruction(code: u8, target: u8, source: u8, offset: i16, immediate: i32) -> u64 {
     let [offset_low, offset_high] = offset.to_le_bytes();
     let [a, b, c, d] = immediate.to_le_bytes();
@@ -37,7 +39,7 @@ fn instruction(code: u8, target: u8, source: u8, offset: i16, immediate: i32) ->
     }
 }
 
-/// The program for the rules.
+/// Compiles `rules` to eBPF instructions.
 pub fn program(rules: &[Rule]) -> Vec<u64> {
     // struct bpf_cgroup_dev_ctx { u32 access_type /* access << 16 | type */, major, minor }
     let mut code = vec![
@@ -73,10 +75,11 @@ pub fn program(rules: &[Rule]) -> Vec<u64> {
     code
 }
 
-/// How many rules share one answer: jumps over a group stay far below the 32,767 instructions they can reach.
+/// Maximum number of rules per group, which keeps jumps well within the 32,767-instruction limit.
 const GROUP_MAX: usize = 1024;
 
-/// The numbers of a rule that settles all about devices of `kind` with `allow`.
+/// Returns the major and minor of `rule` if it can join a group: it needs full access, a fixed
+/// major, and the same `kind` and `allow`.
 fn alike(rule: &Rule, allow: bool, kind: Kind) -> Option<(u32, Option<u32>)> {
     match *rule {
         Rule::Some { allow: also, devices, access: Access::ALL } if also == allow && devices.kind == kind => {
@@ -91,9 +94,9 @@ fn type_of(kind: Kind) -> i32 {
     if kind == Kind::Block { 1 } else { 2 }
 }
 
-/// The code of rules with one answer: a device that none of them names leads behind it.
+/// Emits code for a group of rules with one verdict. Unmatched devices jump past the group.
 fn group(allow: bool, kind: Kind, numbers: &[(u32, Option<u32>)]) -> Vec<u64> {
-    /// Where a comparison leads when it holds.
+    /// The jump target of a comparison.
     #[derive(Clone, Copy)]
     enum To {
         Answer,
@@ -118,7 +121,7 @@ fn group(allow: bool, kind: Kind, numbers: &[(u32, Option<u32>)]) -> Vec<u64> {
         let minors = run.iter().filter_map(|(_, minor)| *minor).map(u32::cast_signed);
         tests.extend(minors.map(|minor| (JUMP32_EQUAL_IMM, MINOR, minor, To::Answer)));
         if let Some(settled) = tests.last_mut().filter(|_| is_last) {
-            // What does not hold falls through to the answer.
+            // Invert the last test, so that a match falls through to the verdict.
             (settled.0, settled.3) = (JUMP32_NOT_EQUAL_IMM, To::Behind);
         }
     }
@@ -141,7 +144,7 @@ fn answer(allow: bool) -> [u64; 2] {
     [instruction(MOVE_IMM, RESULT, 0, 0, i32::from(allow)), instruction(EXIT, 0, 0, 0, 0)]
 }
 
-/// The code of one rule; every failed comparison jumps behind it.
+/// Emits code for one rule. A failed comparison jumps past it.
 fn block(allow: bool, devices: Devices, access: Access) -> Vec<u64> {
     let mut tests = vec![(JUMP32_NOT_EQUAL_IMM, TYPE, type_of(devices.kind))];
     for (register, number) in [(MAJOR, devices.major), (MINOR, devices.minor)] {
@@ -153,7 +156,7 @@ fn block(allow: bool, devices: Devices, access: Access) -> Vec<u64> {
     let mut between = Vec::new();
     let settle = match (access == Access::ALL, allow) {
         (true, _) => None,
-        // Allowed bits are settled; what remains is for the rules before this one.
+        // Clear the allowed bits. Earlier rules decide on any that remain.
         (false, true) => {
             between.push(instruction(AND_IMM, ACCESS, 0, 0, !bits & 7));
             Some((JUMP32_NOT_EQUAL_IMM, ACCESS, 0))

@@ -1,4 +1,4 @@
-//! Device rules as v1 lines and as programs, judged by an interpreter.
+//! Tests the generated v1 lines and eBPF programs against simulations of the kernel.
 
 use super::*;
 
@@ -40,7 +40,8 @@ fn run(program: &[u64], device: &Devices, access: Access) -> bool {
     panic!("the program does not end");
 }
 
-/// The device cgroup of v1 as the kernel documents it: lines add to or take from the exceptions, by exact match.
+/// A simulation of the v1 devices controller. Each line adds or removes an exception by exact
+/// match.
 #[derive(Default)]
 struct KernelV1 {
     allow: bool,
@@ -67,7 +68,7 @@ impl KernelV1 {
         }
     }
 
-    /// For one access at a time: an exception must cover a whole request, so two bits from two exceptions do not add up.
+    /// Checks a single access bit. The kernel does not combine bits from different exceptions.
     fn allows(&self, device: &Devices, access: Access) -> bool {
         let hit = self.exceptions.iter().any(|(devices, has)| devices.covers(device) && !has.and(access).is_empty());
         hit != self.allow
@@ -104,7 +105,7 @@ fn a_rule_for_all_types_with_numbers_means_both_types() {
 }
 
 #[test]
-fn bad_rules_name_their_place() {
+fn errors_name_the_invalid_rule_and_field() {
     for (list, text) in [
         (device(true, "x", None, None, "rwm"), "devices[0]: type \"x\""),
         (device(true, "c", Some(-2), None, "rwm"), "devices[0]: major \"-2\""),
@@ -117,7 +118,7 @@ fn bad_rules_name_their_place() {
 }
 
 #[test]
-fn a_hole_in_a_wide_rule_is_refused_on_v1_with_the_way_out() {
+fn a_hole_in_a_wildcard_rule_is_rejected_on_v1() {
     let list = rules(&[device(true, "c", Some(10), None, "rwm"), device(false, "c", Some(10), Some(5), "w")]).unwrap();
     let error = Emulated::from_rules(&list).unwrap_err().to_string();
     assert!(error.contains("c 10:5 w") && error.contains("c 10:* rwm"), "{error}");
@@ -166,9 +167,9 @@ fn devices_list_is_read_back_and_compared() {
 }
 
 /// A small deterministic generator: the seed is printed by the failing assertion.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -177,28 +178,28 @@ impl Dice {
     }
 }
 
-fn random_list(dice: &mut Dice) -> Vec<LinuxDeviceCgroup> {
-    let number = |dice: &mut Dice| match dice.below(4) {
+fn random_list(rng: &mut Rng) -> Vec<LinuxDeviceCgroup> {
+    let number = |rng: &mut Rng| match rng.below(4) {
         0 => None,
         other => Some(i64::try_from(other).unwrap()),
     };
-    (0..dice.below(9))
+    (0..rng.below(9))
         .map(|_| {
-            let kind = ["a", "b", "c"][usize::try_from(dice.below(3)).unwrap()];
-            // All of it more often than the rest: such neighbours are compiled together.
+            let kind = ["a", "b", "c"][usize::try_from(rng.below(3)).unwrap()];
+            // Favour `rwm`, to exercise the grouping of adjacent full-access rules.
             let access = ["r", "w", "m", "rw", "rm", "wm", "rwm", "rwm", "rwm", "rwm"];
-            let access = access[usize::try_from(dice.below(10)).unwrap()];
-            device(dice.below(2) == 0, kind, number(dice), number(dice), access)
+            let access = access[usize::try_from(rng.below(10)).unwrap()];
+            device(rng.below(2) == 0, kind, number(rng), number(rng), access)
         })
         .collect()
 }
 
 #[test]
-fn program_and_lines_mean_what_the_rules_mean() {
+fn ebpf_and_v1_agree_with_the_reference_implementation() {
     let mut expressible = 0;
     for seed in 1..3000u64 {
-        let mut dice = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-        let rules = rules(&random_list(&mut dice)).unwrap();
+        let mut rng = Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+        let rules = rules(&random_list(&mut rng)).unwrap();
         let program = program(&rules);
         let fresh = Emulated::from_list("a *:* rwm").unwrap();
         let v1 = Emulated::from_rules(&rules).ok().map(|target| {
@@ -234,7 +235,7 @@ fn program_and_lines_mean_what_the_rules_mean() {
 }
 
 #[test]
-fn neighbours_share_their_comparisons_and_their_answer() {
+fn adjacent_rules_share_comparisons() {
     let jumps = |program: &[u64]| program.iter().filter(|one| matches!(one.to_le_bytes()[0], 0x16 | 0x56)).count();
     assert_eq!(
         jumps(&program(&rules(&[]).unwrap())),

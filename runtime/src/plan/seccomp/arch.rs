@@ -1,8 +1,9 @@
-//! The architectures a profile can name: their audit number, byte order, width and column of the table.
+//! The architectures a profile can name: their audit number, byte order, width and column of the
+//! table.
 
 use super::table::{COLUMNS, SYSCALLS};
 
-/// One architecture.
+/// A CPU architecture that a seccomp profile can name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arch(&'static Row);
 
@@ -45,7 +46,7 @@ static ARCHES: [Row; 19] = [
     row("SCMP_ARCH_RISCV64", 243 | WIDE | LITTLE, 5),
 ];
 
-/// The selector of a call that old 32-bit architectures make through `socketcall`. `include/uapi/linux/net.h`
+/// Returns the `socketcall` selector of a socket call, from `include/uapi/linux/net.h`.
 fn socketcall(name: &str) -> Option<u32> {
     Some(match name {
         "socket" => 1,
@@ -72,7 +73,7 @@ fn socketcall(name: &str) -> Option<u32> {
     })
 }
 
-/// The selector of a call made through `ipc`. `include/uapi/linux/ipc.h`
+/// Returns the `ipc` selector of a System V IPC call, from `include/uapi/linux/ipc.h`.
 fn ipc(name: &str) -> Option<u32> {
     Some(match name {
         "semop" => 1,
@@ -92,15 +93,15 @@ fn ipc(name: &str) -> Option<u32> {
 }
 
 impl Arch {
-    /// x86_64.
+    /// The x86_64 architecture.
     pub const X86_64: Self = Self(&ARCHES[1]);
 
-    /// Reads `SCMP_ARCH_…`.
+    /// Parses an `SCMP_ARCH_*` name.
     pub fn parse(name: &str) -> Option<Self> {
         ARCHES.iter().find(|row| row.name == name).map(Self)
     }
 
-    /// The architecture this program was built for.
+    /// Returns the architecture this program was built for, if supported.
     pub fn host() -> Option<Self> {
         let little = cfg!(target_endian = "little");
         Self::parse(match std::env::consts::ARCH {
@@ -121,17 +122,17 @@ impl Arch {
         })
     }
 
-    /// The names of all architectures, for `features`.
+    /// Returns the names of all architectures, for `features`.
     pub fn names() -> impl Iterator<Item = &'static str> {
         ARCHES.iter().map(|row| row.name)
     }
 
-    /// The name of the profile.
+    /// Returns the `SCMP_ARCH_*` name.
     pub fn name(self) -> &'static str {
         self.0.name
     }
 
-    /// What the kernel puts into `seccomp_data.arch`.
+    /// Returns the `AUDIT_ARCH_*` value that the kernel reports in `seccomp_data.arch`.
     pub fn audit(self) -> u32 {
         self.0.audit
     }
@@ -140,12 +141,13 @@ impl Arch {
         self.0.column
     }
 
-    /// Whether it is x32, which shares its audit number with x86_64 and marks its calls with a bit.
+    /// Returns `true` for x32, which shares x86_64's audit value and sets a bit in its call
+    /// numbers.
     pub fn is_x32(self) -> bool {
         self.0.name == "SCMP_ARCH_X32"
     }
 
-    /// Whether arguments are 64 bits wide.
+    /// Returns `true` if system call arguments are 64 bits wide.
     pub(super) fn is_wide(self) -> bool {
         self.0.audit & WIDE != 0 && self.0.audit & N32 == 0 && !self.is_x32()
     }
@@ -154,7 +156,7 @@ impl Arch {
         self.0.audit & LITTLE != 0
     }
 
-    /// Whether the architecture (also) makes calls through others.
+    /// Returns `true` if the architecture multiplexes calls through `socketcall` and `ipc`.
     pub(super) fn multiplexes(self) -> bool {
         matches!(
             self.0.name,
@@ -169,7 +171,8 @@ impl Arch {
         )
     }
 
-    /// The call and the selector through which an architecture that multiplexes makes a call.
+    /// Returns the number of `socketcall` or `ipc` and the selector for `name`, if it is
+    /// multiplexed.
     pub(super) fn multiplexed(self, name: &str) -> Option<(u32, u32)> {
         let (through, selector) = match (socketcall(name), ipc(name)) {
             (Some(selector), _) => ("socketcall", selector),
@@ -178,7 +181,7 @@ impl Arch {
         Some((self.number(through)?, selector))
     }
 
-    /// The number of a call; `None` if the architecture does not have it, or nobody knows the name.
+    /// Returns a system call's number, or `None` if it is unknown or absent on this architecture.
     pub fn number(self, name: &str) -> Option<u32> {
         let row = SYSCALLS.binary_search_by(|(known, _)| (*known).cmp(name)).ok()?;
         u32::try_from(SYSCALLS[row].1[self.0.column]).ok()

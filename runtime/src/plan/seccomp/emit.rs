@@ -1,8 +1,8 @@
-//! Verdicts become instructions.
+//! Generates BPF instructions from per-call verdicts.
 //!
-//! The numbers of an architecture are cut into intervals with one verdict each; a balanced tree of `>=` comparisons
-//! finds the interval; conditions on arguments are tested at its leaf. All jumps lead forward. Documentation/userspace-
-//! api/seccomp_filter.rst, Documentation/networking/filter.rst
+//! Each architecture's call numbers are split into intervals with one verdict each. A balanced tree
+//! of `>=` comparisons finds the interval, and its leaf tests the argument conditions. See the
+//! kernel's Documentation/userspace-api/seccomp_filter.rst and Documentation/networking/filter.rst.
 
 use std::collections::BTreeMap;
 
@@ -27,11 +27,11 @@ const ARGUMENTS_AT: u32 = 16;
 /// The bit that marks the calls of x32.
 const X32_BIT: u32 = 0x4000_0000;
 
-/// What happens to one call.
+/// The filter's decision for one system call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Verdict {
     Always(u32),
-    /// Rules in order: all conditions of one must hold.
+    /// The first rule whose conditions all hold decides.
     Conditional(Vec<(Vec<Condition>, u32)>),
 }
 
@@ -39,17 +39,17 @@ pub(super) enum Verdict {
 #[derive(Debug)]
 pub(super) struct Section {
     pub(super) arch: Arch,
-    /// By number.
+    /// The verdicts, sorted by call number.
     pub(super) calls: Vec<(u32, Verdict)>,
     pub(super) default: u32,
-    /// The highest number the profile knows; calls beyond it answer ENOSYS. `None` switches that off.
+    /// The highest call number in the profile. Higher ones return ENOSYS. `None` disables this.
     pub(super) newest: Option<u32>,
 }
 
-/// The whole program. Sections that share an audit number are x86_64 and x32.
+/// Emits the whole program. `sections` is keyed by audit value, which only x86_64 and x32 share.
 pub(super) fn program(sections: &BTreeMap<u32, Vec<Section>>, default: u32, host: Arch) -> Vec<sock_filter> {
     let mut code = vec![load(ARCH_AT)];
-    // The host's own architecture is asked for first.
+    // Test the host's architecture first, since it is the common case.
     let mut ordered: Vec<(&u32, &Vec<Section>)> = sections.iter().collect();
     ordered.sort_by_key(|(audit, _)| **audit != host.audit());
     for (audit, sections) in ordered {
@@ -87,8 +87,8 @@ fn body(sections: &[Section], default: u32) -> Vec<sock_filter> {
     code
 }
 
-/// Intervals by their first number, each up to the next; neighbours differ. `foreign` is where numbers begin that do
-/// not belong to the architecture.
+/// Returns (first call number, verdict) intervals, merging neighbours with equal verdicts. Numbers
+/// from `foreign` upward belong to another ABI.
 fn intervals(section: &Section, base: u32, foreign: Option<u32>) -> Vec<(u32, Verdict)> {
     let mut found: Vec<(u32, Verdict)> = Vec::new();
     let mut push = |start: u32, verdict: Verdict| match found.last_mut() {
@@ -107,7 +107,7 @@ fn intervals(section: &Section, base: u32, foreign: Option<u32>) -> Vec<(u32, Ve
     }
     match section.newest {
         Some(newest) => {
-            // A number below the newest may be without a rule; the gap in between is the default's.
+            // The remaining numbers up to `newest` get the default action.
             if newest + base >= next {
                 push(next, Verdict::Always(section.default));
             }
@@ -117,7 +117,7 @@ fn intervals(section: &Section, base: u32, foreign: Option<u32>) -> Vec<(u32, Ve
             push(next, Verdict::Always(section.default));
             if let Some(foreign) = foreign {
                 push(foreign, Verdict::Always(KILL_THREAD));
-                // -1 is no call of x32 but one that a tracer has cancelled.
+                // Number -1 has the x32 bit set, but means that a tracer cancelled the call.
                 push(u32::MAX, Verdict::Always(section.default));
             }
         }
@@ -135,14 +135,14 @@ fn tree(intervals: &[(u32, Verdict)], arch: Arch, default: u32) -> Vec<sock_filt
     code.code
 }
 
-/// How far an answer may lie behind the comparison that leads to it: comparisons reach 255 instructions.
+/// Maximum distance of a conditional jump, in instructions.
 const REACH: usize = 255;
 
-/// A program that is written from its end to its beginning, since jumps lead forward: what is jumped to is there already.
-/// Places are counted from the end.
+/// A builder that emits instructions in reverse, so that the target of each forward jump already
+/// exists. Positions count from the end of the program.
 struct Backwards {
     code: Vec<sock_filter>,
-    /// The place of the last answer with each value: comparisons close to it share it.
+    /// The position of the latest return instruction for each value, reused by nearby comparisons.
     answers: Vec<(u32, usize)>,
     arch: Arch,
     default: u32,
@@ -154,7 +154,7 @@ impl Backwards {
         self.code.len() - 1
     }
 
-    /// The distance from the next instruction to `place`.
+    /// Returns the jump distance from the next emitted instruction to `place`.
     fn distance(&self, place: usize) -> usize {
         self.code.len() - place - 1
     }
@@ -165,7 +165,8 @@ impl Backwards {
 
     fn answer(&mut self, value: u32) -> usize {
         match self.answers.iter_mut().find(|(known, _)| *known == value) {
-            // Half of the reach is left to what stands between the comparison and this.
+            // Reuse it only within half the jump range, since more code may be emitted before the
+            // comparison.
             Some((_, place)) if self.code.len() - *place < REACH / 2 => *place,
             Some((_, place)) => {
                 *place = self.code.len();
@@ -192,14 +193,15 @@ impl Backwards {
             _ => {
                 let (low, high) = intervals.split_at(intervals.len() / 2);
                 let (mut right, mut left) = (self.tree(high), self.tree(low));
-                // One more for the leap that the other may need.
+                // Use `>=`, because `left` may need a trampoline jump that adds one to the
+                // distance.
                 if self.distance(right) >= REACH {
                     right = self.leap(right);
                 }
                 if self.distance(left) > REACH {
                     left = self.leap(left);
                 }
-                let distance = |place| u8::try_from(self.distance(place)).expect("what is farther is leapt to");
+                let distance = |place| u8::try_from(self.distance(place)).expect("distant targets use a trampoline");
                 let (yes, no) = (distance(right), distance(left));
                 self.push(instruction(JUMP_NOT_LESS, yes, no, high[0].0))
             }
@@ -207,7 +209,7 @@ impl Backwards {
     }
 }
 
-/// Where a comparison leads: on, to the next condition, or to the next rule.
+/// A jump target: the next instruction, the next condition or the next rule.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum To {
     On,
@@ -215,7 +217,7 @@ enum To {
     Fails,
 }
 
-/// All conditions of one rule and its answer; a condition that fails leads behind them.
+/// Emits a rule's conditions and its return instruction. A failed condition jumps past the return.
 fn rule(conditions: &[Condition], value: u32, arch: Arch) -> Vec<sock_filter> {
     let blocks: Vec<Vec<(sock_filter, To, To)>> = conditions.iter().map(|one| condition(one, arch)).collect();
     let total: usize = blocks.iter().map(Vec::len).sum();
@@ -243,7 +245,8 @@ fn rule(conditions: &[Condition], value: u32, arch: Arch) -> Vec<sock_filter> {
     code
 }
 
-/// One condition as steps with symbolic targets. A wide argument is compared by halves, the high one first.
+/// Emits one condition with symbolic jump targets. 64-bit arguments are compared in two halves,
+/// high half first.
 fn condition(condition: &Condition, arch: Arch) -> Vec<(sock_filter, To, To)> {
     use To::{Fails, Holds, On};
     let at = ARGUMENTS_AT + 8 * u32::from(condition.index);

@@ -2,7 +2,7 @@
 
 use libc::sock_filter;
 
-/// What a call looks like to a filter.
+/// The system call data that a filter sees.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Call {
     pub(crate) number: u32,
@@ -24,7 +24,7 @@ impl Call {
     }
 }
 
-/// Runs a program as the kernel would; panics on what the kernel refuses.
+/// Interprets a filter and returns its verdict. Panics if the program is invalid.
 pub(crate) fn run(program: &[sock_filter], call: &Call) -> u32 {
     let mut accumulator = 0u32;
     let mut at = 0;

@@ -1,16 +1,19 @@
-//! System call numbers by architecture, sorted by name; -1 where an architecture does not have the call.
+//! System call numbers by architecture, sorted by name; -1 where an architecture does not have the
+//! call.
 //!
-//! Data. Source: the resolver of libseccomp 2.5.4 (Debian 2.5.4-1+deb12u1), asked for every number of every architecture
-//! and compared with the kernel's own headers for x86; the calls after Linux 5.16 come from the kernel's
-//! `include/uapi/asm-generic/unistd.h` and `scripts/syscall.tbl` up to Linux 6.17, where every architecture uses the
-//! same number. x32 numbers are without the bit 0x40000000.
+//! Data. Source: the resolver of libseccomp 2.5.4 (Debian 2.5.4-1+deb12u1), asked for every number
+//! of every architecture and compared with the kernel's own headers for x86; the calls after Linux
+//! 5.16 come from the kernel's `include/uapi/asm-generic/unistd.h` and `scripts/syscall.tbl` up to
+//! Linux 6.17, where every architecture uses the same number. x32 numbers are without the bit
+//! 0x40000000.
 
-/// How many architectures have a column.
+/// Number of architecture columns in [`SYSCALLS`].
 pub(super) const COLUMNS: usize = 14;
 
-/// The row of a call. `near` is a row that may lie shortly before it: profiles list their calls in order.
+/// Returns the table row of a call. Scans forward from `near` first, because profiles are usually
+/// sorted.
 pub(super) fn find(name: &str, near: usize) -> Option<usize> {
-    /// How many rows are looked at one by one.
+    /// Number of rows to scan before falling back to binary search.
     const STEPS: usize = 8;
     for (row, (known, _)) in SYSCALLS.iter().enumerate().skip(near).take(STEPS) {
         match (*known).cmp(name) {
@@ -22,7 +25,8 @@ pub(super) fn find(name: &str, near: usize) -> Option<usize> {
     SYSCALLS.binary_search_by(|(known, _)| (*known).cmp(name)).ok()
 }
 
-/// Columns: x86_64, x86, x32, aarch64, arm, riscv64, ppc64, ppc, s390x, s390, mips, mips64, mips64n32, parisc.
+/// Columns: x86_64, x86, x32, aarch64, arm, riscv64, ppc64, ppc, s390x, s390, mips, mips64,
+/// mips64n32, parisc.
 #[rustfmt::skip]
 pub(super) static SYSCALLS: [(&str, [i32; COLUMNS]); 502] = [
     ("_llseek", [-1, 140, -1, -1, 140, -1, 140, 140, -1, 140, 4140, -1, -1, 140]),

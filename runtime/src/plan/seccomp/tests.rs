@@ -1,4 +1,4 @@
-//! Profiles compiled and judged by an interpreter of classic BPF.
+//! Tests that run compiled profiles in a classic BPF interpreter.
 
 use oci::spec::LinuxSyscall;
 
@@ -76,7 +76,7 @@ fn a_deny_list_lets_new_calls_pass_and_kills_x32() {
 }
 
 #[test]
-fn a_default_of_enosys_needs_no_stub() {
+fn a_default_of_enosys_needs_no_extra_rule() {
     let mut list = profile("SCMP_ACT_ERRNO", &[rule(&["read"], "SCMP_ACT_ALLOW", &[])]);
     list.default_errno_ret = Some(38);
     let filter = native(&list);
@@ -110,7 +110,7 @@ fn every_operator_compares_all_64_bits() {
 }
 
 #[test]
-fn conditions_of_a_rule_hold_together_and_rules_hold_alone() {
+fn conditions_combine_with_and_and_rules_with_or() {
     let rules = [
         rule(&["personality"], "SCMP_ACT_ALLOW", &[(0, "SCMP_CMP_EQ", 1, 0), (1, "SCMP_CMP_GT", 7, 0)]),
         rule(&["personality"], "SCMP_ACT_ALLOW", &[(0, "SCMP_CMP_EQ", 2, 0)]),
@@ -164,11 +164,11 @@ fn flags_and_listener() {
     assert_eq!(filter.flags, TSYNC | TSYNC_ESRCH | NEW_LISTENER | WAIT_KILLABLE);
     assert_eq!(native(&profile("SCMP_ACT_ALLOW", &[])).flags, SPEC_ALLOW);
     let none = LinuxSeccomp { flags: Some(Vec::new()), ..profile("SCMP_ACT_ALLOW", &[]) };
-    assert_eq!(native(&none).flags, 0, "an empty list is a word for none");
+    assert_eq!(native(&none).flags, 0, "an empty list means no flags");
 }
 
 #[test]
-fn nonsense_is_refused_with_its_place() {
+fn errors_name_the_invalid_field() {
     let errno = |action: &str, errno| LinuxSyscall { errno_ret: Some(errno), ..rule(&["read"], action, &[]) };
     for (rules, text) in [
         (vec![rule(&["read"], "SCMP_ACT_MAYBE", &[])], "syscalls[0].action: unknown action"),
@@ -226,11 +226,11 @@ fn a_filter_beyond_the_kernels_limit_is_refused() {
 }
 
 #[test]
-fn comparisons_share_answers_that_are_near() {
+fn nearby_comparisons_share_return_instructions() {
     let names: Vec<&str> = table::SYSCALLS.iter().filter(|row| row.1[0] >= 0).map(|row| row.0).collect();
     let mut numbers: Vec<u32> = names.iter().filter_map(|name| Arch::X86_64.number(name)).collect();
     numbers.sort_unstable();
-    // Every other call: as many intervals as there can be.
+    // Allow every second call, to get the maximum number of intervals.
     let allowed: Vec<&str> =
         names.iter().copied().filter(|name| Arch::X86_64.number(name).is_some_and(|number| number % 2 == 0)).collect();
     let filter = native(&profile("SCMP_ACT_ERRNO", &[rule(&allowed, "SCMP_ACT_ALLOW", &[])]));

@@ -1,4 +1,4 @@
-//! What ends and must not come back: tasks that were to run once, nodes that have gone.
+//! Tests of one-off tasks, removed nodes and failure causes.
 
 use super::*;
 use crate::model::FailureKind;
@@ -11,7 +11,7 @@ fn once(image: &str, replicas: u32) -> ServiceSpec {
     once
 }
 
-/// A node is evicted: the membership names it no more and its rows are forgotten.
+/// Evicts a node: removes it from the membership and deletes its rows.
 fn evict(sim: &mut Sim, n: usize) {
     sim.kill(n);
     let rows: Vec<String> =
@@ -35,7 +35,7 @@ fn a_task_that_ran_once_is_not_run_again_when_its_node_leaves() {
         assert_eq!(sim.starts, 6, "seed {seed}");
         let core = sim.cores[1].as_ref().unwrap();
         assert_eq!((core.finished("web").len(), core.no_fit("web")), (6, None));
-        // More of them are new ones, and another template is another task.
+        // Scaling up runs only the new slot. Changing the template runs all slots again.
         let mut more = core.service("web").unwrap().0.clone();
         (more.generation, more.spec.mode) = (2, Mode::Replicated { replicas: 7 });
         sim.broadcast(|_| Event::Service(Box::new(more.clone())));
@@ -48,7 +48,7 @@ fn a_task_that_ran_once_is_not_run_again_when_its_node_leaves() {
 }
 
 #[test]
-fn facts_that_come_late_make_no_node_of_one_that_has_gone() {
+fn late_facts_do_not_restore_a_removed_node() {
     let mut sim = Sim::new(3, 1);
     sim.put_service(spec("a:1", 3), 1, None);
     sim.run(5_000);
@@ -59,14 +59,14 @@ fn facts_that_come_late_make_no_node_of_one_that_has_gone() {
     sim.broadcast(|_| Event::Facts("never named".to_owned(), late.clone()));
     sim.run(LISTEN_FIRST_MS + 1_000);
     assert_eq!(sim.cores[0].as_ref().unwrap().nodes().count(), 2);
-    // Named after all, it has its facts.
+    // If the node joins later, its saved facts are used.
     sim.broadcast(|_| Event::Member { node: "never named".to_owned(), liveness: NodeLiveness::Alive });
     sim.run(1_000);
     assert!(sim.cores[0].as_ref().unwrap().nodes().any(|node| node.id == "never named" && node.facts.v == 1));
 }
 
 #[test]
-fn a_service_waits_for_no_other_whose_reservations_fill_the_desk() {
+fn service_is_placed_after_another_fills_the_reservation_limit() {
     let mut sim = Sim::new(1, 1);
     let row = |name: &str, replicas: u32| {
         let mut spec = spec("a:1", replicas);
@@ -95,7 +95,7 @@ fn a_service_waits_for_no_other_whose_reservations_fill_the_desk() {
 }
 
 #[test]
-fn a_new_template_that_fails_beside_the_old_one_is_tried_less_and_less_often_and_holds_no_other_slot_up() {
+fn failing_replacement_backs_off_without_blocking_other_slots() {
     for order in [UpdateOrder::StartFirst, UpdateOrder::StopFirst] {
         let mut sim = Sim::new(3, 8);
         let old = spec("a:1", 3);
@@ -113,7 +113,7 @@ fn a_new_template_that_fails_beside_the_old_one_is_tried_less_and_less_often_and
 }
 
 #[test]
-fn a_cause_is_told_once_with_its_count_and_goes_when_it_no_longer_applies() {
+fn cause_is_reported_once_with_a_count_until_resolved() {
     let mut sim = Sim::new(3, 1);
     let causes = |sim: &Sim| sim.cores[0].as_ref().unwrap().causes("web", sim.now);
     sim.put_service(spec("crash:1", 3), 1, None);
@@ -135,7 +135,7 @@ fn a_cause_is_told_once_with_its_count_and_goes_when_it_no_longer_applies() {
     sim.run(60_000);
     let none = causes(&sim);
     assert!(none[0].text.contains("short of memory (need 5G") && none[0].hopeless, "{none:?}");
-    // Nodes that are full now may have room later.
+    // Nodes that are full now may have free memory later.
     let mut full = spec("a:2", 4);
     full.template.container.resources.reservations.memory_bytes = 3 << 30;
     sim.put_service(full, 5, None);
@@ -145,7 +145,7 @@ fn a_cause_is_told_once_with_its_count_and_goes_when_it_no_longer_applies() {
 }
 
 #[test]
-fn no_node_fits_is_told_although_the_slot_failed_before() {
+fn no_fit_is_reported_even_after_earlier_failures() {
     let mut sim = Sim::new(1, 1);
     sim.put_service(spec("crash:1", 1), 1, None);
     sim.run(3_000);
@@ -159,11 +159,11 @@ fn no_node_fits_is_told_although_the_slot_failed_before() {
         causes.iter().map(|cause| cause.text.as_str()).collect::<Vec<_>>(),
         ["0/1 nodes fit web: 1 draining", "exit code 1"]
     );
-    assert!(causes.iter().all(|cause| !cause.hopeless), "a node that is active again takes it: {causes:?}");
+    assert!(causes.iter().all(|cause| !cause.hopeless), "reactivating the node would help: {causes:?}");
 }
 
 #[test]
-fn what_no_attempt_can_mend_is_told_apart_from_a_crash() {
+fn permanent_failures_are_distinguished_from_transient_ones() {
     let mut sim = Sim::new(2, 1);
     sim.put_service(spec("a:1", 1), 1, None);
     sim.run(2_000);
@@ -190,11 +190,11 @@ fn what_no_attempt_can_mend_is_told_apart_from_a_crash() {
 }
 
 #[test]
-fn a_drain_is_tried_on_the_placer_before_anything_moves() {
+fn drain_preview_predicts_moves() {
     let mut sim = Sim::new(3, 1);
-    let mut wish = spec("a:1", 3);
-    wish.template.container.resources.reservations.memory_bytes = 3 << 30;
-    sim.put_service(wish, 1, None);
+    let mut desired = spec("a:1", 3);
+    desired.template.container.resources.reservations.memory_bytes = 3 << 30;
+    sim.put_service(desired, 1, None);
     sim.run(5_000);
     let moves = |sim: &Sim| sim.cores[0].as_ref().unwrap().moves(&id(1));
     let [one] = &moves(&sim)[..] else { panic!("one runs there: {:?}", moves(&sim)) };
@@ -202,7 +202,7 @@ fn a_drain_is_tried_on_the_placer_before_anything_moves() {
         one.why.as_deref(),
         Some("0/3 nodes fit web: 2 short of memory (need 3GiB, best free 1GiB), 1 draining")
     );
-    // With room for one more on a single node, one of two moves there and the other does not.
+    // The mesh has capacity for one more replica, so only one of a node's two replicas can move.
     let mut small = spec("a:2", 6);
     small.template.container.resources.reservations.memory_bytes = 2 << 30;
     sim.put_service(small, 2, Some(spec("a:1", 3)));

@@ -1,4 +1,4 @@
-//! A slot with a volume runs on the node that has its data, whatever happens.
+//! Tests that a slot with a volume only ever runs on the node that has its data.
 
 use super::*;
 use crate::model::{Absence, AbsenceKind, ServiceChange, VolumeFacts};
@@ -11,14 +11,14 @@ fn with_volume(image: &str, replicas: u32) -> ServiceSpec {
     spec
 }
 
-/// Runs a service of one replica with a volume and returns the node that it came to.
+/// Starts a service with one replica and a volume, and returns the node that runs it.
 fn settled(sim: &mut Sim) -> usize {
     sim.put_service(with_volume("a:1", 1), 1, None);
     sim.run(10_000);
     index(&sim.homes["data/0"].node)
 }
 
-/// Tells the others that a node does not answer; its containers run on.
+/// Sets the liveness of node `n` on all other nodes, without stopping its containers.
 fn silence(sim: &mut Sim, n: usize, liveness: NodeLiveness) {
     for other in (0..sim.cores.len()).filter(|other| *other != n) {
         sim.at(sim.now, Due::Event(other, Box::new(Event::Member { node: id(n), liveness })));
@@ -69,7 +69,7 @@ fn updates_and_crashes_stay_on_the_node_with_the_data() {
 }
 
 #[test]
-fn a_slot_waits_for_its_node_and_says_what_people_can_do() {
+fn slot_waits_for_its_node_and_reports_remedies() {
     for seed in 0..20 {
         let mut sim = Sim::new(3, seed);
         let home = settled(&mut sim);
@@ -122,7 +122,7 @@ fn the_home_outlives_the_service() {
 }
 
 #[test]
-fn a_service_made_anew_waits_until_the_former_one_has_let_go_of_the_volume() {
+fn recreated_service_waits_for_the_old_instance_to_release_the_volume() {
     for seed in 0..20 {
         let mut sim = Sim::new(3, seed);
         let home = settled(&mut sim);
@@ -232,7 +232,7 @@ fn given_up_data_is_not_used_when_its_node_returns() {
 }
 
 #[test]
-fn given_up_data_waits_for_the_change_that_says_where_the_new_data_is() {
+fn abandoned_volume_waits_for_the_matching_service_update() {
     let mut sim = Sim::new(3, 6);
     let home = settled(&mut sim);
     sim.kill(home);
@@ -251,7 +251,7 @@ fn given_up_data_waits_for_the_change_that_says_where_the_new_data_is() {
 }
 
 #[test]
-fn a_slot_whose_node_lacks_only_its_process_is_not_given_up() {
+fn volume_is_not_abandoned_when_only_the_node_process_is_stopped() {
     let mut sim = Sim::new(3, 7);
     let home = settled(&mut sim);
     let known = sim.cores[(home + 1) % 3].as_ref().unwrap();
@@ -271,10 +271,10 @@ fn a_slot_whose_node_lacks_only_its_process_is_not_given_up() {
 }
 
 #[test]
-fn of_two_replicas_after_a_cut_the_one_at_home_stays() {
+fn replica_on_the_volume_home_survives_a_partition() {
     for seed in 0..20 {
         let mut sim = Sim::new(4, seed);
-        // Both sides make the service at once.
+        // Both sides of the partition create the service at the same time.
         sim.reachable = Box::new(|from, to| (from < 2) == (to < 2));
         for n in 0..4 {
             for other in (0..4).filter(|other| (*other < 2) != (n < 2)) {
@@ -341,7 +341,7 @@ fn a_node_of_an_older_build_gets_no_slot_with_a_volume_and_keeps_what_it_has() {
 fn the_node_of_a_running_replica_becomes_the_home_after_the_upgrade() {
     let mut sim = Sim::new(3, 5);
     let home = settled(&mut sim);
-    // As an older build left it: the replica runs, and no row says where the data is.
+    // Simulate state from an older build: the replica runs, but its volume has no home row.
     let instances: Vec<(usize, String)> = sim.running.keys().cloned().collect();
     sim.homes.clear();
     restart(&mut sim, home);
@@ -359,7 +359,7 @@ fn the_node_of_a_running_replica_becomes_the_home_after_the_upgrade() {
 }
 
 #[test]
-fn old_copies_of_a_volume_are_chosen_by_people_when_there_are_several() {
+fn operator_must_choose_between_several_copies_of_a_volume() {
     for seed in 0..10 {
         let mut sim = Sim::new(4, seed);
         sim.run(1_000);
@@ -375,7 +375,7 @@ fn old_copies_of_a_volume_are_chosen_by_people_when_there_are_several() {
         sim.put_service(pinned, 2, None);
         sim.run(10_000);
         assert_eq!((sim.on_node(2), sim.homes["data/0"].node.as_str()), (1, "node2"));
-        // The only copy of a volume is used without asking anybody.
+        // If there is only one copy of a volume, it is used automatically.
         let mut sim = Sim::new(4, seed);
         sim.run(1_000);
         tell_volumes(&mut sim, 3, Some(&["data"]));

@@ -1,14 +1,14 @@
-//! Nodes that are cut off and come back: connections find a replica of every slot at all times.
+//! Tests that every slot keeps a routable replica through partitions and announced absences.
 
 use super::*;
 use crate::model::AbsenceKind;
 use crate::route::table;
 
-/// Delay from one node to the next in learning that a cut has healed.
+/// Delay between successive nodes learning that a partition has healed.
 const NEWS_MS: Ms = 250;
 
-/// Reports `liveness` of the other side to every node of a mesh that is cut at `at`, with a delay
-/// of `later_ms` from one node to the next.
+/// Reports the other side's `liveness` to every node of a mesh partitioned at index `at`, staggered
+/// by `later_ms` per node.
 fn verdicts(sim: &mut Sim, at: usize, liveness: NodeLiveness, later_ms: Ms) {
     let count = sim.cores.len();
     for n in 0..count {
@@ -19,14 +19,15 @@ fn verdicts(sim: &mut Sim, at: usize, liveness: NodeLiveness, later_ms: Ms) {
     }
 }
 
-/// Cuts the mesh between `at - 1` and `at`, until both sides have replaced what they miss.
+/// Partitions the mesh between `at - 1` and `at`, and runs until both sides have replaced their
+/// lost instances.
 fn cut(sim: &mut Sim, at: usize) {
     sim.reachable = Box::new(move |a, b| (a < at) == (b < at));
     verdicts(sim, at, NodeLiveness::Down, 0);
     sim.run(10_000);
 }
 
-/// Ends the cut. Repair brings every row to every node before the membership has told all of them.
+/// Heals the partition. All rows reach all nodes before the membership updates do.
 fn heal(sim: &mut Sim, at: usize) {
     sim.reachable = Box::new(|_, _| true);
     let own = |(n, core): (usize, &Option<Core>)| -> Vec<InstanceRow> {
@@ -39,7 +40,7 @@ fn heal(sim: &mut Sim, at: usize) {
     verdicts(sim, at, NodeLiveness::Alive, NEWS_MS);
 }
 
-/// Returns the slots that a node's routes lead to a running container of.
+/// Returns the slots for which node `n` has a route to a running container.
 fn routed(sim: &Sim, n: usize) -> BTreeSet<Slot> {
     let core = sim.cores[n].as_ref().unwrap();
     let nodes = core.nodes().map(|node| (node.id.clone(), node)).collect();
@@ -180,13 +181,14 @@ fn before_a_reboot_replicas_move_without_a_gap() {
 }
 
 #[test]
-fn a_deploy_that_more_members_saw_comes_back_and_its_replicas_spread_out_again() {
+fn majority_deploy_wins_after_a_partition_and_is_rebalanced() {
     for seed in 0..10 {
         let mut sim = Sim::new(5, seed);
         sim.put_service(spec("old", 5), 1, None);
         sim.run(10_000);
         cut(&mut sim, 4);
-        // Both sides change the service; the node that was alone does so twice, and wins by the table's rule.
+        // Both sides change the service. The isolated node does so twice, so the table prefers its
+        // version.
         let version = |sim: &Sim, n: usize, image: &str, generation| {
             let core = sim.cores[n].as_ref().unwrap();
             let mut row = core.service("web").unwrap().0.clone();

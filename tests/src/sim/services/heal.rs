@@ -1,57 +1,54 @@
-//! Checks the routes of every node while a network partition heals. In: a seed. Out: the first
-//! moment at which a node's routes lead nowhere, or to a container that does not run.
+//! Checks that every node keeps routing to running containers while a network partition heals.
 
-use p2p::node::Dice;
+use p2p::node::Rng;
 use scheduler::route::table;
 
 use super::{Fault, Profile, STEP_MS, Services};
 
-/// Duration of the cut: long enough for both sides to replace the missing replicas.
+/// Duration of the partition: long enough for both sides to replace the missing replicas.
 const CUT_MS: u64 = 20_000;
-/// Time after the end of the cut during which the routes are checked.
+/// Time after the partition heals during which the routes are checked.
 const LOOK_MS: u64 = 25_000;
-/// The replicas of the service.
 const REPLICAS: u32 = 4;
 
 impl Services {
     /// Checks S11: every node routes the service to at least one container, and all of them run.
     ///
     /// # Errors
-    /// In words.
+    /// Returns a description of the violation.
     pub fn every_request_finds_a_container(&self, name: &str) -> Result<(), String> {
-        for (at, desk) in self.desks.iter().enumerate() {
-            let Some(core) = desk.core.as_ref().filter(|core| core.settled()) else { continue };
+        for (at, worker) in self.workers.iter().enumerate() {
+            let Some(core) = worker.core.as_ref().filter(|core| core.settled()) else { continue };
             let nodes = core.nodes().map(|node| (node.id.clone(), node)).collect();
             let routes = table::build(core.services().map(|(row, _)| row), core.instances(), &nodes);
             let backends = routes.services.get(name).map(Vec::as_slice).unwrap_or_default();
             for backend in backends {
                 let host = self.world.machines.iter().position(|machine| machine.id.to_string() == backend.node);
-                let container = host.and_then(|host| self.desks[host].containers.get(&backend.instance));
+                let container = host.and_then(|host| self.workers[host].containers.get(&backend.instance));
                 if !container.is_some_and(|container| container.running) {
                     return Err(format!("S11: n{at} routes {name} to {host:?}, where it does not run"));
                 }
             }
             if backends.is_empty() {
-                return Err(format!("S11: n{at} routes {name} to nobody"));
+                return Err(format!("S11: n{at} routes {name} to no container"));
             }
         }
         Ok(())
     }
 }
 
-/// Cuts a mesh into two random sides, heals it, and then checks the routes of every node after each
-/// step.
+/// Partitions a mesh at random, heals it, and then checks every node's routes after each step.
 ///
 /// # Errors
-/// The broken promise.
+/// Returns the violated invariant.
 pub fn healed(seed: u64, count: usize) -> Result<(), String> {
-    let mut dice = Dice(seed ^ 0x4ea1);
+    let mut rng = Rng(seed ^ 0x4ea1);
     let mut services = Services::new(seed, count, Profile::LAN, None);
     services.run(4_000);
-    services.put_service(dice.index(count), "web", REPLICAS, 64 << 20);
+    services.put_service(rng.index(count), "web", REPLICAS, 64 << 20);
     services.run(10_000);
     services.every_request_finds_a_container("web")?;
-    let side = 1 + dice.index(count - 1);
+    let side = 1 + rng.index(count - 1);
     services.fault(&Fault::Halve((0..side).collect()));
     services.run(CUT_MS);
     services.fault(&Fault::Heal);

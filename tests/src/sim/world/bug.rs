@@ -1,40 +1,40 @@
-//! Faulty builds. In: a row, on its way from a disk or from another node. Out: whether a build with that bug has it.
+//! Bugs that can be injected into a simulation.
 
 use p2p::id::NodeId;
 use p2p::table::{Table, codec};
 
-/// A bug put into the world on purpose, to see that a checker catches it: what a faulty build would do to its disk or to
-/// what it receives. The cores themselves are the shipped ones.
+/// A deliberate bug that the invariant checks must detect. It is simulated outside the production
+/// code, for example by filtering a node's stored or received rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
-    /// Tombstones are not there after a start.
+    /// Tombstones are lost on restart.
     ForgetsTombstones,
-    /// Losers of concurrent writings are not there after a start, nor taken from others.
+    /// Conflict rows are lost on restart and ignored when received.
     ForgetsConflicts,
-    /// The first machine keeps what it has written, whatever others say.
+    /// The first machine ignores `kv` rows written by other nodes.
     KeepsItsOwn,
-    /// Rows of tables that are not known are not there after a start, nor taken from others.
+    /// Rows of unknown tables are lost on restart and ignored when received.
     ForgetsUnknown,
-    /// The disk says "durable" and keeps no keys and values.
+    /// The disk reports `kv` rows as durable but loses them on restart.
     LiesAboutDurability,
-    /// A row of a node that never was is on the first machine's disk.
+    /// The first machine's disk holds a row owned by a nonexistent node.
     ForgesOwner,
-    /// Pushed and repaired keys of others never reach the first machine.
+    /// The first machine receives no `kv` rows, by either broadcast or repair.
     Deaf,
-    /// On the disk, a tombstone does not take the place of what it deletes.
+    /// Tombstones are not written to disk, so deleted rows return on restart.
     Resurrects,
     /// Every container is started a second time.
     StartsTwice,
     /// No container is ever started.
     StartsNothing,
-    /// Every node says that it has twice the memory it has.
+    /// Every node advertises twice its actual memory.
     ClaimsTooMuch,
-    /// No scheduler hears of the homes of volumes.
+    /// Schedulers never learn which node holds a volume's data.
     ForgetsHomes,
 }
 
 impl Bug {
-    /// Whether a row is still on the disk at a start.
+    /// Returns `true` if a stored row survives a restart under this bug.
     pub(super) fn keeps(self, packed: &[u8]) -> bool {
         codec::head(packed).is_ok_and(|head| match self {
             Self::ForgetsTombstones => !head.deleted,
@@ -45,7 +45,7 @@ impl Bug {
         })
     }
 
-    /// Whether a machine takes a row from others.
+    /// Returns `true` if machine `at` accepts a received row under this bug.
     pub(super) fn takes(self, at: usize, own: NodeId, packed: &[u8]) -> bool {
         let Ok(head) = codec::head(packed) else { return true };
         let writer = head.to_row().version.writer();

@@ -1,5 +1,4 @@
-//! Connections of the world: dialled, carrying messages, and ending as TCP's do, each end for itself. In: what cores want sent,
-//! dialled and closed. Out: events at the other end, later, or never.
+//! Simulated connections. As with TCP, each side notices a closed connection independently.
 
 use std::sync::Arc;
 
@@ -9,22 +8,23 @@ use p2p::wire::{Lane, Message};
 
 use super::{Event, Machine, World};
 
-/// What Noise and Yamux add to a frame that travels alone, in bytes.
+/// Noise and Yamux overhead in bytes for a frame sent on its own.
 pub const OVERHEAD: u64 = 12 + 18;
-/// How long a dial waits for a host that does not answer, in µs.
+/// Timeout in µs for dialling a host that does not respond.
 const DIAL_TIMEOUT_US: u64 = 5_000_000;
-/// Yamux asks on every connection this often, in µs: what has no other end any more is found by it.
+/// Yamux's ping interval in µs. Pings detect half-open connections.
 const PING_US: u64 = 10_000_000;
 
 impl World {
-    /// The far end of a connection of `at` is no more. It hears so from the host of `peer`, or from what it sends there later.
+    /// Schedules `at` to notice that `peer` dropped a connection: promptly if the peer's host is
+    /// reachable, and otherwise on a later ping.
     pub(super) fn end(&mut self, at: usize, peer: usize, connection: u64) {
         if self.machines[peer].host_up && self.passes(at, peer) {
             let same_site = self.same_site(at, peer);
-            let due = self.now + self.net.latency(same_site, &mut self.dice);
+            let due = self.now + self.net.latency(same_site, &mut self.rng);
             self.push(due, Event::Closed { at, peer, connection });
         } else {
-            let due = self.now + self.dice.below(PING_US);
+            let due = self.now + self.rng.below(PING_US);
             self.push(due, Event::Ping { at, peer, connection });
         }
     }
@@ -65,7 +65,7 @@ impl World {
             self.counts.payload_sends += rows.len() as u64;
         }
         let same_site = self.same_site(from, to);
-        if let Some(at) = self.net.arrival(self.now, from, to, bytes, same_site, &mut self.dice) {
+        if let Some(at) = self.net.arrival(self.now, from, to, bytes, same_site, &mut self.rng) {
             self.push(at, Event::Deliver { from, to, connection, message: Arc::new(message) });
         }
     }
@@ -78,7 +78,7 @@ impl World {
             return;
         }
         let same_site = self.same_site(from, to);
-        let one_way = self.net.latency(same_site, &mut self.dice);
+        let one_way = self.net.latency(same_site, &mut self.rng);
         if self.machines[to].node.is_none() {
             self.push(self.now + 2 * one_way, Event::DialFailed { at: from, peer: to, start, refused: true });
             return;
@@ -95,13 +95,13 @@ impl World {
         self.end(peer, at, connection);
     }
 
-    /// Whether a call and its answer pass between two machines.
+    /// Returns `true` if traffic can flow both ways between two machines.
     #[must_use]
     pub fn passes(&self, a: usize, b: usize) -> bool {
         self.net.passes(a, b) && self.net.passes(b, a)
     }
 
-    /// Whether every link that a core believes in is one for the core at its other end too.
+    /// Returns `true` if both sides agree on every link between running nodes.
     #[must_use]
     pub fn links_are_mutual(&self) -> bool {
         self.machines.iter().filter_map(|machine| machine.node.as_ref()).all(|node| {

@@ -1,7 +1,9 @@
-//! What the image benchmark works on: a journaled ext4 in a file, an image of this host's own files, and daemons.
+//! What the image benchmark works on: a journaled ext4 in a file, an image of this host's own
+//! files, and daemons.
 //!
-//! The root file system of a test machine may have no journal, which makes the creation of files ten times cheaper than it
-//! is for everyone else: both sides therefore work on a loop-mounted ext4 of their own.
+//! The root file system of a test machine may have no journal, which makes the creation of files
+//! ten times cheaper than it is for everyone else: both sides therefore work on a loop-mounted ext4
+//! of their own.
 
 use crate::shell::{self, Result};
 use std::net::{TcpListener, TcpStream};
@@ -9,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Size of the file system, in bytes: room for a handful of copies of the image; the file is sparse.
+/// Size of the file system, in bytes: room for a handful of copies of the image; the file is
+/// sparse.
 const DISK_BYTES: u64 = 12 << 30;
 /// Least size of the image's plain layers, in bytes, and least number of its files.
 const IMAGE_BYTES: u64 = 270 << 20;
@@ -75,7 +78,8 @@ pub(crate) struct Image {
 }
 
 impl Image {
-    /// Makes an image of files of this host's `/usr`: text, programs and libraries in the proportions people ship.
+    /// Makes an image of files of this host's `/usr`: text, programs and libraries in the
+    /// proportions people ship.
     pub(crate) fn make(folder: &Path) -> Result<Self> {
         let layout = folder.join("layout");
         std::fs::create_dir_all(layout.join("blobs/sha256")).map_err(|error| format!("make the layout: {error}"))?;

@@ -1,4 +1,5 @@
-//! A registry under load: small requests, a large upload, a large download; what counts is the server's CPU.
+//! A registry under load: small requests, a large upload, a large download; what counts is the
+//! server's CPU.
 
 use super::fixture::Daemon;
 use crate::shell::Result;

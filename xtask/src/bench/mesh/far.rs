@@ -1,5 +1,7 @@
-//! Distance between the hosts of the rig: this kernel has no netem, so what nodes say to each other is led through this process and
-//! held back. In: the rig. Out: every new connection to a node's port takes as long as between sites. Ends with the process.
+//! Simulates WAN latency between benchmark hosts.
+//!
+//! The benchmark machine's kernel has no netem, so connections between nodes go through a delaying
+//! proxy in this process.
 
 use super::rig::{PORT, Rig, SITES};
 use crate::shell::{Result, output};
@@ -10,14 +12,15 @@ use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
-/// The first of the ports that connections are led to, one for each node.
+/// First proxy port. Each node gets its own.
 const FIRST: u16 = 20_000;
-/// Pieces that may be on the way in one direction of a connection.
+/// Maximum number of chunks in flight per direction of a connection.
 const UNDER_WAY: usize = 1_024;
-/// One way between two sites, in ms: least, and how much more at most. Round trips come to 300 ms.
+/// One-way delay between sites in ms, as (minimum, maximum extra). Round trips take up to 300 ms.
 const ONE_WAY: (u64, u64) = (20, 130);
 
-/// One way between the hosts with these numbers: nothing within a site, always the same between two.
+/// Returns the one-way delay between two hosts: zero within a site, and fixed for each pair of
+/// sites.
 fn one_way(from: usize, to: usize) -> Duration {
     let (a, b) = ((from % SITES).min(to % SITES), (from % SITES).max(to % SITES));
     if a == b {
@@ -27,7 +30,7 @@ fn one_way(from: usize, to: usize) -> Duration {
     Duration::from_millis(ONE_WAY.0 + spread % ONE_WAY.1)
 }
 
-/// Leads new connections between nodes through this process from now on.
+/// Redirects all new connections between nodes through the delaying proxy.
 pub(super) fn apart(rig: &Rig) -> Result<()> {
     let netns = format!("/run/netns/{}", rig.switch);
     let mut rules = String::from("table ip far {\n chain arriving {\n type nat hook prerouting priority -100;\n");
@@ -35,12 +38,12 @@ pub(super) fn apart(rig: &Rig) -> Result<()> {
     for (number, node) in rig.nodes.iter().enumerate() {
         let port = FIRST + u16::try_from(number).map_err(|_| "too many nodes")?;
         rules += &format!(" ip daddr {} tcp dport {PORT} redirect to :{port}\n", node.address);
-        let address: IpAddr = node.address.parse().map_err(|_| format!("{} is no address", node.address))?;
+        let address: IpAddr = node.address.parse().map_err(|_| format!("{} is not a valid address", node.address))?;
         addresses.push((port, SocketAddr::new(address, PORT)));
     }
     let file = rig.folder.join("far.nft");
     std::fs::write(&file, rules + " }\n}\n").map_err(|error| format!("{}: {error}", file.display()))?;
-    // Everything that is begun on this thread happens in the router's namespace.
+    // Sockets and threads created by this thread live in the router's network namespace.
     let inside = std::thread::spawn(move || -> Result<()> {
         let switch = File::open(&netns).map_err(|error| format!("{netns}: {error}"))?;
         setns(switch, CloneFlags::CLONE_NEWNET).map_err(|error| format!("{netns}: {error}"))?;
@@ -54,15 +57,15 @@ pub(super) fn apart(rig: &Rig) -> Result<()> {
         }
         Ok(())
     });
-    inside.join().map_err(|_| "the way between sites was not made")??;
+    inside.join().map_err(|_| "the proxy setup thread panicked")??;
     output("ip", &["netns", "exec", &rig.switch, "nft", "-f", &file.to_string_lossy()]).map(drop)
 }
 
-/// Leads one connection to a node, as far as it is from where it came.
+/// Proxies a connection to a node, adding the delay between the two hosts.
 fn lead(from: TcpStream, node: SocketAddr, number: usize) {
     let Ok(SocketAddr::V4(peer)) = from.peer_addr() else { return };
     let delay = one_way(usize::from(peer.ip().octets()[3]).saturating_sub(1), number);
-    // What TCP's own handshake takes.
+    // Simulate the round trip of the TCP handshake.
     std::thread::sleep(delay * 2);
     let Ok(to) = TcpStream::connect(node) else { return };
     let (Ok(back), Ok(forth)) = (from.try_clone(), to.try_clone()) else { return };
@@ -71,7 +74,7 @@ fn lead(from: TcpStream, node: SocketAddr, number: usize) {
     carry(to, back, delay);
 }
 
-/// Carries bytes in one direction, each piece as late as the way is long.
+/// Copies bytes in one direction, delaying each chunk by `delay`.
 fn carry(mut from: TcpStream, mut to: TcpStream, delay: Duration) {
     let (sender, pieces): (_, Receiver<(Instant, Vec<u8>)>) = sync_channel(UNDER_WAY);
     let writer = std::thread::spawn(move || {
@@ -83,9 +86,9 @@ fn carry(mut from: TcpStream, mut to: TcpStream, delay: Duration) {
         }
         let _ = to.shutdown(Shutdown::Both);
     });
-    let mut room = vec![0; 16 << 10];
-    while let Ok(length @ 1..) = from.read(&mut room) {
-        if sender.send((Instant::now() + delay, room[..length].to_vec())).is_err() {
+    let mut buffer = vec![0; 16 << 10];
+    while let Ok(length @ 1..) = from.read(&mut buffer) {
+        if sender.send((Instant::now() + delay, buffer[..length].to_vec())).is_err() {
             break;
         }
     }

@@ -1,5 +1,7 @@
-//! Hosts of the benchmark: namespaces on a switch, a node in each, and what they say. In: how many. Out: their processes,
-//! costs and events with the moment each came. Dropping the rig ends and removes everything it made, by id.
+//! The test bed of the mesh benchmark: one network namespace and node per host, joined by a router.
+//!
+//! It collects resource usage and timestamped events. Dropping it kills its processes and removes
+//! its namespaces.
 
 use crate::shell::{Result, bin_dir, output};
 use nix::sys::signal::{SigSet, Signal, kill};
@@ -13,14 +15,14 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// Where nodes listen.
+/// The port on which nodes listen.
 pub(super) const PORT: u16 = 4_700;
-/// Sites of the hosts once they are far from each other.
+/// Number of sites in the WAN scenario.
 pub(super) const SITES: usize = 5;
 /// The router's address towards each host.
 const GATEWAY: &str = "169.254.77.1";
 
-/// What a node has cost since it began.
+/// A node's resource usage since it started.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Cost {
     pub(super) cpu_us: u64,
@@ -28,7 +30,7 @@ pub(super) struct Cost {
     pub(super) wire_bytes: u64,
     pub(super) wire_packets: u64,
     pub(super) frames: u64,
-    /// Bytes of checks of repair, sent.
+    /// Bytes sent by the repair protocol.
     pub(super) repair_bytes: u64,
 }
 
@@ -49,7 +51,7 @@ pub(super) struct Rig {
     pub(super) folder: PathBuf,
 }
 
-/// Polls until `done` or `within` has passed; says whether it was done.
+/// Polls `done` until it returns true or `within` has passed. Returns false on timeout.
 pub(super) fn until(within: Duration, mut done: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + within;
     loop {
@@ -64,7 +66,7 @@ pub(super) fn until(within: Duration, mut done: impl FnMut() -> bool) -> bool {
 }
 
 impl Rig {
-    /// Makes the switch and the hosts.
+    /// Creates the router and the hosts.
     pub(super) fn new(count: usize) -> Result<Self> {
         let shoal = bin_dir().join("shoal");
         if !shoal.exists() {
@@ -78,8 +80,9 @@ impl Rig {
         let ip = |args: &str| output("ip", &args.split(' ').collect::<Vec<_>>()).map(drop);
         let switch = rig.switch.clone();
         ip(&format!("netns add {switch}"))?;
-        // A router, not a bridge: the kernel keeps at most 1,024 neighbours over all namespaces together (gc_thresh3), and 50
-        // hosts that all know each other by their Ethernet addresses have 2,450.
+        // A router, not a bridge: the kernel keeps at most 1,024 neighbours over all namespaces
+        // together (gc_thresh3), and 50 hosts that all know each other by their Ethernet addresses
+        // have 2,450.
         output("ip", &["netns", "exec", &switch, "sysctl", "-qw", "net.ipv4.ip_forward=1"])?;
         ip(&format!("-n {switch} link set lo up"))?;
         for number in 1..=count {
@@ -101,11 +104,12 @@ impl Rig {
         Ok(rig)
     }
 
-    /// Removes everything also when somebody breaks the benchmark off.
+    /// Arranges for cleanup on SIGINT, SIGTERM and SIGHUP.
     fn clean_when_broken_off(&self, count: usize) -> Result<()> {
         let mut signals = SigSet::empty();
         [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP].into_iter().for_each(|signal| signals.add(signal));
-        // Threads begun from here on leave them to the one that waits; commands get none blocked.
+        // New threads inherit this mask, so only the waiting thread gets the signals. Child
+        // commands start with them unblocked.
         signals.thread_block().map_err(|error| format!("block signals: {error}"))?;
         let pid = std::process::id();
         let (switch, folder) = (self.switch.clone(), self.folder.clone());
@@ -120,16 +124,17 @@ impl Rig {
         Ok(())
     }
 
-    /// Ends every node.
+    /// Kills every node.
     pub(super) fn end_nodes(&self) {
         for node in &self.nodes {
             end(&node.netns);
         }
     }
 
-    /// Listens to server-sent events of every node; `read` picks what counts of an event's data.
-    pub(super) fn listen(&self, path: &str, read: fn(&Value) -> Option<String>) -> Result<Heard> {
-        let heard = Heard::default();
+    /// Subscribes to the server-sent events of every node. `read` extracts the text to record from
+    /// each event.
+    pub(super) fn listen(&self, path: &str, read: fn(&Value) -> Option<String>) -> Result<Events> {
+        let heard = Events::default();
         for at in 0..self.nodes.len() {
             heard.add(self, at, path, read)?;
         }
@@ -143,7 +148,7 @@ impl Drop for Rig {
     }
 }
 
-/// The namespace of a host.
+/// Returns the name of a host's network namespace.
 fn host(pid: u32, number: usize) -> String {
     format!("bm{pid}-{number}")
 }
@@ -153,7 +158,7 @@ fn pids(netns: &str) -> Vec<i32> {
     text.split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
 }
 
-/// Kills whatever runs in a host's namespace, which is this benchmark's own.
+/// Kills all processes in one of the benchmark's namespaces.
 fn end(netns: &str) {
     for pid in pids(netns) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
@@ -170,7 +175,7 @@ fn remove<'a>(namespaces: impl Iterator<Item = &'a String>, folder: &Path) {
 }
 
 impl Node {
-    /// A command inside this host.
+    /// Returns a command that runs in this host's network namespace.
     pub(super) fn inside(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.netns)).arg("--").arg(program);
@@ -178,7 +183,7 @@ impl Node {
         command
     }
 
-    /// Runs the command line in this host and returns what it printed.
+    /// Runs `shoal` on this host and returns its stdout.
     pub(super) fn shoal(&self, args: &[&str]) -> Result<String> {
         let out = self.inside(bin_dir().join("shoal")).args(args).output().map_err(|error| error.to_string())?;
         if !out.status.success() {
@@ -187,7 +192,7 @@ impl Node {
         Ok(String::from_utf8_lossy(&out.stdout).into_owned())
     }
 
-    /// The command that starts the node.
+    /// Returns the command that starts the node.
     pub(super) fn up_command(&self, token: Option<&str>) -> Command {
         let mut command = self.inside(bin_dir().join("shoal"));
         let listen = format!("{}:{PORT}", self.address);
@@ -204,7 +209,7 @@ impl Node {
         self.up_at(token, None)
     }
 
-    /// Starts the node, in another site when one is named.
+    /// Starts the node, optionally in the given site.
     pub(super) fn up_at(&self, token: Option<&str>, site: Option<&str>) -> Result<()> {
         let mut command = self.up_command(token);
         command.args(site.iter().flat_map(|site| ["--site", site]));
@@ -255,11 +260,11 @@ impl Node {
         text.split_once("\r\n\r\n").map(|(_, body)| body.to_owned()).ok_or_else(|| "no answer".to_owned())
     }
 
-    /// Writes a key through this node; returns once it is sent, while the answer is read beside.
+    /// Writes a key through this node without waiting for the response.
     pub(super) fn put(&self, key: &str) -> Result<()> {
         let mut stream = self.request("PUT", &format!("/v1/kv/{key}"), "value")?;
         std::thread::spawn(move || {
-            // A client that hangs up early may take its request back.
+            // Read the response, because closing early could cancel the request.
             let _ = stream.read_to_string(&mut String::new());
         });
         Ok(())
@@ -278,12 +283,12 @@ impl Node {
         Ok(text.lines().next().unwrap_or_default().to_owned())
     }
 
-    /// The digest of its rows.
+    /// Returns the root digest of the node's replicated table.
     pub(super) fn root(&self) -> Option<String> {
         Some(self.json("/v1/status")?["root"].as_str()?.to_owned())
     }
 
-    /// One of its counters.
+    /// Returns a counter from the node's status.
     pub(super) fn counter(&self, name: &str) -> u64 {
         self.json("/v1/status").and_then(|status| status["counters"][name].as_u64()).unwrap_or(0)
     }
@@ -292,38 +297,38 @@ impl Node {
         serde_json::from_str(&self.get(path).ok()?).ok()
     }
 
-    /// How many entries of a list have a field that is not empty.
+    /// Counts the entries of the API list at `path` whose `field` is not empty.
     pub(super) fn count(&self, path: &str, field: &str) -> usize {
         let list = self.json(path).unwrap_or_default();
         let full = |entry: &&Value| entry[field].as_str().is_some_and(|text| !text.is_empty());
         list.as_array().map_or(0, |list| list.iter().filter(full).count())
     }
 
-    /// How many members this node believes alive.
+    /// Returns the number of members that this node considers alive.
     pub(super) fn alive(&self) -> Option<usize> {
         usize::try_from(self.json("/v1/status")?["alive"].as_u64()?).ok()
     }
 
-    /// This node's id.
+    /// Returns this node's id.
     pub(super) fn id(&self) -> Result<String> {
         let status = self.json("/v1/status").ok_or_else(|| format!("{} does not answer", self.name))?;
         Ok(status["id"].as_str().unwrap_or_default().to_owned())
     }
 
-    /// What it has cost so far.
+    /// Returns the node's resource usage so far.
     pub(super) fn cost(&self) -> Cost {
         let mut cost = Cost::default();
         if let Some(pid) = self.agent() {
             let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
             let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
             let ticks = |at: usize| fields.get(at).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
-            // A hundred ticks a second on every Linux we know.
+            // Assume 100 clock ticks per second, as is usual on Linux.
             cost.cpu_us = (ticks(11) + ticks(12)) * 10_000;
             cost.resident_bytes = ticks(21) * 4_096;
         }
         let statistics = ["rx_bytes", "tx_bytes", "rx_packets", "tx_packets"]
             .map(|name| format!("/sys/class/net/eth0/statistics/{name}"));
-        // The files of the namespace are seen through a sysfs of its own.
+        // `ip netns exec` mounts a sysfs that shows the namespace's interfaces.
         let read = Command::new("ip").args(["netns", "exec", &self.netns, "cat"]).args(statistics).output();
         let text = read.map(|out| String::from_utf8_lossy(&out.stdout).into_owned()).unwrap_or_default();
         let values: Vec<u64> = text.split_whitespace().filter_map(|value| value.parse().ok()).collect();
@@ -338,15 +343,15 @@ impl Node {
     }
 }
 
-/// Something heard: at which node, and what.
-type Said = (usize, String);
+/// The index of the reporting node and the text of an event.
+type Event = (usize, String);
 
-/// What all nodes have said, with the moment it came.
+/// The events received from all nodes, with their arrival times.
 #[derive(Debug, Default, Clone)]
-pub(super) struct Heard(Arc<Mutex<Vec<(Said, Instant)>>>);
+pub(super) struct Events(Arc<Mutex<Vec<(Event, Instant)>>>);
 
-impl Heard {
-    /// Listens to one more node; returns once its stream has begun.
+impl Events {
+    /// Subscribes to a node's events and returns once the stream is open.
     pub(super) fn add(&self, rig: &Rig, at: usize, path: &str, read: fn(&Value) -> Option<String>) -> Result<()> {
         let stream = rig.nodes[at].request("GET", path, "")?;
         let mut lines = BufReader::new(stream);
@@ -355,7 +360,7 @@ impl Heard {
         let sink = Arc::clone(&self.0);
         std::thread::spawn(move || {
             let mut line = String::new();
-            // Ends when the node does.
+            // The loop ends when the node exits.
             while matches!(lines.read_line(&mut line), Ok(length) if length > 0) {
                 if let Some(said) = line.strip_prefix("data: ").and_then(|text| serde_json::from_str(text.trim()).ok())
                     && let Some(said) = read(&said)
@@ -368,12 +373,13 @@ impl Heard {
         Ok(())
     }
 
-    /// Waits until `wanted` nodes have said something that fits; returns when each first did.
+    /// Waits until `wanted` nodes have reported a matching event. Returns the time of each node's
+    /// first match.
     pub(super) fn until(
         &self,
         within: Duration,
         wanted: usize,
-        fits: impl Fn(&Said) -> bool,
+        fits: impl Fn(&Event) -> bool,
     ) -> BTreeMap<usize, Instant> {
         let look = || {
             let mut first = BTreeMap::new();
@@ -386,18 +392,18 @@ impl Heard {
         look()
     }
 
-    /// How often something was said.
-    pub(super) fn count(&self, fits: impl Fn(&Said) -> bool) -> u64 {
+    /// Counts the matching events.
+    pub(super) fn count(&self, fits: impl Fn(&Event) -> bool) -> u64 {
         self.0.lock().expect("no reader panics").iter().filter(|(said, _)| fits(said)).count() as u64
     }
 
-    /// What was said that fits.
-    pub(super) fn words(&self, fits: impl Fn(&Said) -> bool) -> Vec<String> {
+    /// Returns the texts of the matching events.
+    pub(super) fn words(&self, fits: impl Fn(&Event) -> bool) -> Vec<String> {
         let all = self.0.lock().expect("no reader panics");
         all.iter().filter(|(said, _)| fits(said)).map(|(said, _)| said.1.clone()).collect()
     }
 
-    /// Forgets what was said so far.
+    /// Discards all recorded events.
     pub(super) fn forget(&self) {
         self.0.lock().expect("no reader panics").clear();
     }

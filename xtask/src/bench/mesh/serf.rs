@@ -1,5 +1,5 @@
-//! The compared side: one `serf` agent in each host of the rig, with its defaults for a LAN. In: the rig. Out: how long each
-//! survivor took to say that a killed agent failed.
+//! Measures failure detection in `serf` for comparison, with one agent per host and the default LAN
+//! settings.
 
 use super::rig::{Rig, until};
 use crate::shell::Result;
@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 const LONGEST: Duration = Duration::from_secs(90);
 
-/// Lines of agents that say that a member came or failed, with the moment they came.
+/// Membership log lines, as (agent index, line, arrival time).
 type Lines = Arc<Mutex<Vec<(usize, String, Instant)>>>;
 
-/// Agents, ended when dropped.
+/// Agent processes, killed on drop.
 struct Agents(Vec<Child>);
 
 impl Drop for Agents {
@@ -46,7 +46,7 @@ fn start(rig: &Rig, at: usize, lines: &Lines) -> Result<Child> {
     Ok(child)
 }
 
-/// Kills agents one after the other; returns the milliseconds until each survivor said so.
+/// Kills agents one at a time and returns each survivor's detection time in milliseconds.
 pub(super) fn deaths(rig: &Rig, deaths: usize) -> Result<Vec<f64>> {
     let count = rig.nodes.len();
     let lines = Lines::default();

@@ -1,5 +1,5 @@
-//! What hosts and networks do to a mesh: full links, lost packets, hosts that stand still, a cut into halves. In: the rig, all nodes
-//! alive. Out: figures of what was wrongly believed meanwhile, and how soon all was well again.
+//! Injects faults into a mesh: saturated links, packet loss, stalled hosts and a partition.
+//! Measures false failure reports and recovery time.
 
 use super::rig::{Rig, until};
 use super::{LONGEST, ms, number, verdict};
@@ -13,16 +13,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// How long each trouble lasts.
+/// Duration of each fault.
 const LASTS: Duration = Duration::from_secs(20);
-/// What a link of the rig carries while it is full.
+/// Bandwidth limit of a saturated link.
 const RATE: &str = "20mbit";
-/// The port that bulk goes to.
+/// Destination port of the bulk traffic.
 const BULK: u16 = 9_999;
-/// Hosts that stand still at once, and how often.
+/// Number of hosts stalled at once, and number of rounds.
 const STALLED: (usize, usize) = (4, 3);
 
-/// Everything, one after the other.
+/// Runs all fault scenarios in sequence.
 pub(super) fn all(rig: &Rig, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
     let heard = rig.listen("/v1/events", verdict)?;
@@ -65,7 +65,7 @@ pub(super) fn all(rig: &Rig, figures: &mut Figures) -> Result<()> {
     halves(rig, figures)
 }
 
-/// A chain of the router that everything between hosts passes, with these rules.
+/// Replaces the rules of the router's forward chain, which all traffic between hosts passes.
 fn rules(rig: &Rig, rules: &str) -> Result<()> {
     let text = format!(
         "table ip trouble {{}}\ndelete table ip trouble\ntable ip trouble {{\n chain passing {{\n type filter hook forward priority 0;\n {rules}\n }}\n}}\n"
@@ -75,7 +75,8 @@ fn rules(rig: &Rig, rules: &str) -> Result<()> {
     output("ip", &["netns", "exec", &rig.switch, "nft", "-f", &file.to_string_lossy()]).map(drop)
 }
 
-/// G13: half of the hosts is cut from the other half, both go on, and then everything passes again.
+/// Partitions the mesh in half, writes on both sides, and measures convergence after the partition
+/// heals (G13).
 fn halves(rig: &Rig, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
     let one: Vec<&str> = rig.nodes[..count / 2].iter().map(|node| node.address.as_str()).collect();
@@ -104,7 +105,7 @@ fn halves(rig: &Rig, figures: &mut Figures) -> Result<()> {
     Ok(())
 }
 
-/// Fills every host's link for a while: each sends to the next as fast as it can. Returns how many bytes came through.
+/// Saturates all links by having each host send to the next. Returns the number of bytes received.
 fn full_links(rig: &Rig) -> Result<u64> {
     let (stop, carried) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     for number in 1..=rig.nodes.len() {
@@ -123,8 +124,8 @@ fn full_links(rig: &Rig) -> Result<u64> {
             let listener = TcpListener::bind(("0.0.0.0", BULK)).map_err(|error| format!("{netns}: {error}"))?;
             std::thread::spawn(move || {
                 let Ok((mut stream, _)) = listener.accept() else { return };
-                let mut room = vec![0; 64 << 10];
-                while let Ok(length @ 1..) = stream.read(&mut room) {
+                let mut buffer = vec![0; 64 << 10];
+                while let Ok(length @ 1..) = stream.read(&mut buffer) {
                     carried.fetch_add(length as u64, Ordering::Relaxed);
                 }
             });
@@ -133,7 +134,7 @@ fn full_links(rig: &Rig) -> Result<u64> {
                 stream = TcpStream::connect((next.0.as_str(), next.1)).ok();
                 stream.is_some()
             });
-            let mut stream = stream.ok_or("the next host takes no bulk")?;
+            let mut stream = stream.ok_or("failed to connect to the next host's bulk port")?;
             let piece = vec![0; 64 << 10];
             while !stop.load(Ordering::Relaxed) && stream.write_all(&piece).is_ok() {}
             Ok(())
@@ -142,7 +143,7 @@ fn full_links(rig: &Rig) -> Result<u64> {
     std::thread::sleep(LASTS);
     stop.store(true, Ordering::Relaxed);
     for worker in workers {
-        worker.join().map_err(|_| "a host's bulk ended by itself")??;
+        worker.join().map_err(|_| "a bulk sender thread panicked")??;
     }
     for number in 1..=rig.nodes.len() {
         let shape = format!("-n {} qdisc del dev p{number} root", rig.switch);

@@ -7,13 +7,13 @@ use std::ffi::OsString;
 use std::fs;
 use std::process::Command;
 
-/// The goal: system calls of a run, all its processes together.
+/// Goal for the total number of system calls in one `run`.
 const CALLS_MAX: f64 = 300.0;
 
 /// Calls by which a runtime copies its own binary.
 const COPIES: [&str; 3] = ["memfd_create(", "sendfile(", "copy_file_range("];
 
-/// Takes the counts of each tool.
+/// Counts the system calls of each runtime.
 pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
     if Command::new("strace").arg("--version").output().is_err() {
         figures.unmeasured("run-syscalls", "strace is not installed");

@@ -6,10 +6,10 @@ use super::tool::{Bench, Tool};
 use crate::shell::Result;
 use std::fs;
 
-/// The goal, KiB.
+/// Goal for the smallest working memory limit, in KiB.
 const LIMIT_MAX: f64 = 512.0;
 
-/// Takes the smallest limit of each tool by halving from 16 MiB.
+/// Finds each runtime's smallest working memory limit, stepping down from 16 MiB.
 pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
     if !has_memory() {
         figures.unmeasured("smallest-memory-limit", "this view of cgroups has no memory controller");
@@ -38,7 +38,7 @@ fn smallest(bench: &Bench, tool: &Tool) -> Result<f64> {
         bench.bundle.write(&config)?;
         let id = format!("limit-{}-{}-{kib}", std::process::id(), tool.name);
         let ended = cost(&tool.run(&bench.bundle, "run", &id));
-        // A runtime that is killed half-way may leave its container behind: not this benchmark's to judge.
+        // Remove any container left behind by a killed runtime.
         let _ = cost(&tool.line(&bench.bundle, &["delete", "--force", &id]));
         if ended.is_err() {
             break;

@@ -1,4 +1,4 @@
-//! What the engines' default seccomp profile adds to a `run`.
+//! Measures the CPU time that the default seccomp profile adds to a `run`.
 
 use super::super::figure::Figures;
 use super::super::measured::{cost, least_and_median};
@@ -7,13 +7,14 @@ use crate::shell::Result;
 use serde_json::{Value, json};
 use std::fs;
 
-/// Where Debian's container tools keep the profile.
+/// The seccomp profile installed by Debian's container tools.
 const PROFILE: &str = "/usr/share/containers/seccomp.json";
 
-/// The goal: extra CPU of a cold compile, ms.
+/// Goal for the extra CPU time of compiling the profile without a cache, in ms.
 const EXTRA_MAX: f64 = 0.5;
 
-/// Takes the extra CPU of the profile for each tool: least with it less least without.
+/// Measures each runtime's minimum CPU time with and without the profile, and reports the
+/// difference.
 pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
     let Ok(text) = fs::read_to_string(PROFILE) else {
         figures.unmeasured("seccomp-extra-cpu", "the default profile of Debian's container tools is not installed");
@@ -50,7 +51,7 @@ pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
     Ok(())
 }
 
-/// Turns the engines' profile (conditions on capabilities and architectures) into the runtime's, for no extra capability.
+/// Converts a docker-style profile to runtime-spec format, for amd64 without extra capabilities.
 fn flatten(profile: &Value) -> Value {
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let calls: Vec<Value> = list(&profile["syscalls"])

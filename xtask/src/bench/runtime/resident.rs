@@ -1,6 +1,6 @@
-//! What a runtime keeps in memory while a container runs in the foreground: its own share (PSS) and all it can see (RSS).
+//! Measures a runtime's PSS and RSS while a container runs in the foreground.
 //!
-//! The peak of a run is taken elsewhere, from wait4(2); a share can only be looked at while the process is there.
+//! Unlike peak RSS, which wait4(2) reports, PSS can only be read from a live process.
 
 use super::super::figure::Figures;
 use super::tool::{Bench, Tool};
@@ -9,10 +9,10 @@ use std::fs;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How long a container may take to run.
+/// Timeout for a container to start.
 const START: Duration = Duration::from_secs(20);
 
-/// Takes the figures of each tool.
+/// Measures the memory of each runtime.
 pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
     let before = bench.bundle.config()?;
     let mut config = before.clone();
@@ -59,14 +59,14 @@ fn kept(bench: &Bench, tool: &Tool) -> Result<Kept> {
     });
     let ended = super::super::measured::cost(&tool.line(&bench.bundle, &["delete", "--force", &id]));
     if ended.is_err() {
-        // Then it would wait for a container that nobody ends.
+        // The container was not deleted, so the runtime would wait for it forever.
         let _ = child.kill();
     }
     let _ = child.wait();
     kept
 }
 
-/// Returns once the container's program runs: `state` says so.
+/// Waits until `state` reports the container as running.
 fn await_running(bench: &Bench, tool: &Tool, id: &str, child: &mut Child) -> Result<()> {
     let begun = Instant::now();
     while begun.elapsed() < START {

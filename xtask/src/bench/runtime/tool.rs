@@ -1,4 +1,4 @@
-//! A runtime under measurement, and all of them taking turns.
+//! Builds command lines for the benchmarked runtimes and interleaves their runs.
 
 use super::super::bundle::{Bundle, NO_OP};
 use crate::shell::Result;
@@ -12,7 +12,7 @@ pub(super) struct Tool {
     pub(super) path: PathBuf,
 }
 
-/// Everything the figures of one view are taken with. Ours is the first tool.
+/// The benchmark setup for one cgroup view. The first tool is `shoal-runtime`.
 #[derive(Debug)]
 pub(super) struct Bench {
     pub(super) tools: Vec<Tool>,
@@ -21,53 +21,53 @@ pub(super) struct Bench {
 }
 
 impl Bench {
-    /// Ours.
+    /// Returns the `shoal-runtime` tool.
     pub(super) fn ours(&self) -> &Tool {
         &self.tools[0]
     }
 
-    /// The goal of a figure against `tool`: goals are set against crun, and against runc where crun does not start.
+    /// Returns `goal` if `tool` is the reference runtime: crun, or runc if crun does not work.
     pub(super) fn goal(&self, tool: &Tool, goal: f64) -> Option<f64> {
         let reference = self.tools.get(1).filter(|first| first.name != "youki");
         reference.is_some_and(|reference| reference.name == tool.name).then_some(goal)
     }
 
-    /// Rounds of each tool after its warm-up: enough for a stable minimum on a shared machine, fewer in a slow one.
+    /// Returns the number of measured rounds, which is reduced in the slow VM.
     pub(super) fn rounds(&self, usual: usize) -> usize {
         if self.view == "vm" { usual.div_ceil(3) } else { usual }
     }
 }
 
 impl Tool {
-    /// The command `TOOL --root DIR VERB…`.
+    /// Returns the command line `TOOL --root DIR ARGS…`.
     pub(super) fn line(&self, bundle: &Bundle, args: &[&str]) -> Vec<OsString> {
         let root = bundle.root().join(self.name);
         let head = [self.path.clone().into(), "--root".into(), root.into_os_string()];
         head.into_iter().chain(args.iter().map(OsString::from)).collect()
     }
 
-    /// The command that runs the bundle's container under the id `id`.
+    /// Returns the command line that runs or creates the bundle's container as `id`.
     pub(super) fn run(&self, bundle: &Bundle, verb: &str, id: &str) -> Vec<OsString> {
         let mut line = self.line(bundle, &[verb, "--bundle"]);
         line.extend([bundle.path().as_os_str().to_owned(), id.into()]);
         line
     }
 
-    /// `run` under an id of this round.
+    /// Returns a `run` command line with a container id unique to this round.
     pub(super) fn run_once(&self, bundle: &Bundle, round: usize) -> Vec<OsString> {
         self.run(bundle, "run", &format!("bench-{}-{}-{round}", std::process::id(), self.name))
     }
 
-    /// The floor program on the bundle's root file system.
+    /// Returns the command line that runs the baseline program on the bundle's rootfs.
     pub(super) fn floor(&self, bundle: &Bundle) -> Vec<OsString> {
         let rootfs = bundle.path().join("rootfs").into_os_string();
         [self.path.clone().into(), "floor".into(), rootfs, NO_OP[0].into(), NO_OP[1].into()].into()
     }
 }
 
-/// Lets the tools take turns, `warm + rounds` times; what the first `warm` turns give is dropped.
+/// Runs the tools in turn `warm + rounds` times and discards the first `warm` results.
 ///
-/// A tool that fails once is out of the rest; its place in the answer says how.
+/// A tool that fails is skipped from then on, and its entry holds the error.
 pub(super) fn interleave<T>(
     tools: &[&Tool],
     rounds: usize,
@@ -88,7 +88,7 @@ pub(super) fn interleave<T>(
     all
 }
 
-/// Finds a program in PATH and where Debian puts runtimes.
+/// Finds a program in `PATH` or `/usr/sbin`.
 pub(super) fn find(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     std::env::split_paths(&path)

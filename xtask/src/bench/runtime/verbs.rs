@@ -1,4 +1,4 @@
-//! create, start, state, exec, kill and delete, each measured alone, tools interleaved.
+//! Measures `create`, `start`, `state`, `exec`, `kill` and `delete` separately for each runtime.
 
 use super::super::bundle::NO_OP;
 use super::super::figure::Figures;
@@ -6,7 +6,7 @@ use super::super::measured::{Cost, cost, least_and_median};
 use super::tool::{Bench, Tool, interleave};
 use crate::shell::Result;
 
-/// The verbs in the order of a container's life, with the goal for CPU.
+/// The commands in lifecycle order, each with its goal for the CPU time ratio.
 const VERBS: [(&str, Option<f64>); 6] = [
     ("create", Some(0.35)),
     ("state", Some(0.35)),
@@ -16,7 +16,7 @@ const VERBS: [(&str, Option<f64>); 6] = [
     ("delete", None),
 ];
 
-/// Takes the figures of every verb.
+/// Measures every lifecycle command.
 pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
     let before = bench.bundle.config()?;
     let mut config = before.clone();
@@ -48,21 +48,21 @@ pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
                 goal,
             );
             figures.ratio(
-                &name("wall"),
+                &name("elapsed"),
                 "ms",
-                of(&mine, |cost| cost.wall_ms),
+                of(&mine, |cost| cost.elapsed_ms),
                 tool.name,
-                of(&theirs, |cost| cost.wall_ms),
+                of(&theirs, |cost| cost.elapsed_ms),
                 None,
             );
         }
-        let whole = |life: &Vec<Cost>| life[0].wall_ms + life[2].wall_ms + life[5].wall_ms;
+        let whole = |life: &Vec<Cost>| life[0].elapsed_ms + life[2].elapsed_ms + life[5].elapsed_ms;
         let (ours, theirs) = (median(&mine, whole), median(&theirs, whole));
-        figures.ratio("create-start-delete-wall-median", "ms", ours, tool.name, theirs, bench.goal(tool, 0.4));
+        figures.ratio("create-start-delete-elapsed-median", "ms", ours, tool.name, theirs, bench.goal(tool, 0.4));
     }
     for (at, verb) in [(1, "state"), (2, "start"), (4, "kill")] {
-        let least = least_and_median(&mine.iter().map(|life| life[at].wall_ms).collect::<Vec<_>>()).0;
-        figures.bound(&format!("{verb}-wall-min"), "ms", least, 0.6);
+        let least = least_and_median(&mine.iter().map(|life| life[at].elapsed_ms).collect::<Vec<_>>()).0;
+        figures.bound(&format!("{verb}-elapsed-min"), "ms", least, 0.6);
     }
     Ok(())
 }
@@ -71,7 +71,7 @@ fn median(lives: &[Vec<Cost>], value: impl Fn(&Vec<Cost>) -> f64) -> f64 {
     least_and_median(&lives.iter().map(value).collect::<Vec<_>>()).1
 }
 
-/// One container's life, verb by verb.
+/// Runs one container through its lifecycle and measures each command.
 fn life(bench: &Bench, tool: &Tool, round: usize) -> Result<Vec<Cost>> {
     let id = format!("verbs-{}-{}-{round}", std::process::id(), tool.name);
     let bundle = &bench.bundle;
@@ -80,14 +80,14 @@ fn life(bench: &Bench, tool: &Tool, round: usize) -> Result<Vec<Cost>> {
             "create" => tool.run(bundle, "create", &id),
             "exec" => tool.line(bundle, &[&["exec", id.as_str()][..], &NO_OP].concat()),
             "kill" => tool.line(bundle, &["kill", &id, "KILL"]),
-            // By force: the killed init may not be gone at once, and a refusal would be a race and no figure.
+            // Use `--force`, because the killed init process may not have exited yet.
             "delete" => tool.line(bundle, &["delete", "--force", &id]),
             _ => tool.line(bundle, &[verb, &id]),
         })
     });
     let lived: Result<Vec<Cost>> = lived.collect();
     if lived.is_err() {
-        // What a failing tool has begun is not left behind.
+        // Clean up the container after a failure.
         let _ = cost(&tool.line(bundle, &["delete", "--force", &id]));
     }
     lived

@@ -1,4 +1,5 @@
-//! `shoal image mirror add|ls|status|rm`: mirrors that the mesh keeps for as long as they are wanted.
+//! `shoal image mirror add|ls|status|rm`: manages continuous ("standing") mirrors that run on the
+//! mesh.
 
 use super::bandwidth;
 use crate::commands::Global;
@@ -12,47 +13,47 @@ use scheduler::mirror::Policy;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Time between two looks at a source when nothing is said about it: registries of the mesh tell of pushes, others are asked.
+/// Default interval for polling the source. Registries in the mesh also report pushes directly.
 const EVERY_MS: u64 = 15_000;
 const EVERY_MS_MAX: u64 = 300_000;
 
-/// Keep a repository equal somewhere else from now on: one node of the mesh looks and copies, another when it dies
+/// Add a mirror that the mesh keeps in sync continuously, with failover between nodes
 #[derive(Debug, Args)]
 pub(crate) struct Add {
-    /// The mirror's name
+    /// Name of the mirror
     name: String,
-    /// The repository to read
+    /// Repository to copy from
     #[arg(value_name = "SOURCE")]
     source: String,
-    /// The repository to write
+    /// Repository to copy to
     #[arg(value_name = "DESTINATION")]
     destination: String,
-    /// Everything that refers to an image too (signatures, SBOMs)
+    /// Also copy signatures, SBOMs and other artifacts that refer to the images
     #[arg(short, long)]
     all: bool,
-    /// Only tags that match this glob; may be repeated
+    /// Copy only tags that match this glob (can be repeated)
     #[arg(long, value_name = "GLOB")]
     include: Vec<String>,
-    /// No tag that matches this glob; may be repeated
+    /// Skip tags that match this glob (can be repeated)
     #[arg(long, value_name = "GLOB")]
     exclude: Vec<String>,
-    /// Use at most this many bytes a second in each direction (K, M and G are understood)
+    /// Bandwidth limit per direction in bytes per second, such as 10M
     #[arg(long, value_name = "BYTES", value_parser = bandwidth)]
     bandwidth: Option<u64>,
-    /// Verify certificates and refuse plain HTTP (loopback excepted)
+    /// Verify TLS certificates and require HTTPS (loopback registries may use HTTP)
     #[arg(long, value_name = "BOOL", default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     tls_verify: bool,
-    /// Time between two looks at the source [default: 15s, up to 5m while nothing changes there]
+    /// Interval for polling the source [default: 15s, backing off to 5m while it is unchanged]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     every: Option<u64>,
-    /// Only nodes of this site do it
+    /// Run the mirror only on nodes of this site
     #[arg(long)]
     site: Option<String>,
     #[command(flatten)]
     at: At,
 }
 
-/// List standing mirrors
+/// List continuous mirrors
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
     #[command(flatten)]
@@ -61,10 +62,10 @@ pub(crate) struct Ls {
     at: At,
 }
 
-/// How far a standing mirror is
+/// Show the synchronization status of a mirror
 #[derive(Debug, Args)]
 pub(crate) struct Status {
-    /// The mirror's name
+    /// Name of the mirror
     name: String,
     #[command(flatten)]
     output: Output,
@@ -72,10 +73,10 @@ pub(crate) struct Status {
     at: At,
 }
 
-/// End standing mirrors; what they copied stays
+/// Remove mirrors, keeping the images they have copied
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
-    /// The mirrors' names
+    /// Names of the mirrors to remove
     #[arg(required = true)]
     names: Vec<String>,
     #[command(flatten)]
@@ -176,7 +177,7 @@ fn word(view: &MirrorView) -> &'static str {
     }
 }
 
-/// Why the last run failed, cut to fit a table; `status` says it whole.
+/// Returns the error of the last run, truncated to fit a table cell.
 fn error(view: &MirrorView) -> String {
     const CHARS_MAX: usize = 60;
     let Some(state) = &view.state else { return String::new() };

@@ -1,4 +1,4 @@
-//! Volumes of other nodes: lists, copies, content as a tar, and those that nobody needs any more.
+//! Volume commands that work across nodes: list, copy, export, import and prune.
 
 use super::super::open;
 use super::super::prune::agreed;
@@ -12,7 +12,7 @@ use crate::progress;
 use engine::{Engine, volume};
 use node::api::view::{Done, VolumeView, VolumesView};
 use node::volumes::CopyState;
-use node::volumes::talk::{Talk, UPGRADE, Word};
+use node::volumes::talk::{Control, Transfer, UPGRADE};
 use oci::quantity::{show_ago, show_total};
 use serde_json::{Value, json};
 use std::fs::File;
@@ -22,23 +22,22 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// How often a copy is asked how far it is.
+/// Interval for polling the progress of a copy.
 const ASK_EVERY: Duration = Duration::from_millis(300);
-/// How long the nodes of a copy may be silent before the command ends: an upgrade of one takes less.
+/// Time without a response after which a copy fails. Long enough to survive a node upgrade.
 const SILENT_MAX: Duration = Duration::from_secs(60);
-/// What is read from a file at a time.
+/// Buffer size for streaming tar archives.
 const BLOCK_BYTES: usize = 256 * 1024;
 
-/// A volume on some node, as people write it.
+/// A parsed `[NODE:]VOLUME` argument.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Place {
-    /// The node; this host when absent.
+    /// The node, or `None` for this host.
     pub(crate) node: Option<String>,
-    /// The volume's name.
     pub(crate) volume: String,
 }
 
-/// Reads `VOLUME` or `NODE:VOLUME`.
+/// Parses `VOLUME` or `NODE:VOLUME`.
 pub(crate) fn place(text: &str) -> Result<Place, String> {
     let (node, volume) = match text.rsplit_once(':') {
         Some((node, volume)) => (Some(node.to_owned()), volume),
@@ -50,7 +49,7 @@ pub(crate) fn place(text: &str) -> Result<Place, String> {
     Ok(Place { node, volume: volume.to_owned() })
 }
 
-/// Returns the volumes of all nodes; `None` where no node's process answers.
+/// Returns the volumes of all nodes, or `None` if the request to the local node fails.
 pub(super) fn all(global: &Global) -> Option<VolumesView> {
     Client::new(global, &At::default()).ok()?.get("/v1/volumes").ok()
 }
@@ -68,13 +67,13 @@ const COLUMNS: [Column; 6] = [
 pub(super) fn print(view: &VolumesView) -> Result<(), Error> {
     let rows: Vec<Value> = view.volumes.iter().map(row).collect();
     print!("{}", Format::parse(None)?.render(&rows, &COLUMNS, &[])?);
-    complain(view);
+    warn_unreachable(view);
     Ok(())
 }
 
-fn complain(view: &VolumesView) {
+fn warn_unreachable(view: &VolumesView) {
     for (node, why) in &view.silent {
-        eprintln!("shoal: warning: the volumes of {node} are missing here: {why}");
+        eprintln!("shoal: warning: failed to list the volumes of {node}: {why}");
     }
 }
 
@@ -90,7 +89,7 @@ fn row(view: &VolumeView) -> Value {
     })
 }
 
-/// The size; one that was not counted to its end is a lower bound.
+/// Formats a volume's size, prefixed with `>` if the measurement is incomplete.
 fn size(view: &VolumeView) -> String {
     let more = if view.volume.whole { "" } else { ">" };
     format!("{more}{}", show_total(view.volume.bytes))
@@ -103,14 +102,14 @@ fn ago(time_ms: u64) -> String {
     }
 }
 
-/// Removes the volumes that no service needs any more, on all nodes, after a yes.
+/// Removes volumes that no service needs from all nodes, after confirmation.
 pub(super) fn prune(global: &Global, force: bool) -> Result<ExitCode, Error> {
     let client = Client::new(global, &At::default())?;
     let mut view: VolumesView = client.get("/v1/volumes")?;
     view.volumes.retain(|volume| volume.unneeded.is_some());
-    complain(&view);
+    warn_unreachable(&view);
     if view.volumes.is_empty() {
-        eprintln!("every volume of a service is needed");
+        eprintln!("no unused service volumes");
         return Ok(ExitCode::SUCCESS);
     }
     for volume in &view.volumes {
@@ -144,7 +143,8 @@ pub(super) fn remove(global: &Global, node: &str, volume: &str) -> Result<String
     Ok(remove_from(&Client::new(global, &At::default())?, node, volume)?.subject)
 }
 
-/// Tells the mesh that this host has no volume of this name any more: its services start with a new one.
+/// Notifies the mesh that this host's volume was removed, so that its services start with a new
+/// volume.
 pub(super) fn forget(global: &Global, volume: &str) {
     let path = format!("/v1/volume-homes/{}?node=self", encode(volume));
     let told = Client::new(global, &At::default()).and_then(|client| client.send("DELETE", &path, &[])?.ok());
@@ -174,13 +174,14 @@ pub(crate) fn copy(global: &Global, copy: &Copy) -> Result<ExitCode, Error> {
             Ok(CopyState { ended: true, problem: None, .. }) => break,
             Ok(CopyState { ended: true, problem: Some(why), .. }) => {
                 return Err(Error::new(format!("failed to copy volume {}: {why}", copy.from.volume))
-                    .maybe_hint(bar.is_begun().then(|| "the same command goes on where this one ended".to_owned())));
+                    .maybe_hint(bar.is_begun().then(|| "run the same command again to resume".to_owned())));
             }
             Ok(state) => {
                 bar.show(state.done, state.total);
                 heard = Instant::now();
             }
-            // A node whose process is started again knows nothing of the copy, and begins it again behind what has arrived.
+            // The node may be restarting. Repeating the request resumes the copy after the data
+            // already transferred.
             Err(error) if bar.is_begun() && heard.elapsed() < SILENT_MAX => drop(error),
             Err(error) => return Err(error),
         }
@@ -191,7 +192,8 @@ pub(crate) fn copy(global: &Global, copy: &Copy) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Adds to the word that there is no such volume which other nodes have one.
+/// Converts a volume error. If the volume was not found, adds a hint listing the nodes that have
+/// it.
 pub(super) fn missing(global: &Global, volume: &str, error: volume::Error) -> Error {
     let others = match error {
         volume::Error::NotFound { .. } => all(global).map(|view| view.volumes).unwrap_or_default(),
@@ -199,30 +201,31 @@ pub(super) fn missing(global: &Global, volume: &str, error: volume::Error) -> Er
     };
     let named = others.into_iter().filter(|view| view.volume.name == volume);
     let named: Vec<String> = named.map(|view| format!("{}:{volume}", view.node_name)).collect();
-    let hint = (!named.is_empty()).then(|| format!("other nodes have one: {}", named.join(", ")));
+    let hint = (!named.is_empty()).then(|| format!("found on other nodes: {}", named.join(", ")));
     Error::from(error).maybe_hint(hint)
 }
 
-fn conversation(global: &Global, node: &str) -> Result<Talk<Both>, Error> {
+fn conversation(global: &Global, node: &str) -> Result<Transfer<Duplex>, Error> {
     let client = Client::new(global, &At::default())?;
     let (from, to) = client.stream(&format!("/v1/volumes/{}/content", encode(node)), UPGRADE)?;
-    Ok(Talk::new(Both { from, to }))
+    Ok(Transfer::new(Duplex { from, to }))
 }
 
-/// Both directions of a connection. What came with the answer's head is in the reader's buffer.
+/// The read and write halves of an upgraded connection. The reader may hold data that arrived with
+/// the response headers.
 #[derive(Debug)]
-struct Both {
+struct Duplex {
     from: BufReader<UnixStream>,
     to: UnixStream,
 }
 
-impl Read for Both {
+impl Read for Duplex {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         self.from.read(out)
     }
 }
 
-impl Write for Both {
+impl Write for Duplex {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.to.write(bytes)
     }
@@ -238,7 +241,9 @@ pub(crate) fn export(global: &Global, export: &Export) -> Result<ExitCode, Error
     match export.output.as_deref().filter(|file| *file != Path::new("-")) {
         None => {
             if io::stdout().is_terminal() {
-                return Err(Error::new("a tar is not printed on a terminal").hint("--output FILE, or a pipe").code(2));
+                return Err(Error::new("refusing to write a tar archive to a terminal")
+                    .hint("--output FILE, or a pipe")
+                    .code(2));
             }
             content(global, engine, node.as_deref(), volume, &mut io::stdout().lock())?;
         }
@@ -265,14 +270,14 @@ fn content(
         Some(node) => {
             let mut talk = conversation(global, node)?;
             let failed = |error: io::Error| Error::new(format!("failed to export volume {volume} of {node}: {error}"));
-            talk.say(&Word::Export { volume: volume.to_owned() }).map_err(failed)?;
+            talk.say(&Control::Export { volume: volume.to_owned() }).map_err(failed)?;
             let _ = io::copy(&mut talk.receive(), out).map_err(failed)?;
         }
     }
     Ok(())
 }
 
-/// Unpacks a tar from a file or from stdin into a volume, which is made when there is none.
+/// Extracts a tar archive from a file or stdin into a volume, creating the volume if needed.
 pub(crate) fn import(global: &Global, import: &Import) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     let Place { node, volume } = &import.volume;
@@ -299,13 +304,14 @@ pub(crate) fn import(global: &Global, import: &Import) -> Result<ExitCode, Error
         Some(node) => {
             let mut talk = conversation(global, node)?;
             let mut send = || {
-                talk.say(&Word::Import { volume: volume.clone(), force: import.force })?;
+                talk.say(&Control::Import { volume: volume.clone(), force: import.force })?;
                 let mut out = io::BufWriter::with_capacity(BLOCK_BYTES, talk.send());
                 let _ = io::copy(&mut input, &mut out)?;
                 out.into_inner().map_err(io::IntoInnerError::into_error)?.end()
             };
             let sent = send();
-            // The other end says why it hung up.
+            // Read the reply even if sending failed: it explains why the peer closed the
+            // connection.
             let done = talk.done();
             done.or_else(|said| if said.kind() == io::ErrorKind::Other { Err(said) } else { sent.and(Err(said)) })
                 .map_err(|error| Error::new(format!("failed to import into volume {volume} of {node}: {error}")))?;

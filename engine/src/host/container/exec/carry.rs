@@ -1,8 +1,8 @@
-//! The streams of an `exec` without a terminal: pipes of its own, and what comes through them carried on.
+//! Relays the standard streams of an `exec` without a terminal through pipes.
 //!
-//! In: this process's stdin, stdout and stderr. Out: what the runtime gets in their place. The container's process never holds
-//! a terminal or a file of the host: it could keep a terminal and read what is typed later, and open a file anew with more
-//! rights than it was given. A pipe has nothing behind it, and goes through as it is.
+//! The container's process must never hold a host terminal or file: it could keep the terminal and
+//! read later input, or reopen the file with more permissions. Streams that are already pipes are
+//! safe and are inherited directly.
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -13,20 +13,20 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-/// How much is carried at a time: what a pipe holds.
+/// Size of the copy buffer, equal to the default pipe capacity.
 const BLOCK_BYTES: usize = 64 * 1024;
 
-/// The ends of the pipes that stay here, with where they lead.
+/// The streams to relay, as (source, destination) pairs.
 #[derive(Debug, Default)]
 pub(super) struct Pipes {
-    /// What is read here goes into the process.
+    /// From our stdin to the process.
     input: Option<(File, File)>,
-    /// What the process says goes out here.
+    /// From the process to our stdout and stderr.
     outputs: Vec<(File, File)>,
 }
 
 impl Pipes {
-    /// Gives the command its streams. Without `interactive` there is no input.
+    /// Sets up the command's standard streams. Without `interactive`, stdin is `/dev/null`.
     pub(super) fn lay(command: &mut Command, interactive: bool) -> io::Result<Self> {
         let mut pipes = Self::default();
         let (stdin, stdout, stderr) = (io::stdin(), io::stdout(), io::stderr());
@@ -60,8 +60,11 @@ impl Pipes {
         Ok(write)
     }
 
-    /// Carries until the process has ended and what it said until then is out. Whoever of its children goes on is not waited for.
-    /// Output that cannot be written (a full disk) is an error, whatever the process thinks of its work.
+    /// Relays data until the process has exited and its output is drained. Does not wait for its
+    /// children.
+    ///
+    /// Fails if output could not be written (for example to a full disk), regardless of the exit
+    /// status.
     pub(super) fn carry(mut self, child: &mut Child) -> io::Result<ExitStatus> {
         let ended = kernel::process::pidfd_open(i32::try_from(child.id()).map_err(io::Error::other)?)?;
         let (mut block, mut waiting, mut over) = (vec![0; BLOCK_BYTES], Vec::new(), false);
@@ -80,20 +83,21 @@ impl Pipes {
             over |= ready.ended;
         }
         let status = child.wait()?;
-        // Told at the end: what was lost is lost, and the program has done its work, or has met a closed pipe.
+        // Report a write error only after the process has exited.
         failed.map(|()| status)
     }
 
-    /// Waits until something can be done. After the end only what is left is looked at.
+    /// Polls the streams and the process's pidfd. Once the process has exited (`over`), checks only
+    /// for remaining output, without blocking.
     fn ready(&self, ended: &OwnedFd, over: bool, hungry: bool) -> io::Result<Ready> {
         let mut polled: Vec<PollFd<'_>> =
             self.outputs.iter().map(|(from, _)| PollFd::new(from.as_fd(), PollFlags::POLLIN)).collect();
         if !over {
             polled.push(PollFd::new(ended.as_fd(), PollFlags::POLLIN));
             if let Some((from, to)) = &self.input {
-                // Of the pipe it is also wanted to know that nobody reads it any more.
-                let room = if hungry { PollFlags::empty() } else { PollFlags::POLLOUT };
-                polled.push(PollFd::new(to.as_fd(), room));
+                // Poll the pipe even with nothing to write, to notice when the reader closes it.
+                let writable = if hungry { PollFlags::empty() } else { PollFlags::POLLOUT };
+                polled.push(PollFd::new(to.as_fd(), writable));
                 if hungry {
                     polled.push(PollFd::new(from.as_fd(), PollFlags::POLLIN));
                 }
@@ -112,7 +116,8 @@ impl Pipes {
         })
     }
 
-    /// Carries one block of input; `false` when there is no more of it, or nobody who wants it.
+    /// Forwards one block of input. Returns false at end of input or if the process closed its
+    /// stdin.
     fn feed(&mut self, ready: bool, waiting: &mut Vec<u8>, block: &mut [u8]) -> io::Result<bool> {
         let Some((from, to)) = self.input.as_mut().filter(|_| ready) else { return Ok(true) };
         if waiting.is_empty() {
@@ -123,7 +128,7 @@ impl Pipes {
                 Ok(0) => return Ok(false),
                 Ok(count) => waiting.extend_from_slice(&block[..count]),
                 Err(error) if is_later(&error) => return Ok(true),
-                // What cannot be read has ended: the program may not even want it.
+                // Treat a read error as end of input; the program may not need input at all.
                 Err(_) => return Ok(false),
             }
         }
@@ -137,14 +142,15 @@ impl Pipes {
     }
 }
 
-/// What a look has shown.
+/// The result of one `poll` call.
 struct Ready {
     outputs: Vec<bool>,
     ended: bool,
     input: bool,
 }
 
-/// Passes one block on; `false` when nothing more can come, or go: then the process meets a closed pipe, as it would have.
+/// Forwards one block of output. Returns false at end of output or on error; the caller then closes
+/// the pipe.
 fn pass_on(from: &mut File, to: &mut File, block: &mut [u8], failed: &mut io::Result<()>) -> bool {
     match from.read(block) {
         Ok(0) => false,
@@ -171,7 +177,7 @@ fn nobody_reads(pipe: &File) -> bool {
         && polled[0].revents().is_some_and(|events| events.contains(PollFlags::POLLERR))
 }
 
-/// Whether a container's process may hold it: a pipe, or `/dev/null`.
+/// Returns true if `fd` is safe to pass into a container: a pipe or `/dev/null`.
 fn is_harmless(fd: BorrowedFd<'_>) -> bool {
     let Ok(stat) = fstat(fd) else { return false };
     let kind = SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT;

@@ -1,9 +1,8 @@
-//! The end of a monitor: its clients get every byte and reply that waits for them, however slowly
-//! they read; then one of them, or the monitor, cleans up.
+//! Monitor shutdown: delivers all queued output to clients, however slowly they read, and ensures
+//! that the cleanup runs.
 //!
-//! In: the connections as the container's end left them. Out: whether the cleanup is still to be
-//! done at their end. By now the state is written, ports and lock are given back: `start` and `rm`
-//! wait for no reader.
+//! At this point the state is saved and the ports and lock are released, so a slow reader does not
+//! block `start` or `rm`.
 
 use crate::host::monitor::connection::{Connection, Incoming};
 use crate::monitor::protocol::Request;
@@ -11,15 +10,17 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-/// Maximum time for a client that has promised to clean up. One that was stopped (ctrl-Z), or
-/// whose own output nobody reads, never comes to it; both cleaning up at once is harmless.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+/// Time allowed for a client to do the cleanup it took on. A suspended (ctrl-Z) or blocked client
+/// may never do it. Running both cleanups at once is harmless.
+pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Serves until every client has read its last word, has cleaned up as it promised, or is gone.
-/// `true` when nobody has cleaned up. What is still to be cleaned up after `patience` is left to
-/// `clean_up`, and the rest goes on.
-pub(super) fn deliver(mut connections: Vec<Connection>, patience: Duration, clean_up: impl FnOnce()) -> bool {
-    let (mut cleaned, due) = (false, Instant::now() + patience);
+/// Serves clients until each has disconnected, or has received its output and finished any cleanup
+/// it took on.
+///
+/// Calls `clean_up` if no client has cleaned up within the timeout. Returns true if the cleanup is
+/// still to be done.
+pub(super) fn deliver(mut connections: Vec<Connection>, timeout: Duration, clean_up: impl FnOnce()) -> bool {
+    let (mut cleaned, due) = (false, Instant::now() + timeout);
     let mut clean_up = Some(clean_up);
     loop {
         if !cleaned
@@ -54,7 +55,7 @@ pub(super) fn deliver(mut connections: Vec<Connection>, patience: Duration, clea
             if !readable.next().unwrap_or(false) {
                 return true;
             }
-            // Input for a container that has ended is read, or its sender would never come to read.
+            // Keep discarding input, or a client blocked on writing would never read its output.
             let Ok(frames) = connection.fill() else { return false };
             if frames.iter().any(|frame| matches!(frame, Incoming::Request(Request::Cleaned))) {
                 cleaned = true;
@@ -73,7 +74,7 @@ mod tests {
     use crate::monitor::protocol::{Kind, Reply};
     use std::os::unix::net::UnixStream;
 
-    /// A monitor's end that owes `bytes` and the exit, and the client's end.
+    /// Returns a connection with `bytes` of output and an exit reply queued, and its client.
     fn pair(bytes: usize) -> (Connection, Client) {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let mut connection = Connection::new(ClientId(0), ours).unwrap();
@@ -85,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn who_promised_to_clean_up_and_dies_leaves_it_to_the_monitor() {
+    fn monitor_cleans_up_if_the_responsible_client_dies() {
         for (promises, says, mine) in [(false, false, true), (true, false, true), (true, true, false)] {
             let (mut connection, mut client) = pair(0);
             connection.cleans_up = promises;
@@ -95,7 +96,7 @@ mod tests {
                 drop(client);
             }
             assert_eq!(
-                deliver(vec![connection], PATIENCE, || panic!("nobody was late")),
+                deliver(vec![connection], CLEANUP_TIMEOUT, || panic!("unexpected timeout")),
                 mine,
                 "promised {promises}, said {says}"
             );
@@ -103,8 +104,8 @@ mod tests {
     }
 
     #[test]
-    fn who_promised_to_clean_up_and_was_stopped_is_waited_for_in_vain_only_so_long() {
-        // Stopped with all of it read, and in the middle.
+    fn monitor_cleans_up_after_a_suspended_client_times_out() {
+        // Test a stalled client both without and with pending output.
         for bytes in [0, 2_000_000] {
             let (mut connection, client) = pair(bytes);
             connection.cleans_up = true;
@@ -114,7 +115,7 @@ mod tests {
             });
             heard.recv_timeout(Duration::from_secs(60)).expect("the monitor cleans up itself");
             drop(client);
-            assert!(!monitor.join().unwrap(), "once is enough");
+            assert!(!monitor.join().unwrap(), "the cleanup must not run twice");
         }
     }
 
@@ -123,8 +124,8 @@ mod tests {
         let (mut connection, mut client) = pair(2_000_000);
         connection.stdin = true;
         connection.cleans_up = true;
-        let monitor = std::thread::spawn(move || deliver(vec![connection], PATIENCE, || {}));
-        // More than the socket holds, before a byte is read.
+        let monitor = std::thread::spawn(move || deliver(vec![connection], CLEANUP_TIMEOUT, || {}));
+        // Write more than the socket buffer holds before reading anything.
         client.send_stdin(&vec![1; 2_000_000]).unwrap();
         let mut read = 0;
         let code = loop {

@@ -1,7 +1,8 @@
-//! Processes that `exec -d` has asked for: born by the runtime as children of the monitor, so that somebody sees their end.
+//! Runs `exec -d` processes as children of the monitor, so that it can emit `exec_die` with their
+//! exit codes.
 //!
-//! In: the folder with the process's document. Out: an answer once it runs, `exec_die` events with exit codes. What they say goes
-//! nowhere. Nothing is waited for here: a container that is frozen meanwhile lets no process come to life.
+//! Their output is discarded. Starting is asynchronous, because the runtime blocks if the container
+//! is paused meanwhile.
 
 use super::Monitor;
 use crate::monitor::protocol::Reply;
@@ -11,21 +12,21 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// How many are watched at once: each costs a descriptor. Further ones run unwatched.
+/// Maximum number of supervised execs; each costs a descriptor. Additional ones run unsupervised.
 const EXECS_MAX: usize = 256;
 
-/// Those of one container.
+/// The detached exec processes of one container.
 #[derive(Debug, Default)]
 pub(super) struct Execs {
     starting: Vec<Starting>,
     running: Vec<Running>,
 }
 
-/// One that the runtime is bringing into the container.
+/// An exec that the runtime is still starting.
 #[derive(Debug)]
 struct Starting {
     runtime: Child,
-    /// Readable when the runtime has ended.
+    /// A pidfd of the runtime process.
     handle: OwnedFd,
     folder: PathBuf,
     id: String,
@@ -33,26 +34,26 @@ struct Starting {
 
 #[derive(Debug)]
 struct Running {
-    /// Readable when it has ended.
+    /// A pidfd of the exec process.
     handle: OwnedFd,
     pid: i32,
-    /// The id in its events.
+    /// The `execID` used in events.
     id: String,
 }
 
 impl Execs {
-    /// What becomes readable when [`Monitor::execs_progress`] has something to do.
+    /// Returns descriptors that become readable when [`Monitor::execs_progress`] has work.
     pub(super) fn handles(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         let starting = self.starting.iter().map(|exec| exec.handle.as_fd());
         starting.chain(self.running.iter().map(|exec| exec.handle.as_fd()))
     }
 
-    /// Whether a process may become our child at any moment whose number is not known yet.
+    /// Returns true if an exec is starting, so we may adopt a child whose PID is not yet known.
     pub(super) fn is_any_starting(&self) -> bool {
         !self.starting.is_empty()
     }
 
-    /// The children that are waited for here.
+    /// Returns the PIDs of the children that this module reaps.
     pub(super) fn pids(&self) -> impl Iterator<Item = i32> {
         let starting = self.starting.iter().filter_map(|exec| i32::try_from(exec.runtime.id()).ok());
         starting.chain(self.running.iter().map(|exec| exec.pid))
@@ -60,11 +61,11 @@ impl Execs {
 }
 
 impl Monitor {
-    /// Has the runtime start a process; an error where the caller has to do it.
+    /// Spawns the runtime to start an exec. On error, the client starts the process itself.
     pub(super) fn exec(&mut self, folder: &str, id: &str, tty: bool) -> io::Result<()> {
         let full = self.execs.handles().count() >= EXECS_MAX;
         if self.child.is_none() || full || folder.contains('/') || folder.starts_with('.') {
-            return Err(io::Error::other("this monitor takes no more processes"));
+            return Err(io::Error::other("this monitor cannot supervise more processes"));
         }
         let folder = Path::new(folder);
         let mut command = Command::new(&self.plan.runtime);
@@ -81,7 +82,8 @@ impl Monitor {
         Ok(())
     }
 
-    /// Answers for those that run by now and tells of those that have ended; with `all` the container has, and they with it.
+    /// Replies to clients whose exec has started and emits `exec_die` for those that exited. Pass
+    /// `all` when the container has exited, which terminates every exec.
     pub(super) fn execs_progress(&mut self, all: bool) {
         for mut exec in std::mem::take(&mut self.execs.starting) {
             if all {
@@ -94,7 +96,7 @@ impl Monitor {
                     continue;
                 }
                 Ok(Some(status)) if status.success() => Reply::Done,
-                // The runtime's log says why.
+                // The client reads the cause from the runtime's log.
                 _ => Reply::Failed { code: 0, message: String::new() },
             };
             if reply == Reply::Done {
@@ -113,17 +115,17 @@ impl Monitor {
                     self.execs.running.push(exec);
                     continue;
                 }
-                // Killed a moment ago, or reaped by somebody else.
+                // The process was just killed with the container, or was reaped elsewhere.
                 _ => 128 + libc::SIGKILL,
             };
             self.event("exec_die", &[("execID", exec.id), ("exitCode", code.to_string())]);
         }
     }
 
-    /// Takes hold of a process that the runtime has started: our child by adoption.
+    /// Starts watching an exec process, which we adopted when the runtime exited.
     fn watch(&mut self, exec: &Starting) {
         let pid = fs::read_to_string(exec.folder.join("pid")).ok().and_then(|text| text.trim().parse().ok());
-        // Until it is waited for, the number is its own.
+        // The PID cannot be reused until we reap the process.
         if let Some(pid) = pid
             && let Ok(handle) = kernel::process::pidfd_open(pid)
         {

@@ -1,8 +1,8 @@
-//! The place of a health probe inside its container, by which everything that the probe has started can be found and killed.
+//! Tracks a health probe's processes so that all of its descendants can be killed.
 //!
-//! In: the container's first process, or its configuration. Out: arguments for the runtime's `exec`, and an end of all processes that
-//! began there. A probe is put into a cgroup below the container's own, where the container's limits hold. Where none can be made
-//! (a user without a delegated cgroup), it gets a resource limit that no other process has, and that its descendants inherit.
+//! A probe runs in a child cgroup of the container, where the container's limits apply. If none can
+//! be created (rootless without delegation), the probe is marked with a unique resource limit value
+//! that its descendants inherit.
 
 use crate::error::FileError;
 use crate::host::cgroup;
@@ -14,29 +14,29 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The document of a marked probe's process.
+/// The process spec file of a probe that is marked by a resource limit.
 const DOCUMENT: &str = "probe.json";
 /// The line of [`MARK`](crate::monitor::probe::MARK) in `/proc/PID/limits`.
 const MARK_LINE: &str = "Max file locks";
-/// Maximum number of times that processes are listed anew while more appear.
+/// Maximum number of rescans for newly forked processes.
 const ROUNDS_MAX: usize = 32;
 
-/// By what the processes of a probe are known.
+/// The mechanism that identifies a probe's processes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Inside {
-    /// All that live in this cgroup.
+pub(super) enum ProbeScope {
+    /// The processes in a dedicated cgroup.
     Group {
-        /// Its folder.
         folder: PathBuf,
-        /// The controller whose hierarchy it is in; `None` where there is one hierarchy for all.
+        /// The controller of the v1 hierarchy; `None` on cgroup v2.
         controller: Option<&'static str>,
     },
-    /// All whose [`MARK`](crate::monitor::probe::MARK) is this.
+    /// The processes whose [`MARK`](crate::monitor::probe::MARK) limit has this value.
     Marked(u64),
 }
 
-impl Inside {
-    /// Makes a place for a probe of the container with this id and this first process.
+impl ProbeScope {
+    /// Creates a cgroup for a probe, or falls back to a mark. `first` is the container's init
+    /// process.
     pub(super) fn make(id: &str, first: ProcessId) -> Self {
         Self::group(id, first).unwrap_or_else(|| Self::Marked(mark(id, limit_of("self"))))
     }
@@ -44,14 +44,14 @@ impl Inside {
     fn group(id: &str, first: ProcessId) -> Option<Self> {
         let text = fs::read_to_string(format!("/proc/{}/cgroup", first.pid)).ok()?;
         let (controller, own) = home(&text, id, |controller| cgroup::hierarchy(controller).is_some())?;
-        // On a host with one hierarchy every name leads there.
+        // On cgroup v2, any controller name resolves to the unified hierarchy.
         let folder = cgroup::folder(controller.unwrap_or(PLAIN_V1[0]), &own).join(GROUP);
         match fs::create_dir(&folder) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return None,
             _ => {}
         }
         let made = Self::Group { folder, controller };
-        // Below a cgroup of threads there are only others of threads, which take no whole process.
+        // A child of a threaded cgroup cannot hold whole processes, so require type `domain`.
         let is_usable = match &made {
             Self::Group { folder, controller: None } => {
                 fs::read_to_string(folder.join("cgroup.type")).is_ok_and(|kind| kind.trim() == "domain")
@@ -81,14 +81,15 @@ impl Inside {
         })
     }
 
-    /// Kills everything inside and gives the place back; `false` when that takes another call, a moment later.
+    /// Kills the probe's processes and removes its cgroup. Returns false if the caller must retry
+    /// later.
     pub(super) fn end(&self) -> bool {
         match self {
             Self::Group { folder, .. } => {
                 if remove(folder) {
                     return true;
                 }
-                // Since Linux 5.14, with cgroup v2.
+                // `cgroup.kill` requires cgroup v2 and Linux 5.14.
                 if fs::write(folder.join("cgroup.kill"), "1").is_err() {
                     kill_all(|| cgroup::processes_in(folder));
                 }
@@ -107,7 +108,7 @@ fn limit_of(process: &str) -> Option<u64> {
     line.split_whitespace().nth(1)?.parse().ok()
 }
 
-/// Lists the running processes with this mark. Those that have begun a session, or cleared their environment, have it too.
+/// Lists the processes with this mark. The mark survives `setsid` and clearing the environment.
 fn marked_with(mark: u64) -> Vec<i32> {
     let names =
         fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
@@ -115,8 +116,8 @@ fn marked_with(mark: u64) -> Vec<i32> {
     found.filter_map(|name| name.parse().ok()).collect()
 }
 
-/// Kills every listed process, the ones that they make meanwhile too: all are stopped before the first is killed. Returns whether there
-/// was none.
+/// Kills all listed processes. Sends SIGSTOP to all of them first so that none escapes by forking.
+/// Returns true if there were none.
 fn kill_all(list: impl Fn() -> Vec<i32>) -> bool {
     let mut known = BTreeSet::new();
     for _ in 0..ROUNDS_MAX {
@@ -126,7 +127,7 @@ fn kill_all(list: impl Fn() -> Vec<i32>) -> bool {
             break;
         }
         for process in new {
-            // One that has ended meanwhile needs no signal.
+            // Ignore errors: the process may have just exited.
             process.signal(libc::SIGSTOP).ok();
             known.insert((process.pid, process.start));
         }
@@ -137,7 +138,8 @@ fn kill_all(list: impl Fn() -> Vec<i32>) -> bool {
     known.is_empty()
 }
 
-/// Removes a cgroup and those below it; `false` while processes live there. One that is not there counts as removed.
+/// Removes a cgroup and its children. Returns true if it is gone, and false while it contains
+/// processes.
 fn remove(folder: &Path) -> bool {
     let gone = |removed: io::Result<()>| match removed {
         Ok(()) => true,

@@ -1,11 +1,8 @@
-//! Health probes as processes: one is started inside the container, read, and killed with all that
-//! it has started.
-//!
-//! In: the plan's check, the runtime's `exec`. Out: exit codes and output. The core decides when a
-//! probe starts and how long it may take.
+//! Runs health probes through the runtime's `exec`, collects their results and kills their leftover
+//! processes. The core decides when a probe starts and times out.
 
 use super::Monitor;
-use super::inside::Inside;
+use super::inside::ProbeScope;
 use crate::container::health;
 use crate::host::clock::now;
 use crate::monitor::core::Event;
@@ -15,12 +12,12 @@ use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How often a probe's output is read in one round, 4 KiB each: a pipe's worth.
+/// Maximum 4 KiB reads of probe output per loop iteration, enough to empty a pipe.
 const PROBE_READS_MAX: usize = 16;
-/// First pause before killed processes are looked at again; each further one is twice as long.
+/// Initial delay before checking that killed processes are gone. It doubles on each retry.
 const ENDS: Duration = Duration::from_millis(5);
-/// The longest of these pauses: what lives on after it hangs in the kernel, and is left to the next
-/// probe.
+/// Maximum retry delay. Processes that survive this long are stuck in the kernel and are left to
+/// the next probe's cleanup.
 const ENDS_MAX: Duration = Duration::from_secs(2);
 
 /// A probe in flight.
@@ -31,23 +28,24 @@ pub(super) struct Probe {
     pub(super) output: OwnedFd,
     text: Vec<u8>,
     start: Nanos,
-    /// The id in its events.
+    /// The `execID` used in events.
     id: String,
-    inside: Inside,
+    inside: ProbeScope,
 }
 
-/// Processes that an ended probe may have left in the container.
+/// Processes that a finished probe may have left in the container.
 #[derive(Debug)]
-pub(super) struct Remains {
-    inside: Inside,
-    /// Time of the next look.
+pub(super) struct Leftovers {
+    inside: ProbeScope,
+    /// Time of the next check.
     pub(super) due: Instant,
     pause: Duration,
 }
 
-impl Remains {
-    /// Kills what a probe has left; `None` when nothing is left.
-    fn end(inside: Inside, pause: Duration) -> Option<Self> {
+impl Leftovers {
+    /// Kills a probe's leftover processes. Returns `None` if they are gone or the retries are
+    /// exhausted.
+    fn end(inside: ProbeScope, pause: Duration) -> Option<Self> {
         if inside.end() || pause > ENDS_MAX {
             return None;
         }
@@ -56,15 +54,15 @@ impl Remains {
 }
 
 impl Probe {
-    /// Kills the runtime and everything that it has begun in the container.
+    /// Kills the runtime process and all processes of the probe.
     pub(super) fn kill(&mut self) {
-        // The runtime goes first: a process that it has not let into its place by then ends by
-        // itself.
+        // Kill the runtime first. A probe process that it has not finished setting up then exits on
+        // its own.
         self.child.kill().ok();
         self.inside.end();
     }
 
-    /// Ends with the container.
+    /// Kills and reaps the probe after the container has exited.
     pub(super) fn end(mut self) {
         self.kill();
         self.child.wait().ok();
@@ -96,7 +94,7 @@ impl Monitor {
         let (output, write) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC | nix::fcntl::OFlag::O_NONBLOCK)?;
         let also = write.try_clone()?;
         self.probe_remains = None;
-        let inside = Inside::make(&self.plan.id, first);
+        let inside = ProbeScope::make(&self.plan.id, first);
         let mut command = Command::new(&self.plan.runtime);
         command.arg("--root").arg(&self.plan.runtime_root).arg("exec");
         command.stdin(Stdio::null()).stdout(Stdio::from(write)).stderr(Stdio::from(also));
@@ -113,17 +111,17 @@ impl Monitor {
         let Some(probe) = &mut self.probe else { return };
         let ended = probe.child.try_wait();
         let mut buffer = [0u8; 4096];
-        // A probe that never stops writing gets its turn like everything else.
+        // Limit the reads so that a probe that writes endlessly cannot starve the loop.
         for _ in 0..PROBE_READS_MAX {
             let Ok(count @ 1..) = nix::unistd::read(&probe.output, &mut buffer) else { break };
-            let room = health::OUTPUT_BYTES_MAX.saturating_sub(probe.text.len());
-            probe.text.extend_from_slice(&buffer[..count.min(room)]);
+            let space = health::OUTPUT_BYTES_MAX.saturating_sub(probe.text.len());
+            probe.text.extend_from_slice(&buffer[..count.min(space)]);
         }
         let Ok(Some(status)) = ended else {
             return;
         };
         let Some(probe) = self.probe.take() else { return };
-        self.probe_remains = Remains::end(probe.inside, ENDS);
+        self.probe_remains = Leftovers::end(probe.inside, ENDS);
         let entry = health::Entry {
             start: probe.start,
             end: now(),
@@ -133,8 +131,8 @@ impl Monitor {
         self.tell(Event::ProbeEnded { id: Some(probe.id), entry });
     }
 
-    /// Looks again at what the last probe has left.
+    /// Retries killing the last probe's leftover processes.
     pub(super) fn end_remains(&mut self) {
-        self.probe_remains = self.probe_remains.take().and_then(|left| Remains::end(left.inside, left.pause));
+        self.probe_remains = self.probe_remains.take().and_then(|left| Leftovers::end(left.inside, left.pause));
     }
 }

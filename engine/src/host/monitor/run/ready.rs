@@ -1,6 +1,4 @@
-//! What the monitor waits for: one poll over everything that may happen, with the next timer as its end.
-//!
-//! In: the monitor as it stands. Out: what is ready. Nothing is done here.
+//! The monitor's single `poll` call over all its descriptors, with the next timer as the timeout.
 
 use super::streams::STDIN_WAITING_BYTES_MAX;
 use super::{CLIENTS_MAX, Monitor};
@@ -10,7 +8,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Instant;
 
 impl Monitor {
-    /// Waits for the next thing to do.
+    /// Blocks until a descriptor is ready or a timer expires.
     pub(super) fn poll(&self) -> Ready {
         let full = self.connections.iter().any(Connection::is_full);
         let stdin_full = self.streams.stdin.len() > STDIN_WAITING_BYTES_MAX;
@@ -81,7 +79,7 @@ impl Monitor {
         ready
     }
 
-    /// How long nothing is due: without a timer the process sleeps for ever.
+    /// Returns the time until the earliest timer, or no timeout if there is none.
     fn next_timer(&self) -> PollTimeout {
         let names = self.child.as_ref().and(self.names.due);
         let remains = self.probe_remains.as_ref().map(|remains| remains.due);
@@ -97,7 +95,7 @@ impl Monitor {
     }
 }
 
-/// What the round of polling found.
+/// The event sources that `poll` reported as ready.
 #[derive(Debug, Default)]
 pub(super) struct Ready {
     pub(super) listener: bool,

@@ -1,7 +1,5 @@
-//! The container's input and output as the monitor carries them: to the log, to and from clients.
-//!
-//! In: what the pipes or the terminal give and take without waiting. Out: bytes in queues; a slow
-//! side stops the other.
+//! Relays the container's output to the log and to attached clients, and their input to the
+//! container. I/O is non-blocking, and a slow reader applies backpressure.
 
 use super::Monitor;
 use crate::host::clock::now;
@@ -14,7 +12,8 @@ use std::fs;
 use std::io::Write;
 use std::os::fd::AsFd;
 
-/// How often an end is read after the end: more than the largest pipe holds, at 16 KiB a read.
+/// Maximum 16 KiB reads per stream after the container exits. This exceeds the largest pipe
+/// capacity.
 const DRAINED_READS_MAX: usize = 128;
 /// Maximum size of the input that waits for a container that does not read, in bytes.
 pub(super) const STDIN_WAITING_BYTES_MAX: usize = 64 * 1024;
@@ -28,7 +27,7 @@ pub(super) struct Streams {
     stderr: Lines,
     /// Input that the container has not taken yet.
     pub(super) stdin: Vec<u8>,
-    /// The container's stdin is closed as soon as it has taken all input.
+    /// True if stdin is to be closed once the queued input is written.
     pub(super) is_stdin_closing: bool,
 }
 
@@ -53,7 +52,7 @@ impl Monitor {
         self.event("resize", &[("height", rows.to_string()), ("width", columns.to_string())]);
     }
 
-    /// Logs the last lines of a container that has ended, and forgets its input.
+    /// Logs the unterminated last lines of an exited container and discards queued input.
     pub(super) fn finish_streams(&mut self) {
         for stream in [Stream::Stdout, Stream::Stderr] {
             let log = &mut self.log;
@@ -67,8 +66,8 @@ impl Monitor {
         self.streams.is_stdin_closing = false;
     }
 
-    /// Reads one output until it would block, at most one pipe's worth so that clients get their
-    /// turn.
+    /// Reads one block from a stream and forwards it to the log and clients. Returns false at end
+    /// of file.
     pub(super) fn pump(&mut self, stream: Stream) -> bool {
         let Some(child) = &mut self.child else { return false };
         let end = match stream {
@@ -81,7 +80,7 @@ impl Monitor {
             Ok(0) => &[][..],
             Ok(count) => &buffer[..count],
             Err(nix::Error::EAGAIN | nix::Error::EINTR) => return true,
-            // A terminal whose last holder has gone answers EIO: its end of file.
+            // A pty master returns EIO instead of end of file once the slave is closed.
             Err(_) => &[][..],
         };
         if bytes.is_empty() {
@@ -111,15 +110,15 @@ impl Monitor {
                 }
             });
             if let Some(error) = failed {
-                // A full disk must not stop the container; the state says what was lost.
+                // A full disk must not stop the container. Record the error in its state instead.
                 self.tell(Event::WriteFailed { message: format!("write the log: {error}") });
             }
         }
         true
     }
 
-    /// Reads what is left in the pipes after the end, however slow the log takes it. Only another
-    /// process that holds an end and goes on writing is not heard for ever.
+    /// Reads the remaining output after the container exits. The number of reads is bounded,
+    /// because another process may hold the pipe and keep writing.
     pub(super) fn drain(&mut self) {
         for stream in [Stream::Stdout, Stream::Stderr] {
             for _ in 0..DRAINED_READS_MAX {
@@ -130,11 +129,11 @@ impl Monitor {
                 };
                 let Some(end) = end else { break };
                 let mut polled = [PollFd::new(end.as_fd(), PollFlags::POLLIN)];
-                // Held by another process and silent: it is no longer this container's output.
+                // No data and no EOF means that another process holds the pipe, so stop waiting.
                 match poll(&mut polled, PollTimeout::from(20u8)) {
                     Ok(0) => break,
                     Ok(_) => {}
-                    // A child has ended meanwhile.
+                    // Interrupted by SIGCHLD.
                     Err(_) => continue,
                 }
                 if !self.pump(stream) {
@@ -152,7 +151,7 @@ impl Monitor {
         }
     }
 
-    /// Writes waiting input into the container; closes its end when asked and empty.
+    /// Writes queued input to the container, then closes its stdin if requested.
     pub(super) fn feed(&mut self) {
         let Some(child) = &mut self.child else { return };
         while let (Some(stdin), false) = (&child.io.stdin, self.streams.stdin.is_empty()) {
@@ -171,7 +170,7 @@ impl Monitor {
             if !self.plan.tty {
                 child.io.stdin = None;
             } else if let Some(terminal) = &child.io.stdin {
-                // End of input on a terminal is its end-of-file character.
+                // On a terminal, signal end of input by sending ctrl-D.
                 fs::File::from(match terminal.try_clone() {
                     Ok(copy) => copy,
                     Err(_) => return,

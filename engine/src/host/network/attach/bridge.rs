@@ -1,4 +1,4 @@
-//! A network's bridge: made, addressed, given its rules and the kernel's switches; and taken down again.
+//! Creates and removes a network's bridge, with its addresses, firewall elements and sysctls.
 
 use super::super::firewall::table::{Apart, NetworkRules};
 use super::super::firewall::{Firewall, ForeignDrop};
@@ -13,12 +13,12 @@ use std::io;
 use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
 
-/// What every bridge with IPv6 is called on its own link; docker's choice.
+/// Link-local address of every IPv6-enabled bridge. Matches docker.
 const LINK_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1), 64);
-/// The MTU where the host has no default route.
+/// Fallback MTU if the host has no default route.
 const MTU: u32 = 1500;
 
-/// Makes a network's bridge and its firewall elements present; returns the bridge.
+/// Ensures that a network's bridge and firewall elements exist, and returns the bridge.
 pub(super) fn build(
     network: &Network,
     run: &Path,
@@ -34,20 +34,21 @@ pub(super) fn build(
         link::mtu(host, bridge.index, mtu).step(|| format!("set the MTU of bridge {name} to {mtu}"))?;
         bridge.mtu = mtu;
     }
-    // Repeated even where the bridge was there: another process may have made it a moment ago and not be further yet.
+    // Add the addresses even if the bridge exists: another process may still be setting it up.
     for subnet in &network.subnets {
         let address = IpNet::new(subnet.gateway, subnet.subnet.prefix_len()).expect("the prefix fits its own family");
         route::address_add(host, bridge.index, address).step(|| format!("give bridge {name} the address {address}"))?;
     }
     if network.ipv6 {
-        // Without a link-local address that is valid at once, the bridge asks for no neighbour in its first second.
+        // Without an immediately valid link-local address, the bridge cannot do neighbour discovery
+        // during its first second.
         route::address_add(host, bridge.index, LINK_LOCAL.into())
             .step(|| format!("give bridge {name} the address {LINK_LOCAL}"))?;
     }
     let mut firewall = Firewall::open().step(|| "open nf_tables".to_owned())?;
-    keep_apart_again(run, &mut firewall).step(|| "keep this host's interfaces apart".to_owned())?;
+    keep_apart_again(run, &mut firewall).step(|| "block forwarding between host interfaces".to_owned())?;
     firewall.network_add(&rules(network)).step(|| format!("add network {} to table inet shoal", network.name))?;
-    forwarding(network, run, host, &mut firewall).step(|| format!("let the kernel forward for bridge {name}"))?;
+    forwarding(network, run, host, &mut firewall).step(|| format!("enable forwarding for bridge {name}"))?;
     let asked = network.has_names() || super::super::resolver::only_the_host_can_ask();
     if let Ok(drops) = firewall.foreign_drops(plan::BRIDGE_PREFIX, asked) {
         warnings.extend(drops.iter().map(warning));
@@ -55,7 +56,7 @@ pub(super) fn build(
     Ok(bridge)
 }
 
-/// Makes a network's bridge present where it is not.
+/// Creates a network's bridge if it is missing.
 pub(crate) fn make_present(network: &Network, run: &Path) -> Result<(), Error> {
     if network.driver != Driver::Bridge || Path::new("/sys/class/net").join(&network.bridge).exists() {
         return Ok(());
@@ -68,17 +69,17 @@ fn warning(drop: &ForeignDrop) -> String {
     let commands = drop.remedy(plan::BRIDGE_PREFIX).join("; ");
     if drop.input {
         return format!(
-            "chain {} of table {} {} drops what is sent to this host, where the network's names are asked for, so containers may find no names; to let questions through, run: {commands}",
+            "chain {} of table {} {} drops incoming packets, so DNS queries from containers may fail; to allow them, run: {commands}",
             drop.chain, drop.family, drop.table
         );
     }
     format!(
-        "chain {} of table {} {} drops forwarded packets, so containers may reach nothing; to let them through, run: {commands}",
+        "chain {} of table {} {} drops forwarded packets, so containers may have no connectivity; to let them through, run: {commands}",
         drop.chain, drop.family, drop.table
     )
 }
 
-/// Returns the bridge and the MTU that it is to have.
+/// Creates the bridge and returns it with the MTU to set.
 fn make_bridge(network: &Network, host: &mut Socket) -> Result<(link::Link, Option<u32>), Error> {
     let name = &network.bridge;
     let mtu = match network.mtu {
@@ -87,15 +88,15 @@ fn make_bridge(network: &Network, host: &mut Socket) -> Result<(link::Link, Opti
     };
     match link::apply(host, &link::bridge_request(name, plan::bridge_mac(&network.id))) {
         Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {}
-        other => other.step(|| format!("make bridge {name}"))?,
+        other => other.step(|| format!("create bridge {name}"))?,
     }
     let made = link::find(host, name).step(|| format!("look up bridge {name}"))?;
     let made = ours(network, made.ok_or_else(|| Error::NotFound { name: name.clone() })?)?;
     Ok((made, Some(mtu)))
 }
 
-/// Whether a link is the bridge that was made for this network, and not one of the host's that has the name: it keeps the
-/// hardware address that it was made with.
+/// Returns true if `link` is the bridge created for this network, rather than a host interface with
+/// the same name. The bridge is recognized by its MAC address.
 fn is_ours(network: &Network, link: &link::Link) -> bool {
     link.address == plan::bridge_mac(&network.id)
 }
@@ -106,7 +107,7 @@ fn ours(network: &Network, link: link::Link) -> Result<link::Link, Error> {
     }
     Err(Error::Invalid {
         reason: format!(
-            "{} is an interface of this host, and not made for network {}: networks bring their own bridge, give it another name",
+            "interface {} already exists and was not created for network {}: choose another bridge name",
             link.name, network.name
         ),
     })
@@ -117,7 +118,7 @@ fn default_mtu(host: &mut Socket) -> io::Result<u32> {
     Ok(link::list(host)?.into_iter().find(|link| link.index == index).map_or(MTU, |link| link.mtu))
 }
 
-/// Removes a network's bridge and its firewall elements; absent ones are fine.
+/// Removes a network's bridge and firewall elements, if they exist.
 pub(crate) fn dismantle(network: &Network) -> Result<(), Error> {
     if network.driver != Driver::Bridge {
         return Ok(());
@@ -127,7 +128,8 @@ pub(crate) fn dismantle(network: &Network) -> Result<(), Error> {
     if found.is_some_and(|link| is_ours(network, &link)) {
         link::remove(&mut host, &network.bridge).step(|| format!("remove bridge {}", network.bridge))?;
     }
-    // Also where the bridge is gone: somebody else may have removed it, and its elements would meet a later bridge.
+    // Remove the elements even if the bridge is already gone, or they would apply to a later bridge
+    // with the same name.
     let step = || format!("remove network {} from table inet shoal", network.name);
     match Firewall::present().step(step)? {
         Some(mut firewall) => firewall.network_remove(&rules(network)).step(step),
@@ -145,8 +147,10 @@ fn rules(network: &Network) -> NetworkRules {
     }
 }
 
-/// Switches the kernel to forwarding, for this network's families; leaves alone what is on already. The switch is for all interfaces:
-/// those that the host has now are kept apart from each other first, as they were without it.
+/// Enables IP forwarding for the network's address families, if it is off.
+///
+/// The sysctl affects all interfaces, so forwarding between the host's existing interfaces is first
+/// blocked in the firewall.
 fn forwarding(network: &Network, run: &Path, host: &mut Socket, firewall: &mut Firewall) -> io::Result<()> {
     let bridge = &network.bridge;
     let families = [(false, FORWARD4), (true, FORWARD6)];
@@ -154,7 +158,8 @@ fn forwarding(network: &Network, run: &Path, host: &mut Socket, firewall: &mut F
         fs::create_dir_all(run)?;
         let lock = Flock::lock(fs::File::create(run.with_file_name("apart.lock"))?, FlockArg::LockExclusive);
         let _lock = lock.map_err(|(_, errno)| io::Error::from(errno))?;
-        // Asked again: after somebody else's switch no interface looks like one that led nowhere.
+        // Check again under the lock. Once another process has enabled forwarding, the previous
+        // per-interface settings are lost.
         if !is(switch, "1") {
             keep_apart(run, host, firewall, ipv6)?;
             if ipv6 {
@@ -163,15 +168,17 @@ fn forwarding(network: &Network, run: &Path, host: &mut Socket, firewall: &mut F
             set(switch, "1")?;
         }
     }
-    // Ports published on 127.0.0.1 leave by the bridge with that source until postrouting rewrites it.
+    // Packets to ports published on 127.0.0.1 are routed to the bridge with a loopback source
+    // address, which is only rewritten in postrouting.
     set(&format!("/proc/sys/net/ipv4/conf/{bridge}/route_localnet"), "1")?;
-    deaf(bridge, network.ipv6)
+    disable_router_advertisements(bridge, network.ipv6)
 }
 
 const FORWARD4: &str = "/proc/sys/net/ipv4/ip_forward";
 const FORWARD6: &str = "/proc/sys/net/ipv6/conf/all/forwarding";
 
-/// Which interfaces are kept apart since this boot, by family, beside the networks' run-time files: for when the rules are flushed.
+/// Returns the file that lists the isolated host interfaces of one address family. It is used to
+/// restore the isolation after a firewall flush.
 fn record(run: &Path, ipv6: bool) -> PathBuf {
     run.with_file_name(if ipv6 { "apart6.json" } else { "apart4.json" })
 }
@@ -179,7 +186,7 @@ fn record(run: &Path, ipv6: bool) -> PathBuf {
 fn keep_apart(run: &Path, host: &mut Socket, firewall: &mut Firewall, ipv6: bool) -> io::Result<()> {
     let bridges: Vec<Vec<u8>> = firewall.keys("bridges")?;
     let ours = |name: &str| name.starts_with(plan::BRIDGE_PREFIX) || bridges.contains(&ifname(name));
-    // What arrives by one alone may be led on already.
+    // Forwarding may already be enabled for individual interfaces.
     let leads = |name: &str| {
         let switch = if ipv6 { "ipv6/conf/NAME/force_forwarding" } else { "ipv4/conf/NAME/forwarding" };
         is(&format!("/proc/sys/net/{}", switch.replace("NAME", name)), "1")
@@ -192,7 +199,8 @@ fn keep_apart(run: &Path, host: &mut Socket, firewall: &mut Firewall, ipv6: bool
     firewall.keep_apart(&apart, ipv6)
 }
 
-/// Keeps apart again what was, where the table is not the one that knew it. Whoever has emptied the sets alone wants them empty.
+/// Restores the isolation of host interfaces if the table was recreated. Sets that an administrator
+/// emptied in the existing table stay empty.
 fn keep_apart_again(run: &Path, firewall: &mut Firewall) -> io::Result<()> {
     let boot_id = kernel::boot::id().unwrap_or_default();
     let known = [false, true].map(|ipv6| {
@@ -208,9 +216,11 @@ fn keep_apart_again(run: &Path, firewall: &mut Firewall) -> io::Result<()> {
     }
 }
 
-/// Lets an interface believe no router advertisement: any container on the link could make itself the way out for all others
-/// and for the host. Without addresses of ours it has no IPv6 at all.
-pub(super) fn deaf(interface: &str, ipv6: bool) -> io::Result<()> {
+/// Disables router advertisements on an interface, or all of IPv6 if `ipv6` is false.
+///
+/// Otherwise any container on the link could make itself the default router of the host and the
+/// other containers.
+pub(super) fn disable_router_advertisements(interface: &str, ipv6: bool) -> io::Result<()> {
     let folder = Path::new("/proc/sys/net/ipv6/conf").join(interface);
     if !folder.exists() {
         // A kernel without IPv6.
@@ -221,7 +231,8 @@ pub(super) fn deaf(interface: &str, ipv6: bool) -> io::Result<()> {
     values.iter().try_for_each(|(name, value)| set(&folder.join(name).to_string_lossy(), value))
 }
 
-/// A forwarding host ignores router advertisements unless told twice: without this it would lose its own default route.
+/// Changes `accept_ra` from 1 to 2 on all interfaces. Otherwise a forwarding host ignores router
+/// advertisements and loses its default route.
 fn keep_router_advertisements() -> io::Result<()> {
     for entry in fs::read_dir("/proc/sys/net/ipv6/conf")? {
         let path = entry?.path().join("accept_ra");
@@ -233,7 +244,8 @@ fn keep_router_advertisements() -> io::Result<()> {
     Ok(())
 }
 
-/// Whether br_netfilter shows bridged frames to the packet filter in this namespace, whatever a bridge itself says.
+/// Returns true if br_netfilter passes the frames of all bridges in this namespace to the packet
+/// filter.
 pub(super) fn frames_are_filtered() -> bool {
     is("/proc/sys/net/bridge/bridge-nf-call-iptables", "1")
 }

@@ -1,9 +1,10 @@
-//! A container's published ports: elements in `inet shoal`, and host ports held against other programs. All of a call or none.
+//! Publishes container ports in the table `inet shoal` and reserves them on the host. A call
+//! publishes either all of its ports or none.
 
 use super::super::firewall::table::PortElement;
 use super::super::firewall::{Firewall, PublishFailure};
 use crate::host::network::Networks;
-use crate::host::network::resolver::door::only_resolvers_have;
+use crate::host::network::resolver::redirect::only_resolvers_have;
 use crate::host::trace::timed;
 use crate::network::{Attachment, Error, PortMapping, PublishedPort, Step, plan, services};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
@@ -13,22 +14,23 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 
-/// How many ports are published in one transaction: it must fit the netlink socket's send buffer, 130 bytes a port.
+/// Maximum ports per transaction. At 130 bytes per port, they must fit the netlink send buffer.
 const PORTS_A_TRANSACTION: usize = 512;
 
 impl Networks {
-    /// Publishes more ports of an attached container; returns them with the host ports that were chosen. All or none.
+    /// Publishes additional ports of an attached container and returns them with the chosen host
+    /// ports. On failure, none is published.
     pub fn publish(&self, attachment: &Attachment, wanted: &[PortMapping]) -> Result<Vec<PublishedPort>, Error> {
         if self.uplink.is_none() {
             return self.publish_here(attachment, wanted);
         }
-        // Those that were fixed the monitor has held since the start.
+        // The monitor has reserved the fixed ports since the container started.
         let wanted = settle(wanted, &attachment.container)?;
         let wanted: Vec<PortMapping> = wanted.iter().map(PublishedPort::wanted).collect();
         self.make(|| self.publish_here(attachment, &wanted))
     }
 
-    /// The same where the bridges are.
+    /// Publishes ports in the current network namespace, which must hold the bridges.
     pub(super) fn publish_here(
         &self,
         attachment: &Attachment,
@@ -43,7 +45,7 @@ impl Networks {
         let result = self.publish_each(&mut firewall, attachment, wanted, &mut published);
         if result.is_err() {
             let elements: Vec<_> = published.iter().flat_map(|port| elements(attachment, port)).collect();
-            // The elements of a failed call are also swept with the container.
+            // If this fails too, the elements are cleaned up when the container is removed.
             let _ = firewall.unpublish(&elements);
         }
         result.map(|()| published)
@@ -56,7 +58,7 @@ impl Networks {
         wanted: &[PortMapping],
         published: &mut Vec<PublishedPort>,
     ) -> Result<(), Error> {
-        // Fixed ports go in one transaction; each that may be chosen is tried alone.
+        // Publish fixed ports in batches, and dynamically chosen ports one at a time.
         let fixed: Vec<PublishedPort> = wanted.iter().filter_map(fixed).collect();
         for part in fixed.chunks(PORTS_A_TRANSACTION) {
             timed("publish", || self.publish_fixed(firewall, attachment, part))?;
@@ -98,7 +100,7 @@ impl Networks {
                 }
             }
         }
-        Err(Error::PortTaken { port: port_text(&ports[0]), holder: "containers that come and go".to_owned() })
+        Err(Error::PortTaken { port: port_text(&ports[0]), holder: "(several, starting concurrently)".to_owned() })
     }
 
     fn publish_any(
@@ -123,7 +125,8 @@ impl Networks {
         Err(none_free(mapping))
     }
 
-    /// Removes a port's element when it leads to this container already or to one that is gone.
+    /// Removes a port's element if it points to this container or to a removed one. Returns true if
+    /// the port is now free.
     fn reclaim_port(
         &self,
         firewall: &mut Firewall,
@@ -153,12 +156,12 @@ impl Networks {
         }))
     }
 
-    /// Returns whether an address belongs to a network of these roots.
+    /// Returns true if the address is in one of this engine's networks.
     fn ours(&self, address: IpAddr) -> Result<bool, Error> {
         Ok(self.list()?.iter().any(|network| network.subnets.iter().any(|subnet| subnet.subnet.contains(&address))))
     }
 
-    /// Returns the container that holds an address on any network of these roots.
+    /// Returns the container that has leased the address on any of this engine's networks.
     fn holder_of(&self, address: IpAddr) -> Result<Option<String>, Error> {
         for network in self.list()? {
             if network.subnets.iter().any(|subnet| subnet.subnet.contains(&address))
@@ -185,7 +188,7 @@ impl Networks {
         Ok(format!("at {target}"))
     }
 
-    /// Unpublishes ports of an attached container; absent ones are fine.
+    /// Unpublishes ports of an attached container. Ignores ports that are not published.
     pub fn unpublish(&self, attachment: &Attachment, ports: &[PublishedPort]) -> Result<(), Error> {
         if ports.is_empty() {
             return Ok(());
@@ -201,9 +204,10 @@ impl Networks {
     }
 }
 
-/// Chooses the host ports that were left open, as they are free at this moment; the others are passed on unseen.
+/// Picks a currently free host port for each mapping without a fixed one. Fixed ports are returned
+/// unchecked.
 pub(crate) fn settle(wanted: &[PortMapping], container: &str) -> Result<Vec<PublishedPort>, Error> {
-    // Held until all are chosen: no port is chosen twice.
+    // Keep the reservations until the end, so that no port is chosen twice.
     let mut held = Vec::new();
     let mut choose = |mapping: &PortMapping| {
         let free = |port: PublishedPort| Some((reserve(std::slice::from_ref(&port)).ok()?, port));
@@ -214,7 +218,7 @@ pub(crate) fn settle(wanted: &[PortMapping], container: &str) -> Result<Vec<Publ
     wanted.iter().map(|mapping| fixed(mapping).map_or_else(|| choose(mapping), Ok)).collect()
 }
 
-/// The ports that fit a mapping, in the order in which they are tried.
+/// Returns the candidate host ports for a mapping, in the order to try them.
 fn candidates(mapping: &PortMapping, container: &str) -> impl Iterator<Item = PublishedPort> {
     let (low, high) = mapping.host_ports.unwrap_or_else(ephemeral_range);
     let size = u64::from(high - low) + 1;
@@ -244,7 +248,8 @@ fn fixed(mapping: &PortMapping) -> Option<PublishedPort> {
     })
 }
 
-/// Returns the elements of a published port: one for each family that both the host address and the container have.
+/// Returns the nftables elements for a published port, one per address family that the host address
+/// and the container share.
 pub(super) fn elements(attachment: &Attachment, port: &PublishedPort) -> Vec<PortElement> {
     let targets = [attachment.ipv4().map(IpAddr::V4), attachment.ipv6().map(IpAddr::V6)];
     targets
@@ -268,7 +273,7 @@ fn port_text(port: &PublishedPort) -> String {
     format!("{}/{}", SocketAddr::new(address, port.host_port), port.protocol)
 }
 
-/// The host's ephemeral range, where it can be read.
+/// Returns the host's ephemeral port range, or the Linux default if it cannot be read.
 fn ephemeral_range() -> (u16, u16) {
     let text = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     let mut numbers = text.split_whitespace().map(str::parse::<u16>);
@@ -278,41 +283,43 @@ fn ephemeral_range() -> (u16, u16) {
     }
 }
 
-/// Host ports held against other programs of the host: bound, never listened on. Dropping it frees them.
+/// A reservation of host ports through bound sockets that never listen. Released on drop.
 ///
-/// The sockets are not kept in this process's table, where thousands of them would not fit: they wait as messages in the
-/// queue of a socket pair that nobody reads.
+/// Thousands of sockets would not fit in the process's file descriptor table, so they are parked as
+/// unread `SCM_RIGHTS` messages in socket pairs.
 #[derive(Debug, Default)]
 pub struct Reservation {
-    shelves: Vec<(UnixStream, UnixStream)>,
+    pairs: Vec<(UnixStream, UnixStream)>,
 }
 
 impl Reservation {
     fn keep(&mut self, sockets: &[OwnedFd]) -> io::Result<()> {
-        let shelf = UnixStream::pair()?;
+        let pair = UnixStream::pair()?;
         let raw: Vec<RawFd> = sockets.iter().map(AsRawFd::as_raw_fd).collect();
         let rights = [ControlMessage::ScmRights(&raw)];
-        sendmsg::<()>(shelf.0.as_raw_fd(), &[io::IoSlice::new(b"p")], &rights, MsgFlags::MSG_DONTWAIT, None)?;
-        self.shelves.push(shelf);
+        sendmsg::<()>(pair.0.as_raw_fd(), &[io::IoSlice::new(b"p")], &rights, MsgFlags::MSG_DONTWAIT, None)?;
+        self.pairs.push(pair);
         Ok(())
     }
 }
 
-/// Binds every published port, so that no program of the host takes it while the container has it. The monitor holds the
-/// result as long as the container runs. Packets never come here: they are rewritten before.
+/// Binds every published port so that no host program can take it.
+///
+/// The monitor holds the reservation while the container runs. The sockets receive no traffic,
+/// because DNAT redirects it first.
 pub fn reserve(ports: &[PublishedPort]) -> Result<Reservation, Error> {
     reserve_but(ports, |_, _| false)
 }
 
-/// The same without the addresses that are listened on already.
+/// Like [`reserve`], but skips addresses that already have a listener, as reported by `led`.
 pub fn reserve_but(
     ports: &[PublishedPort],
     led: impl Fn(IpAddr, &PublishedPort) -> bool,
 ) -> Result<Reservation, Error> {
     let mut reservation = Reservation::default();
-    let mut sockets = Vec::with_capacity(SHELF.min(ports.len() * 2));
+    let mut sockets = Vec::with_capacity(SOCKETS_PER_MESSAGE.min(ports.len() * 2));
     for port in ports {
-        let step = || format!("hold host port {}", port_text(port));
+        let step = || format!("reserve host port {}", port_text(port));
         for address in port.host_addresses().into_iter().filter(|address| !led(*address, port)) {
             match super::super::reserve::bind(address, port.host_port, port.protocol) {
                 Ok(Some(socket)) => sockets.push(socket),
@@ -329,22 +336,23 @@ pub fn reserve_but(
                 }
                 Err(source) => return Err(Error::Io { step: step(), source }),
             }
-            if sockets.len() >= SHELF {
+            if sockets.len() >= SOCKETS_PER_MESSAGE {
                 reservation.keep(&sockets).step(step)?;
                 sockets.clear();
             }
         }
     }
     if !sockets.is_empty() {
-        reservation.keep(&sockets).step(|| "hold host ports".to_owned())?;
+        reservation.keep(&sockets).step(|| "reserve host ports".to_owned())?;
     }
     Ok(reservation)
 }
 
-/// How many sockets one message carries; the kernel takes 253 (SCM_MAX_FD).
-const SHELF: usize = 200;
+/// Sockets per `SCM_RIGHTS` message. The kernel's limit is 253 (SCM_MAX_FD).
+const SOCKETS_PER_MESSAGE: usize = 200;
 
-/// Makes the kernel forget UDP flows to these host ports: without this an old flow keeps its old target for minutes.
+/// Deletes the conntrack entries of UDP flows to these host ports. Otherwise an existing flow keeps
+/// its old target for minutes.
 fn forget_udp(ports: &[PublishedPort]) -> Result<(), Error> {
     let udp: Vec<u16> =
         ports.iter().filter(|port| port.protocol == container::Protocol::Udp).map(|port| port.host_port).collect();

@@ -1,5 +1,5 @@
-//! Deletes conntrack entries whose published port or virtual address now leads elsewhere. In: host
-//! ports, addresses. Out: the number of deleted entries.
+//! Deletes stale conntrack entries after the target of a published port or virtual address changes.
+//! The `forget_*` functions return the number of deleted entries.
 
 use kernel::netlink::message::{ACK, Attributes, Buffer};
 use kernel::netlink::{Family, Socket};
@@ -36,8 +36,8 @@ pub(crate) fn forget_udp(ports: &[u16]) -> io::Result<usize> {
     forget(|attributes| Attributes::find(attributes, CTA_TUPLE_ORIG).is_some_and(|tuple| matches(tuple, ports)))
 }
 
-/// Deletes the UDP entries of these ports that somebody else answers than who shall: another address, or the one that was
-/// asked. What only leaves this host under another source address is no port of ours.
+/// Deletes UDP entries for these ports whose replies do not come from one of the port's backends.
+/// Outgoing flows that are only masqueraded are kept.
 pub(crate) fn forget_udp_beside(ports: &BTreeMap<u16, BTreeSet<IpAddr>>) -> io::Result<usize> {
     forget(|attributes| is_beside(attributes, ports))
 }
@@ -68,7 +68,7 @@ fn translated_tcp(attributes: &[u8]) -> Option<(u16, IpAddr)> {
     let (asked, answer) =
         (Attributes::find(attributes, CTA_TUPLE_ORIG)?, Attributes::find(attributes, CTA_TUPLE_REPLY)?);
     let by = address(answer, SOURCE)?;
-    // Thousands of entries may be of connections that nobody waits for any more.
+    // Skip closed connections, of which there may be thousands.
     let state = Attributes::find(attributes, CTA_PROTOINFO)
         .and_then(|info| Attributes::find(Attributes::find(info, CTA_PROTOINFO_TCP)?, CTA_PROTOINFO_TCP_STATE));
     if state.and_then(|state| state.first()).is_some_and(|state| ENDED.contains(state)) {
@@ -77,8 +77,8 @@ fn translated_tcp(attributes: &[u8]) -> Option<(u16, IpAddr)> {
     (address(asked, DESTINATION)? != by).then_some((port_of(asked, TCP)?, by))
 }
 
-/// Deletes the UDP entries to a virtual address that are answered by none of the containers behind
-/// that address.
+/// Deletes UDP entries for a virtual address whose replies do not come from one of its current
+/// containers.
 pub(crate) fn forget_udp_behind(addresses: &BTreeMap<IpAddr, BTreeSet<IpAddr>>) -> io::Result<usize> {
     forget(|attributes| is_behind_no_more(attributes, addresses))
 }
@@ -100,9 +100,9 @@ fn is_beside(attributes: &[u8], ports: &BTreeMap<u16, BTreeSet<IpAddr>>) -> bool
     ports.get(&port).is_some_and(|backends| !backends.contains(&by)) && (led_on || !disguised)
 }
 
-/// Where an entry says from whom, in IPv4 and IPv6.
+/// Attribute types of the IPv4 and IPv6 source address.
 const SOURCE: (u16, u16) = (CTA_IP_V4_SRC, CTA_IP_V6_SRC);
-/// Where it says to whom.
+/// Attribute types of the IPv4 and IPv6 destination address.
 const DESTINATION: (u16, u16) = (CTA_IP_V4_DST, CTA_IP_V6_DST);
 
 fn address(tuple: &[u8], (four, six): (u16, u16)) -> Option<IpAddr> {
@@ -132,7 +132,7 @@ fn forget(wanted: impl Fn(&[u8]) -> bool) -> io::Result<usize> {
         }
         let mut b = Buffer::message(CT_DELETE, ACK, header);
         b.nest(CTA_TUPLE_ORIG, |b| b.inline(tuple));
-        // Since the list was made, a new connection may have come with the same addresses and ports.
+        // Match on id and zone too: a new connection may have reused the tuple since the dump.
         for kind in [CTA_ID, CTA_ZONE] {
             if let Some(value) = Attributes::find(attributes, kind) {
                 b.raw(kind, value);
@@ -140,7 +140,7 @@ fn forget(wanted: impl Fn(&[u8]) -> bool) -> io::Result<usize> {
         }
         match socket.acknowledged(&b) {
             Ok(()) => forgotten += 1,
-            // It timed out in between.
+            // The entry has expired since the dump.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
             Err(error) => return Err(error),
         }
@@ -191,25 +191,25 @@ mod tests {
     }
 
     #[test]
-    fn only_tcp_connections_that_a_port_led_on_are_translated() {
+    fn translated_tcp_matches_only_dnat_connections() {
         let [client, host, container] = [[10, 0, 0, 9], [10, 0, 0, 1], [10, 208, 1, 2]];
         let found = |protocol, asked| translated_tcp(&entry(protocol, [client, asked], [container, client], 80));
         assert_eq!(found(TCP, host), Some((80, IpAddr::from(container))));
-        assert_eq!(found(TCP, container), None, "the client asked the container itself");
+        assert_eq!(found(TCP, container), None, "the client connected directly");
         assert_eq!(found(UDP, host), None);
     }
 
     #[test]
-    fn what_somebody_else_answers_than_who_shall_is_beside() {
+    fn udp_entries_without_a_current_backend_are_stale() {
         let [client, host, old, new] = [[10, 0, 0, 9], [10, 0, 0, 1], [10, 208, 1, 2], [10, 208, 1, 3]];
         let ports = BTreeMap::from([(53, BTreeSet::from([IpAddr::from(new)]))]);
         let beside = |answered_by: [u8; 4], to: [u8; 4], port| {
             is_beside(&entry(UDP, [client, host], [answered_by, to], port), &ports)
         };
-        assert!(beside(old, client, 53) && beside(host, client, 53), "gone, or never led anywhere");
+        assert!(beside(old, client, 53) && beside(host, client, 53), "removed backend or no DNAT");
         assert!(!beside(new, client, 53) && !beside(old, client, 54));
-        assert!(beside(old, host, 53), "this host's own, from its loopback address");
-        assert!(!is_beside(&entry(UDP, [client, old], [old, host], 53), &ports), "on its way to somewhere else");
+        assert!(beside(old, host, 53), "flow from the host's loopback address");
+        assert!(!is_beside(&entry(UDP, [client, old], [old, host], 53), &ports), "outgoing masqueraded flow");
 
         // Entries to virtual addresses match on every port.
         let own = [10, 223, 0, 1];

@@ -1,7 +1,6 @@
-//! What the table `inet shoal` holds. In: nothing, or a network, or published ports. Out: the transaction that makes it so.
-//! Pure: never talks to the kernel.
+//! Defines the table `inet shoal` and builds its transactions, without doing any I/O.
 //!
-//! Ports and networks are elements of sets; the rules below are written once and never change while containers come and go.
+//! Ports and networks are set elements, so the rules stay unchanged as containers start and stop.
 
 use crate::host::network::sources::LEASE;
 use container::Protocol;
@@ -15,24 +14,25 @@ use std::net::{IpAddr, Ipv6Addr};
 
 /// The table's name; the family is inet.
 pub(crate) const TABLE: &str = "shoal";
-/// A chain without rules whose name says which generation of rules the table holds: a newer shoal replaces older rules.
+/// Name of an empty chain that marks the version of the rules, so that a newer shoal can detect and
+/// replace older ones.
 pub(crate) const GENERATION: &str = "generation-7";
 /// The previous generation. Monitors from before an upgrade look for this chain; while it exists,
 /// they do not replace the newer rules.
 const BEFORE: &str = "generation-6";
 
-/// What a packet has for a priority on its way from `forward` to the chain `apart`: that it was led between two interfaces which
-/// are kept apart. Nobody asks for a priority there, and no other mark of a packet is free of meaning for somebody.
+/// Packet priority with which the `forward` chain tags traffic between isolated host interfaces for
+/// the `apart` chain. The priority is unused at that stage, whereas other software may use the
+/// packet mark.
 const LED: u32 = 0x7368_6f61;
 
 /// One published port: an element of one of the four maps. Both addresses are of one family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PortElement {
-    /// The host's address, `None` for all of the family.
+    /// The host address, or `None` for all addresses of the family.
     pub(crate) host: Option<IpAddr>,
     /// The host's port.
     pub(crate) host_port: u16,
-    /// The protocol.
     pub(crate) protocol: Protocol,
     /// The container's address.
     pub(crate) target: IpAddr,
@@ -62,18 +62,17 @@ impl PortElement {
     }
 }
 
-/// What the firewall must know of one network.
+/// The firewall settings of one network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NetworkRules {
     /// The bridge's interface name.
     pub(crate) bridge: String,
-    /// Its networks.
     pub(crate) subnets: Vec<IpNet>,
-    /// Nothing in, nothing out.
+    /// Blocks forwarding to and from the network.
     pub(crate) internal: bool,
-    /// Whether traffic that leaves takes the host's address.
+    /// Rewrites the source of outgoing traffic to the host's address.
     pub(crate) masquerade: bool,
-    /// Whether other hosts may open connections to containers without a published port (routed networks).
+    /// Lets other hosts connect to containers without a published port.
     pub(crate) routed: bool,
 }
 
@@ -81,7 +80,7 @@ fn prerouting(kind: &'static str, priority: i32) -> Hook {
     Hook { kind, number: 0, priority }
 }
 
-/// Builds the transaction that makes the whole table; fails as one with `EEXIST` where it is there already.
+/// Builds the transaction that creates the table. It fails with `EEXIST` if the table exists.
 pub(crate) fn create() -> Batch<'static> {
     let mut batch = Batch::new(TABLE);
     batch.table(true);
@@ -137,16 +136,16 @@ fn chains(batch: &mut Batch<'_>) {
         .chain("output", Some(Hook { kind: "nat", number: 3, priority: -100 }))
         .chain("forward", Some(Hook { kind: "filter", number: 2, priority: 0 }))
         .chain("postrouting", Some(Hook { kind: "nat", number: 4, priority: 100 }))
-        // After everybody's address translation.
+        // Runs after all NAT chains.
         .chain("apart", Some(Hook { kind: "filter", number: 4, priority: 150 }));
 }
 
 fn rules(batch: &mut Batch<'_>) {
-    // A packet for 127/8 that arrives by wire is forged: route_localnet on the bridge would let it in.
+    // Drop packets from containers to 127.0.0.0/8, which `route_localnet` would otherwise let in.
     let from_bridge = || Rule::new().meta(meta::IIFNAME, R1).in_set("bridges", R1);
     let to_bridge = || Rule::new().meta(meta::OIFNAME, R1).in_set("bridges", R1);
     batch.rule("raw", &from_bridge().loopback4(DESTINATION4).verdict(Verdict::Drop));
-    // And one that says it comes from there: a server of the host would take it for the host itself.
+    // Also drop packets with a loopback source, which servers on the host would trust as local.
     batch.rule("raw", &from_bridge().loopback4(SOURCE4).verdict(Verdict::Drop));
 
     // Only a network's own containers and the host may query its resolver, on port 53 of the
@@ -158,10 +157,11 @@ fn rules(batch: &mut Batch<'_>) {
         batch.rule("raw", &to_gateway.destined_beside_its_interface().verdict(Verdict::Drop));
     }
 
-    // A port published on 127.0.0.1 answers only this host: its packets come through `output`, never through here.
+    // Ports published on 127.0.0.1 are for the host only, whose packets use `output` rather than
+    // `prerouting`.
     batch
         .rule("prerouting", &Rule::new().loopback4(DESTINATION4).verdict(Verdict::Return))
-        // Of IPv6 there is no route_localnet: the monitor itself leads what is for [::1] to the container.
+        // IPv6 has no `route_localnet`, so the monitor proxies connections to [::1] instead.
         .rule(
             "output",
             &Rule::new()
@@ -173,7 +173,8 @@ fn rules(batch: &mut Batch<'_>) {
         .rule("prerouting", &Rule::new().destined_here().verdict(Verdict::Jump("publish")))
         .rule("output", &Rule::new().destined_here().verdict(Verdict::Jump("publish")));
 
-    // One address before all addresses; a key that is absent ends the rule and the next is tried.
+    // Try address-specific mappings before wildcard ones. A failed lookup moves on to the next
+    // rule.
     let ports = |rule: Rule, at: u32| rule.meta(meta::L4PROTO, at).transport_header(2, 2, at + 1);
     let to4 = |rule: Rule, map: &str| rule.map(map, R1, R1).dnat(IPV4, R1, R32 + 1);
     let to6 = |rule: Rule, map: &str| rule.map(map, R1, R1).dnat(IPV6, R1, R2);
@@ -197,8 +198,9 @@ fn rules(batch: &mut Batch<'_>) {
         .rule("forward", &from_bridge().meta(meta::OIFNAME, R1).in_set("bridges", R1).verdict(Verdict::Drop))
         .rule("forward", &Rule::new().meta(meta::OIFNAME, R1).in_set("routed", R1).verdict(Verdict::Accept))
         .rule("forward", &to_bridge().verdict(Verdict::Drop));
-    // Between interfaces of a host that was no router before its first network there is no way after it either, unless somebody
-    // translates addresses there: that is a router by its owner's config (a hotspot, virtual machines, containers of others).
+    // Enabling forwarding must not turn the host into a router between its own interfaces. NAT
+    // traffic is exempt, because the administrator set it up deliberately (a hotspot, virtual
+    // machines, another container engine).
     for (family, from, to) in [(IPV4, "apart4", "others4"), (IPV6, "apart6", "others6")] {
         let from = Rule::new().family(family).meta(meta::IIFNAME, R1).in_set(from, R1);
         batch.rule("forward", &from.meta(meta::OIFNAME, R1).in_set(to, R1).meta_set_value(meta::PRIORITY, LED));
@@ -208,7 +210,8 @@ fn rules(batch: &mut Batch<'_>) {
         .rule("apart", &led().ct_any(ct::STATUS, ct::NAT).meta_set_value(meta::PRIORITY, 0).verdict(Verdict::Accept))
         .rule("apart", &led().verdict(Verdict::Drop));
 
-    // Hairpin: a container that calls a published port must get its answer through the host, else it sees a stranger's.
+    // Hairpin NAT: when a container connects to a published port, the reply must pass through the
+    // host, or it would arrive from an unexpected address.
     batch
         .rule(
             "postrouting",
@@ -242,17 +245,20 @@ fn rules(batch: &mut Batch<'_>) {
         .rule("postrouting", &out6().masquerade());
 }
 
-/// The interfaces of a host that was no router, by name, without ours.
+/// Names of the host interfaces to isolate from each other, recorded before shoal enabled
+/// forwarding.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Apart {
-    /// All of them.
+    /// All interfaces except loopback and shoal's own.
     pub(crate) all: Vec<String>,
-    /// Those by which nothing came in that was led on: their own switch was off, too.
+    /// The interfaces that also had per-interface forwarding disabled.
     pub(crate) from: Vec<String>,
 }
 
-/// The elements that keep interfaces of the host apart, by set. Each has its way back to itself: what a bridge carries between its
-/// ports passes `forward` too, on hosts that filter bridged frames.
+/// Returns the elements that isolate host interfaces, grouped by set.
+///
+/// Each interface may still forward to itself, because with br_netfilter traffic between the ports
+/// of a bridge also passes the `forward` chain.
 pub(crate) fn apart_elements(apart: &Apart, ipv6: bool) -> [(&'static str, Vec<Element>); 3] {
     let keys = |names: &[String]| names.iter().map(|name| Element::key(ifname(name))).collect();
     let pairs = apart.all.iter().map(|name| Element::key([ifname(name), ifname(name)].concat())).collect();
@@ -260,7 +266,7 @@ pub(crate) fn apart_elements(apart: &Apart, ipv6: bool) -> [(&'static str, Vec<E
     [(from, keys(&apart.from)), (to, keys(&apart.all)), ("same", pairs)]
 }
 
-/// The elements of one network, by set.
+/// Returns a network's elements, grouped by set.
 pub(crate) fn network_elements(rules: &NetworkRules) -> Vec<(&'static str, Vec<Element>)> {
     let name = ifname(&rules.bridge);
     let pair = [name.clone(), name.clone()].concat();
@@ -282,7 +288,7 @@ pub(crate) fn network_elements(rules: &NetworkRules) -> Vec<(&'static str, Vec<E
     elements
 }
 
-/// Returns the key that follows an address: where a range ends, exclusively.
+/// Returns the key of the next address, for use as the exclusive end of a range.
 fn after(address: IpAddr) -> Option<Vec<u8>> {
     match address {
         IpAddr::V4(address) => u32::from(address).checked_add(1).map(|next| next.to_be_bytes().to_vec()),

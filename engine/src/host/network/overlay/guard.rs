@@ -1,6 +1,6 @@
-//! Packet filters of the overlay. They accept encapsulated packets from members only, and limit the
-//! connections that other hosts may open to containers. In: the wanted state. Out: sets and chains
-//! of the table `shoal-mesh`. Never translates an address.
+//! Packet filters of the overlay, in the table `shoal-mesh`. They accept encapsulated packets only
+//! from mesh members, and limit the connections that other hosts may open to containers. They do no
+//! NAT.
 //!
 //! The chains, in the order in which a packet meets them:
 //! - `wrapped` accepts encapsulated packets, which arrive on the overlay's UDP port, from members
@@ -24,7 +24,7 @@ use std::net::Ipv6Addr;
 
 /// Addresses of the members' hosts.
 const MEMBERS: &str = "members";
-/// Address of a member's host . hardware address of its overlay device.
+/// Set of pairs of a member's host address and the MAC address of its overlay device.
 const SENDERS: &str = "senders";
 
 /// Priority that marks packets of this host's programs on the overlay's device until they are
@@ -37,8 +37,8 @@ const UDP: u8 = 17;
 const ECHO: [(u8, u8); 2] = [(1, 8), (58, 128)];
 /// Offset of the source address in an Ethernet header.
 const LINK_SOURCE: u32 = 6;
-/// Offsets from the start of the UDP header: the network number, and the source address of the
-/// encapsulated Ethernet frame.
+/// Offsets of the VXLAN network identifier and of the inner source MAC address, from the start of
+/// the UDP header.
 const NETWORK_NUMBER: u32 = 12;
 const INNER_SOURCE: u32 = 22;
 
@@ -50,9 +50,9 @@ struct Version {
     destination: u32,
     /// Length of an address in bytes.
     length: u32,
-    /// Set: hardware address of a member's overlay device . subnet of its containers.
+    /// Set of pairs of a member's overlay MAC address and its container subnet.
     origins: &'static str,
-    /// Set: address of a container of this node . protocol . port, for ports that a service publishes.
+    /// Set of (container address, protocol, port) for the service ports published on this node.
     published: &'static str,
 }
 
@@ -93,7 +93,7 @@ pub(super) fn frame(batch: &mut Batch<'_>, local: &Local) {
         // After conntrack (-200), before address translation (-101).
         .chain("unwrapped", hook(0, -140))
         .chain("between", hook(2, -5))
-        // After everybody's address translation.
+        // Runs after all NAT chains.
         .chain("shadow", hook(4, 151))
         .chain("outgoing", hook(3, -300));
     for chain in ["sender", "relay", "program", "inner", "host", "container", "isolated"] {
@@ -144,7 +144,7 @@ fn wrapped(batch: &mut Batch<'_>, local: &Local) {
         .rule("wrapped", &on_port(local, TO_PORT).verdict(Verdict::Jump("sender")))
         .rule("sender", &from_containers().verdict(Verdict::Drop))
         // A container on another engine's bridge may forge a member's address.
-        .rule("sender", &Rule::new().interface(meta::IIFKIND, "bridge").came_astray().verdict(Verdict::Drop))
+        .rule("sender", &Rule::new().interface(meta::IIFKIND, "bridge").fails_reverse_path().verdict(Verdict::Drop))
         .rule(
             "sender",
             &Rule::new()
@@ -163,7 +163,7 @@ fn wrapped(batch: &mut Batch<'_>, local: &Local) {
         .rule("between", &to_member(on_port(local, TO_PORT)).verdict(Verdict::Jump("relay")))
         .rule("relay", &from_containers().verdict(Verdict::Drop))
         .rule("relay", &Rule::new().network_header(V4.source, 4, R1).not_in_set(MEMBERS, R1).verdict(Verdict::Drop))
-        .rule("relay", &Rule::new().came_astray().verdict(Verdict::Drop))
+        .rule("relay", &Rule::new().fails_reverse_path().verdict(Verdict::Drop))
         .rule("shadow", &to_member(on_port(local, FROM_PORT)).verdict(Verdict::Drop));
 }
 
@@ -237,7 +237,7 @@ fn between(batch: &mut Batch<'_>, local: &Local) {
             .rule("between", &Rule::new().interface(meta::OIFNAME, name).verdict(Verdict::Jump("isolated")))
             .rule("isolated", &Rule::new().interface(meta::IIFNAME, name).verdict(Verdict::Accept));
     }
-    // Published ports.
+    // Allow connections through published ports.
     batch
         .rule("isolated", &Rule::new().ct_any(ct::STATUS, ct::DNAT).verdict(Verdict::Accept))
         .rule("isolated", &Rule::new().verdict(Verdict::Drop));
@@ -289,7 +289,7 @@ pub(super) fn open(batch: &mut Batch<'_>, ports: &BTreeSet<OpenPort>) {
     }
 }
 
-/// Returns the elements of one family's ports.
+/// Returns the set elements for the ports of one address family.
 fn opened(ports: &BTreeSet<OpenPort>, ipv4: bool) -> Vec<Element> {
     let of_family = ports.iter().filter(|(address, ..)| address.is_ipv4() == ipv4);
     let key = |(address, protocol, port): &OpenPort| {

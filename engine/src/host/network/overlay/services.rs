@@ -1,6 +1,6 @@
-//! Virtual addresses of services. A connection from a container of this node to a virtual address
-//! goes to a random container of the service. In: the wanted addresses. Out: sets and chains of the
-//! table `shoal-mesh`, and routes that refuse packets to unused addresses.
+//! Virtual addresses of services. A connection from a local container to a virtual address goes to
+//! a random container of the service. This module manages the required sets and chains in the table
+//! `shoal-mesh`, and the routes that reject packets to unused addresses.
 //!
 //! The client's node translates only the destination address, before routing. Any port and protocol
 //! therefore works, and the overlay carries an ordinary packet between two containers. If client
@@ -16,7 +16,7 @@ use kernel::nftables::{Batch, Data, Element, Hook, IPV4, IPV6, Kind, R1, Rule, T
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// Virtual address → chain that picks a container.
+/// Maps from a virtual address to the chain that picks a container.
 const MAPS: [&str; 2] = ["services4", "services6"];
 /// Chain that looks up the destination in `MAPS`. It runs before the published ports.
 const CHAIN: &str = "services";
@@ -59,7 +59,7 @@ pub(super) fn refuse(batch: &mut Batch<'_>, local: &Local, services: &Services) 
         let unused = || {
             let from_container = Rule::new().meta(meta::IIFNAME, R1).equals(R1, &bridge).family(family);
             let to_subnet = from_container.network_header(offset, length, R1).mask(R1, &octets(subnet.netmask()));
-            to_subnet.equals(R1, &octets(subnet.network())).leads_nowhere()
+            to_subnet.equals(R1, &octets(subnet.network())).has_no_route()
         };
         batch.rule(REFUSE, &unused().reset()).rule(REFUSE, &unused().reject());
     }
@@ -132,7 +132,9 @@ pub(super) fn forget_gone(before: Option<&Services>, wanted: &Services) -> Resul
     if changed.is_empty() {
         return Ok(());
     }
-    conntrack::forget_udp_behind(&changed).map(|_| ()).step(|| "delete conntrack entries of gone containers".to_owned())
+    conntrack::forget_udp_behind(&changed)
+        .map(|_| ())
+        .step(|| "delete conntrack entries of removed containers".to_owned())
 }
 
 #[cfg(test)]
@@ -178,26 +180,26 @@ mod tests {
                 refuse(&mut batch, &local, wanted);
             }
             change(&mut batch, before, wanted);
-            commit(batch, "change the services").expect("the kernel takes it");
-            forget_gone(before, wanted).expect("the kernel takes it");
+            commit(batch, "change the services").expect("the kernel accepts the change");
+            forget_gone(before, wanted).expect("the kernel accepts the change");
             before = Some(wanted);
         }
         let mut socket = Socket::open(Family::Route).expect("a socket");
         for _ in 0..2 {
-            close_routes(&mut socket, &states[0]).expect("the kernel takes it, and again");
+            close_routes(&mut socket, &states[0]).expect("adding the routes is idempotent");
         }
         let closed =
             |socket: &mut Socket| route::networks_in_use(socket).expect("a list").contains(&states[0].subnets[0]);
         assert!(closed(&mut socket));
-        route::refuse_no_more(&mut socket).expect("the kernel takes it");
+        route::refuse_no_more(&mut socket).expect("the kernel accepts the change");
         assert!(!closed(&mut socket));
     }
 
     #[test]
-    fn the_kernel_takes_every_change_of_an_address() {
+    fn kernel_accepts_all_virtual_address_changes() {
         let thread = std::thread::spawn(|| match unshare(CloneFlags::CLONE_NEWNET) {
             Ok(()) => change_all(),
-            // Only root can try.
+            // Creating a network namespace requires root.
             Err(errno) => assert_eq!(errno, nix::errno::Errno::EPERM),
         });
         thread.join().expect("no change was refused");

@@ -1,5 +1,7 @@
-//! Questions that are not ours, sent on over UDP and brought back. In: a question and the servers to ask. Out: the server's own
-//! reply under the client's number. Bounded in questions under way and in sockets; never recurses, never caches.
+//! Forwards DNS queries to upstream servers over UDP and relays the replies with the client's query
+//! id.
+//!
+//! Pending queries and sockets are bounded. There is no recursion and no caching.
 
 use crate::network::dns::{self, Code, Query};
 use crate::network::resolv;
@@ -8,29 +10,29 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant, SystemTime};
 
-/// Questions under way: 1,024 × 512 bytes bound the memory; more than that is a flood, and gets "try again".
+/// Maximum number of pending queries, which bounds memory to about 1,024 × 512 bytes. Further
+/// queries get SERVFAIL.
 const PENDING_MAX: usize = 1024;
-/// Of these so many may be one client's: a container that floods is the only one that gets "try again".
+/// Maximum pending queries per client, so that one container cannot starve the others.
 const PENDING_OF_ONE_MAX: usize = PENDING_MAX / 4;
 /// Sockets per server: different source ports make answers hard to forge.
 const SOCKETS_PER_SERVER: usize = 4;
-/// All sockets: 16 servers.
+/// Maximum number of upstream sockets, enough for 16 servers.
 const SOCKETS_MAX: usize = 64;
-/// How long one server may take. Clients themselves wait 5 s.
-const PATIENCE: Duration = Duration::from_millis(1500);
-/// How often a question is sent before it fails.
+/// Timeout per attempt. Clients typically wait 5 s in total.
+const TIMEOUT: Duration = Duration::from_millis(1500);
+/// Number of times a query is sent before it fails.
 const ATTEMPTS_MAX: usize = 3;
 
-/// One question of a client.
+/// A client's query.
 #[derive(Debug)]
 pub(super) struct Question {
-    /// Which of our sockets it came to.
+    /// Index of the socket that received the query.
     pub(super) listener: usize,
-    /// Who asks.
     pub(super) client: SocketAddr,
-    /// The message as it came.
+    /// The raw message.
     pub(super) message: Vec<u8>,
-    /// The same, parsed.
+    /// The parsed message.
     pub(super) query: Query,
     /// Reply to send if the servers do not know the name or do not answer: a container or service
     /// of another stack has that name.
@@ -51,7 +53,7 @@ struct Slot {
     socket: UdpSocket,
 }
 
-/// The servers of the host and the questions under way.
+/// A forwarder that tracks upstream servers and pending queries.
 #[derive(Debug)]
 pub(super) struct Forwarder {
     own: Vec<IpAddr>,
@@ -64,10 +66,10 @@ pub(super) struct Forwarder {
 
 /// The host's list of servers.
 pub(super) const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// Where systemd-resolved writes the real servers, which a stub listener hides.
+/// The file in which systemd-resolved lists its upstream servers.
 pub(super) const SYSTEMD_CONF: &str = "/run/systemd/resolve/resolv.conf";
 
-/// Reads the host's servers, without our own addresses: a host that asks us must not be asked by us.
+/// Returns the host's DNS servers, excluding this resolver's own addresses to prevent loops.
 pub(super) fn host_servers(own: &[IpAddr]) -> Vec<SocketAddr> {
     let read = |path| fs::read_to_string(path).map(|text| resolv::parse(&text).servers).unwrap_or_default();
     let mut servers: Vec<IpAddr> = read(RESOLV_CONF);
@@ -89,12 +91,12 @@ impl Forwarder {
         }
     }
 
-    /// The sockets to wait on, by the number that [`Forwarder::receive`] takes.
+    /// Returns the sockets to poll. [`Forwarder::receive`] takes an index into this sequence.
     pub(super) fn sockets(&self) -> impl Iterator<Item = &UdpSocket> {
         self.slots.iter().map(|slot| &slot.socket)
     }
 
-    /// Returns how long the oldest question may still wait.
+    /// Returns the time until the next pending query times out.
     pub(super) fn timeout(&self) -> Option<Duration> {
         self.pending
             .values()
@@ -103,7 +105,8 @@ impl Forwarder {
             .map(|at| at.saturating_duration_since(Instant::now()))
     }
 
-    /// Sends a question on; without a server, or with too many under way, it fails at once.
+    /// Forwards a query. It fails immediately if there is no server or too many queries are
+    /// pending.
     pub(super) fn send(&mut self, question: Question, servers: &[IpAddr], listeners: &[UdpSocket]) {
         let servers: Vec<SocketAddr> = if servers.is_empty() {
             self.refresh();
@@ -140,7 +143,7 @@ impl Forwarder {
         }
     }
 
-    /// Sends to the next server in turn, until one can be sent to or the attempts are used up.
+    /// Tries the servers in turn until a send succeeds or no attempts are left.
     fn attempt(&mut self, mut pending: Pending, listeners: &[UdpSocket]) {
         let attempts = match pending.question.fallback {
             // Ask at least twice, so that one lost packet does not select the fallback. Stop early
@@ -158,7 +161,7 @@ impl Forwarder {
             if self.slots[at].socket.send(&message).is_err() {
                 continue;
             }
-            pending.deadline = Instant::now() + PATIENCE;
+            pending.deadline = Instant::now() + TIMEOUT;
             self.pending.insert((at, id), pending);
             return;
         }
@@ -188,19 +191,20 @@ impl Forwarder {
         let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
         socket.set_nonblocking(true).ok()?;
-        // Connected: only this server's packets come in.
+        // A connected socket receives packets only from this server.
         socket.connect(server).ok()?;
         if self.slots.len() < SOCKETS_MAX {
             self.slots.push(Slot { server, socket });
             return Some(self.slots.len() - 1);
         }
-        // A new server after a change of the host's: the first socket without a question gives way.
+        // All slots are taken, for example after the host's servers changed. Replace an idle
+        // socket.
         let at = (0..self.slots.len()).find(|at| !self.pending.keys().any(|(slot, _)| slot == at))?;
         self.slots[at] = Slot { server, socket };
         Some(at)
     }
 
-    /// Brings back what a server answered.
+    /// Reads upstream replies from socket `at` and relays them to the clients.
     pub(super) fn receive(&mut self, at: usize, buffer: &mut [u8], listeners: &[UdpSocket]) {
         loop {
             let length = match self.slots[at].socket.recv(buffer) {
@@ -226,7 +230,7 @@ impl Forwarder {
         }
     }
 
-    /// Nobody listens there: every question on that socket goes to the next server.
+    /// Retries a socket's pending queries on the next server after "connection refused".
     fn refused(&mut self, at: usize, listeners: &[UdpSocket]) {
         let keys: Vec<(usize, u16)> = self.pending.keys().filter(|(slot, _)| *slot == at).copied().collect();
         for key in keys {
@@ -236,7 +240,7 @@ impl Forwarder {
         }
     }
 
-    /// Sends late questions to the next server.
+    /// Retries timed-out queries on the next server.
     pub(super) fn expire(&mut self, listeners: &[UdpSocket]) {
         if self.pending.is_empty() {
             return;
@@ -265,7 +269,7 @@ fn fail(question: &Question, listeners: &[UdpSocket]) {
     let _ = listeners[question.listener].send_to(&reply, question.client);
 }
 
-/// Whether a message is the reply to this question: the same question, and marked as a reply.
+/// Returns true if `reply` has the response flag set and matches `question`.
 pub(super) fn answers(reply: &[u8], question: &[u8]) -> bool {
     let Ok(asked) = dns::parse(question) else { return false };
     let mut as_query = reply.to_vec();
@@ -282,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_reply_to_the_question_is_taken() {
+    fn only_a_matching_reply_is_accepted() {
         let question = dns::query(7, "Example.org", 1);
         let mut reply = dns::query(9, "example.ORG", 1);
         assert!(!answers(&reply, &question));
@@ -296,7 +300,7 @@ mod tests {
 
     #[test]
     fn a_name_of_another_stack_is_answered_only_if_no_server_knows_it() {
-        // A server at an address that no other test has; port 53 is root's.
+        // No other test uses this address. Binding port 53 requires root.
         let address: IpAddr = "127.91.0.55".parse().expect("an address");
         let Ok(server) = UdpSocket::bind((address, 53)) else { return };
         let client = UdpSocket::bind("127.0.0.1:0").expect("loopback");
@@ -321,7 +325,7 @@ mod tests {
             buffer[2] |= 0x80;
             buffer[3] = code;
             server.send_to(&buffer[..length], from).expect("sent");
-            // On loopback the reply lies in the socket when the call returns.
+            // On loopback, the reply is already queued when `send_to` returns.
             let at = (0..forwarder.slots.len()).find(|at| forwarder.slots[*at].socket.local_addr().ok() == Some(from));
             forwarder.receive(at.expect("the socket that asked"), &mut buffer, &listeners);
             let length = client.recv(&mut buffer).expect("a reply");
@@ -330,8 +334,9 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_floods_is_told_to_try_again_and_others_are_not() {
-        // A server that never answers, at an address that no other test has; port 53 is root's.
+    fn pending_queries_are_limited_per_client() {
+        // Bind a server that never answers, on an address that no other test uses. This requires
+        // root.
         let silent: IpAddr = "127.91.0.54".parse().expect("an address");
         let Ok(_server) = UdpSocket::bind((silent, 53)) else { return };
         let message = dns::query(7, "example.org", 1);
@@ -351,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn a_question_without_a_server_fails_at_once_and_one_with_a_dead_server_after_its_attempts() {
+    fn query_without_upstream_server_fails_immediately() {
         let listener = UdpSocket::bind("127.0.0.1:0").expect("loopback");
         let client = UdpSocket::bind("127.0.0.1:0").expect("loopback");
         client.set_read_timeout(Some(Duration::from_secs(5))).expect("a timeout");

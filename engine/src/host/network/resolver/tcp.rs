@@ -1,4 +1,5 @@
-//! DNS over TCP: for answers that do not fit a datagram. One thread a connection, few at once, each with a short patience.
+//! DNS over TCP, for replies that do not fit in a datagram. Each connection gets a thread and a
+//! short timeout.
 
 use super::forward::{answers, host_servers, knows};
 use super::{Next, Shared};
@@ -9,16 +10,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Connections at once: a client that meets the limit tries again; memory stays below 2 MiB.
+/// Maximum concurrent connections, which limits thread stacks to 2 MiB in total.
 const CONNECTIONS_MAX: usize = 32;
-/// How long a client or a server may be silent.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// Questions on one connection.
+/// I/O timeout for clients and upstream servers.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum queries per connection.
 const QUESTIONS_MAX: usize = 64;
 
 static CONNECTIONS: AtomicUsize = AtomicUsize::new(0);
 
-/// Serves one connection on a thread of its own; one too many is closed.
+/// Serves a connection on a new thread, or closes it if the connection limit is reached.
 pub(super) fn spawn(stream: TcpStream, client: SocketAddr, shared: &Arc<Shared>) {
     if CONNECTIONS.fetch_add(1, Ordering::AcqRel) >= CONNECTIONS_MAX {
         CONNECTIONS.fetch_sub(1, Ordering::AcqRel);
@@ -26,7 +27,7 @@ pub(super) fn spawn(stream: TcpStream, client: SocketAddr, shared: &Arc<Shared>)
     }
     let shared = Arc::clone(shared);
     let thread = std::thread::Builder::new().name("tcp".to_owned()).stack_size(64 * 1024).spawn(move || {
-        // A client that breaks off is its own affair.
+        // Errors affect only this connection, so ignore them.
         let _ = serve(stream, client.ip(), &shared);
         CONNECTIONS.fetch_sub(1, Ordering::AcqRel);
     });
@@ -37,8 +38,8 @@ pub(super) fn spawn(stream: TcpStream, client: SocketAddr, shared: &Arc<Shared>)
 
 fn serve(mut stream: TcpStream, client: IpAddr, shared: &Shared) -> io::Result<()> {
     stream.set_nonblocking(false)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     for number in 0..QUESTIONS_MAX {
         let message = read_message(&mut stream)?;
         let random = crate::host::clock::now().wrapping_add(number as u64);
@@ -71,15 +72,15 @@ fn serve(mut stream: TcpStream, client: IpAddr, shared: &Shared) -> io::Result<(
 }
 
 fn ask(server: SocketAddr, message: &[u8]) -> io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect_timeout(&server, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    let mut stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     write_message(&mut stream, message)?;
     let reply = read_message(&mut stream)?;
     if reply.get(..2) == message.get(..2) && answers(&reply, message) {
         Ok(reply)
     } else {
-        Err(io::Error::other("the answer to another question"))
+        Err(io::Error::other("the reply does not match the query"))
     }
 }
 

@@ -1,5 +1,6 @@
-//! The members' files of every network of these roots, followed through inotify. In: the folder of one network. Out: changes
-//! applied to [`Names`]. Reads only the file that changed; an overflow reads all again.
+//! Watches the member files of all networks with inotify and keeps [`Names`] up to date.
+//!
+//! Only changed files are re-read, unless the event queue overflows.
 
 use crate::network::names::Names;
 use crate::network::{FURTHER, FURTHER_VERSION, Further, Member};
@@ -11,21 +12,22 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 
-/// A bound for one member's file.
+/// Maximum size of a member file.
 const MEMBER_BYTES_MAX: u64 = 1 << 20;
 
-/// A bound for the names from elsewhere: 100,000 services of the mesh.
+/// Maximum size of the mesh service names file, enough for 100,000 services.
 const FURTHER_BYTES_MAX: u64 = 16 << 20;
 
 /// The watched folders.
 #[derive(Debug)]
 pub(super) struct Watch {
     inotify: Inotify,
-    /// `run/networks`: a new network shows there.
+    /// The `run/networks` directory, watched for new networks.
     root: PathBuf,
     root_watch: WatchDescriptor,
-    /// `run/networks/ID` whose `members` is not there yet, and `run/networks/ID/members`.
-    rooms: HashMap<WatchDescriptor, (String, bool)>,
+    /// For each watch, the network id and whether it is on the `members` subdirectory rather than
+    /// on `run/networks/ID` itself.
+    watches: HashMap<WatchDescriptor, (String, bool)>,
 }
 
 /// Returns the container whose member file has this name.
@@ -35,12 +37,12 @@ pub(super) fn container(name: &OsStr) -> Option<&str> {
 }
 
 impl Watch {
-    /// Watches all networks beside this one and reads their members.
+    /// Watches the network in `folder` and all sibling networks, and loads their members.
     pub(super) fn open(folder: &Path, names: &mut Names) -> io::Result<Self> {
         let root = folder.parent().unwrap_or(folder).to_owned();
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
         let root_watch = inotify.add_watch(&root, AddWatchFlags::IN_CREATE | AddWatchFlags::IN_MOVED_TO)?;
-        let mut watch = Self { inotify, root, root_watch, rooms: HashMap::new() };
+        let mut watch = Self { inotify, root, root_watch, watches: HashMap::new() };
         watch.read_all(names)?;
         Ok(watch)
     }
@@ -59,7 +61,7 @@ impl Watch {
         Ok(())
     }
 
-    /// Watches one network: its members, or, before there are any, its folder.
+    /// Watches a network's directory and its `members` subdirectory, and loads their contents.
     fn add_network(&mut self, id: &str, names: &mut Names) -> io::Result<()> {
         let folder = self.root.join(id);
         if !folder.is_dir() {
@@ -67,12 +69,12 @@ impl Watch {
         }
         let changes = AddWatchFlags::IN_MOVED_TO | AddWatchFlags::IN_CREATE | AddWatchFlags::IN_DELETE;
         if let Ok(watch) = self.inotify.add_watch(&folder, changes) {
-            self.rooms.insert(watch, (id.to_owned(), false));
+            self.watches.insert(watch, (id.to_owned(), false));
         }
         read_further(&folder, id, names);
         let members = folder.join("members");
         let Ok(watch) = self.inotify.add_watch(&members, changes) else { return Ok(()) };
-        self.rooms.insert(watch, (id.to_owned(), true));
+        self.watches.insert(watch, (id.to_owned(), true));
         for entry in fs::read_dir(&members)? {
             if let Some(container) = container(&entry?.file_name()) {
                 read_member(&members, id, container, names);
@@ -101,7 +103,7 @@ impl Watch {
                     }
                     continue;
                 }
-                let Some((id, inner)) = self.rooms.get(&event.wd).cloned() else { continue };
+                let Some((id, inner)) = self.watches.get(&event.wd).cloned() else { continue };
                 self.apply(&event, &id, inner, name, names)?;
             }
         }
@@ -117,7 +119,7 @@ impl Watch {
     ) -> io::Result<()> {
         if event.mask.contains(AddWatchFlags::IN_IGNORED) {
             // The folder itself is gone.
-            self.rooms.remove(&event.wd);
+            self.watches.remove(&event.wd);
             if inner {
                 names.remove_network(id);
             }
@@ -150,7 +152,7 @@ fn read_further(folder: &Path, id: &str, names: &mut Names) {
     names.set_further(id, path.exists().then(|| known.unwrap_or_default()));
 }
 
-/// Reads one member; a file that is gone again or damaged is nobody's name.
+/// Reloads a member file. Removes the member if the file is missing or corrupt.
 fn read_member(members: &Path, id: &str, container: &str, names: &mut Names) {
     let path = members.join(format!("{container}.json"));
     let fits = fs::metadata(&path).is_ok_and(|found| found.len() <= MEMBER_BYTES_MAX);

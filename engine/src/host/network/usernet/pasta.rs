@@ -1,7 +1,8 @@
-//! pasta(1): gives a namespace the host's own addresses and routes, and leads ports to it with their clients' addresses kept.
+//! Runs pasta(1), which copies the host's addresses and routes into a namespace and forwards ports
+//! while preserving client addresses.
 //!
-//! In: which families leave the host, the ports. Out: its command line, and which ports it cannot take: an address of a family
-//! without a way out, and a port that is published on a second address.
+//! pasta cannot forward ports of an address family that has no default route, or one port on two
+//! addresses. The monitor handles those cases.
 
 use super::{Connected, Program, UsernetError, configuration, said, step, write_down};
 use crate::host::network::resolver::only_the_host_can_ask;
@@ -19,14 +20,15 @@ use std::process::{Command, Stdio};
 const LOG: &str = "pasta.log";
 const ERRORS: &str = "pasta.err";
 const PID: &str = "pasta.pid";
-/// Its files beside the record.
+/// Files to remove when pasta is stopped.
 pub(super) const FILES: [&str; 3] = [LOG, ERRORS, PID];
-/// The interface inside.
+/// Interface name inside the namespace.
 const INTERFACE: &str = "eth0";
-/// What the namespace asks for the host's first name server; podman's choice.
+/// Address that pasta forwards to the host's first DNS server. Matches podman.
 const NAMESERVER: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 
-/// The way out of a host that has none, so that ports of its loopback work all the same. The addresses are those of slirp4netns.
+/// Arguments for a host without a default route, so that ports on loopback still work. The
+/// addresses match those of slirp4netns.
 const NOWHERE: [&str; 11] =
     ["-4", "-i", "lo", "-a", "10.0.2.100", "-n", "24", "-g", "10.0.2.2", "-M", "02:73:00:00:02:02"];
 
@@ -37,46 +39,46 @@ pub(super) fn start(
     netns: &Path,
     ports: &[PublishedPort],
 ) -> Result<Connected, UsernetError> {
-    let families = Socket::open(Family::Route).and_then(|mut socket| route::ways_out(&mut socket));
+    let families = Socket::open(Family::Route).and_then(|mut socket| route::has_default_routes(&mut socket));
     let (ipv4, ipv6) = families.map_err(step("find this host's default routes"))?;
-    let errors = fs::File::create(folder.join(ERRORS)).map_err(step("make pasta.err"))?;
+    let errors = fs::File::create(folder.join(ERRORS)).map_err(step("create pasta.err"))?;
     fs::remove_file(folder.join(PID)).ok();
     let status = Command::new(program)
         .args(arguments(ipv4, ipv6, ports, options))
         .args(["-P", PID, "-l", LOG, "--netns"])
         .arg(netns)
         .current_dir(folder)
-        // Ctrl-C is for the container.
+        // Use a new process group, so that Ctrl-C does not kill the helper.
         .process_group(0)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(errors)
-        // It ends once all is ready, and leaves a process in the background.
+        // pasta daemonizes once it is ready, so this waits only for the setup.
         .status()
         .map_err(step("execute pasta"))?;
     if !status.success() {
         return Err(said(Program::Pasta, &[folder.join(LOG), folder.join(ERRORS)]));
     }
-    let pid = fs::read_to_string(folder.join(PID)).map_err(step("read the number of pasta's process"))?;
+    let pid = fs::read_to_string(folder.join(PID)).map_err(step("read pasta's PID file"))?;
     let process = pid.trim().parse().ok().and_then(ProcessId::of);
     let process = process.ok_or_else(|| said(Program::Pasta, &[folder.join(LOG)]))?;
     let nameserver = only_the_host_can_ask().then_some(NAMESERVER.into());
     write_down(Program::Pasta, folder, process, nameserver)?;
-    let (addresses, gateways) = configuration(netns, INTERFACE).map_err(step("read what pasta has set up"))?;
+    let (addresses, gateways) = configuration(netns, INTERFACE).map_err(step("read pasta's network settings"))?;
     Ok(Connected { program: Program::Pasta, interface: INTERFACE.to_owned(), addresses, gateways, nameserver })
 }
 
-/// Its command line without files and namespace; the user's options last.
+/// Builds pasta's arguments, except for the file and namespace paths. The user's options come last.
 fn arguments(ipv4: bool, ipv6: bool, ports: &[PublishedPort], options: &[String]) -> Vec<String> {
     let nameserver = NAMESERVER.to_string();
     let words = ["-q", "--config-net", "-I", INTERFACE, "--dns-forward", &nameserver];
     let mut arguments: Vec<String> = words.into_iter().map(str::to_owned).collect();
-    // podman's own word: it is the default of pasta, and not ours.
+    // `--map-gw` is podman's option for restoring pasta's default, which we otherwise disable.
     let (maps, options): (Vec<&String>, Vec<&String>) = options.iter().partition(|option| *option == "--map-gw");
     if maps.is_empty() {
         arguments.push("--no-map-gw".to_owned());
     }
-    // "none" beside ports of the user's is refused.
+    // pasta rejects "none" if the user also passes ports for the same flag.
     let names = |short: &str, long: &str| {
         options.iter().any(|option| option.starts_with(short) || option.split('=').next() == Some(long))
     };
@@ -105,7 +107,7 @@ fn arguments(ipv4: bool, ipv6: bool, ports: &[PublishedPort], options: &[String]
     arguments
 }
 
-/// One port as `-t` and `-u` have it.
+/// Formats a port for pasta's `-t` and `-u` options.
 fn word(port: &PublishedPort) -> String {
     let address = port.host_ip.map(|address| format!("{address}/")).unwrap_or_default();
     format!("{address}{}:{}", port.host_port, port.container_port)
@@ -123,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn what_pasta_cannot_take_is_left_to_the_monitor() {
+    fn ports_unsupported_by_pasta_are_left_to_the_monitor() {
         let ports = ["8080:80", "127.0.0.1:81:81", "[::1]:81:81", "81:81/udp"].map(port);
         let shared = |ipv4, ipv6| {
             let (taken, left) = share(&ports, ipv4, ipv6);
@@ -135,14 +137,14 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_a_way_out_has_its_own_ports_and_a_protocol_without_ports_has_none() {
+    fn arguments_handle_no_default_route_and_no_ports() {
         let line = |ipv4, ipv6, ports: &[PublishedPort]| arguments(ipv4, ipv6, ports, &[]).join(" ");
         assert!(line(false, false, &[port("8080:80")]).ends_with("02:73:00:00:02:02 -t 8080:80 -u none"));
         assert!(line(true, false, &[]).ends_with(" -4 -t none -u none"));
     }
 
     #[test]
-    fn what_the_user_says_of_ports_stands_alone() {
+    fn user_port_options_replace_the_defaults() {
         let line = |options: &[&str]| {
             let options: Vec<String> = options.iter().map(|option| (*option).to_owned()).collect();
             arguments(true, true, &[], &options).join(" ")

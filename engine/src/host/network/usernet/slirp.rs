@@ -1,6 +1,7 @@
-//! slirp4netns(1): gives every namespace the same network, and leads IPv4 ports to it over a socket that takes requests.
+//! Runs slirp4netns(1), which gives every namespace the same private subnet. IPv4 ports are
+//! published through its API socket.
 
-use super::{Connected, LOOK, PATIENCE, Program, UsernetError, said, step, write_down};
+use super::{Connected, POLL_INTERVAL, Program, TIMEOUT, UsernetError, said, step, write_down};
 use crate::network::PublishedPort;
 use crate::process::ProcessId;
 use ipnet::IpNet;
@@ -20,15 +21,15 @@ const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 100);
 const PREFIX: u8 = 24;
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 2);
 const NAMESERVER: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 3);
-/// The interface inside.
+/// Interface name inside the namespace.
 const INTERFACE: &str = "tap0";
 const MTU: u32 = 65_520;
 
 const SOCKET: &str = "slirp.sock";
 const LOG: &str = "slirp.log";
-/// Its files beside the record.
+/// Files to remove when slirp4netns is stopped.
 pub(super) const FILES: [&str; 2] = [SOCKET, LOG];
-/// An answer of its API.
+/// Maximum size of an API response.
 const ANSWER_BYTES_MAX: u64 = 64 * 1024;
 
 pub(super) fn start(
@@ -40,21 +41,21 @@ pub(super) fn start(
 ) -> Result<Connected, UsernetError> {
     let flags = flags(options)?;
     fs::remove_file(folder.join(SOCKET)).ok();
-    let log = fs::File::create(folder.join(LOG)).map_err(step("make slirp.log"))?;
+    let log = fs::File::create(folder.join(LOG)).map_err(step("create slirp.log"))?;
     let mut child = Command::new(program)
         .args(["--configure", "--netns-type=path", "--ready-fd=1", "--api-socket", SOCKET])
         .args(flags)
         .arg(netns)
         .arg(INTERFACE)
         .current_dir(folder)
-        // Ctrl-C is for the container.
+        // Use a new process group, so that Ctrl-C does not kill the helper.
         .process_group(0)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(log)
         .spawn()
         .map_err(step("execute slirp4netns"))?;
-    let pid = i32::try_from(child.id()).map_err(io::Error::other).map_err(step("know slirp4netns"))?;
+    let pid = i32::try_from(child.id()).map_err(io::Error::other).map_err(step("get the PID of slirp4netns"))?;
     write_down(
         Program::Slirp,
         folder,
@@ -63,7 +64,7 @@ pub(super) fn start(
     )?;
     let mut ready = [0];
     let count = child.stdout.take().map_or(Ok(0), |mut pipe| pipe.read(&mut ready));
-    if count.map_err(step("hear from slirp4netns"))? == 0 {
+    if count.map_err(step("wait for slirp4netns"))? == 0 {
         child.wait().ok();
         return Err(said(Program::Slirp, &[folder.join(LOG)]));
     }
@@ -78,7 +79,7 @@ pub(super) fn start(
     })
 }
 
-/// podman's options as the program's own flags.
+/// Translates podman-style options into slirp4netns flags.
 fn flags(options: &[String]) -> Result<Vec<String>, UsernetError> {
     let (mut mtu, mut loopback, mut ipv6) = (MTU, false, false);
     for option in options {
@@ -90,7 +91,7 @@ fn flags(options: &[String]) -> Result<Vec<String>, UsernetError> {
             "mtu" => mtu = value.parse().map_err(|_| refuse("a number of bytes is expected"))?,
             "allow_host_loopback" => loopback = switch()?,
             "enable_ipv6" => ipv6 = switch()?,
-            _ => return Err(refuse("mtu=, allow_host_loopback= and enable_ipv6= are known")),
+            _ => return Err(refuse("only mtu=, allow_host_loopback= and enable_ipv6= are supported")),
         }
     }
     let switches = [(!loopback, "--disable-host-loopback"), (ipv6, "--enable-ipv6")];
@@ -98,7 +99,7 @@ fn flags(options: &[String]) -> Result<Vec<String>, UsernetError> {
     Ok(std::iter::once(format!("--mtu={mtu}")).chain(switches).collect())
 }
 
-/// Publishes one port on the host's IPv4 addresses; it knows no others.
+/// Publishes a port on the host. slirp4netns supports only IPv4 for this.
 fn publish(folder: &Path, port: &PublishedPort) -> Result<(), UsernetError> {
     let host_port = port.host_port;
     let Some(IpAddr::V4(address)) = port.host_addresses().into_iter().find(IpAddr::is_ipv4) else { return Ok(()) };
@@ -115,20 +116,20 @@ fn publish(folder: &Path, port: &PublishedPort) -> Result<(), UsernetError> {
     })
 }
 
-/// One request: a connection, a line of JSON, an answer until the end.
+/// Sends one JSON request over a new API connection and checks the response.
 fn ask(run: &Path, request: &Value) -> Result<(), UsernetError> {
-    let speak = || step("speak to slirp4netns");
+    let speak = || step("send a request to slirp4netns");
     let folder = fs::File::open(run).map_err(speak())?;
     let path = format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd());
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut stream = loop {
         match UnixStream::connect(&path) {
             Ok(stream) => break stream,
             Err(error) if Instant::now() >= deadline => return Err(speak()(error)),
-            Err(_) => std::thread::sleep(LOOK),
+            Err(_) => std::thread::sleep(POLL_INTERVAL),
         }
     };
-    stream.set_read_timeout(Some(PATIENCE)).map_err(speak())?;
+    stream.set_read_timeout(Some(TIMEOUT)).map_err(speak())?;
     stream.write_all(request.to_string().as_bytes()).map_err(speak())?;
     stream.shutdown(std::net::Shutdown::Write).map_err(speak())?;
     let mut answer = String::new();
@@ -145,10 +146,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn podmans_options_are_flags_and_others_are_refused_with_the_known_ones() {
+    fn translates_podman_options_and_rejects_unknown_ones() {
         let read = |option: &str| flags(&[option.to_owned()]).map(|flags| flags.join(" "));
         assert_eq!(read("mtu=1500").unwrap(), "--mtu=1500 --disable-host-loopback");
         assert_eq!(read("allow_host_loopback=true").unwrap(), "--mtu=65520");
-        assert!(read("cidr=10.0.0.0/8").unwrap_err().to_string().contains("enable_ipv6= are known"));
+        assert!(read("cidr=10.0.0.0/8").unwrap_err().to_string().contains("enable_ipv6= are supported"));
     }
 }

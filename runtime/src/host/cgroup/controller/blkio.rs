@@ -1,4 +1,5 @@
-//! The blkio (v1) and io (v2) controllers: weights and throttles. runtime-spec config-linux.md "Block IO"
+//! The blkio (v1) and io (v2) controllers: weights and throttles. runtime-spec config-linux.md
+//! "Block IO"
 
 use oci::spec::{LinuxBlockIo, LinuxThrottleDevice};
 
@@ -7,7 +8,7 @@ use super::super::error::CgroupError;
 use super::some;
 
 pub(in super::super) fn apply_v1(dir: Dir<'_>, io: &LinuxBlockIo) -> Result<(), CgroupError> {
-    // The weight lives where the scheduler in use keeps it: CFQ's file in old kernels, BFQ's in new ones.
+    // The file name depends on the I/O scheduler: CFQ in old kernels, BFQ in new ones.
     let bfq = |name: &str| {
         if dir.has(&format!("blkio.{name}")) { format!("blkio.{name}") } else { format!("blkio.bfq.{name}") }
     };
@@ -40,7 +41,7 @@ pub(in super::super) fn apply_v1(dir: Dir<'_>, io: &LinuxBlockIo) -> Result<(), 
     Ok(())
 }
 
-/// A weight file is missing when the kernel has no scheduler with weights: say so instead of "no such file".
+/// Writes a weight. A missing file is reported as a missing I/O scheduler with weight support.
 fn write_weight(dir: Dir<'_>, name: &str, value: &str) -> Result<(), CgroupError> {
     match dir.write(name, value) {
         Err(error) if error.is_missing() => Err(CgroupError::Unavailable {
@@ -94,7 +95,7 @@ fn throttles_v2(io: &LinuxBlockIo) -> Vec<String> {
     let mut lines = Vec::new();
     for (key, devices) in kinds {
         for device in devices {
-            // v1 lifts a throttle with 0; v2 refuses 0 and lifts it with "max".
+            // v1 removes a throttle with 0. v2 rejects 0 and uses "max" instead.
             let rate = if device.rate == 0 { "max".to_owned() } else { device.rate.to_string() };
             lines.push(format!("{}:{} {key}={rate}", device.major, device.minor));
         }

@@ -6,11 +6,11 @@ use super::super::dir::Dir;
 use super::super::error::CgroupError;
 use super::some;
 
-/// What the kernel uses for a period nobody set, in microseconds. Documentation/scheduler/sched-bwc.rst
+/// The kernel's default quota period in microseconds. See Documentation/scheduler/sched-bwc.rst.
 pub(in super::super) const PERIOD_US_DEFAULT: u64 = 100_000;
 
 pub(in super::super) fn apply_v1(dir: Dir<'_>, cpu: &LinuxCpu) -> Result<(), CgroupError> {
-    // An idle cgroup has fixed shares: it has to end being idle before it takes others.
+    // Clear the idle flag first: the shares of an idle cgroup cannot be changed.
     if cpu.idle == Some(0) {
         dir.write("cpu.idle", "0")?;
     }
@@ -26,8 +26,8 @@ pub(in super::super) fn apply_v1(dir: Dir<'_>, cpu: &LinuxCpu) -> Result<(), Cgr
     let quota = some(cpu.quota);
     let period = some(cpu.period).map(|value| ("cpu.cfs_period_us", value.to_string()));
     let burst = cpu.burst.map(|value| ("cpu.cfs_burst_us", value.to_string()));
-    // A new period against the old quota, or a new burst, can exceed what the parent allows or what the old quota
-    // permits: EINVAL now, fine once the new quota stands.
+    // The kernel may reject a new period or burst with EINVAL while the old quota is in place. In
+    // that case, retry after writing the new quota.
     let late_period = try_early(dir, period, quota.is_some())?;
     let late_burst = try_early(dir, burst, quota.is_some())?;
     if let Some(quota) = quota {
@@ -42,12 +42,12 @@ pub(in super::super) fn apply_v1(dir: Dir<'_>, cpu: &LinuxCpu) -> Result<(), Cgr
     real_time(dir, cpu)
 }
 
-/// Returns true if the kernel has the cgroup as idle: its shares and weight are fixed then.
+/// Returns `true` if the cgroup is marked idle, which makes its shares and weight read-only.
 fn is_idle(dir: Dir<'_>) -> bool {
     dir.number("cpu.idle").is_ok_and(|idle| idle == 1)
 }
 
-/// The kernel clamps shares silently; the user should know.
+/// Reads the shares back and fails if the kernel silently clamped them.
 fn check_shares(dir: Dir<'_>, shares: u64) -> Result<(), CgroupError> {
     let found = dir.number("cpu.shares")?;
     let bound = if shares > found { "maximum" } else { "minimum" };
@@ -73,7 +73,8 @@ fn try_early(
     }
 }
 
-/// Real-time bandwidth must stand before a real-time process is moved in, so this is also done at creation.
+/// Sets the real-time bandwidth. Also called at creation, because a real-time process cannot join a
+/// cgroup that has none.
 pub(in super::super) fn real_time(dir: Dir<'_>, cpu: &LinuxCpu) -> Result<(), CgroupError> {
     let runtime = some(cpu.realtime_runtime);
     let period = some(cpu.realtime_period).map(|value| ("cpu.rt_period_us", value.to_string()));
@@ -121,8 +122,8 @@ pub(in super::super) fn apply_v2(dir: Dir<'_>, cpu: &LinuxCpu) -> Result<(), Cgr
 
 /// Converts v1 shares (2 to 262144, default 1024) to a v2 weight (1 to 10000, default 100).
 ///
-/// A quadratic in the logarithm that meets all three points: a linear map would send the default 1024 to 39 and starve
-/// containers beside services of weight 100.
+/// Uses a quadratic in log space that maps minimum, default and maximum exactly. A linear map would
+/// turn the default 1024 into 39 and starve containers that compete with services of weight 100.
 pub(in super::super) fn weight(shares: u64) -> u64 {
     match shares {
         0..=2 => 1,
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn real_time_limits_on_v2_are_refused_with_the_way_out() {
+    fn real_time_limits_on_v2_are_rejected_with_a_hint() {
         let cpu = LinuxCpu { realtime_runtime: Some(1), ..LinuxCpu::default() };
         assert!(apply_v2(Tree::new(&[]).dir(), &cpu).unwrap_err().to_string().contains("remove realtimeRuntime"));
     }

@@ -1,4 +1,5 @@
-//! The cpuset controller. On v1 a new cpuset is empty and nobody may enter it until it has CPUs and memory nodes.
+//! The cpuset controller. A new v1 cpuset is empty, and no process can join it until it has CPUs
+//! and memory nodes.
 
 use std::path::Path;
 
@@ -7,7 +8,7 @@ use oci::spec::LinuxCpu;
 use super::super::dir::Dir;
 use super::super::error::CgroupError;
 
-/// The name of a file: v1 mounted with `noprefix` leaves out `cpuset.`.
+/// Returns the name of a cpuset file. A v1 hierarchy mounted with `noprefix` omits `cpuset.`.
 fn file(dir: Dir<'_>, name: &str) -> String {
     let prefixed = format!("cpuset.{name}");
     if !dir.has(&prefixed) && dir.has(name) { name.to_owned() } else { prefixed }
@@ -35,7 +36,8 @@ pub(in super::super) fn apply_v2(dir: Dir<'_>, cpu: &LinuxCpu) -> Result<(), Cgr
     Ok(())
 }
 
-/// Gives a v1 cpuset, and every ancestor up to the mount, what its parent has, wherever it is empty.
+/// Fills the empty `cpus` and `mems` files of a v1 cpuset and its ancestors with their parents'
+/// values.
 pub(in super::super) fn inherit_v1(dir: &Path, mount: &Path, fresh: bool) -> Result<(), CgroupError> {
     if dir == mount || !dir.starts_with(mount) {
         return Ok(());
@@ -63,7 +65,8 @@ pub(in super::super) fn inherit_v1(dir: &Path, mount: &Path, fresh: bool) -> Res
     Ok(())
 }
 
-/// The usual case in few calls: a directory that was just made is empty, and its parent is not. Says whether it was so.
+/// Fast path for a new cpuset: copies the parent's values. Returns `false` if they are empty or
+/// copying fails.
 fn inherit_fresh(here: Dir<'_>) -> bool {
     let Some(parent) = here.path().parent().map(Dir::new) else { return false };
     ["cpuset.cpus", "cpuset.mems"]

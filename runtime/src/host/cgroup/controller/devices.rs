@@ -1,4 +1,5 @@
-//! Applies device rules: lines into a v1 cgroup, an eBPF program onto a v2 one.
+//! Applies device rules, through `devices.allow` and `devices.deny` on v1 and an eBPF program on
+//! v2.
 
 use std::fs::File;
 
@@ -7,7 +8,7 @@ use super::super::error::CgroupError;
 use crate::host::sys::bpf;
 use crate::plan::device_rules::{self, DeviceError, Emulated, Rule};
 
-/// The name under which our programs are found again; at most 15 bytes. bpf(2)
+/// The name that identifies our eBPF programs. bpf(2) allows at most 15 bytes.
 const PROGRAM_NAME: &str = "shoal_devices";
 
 pub(in super::super) fn invalid(error: DeviceError) -> CgroupError {
@@ -18,7 +19,7 @@ pub(in super::super) fn invalid(error: DeviceError) -> CgroupError {
     }
 }
 
-/// Brings a v1 cgroup to the rules with the fewest writes and reads the result back.
+/// Applies the rules to a v1 cgroup with as few writes as possible, then verifies the result.
 pub(in super::super) fn apply_v1(dir: Dir<'_>, rules: &[Rule]) -> Result<(), CgroupError> {
     let target = Emulated::from_rules(rules).map_err(invalid)?;
     let now = || Emulated::from_list(&dir.read("devices.list")?).map_err(invalid);
@@ -39,8 +40,10 @@ pub(in super::super) fn apply_v1(dir: Dir<'_>, rules: &[Rule]) -> Result<(), Cgr
     })
 }
 
-/// Puts the program of the rules in force. A program of ours that is there already is replaced in one step, so there
-/// is no moment without a filter; programs of others (systemd attaches its own) stay.
+/// Compiles the rules to eBPF and attaches the program to a v2 cgroup.
+///
+/// Our previous program is replaced without leaving the cgroup unfiltered. Programs attached by
+/// others, such as systemd, are kept.
 pub(in super::super) fn apply_v2(dir: Dir<'_>, rules: &[Rule]) -> Result<(), CgroupError> {
     let failed = |step| move |cause| CgroupError::DeviceFilter { step, path: dir.path().to_owned(), cause };
     let cgroup = File::open(dir.path()).map_err(|cause| CgroupError::Read { path: dir.path().to_owned(), cause })?;
@@ -61,7 +64,7 @@ pub(in super::super) fn apply_v2(dir: Dir<'_>, rules: &[Rule]) -> Result<(), Cgr
 fn ours(cgroup: &File) -> std::io::Result<Vec<std::os::fd::OwnedFd>> {
     let mut found = Vec::new();
     for id in bpf::attached(cgroup)? {
-        // A program that vanished between the two calls is nobody's any more.
+        // Skip a program that was unloaded after it was listed.
         let Ok(program) = bpf::program_by_id(id) else { continue };
         if bpf::program_name(&program)? == PROGRAM_NAME {
             found.push(program);
@@ -83,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parent_that_gives_less_is_an_error() {
+    fn a_more_restrictive_parent_is_an_error() {
         let tree = Tree::new(&[("devices.list", "c 1:3 rwm\n"), ("devices.allow", ""), ("devices.deny", "")]);
         let error = apply_v1(tree.dir(), &device_rules::rules(&[]).unwrap()).unwrap_err();
         assert!(error.to_string().contains("allows less"), "{error}");

@@ -1,5 +1,4 @@
-//! Stops every process of a cgroup and lets them go on. Never waits longer than a deadline; a freeze that does not
-//! finish is undone.
+//! Freezes and thaws cgroups. A freeze that does not complete before its deadline is undone.
 
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -11,12 +10,13 @@ use nix::poll::{PollFd, PollFlags, PollTimeout};
 use super::super::dir::Dir;
 use super::super::error::CgroupError;
 
-/// How long a cgroup may take to freeze. A process in uninterruptible sleep holds it up; runc gives up after about as long.
+/// Timeout for freezing a cgroup, similar to runc's. A process in uninterruptible sleep delays
+/// freezing.
 const FREEZE_TIMEOUT_MS: u64 = 2_000;
 
-/// After so many looks at a v1 cgroup that stays FREEZING it is thawed for a moment: a new task that appeared during
-/// the walk keeps it there forever otherwise.
-const LOOKS_BEFORE_THAW: u32 = 50;
+/// Number of polls after which a v1 cgroup stuck in FREEZING is briefly thawed. Otherwise a task
+/// forked during the freeze can keep it in that state forever.
+const POLLS_BEFORE_THAW: u32 = 50;
 
 const V1_PAUSE: Duration = Duration::from_micros(200);
 
@@ -24,7 +24,7 @@ const V1_PAUSE: Duration = Duration::from_micros(200);
 pub(in super::super) fn freeze_v1(dir: Dir<'_>) -> Result<(), CgroupError> {
     let result = freeze_v1_until(dir, Instant::now() + Duration::from_millis(FREEZE_TIMEOUT_MS));
     if result.is_err() {
-        // Half frozen is worse than running; the first error is the one to report.
+        // Do not leave the cgroup partly frozen. Report the original error even if thawing fails.
         let _ = dir.write("freezer.state", "THAWED");
     }
     result
@@ -47,19 +47,19 @@ fn freeze_v1_until(dir: Dir<'_>, deadline: Instant) -> Result<(), CgroupError> {
             });
         }
         looks += 1;
-        if looks % LOOKS_BEFORE_THAW == 0 {
+        if looks % POLLS_BEFORE_THAW == 0 {
             dir.write("freezer.state", "THAWED")?;
         }
         thread::sleep(V1_PAUSE);
     }
 }
 
-/// Lets a v1 cgroup go on.
+/// Thaws a v1 cgroup.
 pub(in super::super) fn thaw_v1(dir: Dir<'_>) -> Result<(), CgroupError> {
     dir.write("freezer.state", "THAWED")
 }
 
-/// Whether this very cgroup (and not only a parent) was told to freeze.
+/// Returns `true` if this v1 cgroup was frozen directly, not just through an ancestor.
 pub(in super::super) fn is_frozen_v1(dir: Dir<'_>) -> Result<bool, CgroupError> {
     match dir.read_if("freezer.state")?.as_deref() {
         None | Some("THAWED") => Ok(false),
@@ -81,12 +81,12 @@ fn wait_frozen_v2(dir: Dir<'_>) -> Result<(), CgroupError> {
     wait_event(dir, "frozen", 1, FREEZE_TIMEOUT_MS)
 }
 
-/// Waits until `cgroup.events` says `key value`; the kernel wakes the poll at every change.
+/// Waits until `key` has `value` in `cgroup.events`. The kernel wakes the poll on every change.
 pub(in super::super) fn wait_event(dir: Dir<'_>, key: &str, value: u64, timeout_ms: u64) -> Result<(), CgroupError> {
     let path = dir.file("cgroup.events");
     let deadline = Instant::now() + Duration::from_millis(timeout_ms);
     loop {
-        // The descriptor that is polled must be read first, and be opened before the state is looked at.
+        // Open the file to poll before checking the state, so that a later change wakes the poll.
         let file = File::open(&path).map_err(|cause| CgroupError::Read { path: path.clone(), cause })?;
         if dir.value_of("cgroup.events", key)? == Some(value) {
             return Ok(());
@@ -95,19 +95,19 @@ pub(in super::super) fn wait_event(dir: Dir<'_>, key: &str, value: u64, timeout_
         if left.is_zero() {
             return Err(CgroupError::Timeout { what: format!("{key} {value} in {}", path.display()), ms: timeout_ms });
         }
-        // A slice at a time: a change between open and poll would otherwise be slept through.
+        // Poll with a short timeout in case a change between open and poll is missed.
         let slice = u16::try_from(left.as_millis().clamp(1, 20)).unwrap_or(20);
         let mut fds = [PollFd::new(file.as_fd(), PollFlags::POLLPRI)];
         let _ = nix::poll::poll(&mut fds, PollTimeout::from(slice));
     }
 }
 
-/// Lets a v2 cgroup go on.
+/// Thaws a v2 cgroup.
 pub(in super::super) fn thaw_v2(dir: Dir<'_>) -> Result<(), CgroupError> {
     dir.write("cgroup.freeze", "0")
 }
 
-/// Whether this very cgroup was told to freeze.
+/// Returns `true` if this v2 cgroup was frozen directly, not just through an ancestor.
 pub(in super::super) fn is_frozen_v2(dir: Dir<'_>) -> Result<bool, CgroupError> {
     Ok(dir.number_if("cgroup.freeze")? == Some(1))
 }

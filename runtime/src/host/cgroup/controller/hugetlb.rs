@@ -1,4 +1,5 @@
-//! The hugetlb controller: pages in use and pages reserved, by size. runtime-spec config-linux.md "Huge page limits"
+//! The hugetlb controller: pages in use and pages reserved, by size. runtime-spec config-linux.md
+//! "Huge page limits"
 
 use oci::spec::LinuxHugepageLimit;
 
@@ -28,7 +29,8 @@ pub(in super::super) fn apply(
             }
             result => result?,
         }
-        // Limits on reservations (since 5.7) stop mmap(2) before a fault kills the process.
+        // A reservation limit (Linux 5.7+) makes mmap(2) fail, instead of a later page fault
+        // killing the process.
         match dir.write(&format!("hugetlb.{size}.rsvd.{suffix}"), &value) {
             Err(error) if error.is_missing() => {}
             result => result?,
@@ -37,7 +39,7 @@ pub(in super::super) fn apply(
     Ok(())
 }
 
-/// A size as the kernel writes it in file names: digits and KB, MB or GB.
+/// Validates a page size for use in a file name: digits followed by KB, MB or GB.
 fn page_size(text: &str) -> Result<&str, CgroupError> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let fits = !digits.is_empty()
@@ -49,7 +51,7 @@ fn page_size(text: &str) -> Result<&str, CgroupError> {
     Err(CgroupError::Invalid {
         what: "huge page size",
         value: text.to_owned(),
-        reason: "expected digits and KB, MB or GB, as 2MB".to_owned(),
+        reason: "expected digits and KB, MB or GB, such as 2MB".to_owned(),
     })
 }
 

@@ -17,7 +17,7 @@ pub(in super::super) fn apply_v1(
     warn_kernel(memory, warnings);
     below_usage(dir, memory, "memory.usage_in_bytes", "memory.memsw.usage_in_bytes")?;
     match memory.use_hierarchy {
-        // Kernels since 5.11 always count the subtree; only an older one has something to switch.
+        // Since Linux 5.11 accounting is always hierarchical. Only older kernels need it enabled.
         Some(true) if dir.number_if("memory.use_hierarchy")? == Some(0) => dir.write("memory.use_hierarchy", "1")?,
         Some(false) if dir.number_if("memory.use_hierarchy")? == Some(1) => {
             warnings.push("memory.useHierarchy: false has no effect: this kernel always counts the subtree".to_owned());
@@ -32,7 +32,7 @@ pub(in super::super) fn apply_v1(
         dir.write("memory.oom_control", "1")?;
     }
     match memory.swappiness {
-        // -1 written by engines as an unsigned number: not set.
+        // Engines send -1, cast to unsigned, to mean "not set".
         None | Some(u64::MAX) => Ok(()),
         Some(value @ 0..=100) => dir.write("memory.swappiness", &value.to_string()),
         Some(value) => Err(CgroupError::Invalid {
@@ -43,11 +43,12 @@ pub(in super::super) fn apply_v1(
     }
 }
 
-/// The kernel holds `limit <= memsw` at every moment, so the order of the two writes depends on which way they move.
+/// Writes the memory and memory+swap limits. The kernel enforces `limit <= memsw` on each write, so
+/// the order depends on whether the limits grow or shrink.
 fn limits_v1(dir: Dir<'_>, memory: &LinuxMemory) -> Result<(), CgroupError> {
     let limit = some(memory.limit);
     let swap = match (limit, some(memory.swap)) {
-        // No limit on memory means none on memory and swap together, where the kernel counts swap.
+        // Unlimited memory implies unlimited memory+swap, if the kernel accounts for swap.
         (Some(-1), None) if dir.has(MEMSW) => Some(-1),
         (_, swap) => swap,
     };
@@ -66,7 +67,8 @@ fn limits_v1(dir: Dir<'_>, memory: &LinuxMemory) -> Result<(), CgroupError> {
     if swap_first { Ok(()) } else { write_swap() }
 }
 
-/// EBUSY says that the limit is below what cannot be reclaimed; the numbers say by how much.
+/// Adds the current and peak usage to an EBUSY error, which means that the kernel cannot reclaim
+/// enough memory to meet the limit.
 fn explain_busy(dir: Dir<'_>, limit: i64, error: CgroupError) -> CgroupError {
     if error.errno() != Some(libc::EBUSY) {
         return error;
@@ -101,7 +103,8 @@ pub(in super::super) fn apply_v2(
     if let Some(value) = swap_max(memory.limit.unwrap_or(0), memory.swap.unwrap_or(0))? {
         let text = max_or(value);
         match dir.write("memory.swap.max", &text) {
-            // Without swap accounting "none" and "no limit" are both what the kernel does anyway.
+            // Without swap accounting the file is missing. Tolerate that for "no swap" and
+            // "unlimited".
             Err(error) if error.is_missing() && (value == -1 || value == 0) => {}
             result => result?,
         }
@@ -115,7 +118,8 @@ pub(in super::super) fn apply_v2(
     Ok(())
 }
 
-/// Converts v1's "memory and swap together" to v2's "swap": `None` leaves the file alone, -1 is no limit.
+/// Converts a v1 memory+swap limit to a v2 swap-only limit. `None` means unchanged and -1 means
+/// unlimited.
 pub(in super::super) fn swap_max(limit: i64, memsw: i64) -> Result<Option<i64>, CgroupError> {
     let invalid = |reason: &str| CgroupError::Invalid {
         what: "memory swap limit",
@@ -126,14 +130,15 @@ pub(in super::super) fn swap_max(limit: i64, memsw: i64) -> Result<Option<i64>, 
         (-1, 0) | (_, -1) => Ok(Some(-1)),
         (_, 0) => Ok(None),
         (-1, swap) => Ok(Some(swap)),
-        (0, _) => Err(invalid("it counts memory and swap together and needs a memory limit beside it")),
-        (limit, _) if limit < 0 => Err(invalid("the memory limit beside it is negative")),
+        (0, _) => Err(invalid("a memory+swap limit requires a memory limit")),
+        (limit, _) if limit < 0 => Err(invalid("the memory limit is negative")),
         (limit, memsw) if memsw < limit => Err(invalid("memory+swap limit should be >= memory limit")),
         (limit, memsw) => Ok(Some(memsw - limit)),
     }
 }
 
-/// `checkBeforeUpdate`: a limit at or below the usage would kill the container, which the user asked not to happen.
+/// Implements `checkBeforeUpdate`: rejects a limit at or below the current usage, which could get
+/// the container OOM-killed.
 pub(in super::super) fn below_usage(
     dir: Dir<'_>,
     memory: &LinuxMemory,
@@ -190,7 +195,7 @@ mod tests {
         let memory = LinuxMemory { limit: Some(300), swap: Some(400), ..LinuxMemory::default() };
         apply_v1(tree.dir(), &memory, &mut Vec::new()).unwrap();
         assert_eq!((tree.text(LIMIT), tree.text(MEMSW)), ("300".to_owned(), "400".to_owned()));
-        // The order shows when the second of the two files is missing.
+        // Omit the swap file so that its write fails, which reveals the order of the writes.
         let tree = Tree::new(&[(LIMIT, "100\n")]);
         assert!(apply_v1(tree.dir(), &memory, &mut Vec::new()).is_err());
         assert_eq!(tree.text(LIMIT), "100\n");
@@ -242,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_kernel_cannot_do_is_said() {
+    fn unsupported_settings_produce_warnings() {
         let tree = Tree::new(&[]);
         let memory = LinuxMemory {
             kernel: Some(1),

@@ -1,4 +1,4 @@
-//! The pids controller; one file, the same in both versions. runtime-spec config-linux.md "PIDs"
+//! The pids controller, identical in v1 and v2. See runtime-spec config-linux.md, "PIDs".
 
 use oci::spec::LinuxPids;
 
@@ -12,7 +12,8 @@ pub(in super::super) fn apply(dir: Dir<'_>, pids: &LinuxPids) -> Result<(), Cgro
     }
 }
 
-/// Returns the content for `pids.max`, `None` without a limit. Since runtime-spec 1.3, 0 allows no further process.
+/// Returns the content for `pids.max`, `None` without a limit. Since runtime-spec 1.3, 0 allows no
+/// further process.
 pub(in super::super) fn limit(pids: &LinuxPids) -> Option<String> {
     match pids.limit {
         None => None,

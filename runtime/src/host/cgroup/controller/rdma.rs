@@ -1,4 +1,4 @@
-//! The rdma controller; one file, the same in both versions. runtime-spec config-linux.md "RDMA"
+//! The rdma controller, identical in v1 and v2. See runtime-spec config-linux.md, "RDMA".
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! `resources.unified`: files of cgroup v2 written as they are. runtime-spec config-linux.md "Unified"
+//! Writes `resources.unified` verbatim to cgroup v2 files. See runtime-spec config-linux.md,
+//! "Unified".
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,8 @@ pub(in super::super) fn apply(dir: Dir<'_>, files: &BTreeMap<String, String>) ->
     Ok(())
 }
 
-/// The controller of a file name such as `memory.high`; anything that is not a plain file name is refused.
+/// Returns the controller part of a file name such as `memory.high`. Rejects paths and malformed
+/// names.
 pub(in super::super) fn check(name: &str) -> Result<&str, CgroupError> {
     let invalid = |reason: &str| CgroupError::Invalid {
         what: "unified resource",

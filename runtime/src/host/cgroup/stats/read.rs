@@ -1,11 +1,11 @@
-//! The files behind the statistics, for both interfaces.
+//! Reads statistics from cgroup v1 and v2 files.
 
 use std::collections::BTreeMap;
 
 use super::super::dir::{Dir, number};
 use super::super::error::CgroupError;
 use super::super::layout::Version;
-use super::super::place::Home;
+use super::super::place::Location;
 use super::{Blkio, BlkioEntry, Hugetlb, MemoryEntry, Psi, PsiData, RdmaEntry, Stats};
 
 type Answer = Result<(), CgroupError>;
@@ -13,15 +13,15 @@ type Answer = Result<(), CgroupError>;
 /// `cpuacct.stat` counts in ticks of 1/100 s, whatever the kernel's own tick is.
 const NANOSECONDS_A_TICK: u64 = 10_000_000;
 
-pub(super) fn home(home: &Home, stats: &mut Stats) -> Answer {
-    let dir = Dir::new(&home.dir);
-    match home.version {
-        Version::V1 => v1(home, dir, stats),
-        Version::V2 => v2(home, dir, stats),
+pub(super) fn location(location: &Location, stats: &mut Stats) -> Answer {
+    let dir = Dir::new(&location.dir);
+    match location.version {
+        Version::V1 => v1(location, dir, stats),
+        Version::V2 => v2(location, dir, stats),
     }
 }
 
-fn v1(home: &Home, dir: Dir<'_>, stats: &mut Stats) -> Answer {
+fn v1(location: &Location, dir: Dir<'_>, stats: &mut Stats) -> Answer {
     type Reader = fn(Dir<'_>, &mut Stats) -> Answer;
     let readers: [(&str, Reader); 8] = [
         ("cpu", cpu_v1),
@@ -33,10 +33,10 @@ fn v1(home: &Home, dir: Dir<'_>, stats: &mut Stats) -> Answer {
         ("hugetlb", |dir, stats| hugetlb(dir, Version::V1, stats)),
         ("rdma", rdma),
     ];
-    readers.iter().filter(|(name, _)| home.has(name)).try_for_each(|(_, read)| read(dir, stats))
+    readers.iter().filter(|(name, _)| location.has(name)).try_for_each(|(_, read)| read(dir, stats))
 }
 
-fn v2(home: &Home, dir: Dir<'_>, stats: &mut Stats) -> Answer {
+fn v2(location: &Location, dir: Dir<'_>, stats: &mut Stats) -> Answer {
     type Reader = fn(Dir<'_>, &mut Stats) -> Answer;
     let readers: [(&str, Reader); 6] = [
         ("cpu", cpu_v2),
@@ -46,7 +46,7 @@ fn v2(home: &Home, dir: Dir<'_>, stats: &mut Stats) -> Answer {
         ("hugetlb", |dir, stats| hugetlb(dir, Version::V2, stats)),
         ("rdma", rdma),
     ];
-    readers.iter().filter(|(name, _)| home.has(name)).try_for_each(|(_, read)| read(dir, stats))
+    readers.iter().filter(|(name, _)| location.has(name)).try_for_each(|(_, read)| read(dir, stats))
 }
 
 fn cpu_v1(dir: Dir<'_>, stats: &mut Stats) -> Answer {
@@ -124,7 +124,7 @@ fn cpuset(dir: Dir<'_>, stats: &mut Stats) -> Answer {
     Ok(())
 }
 
-/// `0-3,7` as numbers.
+/// Reads a range list such as `0-3,7` and expands it.
 fn list(dir: Dir<'_>, name: &str) -> Result<Vec<u16>, CgroupError> {
     let text = dir.read_if(name)?.unwrap_or_default();
     let wrong = || CgroupError::parse(&dir.file(name), &text, "a list of numbers");
@@ -163,7 +163,7 @@ fn memory_v2(dir: Dir<'_>, stats: &mut Stats) -> Answer {
     memory.cache = memory.raw.get("file").copied().unwrap_or(0);
     memory.usage = entry_v2(dir, "memory")?;
     let swap = entry_v2(dir, "memory.swap")?;
-    // v1 counts memory and swap together, and so do the readers of these numbers.
+    // Consumers expect v1 semantics, where the swap counters include memory.
     let together = |swap: u64, memory: u64| if swap == u64::MAX { swap } else { swap.saturating_add(memory) };
     memory.swap = MemoryEntry {
         limit: together(swap.limit, memory.usage.limit),
@@ -195,7 +195,8 @@ fn pids(dir: Dir<'_>, stats: &mut Stats) -> Answer {
     Ok(())
 }
 
-/// The first of several sets of files that is there: BFQ's with debugging, BFQ's, CFQ's, the throttle's.
+/// Reads block I/O statistics from the first available source: BFQ debug files, CFQ, plain BFQ, or
+/// the throttling files.
 fn blkio(dir: Dir<'_>, stats: &mut Stats) -> Answer {
     let blkio = &mut stats.blkio;
     for prefix in ["blkio.bfq.", "blkio."] {
@@ -227,7 +228,7 @@ fn blkio(dir: Dir<'_>, stats: &mut Stats) -> Answer {
     Ok(())
 }
 
-/// `8:0 Read 1282048`, `8:0 6792`; the line `Total N` sums up and is left out.
+/// Reads lines such as `8:0 Read 1282048` or `8:0 6792`, skipping the `Total N` line.
 fn blkio_entries(dir: Dir<'_>, name: &str) -> Result<Option<Vec<BlkioEntry>>, CgroupError> {
     let Some(text) = dir.read_if(name)? else { return Ok(None) };
     let mut found = Vec::new();
@@ -247,7 +248,7 @@ fn blkio_entries(dir: Dir<'_>, name: &str) -> Result<Option<Vec<BlkioEntry>>, Cg
     Ok(Some(found))
 }
 
-/// `8:0 rbytes=1 wbytes=2 rios=3 wios=4 dbytes=5 dios=6`
+/// Reads `io.stat`, whose lines look like `8:0 rbytes=1 wbytes=2 rios=3 wios=4`.
 fn io(dir: Dir<'_>, stats: &mut Stats) -> Answer {
     for line in dir.read_if("io.stat")?.unwrap_or_default().lines() {
         let mut words = line.split_ascii_whitespace();
@@ -279,7 +280,7 @@ fn hugetlb(dir: Dir<'_>, version: Version, stats: &mut Stats) -> Answer {
         let name = entry.file_name();
         let size = name.to_str().and_then(|name| name.strip_prefix("hugetlb.")?.strip_suffix(usage)?.strip_suffix('.'));
         let Some(size) = size.filter(|size| !size.contains('.')) else { continue };
-        // Reserved pages count before they are touched: where the kernel knows them, they are what is used.
+        // Prefer the reservation counters, which include pages that have not been touched yet.
         let rsvd = dir.number_if(&format!("hugetlb.{size}.rsvd.{usage}"))?;
         let prefix = if rsvd.is_some() { format!("hugetlb.{size}.rsvd") } else { format!("hugetlb.{size}") };
         let found = match version {
@@ -316,7 +317,8 @@ fn rdma(dir: Dir<'_>, stats: &mut Stats) -> Answer {
     Ok(())
 }
 
-/// `some avg10=0.00 avg60=0.00 avg300=0.00 total=0`. A kernel that has pressure compiled in but off answers ENOTSUP.
+/// Reads a pressure file with lines like `some avg10=0.00 avg60=0.00 avg300=0.00 total=0`. Returns
+/// `None` if the file is missing or PSI is disabled (ENOTSUP).
 fn psi(dir: Dir<'_>, name: &str) -> Result<Option<Psi>, CgroupError> {
     let text = match dir.read_if(name) {
         Ok(Some(text)) => text,

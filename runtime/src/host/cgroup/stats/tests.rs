@@ -1,12 +1,12 @@
-//! Statistics read from fixture trees of v1 and v2 and put into runc's shape.
+//! Tests that statistics from v1 and v2 fixtures serialize in runc's format.
 
 use super::super::fixture::Tree;
 use super::super::layout::Version;
-use super::super::place::Home;
+use super::super::place::Location;
 use super::*;
 
 fn stats(tree: &Tree, version: Version, controllers: &[&str]) -> Stats {
-    let home = Home {
+    let location = Location {
         version,
         controllers: controllers.iter().map(|name| (*name).to_owned()).collect(),
         dir: tree.root().to_owned(),
@@ -14,7 +14,7 @@ fn stats(tree: &Tree, version: Version, controllers: &[&str]) -> Stats {
         made: true,
     };
     let mut stats = Stats::default();
-    read::home(&home, &mut stats).unwrap();
+    read::location(&location, &mut stats).unwrap();
     stats
 }
 
@@ -73,7 +73,7 @@ fn v1_has_runcs_names_and_leaves_out_what_runc_leaves_out() {
 }
 
 #[test]
-fn v2_is_told_in_the_units_of_v1() {
+fn v2_is_reported_in_the_units_of_v1() {
     let psi = "some avg10=1.50 avg60=0.25 avg300=0.00 total=9\nfull avg10=0.00 avg60=0.00 avg300=0.00 total=4\n";
     let tree = Tree::new(&[
         ("cpu.stat", "usage_usec 5\nuser_usec 3\nsystem_usec 2\nnr_periods 1\nnr_throttled 1\nthrottled_usec 8\n"),

@@ -1,4 +1,5 @@
-//! A connection to systemd: the bus of the system or of the user, or systemd's own socket where there is no bus.
+//! A minimal D-Bus client for systemd. Uses the system or user bus, and falls back to systemd's
+//! private socket.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -13,19 +14,19 @@ use nix::sys::time::{TimeVal, TimeValLike};
 use super::wire::{self, Message, Reader, Writer};
 use super::{MANAGER, SYSTEMD};
 
-/// How long one answer may take. systemd answers in a millisecond; a bus that is stuck should be reported soon.
+/// Timeout for one reply. systemd normally replies within a millisecond.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Signals of other units that may arrive while we wait for an answer; older ones are dropped.
+/// Maximum number of signals queued while waiting for a reply. The oldest are dropped first.
 const SIGNALS_MAX: usize = 256;
 
-/// The longest line of the greeting.
+/// Maximum length of a line in the authentication handshake.
 const LINE_BYTES_MAX: usize = 1024;
 
-/// Why systemd did not do as asked.
+/// An error from a request to systemd.
 #[derive(Debug, thiserror::Error)]
 pub enum BusError {
-    /// Nobody answers.
+    /// No socket accepted the connection.
     #[error(
         "cannot reach the bus at {address}: {}; is systemd running? --cgroup-manager cgroupfs works without it",
         crate::error::words(.cause)
@@ -33,65 +34,51 @@ pub enum BusError {
     Unreachable {
         /// The sockets that were tried.
         address: String,
-        /// What the kernel answered last.
+        /// The error from the last attempt.
         cause: io::Error,
     },
     /// The connection broke or timed out.
     #[error("{step}: {}", crate::error::words(.cause))]
-    Broken {
-        /// What was being done.
-        step: String,
-        /// What the kernel answered.
-        cause: io::Error,
-    },
-    /// The other side does not speak D-Bus as we do.
+    Broken { step: String, cause: io::Error },
+    /// The peer sent a malformed or unexpected reply.
     #[error("{step}: unexpected answer {answer:?}")]
-    Strange {
-        /// What was being done.
-        step: String,
-        /// What came.
-        answer: String,
-    },
-    /// systemd refused.
+    UnexpectedReply { step: String, answer: String },
+    /// systemd replied with an error.
     #[error("{method}: {name}: {message}")]
     Refused {
         /// The method called.
         method: String,
         /// The name of the error.
         name: String,
-        /// Its text.
         message: String,
     },
-    /// The job ended otherwise than well.
+    /// The job finished with a result other than `done`.
     #[error("the job of unit {unit} ended with {result:?}")]
     Job {
-        /// The unit.
         unit: String,
         /// `failed`, `canceled`, `timeout`, `dependency` or `skipped`.
         result: String,
     },
-    /// The job did not end in time.
+    /// The job did not finish in time.
     #[error("systemd did not finish the job of unit {unit} in time")]
-    JobTimeout {
-        /// The unit.
-        unit: String,
-    },
+    JobTimeout { unit: String },
 }
 
-/// A connection.
+/// An authenticated D-Bus connection.
 #[derive(Debug)]
 pub(super) struct Bus {
     stream: UnixStream,
     serial: u32,
     signals: VecDeque<Message>,
-    /// Whether a bus stands between us and systemd: it wants a greeting and a destination.
+    /// True if connected through a bus daemon, which requires a `Hello` call and a destination in
+    /// each message.
     brokered: bool,
 }
 
 fn addresses(user: bool) -> Vec<(PathBuf, bool)> {
     let from = |name: &str| {
         let text = std::env::var(name).ok()?;
-        // `unix:path=/run/dbus/system_bus_socket,guid=…;…`: the first address that is a path.
+        // Take the first path from a list such as `unix:path=/run/dbus/system_bus_socket,guid=…;…`.
         let path = text
             .split(';')
             .find_map(|one| one.strip_prefix("unix:")?.split(',').find_map(|key| key.strip_prefix("path=")));
@@ -124,14 +111,15 @@ impl Bus {
         Err(BusError::Unreachable { address: tried.join(" or "), cause: last })
     }
 
-    /// SASL EXTERNAL: the kernel vouches for who we are.
+    /// Authenticates with SASL EXTERNAL, which relies on the socket's peer credentials. On a bus,
+    /// also registers for `JobRemoved` signals.
     pub(super) fn greet(stream: UnixStream, brokered: bool) -> Result<Self, BusError> {
         let mut bus = Self { stream, serial: 0, signals: VecDeque::new(), brokered };
         let uid: String = nix::unistd::geteuid().to_string().bytes().map(|byte| format!("{byte:02x}")).collect();
         bus.send(format!("\0AUTH EXTERNAL {uid}\r\n").as_bytes())?;
         let line = bus.line()?;
         if !line.starts_with("OK ") {
-            return Err(BusError::Strange { step: "authenticate to the bus".to_owned(), answer: line });
+            return Err(BusError::UnexpectedReply { step: "authenticate to the bus".to_owned(), answer: line });
         }
         bus.send(b"BEGIN\r\n")?;
         if brokered {
@@ -161,7 +149,7 @@ impl Bus {
         Ok(String::from_utf8_lossy(&line).trim_end().to_owned())
     }
 
-    /// Reads exactly, until the deadline: a trickle of bytes does not prolong it.
+    /// Fills `buffer` completely. The deadline applies to the whole buffer, not to each read.
     fn fill(&mut self, mut buffer: &mut [u8], deadline: Instant) -> Result<(), BusError> {
         let broken = |cause| BusError::Broken { step: "read from the bus".to_owned(), cause };
         while !buffer.is_empty() {
@@ -184,7 +172,7 @@ impl Bus {
     }
 
     fn receive(&mut self, deadline: Instant) -> Result<Message, BusError> {
-        let strange = |answer: &[u8]| BusError::Strange {
+        let strange = |answer: &[u8]| BusError::UnexpectedReply {
             step: "read from the bus".to_owned(),
             answer: String::from_utf8_lossy(&answer[..answer.len().min(32)]).into_owned(),
         };
@@ -197,7 +185,7 @@ impl Bus {
         wire::parse(&bytes).ok_or_else(|| strange(&bytes))
     }
 
-    /// Calls a method and waits for its answer; signals that come meanwhile are kept.
+    /// Calls a method and waits for the reply, queueing signals that arrive meanwhile.
     pub(super) fn call(
         &mut self,
         destination: &str,
@@ -237,7 +225,7 @@ impl Bus {
         self.signals.push_back(signal);
     }
 
-    /// Calls a method of systemd that starts a job, and waits for the end of the job.
+    /// Calls a systemd method that starts a job, and waits for the job to finish.
     pub(super) fn job(
         &mut self,
         method: &str,
@@ -247,14 +235,15 @@ impl Bus {
         deadline: Instant,
     ) -> Result<(), BusError> {
         let root = "/org/freedesktop/systemd1";
-        // Without a subscriber systemd does not send the signal.
+        // systemd only emits `JobRemoved` if a client has subscribed.
         match self.call(SYSTEMD, root, MANAGER, "Subscribe", "", Writer::default()) {
             Err(BusError::Refused { name, .. }) if name.ends_with("AlreadySubscribed") => {}
             result => drop(result?),
         }
         let answer = self.call(SYSTEMD, root, MANAGER, method, signature, body)?;
         let job = Reader::new(&answer.body).string();
-        let job = job.ok_or_else(|| BusError::Strange { step: method.to_owned(), answer: answer.signature.clone() })?;
+        let job =
+            job.ok_or_else(|| BusError::UnexpectedReply { step: method.to_owned(), answer: answer.signature.clone() })?;
         loop {
             let signal = match self.signals.pop_front() {
                 Some(signal) => signal,
@@ -270,7 +259,7 @@ impl Bus {
             if signal.member != "JobRemoved" {
                 continue;
             }
-            // u id, o job, s unit, s result
+            // The signal's body is (id: u, job: o, unit: s, result: s).
             let mut reader = Reader::new(&signal.body);
             let parsed = (reader.u32(), reader.string(), reader.string(), reader.string());
             let (Some(_), Some(ended), Some(_), Some(result)) = parsed else { continue };
@@ -280,7 +269,7 @@ impl Bus {
         }
     }
 
-    /// A property of systemd that is a string.
+    /// Reads a string property from systemd.
     pub(super) fn property(&mut self, interface: &str, name: &str) -> Result<String, BusError> {
         let mut body = Writer::default();
         body.string(interface);
@@ -292,18 +281,18 @@ impl Bus {
             Some("s") => reader.string(),
             _ => None,
         };
-        text.ok_or_else(|| BusError::Strange { step: format!("property {name}"), answer: answer.signature })
+        text.ok_or_else(|| BusError::UnexpectedReply { step: format!("property {name}"), answer: answer.signature })
     }
 
-    /// systemd's version: the number at the front of `252.17-1~deb12u1` or `v245`.
+    /// Returns systemd's major version, parsed from a string such as `252.17-1~deb12u1` or `v245`.
     pub(super) fn version(&mut self) -> Result<u32, BusError> {
         let text = self.property(MANAGER, "Version")?;
         let digits: String = text.trim_start_matches('v').chars().take_while(char::is_ascii_digit).collect();
-        digits.parse().map_err(|_| BusError::Strange { step: "systemd's version".to_owned(), answer: text })
+        digits.parse().map_err(|_| BusError::UnexpectedReply { step: "systemd's version".to_owned(), answer: text })
     }
 }
 
-/// Connects with a time limit: the queue of a socket whose owner is stuck may be full.
+/// Connects with a timeout, because `connect` blocks if a stuck server's backlog is full.
 fn dial(path: &PathBuf) -> io::Result<UnixStream> {
     let fd: OwnedFd = socket(AddressFamily::Unix, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
     let limit = TimeVal::seconds(i64::try_from(ANSWER_TIMEOUT.as_secs()).unwrap_or(10));

@@ -1,4 +1,4 @@
-//! Limits as properties of a unit. Pure but for `/proc/devices`. systemd.resource-control(5)
+//! Converts resource limits to systemd unit properties. See systemd.resource-control(5).
 
 use oci::spec::LinuxResources;
 
@@ -18,14 +18,14 @@ fn property(name: &str, value: Value) -> Property {
     (name.to_owned(), value)
 }
 
-/// What every container's unit has.
+/// Returns the properties common to all container units.
 pub(super) fn scope(name: &str, slice: &str, pid: i32, v2: bool) -> Vec<Property> {
     let mut all = vec![property("Description", Value::Text(format!("shoal container {name}")))];
     if name.ends_with(".slice") {
         all.push(property("Wants", Value::Texts(vec![slice.to_owned()])));
     } else {
         all.push(property("Slice", Value::Text(slice.to_owned())));
-        // The cgroup below is ours: systemd keeps its hands off.
+        // Delegate the cgroup subtree, so that systemd does not modify it.
         all.push(property("Delegate", Value::Bool(true)));
     }
     all.push(property("PIDs", Value::U32s(vec![pid.unsigned_abs()])));
@@ -37,11 +37,11 @@ pub(super) fn scope(name: &str, slice: &str, pid: i32, v2: bool) -> Vec<Property
     all
 }
 
-/// The limits that systemd knows; the others are only written to the files.
+/// Returns the limits that have a systemd property. The others are only written to cgroup files.
 pub(super) fn limits(resources: &LinuxResources, v2: bool, version: u32) -> Result<Vec<Property>, CgroupError> {
     let mut all = Vec::new();
-    if let Some(wish) = &resources.memory {
-        let limit = wish.limit.unwrap_or(0);
+    if let Some(requested) = &resources.memory {
+        let limit = requested.limit.unwrap_or(0);
         let mut push = |name: &str, value: i64| {
             if value != 0 {
                 all.push(property(name, Value::U64(value.cast_unsigned())));
@@ -49,15 +49,15 @@ pub(super) fn limits(resources: &LinuxResources, v2: bool, version: u32) -> Resu
         };
         push(if v2 { "MemoryMax" } else { "MemoryLimit" }, limit);
         if v2 {
-            push("MemoryLow", wish.reservation.unwrap_or(0));
-            if let Some(swap) = memory::swap_max(limit, wish.swap.unwrap_or(0))? {
+            push("MemoryLow", requested.reservation.unwrap_or(0));
+            if let Some(swap) = memory::swap_max(limit, requested.swap.unwrap_or(0))? {
                 all.push(property("MemorySwapMax", Value::U64(swap.cast_unsigned())));
             }
         }
     }
-    if let Some(wish) = &resources.cpu {
-        let idle = v2 && wish.idle == Some(1) && version >= 252;
-        let shares = wish.shares.filter(|shares| *shares != 0);
+    if let Some(requested) = &resources.cpu {
+        let idle = v2 && requested.idle == Some(1) && version >= 252;
+        let shares = requested.shares.filter(|shares| *shares != 0);
         match (v2, idle, shares) {
             // Weight 0 means idle.
             (true, true, _) => all.push(property("CPUWeight", Value::U64(0))),
@@ -65,11 +65,11 @@ pub(super) fn limits(resources: &LinuxResources, v2: bool, version: u32) -> Resu
             (false, _, Some(shares)) => all.push(property("CPUShares", Value::U64(shares))),
             _ => {}
         }
-        let quota = wish.quota.unwrap_or(0);
-        let period = wish.period.unwrap_or(0);
+        let quota = requested.quota.unwrap_or(0);
+        let period = requested.period.unwrap_or(0);
         all.extend(quota_properties(quota, period, version));
         if version >= 244 {
-            for (name, text) in [("AllowedCPUs", &wish.cpus), ("AllowedMemoryNodes", &wish.mems)] {
+            for (name, text) in [("AllowedCPUs", &requested.cpus), ("AllowedMemoryNodes", &requested.mems)] {
                 if let Some(text) = text.as_deref().filter(|text| !text.is_empty()) {
                     all.push(property(name, Value::Bytes(bits(text)?)));
                 }
@@ -77,7 +77,7 @@ pub(super) fn limits(resources: &LinuxResources, v2: bool, version: u32) -> Resu
         }
     }
     if let Some(limit) = resources.pids.as_ref().and_then(|pids| pids.limit) {
-        // systemd refuses 0. With 1 the first process can start no other either.
+        // systemd rejects 0. A limit of 1 has the same effect: the init process cannot fork.
         let limit = if limit < 0 { NO_LIMIT } else { limit.unsigned_abs().max(1) };
         all.push(property("TasksMax", Value::U64(limit)));
     }
@@ -109,7 +109,7 @@ fn quota_properties(quota: i64, period: u64, version: u32) -> Vec<Property> {
     all
 }
 
-/// The files of `resources.unified` that are properties, too.
+/// Adds the entries of `resources.unified` that have a systemd property.
 fn unified(resources: &LinuxResources, all: &mut Vec<Property>) -> Result<(), CgroupError> {
     for (name, text) in &resources.unified {
         let text = text.trim();
@@ -133,7 +133,7 @@ fn unified(resources: &LinuxResources, all: &mut Vec<Property>) -> Result<(), Cg
             Value::U64(text.parse().map_err(|_| CgroupError::Invalid {
                 what: "unified resource",
                 value: format!("{name}={text}"),
-                reason: "not a number and not max".to_owned(),
+                reason: "expected a number or max".to_owned(),
             })?)
         };
         all.push(property(known, value));
@@ -141,12 +141,12 @@ fn unified(resources: &LinuxResources, all: &mut Vec<Property>) -> Result<(), Cg
     Ok(())
 }
 
-/// `0-3,7` as a bit mask, the byte with the lowest numbers first.
+/// Converts a range list such as `0-3,7` to a little-endian bit mask.
 fn bits(text: &str) -> Result<Vec<u8>, CgroupError> {
     let wrong = || CgroupError::Invalid {
         what: "list of cpus or memory nodes",
         value: text.to_owned(),
-        reason: "expected numbers and ranges below 8192, as 0-3,7".to_owned(),
+        reason: "expected numbers and ranges below 8192, such as 0-3,7".to_owned(),
     };
     let mut mask = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
@@ -166,7 +166,7 @@ fn bits(text: &str) -> Result<Vec<u8>, CgroupError> {
     if mask.is_empty() { Err(wrong()) } else { Ok(mask) }
 }
 
-/// The device rules: systemd would otherwise undo them when it reloads.
+/// Returns the device rules as properties, so that a systemd reload does not undo them.
 pub(super) fn devices(resources: &LinuxResources) -> Result<Vec<Property>, CgroupError> {
     let rules = device_rules::rules(&resources.devices).map_err(super::super::controller::devices::invalid)?;
     let majors = std::fs::read_to_string("/proc/devices").unwrap_or_default();
@@ -177,7 +177,7 @@ fn device_properties(rules: &[Rule], majors: &str) -> Vec<Property> {
     let open =
         rules.iter().rev().find_map(|rule| if let Rule::Everything { allow } = rule { Some(*allow) } else { None });
     if open == Some(true) {
-        // systemd cannot say "all but these"; our own filter does.
+        // systemd cannot express a deny list. Our own device filter enforces it.
         return vec![
             property("DevicePolicy", Value::Text("auto".to_owned())),
             property("DeviceAllow", Value::Pairs(Vec::new())),
@@ -206,7 +206,8 @@ fn device_properties(rules: &[Rule], majors: &str) -> Vec<Property> {
     ]
 }
 
-/// `/dev/char/1:3`, `char-pts`, `block-*`; a rule over all majors with one minor has no name.
+/// Returns systemd's name for a set of devices, such as `/dev/char/1:3`, `char-pts` or `block-*`. A
+/// wildcard major with a fixed minor cannot be expressed.
 fn device_name(devices: &Devices, majors: &str) -> Option<String> {
     let (word, heading) =
         if devices.kind == Kind::Char { ("char", "Character devices:") } else { ("block", "Block devices:") };
@@ -223,8 +224,10 @@ fn device_name(devices: &Devices, majors: &str) -> Option<String> {
     }
 }
 
-/// Annotations `org.systemd.property.NAME` with a value in GVariant's text form, as `uint64 5`, `true`, `'text'`,
-/// `['a', 'b']`. `NAMESec` with a number becomes `NAMEUSec`.
+/// Converts `org.systemd.property.NAME` annotations to properties.
+///
+/// Values use GVariant text syntax, such as `uint64 5`, `true`, `'text'` or `['a', 'b']`. A numeric
+/// `NAMESec` is converted to `NAMEUSec`.
 pub(super) fn from_annotations(annotations: &[(String, String)]) -> Result<Vec<Property>, CgroupError> {
     let mut all = Vec::new();
     for (key, text) in annotations {
@@ -236,7 +239,7 @@ pub(super) fn from_annotations(annotations: &[(String, String)]) -> Result<Vec<P
         };
         let plain = name.len() >= 3 && name.bytes().all(|byte| byte.is_ascii_alphabetic());
         if !plain {
-            return Err(wrong("not the name of a property"));
+            return Err(wrong("not a valid property name"));
         }
         let value = variant(text.trim()).ok_or_else(|| wrong("expected true, a number, 'text' or a list of texts"))?;
         match (name.strip_suffix("Sec").filter(|_| !name.ends_with("USec")), seconds(&value)) {

@@ -1,4 +1,4 @@
-//! The D-Bus client and the property mapping against a bus of the test's own.
+//! Tests of the D-Bus client and of unit naming, using a fake bus.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -9,7 +9,8 @@ use super::wire::{self, Message, Reader};
 use super::*;
 use crate::host::cgroup::Manager;
 
-/// The other end of a bus: greets, then answers each call with what `answer` returns.
+/// Runs a fake bus that authenticates the client and replies to each call with the result of
+/// `answer`.
 fn serve(mut stream: UnixStream, mut answer: impl FnMut(&Message) -> Vec<Vec<u8>> + Send + 'static) {
     thread::spawn(move || {
         let mut line = Vec::new();
@@ -74,7 +75,7 @@ fn start(bus: &mut Bus, timeout: Duration) -> Result<(), BusError> {
 }
 
 #[test]
-fn a_job_is_waited_for_even_when_its_end_comes_before_the_answer() {
+fn job_completion_is_seen_even_before_the_method_reply() {
     for early in [true, false] {
         let mut bus = bus(move |call| match call.member.as_str() {
             "StartTransientUnit" => {
@@ -143,11 +144,11 @@ fn a_peer_that_hangs_up_or_talks_nonsense_is_an_error() {
     assert!(Bus::greet(ours, true).is_err());
     let (ours, mut theirs) = UnixStream::pair().unwrap();
     theirs.write_all(b"REJECTED EXTERNAL\r\n").unwrap();
-    assert!(matches!(Bus::greet(ours, true), Err(BusError::Strange { .. })));
+    assert!(matches!(Bus::greet(ours, true), Err(BusError::UnexpectedReply { .. })));
 }
 
 #[test]
-fn no_bytes_make_the_reader_panic() {
+fn malformed_messages_do_not_panic() {
     let whole = wire::call(1, &[(1, "/a"), (3, "M")], "s", text("hello"));
     assert!(wire::parse(&whole).is_some());
     for at in 0..whole.len() {
@@ -186,5 +187,5 @@ fn a_unit_that_systemd_did_not_make_for_the_container_is_never_stopped() {
     let planned: Unit = serde_json::from_str(text).unwrap();
     assert!(!planned.is_started());
     let before = r#"{"name": "shoal-c1.scope", "slice": "system.slice", "user": false}"#;
-    assert!(serde_json::from_str::<Unit>(before).unwrap().is_started(), "a record from before it was kept");
+    assert!(serde_json::from_str::<Unit>(before).unwrap().is_started(), "older records default to started");
 }

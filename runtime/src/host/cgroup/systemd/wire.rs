@@ -1,5 +1,5 @@
-//! D-Bus messages as bytes, little-endian, as much of them as a client of systemd needs. dbus-specification "Message
-//! Protocol". Reading never trusts a length.
+//! The subset of the little-endian D-Bus wire format that a systemd client needs. The decoder
+//! checks every length. See the D-Bus specification, "Message Protocol".
 
 /// The longest message accepted; the bus allows 128 MiB, systemd's answers are a few hundred bytes.
 pub(super) const MESSAGE_BYTES_MAX: usize = 1 << 20;
@@ -36,7 +36,7 @@ impl Value {
     }
 }
 
-/// A body (or a message) being written.
+/// An encoder for a message or message body.
 #[derive(Debug, Default)]
 pub(super) struct Writer(Vec<u8>);
 
@@ -71,7 +71,7 @@ impl Writer {
         self.0.push(0);
     }
 
-    /// An array: its length counts from the first element, after the padding.
+    /// Writes an array. Its length field excludes the padding before the first element.
     fn array(&mut self, align: usize, fill: impl FnOnce(&mut Self)) {
         self.u32(0);
         let length_at = self.0.len() - 4;
@@ -86,7 +86,7 @@ impl Writer {
         self.array(align, |_| {});
     }
 
-    /// `a(sv)`
+    /// Writes a property list, of D-Bus type `a(sv)`.
     pub(super) fn properties(&mut self, all: &[(String, Value)]) {
         self.array(8, |out| {
             for (name, value) in all {
@@ -120,12 +120,13 @@ impl Writer {
     }
 }
 
-/// A whole message to send. `fields` are the header fields 1 (path), 2 (interface), 3 (member) and 6 (destination).
+/// Encodes a method call. `fields` holds header fields by code: 1 (path), 2 (interface), 3 (member)
+/// and 6 (destination).
 pub(super) fn call(serial: u32, fields: &[(u8, &str)], signature: &str, body: Writer) -> Vec<u8> {
     message(1, serial, fields, None, signature, body)
 }
 
-/// Any message; `reply` is field 5.
+/// Encodes a message of any kind. `reply` is the serial being replied to (header field 5).
 pub(super) fn message(
     kind: u8,
     serial: u32,
@@ -162,7 +163,7 @@ pub(super) fn message(
     out.0
 }
 
-/// A message received.
+/// A decoded message.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Message {
     pub(super) kind: u8,
@@ -174,7 +175,8 @@ pub(super) struct Message {
     pub(super) body: Vec<u8>,
 }
 
-/// How long the message is whose first 16 bytes these are; `None` if they do not begin one we accept.
+/// Returns a message's total length from its first 16 bytes, or `None` if it is unsupported or too
+/// large.
 pub(super) fn length(head: &[u8; 16]) -> Option<usize> {
     let word = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
     if head[0] != b'l' || head[3] != 1 {
@@ -186,7 +188,7 @@ pub(super) fn length(head: &[u8; 16]) -> Option<usize> {
     (total <= MESSAGE_BYTES_MAX).then_some(total)
 }
 
-/// Reads a whole message.
+/// Decodes a complete message.
 pub(super) fn parse(bytes: &[u8]) -> Option<Message> {
     let head: &[u8; 16] = bytes.first_chunk()?;
     if length(head)? != bytes.len() {
@@ -219,7 +221,7 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Message> {
     Some(message)
 }
 
-/// Reads a body.
+/// A decoder for a message body.
 #[derive(Debug)]
 pub(super) struct Reader<'a> {
     bytes: &'a [u8],
@@ -251,7 +253,7 @@ impl<'a> Reader<'a> {
         Some(u32::from_le_bytes(self.take(4)?.try_into().ok()?))
     }
 
-    /// A string or an object path.
+    /// Reads a string or an object path.
     pub(super) fn string(&mut self) -> Option<String> {
         let length = usize::try_from(self.u32()?).ok()?;
         let text = String::from_utf8(self.take(length)?.to_vec()).ok()?;

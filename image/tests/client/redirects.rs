@@ -1,26 +1,26 @@
-//! A registry that leads to another one, which hands tokens to anybody.
+//! Tests redirects to a second registry that issues anonymous tokens.
 
-use crate::liar::{Act, Image, Liar, options, store, text};
+use crate::fake::{FakeRegistry, Image, Reply, options, store, text};
 use image::progress::Silent;
 use image::pull::{PullOptions, pull};
 use image::remote::auth::Credentials;
 use image::remote::transport::Identity;
 use std::sync::{Arc, Mutex};
 
-/// The second registry: `b/NAME`, with a token for everybody who brings no password.
-fn second(image: &Image, generous: bool) -> Liar {
+/// Starts the redirect target. It issues anonymous tokens and accepts them only if `generous`.
+fn second(image: &Image, generous: bool) -> FakeRegistry {
     let (image, own) = (image.clone(), Arc::new(Mutex::new(String::new())));
-    let registry = Liar::start({
+    let registry = FakeRegistry::start({
         let own = Arc::clone(&own);
         move |seen| match seen.headers.get("authorization").map(String::as_str) {
             None if seen.path.starts_with("/token") => {
                 assert!(seen.path.contains("scope=repository%3Ab%2Fa%3Apull"), "{}", seen.path);
-                Act::new(200, r#"{"token":"anybody"}"#)
+                Reply::new(200, r#"{"token":"anybody"}"#)
             }
             Some("Bearer anybody") if generous => image.answer(seen),
             None | Some("Bearer anybody") => {
                 let realm = format!("Bearer realm=\"{}/token\",service=\"s\"", own.lock().unwrap());
-                Act::new(401, "{}").header("www-authenticate", realm)
+                Reply::new(401, "{}").header("www-authenticate", realm)
             }
             Some(other) => panic!("the second registry got {other}"),
         }
@@ -30,16 +30,16 @@ fn second(image: &Image, generous: bool) -> Liar {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_redirect_to_a_registry_with_anonymous_tokens_is_followed_as_a_stranger() {
+async fn a_redirect_to_another_registry_uses_an_anonymous_token() {
     let image = Image::new(50_000);
     for (status, generous, closed) in [(307, true, false), (302, true, true), (301, false, true)] {
         let second = second(&image, generous);
         let there = format!("http://localhost:{}", second.address.port());
-        let first = Liar::start(move |seen| {
+        let first = FakeRegistry::start(move |seen| {
             if closed && seen.headers.get("authorization").is_none_or(|value| value != "Basic bWU6c2VjcmV0") {
-                return Act::new(401, "{}").header("www-authenticate", "Basic realm=\"x\"");
+                return Reply::new(401, "{}").header("www-authenticate", "Basic realm=\"x\"");
             }
-            Act::new(status, "").header("location", format!("{there}{}", seen.path.replace("/v2/a/", "/v2/b/a/")))
+            Reply::new(status, "").header("location", format!("{there}{}", seen.path.replace("/v2/a/", "/v2/b/a/")))
         });
         let explicit = closed.then(|| Credentials::from_pair("me:secret"));
         let options = PullOptions { identity: Identity { explicit, files: Vec::new() }, ..options() };

@@ -1,6 +1,7 @@
-//! Chooses the address at which this host reaches each other node's host. In: announced addresses,
-//! the other ends of the mesh's connections, probed paths, this host's routes. Out: the outer
-//! destination and source of overlay packets for each node. A node without a route gets no [`Way`].
+//! Chooses the outer source and destination addresses of overlay packets to each other node.
+//!
+//! The choice uses announced addresses, the remote addresses of mesh connections, probe results and
+//! the local routing table. A node without a route gets no [`Tunnel`].
 
 use scheduler::core::Core;
 use scheduler::model::{Ms, NodeId, NodeLiveness, Path};
@@ -21,25 +22,25 @@ pub(super) struct Seen {
     pub(super) addresses: Vec<Ipv4Addr>,
     /// True while the membership reports the node alive.
     pub(super) is_alive: bool,
-    /// Probed state of the path over the current [`Way`].
+    /// Probed state of the path over the current [`Tunnel`].
     pub(super) path: Path,
 }
 
 /// The outer addresses of overlay packets to one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Way {
+pub(super) struct Tunnel {
     /// Destination: an address of the node's host.
     pub(super) remote: Ipv4Addr,
     /// Source: an address of this host.
     pub(super) local: Ipv4Addr,
-    /// The address that the node announced when this way was chosen.
+    /// The address that the node announced when this tunnel was chosen.
     announced: Ipv4Addr,
     chosen_ms: Ms,
     tries: u32,
 }
 
-/// The ways to all nodes.
-pub(super) type Ways = BTreeMap<NodeId, Way>;
+/// The tunnel addresses of all reachable nodes.
+pub(super) type Tunnels = BTreeMap<NodeId, Tunnel>;
 
 /// Returns the other nodes that have a subnet in the overlay.
 pub(super) fn seen(core: &Core, me: &NodeId) -> BTreeMap<NodeId, Seen> {
@@ -59,20 +60,20 @@ fn dotted(address: &IpAddr) -> Option<Ipv4Addr> {
     }
 }
 
-/// Returns whether a node has no [`Way`] yet, or has announced another address since.
-pub(super) fn is_stale(ways: &Ways, seen: &BTreeMap<NodeId, Seen>) -> bool {
-    seen.iter().any(|(node, seen)| ways.get(node).is_none_or(|way| way.announced != seen.announced))
+/// Returns whether a node has no [`Tunnel`] yet, or has announced another address since.
+pub(super) fn is_stale(tunnels: &Tunnels, seen: &BTreeMap<NodeId, Seen>) -> bool {
+    seen.iter().any(|(node, seen)| tunnels.get(node).is_none_or(|tunnel| tunnel.announced != seen.announced))
 }
 
-/// Returns the new ways. `remotes` are the other ends of the mesh's own connections, `own` is the
-/// address that this node announces.
+/// Recomputes the tunnels. `remotes` holds the remote addresses of the mesh's connections, and
+/// `own` is the address that this node announces.
 pub(super) fn review(
-    ways: &Ways,
+    tunnels: &Tunnels,
     seen: &BTreeMap<NodeId, Seen>,
     remotes: &BTreeMap<p2p::NodeId, IpAddr>,
     own: Ipv4Addr,
     now: Ms,
-) -> Ways {
+) -> Tunnels {
     let remote = |node: &NodeId| dotted(remotes.get(&node.parse::<p2p::NodeId>().ok()?)?);
     let chosen = seen.iter().filter_map(|(node, seen)| {
         let mut candidates: Vec<Ipv4Addr> = remote(node).into_iter().collect();
@@ -85,26 +86,27 @@ pub(super) fn review(
                 near.filter(|near| !candidates.contains(near) && !is_local(**near)).copied().collect();
             candidates.extend(others);
         }
-        let way = choose(ways.get(node), seen, &candidates, now)?;
-        Some((node.clone(), Way { local: source(own, way.remote).unwrap_or(way.local), ..way }))
+        let tunnel = choose(tunnels.get(node), seen, &candidates, now)?;
+        Some((node.clone(), Tunnel { local: source(own, tunnel.remote).unwrap_or(tunnel.local), ..tunnel }))
     });
     chosen.collect()
 }
 
-/// Chooses one of `candidates`, the addresses to which this host has a route, best first. Keeps the
-/// current way while it works, while the node is away, and while there are no candidates, as during
-/// a short loss of this host's uplink.
-fn choose(before: Option<&Way>, seen: &Seen, candidates: &[Ipv4Addr], now: Ms) -> Option<Way> {
-    let way = |remote, tries| Way { remote, local: seen.announced, announced: seen.announced, chosen_ms: now, tries };
+/// Chooses a destination from `candidates`, the routable addresses in order of preference. Keeps
+/// the current tunnel while it works, while the node is away, and while there are no candidates
+/// (during a brief uplink outage, for example).
+fn choose(before: Option<&Tunnel>, seen: &Seen, candidates: &[Ipv4Addr], now: Ms) -> Option<Tunnel> {
+    let tunnel =
+        |remote, tries| Tunnel { remote, local: seen.announced, announced: seen.announced, chosen_ms: now, tries };
     let Some(before) = before.filter(|before| before.announced == seen.announced || candidates.is_empty()) else {
-        return candidates.first().map(|first| way(*first, 0));
+        return candidates.first().map(|first| tunnel(*first, 0));
     };
     let pause = (TRY_MS * u64::from(before.tries + 1)).min(TRY_MS_MAX);
     let is_due = seen.path == Path::Silent && seen.is_alive && now >= before.chosen_ms + pause;
     let place = candidates.iter().position(|address| *address == before.remote);
     let next = candidates.get(place.map_or(0, |place| (place + 1) % candidates.len()));
     match next.filter(|next| is_due && **next != before.remote) {
-        Some(next) => Some(way(*next, before.tries + 1)),
+        Some(next) => Some(tunnel(*next, before.tries + 1)),
         None => Some(*before),
     }
 }
@@ -139,7 +141,7 @@ fn link(routes: &str, address: Ipv4Addr) -> Option<(u32, &str)> {
     routes.lines().skip(1).filter_map(route).reduce(|best, next| if next.0 > best.0 { next } else { best })
 }
 
-/// Returns whether this host has an address.
+/// Returns true if `address` is assigned to this host.
 pub(super) fn is_local(address: Ipv4Addr) -> bool {
     UdpSocket::bind((address, 0)).is_ok()
 }
@@ -167,28 +169,28 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_reached_where_the_mesh_talks_to_it_and_not_at_all_without_a_route() {
-        let way = choose(None, &seen(Path::Unknown), &[TALKS, ANNOUNCED], 0).expect("a way");
-        assert_eq!(way.remote, TALKS);
+    fn tunnel_prefers_the_mesh_connection_address_and_needs_a_route() {
+        let tunnel = choose(None, &seen(Path::Unknown), &[TALKS, ANNOUNCED], 0).expect("a tunnel");
+        assert_eq!(tunnel.remote, TALKS);
         assert_eq!(choose(None, &seen(Path::Unknown), &[], 0), None);
-        // Its connection has ended, or this host's uplink is gone for a moment.
-        assert_eq!(choose(Some(&way), &seen(Path::Good), &[ANNOUNCED], 90_000), Some(way));
-        assert_eq!(choose(Some(&way), &seen(Path::Silent), &[], 90_000), Some(way));
+        // The tunnel is kept if the mesh connection closes or the local uplink is briefly down.
+        assert_eq!(choose(Some(&tunnel), &seen(Path::Good), &[ANNOUNCED], 90_000), Some(tunnel));
+        assert_eq!(choose(Some(&tunnel), &seen(Path::Silent), &[], 90_000), Some(tunnel));
         let away = Seen { is_alive: false, ..seen(Path::Silent) };
-        assert_eq!(choose(Some(&way), &away, &[ANNOUNCED], 90_000), Some(way));
-        // It has moved.
+        assert_eq!(choose(Some(&tunnel), &away, &[ANNOUNCED], 90_000), Some(tunnel));
+        // A newly announced address replaces the tunnel.
         let moved = Seen { announced: Ipv4Addr::new(10, 1, 0, 9), ..seen(Path::Good) };
-        assert_eq!(choose(Some(&way), &moved, &[moved.announced], 1).expect("a way").remote, moved.announced);
+        assert_eq!(choose(Some(&tunnel), &moved, &[moved.announced], 1).expect("a tunnel").remote, moved.announced);
     }
 
     #[test]
-    fn another_address_has_its_turn_when_one_does_not_answer() {
+    fn next_address_is_tried_when_one_does_not_answer() {
         let all = [TALKS, ANNOUNCED];
-        let first = choose(None, &seen(Path::Unknown), &all, 0).expect("a way");
+        let first = choose(None, &seen(Path::Unknown), &all, 0).expect("a tunnel");
         assert_eq!(choose(Some(&first), &seen(Path::Silent), &all, 1_000), Some(first), "too early");
-        let second = choose(Some(&first), &seen(Path::Silent), &all, 6_000).expect("a way");
+        let second = choose(Some(&first), &seen(Path::Silent), &all, 6_000).expect("a tunnel");
         assert_eq!(second.remote, ANNOUNCED);
-        let third = choose(Some(&second), &seen(Path::Silent), &all, 6_000 + 2 * TRY_MS).expect("a way");
+        let third = choose(Some(&second), &seen(Path::Silent), &all, 6_000 + 2 * TRY_MS).expect("a tunnel");
         assert_eq!(third.remote, TALKS);
         assert_eq!(choose(Some(&first), &seen(Path::Silent), &[TALKS], 90_000), Some(first), "there is no other");
     }

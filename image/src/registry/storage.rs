@@ -1,8 +1,8 @@
-//! Which repository holds what: links on disk, bytes behind [`Blobs`].
+//! On-disk storage of the registry's repositories.
 //!
-//! In: repository names, tags and digests that are already parsed. Out: answers, or files made and removed atomically. The
-//! bytes themselves live once in the store; a repository holds links, so that a blob pushed to one repository is not
-//! readable through another.
+//! Blob content is stored once, behind [`Blobs`]. A repository holds only link files, so a blob
+//! pushed to one repository is not readable through another. Files are written atomically. Callers
+//! must validate repository names and tags.
 //!
 //! Layout below `registry/` (version 1, `docs/formats.md`):
 //!
@@ -11,12 +11,13 @@
 //! repositories/NAME/_tags/TAG          descriptor, JSON
 //! repositories/NAME/_manifests/ALG/HEX descriptor, JSON (media type, size, artifact type, annotations)
 //! repositories/NAME/_blobs/ALG/HEX     empty
-//! repositories/NAME/_referrers/ALG/HEX/ALG-HEX   descriptor of a manifest whose subject is the first digest
+//! repositories/NAME/_referrers/ALG/HEX/ALG-HEX   descriptor of a referrer of ALG/HEX
 //! uploads/ID/{repository,data}         see `upload`
-//! locks/KIND-XX                        empty; who changes what a name or digest stands for holds one
+//! locks/KIND-XX                        empty; locked while a tag, manifest or blob link changes
 //! ```
 //!
-//! `_` begins no part of a repository name, so the folders of a repository never collide with nested repositories.
+//! No component of a repository name starts with `_`, so these directories never collide with
+//! nested repositories.
 
 use crate::source::Blobs;
 use crate::store::StoreError;
@@ -34,17 +35,17 @@ use std::time::{Duration, SystemTime};
 
 /// The layout's version.
 const VERSION: &str = "1";
-/// How long a blob is kept that no manifest of its repository names: a push sends blobs first, the manifest last.
+/// Time for which an unreferenced blob is kept, because a push sends blobs before their manifest.
 pub const ORPHAN_GRACE: Duration = Duration::from_secs(6 * 3600);
-/// Depth of repository folders that is walked; a name of 255 bytes has at most 128 parts.
+/// Recursion limit for repository directories. A 255-byte name has at most 128 components.
 const DEPTH_MAX: usize = 130;
 
-/// Hexadecimal digits that choose a lock: 256 locks of each kind.
+/// Number of hex digits of a key's hash that select its lock file, giving 256 locks per kind.
 const LOCK_DIGITS: usize = 2;
-/// A half written file that is older belongs to nobody: writing one takes a moment.
+/// Age after which a temporary file counts as abandoned.
 const HALF_WRITTEN_AFTER: Duration = Duration::from_secs(3600);
 
-/// What a lock is of.
+/// The kind of object that a lock protects.
 #[derive(Debug, Clone, Copy)]
 enum Kind {
     Blob,
@@ -62,16 +63,16 @@ impl Kind {
     }
 }
 
-/// The registry's own part of the store.
+/// The registry's repositories, tags and links on disk.
 #[derive(Debug, Clone)]
-pub struct Shelf {
+pub struct Storage {
     root: PathBuf,
-    /// The bytes.
+    /// The store that holds the blob content.
     pub blobs: Arc<dyn Blobs>,
 }
 
-impl Shelf {
-    /// Opens (or makes) the registry's folder.
+impl Storage {
+    /// Opens the registry directory, creating it if needed.
     pub fn open(root: &Path, blobs: Arc<dyn Blobs>) -> io::Result<Self> {
         fs::create_dir_all(root.join("repositories"))?;
         fs::create_dir_all(root.join("uploads"))?;
@@ -80,8 +81,11 @@ impl Shelf {
         match fs::read_to_string(&version) {
             Ok(found) if found.trim() == VERSION => {}
             Ok(found) => {
-                let message =
-                    format!("{} says version {}, this program knows {VERSION}", version.display(), found.trim());
+                let message = format!(
+                    "{} has version {}, but this program supports only {VERSION}",
+                    version.display(),
+                    found.trim()
+                );
                 return Err(io::Error::new(io::ErrorKind::Unsupported, message));
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => write_atomic(&version, VERSION.as_bytes())?,
@@ -90,20 +94,21 @@ impl Shelf {
         Ok(Self { root: root.to_owned(), blobs })
     }
 
-    /// The folder of uploads.
+    /// Returns the directory of unfinished uploads.
     pub(crate) fn uploads(&self) -> PathBuf {
         self.root.join("uploads")
     }
 
-    /// Locks of what `keys` of a repository stand for, against other requests and other servers. Held until the value is
-    /// dropped. Kinds are taken in the order manifest, tag; a blob's lock alone.
+    /// Locks `keys` of repository `name` across processes until the returned files are dropped.
+    ///
+    /// Take manifest locks before tag locks. Never combine a blob lock with another lock.
     fn locked<'a>(
         &self,
         kind: Kind,
         name: &str,
         keys: impl IntoIterator<Item = std::borrow::Cow<'a, str>>,
     ) -> io::Result<Vec<fs::File>> {
-        // Some share a lock, which must be taken once; the order is everybody's.
+        // Keys can share a lock file. Deduplicate and sort the files to avoid deadlocks.
         let stripes: BTreeSet<String> = keys
             .into_iter()
             .map(|key| Digest::sha256(format!("{name}\0{key}").as_bytes()).hex()[..LOCK_DIGITS].to_owned())
@@ -117,7 +122,8 @@ impl Shelf {
         stripes.iter().map(open).collect()
     }
 
-    /// Removes what killed servers left half written. Errors are the next sweep's business.
+    /// Removes temporary files left by killed servers. Ignores errors, since the next sweep
+    /// retries.
     pub(crate) fn sweep(&self) {
         sweep(&self.root.join("repositories"), 0);
     }
@@ -126,14 +132,14 @@ impl Shelf {
         self.root.join("repositories").join(name)
     }
 
-    /// Whether anything was ever pushed to this repository.
+    /// Returns `true` if anything was ever pushed to the repository.
     pub fn exists(&self, name: &str) -> bool {
         ["_manifests", "_blobs"].iter().any(|part| self.repository(name).join(part).is_dir())
     }
 
-    // Blobs -----------------------------------------------------------------------------------------------------------
+    // Blobs
 
-    /// The size of a blob of this repository.
+    /// Returns the size of a blob, or `None` if the repository does not have it.
     pub fn blob(&self, name: &str, digest: &Digest) -> io::Result<Option<u64>> {
         if !link(&self.repository(name).join("_blobs"), digest).exists() {
             return Ok(None);
@@ -141,7 +147,7 @@ impl Shelf {
         self.blobs.size(digest)
     }
 
-    /// Like [`Shelf::blob`] for somebody who is about to name it: the blob is kept as if it had been pushed now.
+    /// Like [`Storage::blob`], but also restarts the blob's garbage collection grace period.
     pub fn renew_blob(&self, name: &str, digest: &Digest) -> io::Result<Option<u64>> {
         let path = link(&self.repository(name).join("_blobs"), digest);
         match fs::File::options().write(true).open(&path) {
@@ -152,50 +158,50 @@ impl Shelf {
         if self.blobs.keep(digest)? { self.blobs.size(digest) } else { Ok(None) }
     }
 
-    /// Links a blob that the store has; `false` when it has not.
+    /// Adds a stored blob to the repository. Returns `false` if the store does not have it.
     pub fn link_blob(&self, name: &str, digest: &Digest) -> io::Result<bool> {
         let path = link(&self.repository(name).join("_blobs"), digest);
         let _turn = self.locked(Kind::Blob, name, [digest.to_string().into()])?;
-        // The link first: from here on a collection that begins sees the blob as used.
+        // Create the link first, so that any later garbage collection sees the blob as used.
         let made = make_link(&path)?;
         let there = self.blobs.keep(digest);
         if made && !matches!(there, Ok(true)) {
-            // This call's own link, which leads nowhere: another's is not touched.
+            // Remove the dangling link, but only if this call created it.
             remove(&path)?;
         }
         there
     }
 
-    /// Takes over a verified file as a blob of this repository.
+    /// Moves a verified file into the store and adds it to the repository.
     pub fn adopt_blob(&self, name: &str, digest: &Digest, file: &Path) -> io::Result<()> {
         let path = link(&self.repository(name).join("_blobs"), digest);
         let _turn = self.locked(Kind::Blob, name, [digest.to_string().into()])?;
         let made = make_link(&path)?;
         let adopted = self.blobs.adopt(digest, file);
         if adopted.is_err() && made {
-            // A link to nothing would be found by every later mount and listing.
+            // Do not leave a dangling link behind.
             let _ = fs::remove_file(&path);
         }
         adopted
     }
 
-    /// Unlinks a blob; `false` when it was not there.
+    /// Removes a blob from the repository. Returns `false` if it was not there.
     pub fn delete_blob(&self, name: &str, digest: &Digest) -> io::Result<bool> {
         remove(&link(&self.repository(name).join("_blobs"), digest))
     }
 
-    /// The repositories that hold a blob, for mounts without `from`. Stops at the first.
+    /// Returns `true` if any repository has the blob. Used for mount requests without `from`.
     pub fn any_holds(&self, digest: &Digest) -> io::Result<bool> {
-        // A link may be older than its bytes: an upload that is just finishing.
+        // A finishing upload creates the link before the blob, so check the blob too.
         if self.blobs.size(digest)?.is_none() {
             return Ok(false);
         }
         Ok(self.repositories()?.iter().any(|name| link(&self.repository(name).join("_blobs"), digest).exists()))
     }
 
-    // Manifests -------------------------------------------------------------------------------------------------------
+    // Manifests
 
-    /// The descriptor of a manifest of this repository.
+    /// Returns a manifest's descriptor, or `None` if the repository does not have it.
     pub fn manifest(&self, name: &str, digest: &Digest) -> io::Result<Option<Descriptor>> {
         read_descriptor(&link(&self.repository(name).join("_manifests"), digest))
     }
@@ -211,8 +217,10 @@ impl Shelf {
         self.put_tagged(name, descriptor, raw, subject, &[], true).map(drop)
     }
 
-    /// Like [`Shelf::put_manifest`], and points `tags` at it, with nobody's deletion in between. Unless `moves`, a tag that
-    /// names another manifest stays where it is and nothing is stored: that tag is returned.
+    /// Like [`Storage::put_manifest`], but also sets `tags` while excluding concurrent deletion.
+    ///
+    /// If `moves` is `false` and a tag points to another manifest, stores nothing and returns that
+    /// tag.
     pub fn put_tagged(
         &self,
         name: &str,
@@ -236,7 +244,7 @@ impl Shelf {
         self.blobs.put(&descriptor.digest, raw)?;
         write_atomic(&link(&repository.join("_manifests"), &descriptor.digest), &text)?;
         if !self.blobs.keep(&descriptor.digest)? {
-            // A collection ran between the two writes: now that the link stands, the bytes stay.
+            // Garbage collection removed the blob before the link existed. Write it again.
             self.blobs.put(&descriptor.digest, raw)?;
         }
         if let Some(subject) = subject {
@@ -249,7 +257,7 @@ impl Shelf {
         Ok(None)
     }
 
-    /// Unlinks a manifest, every tag that names it and its place among referrers; `false` when it was not there.
+    /// Removes a manifest with its tags and referrer entry. Returns `false` if it was not there.
     pub fn delete_manifest(&self, name: &str, digest: &Digest, subject: Option<&Digest>) -> io::Result<bool> {
         let repository = self.repository(name);
         let _turn = self.locked(Kind::Manifest, name, [digest.to_string().into()])?;
@@ -257,7 +265,7 @@ impl Shelf {
             |tag: &str| self.tag(name, tag).map(|found| found.is_some_and(|descriptor| descriptor.digest == *digest));
         for tag in self.tags(name)? {
             if names_it(&tag)? {
-                // It may have moved on meanwhile, and then it is another manifest's.
+                // Re-check under the lock, since a concurrent push may have moved the tag.
                 let _tag = self.locked(Kind::Tag, name, [tag.as_str().into()])?;
                 if names_it(&tag)? {
                     remove(&repository.join("_tags").join(&tag))?;
@@ -270,7 +278,7 @@ impl Shelf {
         remove(&link(&repository.join("_manifests"), digest))
     }
 
-    /// The manifests that name `subject`, ordered by digest.
+    /// Returns the manifests whose subject is `subject`, ordered by digest.
     pub fn referrers(&self, name: &str, subject: &Digest) -> io::Result<Vec<Descriptor>> {
         let folder = link(&self.repository(name).join("_referrers"), subject);
         let mut all = Vec::new();
@@ -280,9 +288,9 @@ impl Shelf {
         Ok(all)
     }
 
-    // Tags ------------------------------------------------------------------------------------------------------------
+    // Tags
 
-    /// What a tag names.
+    /// Returns the descriptor that a tag points to.
     pub fn tag(&self, name: &str, tag: &str) -> io::Result<Option<Descriptor>> {
         read_descriptor(&self.repository(name).join("_tags").join(tag))
     }
@@ -293,12 +301,12 @@ impl Shelf {
         remove(&self.repository(name).join("_tags").join(tag))
     }
 
-    /// All tags in lexical (ASCII) order.
+    /// Returns the repository's tags in ASCII order.
     pub fn tags(&self, name: &str) -> io::Result<Vec<String>> {
         list(&self.repository(name).join("_tags"))
     }
 
-    /// All repositories with a manifest, in lexical order.
+    /// Returns all repository names in lexical order.
     pub fn repositories(&self) -> io::Result<Vec<String>> {
         let mut found = BTreeSet::new();
         walk(&self.root.join("repositories"), "", 0, &mut found)?;
@@ -306,15 +314,17 @@ impl Shelf {
     }
 }
 
-/// Gives a manifest's bytes, `None` when they are not there.
+/// A function that returns a manifest's bytes, or `None` if the blob is missing.
 pub type ReadManifest<'a> = dyn Fn(&Digest) -> Result<Option<Vec<u8>>, StoreError> + 'a;
 
-/// Says what a manifest needs, given its digest and the type it was pushed as; nothing when its bytes are not there.
+/// A function that returns a manifest's children, given its digest and media type. The list is
+/// empty if the manifest is missing.
 pub type Needs<'a> = dyn FnMut(&Digest, Option<&str>) -> Result<Vec<Digest>, StoreError> + 'a;
 
-/// Everything the registry folder at `root` keeps alive; empty when there is none. Manifests are kept by their links, blobs
-/// by the manifests of their repository, and a blob that no manifest names (yet) for [`ORPHAN_GRACE`] after its push.
-/// What cannot be read or understood is an error: what it needs is not known, and nothing must be deleted then.
+/// Returns the digests that the registry at `root` protects from garbage collection.
+///
+/// These are all linked manifests, the linked blobs they reference, and blobs pushed within
+/// [`ORPHAN_GRACE`]. Fails on an unreadable manifest, because its blobs are then unknown.
 pub fn roots(root: &Path, needs: &mut Needs<'_>) -> Result<BTreeSet<Digest>, StoreError> {
     let failed = |path: &Path| StoreError::io("read the registry's folder", path.to_owned());
     let mut names = BTreeSet::new();
@@ -328,13 +338,13 @@ pub fn roots(root: &Path, needs: &mut Needs<'_>) -> Result<BTreeSet<Digest>, Sto
             let declared = read_descriptor(&path).map_err(failed(&path))?.map(|descriptor| descriptor.media_type);
             let unknown =
                 |source: StoreError| StoreError::Pushed { repository: name.clone(), digest, source: Box::new(source) };
-            // Bytes that are gone (a push is between its two writes, or the disk lost them) need nothing.
+            // A manifest whose blob is missing, for example during a push, has no children.
             named.extend(needs(&digest, declared.as_deref()).map_err(unknown)?);
         }
         for (digest, path) in links(&repository.join("_blobs")).map_err(failed(&repository))? {
             let young = || {
                 let touched = path.metadata().and_then(|metadata| metadata.modified());
-                // A link of the future, or one that cannot be judged, is kept.
+                // Keep links whose mtime is unreadable or in the future.
                 touched.map_or(true, |at| at.elapsed().map_or(true, |age| age < ORPHAN_GRACE))
             };
             if named.contains(&digest) || young() {
@@ -345,8 +355,8 @@ pub fn roots(root: &Path, needs: &mut Needs<'_>) -> Result<BTreeSet<Digest>, Sto
     Ok(kept)
 }
 
-/// What repositories below `root` promise and the store does not have: manifests, and blobs of theirs that manifests name.
-/// `has` says whether the store has a blob.
+/// Returns a message for each linked manifest or referenced blob that is missing or unreadable.
+/// `has` tests whether the store has a blob.
 pub(crate) fn lost(root: &Path, read: &ReadManifest<'_>, has: &dyn Fn(&Digest) -> bool) -> io::Result<Vec<String>> {
     let mut names = BTreeSet::new();
     walk(&root.join("repositories"), "", 0, &mut names)?;
@@ -381,7 +391,7 @@ pub(crate) fn lost(root: &Path, read: &ReadManifest<'_>, has: &dyn Fn(&Digest) -
     Ok(lost)
 }
 
-/// The links to blobs of every repository below `root`; what cannot be read has none.
+/// Lists the blob links of all repositories under `root`, skipping unreadable directories.
 pub(crate) fn blob_links(root: &Path) -> Vec<(Digest, PathBuf)> {
     let mut names = BTreeSet::new();
     let repositories = root.join("repositories");
@@ -391,7 +401,7 @@ pub(crate) fn blob_links(root: &Path) -> Vec<(Digest, PathBuf)> {
     names.iter().flat_map(|name| links(&repositories.join(name).join("_blobs")).unwrap_or_default()).collect()
 }
 
-/// The links of a folder `ALG/HEX`.
+/// Lists the `ALG/HEX` link files in `folder` with their digests.
 fn links(folder: &Path) -> io::Result<Vec<(Digest, PathBuf)>> {
     let mut found = Vec::new();
     for algorithm in Algorithm::ALL {
@@ -438,7 +448,7 @@ fn referrer(repository: &Path, subject: &Digest, digest: &Digest) -> PathBuf {
 }
 
 fn json(descriptor: &Descriptor) -> Vec<u8> {
-    serde_json::to_vec(descriptor).expect("a descriptor is always written")
+    serde_json::to_vec(descriptor).expect("a descriptor always serializes")
 }
 
 fn read_descriptor(path: &Path) -> io::Result<Option<Descriptor>> {
@@ -459,7 +469,7 @@ fn remove(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// The names in a folder, sorted; none when there is no folder. Unfinished writes are not names.
+/// Returns the sorted names in `folder` without temporary files. A missing folder counts as empty.
 fn list(folder: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     match fs::read_dir(folder) {
@@ -475,7 +485,7 @@ fn list(folder: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Makes an empty file, durable when this returns, or touches the one that is there. Returns whether it was made.
+/// Durably creates an empty file, or updates its mtime if it exists. Returns `true` if created.
 fn make_link(path: &Path) -> io::Result<bool> {
     let folder = path.parent().unwrap_or_else(|| Path::new("/"));
     loop {
@@ -483,7 +493,7 @@ fn make_link(path: &Path) -> io::Result<bool> {
             Ok(_) => return sync_folder(folder).map(|()| true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => make_folder(folder)?,
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                // Kept as if it had been pushed now, unless a collection or a client took it away in this moment.
+                // Restart the grace period. Retry if the link is removed concurrently.
                 match fs::File::options().write(true).open(path) {
                     Ok(file) => {
                         file.set_modified(SystemTime::now())?;
@@ -500,7 +510,7 @@ fn make_link(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Makes a folder and what is missing above it, every name durable.
+/// Creates a directory and its missing parents, syncing each new entry to disk.
 fn make_folder(folder: &Path) -> io::Result<()> {
     let above = folder.parent().unwrap_or_else(|| Path::new("/"));
     match fs::create_dir(folder) {
@@ -517,7 +527,7 @@ fn make_folder(folder: &Path) -> io::Result<()> {
     sync_folder(above)
 }
 
-/// Replaces a file, durably, and makes its folder if it is absent.
+/// Replaces a file atomically and durably, creating its directory if needed.
 pub(crate) fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
     match file::replace(path, bytes, Durable::Named) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -528,12 +538,12 @@ pub(crate) fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Removes half written files below a folder.
+/// Recursively removes abandoned temporary files.
 fn sweep(folder: &Path, depth: usize) {
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let Ok(metadata) = entry.metadata() else { continue };
         if metadata.is_dir() {
-            // A repository's folder, then kind, algorithm, subject.
+            // Allow for the kind, algorithm and subject directories inside a repository.
             if depth < DEPTH_MAX + 4 {
                 sweep(&entry.path(), depth + 1);
             }
@@ -554,7 +564,7 @@ mod tests {
     use std::sync::atomic::Ordering;
     use std::sync::{Mutex, mpsc};
 
-    /// A store whose `adopt` waits to be told how to end.
+    /// A fake store whose `adopt` blocks until the test sends its result.
     #[derive(Debug)]
     struct Slow {
         begun: mpsc::Sender<()>,
@@ -586,28 +596,28 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_blob_stays_whoever_mounts_or_fails_beside_it() {
+    fn an_acknowledged_blob_survives_concurrent_mounts_and_failed_uploads() {
         let folder = tempfile::tempdir().unwrap();
         let (begun, has_begun) = mpsc::channel();
         let (go, wait) = mpsc::channel();
         let blobs = Arc::new(Slow { begun, go: Mutex::new(wait), there: false.into() });
-        let shelf = Shelf::open(folder.path(), blobs).unwrap();
+        let storage = Storage::open(folder.path(), blobs).unwrap();
         let digest = Digest::sha256(b"x");
         std::thread::scope(|scope| {
-            // A mount while an upload publishes: its link is there, its bytes are not.
-            let uploader = scope.spawn(|| shelf.adopt_blob("a/b", &digest, Path::new("/x")));
+            // Mount while an upload has created the link but not yet stored the blob.
+            let uploader = scope.spawn(|| storage.adopt_blob("a/b", &digest, Path::new("/x")));
             has_begun.recv().unwrap();
-            assert!(!shelf.any_holds(&digest).unwrap());
-            let mount = scope.spawn(|| shelf.link_blob("a/b", &digest));
+            assert!(!storage.any_holds(&digest).unwrap());
+            let mount = scope.spawn(|| storage.link_blob("a/b", &digest));
             go.send(true).unwrap();
             uploader.join().unwrap().unwrap();
             mount.join().unwrap().unwrap();
         });
-        assert_eq!(shelf.blob("a/b", &digest).unwrap(), Some(1));
+        assert_eq!(storage.blob("a/b", &digest).unwrap(), Some(1));
         // Two uploads of one blob, of which one fails.
-        shelf.delete_blob("a/b", &digest).unwrap();
+        storage.delete_blob("a/b", &digest).unwrap();
         std::thread::scope(|scope| {
-            let uploads = [(); 2].map(|()| scope.spawn(|| shelf.adopt_blob("a/b", &digest, Path::new("/x"))));
+            let uploads = [(); 2].map(|()| scope.spawn(|| storage.adopt_blob("a/b", &digest, Path::new("/x"))));
             has_begun.recv().unwrap();
             go.send(false).unwrap();
             has_begun.recv().unwrap();
@@ -615,7 +625,7 @@ mod tests {
             let ends = uploads.map(|upload| upload.join().unwrap().is_ok());
             assert!(ends.contains(&true) && ends.contains(&false));
         });
-        assert_eq!(shelf.blob("a/b", &digest).unwrap(), Some(1));
+        assert_eq!(storage.blob("a/b", &digest).unwrap(), Some(1));
     }
 
     #[test]
@@ -624,34 +634,34 @@ mod tests {
         let (dir, store) = scratch();
         let targets = [b"one", b"two"].map(|content| image(&store, content));
         let raw = targets.clone().map(|target| store.read_blob(&target.digest, 1 << 20).unwrap());
-        let shelf = Shelf::open(&dir.path().join("registry"), Arc::new(store)).unwrap();
+        let storage = Storage::open(&dir.path().join("registry"), Arc::new(store)).unwrap();
         let tags = ["v1".to_owned(), "v2".to_owned()];
         std::thread::scope(|scope| {
             for (target, raw) in targets.iter().zip(&raw) {
-                let (shelf, tags) = (&shelf, &tags);
+                let (storage, tags) = (&storage, &tags);
                 scope.spawn(move || {
                     for _ in 0..12 {
-                        shelf.put_tagged("a", target, raw, None, tags, true).unwrap();
+                        storage.put_tagged("a", target, raw, None, tags, true).unwrap();
                     }
                 });
                 scope.spawn(move || {
                     for _ in 0..12 {
-                        shelf.delete_manifest("a", &target.digest, None).unwrap();
+                        storage.delete_manifest("a", &target.digest, None).unwrap();
                     }
                 });
             }
         });
         for tag in &tags {
-            if let Some(named) = shelf.tag("a", tag).unwrap() {
-                assert!(shelf.manifest("a", &named.digest).unwrap().is_some(), "{tag} names what was deleted");
+            if let Some(named) = storage.tag("a", tag).unwrap() {
+                assert!(storage.manifest("a", &named.digest).unwrap().is_some(), "{tag} points to a deleted manifest");
             }
         }
     }
 
     #[test]
-    fn what_a_killed_server_left_half_written_goes_after_an_hour() {
+    fn abandoned_temporary_files_are_removed_after_an_hour() {
         let (dir, store) = scratch();
-        let shelf = Shelf::open(&dir.path().join("registry"), Arc::new(store)).unwrap();
+        let storage = Storage::open(&dir.path().join("registry"), Arc::new(store)).unwrap();
         let tags = dir.path().join("registry/repositories/a/b/_tags");
         make_folder(&tags).unwrap();
         for name in [".17.3", ".18.1", "v1"] {
@@ -659,7 +669,7 @@ mod tests {
         }
         let old = fs::File::options().write(true).open(tags.join(".17.3")).unwrap();
         old.set_modified(SystemTime::now() - HALF_WRITTEN_AFTER * 2).unwrap();
-        shelf.sweep();
+        storage.sweep();
         assert!(!tags.join(".17.3").exists() && tags.join(".18.1").exists() && tags.join("v1").exists());
     }
 }

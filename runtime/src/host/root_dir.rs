@@ -1,8 +1,8 @@
-//! The one room in which paths of a container's root file system are resolved.
+//! Path resolution confined to a container's root file system.
 //!
-//! Every lookup is the kernel's, confined to the root (`RESOLVE_IN_ROOT`, no magic links): a symbolic link, also one
-//! that a racer swaps in, can only lead to another place of the same root. What has to be made is made relative to the
-//! descriptor of its parent, never by a path.
+//! The kernel performs every lookup with `RESOLVE_IN_ROOT` and without magic links. A symlink
+//! therefore cannot lead outside the root, even if an attacker swaps it in concurrently. Files are
+//! created relative to their parent's descriptor, never by full path.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -14,22 +14,22 @@ use super::sys::open::openat2;
 
 const RESOLVE: u64 = libc::RESOLVE_IN_ROOT | libc::RESOLVE_NO_MAGICLINKS;
 
-/// How many dangling symbolic links are followed while making a path; the kernel's own bound.
+/// Maximum number of dangling symlinks followed while creating a path. Matches the kernel's limit.
 const LINKS_MAX: usize = 40;
 
-/// A root file system.
+/// A handle to a root file system that keeps all path lookups inside it.
 #[derive(Debug)]
-pub struct Room {
+pub struct RootDir {
     root: OwnedFd,
 }
 
-impl Room {
-    /// The room of the directory `root`.
+impl RootDir {
+    /// Wraps the open directory `root`.
     pub fn new(root: OwnedFd) -> Self {
         Self { root }
     }
 
-    /// The root itself.
+    /// Returns the descriptor of the root directory.
     pub fn root(&self) -> BorrowedFd<'_> {
         self.root.as_fd()
     }
@@ -39,8 +39,8 @@ impl Room {
         openat2(self.root.as_fd(), inside(path).as_bytes(), flags, 0, RESOLVE)
     }
 
-    /// The directory `path` (without `..`), made with all its parents where it is missing; `ELOOP` when it goes through a
-    /// symbolic link, also through one that comes while it is made.
+    /// Opens the directory `path`, creating it and its parents if missing. `path` must not contain
+    /// `..`. Fails with `ELOOP` if any component is a symlink, even one created concurrently.
     pub fn plain_directory(&self, path: &str, mode: u32) -> nix::Result<OwnedFd> {
         let flags = libc::O_PATH | libc::O_DIRECTORY;
         let rules = RESOLVE | libc::RESOLVE_NO_SYMLINKS;
@@ -59,7 +59,7 @@ impl Room {
         Ok(here)
     }
 
-    /// The directory `path`, made with all its parents where it is missing.
+    /// Opens the directory `path`, creating it and its parents if missing.
     pub fn directory(&self, path: &str, mode: u32) -> nix::Result<OwnedFd> {
         match self.open(path, libc::O_PATH | libc::O_DIRECTORY) {
             Err(Errno::ENOENT) => self.make_last(path, mode).or_else(|_| self.make_directory(path, mode)),
@@ -67,7 +67,7 @@ impl Room {
         }
     }
 
-    /// Makes only the last part of `path`, which is what is missing nearly always.
+    /// Creates only the last component of `path`. This is the common case.
     fn make_last(&self, path: &str, mode: u32) -> nix::Result<OwnedFd> {
         let (parent, name) = path.trim_end_matches('/').rsplit_once('/').ok_or(Errno::ENOENT)?;
         let parent = self.open(parent, libc::O_PATH | libc::O_DIRECTORY)?;
@@ -75,7 +75,7 @@ impl Room {
         self.open(path, libc::O_PATH | libc::O_DIRECTORY)
     }
 
-    /// The directory that holds `path`, made where it is missing, and the last part of `path`.
+    /// Opens or creates the parent directory of `path`, and returns it with the last component.
     pub fn parent<'a>(&self, path: &'a str) -> nix::Result<(OwnedFd, &'a str)> {
         let path = path.trim_end_matches('/');
         let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
@@ -85,7 +85,8 @@ impl Room {
         Ok((self.directory(parent, 0o755)?, name))
     }
 
-    /// Opens the file or folder at `path`, or makes an empty file there. If `path` is a dangling symbolic link, makes its target.
+    /// Opens `path`, creating an empty file if it is missing. For a dangling symlink, creates its
+    /// target.
     pub fn file(&self, path: &str) -> nix::Result<OwnedFd> {
         let mut path = path.to_owned();
         for _ in 0..LINKS_MAX {
@@ -101,7 +102,7 @@ impl Room {
                 Err(errno) => return Err(errno),
             }
             let target = match readlinkat(&parent, name) {
-                // Made by somebody else since it was looked for.
+                // Another process changed the entry since the lookup. Retry.
                 Err(Errno::EINVAL | Errno::ENOENT) => continue,
                 target => target?,
             };
@@ -112,7 +113,8 @@ impl Room {
         Err(Errno::ELOOP)
     }
 
-    /// Whatever is at `path`, or a new empty file there; `ELOOP` when its last part is a symbolic link.
+    /// Opens `path`, creating an empty file if it is missing. Fails with `ELOOP` if the last
+    /// component is a symlink.
     pub fn plain_file(&self, path: &str) -> nix::Result<OwnedFd> {
         let (parent, name) = self.parent(path)?;
         let rules = libc::RESOLVE_BENEATH | libc::RESOLVE_NO_SYMLINKS;
@@ -148,7 +150,8 @@ impl Room {
                 Ok(found) => here = found,
                 Err(Errno::ENOENT) => match mkdirat(&here, part.as_str(), Mode::from_bits_truncate(mode)) {
                     Ok(()) => here = next(&done)?,
-                    // Something is there, yet nothing is found: a dangling link. Its target is made instead.
+                    // ENOENT followed by EEXIST means a dangling symlink. Create its target
+                    // instead.
                     Err(Errno::EEXIST) if links < LINKS_MAX => {
                         links += 1;
                         let target = readlinkat(&here, part.as_str())?;
@@ -171,17 +174,18 @@ impl Room {
     }
 }
 
-/// What fstatat says about an open descriptor.
+/// Returns the file status of an open descriptor.
 pub fn stat(fd: BorrowedFd<'_>) -> nix::Result<nix::sys::stat::FileStat> {
     nix::sys::stat::fstatat(fd, "", AtFlags::AT_EMPTY_PATH)
 }
 
-/// Whether the descriptor is a directory.
+/// Returns `true` if the descriptor refers to a directory.
 pub fn is_directory(fd: BorrowedFd<'_>) -> nix::Result<bool> {
     Ok(stat(fd)?.st_mode & libc::S_IFMT == libc::S_IFDIR)
 }
 
-/// The path relative to the root; the root itself is `.`, because openat2 takes no empty path.
+/// Makes `path` relative to the root. The root itself becomes `.`, because openat2 rejects an empty
+/// path.
 fn inside(path: &str) -> &str {
     match path.trim_start_matches('/') {
         "" => ".",
@@ -206,29 +210,29 @@ mod tests {
         link("/run/hosts", "etc/hosts");
         link("loop", "etc/loop");
         let flags = nix::fcntl::OFlag::O_PATH | nix::fcntl::OFlag::O_CLOEXEC;
-        let room = Room::new(nix::fcntl::open(&base, flags, Mode::empty()).expect("it is there"));
-        let made = ["/etc/resolv.conf", "/etc/hosts"].map(|path| room.file(path).is_ok());
+        let root_dir = RootDir::new(nix::fcntl::open(&base, flags, Mode::empty()).expect("it is there"));
+        let made = ["/etc/resolv.conf", "/etc/hosts"].map(|path| root_dir.file(path).is_ok());
         let there = ["run/systemd/resolve/stub-resolv.conf", "run/hosts"].map(|path| base.join(path).is_file());
-        let endless = room.file("/etc/loop").err();
+        let endless = root_dir.file("/etc/loop").err();
         std::fs::remove_dir_all(&base).expect("ours");
         assert_eq!((made, there, endless), ([true; 2], [true; 2], Some(Errno::ELOOP)));
     }
 
     #[test]
     fn a_plain_directory_is_made_and_never_behind_a_link() {
-        let base = std::env::temp_dir().join(format!("shoal-room-{}", std::process::id()));
+        let base = std::env::temp_dir().join(format!("shoal-root-dir-{}", std::process::id()));
         std::fs::create_dir_all(base.join("there")).expect("writable");
         std::os::unix::fs::symlink("there", base.join("link")).expect("free");
         let flags = nix::fcntl::OFlag::O_PATH | nix::fcntl::OFlag::O_CLOEXEC;
-        let room = Room::new(nix::fcntl::open(&base, flags, Mode::empty()).expect("it is there"));
-        room.plain_directory("/a/b/proc", 0o755).expect("made");
-        room.plain_directory("/a/b/proc", 0o755).expect("found");
+        let root_dir = RootDir::new(nix::fcntl::open(&base, flags, Mode::empty()).expect("it is there"));
+        root_dir.plain_directory("/a/b/proc", 0o755).expect("made");
+        root_dir.plain_directory("/a/b/proc", 0o755).expect("found");
         for path in ["/link", "/link/proc", "/a/../link/proc"] {
-            assert!(room.plain_directory(path, 0o755).is_err(), "{path}");
+            assert!(root_dir.plain_directory(path, 0o755).is_err(), "{path}");
         }
-        // Gone when it was looked for, a link when it was to be made.
+        // A dangling symlink must not be followed when the directory is created.
         std::os::unix::fs::symlink("../there/proc", base.join("a/late")).expect("free");
-        assert_eq!(room.plain_directory("/a/late", 0o755).err(), Some(Errno::ELOOP));
+        assert_eq!(root_dir.plain_directory("/a/late", 0o755).err(), Some(Errno::ELOOP));
         let made = std::fs::read_dir(base.join("there")).expect("it is there").count();
         std::fs::remove_dir_all(&base).expect("ours");
         assert_eq!(made, 0);

@@ -1,4 +1,4 @@
-//! What a core shows to whoever asks: members, roles, rows, alarms. In: a question. Out: the answer; nothing is changed by it.
+//! Read-only queries on a node: members, roles, rows and alarms.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,42 +12,42 @@ use crate::node::event::Alarm;
 use crate::table::{Key, Replica, Row, Table, codec};
 
 impl Node {
-    /// This node's id.
+    /// Returns this node's id.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.setup.id
     }
 
-    /// What it was made of.
+    /// Returns this node's parameters.
     #[must_use]
     pub fn setup(&self) -> &Setup {
         &self.setup
     }
 
-    /// Its copy of the table.
+    /// Returns this node's copy of the table.
     #[must_use]
     pub fn replica(&self) -> &Replica {
         &self.replica
     }
 
-    /// Its view of the members.
+    /// Returns this node's view of the membership.
     #[must_use]
     pub fn view(&self) -> &View {
         &self.view
     }
 
-    /// Peers with a connection on which both have shown their certificates.
+    /// Returns the connected peers that have presented a valid certificate.
     pub fn linked(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.links.iter().filter(|(_, link)| link.admitted).map(|(peer, _)| *peer)
     }
 
-    /// Whether this peer has shown a certificate of this cluster on the standing connection.
+    /// Returns `true` if `peer` is connected and has presented a valid certificate.
     #[must_use]
     pub fn is_linked(&self, peer: NodeId) -> bool {
         self.links.get(&peer).is_some_and(|link| link.admitted)
     }
 
-    /// Whether this node has failed for a while to link with a member that others reach: one of the two may be behind a router.
+    /// Returns `true` if dials to some live member keep failing, which suggests a NAT in between.
     #[must_use]
     pub fn is_unreached(&self, now: super::Now) -> bool {
         self.tries
@@ -55,75 +55,75 @@ impl Node {
             .any(|(peer, tried)| tried.is_lasting(now.ms) && !self.links.contains_key(peer) && self.view.is_up(*peer))
     }
 
-    /// For how long nothing has come on the standing connection of a peer; 0 without one.
+    /// Returns the milliseconds since the last message from `peer`, or 0 if it is not connected.
     #[must_use]
     pub fn silent_for(&self, now: super::Now, peer: NodeId) -> u64 {
         self.links.get(&peer).map_or(0, |link| now.ms.saturating_sub(link.heard_ms))
     }
 
-    /// How often a member has started, as far as is known here: by its row, or by what it said on the standing connection.
+    /// Returns a member's highest known epoch, from its node row or its hello.
     #[must_use]
     pub fn epoch_of_member(&self, node: NodeId) -> u64 {
         let row = self.view.peers().get(&node).map_or(0, |peer| peer.incarnation.0);
         self.links.get(&node).map_or(row, |link| row.max(link.epoch))
     }
 
-    /// The alarms, oldest first.
+    /// Returns the alarms, oldest first.
     pub fn alarms(&self) -> impl Iterator<Item = &Alarm> {
         self.alarms.iter()
     }
 
-    /// Counters by name.
+    /// Returns the metrics counters by name.
     #[must_use]
     pub fn counters(&self) -> &BTreeMap<&'static str, u64> {
         &self.counters
     }
 
-    /// The public key of a member, from its certificate.
+    /// Returns the public key from a member's certificate.
     #[must_use]
     pub fn public_key(&self, node: NodeId) -> Option<[u8; 32]> {
         self.certificate(node).map(|certificate| certificate.subject)
     }
 
-    /// What a member may do; no more than read while its certificate is not known.
+    /// Returns a member's role, or [`Role::Reader`] if its certificate is not known yet.
     #[must_use]
     pub fn role(&self, node: NodeId) -> Role {
         self.roles.get(&node).copied().unwrap_or(Role::Reader)
     }
 
-    /// Whether others have thrown a node out: it did not leave by itself.
+    /// Returns `true` if the node was evicted, as opposed to having left.
     #[must_use]
     pub fn is_thrown_out(&self, node: NodeId) -> bool {
         let row = self.get(&Key::global(Table::REVOKED, node.to_string()));
         row.and_then(|row| Revocation::from_bytes(&row.body.0).ok()).is_some_and(|revocation| !revocation.left)
     }
 
-    /// Whether another living member than this one has the name.
+    /// Returns `true` if a live member other than `but` has this name.
     #[must_use]
     pub fn is_called(&self, name: &str, but: NodeId) -> bool {
         let alive = self.view.peers().iter().filter(|(_, peer)| peer.liveness == Liveness::Alive);
         !name.is_empty() && alive.into_iter().any(|(node, peer)| *node != but && peer.facts.name == name)
     }
 
-    /// Whether this node was evicted, or its key runs elsewhere too: it takes no part any more.
+    /// Returns `true` if this node stopped participating because of an eviction or a duplicate key.
     #[must_use]
     pub fn is_expelled(&self) -> bool {
         self.expelled
     }
 
-    /// Every node whose certificate is known and that was not evicted.
+    /// Returns all nodes that have a known certificate and were not evicted.
     pub fn certified(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.roles.keys().copied().filter(|node| !self.replica.is_evicted(*node))
     }
 
-    /// The live row under a key; owned rows of nodes that are down are there too.
+    /// Returns the live row for `key`, even if its owner is down.
     #[must_use]
     pub fn get(&self, key: &Key) -> Option<Row> {
         self.replica.rows().get(key).filter(|row| !row.deleted)
     }
 
-    /// Live rows of a table whose id starts with `prefix`, in the order of keys; without those of nodes that are down, unless
-    /// `include_down`.
+    /// Returns a table's live rows whose id starts with `prefix`, in key order. Rows owned by nodes
+    /// that are down are included only with `include_down`, or for the `node` table.
     #[must_use]
     pub fn rows(&self, table: Table, prefix: &str, include_down: bool) -> Vec<Row> {
         let mut rows: Vec<Row> = self
@@ -149,7 +149,7 @@ impl Node {
         self.replica.rows().table(table).filter(|(_, head)| mine(head)).map(|(_, head)| head.to_row()).collect()
     }
 
-    /// Every member, in the order of ids.
+    /// Returns all members, sorted by id.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
         self.view
@@ -180,7 +180,7 @@ impl Node {
             .collect()
     }
 
-    /// This node's own addresses, facts of others by id.
+    /// Returns the contents of a member's node row.
     #[must_use]
     pub fn facts(&self, node: NodeId) -> Option<Arc<Facts>> {
         self.view.peers().get(&node).map(|peer| Arc::clone(&peer.facts))

@@ -1,4 +1,4 @@
-//! A registry of one closure, and an image that it can serve: loopback sockets only.
+//! A scriptable fake registry on a loopback socket, and a test image for it to serve.
 
 use image::Store;
 use image::pull::{PullError, PullOptions};
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// One request as the server saw it; header names in lower case.
+/// A recorded request. Header names are lowercase.
 #[derive(Debug, Clone)]
 pub(crate) struct Seen {
     pub(crate) method: String,
@@ -23,21 +23,21 @@ pub(crate) struct Seen {
     pub(crate) body: Vec<u8>,
 }
 
-/// What the server does.
+/// A scripted response.
 #[derive(Debug, Clone)]
-pub(crate) struct Act {
+pub(crate) struct Reply {
     pub(crate) status: u16,
     pub(crate) headers: Vec<(String, String)>,
     pub(crate) body: Vec<u8>,
     /// Close the connection after this many bytes of the body.
     pub(crate) cut_after: Option<usize>,
-    /// After the body's first half, say nothing more.
+    /// Stop sending after half of the body.
     pub(crate) stall: bool,
-    /// What Content-Length claims, instead of the truth.
+    /// Overrides `Content-Length` with a wrong value.
     pub(crate) length: Option<usize>,
 }
 
-impl Act {
+impl Reply {
     pub(crate) fn new(status: u16, body: impl Into<Vec<u8>>) -> Self {
         Self { status, headers: Vec::new(), body: body.into(), cut_after: None, stall: false, length: None }
     }
@@ -48,30 +48,30 @@ impl Act {
     }
 }
 
-/// A server of one closure.
-pub(crate) struct Liar {
+/// An HTTP server that answers each request with a closure.
+pub(crate) struct FakeRegistry {
     pub(crate) address: SocketAddr,
     pub(crate) seen: Arc<Mutex<Vec<Seen>>>,
-    /// Bytes of bodies sent.
+    /// Total number of response body bytes sent.
     pub(crate) sent: Arc<AtomicU64>,
 }
 
-impl Liar {
-    pub(crate) fn start(act: impl Fn(&Seen) -> Act + Send + Sync + 'static) -> Self {
+impl FakeRegistry {
+    pub(crate) fn start(act: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> Self {
         Self::behind_proxy(u64::MAX, act)
     }
 
-    /// A server behind a proxy that refuses larger bodies as soon as it has read the headers, as nginx does.
-    pub(crate) fn behind_proxy(body_max: u64, act: impl Fn(&Seen) -> Act + Send + Sync + 'static) -> Self {
+    /// Starts a server that rejects bodies over `body_max` right after the headers, as nginx does.
+    pub(crate) fn behind_proxy(body_max: u64, act: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> Self {
         Self::serve(TcpListener::bind("127.0.0.1:0").unwrap(), body_max, act)
     }
 
-    /// A server that others could not connect to until now.
-    pub(crate) fn start_on(listener: TcpListener, act: impl Fn(&Seen) -> Act + Send + Sync + 'static) -> Self {
+    /// Starts a server on an existing listener.
+    pub(crate) fn start_on(listener: TcpListener, act: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> Self {
         Self::serve(listener, u64::MAX, act)
     }
 
-    fn serve(listener: TcpListener, body_max: u64, act: impl Fn(&Seen) -> Act + Send + Sync + 'static) -> Self {
+    fn serve(listener: TcpListener, body_max: u64, act: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> Self {
         let address = listener.local_addr().unwrap();
         let (seen, sent) = (Arc::new(Mutex::new(Vec::new())), Arc::new(AtomicU64::new(0)));
         let (all, bytes, act) = (Arc::clone(&seen), Arc::clone(&sent), Arc::new(act));
@@ -104,7 +104,7 @@ fn talk(
     all: &Mutex<Vec<Seen>>,
     bytes: &AtomicU64,
     body_max: u64,
-    act: &dyn Fn(&Seen) -> Act,
+    act: &dyn Fn(&Seen) -> Reply,
 ) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     let mut out = stream.try_clone()?;
@@ -131,7 +131,8 @@ fn talk(
             let head =
                 format!("HTTP/1.1 413 Request Entity Too Large\r\ncontent-length: {length}\r\nconnection: close");
             out.write_all(format!("{head}\r\ncontent-type: text/html\r\n\r\n{page}").as_bytes())?;
-            // Closed at once, the connection would be reset before the answer is read.
+            // Drain the request. Closing now would reset the connection before the client reads the
+            // 413.
             out.shutdown(std::net::Shutdown::Write)?;
             return std::io::copy(&mut reader, &mut std::io::sink()).map(drop);
         }
@@ -164,7 +165,7 @@ fn talk(
     }
 }
 
-/// An image of one layer and everything its registry must answer.
+/// The blobs of a single-layer image.
 #[derive(Clone)]
 pub(crate) struct Image {
     pub(crate) layer: Vec<u8>,
@@ -174,7 +175,7 @@ pub(crate) struct Image {
 
 impl Image {
     pub(crate) fn new(layer_bytes: usize) -> Self {
-        // Bytes that no two places share, so that a range in the wrong place is noticed.
+        // Use pseudo-random bytes so that a range written at the wrong offset changes the digest.
         let layer: Vec<u8> =
             (0..layer_bytes).map(|at| (at.wrapping_mul(2_654_435_761) >> 13).to_le_bytes()[0]).collect();
         let config = json!({"architecture": "amd64", "os": "linux", "config": {}, "rootfs": {"type": "layers",
@@ -193,24 +194,24 @@ impl Image {
         format!("/blobs/{}", Digest::sha256(&self.layer))
     }
 
-    /// The honest answer.
-    pub(crate) fn answer(&self, seen: &Seen) -> Act {
+    /// Returns the response of a well-behaved registry.
+    pub(crate) fn answer(&self, seen: &Seen) -> Reply {
         if seen.path.contains("/manifests/") {
-            return Act::new(200, self.manifest.clone()).header("content-type", media::OCI_MANIFEST);
+            return Reply::new(200, self.manifest.clone()).header("content-type", media::OCI_MANIFEST);
         }
         for blob in [&self.layer, &self.config] {
             if !seen.path.ends_with(&Digest::sha256(blob).to_string()) {
                 continue;
             }
             let Some(range) = seen.headers.get("range").and_then(|text| text.strip_prefix("bytes=")) else {
-                return Act::new(200, blob.clone());
+                return Reply::new(200, blob.clone());
             };
             let (first, last) = range.split_once('-').unwrap();
             let (first, last): (usize, usize) = (first.parse().unwrap(), last.parse().unwrap());
-            let act = Act::new(206, blob[first..=last].to_vec());
+            let act = Reply::new(206, blob[first..=last].to_vec());
             return act.header("content-range", format!("bytes {first}-{last}/{}", blob.len()));
         }
-        Act::new(404, "{}")
+        Reply::new(404, "{}")
     }
 }
 

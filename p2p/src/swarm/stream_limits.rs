@@ -1,0 +1,205 @@
+//! Limits the number of incoming streams.
+//!
+//! Members and unknown peers ("strangers") have separate limits, so strangers cannot lock members
+//! out. Acquiring a permit never waits. Permits can also be revoked, because Yamux does not wake a
+//! stream's reader when this node closes the connection itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, RwLock};
+
+use tokio::sync::Notify;
+
+use crate::id::NodeId;
+use crate::membership::Role;
+
+/// Maximum number of streams per lane or protocol from all peers without a known certificate. It
+/// allows a burst of joins and bounds the cost of a flood.
+pub(crate) const STRANGERS_MAX: usize = 64;
+
+/// The admission state of peers. The mesh task updates it and its helper tasks read it.
+#[derive(Debug, Default)]
+pub(crate) struct Standing {
+    /// Nodes whose certificate is known.
+    pub(crate) certified: BTreeSet<NodeId>,
+    /// Currently linked nodes and their roles. Only their calls and streams are served.
+    pub(crate) linked: BTreeMap<NodeId, Role>,
+}
+
+/// The admission state, shared between the mesh task and its helper tasks.
+pub(crate) type Admitted = Arc<RwLock<Standing>>;
+
+/// Limits the incoming streams of one lane or protocol.
+#[derive(Debug)]
+pub(crate) struct StreamLimiter {
+    standing: Admitted,
+    per_member: usize,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The open streams of each node, oldest first.
+    slots: BTreeMap<NodeId, Vec<Slot>>,
+    strangers: usize,
+    next: u64,
+}
+
+#[derive(Debug)]
+struct Slot {
+    number: u64,
+    stranger: bool,
+    revoke: Arc<Notify>,
+}
+
+impl State {
+    fn remove(&mut self, node: NodeId, gone: impl Fn(&Slot) -> bool) {
+        let Some(slots) = self.slots.get_mut(&node) else { return };
+        for slot in slots.extract_if(.., |slot| gone(slot)) {
+            self.strangers -= usize::from(slot.stranger);
+            // `notify_one` stores the wake-up if the holder is not waiting yet.
+            slot.revoke.notify_one();
+        }
+        if slots.is_empty() {
+            self.slots.remove(&node);
+        }
+    }
+}
+
+/// Permission to keep one stream open, released on drop.
+#[derive(Debug)]
+pub(crate) struct Permit {
+    limiter: Arc<StreamLimiter>,
+    node: NodeId,
+    number: u64,
+    stranger: bool,
+    revoke: Arc<Notify>,
+}
+
+impl StreamLimiter {
+    /// Creates a limiter that allows each member `per_member` open streams.
+    pub(crate) fn new(standing: Admitted, per_member: usize) -> Arc<Self> {
+        Arc::new(Self { standing, per_member, state: Mutex::default() })
+    }
+
+    fn knows(&self, node: NodeId) -> bool {
+        let standing = self.standing.read().expect("the lock is not poisoned");
+        standing.certified.contains(&node) || standing.linked.contains_key(&node)
+    }
+
+    /// Returns a permit for one stream, or `None` if the limit is reached.
+    pub(crate) fn try_acquire(self: &Arc<Self>, node: NodeId) -> Option<Permit> {
+        self.acquire(node, false)
+    }
+
+    /// Returns a permit for one stream. If a member is at its limit, revokes its oldest permit,
+    /// which probably belongs to a dead connection.
+    pub(crate) fn acquire_replacing_oldest(self: &Arc<Self>, node: NodeId) -> Option<Permit> {
+        self.acquire(node, true)
+    }
+
+    fn acquire(self: &Arc<Self>, node: NodeId, replace: bool) -> Option<Permit> {
+        let stranger = !self.knows(node);
+        let mut state = self.state.lock().expect("the lock is not poisoned");
+        if stranger {
+            if state.strangers >= STRANGERS_MAX {
+                return None;
+            }
+            state.strangers += 1;
+        } else {
+            let own = state.slots.get(&node).into_iter().flatten().filter(|slot| !slot.stranger);
+            let (held, oldest) = own.fold((0, None), |(held, oldest), slot| (held + 1, oldest.or(Some(slot.number))));
+            if held >= self.per_member {
+                let oldest = oldest.filter(|_| replace)?;
+                state.remove(node, |slot| slot.number == oldest);
+            }
+        }
+        state.next += 1;
+        let (number, revoke) = (state.next, Arc::new(Notify::new()));
+        state.slots.entry(node).or_default().push(Slot { number, stranger, revoke: Arc::clone(&revoke) });
+        Some(Permit { limiter: Arc::clone(self), node, number, stranger, revoke })
+    }
+
+    /// Revokes all permits of a disconnected node, because its stream readers may never see EOF.
+    pub(crate) fn clear(&self, node: NodeId) {
+        self.state.lock().expect("the lock is not poisoned").remove(node, |_| true);
+    }
+}
+
+impl Permit {
+    /// Stops counting this permit against the strangers' limit if the peer has become a member.
+    pub(crate) fn refresh(&mut self) {
+        if self.stranger && self.limiter.knows(self.node) {
+            let mut state = self.limiter.state.lock().expect("the lock is not poisoned");
+            let mut slots = state.slots.get_mut(&self.node).into_iter().flatten();
+            if let Some(slot) = slots.find(|slot| slot.number == self.number) {
+                slot.stranger = false;
+                state.strangers -= 1;
+            }
+            self.stranger = false;
+        }
+    }
+
+    /// Returns a future that completes when the permit is revoked.
+    pub(crate) fn revoked(&self) -> impl Future<Output = ()> + Send + use<> {
+        let revoke = Arc::clone(&self.revoke);
+        async move { revoke.notified().await }
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let mut state = self.limiter.state.lock().expect("the lock is not poisoned");
+        state.remove(self.node, |slot| slot.number == self.number);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn strangers_and_members_have_separate_limits() {
+        let standing = Admitted::default();
+        standing.write().unwrap().certified.insert(NodeId(1));
+        let limiter = StreamLimiter::new(Arc::clone(&standing), 2);
+        let mut strangers: Vec<Permit> =
+            (10..10 + STRANGERS_MAX as u64).filter_map(|n| limiter.try_acquire(NodeId(n))).collect();
+        assert_eq!(strangers.len(), STRANGERS_MAX);
+        assert!(limiter.try_acquire(NodeId(9)).is_none(), "the strangers' limit is reached");
+        let held = [limiter.try_acquire(NodeId(1)), limiter.try_acquire(NodeId(1))];
+        assert!(held.iter().all(Option::is_some) && limiter.try_acquire(NodeId(1)).is_none(), "two each");
+        // One stranger becomes a member, which frees a slot for another.
+        standing.write().unwrap().linked.insert(NodeId(10), Role::Member);
+        strangers[0].refresh();
+        assert!(limiter.try_acquire(NodeId(9)).is_some());
+        drop((held, strangers));
+        assert_eq!(limiter.state.lock().unwrap().strangers, 0);
+        assert!(limiter.state.lock().unwrap().slots.is_empty());
+    }
+
+    #[tokio::test]
+    async fn stale_streams_do_not_block_new_ones() {
+        let standing = Admitted::default();
+        standing.write().unwrap().certified.insert(NodeId(1));
+        let limiter = StreamLimiter::new(Arc::clone(&standing), 2);
+        let held = [
+            limiter.acquire_replacing_oldest(NodeId(1)).unwrap(),
+            limiter.acquire_replacing_oldest(NodeId(1)).unwrap(),
+        ];
+        let third = limiter.acquire_replacing_oldest(NodeId(1)).expect("the newest is let in");
+        held[0].revoked().await;
+        drop(held);
+        assert_eq!(limiter.state.lock().unwrap().slots[&NodeId(1)].len(), 1);
+        // Disconnecting a stranger frees its slot.
+        let strangers: Vec<Permit> =
+            (10..10 + STRANGERS_MAX as u64).filter_map(|n| limiter.try_acquire(NodeId(n))).collect();
+        assert!(limiter.try_acquire(NodeId(9)).is_none());
+        limiter.clear(NodeId(10));
+        strangers[0].revoked().await;
+        assert!(limiter.try_acquire(NodeId(9)).is_some());
+        limiter.clear(NodeId(1));
+        third.revoked().await;
+        drop((strangers, third));
+        assert_eq!(limiter.state.lock().unwrap().strangers, 0);
+    }
+}
