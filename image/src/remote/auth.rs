@@ -216,7 +216,7 @@ fn ask_helper(helper: &str, registry: &str) -> Result<Credentials, AuthError> {
         registry: registry.to_owned(),
         reason: reason.to_owned(),
     };
-    let document: Value = serde_json::from_slice(&output).map_err(|_| fail("its answer is not JSON"))?;
+    let document: Value = serde_json::from_slice(&answer).map_err(|_| fail("its answer is not JSON"))?;
     let field = |name| document.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
     let (user, secret) = (field("Username"), field("Secret"));
     Ok(match (user.as_str(), secret.is_empty()) {

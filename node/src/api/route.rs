@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 /// An API operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the table below says what each does")]
 pub enum Op {
     Status,
     Health,

@@ -258,7 +258,6 @@ pub struct RdmaEntry {
 /// Counters of one interface, under runc's names.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-#[expect(missing_docs, reason = "the names of the fields are the kernel's")]
 pub struct NetworkInterface {
     pub name: String,
     pub rx_bytes: u64,
