@@ -4,7 +4,6 @@
 //! safe to use in file names.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use sha2::Digest as _;
 use std::fmt;
 use std::io;
 use std::str::FromStr;
@@ -180,58 +179,43 @@ impl<'de> Deserialize<'de> for Digest {
     }
 }
 
-/// An incremental hasher. Implements [`io::Write`], so it can be the target of `io::copy`.
+/// Computes a digest incrementally. Implements [`io::Write`], so it can be the target of a copy.
+///
+/// `ring` selects the code for the processor at run time: SHA instructions, AVX or SSSE3.
 #[derive(Clone)]
-pub struct Hasher(State);
-
-#[derive(Clone)]
-enum State {
-    Sha256(sha2::Sha256),
-    Sha512(Box<sha2::Sha512>),
+pub struct Hasher {
+    algorithm: Algorithm,
+    context: ring::digest::Context,
 }
 
 impl Hasher {
     /// Creates a hasher for `algorithm`.
     #[must_use]
     pub fn new(algorithm: Algorithm) -> Self {
-        Self(match algorithm {
-            Algorithm::Sha256 => State::Sha256(sha2::Sha256::new()),
-            Algorithm::Sha512 => State::Sha512(Box::default()),
-        })
+        let context = ring::digest::Context::new(match algorithm {
+            Algorithm::Sha256 => &ring::digest::SHA256,
+            Algorithm::Sha512 => &ring::digest::SHA512,
+        });
+        Self { algorithm, context }
     }
 
     /// Adds `bytes` to the hash.
     pub fn update(&mut self, bytes: &[u8]) {
-        match &mut self.0 {
-            State::Sha256(state) => state.update(bytes),
-            State::Sha512(state) => state.update(bytes),
-        }
+        self.context.update(bytes);
     }
 
     /// Returns the digest of all bytes added.
     #[must_use]
     pub fn finish(self) -> Digest {
         let mut hash = [0; 64];
-        let algorithm = match self.0 {
-            State::Sha256(state) => {
-                hash[..32].copy_from_slice(&state.finalize());
-                Algorithm::Sha256
-            }
-            State::Sha512(state) => {
-                hash.copy_from_slice(&state.finalize());
-                Algorithm::Sha512
-            }
-        };
-        Digest { algorithm, hash }
+        hash[..self.algorithm.bytes()].copy_from_slice(self.context.finish().as_ref());
+        Digest { algorithm: self.algorithm, hash }
     }
 }
 
 impl fmt::Debug for Hasher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self.0 {
-            State::Sha256(_) => "Hasher(sha256)",
-            State::Sha512(_) => "Hasher(sha512)",
-        })
+        write!(f, "Hasher({})", self.algorithm.name())
     }
 }
 
