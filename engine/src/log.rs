@@ -1,9 +1,11 @@
 //! Log types and pure logic: file names, line splitting, entries and queries. I/O is in `host/log`.
 
+mod decode;
 mod entry;
 
-pub(crate) use entry::{Decode, Joiner, Kept, decoder};
+pub(crate) use decode::{Decode, decoder};
 pub use entry::{Entry, Follow, Part, Position, Query, QueryError};
+pub(crate) use entry::{Joiner, Kept};
 
 use container::{LOG_TAG, LogConfig};
 use std::collections::BTreeMap;
@@ -26,9 +28,10 @@ pub fn file(config: &LogConfig, data: &Path) -> Option<PathBuf> {
 }
 
 /// The output stream that a log line came from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Stream {
     /// Standard output, or all output if the container has a terminal.
+    #[default]
     Stdout,
     Stderr,
 }

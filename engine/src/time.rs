@@ -38,6 +38,29 @@ pub fn parse(text: &str, now: Nanos) -> Option<Nanos> {
     parse_in(text, now, &|seconds| seconds)
 }
 
+/// Length of the text that [`rfc3339`] returns for a nonzero time.
+pub(crate) const RFC3339_BYTES: usize = 30;
+
+/// Parses exactly the layout that [`rfc3339`] writes, much faster than [`parse`].
+pub(crate) fn parse_canonical(text: &[u8; RFC3339_BYTES]) -> Option<Nanos> {
+    const LOW: &[u8; RFC3339_BYTES] = b"0000-00-00T00:00:00.000000000Z";
+    const HIGH: &[u8; RFC3339_BYTES] = b"9999-99-99T99:99:99.999999999Z";
+    if !(0..RFC3339_BYTES).fold(true, |all, at| all & (LOW[at] <= text[at]) & (text[at] <= HIGH[at])) {
+        return None;
+    }
+    let number = |from: usize, to: usize| text[from..to].iter().fold(0, |sum, digit| sum * 10 + u64::from(digit & 15));
+    let seconds =
+        unix_seconds([number(0, 4), number(5, 7), number(8, 10)], [number(11, 13), number(14, 16), number(17, 19)])?;
+    Some(seconds * SECOND + number(20, 29))
+}
+
+/// Converts a UTC date and time to seconds since 1970. Returns `None` if a field is out of range.
+fn unix_seconds([year, month, day]: [u64; 3], [hour, minute, second]: [u64; 3]) -> Option<u64> {
+    let is_date = (1970..=2500).contains(&year) && (1..=12).contains(&month) && (1..=31).contains(&day);
+    let is_time = hour <= 23 && minute <= 59 && second <= 60;
+    (is_date && is_time).then(|| days(year, month, day) * 86_400 + hour * 3600 + minute * 60 + second)
+}
+
 /// Like [`parse`], but uses `local` to convert a time without a zone from local seconds to UTC.
 pub(crate) fn parse_in(text: &str, now: Nanos, local: &dyn Fn(i64) -> i64) -> Option<Nanos> {
     if let Ok(ago) = parse_duration_nanos(text) {
@@ -50,18 +73,12 @@ pub(crate) fn parse_in(text: &str, now: Nanos, local: &dyn Fn(i64) -> i64) -> Op
     let (date, clock) = text.split_once(['T', ' ']).unwrap_or((text, "00:00:00"));
     let mut parts = date.splitn(3, '-').map(|part| part.parse::<u64>().ok());
     let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);
-    if !(1970..=2500).contains(&year) || !(1..=12).contains(&month) || !(1..=31).contains(&day) {
-        return None;
-    }
     let (clock, offset) = zone(clock)?;
     let (clock, fraction) = clock.split_once('.').unwrap_or((clock, ""));
     let mut parts = clock.splitn(3, ':').map(|part| part.parse::<u64>().ok());
     let (hour, minute) = (parts.next()??, parts.next().unwrap_or(Some(0))?);
     let second = parts.next().unwrap_or(Some(0))?;
-    if hour > 23 || minute > 59 || second > 60 {
-        return None;
-    }
-    let seconds = i64::try_from(days(year, month, day) * 86_400 + hour * 3600 + minute * 60 + second).ok()?;
+    let seconds = i64::try_from(unix_seconds([year, month, day], [hour, minute, second])?).ok()?;
     let seconds = offset.map_or_else(|| local(seconds), |offset| seconds - offset);
     u64::try_from(seconds).ok()?.checked_mul(SECOND)?.checked_add(fraction_nanos(fraction)?)
 }

@@ -1,8 +1,7 @@
-//! Log entries, queries, and decoders for the log file formats.
+//! Log entries, queries that select them, and the joining of long lines.
 
 use super::{CHARACTER_BYTES_MAX, LINE_BYTES_MAX, Stream};
-use crate::time::{Nanos, parse};
-use container::LogConfig;
+use crate::time::Nanos;
 use std::collections::VecDeque;
 use std::fmt;
 use std::io;
@@ -31,7 +30,7 @@ impl Query {
 }
 
 /// One log entry: a line with its newline, or the unterminated last line of a stream.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Entry {
     pub stream: Stream,
     pub time: Nanos,
@@ -81,9 +80,6 @@ pub struct Part {
     pub gap: bool,
 }
 
-/// A parser for one line of a log file. It returns `None` if the line is corrupt.
-pub(crate) type Decode = fn(&[u8]) -> Option<Entry>;
-
 /// Failure to read a log.
 #[derive(Debug, thiserror::Error)]
 pub enum QueryError {
@@ -102,35 +98,6 @@ pub enum Follow {
     Wait,
     /// The container has exited: read the rest and stop.
     Stop,
-}
-
-/// Returns the decoder for the file format of a log driver.
-pub(crate) fn decoder(config: &LogConfig) -> Decode {
-    if config.driver() == "k8s-file" { from_k8s } else { from_json }
-}
-
-fn from_json(line: &[u8]) -> Option<Entry> {
-    #[derive(serde::Deserialize)]
-    struct Line {
-        log: String,
-        stream: String,
-        time: String,
-    }
-    let line: Line = serde_json::from_slice(line).ok()?;
-    let stream = if line.stream == "stderr" { Stream::Stderr } else { Stream::Stdout };
-    Some(Entry { stream, time: parse(&line.time, 0)?, text: line.log.into_bytes(), after_gap: false })
-}
-
-fn from_k8s(line: &[u8]) -> Option<Entry> {
-    let mut parts = line.splitn(4, |&byte| byte == b' ');
-    let time = parse(std::str::from_utf8(parts.next()?).ok()?, 0)?;
-    let stream = if parts.next()? == b"stderr" { Stream::Stderr } else { Stream::Stdout };
-    let partial = parts.next()? == b"P";
-    let mut text = parts.next()?.to_vec();
-    if partial {
-        text.pop();
-    }
-    Some(Entry { stream, time, text, after_gap: false })
 }
 
 /// The newest lines, at most `tail` of them and about `bytes_max` bytes.
@@ -165,6 +132,10 @@ impl Kept {
 #[derive(Debug, Default)]
 pub(crate) struct Joiner {
     held: [Option<Held>; 2],
+    /// The time after which no further line is wanted. Only set for a log that is sorted by time.
+    until: Option<Nanos>,
+    /// The time of the most recent record.
+    latest: Nanos,
 }
 
 /// The beginning of a line whose end has not been read yet.
@@ -176,26 +147,33 @@ struct Held {
 }
 
 impl Joiner {
-    /// Adds a record and returns the line if it is now complete.
-    pub(crate) fn push(&mut self, entry: Entry) -> Option<Entry> {
+    /// Creates a joiner that is finished once all lines up to `until` are complete.
+    pub(crate) fn until(until: Option<Nanos>) -> Self {
+        Self { until, ..Self::default() }
+    }
+
+    /// Returns `true` if the rest of the log holds no part of a wanted line.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.until
+            .is_some_and(|until| self.latest > until && self.held.iter().flatten().all(|held| held.entry.time > until))
+    }
+
+    /// Adds a record. Returns `true` if it completes a line, which `entry` then contains.
+    pub(crate) fn push(&mut self, entry: &mut Entry) -> bool {
         let held = &mut self.held[usize::from(entry.stream == Stream::Stderr)];
-        let latest = entry.time;
-        let mut line = match held.take() {
-            Some(mut line) => {
-                line.entry.text.extend_from_slice(&entry.text);
-                line
-            }
-            None => Held { entry, latest },
-        };
-        line.latest = latest;
-        let length = line.entry.text.len();
-        // A short record without a newline is the stream's last line, not a piece of a long one.
-        let is_cut = line.entry.text.last() != Some(&b'\n') && length + CHARACTER_BYTES_MAX > LINE_BYTES_MAX;
-        if is_cut && length < JOINED_BYTES_MAX {
-            *held = Some(line);
-            return None;
+        self.latest = entry.time;
+        if let Some(mut line) = held.take() {
+            line.entry.text.extend_from_slice(&entry.text);
+            *entry = line.entry;
         }
-        Some(line.entry)
+        let length = entry.text.len();
+        // A short text without a newline is the end of the stream, not a piece of a long line.
+        let is_cut = entry.text.last() != Some(&b'\n') && length + CHARACTER_BYTES_MAX > LINE_BYTES_MAX;
+        if is_cut && length < JOINED_BYTES_MAX {
+            *held = Some(Held { entry: std::mem::take(entry), latest: self.latest });
+            return false;
+        }
+        true
     }
 
     /// Returns true if the last piece of an unfinished line was written after `since`.

@@ -48,7 +48,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         since: time("since", &args.since)?,
         until: time("until", &args.until)?,
     };
-    let (mut stdout, mut stderr) = (io::BufWriter::new(io::stdout().lock()), io::stderr());
+    let mut output = Output::default();
     let mut details = String::new();
     if args.details {
         let container = engine.find(&args.container).map_err(explain)?;
@@ -57,37 +57,59 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         details = format!("{} ", pairs.join(","));
     }
     let follow = args.follow;
-    let mut print = |entry: engine::log::Entry| -> io::Result<()> {
+    let mut print = |entry: &engine::log::Entry| -> io::Result<()> {
         if entry.after_gap {
             eprintln!("WARNING: the log rotates faster than it is read: lines are missing here");
         }
-        let mut line = Vec::with_capacity(entry.text.len() + 40);
+        let line = output.buffer(entry.stream)?;
         if args.timestamps {
             line.extend_from_slice(engine::time::rfc3339(entry.time).as_bytes());
             line.push(b' ');
         }
         line.extend_from_slice(details.as_bytes());
         line.extend_from_slice(&entry.text);
-        match entry.stream {
-            Stream::Stdout => {
-                stdout.write_all(&line)?;
-                if follow { stdout.flush() } else { Ok(()) }
-            }
-            Stream::Stderr => {
-                stdout.flush()?;
-                stderr.write_all(&line)
-            }
-        }
+        if follow { output.flush() } else { Ok(()) }
     };
     let done = engine.logs(&args.container, &query, args.follow, &mut print);
+    let flushed = output.flush();
     match done {
         // The reader closed the pipe, as `head` does. This is not an error.
         Err(engine::EngineError::Query(engine::log::QueryError::Io { source, .. }))
             if source.kind() == io::ErrorKind::BrokenPipe => {}
         other => other.map_err(explain)?,
     }
-    match stdout.flush() {
+    match flushed {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
         _ => Ok(ExitCode::SUCCESS),
+    }
+}
+
+/// Buffers lines for stdout and stderr, and keeps their order across the two streams.
+#[derive(Default)]
+struct Output {
+    stream: Stream,
+    pending: Vec<u8>,
+}
+
+impl Output {
+    /// Size at which the buffer is written out: the default capacity of a pipe.
+    const FLUSH_BYTES: usize = 64 * 1024;
+
+    /// Returns the buffer for the next line of `stream`.
+    fn buffer(&mut self, stream: Stream) -> io::Result<&mut Vec<u8>> {
+        if stream != self.stream || self.pending.len() >= Self::FLUSH_BYTES {
+            self.flush()?;
+            self.stream = stream;
+        }
+        Ok(&mut self.pending)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        let written = match self.stream {
+            Stream::Stdout => io::stdout().write_all(&self.pending).and_then(|()| io::stdout().flush()),
+            Stream::Stderr => io::stderr().write_all(&self.pending),
+        };
+        self.pending.clear();
+        written
     }
 }

@@ -38,7 +38,7 @@ impl Engine {
         name: &str,
         query: &Query,
         follow: bool,
-        out: &mut dyn FnMut(Entry) -> io::Result<()>,
+        out: &mut dyn FnMut(&Entry) -> io::Result<()>,
     ) -> Result<(), EngineError> {
         let container = self.find(name)?;
         let log = &container.record.config.logging;

@@ -33,7 +33,7 @@ impl Query {
         &self,
         config: &LogConfig,
         data: &Path,
-        out: &mut dyn FnMut(Entry) -> io::Result<()>,
+        out: &mut dyn FnMut(&Entry) -> io::Result<()>,
     ) -> Result<(), QueryError> {
         self.read_and_follow(config, data, out, &mut || Follow::Stop)
     }
@@ -44,7 +44,7 @@ impl Query {
         &self,
         config: &LogConfig,
         data: &Path,
-        out: &mut dyn FnMut(Entry) -> io::Result<()>,
+        out: &mut dyn FnMut(&Entry) -> io::Result<()>,
         state: &mut dyn FnMut() -> Follow,
     ) -> Result<(), QueryError> {
         let path = file(config, data).ok_or_else(|| QueryError::NotKept { driver: config.driver().to_owned() })?;
@@ -77,8 +77,8 @@ impl Query {
             self.last(path, decode, max_file, self.tail.unwrap_or(usize::MAX), bytes_max)?;
         if let Some(reader) = &mut reader {
             finish(reader, &mut joiner, decode, &mut |line| {
-                if self.wants(&line) {
-                    lines.push(line);
+                if self.wants(line) {
+                    lines.push(std::mem::take(line));
                 }
                 Ok(true)
             })?;
@@ -90,17 +90,18 @@ impl Query {
     /// Reads the last `tail` lines and keeps those that match the query, at most `bytes_max` bytes
     /// of them.
     fn last(&self, path: &Path, decode: Decode, max_file: u32, tail: usize, bytes_max: usize) -> io::Result<Last> {
+        let until = self.until.filter(|_| !rotate::was_set_back(path));
         let mut records = tail.saturating_add(PIECES_SPARE);
         loop {
             let (mut files, _) = tailing::newer(path, max_file, None)?;
-            let more = tailing::last_lines(&mut files, records)?;
-            let (mut last, mut count) = (Last::new(tail, bytes_max), 0_usize);
+            let more = tailing::last_lines(&mut files, records, decode, until)?;
+            let (mut last, mut count) = (Last::new(tail, bytes_max, until), 0_usize);
             for file in files {
                 let reader = last.reader.insert(Reader::new(file, decode)?);
                 drain(reader, &mut last.joiner, decode, &mut |entry| {
-                    count += 1;
-                    if self.wants(&entry) {
-                        last.lines.push(entry);
+                    count += usize::from(self.until.is_none_or(|until| entry.time <= until));
+                    if self.wants(entry) {
+                        last.lines.push(std::mem::take(entry));
                     }
                     Ok(true)
                 })?;
@@ -120,20 +121,19 @@ impl Query {
         data: &Path,
         decode: Decode,
         max_file: u32,
-        out: &mut dyn FnMut(Entry) -> io::Result<()>,
+        out: &mut dyn FnMut(&Entry) -> io::Result<()>,
         state: &mut dyn FnMut() -> Follow,
     ) -> io::Result<()> {
-        let notice =
-            kernel::descriptor::watch(data, libc::IN_MODIFY | libc::IN_MOVED_TO | libc::IN_CREATE | libc::IN_DELETE);
-        let Last { lines, mut joiner, mut reader } = match (self.tail, self.until) {
-            (Some(tail), None) => self.last(path, decode, max_file, tail, usize::MAX)?,
-            _ => self.all(path, decode, max_file, out)?,
+        let mut notice = None;
+        let Last { lines, mut joiner, mut reader } = match self.tail {
+            Some(tail) => self.last(path, decode, max_file, tail, usize::MAX)?,
+            None => self.all(path, decode, max_file, out)?,
         };
-        lines.entries.into_iter().try_for_each(&mut *out)?;
+        lines.entries.iter().try_for_each(&mut *out)?;
         let mut gap = false;
-        let mut emit = |mut entry: Entry, gap: &mut bool| -> io::Result<bool> {
+        let mut emit = |entry: &mut Entry, gap: &mut bool| -> io::Result<bool> {
             entry.after_gap = std::mem::take(gap);
-            if self.wants(&entry) {
+            if self.wants(entry) {
                 out(entry)?;
                 return Ok(true);
             }
@@ -169,38 +169,43 @@ impl Query {
                 continue;
             }
             let latest = if next == Follow::Stop { Nanos::MAX } else { now().saturating_sub(PIECE_WAIT_NANOS) };
-            for entry in joiner.overdue(latest) {
-                emit(entry, &mut gap)?;
+            for mut entry in joiner.overdue(latest) {
+                emit(&mut entry, &mut gap)?;
             }
             if next == Follow::Stop {
                 return Ok(());
             }
-            wait(notice.as_ref().ok());
+            match &notice {
+                // Only a follower creates the watch, because closing one takes milliseconds. The next
+                // iteration reads the lines written before the watch existed.
+                None => {
+                    let changes = libc::IN_MODIFY | libc::IN_MOVED_TO | libc::IN_CREATE | libc::IN_DELETE;
+                    notice = Some(kernel::descriptor::watch(data, changes));
+                }
+                Some(notice) => wait(notice.as_ref().ok()),
+            }
         }
     }
 
-    /// Passes every existing line to `out`. With a `tail`, returns the last lines instead.
+    /// Passes every existing line that matches the query to `out`.
     fn all(
         &self,
         path: &Path,
         decode: Decode,
         max_file: u32,
-        out: &mut dyn FnMut(Entry) -> io::Result<()>,
+        out: &mut dyn FnMut(&Entry) -> io::Result<()>,
     ) -> io::Result<Last> {
         let (mut files, _) = tailing::newer(path, max_file, None)?;
-        if let (None, Some(since)) = (self.tail, self.since)
-            && !rotate::was_set_back(path)
-        {
+        let is_sorted = !rotate::was_set_back(path);
+        if let Some(since) = self.since.filter(|_| is_sorted) {
             files.iter_mut().try_for_each(|file| tailing::skip_before(file, decode, since))?;
         }
-        let mut last = Last::new(self.tail.unwrap_or(0), usize::MAX);
+        let mut last = Last::new(0, usize::MAX, self.until.filter(|_| is_sorted));
         for file in files {
             let reader = last.reader.insert(Reader::new(file, decode)?);
             drain(reader, &mut last.joiner, decode, &mut |entry| {
-                match self.tail {
-                    _ if !self.wants(&entry) => {}
-                    None => out(entry)?,
-                    Some(_) => last.lines.push(entry),
+                if self.wants(entry) {
+                    out(entry)?;
                 }
                 Ok(true)
             })?;
@@ -218,8 +223,8 @@ struct Last {
 }
 
 impl Last {
-    fn new(tail: usize, bytes_max: usize) -> Self {
-        Self { lines: Kept::new(tail, bytes_max), joiner: Joiner::default(), reader: None }
+    fn new(tail: usize, bytes_max: usize, until: Option<Nanos>) -> Self {
+        Self { lines: Kept::new(tail, bytes_max), joiner: Joiner::until(until), reader: None }
     }
 }
 
@@ -249,9 +254,9 @@ fn behind(path: &Path, decode: Decode, max_file: u32, after: Position, bytes_max
     }
     let mut joiner = Joiner::default();
     let (mut entries, mut bytes) = (Vec::new(), 0);
-    let mut take = |line: Entry| -> io::Result<bool> {
+    let mut take = |line: &mut Entry| -> io::Result<bool> {
         bytes += line.text.len();
-        entries.push(line);
+        entries.push(std::mem::take(line));
         Ok(bytes < bytes_max)
     };
     let count = readers.len();
@@ -275,7 +280,7 @@ fn finish(
     reader: &mut Reader,
     joiner: &mut Joiner,
     decode: Decode,
-    take: &mut dyn FnMut(Entry) -> io::Result<bool>,
+    take: &mut dyn FnMut(&mut Entry) -> io::Result<bool>,
 ) -> io::Result<()> {
     for _ in 0..PIECE_LOOKS_MAX {
         if !joiner.waits_since(now().saturating_sub(PIECE_WAIT_NANOS)) {
@@ -285,13 +290,15 @@ fn finish(
         // Stop at the end of the line, since later records belong to the next part. The other
         // output may have written many records meanwhile.
         for _ in 0..PIECES_SPARE {
-            let Some(entry) = joiner.waits_since(0).then(|| reader.next(decode)).transpose()?.flatten() else { break };
-            if let Some(line) = joiner.push(entry) {
-                take(line)?;
+            let Some(mut entry) = joiner.waits_since(0).then(|| reader.next(decode)).transpose()?.flatten() else {
+                break;
+            };
+            if joiner.push(&mut entry) {
+                take(&mut entry)?;
             }
         }
     }
-    joiner.overdue(Nanos::MAX).into_iter().try_for_each(|line| take(line).map(drop))
+    joiner.overdue(Nanos::MAX).iter_mut().try_for_each(|line| take(line).map(drop))
 }
 
 /// Waits for the log directory to change. Times out after a second, because a killed monitor
@@ -306,21 +313,24 @@ fn wait(notice: Option<&std::os::fd::OwnedFd>) {
     while nix::unistd::read(notice, &mut events).is_ok_and(|count| count > 0) {}
 }
 
-/// Passes the lines that a file holds so far to `take`. Returns false once `take` does.
+/// Passes the lines that a file holds so far to `take`. Returns `false` if reading should stop,
+/// because `take` returned `false` or the joiner is finished.
 fn drain(
     reader: &mut Reader,
     joiner: &mut Joiner,
     decode: Decode,
-    take: &mut dyn FnMut(Entry) -> io::Result<bool>,
+    take: &mut dyn FnMut(&mut Entry) -> io::Result<bool>,
 ) -> io::Result<bool> {
-    while let Some(entry) = reader.next(decode)? {
-        if let Some(line) = joiner.push(entry)
-            && !take(line)?
-        {
-            return Ok(false);
+    let mut entry = Entry::default();
+    while !joiner.is_finished() {
+        if !reader.read_into(decode, &mut entry)? {
+            return Ok(true);
+        }
+        if joiner.push(&mut entry) && !take(&mut entry)? {
+            break;
         }
     }
-    Ok(true)
+    Ok(false)
 }
 
 /// Reads complete records of one file. Leaves an incomplete record for a later call.
@@ -356,25 +366,35 @@ impl Reader {
 
     /// Returns the next record.
     pub(super) fn next(&mut self, decode: Decode) -> io::Result<Option<Entry>> {
+        let mut entry = Entry::default();
+        Ok(self.read_into(decode, &mut entry)?.then_some(entry))
+    }
+
+    /// Decodes the next record into `entry`. Returns `false` if no complete record is left.
+    fn read_into(&mut self, decode: Decode, entry: &mut Entry) -> io::Result<bool> {
         loop {
-            let mut line = Vec::new();
-            let count = (&mut self.file).take(RAW_LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
-            if count == 0 {
-                return Ok(None);
-            }
-            if line.last() != Some(&b'\n') && (count as u64) < RAW_LINE_BYTES_MAX {
-                let back = i64::try_from(count).unwrap_or(i64::MAX);
-                self.file.seek(SeekFrom::Current(-back))?;
-                return Ok(None);
-            }
+            let buffered = self.file.buffer();
+            let (count, decoded) = if let Some(end) = memchr::memchr(b'\n', buffered) {
+                let decoded = decode(&buffered[..=end], entry);
+                self.file.consume(end + 1);
+                (end + 1, decoded)
+            } else {
+                // The record continues beyond the buffer.
+                let mut line = Vec::new();
+                let count = (&mut self.file).take(RAW_LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
+                if line.last() != Some(&b'\n') && (count as u64) < RAW_LINE_BYTES_MAX {
+                    self.go_to(self.offset)?;
+                    return Ok(false);
+                }
+                (count, decode(&line, entry))
+            };
             let is_first = self.offset == 0;
             self.offset += count as u64;
-            // A damaged line (the disk was full, the host died) is skipped.
-            if let Some(entry) = decode(&line) {
-                // The file may have been empty when it was opened: its first record identifies it
-                // from now on.
+            // Skip damaged records, which a full disk or a power failure can leave.
+            if decoded.is_some() {
+                // The file may have been empty when it was opened. Its first record identifies it.
                 self.first = if is_first { entry.time } else { self.first };
-                return Ok(Some(entry));
+                return Ok(true);
             }
         }
     }

@@ -57,10 +57,24 @@ pub(super) fn with_inode(path: &Path, max_file: u32, inode: u64) -> io::Result<O
 
 /// Limits `files` to their last `count` records: drops older files, and moves the oldest remaining
 /// file to its first such record. Returns true if records were skipped.
-pub(super) fn last_lines(files: &mut Vec<fs::File>, count: usize) -> io::Result<bool> {
+///
+/// With `until`, counts back from a record shortly before that time instead of from the end.
+pub(super) fn last_lines(
+    files: &mut Vec<fs::File>,
+    count: usize,
+    decode: Decode,
+    until: Option<Nanos>,
+) -> io::Result<bool> {
     let mut missing = count;
     for at in (0..files.len()).rev() {
-        let (lines, offset) = lines_from_end(&files[at], missing)?;
+        let file = &mut files[at];
+        let mut end = file.metadata()?.len();
+        if let Some(until) = until {
+            skip_before(file, decode, until)?;
+            end = file.stream_position()?;
+            file.rewind()?;
+        }
+        let (lines, offset) = lines_from_end(file, end, missing)?;
         missing -= lines;
         if missing == 0 {
             files[at].seek(SeekFrom::Start(offset))?;
@@ -73,8 +87,7 @@ pub(super) fn last_lines(files: &mut Vec<fs::File>, count: usize) -> io::Result<
 
 /// Counts up to `count` lines from the end of the file. Returns the number found and the offset of
 /// the earliest.
-fn lines_from_end(file: &fs::File, count: usize) -> io::Result<(usize, u64)> {
-    let mut end = file.metadata()?.len();
+fn lines_from_end(file: &fs::File, mut end: u64, count: usize) -> io::Result<(usize, u64)> {
     let (mut lines, mut first) = (0, true);
     while end > 0 {
         let start = end.saturating_sub(BLOCK_BYTES);

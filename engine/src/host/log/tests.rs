@@ -35,7 +35,7 @@ fn read(config: &LogConfig, folder: &Folder, query: &Query) -> Vec<Entry> {
     let mut entries = Vec::new();
     query
         .read(config, &folder.0, &mut |entry| {
-            entries.push(entry);
+            entries.push(entry.clone());
             Ok(())
         })
         .unwrap();
@@ -336,4 +336,21 @@ fn reading_resumes_at_a_position_despite_identical_lines() {
     let last = query(2).part(&config, &folder.0, None, 1 << 20).unwrap();
     assert_eq!((last.entries.len(), last.next, last.gap), (2, part.next, false));
     assert!(query(9).part(&config, &folder.0, None, 12).unwrap().gap, "two of nine fit");
+}
+
+#[test]
+fn until_stops_reading_at_the_first_later_line() {
+    let (folder, config) = (Folder::new(), config("json-file", &[("max-size", "200k"), ("max-file", "9")]));
+    let mut writer = Writer::open(&config, &folder.0, &Origin::default()).unwrap();
+    for number in 0..10_000 {
+        writer.write(Stream::Stdout, T0 + number, b"line\n").unwrap();
+    }
+    // Only a reader that continues to the end of the log finds this record.
+    let path = crate::log::file(&config, &folder.0).unwrap();
+    let trap = serde_json::json!({"log": "trap\n", "stream": "stdout", "time": crate::time::rfc3339(T0)});
+    std::fs::write(&path, format!("{}{trap}\n", std::fs::read_to_string(&path).unwrap())).unwrap();
+    for (tail, first) in [(None, 0), (Some(3), 5_998), (Some(4_000), 2_001), (Some(9_000), 0)] {
+        let entries = read(&config, &folder, &Query { tail, since: None, until: Some(T0 + 6_000) });
+        assert!(entries.iter().map(|entry| entry.time - T0).eq(first..=6_000), "tail {tail:?}");
+    }
 }
