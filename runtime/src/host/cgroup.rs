@@ -30,6 +30,7 @@ use oci::spec::LinuxResources;
 
 pub use error::CgroupError;
 pub use layout::{Hierarchy, Layout, Mode, Version};
+pub use make::{Entry, TaskFiles};
 pub use place::Location;
 pub use systemd::{BusError, Unit};
 

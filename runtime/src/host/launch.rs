@@ -247,7 +247,9 @@ fn build(
     if early {
         warnings.extend(cgroup.apply(&resources)?);
     }
-    let place = cgroup.clone_fd();
+    let entry = cgroup.entry();
+    let joins_itself = entry.as_ref().is_some_and(|entry| entry.unified.is_none());
+    let cgroup::Entry { unified: place, tasks } = entry.unwrap_or_default();
     trace.say(|| {
         let words = |kinds: &[Kind]| kinds.iter().map(|kind| kind.word()).collect::<Vec<_>>().join(", ");
         format!("create the init process with new namespaces: {}", words(&plan.namespaces.create))
@@ -265,14 +267,15 @@ fn build(
     let sources = super::source::open(plan, facts, &container.rootfs, procfs)?;
     let root = super::source::root(plan, facts, &container.rootfs)?;
     let listener: Option<OwnedFd> = listener.map(Into::into);
-    let mut ends = Some((theirs, listener, console, root, sources, env));
+    let mut ends = Some((theirs, listener, console, root, sources, env, tasks));
     let conceal = || {
         become_process::describe(&plan.process, procfs)?;
         parent::hide()
     };
     let cgroup_fd = place.as_ref().map(AsFd::as_fd);
     let (spawned, placed) = parent::spawn(&plan.namespaces, joins, procfs, cgroup_fd, conceal, |joins| {
-        let (channel, listener, console, root, sources, env) = ends.take().expect("only the child runs this, once");
+        let (channel, listener, console, root, sources, env, tasks) =
+            ends.take().expect("only the child runs this, once");
         // Close the parent's descriptors. Otherwise the child would never see EOF when the parent
         // dies, and would keep the container locked.
         parent::close_parent_fds(&[ours.as_fd(), directory.as_fd()]);
@@ -290,6 +293,7 @@ fn build(
             console,
             listener,
             joins,
+            tasks,
             root,
             sources,
             state: state.clone(),
@@ -328,7 +332,7 @@ fn build(
             record.rdt = Some(class.clone());
             class.attach(spawned.pid)?;
         }
-        if !placed {
+        if !placed && !joins_itself {
             let attached = cgroup.attach(spawned.pid);
             record.cgroup = Some(cgroup.state());
             attached?;

@@ -8,11 +8,33 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use super::controller::{cpuset, freezer};
-use super::dir::Dir;
+use super::dir::{Dir, Writer};
 use super::layout::{self, Version};
 use super::place::{self, Location};
 use super::{Cgroup, CgroupError, Manager, tree};
 use crate::host::sys::open::close_all;
+
+/// The open files through which a new process enters its cgroup.
+///
+/// Moving a process through `cgroup.procs` takes a global lock and waits about 10 ms for an RCU
+/// grace period. Neither `CLONE_INTO_CGROUP` nor a thread that moves itself has to wait.
+#[derive(Debug, Default)]
+pub struct Entry {
+    /// The v2 directory, for `CLONE_INTO_CGROUP`.
+    pub unified: Option<OwnedFd>,
+    pub tasks: TaskFiles,
+}
+
+/// The open `tasks` file of each v1 hierarchy.
+#[derive(Debug, Default)]
+pub struct TaskFiles(Vec<Writer>);
+
+impl TaskFiles {
+    /// Moves the calling thread, which must be the only one of its process, and closes the files.
+    pub fn join(self) -> Result<(), CgroupError> {
+        self.0.into_iter().try_for_each(|mut file| file.write("0"))
+    }
+}
 
 impl Cgroup {
     /// Creates the cgroup directories. Fails if an existing one is frozen or contains processes.
@@ -94,6 +116,24 @@ impl Cgroup {
             return None;
         }
         File::open(&self.locations.first()?.dir).ok().map(OwnedFd::from)
+    }
+
+    /// Opens the files through which a new process can enter the cgroup without being moved.
+    ///
+    /// Returns `None` if [`Cgroup::attach`] has to move it: under systemd, and on v1 in rootless
+    /// mode, where some hierarchies may be off limits.
+    pub fn entry(&self) -> Option<Entry> {
+        if self.manager != Manager::Cgroupfs || (self.rootless && !self.is_pure_v2()) {
+            return None;
+        }
+        let mut entry = Entry::default();
+        for location in &self.locations {
+            match location.version {
+                Version::V1 => entry.tasks.0.push(Dir::new(&location.dir).writer("tasks").ok()?),
+                Version::V2 => entry.unified = Some(File::open(&location.dir).ok()?.into()),
+            }
+        }
+        Some(entry)
     }
 
     /// Moves a process into the cgroup in every hierarchy. Under systemd, this starts the scope.

@@ -10,6 +10,7 @@ use std::os::unix::net::UnixStream;
 
 use oci::spec::{Hooks, State, Status};
 
+use super::super::cgroup::TaskFiles;
 use super::super::cgroup_mount::Known;
 use super::super::procfs::Procfs;
 use super::super::sys::clone::{setns, unshare};
@@ -47,6 +48,8 @@ pub struct Init<'a> {
     pub listener: Option<OwnedFd>,
     /// Namespaces this process joins itself, in order.
     pub joins: Vec<(Kind, OwnedFd)>,
+    /// The v1 cgroups that this process joins itself.
+    pub tasks: TaskFiles,
     /// The rootfs mount opened by the parent, in case the container's root cannot reach it by path.
     pub root: Option<OwnedFd>,
     /// Bind mount sources the parent has opened.
@@ -178,6 +181,7 @@ fn apply(
                 ToChild::PlacedToStart(_) => Some(true),
                 _ => None,
             })?;
+            std::mem::take(&mut init.tasks).join()?;
             schedule::reset_affinity();
             if *namespace {
                 tree.cgroups().places = places(init.plan, init.procfs);
