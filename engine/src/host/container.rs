@@ -232,7 +232,7 @@ impl Engine {
     /// Loads containers like [`Self::all`]. If `begun` is set, skips those without a run directory,
     /// which cannot be running.
     fn read(&self, begun: bool) -> Result<(Vec<Container>, Vec<String>), EngineError> {
-        let (mut containers, mut damaged) = (Vec::new(), Vec::new());
+        let mut damaged = Vec::new();
         // List the run directories once instead of per container; most containers in a long list
         // are stopped.
         let running: HashSet<String> = fs::read_dir(self.roots.run.join("containers"))
@@ -245,16 +245,22 @@ impl Engine {
         if begun {
             ids.retain(|id| running.contains(id));
         }
-        let loaded = crate::host::spread::over(&ids, |id| (id.clone(), self.load_as(id, running.contains(id))));
-        for (id, loaded) in loaded {
-            match loaded {
-                Ok(container) => containers.push(container),
-                // The container is being created or removed right now.
-                Err(EngineError::NoSuchContainer { .. }) => {}
-                Err(error) => damaged.push(format!("{id}: {error}")),
-            }
-        }
-        containers.sort_by_key(|container| std::cmp::Reverse(container.record.created));
+        let loaded = crate::host::spread::over(&ids, |id| self.load_as(id, running.contains(id)).map_err(Box::new));
+        // Collecting from `into_iter` reuses the allocation, which saves page faults on a long list.
+        let mut containers: Vec<Container> = loaded
+            .into_iter()
+            .zip(&ids)
+            .filter_map(|(loaded, id)| {
+                // A container without a record is being created or removed right now.
+                if let Err(error) = &loaded
+                    && !matches!(**error, EngineError::NoSuchContainer { .. })
+                {
+                    damaged.push(format!("{id}: {error}"));
+                }
+                loaded.ok()
+            })
+            .collect();
+        containers.sort_by_cached_key(|container| std::cmp::Reverse(container.record.created));
         Ok((containers, damaged))
     }
 
@@ -276,8 +282,10 @@ impl Engine {
         let (kind, action, id) = (kind.to_owned(), action.to_owned(), id.to_owned());
         let event = Event { version: event::VERSION, time: now(), kind, action, id, attributes };
         // Events are best effort. The run directory may not exist yet.
-        fs::create_dir_all(&self.roots.run).ok();
-        events::append(&events::file(&self.roots.run), &event).ok();
+        let append = || events::append(&events::file(&self.roots.run), &event);
+        if append().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+            fs::create_dir_all(&self.roots.run).and_then(|()| append()).ok();
+        }
     }
 
     /// Appends a network event to the event log.

@@ -17,9 +17,15 @@ pub fn over<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync) -> Vec
     let part = |items: &[T]| items.iter().map(&work).collect::<Vec<R>>();
     std::thread::scope(|scope| {
         let part = &part;
-        let threads: Vec<_> =
-            items.chunks(items.len().div_ceil(threads)).map(|items| scope.spawn(move || part(items))).collect();
-        threads.into_iter().flat_map(|thread| thread.join().expect("the work does not panic")).collect()
+        let mut chunks = items.chunks(items.len().div_ceil(threads));
+        let own = chunks.next().unwrap_or_default();
+        let threads: Vec<_> = chunks.map(|items| scope.spawn(move || part(items))).collect();
+        let mut results = Vec::with_capacity(items.len());
+        results.extend(own.iter().map(&work));
+        for thread in threads {
+            results.extend(thread.join().expect("the work does not panic"));
+        }
+        results
     })
 }
 

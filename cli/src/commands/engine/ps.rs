@@ -85,27 +85,36 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     }
     let now = engine::host::clock::now();
     let with_size = args.size || args.format.as_deref().is_some_and(|format| format.contains(".Size"));
-    let rows: Vec<Value> = engine::host::spread::over(&listed.containers, |container| {
-        row(&engine, container, args.no_trunc, with_size, now)
-    });
     let mut columns = COLUMNS.to_vec();
     if args.size {
         columns.push(MORE[0]);
     }
-    print!("{}", Format::parse(args.format.as_deref())?.render(&rows, &columns, &MORE)?);
+    let text = match Format::parse(args.format.as_deref())? {
+        // The default table skips the JSON rows, which take most of the time for a long list.
+        Format::Table => {
+            let mut table = vec![columns.iter().map(|column| column.heading.to_owned()).collect()];
+            table.extend(listed.containers.iter().map(|container| {
+                let cells = cells(container, &attachments(&engine, container), args.no_trunc, now);
+                cells.into_iter().chain(args.size.then(|| size_text(sizes(&engine, container)))).collect()
+            }));
+            crate::output::table::aligned(&table)
+        }
+        format => {
+            let row = |container: &Container| row(&engine, container, args.no_trunc, with_size, now);
+            format.render(&engine::host::spread::over(&listed.containers, row), &columns, &MORE)?
+        }
+    };
+    print!("{text}");
     // Skip the destructors, since the process is about to exit. With 1000 containers they would
     // take 10% of the run time.
-    let _ = std::mem::ManuallyDrop::new((listed, rows));
+    let _ = std::mem::ManuallyDrop::new(listed);
     Ok(ExitCode::SUCCESS)
 }
 
 /// Returns the `docker ps` fields of a container.
 pub(crate) fn row(engine: &Engine, container: &Container, no_trunc: bool, size: bool, now: u64) -> Value {
-    // Only active containers have network attachments.
-    let active = container.state.status.is_active();
-    let attachments = if active { engine.attachments(container) } else { Vec::new() };
     let sizes = size.then(|| sizes(engine, container));
-    fields(container, &attachments, sizes, no_trunc, now)
+    fields(container, &attachments(engine, container), sizes, no_trunc, now)
 }
 
 /// Builds the `docker ps` fields from a container, its network attachments and its sizes.
@@ -117,18 +126,7 @@ pub(super) fn fields(
     now: u64,
 ) -> Value {
     let record = &container.record;
-    let argv: Vec<&str> = {
-        let entrypoint = record.config.entrypoint.as_ref().unwrap_or(&record.defaults.entrypoint);
-        let own = !record.config.args.is_empty() || record.config.entrypoint.is_some();
-        let command = if own { &record.config.args } else { &record.defaults.cmd };
-        entrypoint.iter().chain(command).map(String::as_str).collect()
-    };
-    let command = argv.join(" ");
-    let command = if no_trunc || command.chars().count() <= 20 {
-        quoted(&command)
-    } else {
-        quoted(&format!("{}…", command.chars().take(19).collect::<String>()))
-    };
+    let [id, image, command, age, status, ports, name] = cells(container, attachments, no_trunc, now);
     let labels = record.labels();
     let mounts: Vec<String> = record
         .config
@@ -143,24 +141,17 @@ pub(super) fn fields(
     } else {
         attachments.iter().map(|attachment| attachment.network.as_str()).collect()
     };
-    // A container without network attachments (such as `host` or `none`) has no ports to show.
-    let ports = if attachments.is_empty() {
-        String::new()
-    } else {
-        let published: Vec<_> = attachments.iter().flat_map(|attachment| &attachment.ports).collect();
-        ports::column(&published, record.config.expose.iter().chain(&record.defaults.exposed))
-    };
-    let size = sizes.map(|(own, whole)| format!("{} (virtual {})", show_size(own), show_size(whole)));
+    let size = sizes.map(size_text);
     json!({
-        "ID": if no_trunc { container.id() } else { container.short_id() },
-        "Image": if no_trunc { record.image.clone() } else { short_image(&record.image) },
+        "ID": id,
+        "Image": image,
         "Command": command,
         "CreatedAt": engine::time::rfc3339(record.created).replace('T', " ").split('.').next().map(|text| format!("{text} +0000 UTC")),
-        "RunningFor": show_ago(Duration::from_nanos(now.saturating_sub(record.created))),
-        "Status": container.status_text(now),
+        "RunningFor": age,
+        "Status": status,
         "State": container.state.status.as_str(),
         "Ports": ports,
-        "Names": record.name,
+        "Names": name,
         "Labels": crate::output::labels(&labels),
         "Label": labels,
         "Mounts": mounts.join(","),
@@ -168,6 +159,48 @@ pub(super) fn fields(
         "Networks": if networks.is_empty() { "bridge".to_owned() } else { networks.join(",") },
         "Size": size.unwrap_or_default(),
     })
+}
+
+/// Returns a container's values for [`COLUMNS`].
+fn cells(container: &Container, attachments: &[Attachment], no_trunc: bool, now: u64) -> [String; 7] {
+    let record = &container.record;
+    let argv: Vec<&str> = {
+        let entrypoint = record.config.entrypoint.as_ref().unwrap_or(&record.defaults.entrypoint);
+        let own = !record.config.args.is_empty() || record.config.entrypoint.is_some();
+        let command = if own { &record.config.args } else { &record.defaults.cmd };
+        entrypoint.iter().chain(command).map(String::as_str).collect()
+    };
+    let command = argv.join(" ");
+    let command = if no_trunc || command.chars().count() <= 20 {
+        quoted(&command)
+    } else {
+        quoted(&format!("{}…", command.chars().take(19).collect::<String>()))
+    };
+    // A container without network attachments (such as `host` or `none`) has no ports to show.
+    let ports = if attachments.is_empty() {
+        String::new()
+    } else {
+        let published: Vec<_> = attachments.iter().flat_map(|attachment| &attachment.ports).collect();
+        ports::column(&published, record.config.expose.iter().chain(&record.defaults.exposed))
+    };
+    [
+        if no_trunc { container.id() } else { container.short_id() }.to_owned(),
+        if no_trunc { record.image.clone() } else { short_image(&record.image) },
+        command,
+        show_ago(Duration::from_nanos(now.saturating_sub(record.created))),
+        container.status_text(now),
+        ports,
+        record.name.clone(),
+    ]
+}
+
+/// Returns a container's network attachments. A stopped container has none.
+fn attachments(engine: &Engine, container: &Container) -> Vec<Attachment> {
+    if container.state.status.is_active() { engine.attachments(container) } else { Vec::new() }
+}
+
+fn size_text((own, whole): (u64, u64)) -> String {
+    format!("{} (virtual {})", show_size(own), show_size(whole))
 }
 
 /// Quotes a string as Go does. Control characters are escaped, so an image cannot inject line

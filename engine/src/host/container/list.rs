@@ -29,16 +29,11 @@ impl Engine {
             });
         }
         let mut known = filter.known(self)?;
-        let mut kept = Vec::with_capacity(containers.len());
-        for container in containers {
-            if filter.fits(self, &mut known, &container)? {
-                kept.push(container);
-            }
-        }
-        if let Some(last) = last {
-            kept.truncate(last);
-        }
-        Ok(Listed { containers: kept, damaged })
+        let fits = containers.iter().map(|container| filter.fits(self, &mut known, container));
+        let mut fits = fits.collect::<Result<Vec<_>, _>>()?.into_iter();
+        containers.retain(|_| fits.next() == Some(true));
+        containers.truncate(last.unwrap_or(usize::MAX));
+        Ok(Listed { containers, damaged })
     }
 }
 
