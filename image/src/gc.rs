@@ -342,10 +342,8 @@ pub(crate) fn disk_bytes(path: &Path) -> u64 {
     // Avoid recursion: a layer can be 2000 levels deep and the stack may be small.
     let mut todo = vec![(path.to_owned(), metadata)];
     while let Some((path, metadata)) = todo.pop() {
-        // Skip hard-linked files, such as a tar that is also a blob: unlinking frees no space.
-        if metadata.is_dir() || metadata.nlink() <= 1 {
-            sum += metadata.blocks() * 512;
-        }
+        // Each hard link counts for its share, so a blob that is also a layer's tar counts once.
+        sum += metadata.blocks() * 512 / if metadata.is_dir() { 1 } else { metadata.nlink().max(1) };
         if metadata.is_dir() {
             for entry in std::fs::read_dir(&path).into_iter().flatten().flatten() {
                 todo.extend(entry.metadata().map(|metadata| (entry.path(), metadata)));
@@ -517,6 +515,7 @@ mod tests {
             mount: place("root"),
             layers: place("run"),
             label: None,
+            ephemeral: false,
         };
         rootfs::claim(&store, &record, &request).unwrap();
         std::fs::remove_dir_all(&request.dir).unwrap();

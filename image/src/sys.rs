@@ -78,6 +78,10 @@ pub(crate) fn stat_at(dir: impl AsFd, name: impl rustix::path::Arg) -> Result<Op
 /// Creates a directory and its missing parents with mode 0700. Succeeds if it already exists.
 pub(crate) fn create_dirs(path: &Path) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
+    // The directory usually exists, and `stat` is cheaper than a failing `mkdir`.
+    if path.is_dir() {
+        return Ok(());
+    }
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 

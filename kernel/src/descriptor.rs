@@ -12,6 +12,13 @@ pub fn close_inherited() {
     unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, 0) };
 }
 
+/// Starts writing a file's dirty pages to disk without waiting, so that a later `fsync` has less to
+/// do. Errors are left for that `fsync` to report. See `sync_file_range(2)`.
+pub fn start_writeback(file: BorrowedFd<'_>) {
+    // SAFETY: the call takes only integers, and the descriptor is borrowed for its duration.
+    unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
+}
+
 /// Gives the calling thread a private descriptor table that holds only stdio and `keep`, so that
 /// the open-file limit applies to it separately.
 ///

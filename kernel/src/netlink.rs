@@ -172,21 +172,45 @@ impl Socket {
     }
 }
 
-/// Runs `work` on a temporary thread in another network namespace.
-///
-/// Other threads keep their namespace. Sockets opened by `work` stay in the target namespace after
-/// it returns.
+/// Runs `work` in another network namespace. Sockets that `work` opens stay in that namespace.
 pub fn in_namespace<T: Send>(namespace: &Path, work: impl FnOnce() -> T + Send) -> io::Result<T> {
     let target = File::open(namespace)?;
+    preserving_namespace(move || {
+        setns(&target, CloneFlags::CLONE_NEWNET)?;
+        Ok(work())
+    })
+}
+
+/// Runs `work`, which may change its thread's network namespace, and keeps the caller's unchanged.
+///
+/// A privileged caller runs `work` itself and switches back. A caller that may not re-enter its own
+/// namespace, as in rootless mode, uses a temporary thread instead.
+pub fn preserving_namespace<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    if let Ok(own) = File::open("/proc/thread-self/ns/net")
+        && setns(&own, CloneFlags::CLONE_NEWNET).is_ok()
+    {
+        let _guard = NamespaceGuard(own);
+        return work();
+    }
     std::thread::scope(|scope| {
         std::thread::Builder::new()
             .name("netns".to_owned())
             .stack_size(256 * 1024)
-            .spawn_scoped(scope, move || {
-                setns(&target, CloneFlags::CLONE_NEWNET)?;
-                Ok(work())
-            })?
+            .spawn_scoped(scope, work)?
             .join()
             .map_err(|_| io::Error::other("the thread in the network namespace panicked"))?
     })
+}
+
+/// Returns the current thread to a network namespace when dropped.
+struct NamespaceGuard(File);
+
+impl Drop for NamespaceGuard {
+    fn drop(&mut self) {
+        if let Err(errno) = setns(&self.0, CloneFlags::CLONE_NEWNET) {
+            // Continuing would open the host's sockets inside a container's namespace.
+            eprintln!("fatal: failed to return to the original network namespace: {errno}");
+            std::process::abort();
+        }
+    }
 }

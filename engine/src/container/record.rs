@@ -252,6 +252,11 @@ impl Record {
         }
     }
 
+    /// Returns `true` for a one-off container: one created with `--rm` and without `--detach`.
+    pub(crate) fn is_ephemeral(&self) -> bool {
+        self.config.remove && !self.config.detach
+    }
+
     /// Returns the image's health check with the user's overrides applied.
     pub fn health(&self) -> Option<HealthCheck> {
         match (&self.config.healthcheck, &self.defaults.health) {

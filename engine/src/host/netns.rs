@@ -33,8 +33,7 @@ pub fn pin(file: &Path, groups: Option<u32>) -> io::Result<()> {
         mount(Some("/proc/thread-self/ns/net"), file, None::<&str>, MsFlags::MS_BIND, None::<&str>)?;
         Ok(())
     };
-    std::thread::scope(|scope| scope.spawn(work).join())
-        .unwrap_or_else(|_| Err(io::Error::other("a worker thread panicked")))
+    kernel::netlink::preserving_namespace(work)
 }
 
 /// Bind-mounts a process's `pid`, `ipc`, `uts` or `net` namespace on the new file `file`. Returns

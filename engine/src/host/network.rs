@@ -27,7 +27,7 @@ pub use resolver::redirect::is_resolver;
 
 use crate::network::{Error, FURTHER, FURTHER_VERSION, Further, Member, Network, Step, plan};
 use crate::roots::Roots;
-use ipam::absent;
+pub(crate) use ipam::absent;
 use kernel::file::Durable;
 use std::collections::BTreeMap;
 use std::fs;

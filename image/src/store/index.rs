@@ -4,7 +4,7 @@
 //! Kernel support is probed once per process by mounting an empty layer.
 
 use crate::layer::tar::Reader;
-use crate::progress::Progress;
+use crate::progress::{Progress, Silent};
 use crate::store::erofs::tree::{Tree, TreeError};
 use crate::store::erofs::{self, NotIndexable};
 use crate::store::layers::{Below, Form, LayerMeta, Plain};
@@ -13,11 +13,15 @@ use crate::sys;
 use oci::{Descriptor, Digest};
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::OnceLock;
 
 /// Buffer size for hashing and copying a layer, chosen to fit the L2 cache.
 const COPY_BYTES: usize = 256 * 1024;
+
+/// The extended attribute of the store's directory that records a successful test mount.
+const PROBED: &str = "trusted.shoal.erofs";
 
 impl Store {
     /// Returns the layer form for this host: an EROFS index if it can be mounted, else a directory.
@@ -43,10 +47,30 @@ impl Store {
             std::fs::write(&tar, [0; 1024]).ok()?;
             let mut file = File::create_new(&index).ok()?;
             erofs::write(&Tree::new(), 1024, &mut file).ok()?.ok()?;
-            mounts::open_index(&index, &tar).ok()?;
+            mounts::open_index(&index, &tar, false).ok()?;
             Some(())
         };
-        probe().is_some()
+        // A probe takes a millisecond, so its success is cached for this boot, mount namespace and
+        // file system.
+        let identity = |path: &Path| path.metadata().map(|meta| (meta.dev(), meta.ino())).ok();
+        let scope = format!(
+            "1 {:?} {:?} {:?}",
+            kernel::boot::id(),
+            identity(Path::new("/proc/self/ns/mnt")),
+            identity(self.path())
+        );
+        let mut cached = [0; 256];
+        if rustix::fs::getxattr(self.path(), PROBED, &mut cached)
+            .is_ok_and(|length| cached[..length] == *scope.as_bytes())
+        {
+            return true;
+        }
+        let works = probe().is_some();
+        if works {
+            // If the file system has no extended attributes, the next process probes again.
+            let _ = rustix::fs::setxattr(self.path(), PROBED, scope.as_bytes(), rustix::fs::XattrFlags::empty());
+        }
+        works
     }
 
     /// Creates `tar` and `index` in `dir`. Returns `Ok(Err(_))` if the layer must be unpacked
@@ -59,13 +83,17 @@ impl Store {
         progress: &dyn Progress,
     ) -> Result<Result<LayerMeta, NotIndexable>, StoreError> {
         let (tar_path, index_path) = (dir.join("tar"), dir.join("index"));
-        let tar = File::create_new(&tar_path).map_err(StoreError::io("create", &tar_path))?;
+        let tar = match self.link_blob(blob, diff_id, &tar_path)? {
+            true => None,
+            false => Some(File::create_new(&tar_path).map_err(StoreError::io("create", &tar_path))?),
+        };
         let mut tree = Tree::new();
         let mut needs = None;
         let mut failed = None;
         let plain = self.read_layer(blob, diff_id, progress, |plain| {
             let buffer = vec![0; COPY_BYTES];
-            let mut reader = Reader::new(Tee { from: plain, to: &tar, buffer, start: 0, end: 0, failed: &mut failed });
+            let mut reader =
+                Reader::new(Tee { from: plain, to: tar.as_ref(), buffer, start: 0, end: 0, failed: &mut failed });
             while let Some(entry) = reader.next_entry()? {
                 match tree.add(&entry) {
                     Ok(()) => {}
@@ -92,15 +120,27 @@ impl Store {
             Ok(written) => written.and_then(|()| index.flush()).map_err(StoreError::io("write", &index_path))?,
         }
         // Pad the tar, because the kernel reads it in whole blocks.
-        tar.set_len(plain.next_multiple_of(512)).map_err(StoreError::io("set the length of", &tar_path))?;
+        if let Some(tar) = tar {
+            tar.set_len(plain.next_multiple_of(512)).map_err(StoreError::io("set the length of", &tar_path))?;
+        }
         Ok(Ok(LayerMeta::new(Form::Index, plain, tree.root_entry, Below::implied(tree.implied()))))
+    }
+
+    /// Hard-links an uncompressed blob to `tar`, which saves a copy. Returns `false` if the blob is
+    /// compressed, needs padding to whole blocks, or cannot be linked.
+    fn link_blob(&self, blob: &Descriptor, diff_id: &Digest, tar: &Path) -> Result<bool, StoreError> {
+        Ok(blob.digest == *diff_id
+            && self.plain_layer(blob, diff_id, &Silent)?.is_blob()
+            && self.blob_size(&blob.digest)?.is_some_and(|size| size.is_multiple_of(512))
+            && std::fs::hard_link(self.layout().blob_path(&blob.digest), tar).is_ok())
     }
 }
 
 /// A reader that copies everything it reads to a file.
 struct Tee<'a, 'b> {
     from: &'a mut Plain<'b>,
-    to: &'a File,
+    /// `None` if the tar is a link to the blob and needs no copy.
+    to: Option<&'a File>,
     buffer: Vec<u8>,
     start: usize,
     end: usize,
@@ -120,7 +160,9 @@ impl Read for Tee<'_, '_> {
                     Err(error) => return Err(error),
                 }
             }
-            if let Err(error) = self.to.write_all(&self.buffer[..self.end]) {
+            if let Some(to) = &mut self.to
+                && let Err(error) = to.write_all(&self.buffer[..self.end])
+            {
                 let kind = error.kind();
                 *self.failed = Some(error);
                 return Err(io::Error::new(kind, "the layer's tar cannot be written"));

@@ -10,8 +10,11 @@ use oci::{Descriptor, Digest};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
+
+/// Writeback starts each time this many bytes are written, so the disk works while hashing goes on.
+const WRITEBACK_BYTES: u64 = 16 << 20;
 
 /// A writer for a new blob. Dropping it without [`Ingest::commit`] discards the data.
 #[derive(Debug)]
@@ -74,6 +77,9 @@ impl Write for Ingest {
         }
         let file = self.file.as_mut().expect("the file is there until commit");
         file.write_all(bytes)?;
+        if total / WRITEBACK_BYTES > self.written / WRITEBACK_BYTES {
+            kernel::descriptor::start_writeback(file.as_fd());
+        }
         self.hasher.update(bytes);
         self.written = total;
         Ok(bytes.len())

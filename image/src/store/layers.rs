@@ -8,7 +8,7 @@
 //! `meta.json` records this, and [`stack`](super::stack) then unpacks them together with the lower
 //! layers into `layers/ALG-HEX.c/`, named by chain id.
 
-use crate::layer::compression;
+use crate::layer::compression::{self, Compression};
 use crate::layer::extract::{ExtractError, Extractor, Options, Whiteouts};
 use crate::layer::tar::Reader;
 use crate::layer::{LayerError, RootEntry, TarError};
@@ -356,7 +356,7 @@ impl Store {
             }
             Err(error) => return Err(failed(error)),
         }
-        let (actual, bytes) = plain.finish();
+        let (actual, bytes) = (plain.hasher.map_or(blob.digest, Hasher::finish), plain.read);
         if actual != *diff_id {
             return Err(failed(LayerError::DiffId { expected: diff_id.to_string(), actual: actual.to_string() }));
         }
@@ -374,12 +374,14 @@ impl Store {
         let path = self.layout().blob_path(&blob.digest);
         let file = self.open_blob(&blob.digest)?;
         let packed = Packed { file, done: 0, shown: 0, blob, progress };
-        let (stream, _) = compression::plain(packed).map_err(StoreError::io("read the layer", &path))?;
+        let (stream, compression) = compression::plain(packed).map_err(StoreError::io("read the layer", &path))?;
         let free = sys::free_bytes(self.path()).map_err(StoreError::io("ask for the free space of", self.path()))?;
         let available = free.saturating_sub(DISK_RESERVE_BYTES);
         let ratio = RATIO_FREE_BYTES.max(blob.size.saturating_mul(RATIO_MAX));
         let max = PLAIN_BYTES_MAX.min(available).min(ratio);
-        Ok(Plain { stream, hasher: Hasher::new(diff_id.algorithm()), read: 0, max, exceeded: None })
+        let is_verified = compression == Compression::None && blob.digest == *diff_id;
+        let hasher = (!is_verified).then(|| Hasher::new(diff_id.algorithm()));
+        Ok(Plain { stream, hasher, read: 0, max, exceeded: None })
     }
 }
 
@@ -451,15 +453,17 @@ impl Read for Packed<'_> {
 /// A reader of an uncompressed layer that hashes the data and enforces a size limit.
 pub(crate) struct Plain<'a> {
     stream: Box<dyn Read + Send + 'a>,
-    hasher: Hasher,
+    /// `None` if the blob is the uncompressed layer itself, which the store verified on arrival.
+    hasher: Option<Hasher>,
     read: u64,
     max: u64,
     exceeded: Option<u64>,
 }
 
 impl Plain<'_> {
-    fn finish(self) -> (Digest, u64) {
-        (self.hasher.finish(), self.read)
+    /// Returns `true` if the stream yields the bytes of the verified blob unchanged.
+    pub(crate) fn is_blob(&self) -> bool {
+        self.hasher.is_none()
     }
 }
 
@@ -471,7 +475,9 @@ impl Read for Plain<'_> {
             self.exceeded = Some(self.max);
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, "the uncompressed layer exceeds the size limit"));
         }
-        self.hasher.update(&buffer[..read]);
+        if let Some(hasher) = &mut self.hasher {
+            hasher.update(&buffer[..read]);
+        }
         Ok(read)
     }
 }
@@ -529,5 +535,26 @@ mod tests {
         assert_eq!((found.meta.boot.clone(), read_meta(&layer).boot), (None, None));
         assert_eq!(std::fs::read_dir(&layer.path).unwrap().count(), 3, "tar, index and meta.json");
         assert_eq!(store.layer(&layer.diff_id, Form::Index).unwrap(), Some(found));
+    }
+
+    #[test]
+    fn an_uncompressed_layer_shares_its_file_with_the_blob() {
+        let (_dir, store) = scratch();
+        let manifest = crate::store::testing::image(&store, b"content");
+        let blob = store.record(&manifest, &oci::Platform::host()).unwrap().layers.remove(0);
+        let layer = store.ensure_layer(&blob, &blob.digest, Form::Index, &crate::progress::Silent).unwrap();
+        assert!(layout::same_file(&store.open_blob(&blob.digest).unwrap(), &layer.tar()));
+        assert!(store.verify_blob(&blob.digest).unwrap());
+    }
+
+    #[test]
+    fn a_wrong_diff_id_is_rejected_with_and_without_compression() {
+        let (_dir, store) = scratch();
+        let plain = store.put("x/y", &[0; 1024]).unwrap();
+        let packed = store.put("x/y", &zstd::encode_all(&[0u8; 1024][..], 1).unwrap()).unwrap();
+        for blob in [&plain, &packed] {
+            let error = store.ensure_layer(blob, &packed.digest, Form::Index, &crate::progress::Silent).unwrap_err();
+            assert!(format!("{error:?}").contains("DiffId"), "{error:?}");
+        }
     }
 }

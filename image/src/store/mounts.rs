@@ -5,6 +5,7 @@
 //! unmounts it. `run/layers/.lock` serializes these short updates.
 
 use crate::store::layers::LayerOnDisk;
+use crate::store::rootfs::RootfsRequest;
 use crate::store::{StoreError, label, layout, rootfs};
 use crate::sys;
 use oci::Digest;
@@ -17,7 +18,8 @@ const HELD: &str = ".held";
 
 /// Mounts a layer under `layers` if needed and returns the mount point. It stays mounted at least
 /// until [`release`] is called for container `id`.
-pub(crate) fn hold(layers: &Path, layer: &LayerOnDisk, id: &str) -> Result<PathBuf, StoreError> {
+pub(crate) fn hold(request: &RootfsRequest, layer: &LayerOnDisk) -> Result<PathBuf, StoreError> {
+    let RootfsRequest { layers, id, ephemeral, .. } = request;
     let name = name(&layer.diff_id);
     let target = layers.join(&name);
     let held = layers.join(HELD).join(&name);
@@ -28,24 +30,42 @@ pub(crate) fn hold(layers: &Path, layer: &LayerOnDisk, id: &str) -> Result<PathB
     std::fs::File::create(&hold).map_err(StoreError::io("create", &hold))?;
     sys::create_dirs(&target).map_err(StoreError::io("create", &target))?;
     if !rootfs::is_mount_point(&target)? {
-        mount_index(&layer.index(), &layer.tar(), &target)?;
+        // Unmounting drops the layer's cached pages. A one-off command therefore reads through the
+        // tar's page cache, where its next run finds the data again.
+        let direct = !ephemeral && supports_direct_io(&layer.tar());
+        mount_index(&layer.index(), &layer.tar(), &target, direct)?;
     }
     Ok(target)
 }
 
 /// Mounts the EROFS image `index` with its data in `tar`, without a loop device.
-pub(crate) fn mount_index(index: &Path, tar: &Path, target: &Path) -> Result<(), StoreError> {
-    let mount = open_index(index, tar).map_err(StoreError::errno("mount the layer", index))?;
+pub(crate) fn mount_index(index: &Path, tar: &Path, target: &Path, direct: bool) -> Result<(), StoreError> {
+    let mount = open_index(index, tar, direct).map_err(StoreError::errno("mount the layer", index))?;
     rustix::mount::move_mount(mount.as_fd(), "", rustix::fs::CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
         .map_err(StoreError::errno("mount the layer on", target))
 }
 
 /// Creates a detached mount of an EROFS index.
-pub(crate) fn open_index(index: &Path, tar: &Path) -> Result<std::os::fd::OwnedFd, rustix::io::Errno> {
+///
+/// With `direct`, reads bypass the tar's page cache, so file data is cached once instead of twice.
+pub(crate) fn open_index(index: &Path, tar: &Path, direct: bool) -> Result<std::os::fd::OwnedFd, rustix::io::Errno> {
     let fs = rustix::mount::fsopen("erofs", FsOpenFlags::FSOPEN_CLOEXEC)?;
     rustix::mount::fsconfig_set_string(fs.as_fd(), "source", index)?;
     rustix::mount::fsconfig_set_string(fs.as_fd(), "device", tar)?;
     rustix::mount::fsconfig_set_flag(fs.as_fd(), "ro")?;
+    if direct {
+        // A kernel that rejects the option still mounts the layer.
+        let _ = rustix::mount::fsconfig_set_flag(fs.as_fd(), "directio");
+    }
+
+    /// Returns `true` if `tar` allows direct I/O at the 512-byte offsets where its files begin. Disks
+    /// with 4 KiB sectors do not.
+    fn supports_direct_io(tar: &Path) -> bool {
+        use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+        statx(CWD, tar, AtFlags::empty(), StatxFlags::DIOALIGN).is_ok_and(|stat| {
+            [stat.stx_dio_offset_align, stat.stx_dio_mem_align].iter().all(|alignment| (1..=512).contains(alignment))
+        })
+    }
     if let Some(contexts) = label::Contexts::host() {
         // The index has no SELinux labels, so set one for the whole mount.
         rustix::mount::fsconfig_set_string(fs.as_fd(), "context", &contexts.read_only)?;

@@ -31,6 +31,9 @@ pub struct RootfsRequest {
     pub layers: PathBuf,
     /// SELinux label for all files in the rootfs. `None` keeps the layers' label.
     pub label: Option<String>,
+    /// True for a one-off container whose changes are deleted when it exits. Its changes are never
+    /// flushed to disk.
+    pub ephemeral: bool,
 }
 
 /// The id mapping for an idmapped rootfs.
@@ -124,7 +127,7 @@ fn make(
     }
     sys::create_dirs(&request.dir).map_err(StoreError::io("create", &request.dir))?;
     write_use(store, image, request, &diff_ids, form)?;
-    let stack = stack::make(store, image, &diff_ids, form, (&request.layers, &request.id), progress)?;
+    let stack = stack::make(store, image, &diff_ids, form, request, progress)?;
     let lower = lower_dirs(request, &stack.dirs)?;
     let upper = request.dir.join("upper");
     let work = request.dir.join("work");
@@ -136,8 +139,11 @@ fn make(
         if let Some(label) = label {
             label::settle(&upper, label).map_err(StoreError::io("label", &upper))?;
         }
+        // A volatile mount leaves a marker that makes overlayfs reject the next mount.
+        let marker = work.join("work/incompat");
+        crate::tree::remove_tree(&marker).map_err(StoreError::io("remove", &marker))?;
         match mapping {
-            None => mount_overlay(&lower, (&upper, &work), &request.mount, label)?,
+            None => mount_overlay(&lower, (&upper, &work), request)?,
             Some(mapping) => mount_mapped(&lower, &request.dir, &request.mount, mapping, label)?,
         }
     }
@@ -293,12 +299,8 @@ fn make_upper(upper: &Path, root: Option<RootEntry>) -> Result<(), StoreError> {
 
 /// Mounts overlayfs, adding each layer with `lowerdir+` to avoid the 4096-byte option limit of
 /// mount(2). Falls back to mount(2) on older kernels.
-fn mount_overlay(
-    lower: &[PathBuf],
-    (upper, work): (&Path, &Path),
-    target: &Path,
-    label: Option<&str>,
-) -> Result<(), StoreError> {
+fn mount_overlay(lower: &[PathBuf], (upper, work): (&Path, &Path), request: &RootfsRequest) -> Result<(), StoreError> {
+    let (target, label) = (request.mount.as_path(), request.label.as_deref());
     let step = "mount the layers on";
     let user = !sys::is_host_root();
     let made = (|| {
@@ -312,6 +314,10 @@ fn mount_overlay(
         // Override the host's default: with `index=on`, mounting these directories again fails
         // while the previous mount is still in use.
         rustix::mount::fsconfig_set_string(fs.as_fd(), "index", "off")?;
+        if request.ephemeral {
+            // Without this option, unmounting flushes the whole file system that holds `upper`.
+            rustix::mount::fsconfig_set_flag(fs.as_fd(), "volatile")?;
+        }
         if user {
             rustix::mount::fsconfig_set_flag(fs.as_fd(), "userxattr")?;
         }
@@ -331,7 +337,8 @@ fn mount_overlay(
         )
         .map_err(StoreError::errno(step, target)),
         Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOSYS) => {
-            let escape = |path: &Path| path.display().to_string().replace('\\', "\\\\").replace([':', ','], "\\:");
+            let escape =
+                |path: &Path| path.display().to_string().replace('\\', "\\\\").replace(':', "\\:").replace(',', "\\,");
             let dirs: Vec<String> = lower.iter().map(|dir| escape(dir)).collect();
             let options = format!(
                 "lowerdir={},upperdir={},workdir={},index=off{}{}",

@@ -9,6 +9,7 @@ use crate::layer::extract::{Extractor, Options, Whiteouts};
 use crate::layer::tar::Reader;
 use crate::progress::{Event, Progress};
 use crate::store::layers::{Below, Form, LayerMeta, LayerOnDisk};
+use crate::store::rootfs::RootfsRequest;
 use crate::store::{ImageRecord, Store, StoreError, mounts};
 use crate::sys;
 use oci::Digest;
@@ -17,7 +18,7 @@ use rustix::io::Errno;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
 use std::collections::HashSet;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// An image's layers as directories.
 pub(crate) struct Stack {
@@ -33,7 +34,7 @@ pub(crate) fn make(
     image: &ImageRecord,
     diff_ids: &[Digest],
     form: Form,
-    (layers_dir, id): (&Path, &str),
+    request: &RootfsRequest,
     progress: &dyn Progress,
 ) -> Result<Stack, StoreError> {
     let mut layers = Vec::with_capacity(diff_ids.len());
@@ -48,7 +49,7 @@ pub(crate) fn make(
         let rest = &layers[first..];
         let found = match rest.iter().rposition(|layer| layer.meta.below.needs.is_some()) {
             Some(place) => Found::Needs(place),
-            None => mount((layers_dir, id), merged.as_ref().map(|(_, layer)| layer), rest)?,
+            None => mount(request, merged.as_ref().map(|(_, layer)| layer), rest)?,
         };
         match found {
             Found::Mounted(dirs) => {
@@ -89,11 +90,7 @@ fn merged_already(store: &Store, diff_ids: &[Digest]) -> Result<Option<(usize, L
 }
 
 /// Mounts layers in order, stopping at the first that must be merged with its lower layers.
-fn mount(
-    (layers_dir, id): (&Path, &str),
-    merged: Option<&LayerOnDisk>,
-    layers: &[LayerOnDisk],
-) -> Result<Found, StoreError> {
+fn mount(request: &RootfsRequest, merged: Option<&LayerOnDisk>, layers: &[LayerOnDisk]) -> Result<Found, StoreError> {
     let mut dirs: Vec<PathBuf> = merged.map(LayerOnDisk::tree).into_iter().collect();
     for (place, layer) in layers.iter().enumerate() {
         let has_implied = !layer.meta.below.implied.is_empty();
@@ -101,7 +98,7 @@ fn mount(
             return Ok(Found::Needs(place));
         }
         dirs.push(match layer.meta.form {
-            Form::Index => mounts::hold(layers_dir, layer, id)?,
+            Form::Index => mounts::hold(request, layer)?,
             Form::Directory | Form::Merged => layer.tree(),
         });
     }

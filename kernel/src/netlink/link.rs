@@ -248,7 +248,15 @@ pub fn port_mode(socket: &mut Socket, index: u32, mode: PortMode) -> io::Result<
 
 /// Removes a link by name, if it exists.
 pub fn remove(socket: &mut Socket, name: &str) -> io::Result<()> {
-    let mut b = Buffer::message(RTM_DELLINK, ACK, &info(0, 0, 0));
+    apply_if_present(socket, Buffer::message(RTM_DELLINK, ACK, &info(0, 0, 0)), name)
+}
+
+/// Sets a link down by name. A missing link is not an error.
+pub fn down(socket: &mut Socket, name: &str) -> io::Result<()> {
+    apply_if_present(socket, Buffer::message(RTM_NEWLINK, ACK, &info(0, 0, IFF_UP)), name)
+}
+
+fn apply_if_present(socket: &mut Socket, mut b: Buffer, name: &str) -> io::Result<()> {
     b.text(IFLA_IFNAME, name);
     match apply(socket, &b) {
         Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(()),

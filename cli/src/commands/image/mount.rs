@@ -58,5 +58,6 @@ fn request(global: &Global, dir: &Path) -> Result<RootfsRequest, Error> {
         mount,
         layers: roots.run.join("layers"),
         label: None,
+        ephemeral: false,
     })
 }

@@ -9,10 +9,12 @@ use crate::host::clock::now;
 use crate::time::rfc3339;
 use image::layer::diff::{self, Form};
 use oci::config::History;
-use oci::digest::{Algorithm, Hasher};
 use oci::manifest::{ImageManifest, media};
 use oci::{Descriptor, Digest, Reference};
-use std::io::{self, Write};
+use std::io::{BufWriter, Write};
+
+/// Size of the chunks in which a layer is written and hashed. A chunk fits into the L2 cache.
+const BUFFER_BYTES: usize = 256 * 1024;
 
 /// Options for `commit`.
 #[derive(Debug, Clone, Default)]
@@ -99,17 +101,15 @@ impl Engine {
             ));
         }
         let store = self.images()?.leased();
-        let base = super::images::find(&store, &container.record.image_id, &container.record.config.platform)
-            .map_err(failed)?;
+        let base = super::images::image_of_record(&store, &container.record).map_err(failed)?;
         let mut config = store.config(&base).map_err(failed)?;
         let mut ingest = store.ingest(None, None).map_err(failed)?;
-        let hashed = Hashed { inner: &mut ingest, hasher: Hasher::new(Algorithm::Sha256) };
-        let hashed = if upper.exists() {
-            diff::write(&upper, Form::Changes, hashed).map_err(EngineError::io(step()))?
-        } else {
-            image::layer::write::Writer::new(hashed).finish().map_err(EngineError::io(step()))?
+        let out = BufWriter::with_capacity(BUFFER_BYTES, &mut ingest);
+        let written = match upper.exists() {
+            true => diff::write(&upper, Form::Changes, out),
+            false => image::layer::write::Writer::new(out).finish(),
         };
-        let diff_id = hashed.hasher.finish();
+        written.and_then(|mut out| out.flush()).map_err(EngineError::io(step()))?;
         let (digest, size) = ingest.commit().map_err(failed)?;
         let time = Some(rfc3339(now()));
         let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
@@ -120,7 +120,8 @@ impl Engine {
         }
         config.created.clone_from(&time);
         config.author = text(&options.author);
-        config.rootfs.diff_ids.push(diff_id);
+        // The layer is stored uncompressed, so its digest is also its diff ID.
+        config.rootfs.diff_ids.push(digest);
         config.history.push(History {
             created: time,
             author: text(&options.author),
@@ -143,23 +144,5 @@ impl Engine {
         .map_err(failed)?;
         self.event(&container.record, "commit", &[("imageID", &id.to_string())]);
         Ok(id)
-    }
-}
-
-/// A writer that hashes all bytes it forwards.
-struct Hashed<W> {
-    inner: W,
-    hasher: Hasher,
-}
-
-impl<W: Write> Write for Hashed<W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.inner.write(bytes)?;
-        self.hasher.update(&bytes[..written]);
-        Ok(written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.inner.flush()
     }
 }

@@ -98,9 +98,12 @@ impl Engine {
         let store = self.images()?;
         let step = || format!("create the root file system of {}", record.image);
         let failed = |error| image_error(&step(), error);
-        // Look the image up by id, because its tag may have moved.
-        let image = find(&store, &record.image_id, &record.config.platform).map_err(failed)?;
-        let request = RootfsRequest { label: self.labels(container)?.files, ..self.rootfs_request(container) };
+        let image = image_of_record(&store, record).map_err(failed)?;
+        let request = RootfsRequest {
+            label: self.labels(container)?.files,
+            ephemeral: record.is_ephemeral(),
+            ..self.rootfs_request(container)
+        };
         let plain = || rootfs::prepare(&store, &image, &request, &Silent).map_err(failed);
         let (uids, gids) = self.id_mappings(container)?;
         if uids.is_empty() {
@@ -157,7 +160,7 @@ impl Engine {
         }
         let store = self.images()?;
         let failed = |error| image_error(&format!("hold the image {}", record.image), error);
-        let image = find(&store, &record.image_id, &record.config.platform).map_err(failed)?;
+        let image = image_of_record(&store, record).map_err(failed)?;
         rootfs::claim(&store, &image, &self.rootfs_request_of(&record.id)).map_err(failed)
     }
 
@@ -173,6 +176,7 @@ impl Engine {
             mount: roots.container_run(id).join("rootfs"),
             layers: roots.run.join("layers"),
             label: None,
+            ephemeral: false,
         }
     }
 
@@ -201,7 +205,7 @@ impl Engine {
 }
 
 /// Finds an image by name. A given `platform` must match, even for a single-platform image.
-pub(super) fn find(store: &Store, name: &str, platform: &str) -> Result<ImageRecord, StoreError> {
+fn find(store: &Store, name: &str, platform: &str) -> Result<ImageRecord, StoreError> {
     match platform.parse::<Platform>() {
         Ok(platform) if !name.starts_with("sha256:") => {
             let found = store.find_for(name, &platform)?;
@@ -215,6 +219,17 @@ pub(super) fn find(store: &Store, name: &str, platform: &str) -> Result<ImageRec
             }
         }
         _ => store.find(name),
+    }
+}
+
+/// Finds the image that a container was created from.
+///
+/// Tries its name first, because a lookup by ID reads every manifest in the store. The ID decides
+/// if the name has moved to another image.
+pub(super) fn image_of_record(store: &Store, record: &Record) -> Result<ImageRecord, StoreError> {
+    match find(store, &record.image, &record.config.platform) {
+        Ok(image) if image.id.to_string() == record.image_id => Ok(image),
+        _ => store.find(&record.image_id),
     }
 }
 

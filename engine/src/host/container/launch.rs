@@ -244,8 +244,12 @@ impl Engine {
         let others = crate::host::roots::rootless().is_some() || !self.id_mappings(container)?.0.is_empty();
         let groups = others.then(|| super::prepare::ids_known("gid_map"));
         netns::pin(&file, groups).map_err(EngineError::io("create a network namespace"))?;
-        loopback(&file)?;
-        if let Some(wanted) = usernet::wanted(&config.networks)? {
+        let by_process = usernet::wanted(&config.networks)?;
+        // Attaching to a network brings the loopback interface up as well.
+        if names.is_empty() || by_process.is_some() {
+            loopback(&file)?;
+        }
+        if let Some(wanted) = by_process {
             self.connect_by_process(container, &wanted, &file)?;
             return Ok(Some(file.to_string_lossy().into_owned()));
         }

@@ -96,8 +96,10 @@ impl Engine {
         let mounts = container.record.config.mounts.iter().map(|mount| self.mount(container, rootfs, mount, labels));
         let mounts = mounts.collect::<Result<_, _>>()?;
         self.label_volumes(&container.record)?;
-        let filled = container.data.join(FILLED);
-        fs::write(&filled, "").map_err(EngineError::io(format!("write {}", filled.display())))?;
+        if !container.record.config.mounts.is_empty() {
+            let filled = container.data.join(FILLED);
+            fs::write(&filled, "").map_err(EngineError::io(format!("write {}", filled.display())))?;
+        }
         Ok(mounts)
     }
 

@@ -65,7 +65,12 @@ impl Engine {
         attachments.retain(|attachment| !crate::network::usernet::is_one(attachment));
         let mut left = Vec::new();
         for attachment in &attachments {
-            if let Err(error) = networks.detach(attachment) {
+            let detached = if container.record.is_ephemeral() {
+                networks.abandon(attachment)
+            } else {
+                networks.detach(attachment)
+            };
+            if let Err(error) = detached {
                 keep(Err(error.into()));
                 left.push(attachment.clone());
             }
@@ -126,11 +131,10 @@ impl Engine {
         if locked.is_active() {
             return Ok(());
         }
-        let given_back = self.release_resources(&locked.container);
         if locked.container.record.config.remove && locked.container.state.status == Status::Exited {
             return self.remove_locked(locked, true);
         }
-        given_back
+        self.release_resources(&locked.container)
     }
 
     /// Removes a container. `force` kills it if it is running; `volumes` also removes its anonymous
@@ -232,9 +236,8 @@ impl Engine {
         let mount = Path::new("/sys/fs/cgroup");
         let hierarchies = fs::read_dir(mount).into_iter().flatten().flatten().map(|entry| entry.path());
         for hierarchy in hierarchies.chain([mount.to_owned()]) {
-            let mut folder = hierarchy.join(own);
-            // Remove `shoal/HASH`, then `shoal`, which other engine roots may still use.
-            while folder != hierarchy && fs::remove_dir(&folder).is_ok() && folder.pop() {}
+            // The top-level `shoal` cgroup stays, like Docker's `docker`: all roots share it.
+            fs::remove_dir(hierarchy.join(own)).ok();
         }
     }
 
@@ -314,9 +317,10 @@ fn remove_folder(folder: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
-    if meta.is_dir() {
-        unmount_below(folder, meta.dev(), 2)?;
+    if !meta.is_dir() {
+        return crate::host::network::absent(fs::remove_file(folder)).map(drop);
     }
+    unmount_below(folder, meta.dev(), 2)?;
     remove_tree(folder)
 }
 

@@ -31,6 +31,9 @@ use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::path::Path;
 
+/// A function that stops all traffic through the named link.
+type CutLink = fn(&mut Socket, &str) -> io::Result<()>;
+
 impl Networks {
     /// Connects a container's namespace to a network and sets up addresses, routes, DNS names and
     /// published ports.
@@ -218,6 +221,18 @@ impl Networks {
 
     /// Removes an attachment. Idempotent. Continues after a failure and returns the first error.
     pub fn detach(&self, attachment: &Attachment) -> Result<(), Error> {
+        self.detach_with(attachment, link::remove)
+    }
+
+    /// Detaches a container whose network namespace is about to be destroyed.
+    ///
+    /// The veth pair is only set down, and the kernel deletes it with the namespace. Deleting it
+    /// here would block for about 30 ms while the kernel waits for RCU callbacks.
+    pub fn abandon(&self, attachment: &Attachment) -> Result<(), Error> {
+        self.detach_with(attachment, link::down)
+    }
+
+    fn detach_with(&self, attachment: &Attachment, cut: CutLink) -> Result<(), Error> {
         let run = self.run_folder(&attachment.network_id);
         let members = run.join("members");
         let member = members.join(format!("{}.json", attachment.container));
@@ -225,7 +240,7 @@ impl Networks {
         let _ = fs::remove_file(members.join(format!(".{}", attachment.container)));
         let unlinked = self.undo(|| {
             let unpublished = self.unpublish(attachment, &attachment.ports);
-            let unlinked = self.unlink(attachment);
+            let unlinked = self.unlink(attachment, cut);
             unpublished.and(unlinked)
         });
         let withdrawn = absent(fs::remove_file(&member)).map(|_| ()).step(|| format!("remove {}", member.display()));
@@ -254,12 +269,12 @@ impl Networks {
         });
     }
 
-    fn unlink(&self, attachment: &Attachment) -> Result<(), Error> {
+    fn unlink(&self, attachment: &Attachment, cut: CutLink) -> Result<(), Error> {
         if attachment.host_interface.is_empty() {
             return Ok(());
         }
         Socket::open(Family::Route)
-            .and_then(|mut socket| link::remove(&mut socket, &attachment.host_interface))
+            .and_then(|mut socket| cut(&mut socket, &attachment.host_interface))
             .step(|| format!("remove link {}", attachment.host_interface))
     }
 

@@ -7,7 +7,7 @@ use crate::network::plan;
 use ipnet::IpNet;
 use nix::fcntl::{Flock, FlockArg};
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -87,17 +87,19 @@ impl Leases {
         let family = if subnet.addr().is_ipv4() { "last4" } else { "last6" };
         let hint = self.folder.with_file_name(family);
         let last = fs::read_to_string(&hint).ok().and_then(|text| text.trim().parse().ok());
-        let candidates: Vec<IpAddr> = plan::candidates(subnet, range, reserved, last).collect();
-        for address in &candidates {
-            if self.link(draft, *address)? {
+        let candidates = || plan::candidates(subnet, range, reserved.clone(), last);
+        for address in candidates() {
+            if self.link(draft, address)? {
                 // This file is only a hint. A race between writers just costs a few extra attempts.
-                fs::write(&hint, address.to_string())?;
-                return Ok(*address);
+                // Overwrite it in place, because ext4 flushes a truncated file when it is closed.
+                let mut file = File::options().write(true).create(true).truncate(false).open(&hint)?;
+                file.write_all(format!("{address:<45}").as_bytes())?;
+                return Ok(address);
             }
         }
-        for address in &candidates {
-            if self.reclaim(draft, container, *address)? {
-                return Ok(*address);
+        for address in candidates() {
+            if self.reclaim(draft, container, address)? {
+                return Ok(address);
             }
         }
         Err(Refusal::Exhausted)
