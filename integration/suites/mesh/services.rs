@@ -188,6 +188,8 @@ fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
     };
     stands("paused");
     assert_eq!(version(&mesh, 8085), "one");
+    let _ = first.shoal(["service", "update", "--rollback", "--dry-run", "web"]).ok();
+    assert_eq!(rollout(&mesh, "web"), "paused", "a dry run must not roll back");
     let _ = mesh.nodes[1].shoal(["service", "rollback", "web", "--wait"]).deadline(SLOW).ok();
     stands("rollback_completed");
     eventually("all three run again", PATIENCE, || {

@@ -172,7 +172,7 @@ pub const ROUTES: &[Route] = &[
         Op::ServiceRollback,
         Operator,
         "Roll a service back to its previous spec",
-        &[],
+        &["dry_run"],
     ),
     route(
         "POST",

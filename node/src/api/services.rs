@@ -260,6 +260,10 @@ pub(super) async fn rollback(context: &Context, call: &Call) -> Answer {
     }
     let row = rolled_back(&before, context.clock.unix_ms());
     let service = row.spec.clone().accept().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
+    if call.flag("dry_run") {
+        let look = move |core: &Core, now: Ms| view(core, &row, &service, now);
+        return Ok(json(200, &context.handle.look(look).await.ok_or_else(Problem::ending)?));
+    }
     let change = Change { before: &before, row: &row, service: &service };
     commit(context, call, change, Some(RolloutState::RollbackStarted), Vec::new()).await
 }

@@ -163,10 +163,15 @@ pub(crate) struct Rm {
 /// Updates a service.
 pub(crate) fn update(global: &Global, update: Update) -> Result<ExitCode, Error> {
     let client = Client::new(global, &update.at)?;
+    let path = format!("/v1/services/{}", encode(&update.service));
+    if update.rollback && update.dry_run {
+        let view: ServiceView = client.send("POST", &format!("{path}/rollback?dry_run=1"), &[])?.json()?;
+        print_document(Form::Json, &view.service.spec)?;
+        return Ok(ExitCode::SUCCESS);
+    }
     if update.rollback {
         return roll_back(&client, &update.service, &update.wait);
     }
-    let path = format!("/v1/services/{}", encode(&update.service));
     let give_up = |query: &str| -> Result<ServiceView, Error> {
         client.send("POST", &format!("{path}/new-volumes{query}"), &[])?.json()
     };
