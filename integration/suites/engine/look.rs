@@ -171,6 +171,7 @@ fn system_df_reports_and_prune_reclaims_space() {
     assert_eq!(place.ok("volume ls -q"), "");
     assert_eq!(place.ok("ps -aq"), "");
     assert!(!place.ok("network ls").contains("unused"));
+    place.refused("image prune -a", 1, "not confirmed");
     assert!(place.ok("images").contains("localhost/bb"), "a tagged image stays");
     let _ = place.ok("system prune -a -f");
     assert!(!place.ok("images").contains("localhost/bb"));

@@ -2,9 +2,9 @@
 
 use super::list::Filters;
 use crate::commands::Global;
+use crate::commands::engine::container::confirmed;
 use crate::error::Error;
 use oci::quantity::show_total;
-use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 
 /// Remove unused images
@@ -24,15 +24,9 @@ pub(crate) struct PruneArgs {
 pub(crate) fn prune(global: &Global, args: &PruneArgs) -> Result<ExitCode, Error> {
     let store = super::open_store(global)?;
     let filters = Filters::parse(&store, &args.filter)?;
-    if !args.force && std::io::stdin().is_terminal() {
-        let what = if args.all { "all images without a container" } else { "all images without a name" };
-        eprint!("This will remove {what}. Continue? [y/N] ");
-        std::io::stderr().flush()?;
-        let mut answer = String::new();
-        std::io::stdin().read_line(&mut answer)?;
-        if !answer.trim().eq_ignore_ascii_case("y") {
-            return Ok(ExitCode::SUCCESS);
-        }
+    let what = if args.all { "all images without a container" } else { "all images without a name" };
+    if !args.force && !confirmed(&format!("This will remove {what}."))? {
+        return Ok(ExitCode::SUCCESS);
     }
     let freed = remove_unused(&store, args.all, &filters)?;
     println!("Total reclaimed space: {}", show_total(freed));
