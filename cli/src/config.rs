@@ -151,7 +151,7 @@ fn end_of_verb(words: &[OsString], depth: usize) -> Option<usize> {
         at += 1;
         match word {
             // Skip the flag's value.
-            "--root" => at += 1,
+            flag if crate::words::GLOBAL.contains(&flag) => at += 1,
             flag if flag.starts_with('-') => {}
             _ => left -= 1,
         }
@@ -230,6 +230,7 @@ mod tests {
             given("shoal --root /x run --log-opt a=b --shm-size 2g image"),
             "--root /x run --init --log-opt a=b --shm-size 2g image"
         );
+        assert_eq!(given("shoal --log-level info run image"), format!("--log-level info run {all} image"));
         assert_eq!(given("shoal create image"), "create image");
     }
 

@@ -8,7 +8,7 @@ use clap::{Arg, ArgAction, Command};
 use std::ffi::OsString;
 
 /// Global flags, all of which take a value.
-const GLOBAL: [&str; 3] = ["--root", "--log-level", "--log-format"];
+pub(crate) const GLOBAL: [&str; 3] = ["--root", "--log-level", "--log-format"];
 
 /// Returns the arguments that are not flags, starting with the command names. Only the values of
 /// [`GLOBAL`] flags are skipped.
