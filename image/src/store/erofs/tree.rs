@@ -321,10 +321,11 @@ impl Tree {
         };
         self.last = None;
         self.nodes[parent].links -= 1;
-        self.nodes[id].links = 0;
         for (name, child) in children {
             self.unlink(id, &name, child);
         }
+        // Clear the count last, because unlinking a subdirectory decrements it.
+        self.nodes[id].links = 0;
     }
 
     /// Returns the paths of directories that have no tar entry of their own.
@@ -430,6 +431,13 @@ mod tests {
         }
         let implied = tree.implied();
         assert_eq!(implied, [b"a".to_vec(), b"a/b/new".to_vec()]);
+    }
+
+    #[test]
+    fn replacing_a_directory_unlinks_its_subdirectories() {
+        let tree = tree(["a/", "a/b/", "a"].map(str::to_owned)).unwrap();
+        let links: Vec<u32> = tree.nodes.iter().map(|node| node.links).collect();
+        assert_eq!(links, [2, 0, 0, 1]);
     }
 
     #[test]
