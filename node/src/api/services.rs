@@ -219,6 +219,12 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
     if let Some(field) = unknown(&spec.extra, &before.spec.extra).or(template) {
         return Err(Problem::new(422, "refused", format!("{field}: this version of shoal does not know the field")));
     }
+    // Reject only unsupported fields that this update adds. A newer node may have set the others.
+    let stored = before.spec.template.container.unsupported_in_services();
+    let unsupported = spec.template.container.unsupported_in_services();
+    if let Some(field) = unsupported.into_iter().find(|field| !stored.contains(field)) {
+        return Err(Problem::new(422, "refused", format!("{field}: not supported in services")));
+    }
     if spec.template != before.spec.template {
         spec.check_placeholders().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
     }

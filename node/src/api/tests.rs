@@ -146,6 +146,15 @@ async fn rollback_after_scaling_restores_the_previous_template() {
 }
 
 #[tokio::test]
+async fn update_rejects_a_field_that_services_do_not_support() {
+    let bench = Bench::start().await;
+    let mut web = spec("a:1", 1);
+    services::create(&bench.context, &bench.call(&[], &web)).await.unwrap();
+    web.template.container.privileged = true;
+    assert!(services::update(&bench.context, &bench.call(&[("name", "web")], &web)).await.is_err());
+}
+
+#[tokio::test]
 async fn a_service_whose_row_is_not_understood_can_be_removed() {
     let bench = Bench::start().await;
     let row = serde_json::json!({
