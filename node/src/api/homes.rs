@@ -60,8 +60,10 @@ pub(super) async fn give_up(context: &Context, call: &Call) -> Answer {
         let written = soon(context, async move { mesh.put_if(Some(actor), key, body, stands).await }).await?;
         view.durability = Some(word(written.durability));
     }
-    for warning in &view.warnings {
-        journal::fault("volume", Subject::Volume(&name), warning);
+    if !call.flag("dry_run") {
+        for warning in &view.warnings {
+            journal::fault("volume", Subject::Volume(&name), warning);
+        }
     }
     Ok(json(200, &view))
 }

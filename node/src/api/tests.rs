@@ -155,6 +155,27 @@ async fn update_rejects_a_field_that_services_do_not_support() {
 }
 
 #[tokio::test]
+async fn dry_run_of_giving_up_a_volume_is_not_journaled() {
+    use tracing::instrument::WithSubscriber as _;
+    use tracing_subscriber::layer::SubscriberExt as _;
+
+    let bench = Bench::start().await;
+    // The volume is on a node that is not a member.
+    let home = serde_json::json!({"v": 1, "volume": "data", "slot": 0, "node": "0123456789abcdef", "since_ms": 0});
+    bench.context.mesh.put(Key::global(Table::VOLUME_HOME, "data/0"), RowBody::json(&home).unwrap()).await.unwrap();
+    let mut web = spec("a:1", 1);
+    let mount = r#"{"kind": "volume", "source": "data", "target": "/data"}"#;
+    web.template.container.mounts.push(serde_json::from_str(mount).unwrap());
+    services::create(&bench.context, &bench.call(&[], &web)).await.unwrap();
+    let mut call = bench.call(&[("name", "web")], &());
+    call.query.insert("dry_run".to_owned(), "1".to_owned());
+    bench.eventually(async || homes::give_up(&bench.context, &call).await.is_ok()).await;
+    let log = tracing_subscriber::registry().with(bench.context.journal.layer());
+    homes::give_up(&bench.context, &call).with_subscriber(log).await.unwrap();
+    assert_eq!(bench.context.journal.next(), 1, "the journal must stay empty");
+}
+
+#[tokio::test]
 async fn a_service_whose_row_is_not_understood_can_be_removed() {
     let bench = Bench::start().await;
     let row = serde_json::json!({
