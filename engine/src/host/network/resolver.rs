@@ -376,7 +376,7 @@ impl Server {
         redirect::install(folder, &redirects)?;
         let shared = Arc::new(Shared { config: config.clone(), names: RwLock::new(names) });
         let random = crate::host::clock::now() | 1;
-        let (forwarder, kept) = (Forwarder::new(config.listen.clone(), random), folder.join(KEPT));
+        let (forwarder, kept) = (Forwarder::new(config.listen.clone()), folder.join(KEPT));
         Ok(Self { shared, watch, udp, tcp, forwarder, random, kept })
     }
 

@@ -7,6 +7,7 @@ use crate::network::dns::{self, Code, Query};
 use crate::network::resolv;
 use std::collections::HashMap;
 use std::fs;
+use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -61,7 +62,9 @@ pub(super) struct Forwarder {
     pending: HashMap<(usize, u16), Pending>,
     host: Vec<SocketAddr>,
     host_stamp: Option<SystemTime>,
-    random: u64,
+    /// Secret key of [`Forwarder::next_random`], seeded by the kernel.
+    key: RandomState,
+    counter: u64,
 }
 
 /// The host's list of servers.
@@ -80,14 +83,15 @@ pub(super) fn host_servers(own: &[IpAddr]) -> Vec<SocketAddr> {
 }
 
 impl Forwarder {
-    pub(super) fn new(own: Vec<IpAddr>, random: u64) -> Self {
+    pub(super) fn new(own: Vec<IpAddr>) -> Self {
         Self {
             own,
             slots: Vec::new(),
             pending: HashMap::new(),
             host: Vec::new(),
             host_stamp: None,
-            random: random.rotate_left(17) | 1,
+            key: RandomState::new(),
+            counter: 0,
         }
     }
 
@@ -168,11 +172,10 @@ impl Forwarder {
         fail(&pending.question, listeners);
     }
 
+    /// Returns a keyed hash of a counter, so that observed query ids do not reveal later ones.
     fn next_random(&mut self) -> u64 {
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
-        self.random
+        self.counter += 1;
+        self.key.hash_one(self.counter)
     }
 
     fn free_id(&mut self, at: usize) -> Option<u16> {
@@ -286,6 +289,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn query_ids_differ_between_queries_and_forwarders() {
+        let ids = |forwarder: &mut Forwarder| [0; 8].map(|at| forwarder.free_id(at));
+        let mut forwarder = Forwarder::new(Vec::new());
+        let first = ids(&mut forwarder);
+        assert_ne!(first, ids(&mut forwarder));
+        assert_ne!(first, ids(&mut Forwarder::new(Vec::new())));
+    }
+
+    #[test]
     fn only_a_matching_reply_is_accepted() {
         let question = dns::query(7, "Example.org", 1);
         let mut reply = dns::query(9, "example.ORG", 1);
@@ -309,7 +321,7 @@ mod tests {
         }
         let listeners = [UdpSocket::bind("127.0.0.1:0").expect("loopback")];
         let message = dns::query(7, "db", 1);
-        let mut forwarder = Forwarder::new(Vec::new(), 5);
+        let mut forwarder = Forwarder::new(Vec::new());
         let mut buffer = [0; 512];
         const NXDOMAIN: u8 = 3;
         for (code, from_server) in [(0, true), (NXDOMAIN, false)] {
@@ -340,7 +352,7 @@ mod tests {
         let silent: IpAddr = "127.91.0.54".parse().expect("an address");
         let Ok(_server) = UdpSocket::bind((silent, 53)) else { return };
         let message = dns::query(7, "example.org", 1);
-        let mut forwarder = Forwarder::new(Vec::new(), 5);
+        let mut forwarder = Forwarder::new(Vec::new());
         let listeners = [UdpSocket::bind("127.0.0.1:0").expect("loopback")];
         let mut ask = |client: &UdpSocket| {
             let client = client.local_addr().expect("bound");
@@ -369,7 +381,7 @@ mod tests {
             fallback: None,
         };
         let own: IpAddr = "127.0.0.1".parse().expect("an address");
-        let mut forwarder = Forwarder::new(vec![own], 5);
+        let mut forwarder = Forwarder::new(vec![own]);
         let listeners = [listener];
         forwarder.send(question(), &[own], &listeners);
         let mut buffer = [0; 512];
