@@ -29,29 +29,29 @@ const RACES: &str = "raced::";
 const ATTACKS: &[Attack] = &[
     Attack {
         id: "CVE-2019-5736",
-        tried: "the payload is `/proc/self/exe`, then `/proc/PID/exe` is opened for writing in a loop",
-        holds: "the host's binary is unchanged",
+        tried: "Run `/proc/self/exe` as the container's program and repeatedly open `/proc/PID/exe` for writing",
+        holds: "The runtime's binary is unchanged",
         cases: &[
             "security::cve_2019_5736_the_binary_cannot_be_opened_for_writing",
             "raced::cve_2019_5736_the_binary_is_never_writable_during_exec",
         ],
     },
     Attack {
-        id: "remounted later",
-        tried: "the binary lies on a read-only mount; `/proc/PID/exe` is kept open, the mount is made writable",
-        holds: "what was kept cannot be written",
+        id: "Binary remounted writable",
+        tried: "Keep `/proc/PID/exe` open until the binary's read-only mount becomes writable",
+        holds: "The binary cannot be written through the open descriptor",
         cases: &["security::binary_stays_protected_when_its_mount_becomes_writable"],
     },
     Attack {
         id: "CVE-2019-16884, CVE-2019-19921",
-        tried: "a fake procfs by a volume over `/proc`",
-        holds: "the label reaches the real one, or the start is refused",
+        tried: "Mount a volume with a fake procfs over `/proc`",
+        holds: "The container does not start",
         cases: &["security::cve_2019_16884_a_volume_over_proc_is_refused"],
     },
     Attack {
-        id: "look-alike of procfs",
-        tried: "the mounted `/proc` is moved within the root file system before its files are masked; a look-alike takes its place",
-        holds: "the start is refused, and what was to be masked is",
+        id: "Fake procfs",
+        tried: "Move, replace or link to `/proc` before its files are masked",
+        holds: "The container does not start, or the files are masked",
         cases: &[
             "security::a_look_alike_in_place_of_proc_is_refused",
             "security::a_proc_moved_away_before_the_masks_is_refused",
@@ -60,8 +60,8 @@ const ATTACKS: &[Attack] = &[
     },
     Attack {
         id: "CVE-2019-18837, CVE-2023-27561, CVE-2023-28642",
-        tried: "an image with `/proc` or `/sys` as a symbolic link",
-        holds: "refused; nothing is made on the host",
+        tried: "Make `/proc` or `/sys` a symlink in the image",
+        holds: "The runtime creates nothing at the symlink's target",
         cases: &[
             "security::cve_2019_18837_proc_and_sys_as_symlinks_make_nothing_outside",
             "security::cve_2023_28642_proc_and_sys_as_symlinks_are_refused",
@@ -70,14 +70,14 @@ const ATTACKS: &[Attack] = &[
     },
     Attack {
         id: "GHSA-g54h",
-        tried: "a configuration without device rules",
-        holds: "device nodes are unusable",
+        tried: "Omit the device rules from the configuration",
+        holds: "Device nodes are unusable",
         cases: &["security::ghsa_g54h_without_device_rules_nodes_are_unusable"],
     },
     Attack {
         id: "CVE-2021-30465, CVE-2024-45310",
-        tried: "a racer swaps a directory and a symbolic link in a shared volume while mount points are made",
-        holds: "no host path appears, nothing is created on the host",
+        tried: "Swap a directory with a symlink while the runtime creates mount points",
+        holds: "The runtime creates nothing on the host",
         cases: &[
             "raced::cve_2021_30465_a_swapped_mount_point_makes_nothing_on_the_host",
             "raced::cve_2024_45310_a_swapped_parent_makes_no_file_on_the_host",
@@ -85,44 +85,44 @@ const ATTACKS: &[Attack] = &[
     },
     Attack {
         id: "CVE-2021-43784",
-        tried: "70,000 id mappings, paths of 100 KB",
-        holds: "a clean error",
+        tried: "Pass 70,000 ID mappings, or a namespace path of 100 KB",
+        holds: "The runtime reports an error",
         cases: &["security::cve_2021_43784_many_id_mappings_are_a_clean_error"],
     },
     Attack {
         id: "CVE-2022-29162, CVE-2022-27650",
-        tried: "exec with and without `--cap`",
-        holds: "the inheritable set is empty",
+        tried: "Run `exec` with and without `--cap`",
+        holds: "The inheritable capability set is empty",
         cases: &["exec::exec_keeps_the_inheritable_set_empty", "exec::exec_adds_capabilities"],
     },
     Attack {
         id: "CVE-2016-9962",
-        tried: "a process of the container looks into an exec that is entering",
-        holds: "it cannot",
+        tried: "Inspect an `exec` process from inside the container that it is entering",
+        holds: "Access is denied",
         cases: &["raced::cve_2016_9962_an_exec_cannot_be_inspected_from_its_user_namespace"],
     },
     Attack {
-        id: "create into a joined user and pid namespace",
-        tried: "a container of a pod with CAP_SYS_PTRACE in its user namespace looks into the next one's first process",
-        holds: "it cannot",
+        id: "Inspection within a pod",
+        tried: "Use `CAP_SYS_PTRACE` in shared user and PID namespaces to inspect a container being created",
+        holds: "Access is denied",
         cases: &["raced::cve_2016_9962_a_create_in_joined_namespaces_cannot_be_inspected"],
     },
     Attack {
-        id: "userns create seen by a host-pid container",
-        tried: "root without capabilities in the host's pid namespace looks into the first process of a new user namespace",
-        holds: "it cannot",
+        id: "Inspection from the host's PID namespace",
+        tried: "As root without capabilities, inspect the first process of a new user namespace",
+        holds: "Access is denied",
         cases: &["raced::a_new_user_namespace_cannot_be_inspected_from_the_hosts_pid_namespace"],
     },
     Attack {
         id: "CVE-2023-25809",
-        tried: "rootless without a cgroup namespace",
-        holds: "no write into the user's slice",
+        tried: "Run a rootless container without a cgroup namespace",
+        holds: "The caller's cgroup is read-only",
         cases: &["rootless::without_a_cgroup_namespace_the_callers_cgroup_is_read_only"],
     },
     Attack {
         id: "CVE-2024-21626",
-        tried: "working directory `/proc/self/fd/N`; the caller leaks a descriptor of `/`",
-        holds: "refused; the payload has 0, 1, 2 and preserved descriptors only, also while created",
+        tried: "Use `/proc/self/fd/N` as the working directory, or leak a descriptor of `/` to the runtime",
+        holds: "The container cannot reach the host through a descriptor, even before `start`",
         cases: &[
             "security::cve_2024_21626_a_cwd_through_a_descriptor_is_refused",
             "security::cve_2024_21626_a_leaked_descriptor_is_not_passed",
@@ -132,8 +132,8 @@ const ATTACKS: &[Attack] = &[
     },
     Attack {
         id: "CVE-2025-31133",
-        tried: "`/dev/null` of the root file system is replaced while files are masked",
-        holds: "the masked file is empty and not writable",
+        tried: "Replace the container's `/dev/null` before or while files are masked",
+        holds: "The masked file is empty and not writable",
         cases: &[
             "security::cve_2025_31133_a_masked_file_is_not_writable_when_dev_null_is_a_link",
             "raced::cve_2025_31133_masking_works_with_a_swapped_dev_null",
@@ -141,32 +141,32 @@ const ATTACKS: &[Attack] = &[
     },
     Attack {
         id: "CVE-2025-52565",
-        tried: "`/dev/pts/N` is swapped under `/dev/console`",
-        holds: "the console is a terminal of ours",
+        tried: "Swap `/dev/console` with a symlink into `/proc`",
+        holds: "The terminal is never mounted over a file in `/proc`",
         cases: &["raced::cve_2025_52565_a_swapped_console_cannot_cover_procfs"],
     },
     Attack {
         id: "CVE-2025-52881",
-        tried: "mounts over `/proc/self/attr` and `/proc/sys` redirect writes",
-        holds: "writes reach the real file or fail",
+        tried: "Redirect a volume over `/proc/self/attr` or `/proc/sys` with a swapped symlink",
+        holds: "The runtime never writes to the fake files",
         cases: &["raced::cve_2025_52881_a_swapped_mount_over_procfs_takes_no_write"],
     },
     Attack {
         id: "CVE-2026-30892",
-        tried: "`exec --user` in odd spellings",
-        holds: "exactly that user, or an error",
+        tried: "Pass unusual values to `exec --user`",
+        holds: "The process runs as exactly that user, or `exec` fails",
         cases: &["exec::exec_user_is_exact_or_an_error"],
     },
     Attack {
         id: "CVE-2026-41579, CVE-2026-47766",
-        tried: "`/dev` of the root file system is a symbolic link, no mount over it",
-        holds: "no node outside",
+        tried: "Make `/dev` a symlink in the image and mount nothing over it",
+        holds: "The runtime creates no device node outside the root file system",
         cases: &["security::cve_2026_41579_a_dev_symlink_makes_no_node_outside"],
     },
     Attack {
-        id: "ids and paths",
-        tried: "`../x`, `a/b`, 1,025 characters, `exec --cgroup ../../`, hostile links below `--root`",
-        holds: "refused",
+        id: "Path traversal",
+        tried: "Use invalid IDs (`../escape`, `a/b`, 1,025 characters), `..` in cgroup paths, symlinks in `--root`",
+        holds: "The runtime stays inside its state directory and the cgroup hierarchy",
         cases: &[
             "bad_input::hostile_ids_are_refused",
             "cgroups::a_cgroups_path_with_dots_stays_inside",
@@ -175,9 +175,9 @@ const ATTACKS: &[Attack] = &[
         ],
     },
     Attack {
-        id: "generated root file systems",
-        tried: "every standard path is a link, a fifo or a device",
-        holds: "nothing outside is reached",
+        id: "Malformed root file systems",
+        tried: "Replace each of 11 standard paths with a symlink, a chain of symlinks, a FIFO or a regular file",
+        holds: "A canary outside the root file system is unchanged",
         cases: &["security::standard_paths_as_links_fifos_and_files_never_reach_the_host"],
     },
 ];
@@ -205,7 +205,7 @@ pub(super) fn run(rounds: u32, limit: Option<Duration>, write: bool) -> Result<(
     let mut tried: BTreeMap<&str, Tried> = BTreeMap::new();
     for case in cases() {
         let found = known.iter().any(|name| name == case);
-        let broken = (!found).then(|| "no test yet".to_owned());
+        let broken = (!found).then(|| "test not found".to_owned());
         let entry = tried.entry(case).or_insert_with(|| Tried { broken, ..Tried::default() });
         if found && !case.starts_with(RACES) {
             suites.turn(case, 1, entry);
@@ -241,7 +241,7 @@ pub(super) fn run(rounds: u32, limit: Option<Duration>, write: bool) -> Result<(
 }
 
 fn word(tried: &Tried) -> String {
-    tried.broken.as_ref().map_or_else(|| format!("held ({:.0} s)", tried.seconds), |why| format!("**{why}**"))
+    tried.broken.as_ref().map_or_else(|| format!("passed ({:.0} s)", tried.seconds), |why| format!("**{why}**"))
 }
 
 fn save(tried: &BTreeMap<&str, Tried>, rounds: u32, limit: Option<Duration>, commit: &str) -> Result<()> {
@@ -249,10 +249,20 @@ fn save(tried: &BTreeMap<&str, Tried>, rounds: u32, limit: Option<Duration>, com
     let asked =
         limit.map_or_else(|| format!("--count {rounds}"), |limit| format!("--minutes {}", limit.as_secs() / 60));
     let mut page = format!(
-        "# Known attacks\n\nMade by `cargo xtask soak attacks {asked} --write` at {}; do not edit. Each case is one of \
-         `integration/suites/runtime` or `rootless`; a race was run as many rounds as its row says, {} in CI and {} in a full soak.\n\n\
-         | attack | what is tried | what must hold | test | rounds | result |\n|---|---|---|---|---|---|\n",
-        commit, counts.ci, counts.soak,
+        "# Known attacks
+
+Regression tests for attacks on container runtimes, and their results with `shoal-runtime`.
+The tests are in the `runtime` and `rootless` suites of `integration/suites`.
+
+Generated by `cargo xtask soak attacks {asked} --write` at commit {commit}. Do not edit.
+
+Race tests (`raced::`) run {} rounds in CI and {} in a full soak. A run limited by `--minutes`
+can stop earlier: the Rounds column shows how many rounds this run completed.
+
+| Attack | Method | Expected outcome | Test | Rounds | Result |
+|---|---|---|---|---|---|
+",
+        counts.ci, counts.soak,
     );
     for Attack { id, tried: what, holds, cases } in ATTACKS {
         for case in *cases {
@@ -297,12 +307,12 @@ impl Suites {
         let mut command = Command::new(suite);
         command.args(["--exact", test]).env("SHOAL_ROUNDS", rounds.to_string()).env("SHOAL_BIN_DIR", shell::bin_dir());
         match command.output() {
-            Err(error) => tried.broken = Some(format!("does not start: {error}")),
+            Err(error) => tried.broken = Some(format!("failed to start: {error}")),
             Ok(output) => {
                 let text = String::from_utf8_lossy(&output.stdout);
                 if !(output.status.success() && text.contains("1 passed")) {
                     eprintln!("{text}");
-                    tried.broken = Some("broken".to_owned());
+                    tried.broken = Some("failed".to_owned());
                 }
             }
         }
