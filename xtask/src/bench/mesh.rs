@@ -40,12 +40,12 @@ const KEYS: usize = 5_000;
 const WRITERS: usize = 64;
 /// Goals that this benchmark does not measure, and where they are covered instead.
 const ELSEWHERE: [(&str, &str); 6] = [
-    ("g9_reservations_a_second", "no containers in this rig; the placer's own speed is below"),
-    ("g11_duplicates", "no containers in this rig; `cargo xtask sim --services --seeds N` counts none after quiet"),
-    ("g12_node_killed_to_routed", "no containers in this rig: cargo xtask soak kills"),
-    ("g13_names_and_replicas_after_a_heal", "no containers in this rig: the suite `mesh` times both"),
-    ("g17_messages_of_a_new_table", "one build in this rig; p2p's test of a newer build among older ones counts none"),
-    ("g20_bytes_of_an_operation", "the simulator's suite holds the bound: a_single_operation_causes_no_message_storm"),
+    ("g9_reservations_a_second", "needs containers; `cargo xtask sim --figures` measures placement alone"),
+    ("g11_duplicates", "needs containers; checked by `cargo xtask sim --services --seeds N`"),
+    ("g12_node_killed_to_routed", "needs containers; measured by `cargo xtask soak kills`"),
+    ("g13_names_and_replicas_after_a_heal", "needs containers; measured by the `mesh` test suite"),
+    ("g17_messages_of_a_new_table", "see the test older_nodes_forward_rows_of_a_newer_version_unchanged"),
+    ("g20_bytes_of_an_operation", "see the simulator test a_single_operation_causes_no_message_storm"),
 ];
 
 /// Runs the benchmark on `--nodes N` nodes (default 50).
@@ -65,7 +65,7 @@ fn measure(args: &[String], figures: &mut Figures) -> Result<()> {
     let count = super::value(args, "--nodes");
     let count: usize = count.map_or(Ok(50), |text| text.parse().map_err(|_| format!("--nodes {text:?}")))?;
     if !(5..=200).contains(&count) {
-        return Err("--nodes takes 5 to 200".into());
+        return Err("--nodes must be between 5 and 200".into());
     }
     let has = |flag: &str| args.iter().any(|arg| arg == flag);
     let began = Instant::now();
@@ -81,12 +81,12 @@ fn measure(args: &[String], figures: &mut Figures) -> Result<()> {
     eviction(&rig, figures)?;
     rig.end_nodes();
     let name = format!("g1_death_known_p99_ms_{count}");
-    match if has("--no-serf") { Err("it was left out (--no-serf)".into()) } else { serf::deaths(&rig, DEATHS) } {
+    match if has("--no-serf") { Err("skipped (--no-serf)".into()) } else { serf::deaths(&rig, DEATHS) } {
         Ok(mut theirs) => figures.ratio(&name, "ms", ours, "serf", p99(&mut theirs), Some(1.0)),
         Err(reason) => figures.unmeasured(&name, &reason),
     }
     drop(rig);
-    println!("note real processes took {:.0} s", began.elapsed().as_secs_f64());
+    println!("note the benchmark with real nodes took {:.0} s", began.elapsed().as_secs_f64());
     for (name, reason) in ELSEWHERE {
         figures.unmeasured(name, reason);
     }
@@ -102,8 +102,8 @@ fn simulated(wanted: bool, figures: &mut Figures) -> Result<()> {
             command.arg("--figures");
             return crate::shell::status(command);
         }
-        (true, false) => "the simulator is not built: cargo xtask sim --figures",
-        (false, _) => "it was left out (--no-sim)",
+        (true, false) => "the simulator is not built; run: cargo xtask sim --figures",
+        (false, _) => "skipped (--no-sim)",
     };
     figures.unmeasured("simulated_figures_1000", reason);
     Ok(())
@@ -135,7 +135,7 @@ fn poison(rig: &Rig, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
     let first = &rig.nodes[0];
     first.put_now("poison", "no service at all")?;
-    let mut backup = first.json("/v1/backup").ok_or("the first node gives no backup")?;
+    let mut backup = first.json("/v1/backup").ok_or("the first node returned no backup")?;
     // Relabel the row from table kv (18) to service (6). The hex encodes format and flags, table,
     // key length and key.
     let (kv, service) = (format!("121206{}", "706f69736f6e"), format!("120606{}", "706f69736f6e"));
@@ -169,10 +169,10 @@ fn apart(rig: &mut Rig, figures: &mut Figures) -> Result<()> {
         starting.into_iter().try_for_each(|start| start.join().map_err(|_| "a startup thread panicked")?)
     })?;
     if !rig::until(LONGEST, || rig.nodes.iter().all(|node| node.alive() == Some(count))) {
-        return Err("not every node came back after all were killed".into());
+        return Err("some nodes did not rejoin after all nodes were restarted".into());
     }
     println!(
-        "note all {count} were killed at once and see each other again after {:.1} s",
+        "note all {count} nodes were restarted at once and reconnected after {:.1} s",
         began.elapsed().as_secs_f64()
     );
     // Nodes are still connecting and announcing themselves. Wait, so that this traffic is not
@@ -250,7 +250,7 @@ fn settle(rig: &Rig) {
         }
     }
     let last = since.duration_since(began).as_secs_f64();
-    let rests = if since.elapsed() < QUIET { "NOT at rest: " } else { "" };
+    let rests = if since.elapsed() < QUIET { "the mesh did NOT become idle: " } else { "" };
     println!("note {rests}the last row was sent after {last:.0} s");
 }
 
@@ -277,7 +277,7 @@ fn rest(rig: &Rig, figures: &mut Figures) {
             break;
         }
     }
-    let (_, before, after, seconds) = watched.expect("it was watched at least once");
+    let (_, before, after, seconds) = watched.expect("RESTS_MAX is at least 1");
     let mean = |of: &dyn Fn(&rig::Cost) -> u64| {
         let sum: u64 = after.iter().zip(&before).map(|(after, before)| of(after).saturating_sub(of(before))).sum();
         number(sum) / (number(count as u64) * seconds)
@@ -285,7 +285,7 @@ fn rest(rig: &Rig, figures: &mut Figures) {
     let socket = mean(&|cost| cost.wire_bytes.saturating_sub(cost.wire_packets * PACKET_OVERHEAD));
     figures.bound(&format!("g3_socket_bytes_a_second_{count}"), "B", socket, 450.0);
     println!(
-        "note on the wire a node has {:.0} bytes in {:.1} packets a second, both directions",
+        "note an idle node sends and receives {:.0} bytes in {:.1} packets per second, including headers",
         mean(&|cost| cost.wire_bytes),
         mean(&|cost| cost.wire_packets)
     );

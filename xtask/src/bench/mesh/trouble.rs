@@ -31,7 +31,7 @@ pub(super) fn all(rig: &Rig, figures: &mut Figures) -> Result<()> {
     let carried = full_links(rig)?;
     figures.bound(&format!("g2_false_downs_while_links_are_full_{count}"), "", number(downs()), 0.0);
     println!(
-        "note full links carried {:.0} Mbit a second each",
+        "note saturated links carried {:.0} Mbit/s on average",
         number(carried) * 8.0 / 1e6 / LASTS.as_secs_f64() / number(count as u64)
     );
     for (loss, goal) in [(10, 0.0), (50, 1.0)] {
@@ -100,7 +100,7 @@ fn halves(rig: &Rig, figures: &mut Figures) -> Result<()> {
     let took = if equal { began.elapsed() } else { LONGEST };
     figures.bound(&format!("g13_equal_after_a_heal_ms_{count}"), "ms", ms(took), 5_000.0);
     if !until(LONGEST, || rig.nodes.iter().all(|node| node.alive() == Some(count))) {
-        return Err("the halves did not find each other again".into());
+        return Err("the nodes did not reconnect after the partition healed".into());
     }
     Ok(())
 }
