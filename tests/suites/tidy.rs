@@ -42,18 +42,18 @@ fn top() -> &'static Path {
 fn sources() -> BTreeMap<String, String> {
     let mut files = BTreeMap::new();
     for folder in ALLOWED_DEPENDENCIES.iter().map(|(folder, _)| *folder) {
-        collect(&top().join(folder), &mut files);
+        collect(&top().join(folder), "rs", &mut files);
     }
     assert!(files.len() > 50, "the workspace was not found");
     files
 }
 
-fn collect(folder: &Path, files: &mut BTreeMap<String, String>) {
+fn collect(folder: &Path, extension: &str, files: &mut BTreeMap<String, String>) {
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let path = entry.path();
         if path.is_dir() && !path.ends_with("target") {
-            collect(&path, files);
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            collect(&path, extension, files);
+        } else if path.extension().is_some_and(|found| found == extension) {
             let name = path.strip_prefix(top()).expect("below the top").to_string_lossy().into_owned();
             files.insert(name, fs::read_to_string(&path).expect("a source file is text"));
         }
@@ -411,6 +411,68 @@ fn every_file_has_a_module_doc_comment() {
     let found: Vec<String> =
         sources().iter().filter(|(_, text)| !text.starts_with("//!")).map(|(name, _)| name.clone()).collect();
     none("every file must start with a module doc comment", &found);
+}
+
+#[test]
+fn comment_lines_have_at_most_100_characters() {
+    let mut found = Vec::new();
+    for (name, text) in &sources() {
+        for (at, line) in text.lines().enumerate() {
+            if line.trim_start().starts_with("//") && line.chars().count() > 100 {
+                found.push(format!("{name}:{}", at + 1));
+            }
+        }
+    }
+    none("wrap these comments at 100 characters", &found);
+}
+
+/// Replaces the `missing_docs` lint, which also demands a comment on every field and variant.
+#[test]
+fn every_public_item_has_a_doc_comment() {
+    let is_shipped = |name: &str| name.contains("/src/") && !is_test(name) && !name.starts_with("xtask/");
+    let mut found = Vec::new();
+    for (name, text) in sources().iter().filter(|(name, _)| is_shipped(name)) {
+        let text = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or(text);
+        let (mut documented, mut in_attribute) = (false, false);
+        for (at, line) in text.lines().map(str::trim).enumerate() {
+            // A module is documented in its own file, and a macro's item where the macro is called.
+            let exempt = line.starts_with("pub mod ") || line.starts_with("pub struct $");
+            if public_item(line).is_some() && !documented && !exempt {
+                found.push(format!("{name}:{}: {line}", at + 1));
+            }
+            if in_attribute || line.starts_with("#[") {
+                in_attribute = !line.ends_with(']');
+            } else {
+                documented = line.starts_with("///") || documented && line.starts_with("//");
+            }
+        }
+    }
+    none("add a doc comment to these public items", &found);
+}
+
+/// Words that sources and documents must not use, in the singular or the plural.
+const METAPHORS: &[&str] = &["house", "room", "wall", "door", "dice", "farewell", "shelf"];
+
+#[test]
+fn sources_and_documents_use_no_metaphors() {
+    let mut files = sources();
+    for folder in ALLOWED_DEPENDENCIES.iter().map(|(folder, _)| *folder).chain(["docs", "findings"]) {
+        collect(&top().join(folder), "md", &mut files);
+    }
+    for name in ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"] {
+        files.insert(name.to_owned(), fs::read_to_string(top().join(name)).expect("the document exists"));
+    }
+    let banned = |word: &str| METAPHORS.contains(&word.strip_suffix('s').unwrap_or(word));
+    let exempt = |line: &str| line.starts_with("const METAPHORS") || line.contains("systemd-ask-password-wall");
+    let mut found = Vec::new();
+    for (name, text) in &files {
+        for (at, line) in text.lines().enumerate() {
+            if line.to_lowercase().split(|letter: char| !letter.is_ascii_lowercase()).any(banned) && !exempt(line) {
+                found.push(format!("{name}:{}: {}", at + 1, line.trim()));
+            }
+        }
+    }
+    none("replace the words listed in METAPHORS with standard technical terms", &found);
 }
 
 #[test]

@@ -9,7 +9,7 @@
 //! ```text
 //! version                              "1"
 //! repositories/NAME/_tags/TAG          descriptor, JSON
-//! repositories/NAME/_manifests/ALG/HEX descriptor, JSON (media type, size, artifact type, annotations)
+//! repositories/NAME/_manifests/ALG/HEX descriptor, JSON (with artifact type and annotations)
 //! repositories/NAME/_blobs/ALG/HEX     empty
 //! repositories/NAME/_referrers/ALG/HEX/ALG-HEX   descriptor of a referrer of ALG/HEX
 //! uploads/ID/{repository,data}         see `upload`

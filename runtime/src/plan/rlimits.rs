@@ -48,7 +48,8 @@ pub fn compile(limits: &[PosixRlimit]) -> Result<Vec<Limit>> {
             return Err(Error::refusal(field, format!("invalid rlimit type: {:?}", limit.kind)));
         };
         //= runtime-spec config.md "rlimits"
-        //# If rlimits contains duplicated entries with same type, the runtime MUST generate an error.
+        //# If rlimits contains duplicated entries with same type, the runtime MUST generate an
+        //# error.
         if compiled.iter().any(|other| other.resource == *resource) {
             return Err(Error::refusal(field, format!("{} is given twice", limit.kind)));
         }
