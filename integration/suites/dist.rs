@@ -1,4 +1,4 @@
-//! Tests the release tarball: builds it, verifies its checksum, installs it and uninstalls it.
+//! Tests the release tarball and the Debian package: builds, installs and removes each.
 
 use integration::{Cmd, Scratch, binaries};
 use std::fs;
@@ -24,12 +24,12 @@ fn files(folder: &Path, found: &mut Vec<PathBuf>) {
 }
 
 #[test]
-fn the_tarball_installs_runs_and_leaves_only_the_configuration_behind() {
+fn the_tarball_and_the_debian_package_install_and_uninstall() {
     let scratch = Scratch::new("dist");
-    let (out, root) = (scratch.join("out"), scratch.join("root"));
+    let out = scratch.join("out");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let _ = Cmd::new(cargo)
-        .args(["xtask", "dist"])
+        .args(["xtask", "dist", "--fast"])
         .folder(&top())
         .env("SHOAL_BIN_DIR", binaries::folder())
         .env("SHOAL_DIST_DIR", &out)
@@ -39,8 +39,38 @@ fn the_tarball_installs_runs_and_leaves_only_the_configuration_behind() {
         .args(["-c", "sha256sum -c *.sha256 && tar -xzf *.tar.gz --one-top-level=unpacked --strip-components=1"])
         .folder(&out)
         .ok();
+    check_tarball(&out, &scratch.join("tarball"));
+    check_package(&out, &scratch.join("package"));
+}
+
+/// Installs the package under `root`, which has its own dpkg database, then removes and purges it.
+fn check_package(out: &Path, root: &Path) {
+    let architecture = Cmd::new("dpkg").arg("--print-architecture").ok();
+    let deb = format!("shoal_{}_{}.deb", env!("CARGO_PKG_VERSION"), architecture.trim());
+    let depends = Cmd::new("dpkg-deb").args(["--field", deb.as_str(), "Depends"]).folder(out).ok();
+    assert!(depends.contains("libc6 (>= "), "{depends}");
+
+    fs::create_dir_all(root.join("var/lib/dpkg")).expect("writable");
+    let dpkg = |action: &str, package: &str| {
+        let flags = ["--log=/dev/null", "--force-depends,script-chrootless,unsafe-io"];
+        Cmd::new("dpkg").arg("--root").arg(root).args(flags).args([action, package]).folder(out).ok()
+    };
+    let _ = dpkg("--install", &deb);
+    let _ = Cmd::new(root.join("usr/bin/shoal")).arg("--version").ok();
+    let unit = fs::read_to_string(root.join("usr/lib/systemd/system/shoal-node.service")).expect("installed");
+    assert!(unit.contains("ExecStart=/usr/bin/shoal mesh up"), "{unit}");
+
+    let _ = dpkg("--remove", "shoal");
+    assert!(!root.join("usr").exists(), "removing the package deletes the programs");
+    assert!(root.join("etc/shoal/node.env").exists(), "removing the package keeps the configuration");
+    let _ = dpkg("--purge", "shoal");
+    assert!(!root.join("etc/shoal").exists(), "purging the package deletes the configuration");
+}
+
+/// Installs the unpacked tarball under `root`. Uninstalling must leave only the configuration.
+fn check_tarball(out: &Path, root: &Path) {
     let install = |args: &[&str]| {
-        Cmd::new(out.join("unpacked/install.sh")).args(args).env("DESTDIR", &root).env("PREFIX", "/opt/shoal").run()
+        Cmd::new(out.join("unpacked/install.sh")).args(args).env("DESTDIR", root).env("PREFIX", "/opt/shoal").run()
     };
     let _ = install(&[]).expect_success();
     let prefix = root.join("opt/shoal");
@@ -81,7 +111,7 @@ fn the_tarball_installs_runs_and_leaves_only_the_configuration_behind() {
 
     let _ = install(&["--uninstall"]).expect_success();
     let mut left = Vec::new();
-    files(&root, &mut left);
+    files(root, &mut left);
     assert_eq!(left, [config]);
     let again = install(&["--uninstall"]).expect_failure();
     assert!(again.stderr.contains("nothing is installed"), "{}", again.stderr);

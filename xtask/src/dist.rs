@@ -1,8 +1,8 @@
-//! Builds the release tarball `dist/shoal-VERSION-ARCH-linux.tar.gz` and its SHA-256 file.
+//! Builds the release tarball and the Debian package in `dist/`, each with a SHA-256 file.
 //!
-//! It contains the binaries, completions, manual pages, systemd units, a default configuration and
-//! `install.sh`. Binaries come from `SHOAL_BIN_DIR` or are built first. The output is reproducible
-//! for the same binaries and commit.
+//! Both contain the binaries, completions, manual pages, systemd units and a default configuration.
+//! Binaries come from `SHOAL_BIN_DIR` or are built first. The output is reproducible for the same
+//! binaries and commit.
 
 use crate::build;
 use crate::shell::{self, Result};
@@ -22,18 +22,34 @@ const COMPLETIONS: [(&str, &str, &str); 6] = [
     ("shoal-runtime", "fish", "share/fish/vendor_completions.d/shoal-runtime.fish"),
 ];
 
-/// Builds the tarball.
-pub(crate) fn run() -> Result<()> {
+/// Builds the tarball and, on hosts with Debian's `dpkg-dev`, the package.
+pub(crate) fn run(args: &[String]) -> Result<()> {
+    let fast = match args {
+        [] => false,
+        [flag] if flag == "--fast" => true,
+        _ => return Err("usage: cargo xtask dist [--fast]".to_owned()),
+    };
     if std::env::var_os("SHOAL_BIN_DIR").is_none() {
         build::all()?;
     }
     let top = shell::top();
     let name = format!("shoal-{}-{}-linux", env!("CARGO_PKG_VERSION"), std::env::consts::ARCH);
     let out = std::env::var_os("SHOAL_DIST_DIR").map_or_else(|| top.join("dist"), PathBuf::from);
-    let folder = out.join(&name);
-    if folder.exists() {
-        fs::remove_dir_all(&folder).map_err(|error| format!("empty {}: {error}", folder.display()))?;
+    let out = std::path::absolute(&out).map_err(|error| format!("resolve {}: {error}", out.display()))?;
+    let time = shell::output("git", &["-C", &top.to_string_lossy(), "log", "-1", "--format=%ct"])?;
+    collect(&out.join(&name))?;
+    checksum(&tarball(&out, &name, time.trim(), fast)?)?;
+    if shell::output("dpkg-shlibdeps", &["--version"]).is_err() {
+        eprintln!("xtask: skipping the Debian package: dpkg-dev is not installed");
+        return Ok(());
     }
+    checksum(&package(&out, &name, time.trim(), fast)?)
+}
+
+/// Fills `folder` with the contents of the tarball.
+fn collect(folder: &Path) -> Result<()> {
+    let top = shell::top();
+    remove(folder)?;
     for program in PROGRAMS {
         copy(&shell::bin_dir().join(program), &folder.join("bin").join(program))?;
     }
@@ -59,29 +75,53 @@ pub(crate) fn run() -> Result<()> {
     }
     copy(&top.join("engine/apparmor/shoal-default"), &folder.join("share/shoal/apparmor/shoal-default"))?;
     copy(&top.join("xtask/dist/node.env"), &folder.join("etc/node.env"))?;
-    copy(&top.join("xtask/dist/install.sh"), &folder.join("install.sh"))?;
-    pack(&out, &name)
+    copy(&top.join("xtask/dist/install.sh"), &folder.join("install.sh"))
 }
 
 /// Packs the directory reproducibly, with sorted names, the commit's timestamp and root as owner.
-fn pack(out: &Path, name: &str) -> Result<()> {
-    let top = shell::top().to_string_lossy().into_owned();
-    let time = shell::output("git", &["-C", &top, "log", "-1", "--format=%ct"])?;
+fn tarball(out: &Path, name: &str, time: &str, fast: bool) -> Result<PathBuf> {
     let tar = out.join(format!("{name}.tar.gz"));
     let mut command = Command::new("tar");
-    command.arg("-C").arg(out).args([
-        "--sort=name",
-        "--owner=0",
-        "--group=0",
-        "--numeric-owner",
-        "--use-compress-program=gzip -n",
-    ]);
-    command.arg(format!("--mtime=@{}", time.trim())).arg("-cf").arg(&tar).arg(name);
+    command.arg("-C").arg(out).args(["--sort=name", "--owner=0", "--group=0", "--numeric-owner"]);
+    command.args(["--use-compress-program", if fast { "gzip -n -1" } else { "gzip -n" }]);
+    command.arg(format!("--mtime=@{time}")).arg("-cf").arg(&tar).arg(name);
     shell::status(command)?;
-    let sum = shell::output("sha256sum", &[&tar.to_string_lossy()])?;
+    Ok(tar)
+}
+
+/// Builds the Debian package from the files that the tarball's `install.sh` installs.
+fn package(out: &Path, name: &str, time: &str, fast: bool) -> Result<PathBuf> {
+    let architecture = shell::output("dpkg", &["--print-architecture"])?;
+    let (version, architecture) = (env!("CARGO_PKG_VERSION"), architecture.trim());
+    let work = out.join(format!("{name}.staging"));
+    remove(&work)?;
+    let mut stage = Command::new(shell::top().join("xtask/dist/debian/stage.sh"));
+    stage.arg(out.join(name)).arg(&work).args([version, architecture]);
+    shell::status(stage)?;
+
+    let deb = out.join(format!("shoal_{version}_{architecture}.deb"));
+    let mut command = Command::new("dpkg-deb");
+    command.env("SOURCE_DATE_EPOCH", time).arg(if fast { "-Znone" } else { "-Zxz" });
+    command.args(["--root-owner-group", "--build"]).arg(work.join("debian/shoal")).arg(&deb);
+    shell::status(command)?;
+    remove(&work)?;
+    Ok(deb)
+}
+
+/// Writes `FILE.sha256` in the format of `sha256sum` and prints the digest.
+fn checksum(file: &Path) -> Result<()> {
+    let sum = shell::output("sha256sum", &[&file.to_string_lossy()])?;
     let digest = sum.split_whitespace().next().unwrap_or_default();
-    write(&out.join(format!("{name}.tar.gz.sha256")), &format!("{digest}  {name}.tar.gz\n"))?;
-    println!("{digest}  {}", tar.display());
+    let name = file.file_name().expect("a path to a file").display();
+    write(&file.with_file_name(format!("{name}.sha256")), &format!("{digest}  {name}\n"))?;
+    println!("{digest}  {}", file.display());
+    Ok(())
+}
+
+fn remove(folder: &Path) -> Result<()> {
+    if folder.exists() {
+        fs::remove_dir_all(folder).map_err(|error| format!("remove {}: {error}", folder.display()))?;
+    }
     Ok(())
 }
 

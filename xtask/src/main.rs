@@ -38,7 +38,7 @@ const HELP: &str = "cargo xtask COMMAND
   vm [--systemd] -- CMD a command in a small virtual machine with pure cgroup v2 (--lsm apparmor|selinux: enable that security module)
   measure               sizes of files and functions, documentation, unsafe blocks
   docs                  docs/cli.md from the definitions of the commands
-  dist                  a tarball with install.sh, and its SHA-256, into dist/
+  dist [--fast]         build a tarball and a Debian package in dist/ (--fast: minimal compression)
   table runtime [CASE]  the runtime suite for runc, crun and ours on cgroup v1, hybrid and v2: docs/runtime-table.md
 ";
 
@@ -65,7 +65,7 @@ fn main() -> ExitCode {
         Some("sim") => shell::cargo(&["run", "--release", "--quiet", "-p", "tests", "--bin", "sim", "--"], rest),
         Some("vm") => vm::run(rest),
         Some("docs") => docs::run(),
-        Some("dist") => dist::run(),
+        Some("dist") => dist::run(rest),
         Some("measure") => measure::run(),
         Some("table") => table::run(rest),
         _ => {
