@@ -330,7 +330,8 @@ networks:
         let logging = &web.template.container.logging;
         assert_eq!((logging.driver.as_str(), logging.options["max-file"].as_str()), ("json-file", "3"));
         assert!(web.template.container.tty && web.template.container.sysctls["net.core.somaxconn"] == "1024");
-        let [order] = &compose.warnings[..] else { panic!("one warning: {:?}", compose.warnings) };
+        let [attachable, order] = &compose.warnings[..] else { panic!("two warnings: {:?}", compose.warnings) };
+        assert!(attachable.contains(":19:28: attachable has no effect"), "{attachable}");
         assert!(order.contains(":9:5: ") && order.contains("does not delay the start"), "{order}");
 
         let apart = read(&text.replace("[front, back]", "[front]")).unwrap().warnings;
@@ -388,6 +389,21 @@ volumes: {data: {}}
         assert_eq!((web.update.order, web.update.parallelism), (UpdateOrder::StartFirst, 2));
         assert_eq!(web.labels[STACK_LABEL], "shop");
         assert!(web.clone().accept_new().is_ok());
+    }
+
+    #[test]
+    fn attachable_warns_only_if_true() {
+        let text = "name: a\nservices: {web: {image: x}}\nnetworks: {front: {attachable: true}}\n";
+        assert_eq!(read(text).unwrap().warnings.len(), 1);
+        assert!(read(&text.replace("true", "false")).unwrap().warnings.is_empty());
+    }
+
+    #[test]
+    fn an_overridden_update_order_warns() {
+        let warnings = read(SHOP).unwrap().warnings;
+        let [warning] = warnings.as_slice() else { panic!("one warning: {warnings:?}") };
+        assert!(warning.contains(":4:3: service shop_web uses stop-first"), "{warning}");
+        assert!(read(&SHOP.replace("start-first", "stop-first")).unwrap().warnings.is_empty());
     }
 
     #[test]

@@ -419,6 +419,15 @@ impl ServiceSpec {
         if self.excludes_overlap() { UpdateOrder::StopFirst } else { config.order }
     }
 
+    /// Returns a warning if updates or rollbacks ask for `start-first` but will run `stop-first`.
+    #[must_use]
+    pub fn order_warning(&self) -> Option<String> {
+        let overridden = |config: &UpdateConfig| self.order(config) != config.order;
+        let reason = "the old and the new instance would share a host port or a writable mount";
+        (overridden(&self.update) || overridden(&self.rollback))
+            .then(|| format!("service {} uses stop-first instead of start-first: {reason}", self.name))
+    }
+
     /// Hashes the template and the host-mode ports.
     fn revision(&self) -> String {
         let host_ports: Vec<&Port> = self.ports.iter().filter(|port| port.mode == PortMode::Host).collect();
@@ -628,6 +637,19 @@ mod tests {
         assert_eq!(first.revision, more.clone().accept_new().unwrap().revision);
         more.template.force += 1;
         assert_ne!(first.revision, more.accept_new().unwrap().revision);
+    }
+
+    #[test]
+    fn start_first_warns_only_if_it_is_overridden() {
+        let mut spec = ServiceSpec::new("web", "a");
+        spec.update.order = UpdateOrder::StartFirst;
+        assert_eq!(spec.order_warning(), None);
+        spec.ports = vec![Port { target: 80, published: 8080, protocol: Protocol::Tcp, mode: PortMode::Host }];
+        assert!(spec.order_warning().unwrap().starts_with("service web uses stop-first"));
+        spec.update.order = UpdateOrder::StopFirst;
+        assert_eq!(spec.order_warning(), None);
+        spec.rollback.order = UpdateOrder::StartFirst;
+        assert!(spec.order_warning().is_some());
     }
 
     #[test]

@@ -68,6 +68,7 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
     let _one = one_at_a_time(context, &spec).await;
     settle_ports(context, &mut spec).await?;
     warnings.extend(held_ports(context, &spec, &[]).await?);
+    warnings.extend(spec.order_warning());
     let service = spec.clone().accept_new().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
     let now = context.clock.unix_ms();
     let rng = Rng::new(now ^ mix(&context.mesh.id().to_string(), &name));
@@ -236,6 +237,7 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
     let _one = one_at_a_time(context, &spec).await;
     settle_ports(context, &mut spec).await?;
     warnings.extend(held_ports(context, &spec, &before.spec.ports).await?);
+    warnings.extend(spec.order_warning());
     let accept =
         |spec: &ServiceSpec| spec.clone().accept().map_err(|error| Problem::new(422, "refused", error.to_string()));
     let (service, old) = (accept(&spec)?, accept(&before.spec)?);

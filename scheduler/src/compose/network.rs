@@ -31,6 +31,9 @@ impl Reader<'_> {
             for (option, node) in self.map(node)? {
                 match option.text.as_str() {
                     "name" => name = self.text(node)?,
+                    "attachable" if self.boolean(node)? => {
+                        self.warn(option.place, "attachable has no effect: a stack creates no networks of its own");
+                    }
                     "external" | "attachable" => {
                         let _ = self.boolean(node)?;
                     }

@@ -192,6 +192,9 @@ impl Reader<'_> {
         spec.clone()
             .accept_new()
             .map_err(|error| self.fail(key.place, format!("{path}.{}: {}", error.field, error.reason)))?;
+        if let Some(warning) = spec.order_warning() {
+            self.warn(key.place, &warning);
+        }
         Ok(spec)
     }
 
