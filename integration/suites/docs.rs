@@ -1,6 +1,6 @@
 //! Runs the `sh` code blocks of the README and the how-to guides.
 //!
-//! The blocks of a document run in order in one shell. Blocks marked `text` are skipped. There are
+//! The `sh` blocks of a document run in order in one shell. Other blocks are skipped. There are
 //! three hosts on one switch, 10.20.0.1 to 10.20.0.3. HTML comments control the run:
 //!
 //! - `<!-- on n2 -->` runs the following blocks on that host. The default is `n1`.
@@ -103,6 +103,8 @@ macro_rules! documents {
                 .map(|entry| format!("docs/how-to/{}", entry.file_name().display()))
                 .collect();
             there.retain(|name| name.ends_with(".md"));
+            // A guide without `sh` blocks has nothing to run.
+            there.retain(|name| std::fs::read_to_string(top().join(name)).expect("readable").contains("```sh\n"));
             there.sort();
             let mut read: Vec<&str> = [$($path),*].into_iter().filter(|path| path.starts_with("docs/how-to/")).collect();
             read.sort_unstable();
@@ -124,4 +126,6 @@ documents! {
     a_deploy_followed: "docs/how-to/follow-a-deploy.md",
     the_api: "docs/how-to/use-the-api.md",
     from_other_tools: "docs/how-to/coming-from-other-tools.md",
+    prometheus: "docs/how-to/prometheus.md",
+    graylog: "docs/how-to/graylog.md",
 }
