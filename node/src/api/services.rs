@@ -68,6 +68,7 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
     let _one = one_at_a_time(context, &spec).await;
     settle_ports(context, &mut spec).await?;
     warnings.extend(held_ports(context, &spec, &[]).await?);
+    warnings.extend(spec.order_warning());
     let service = spec.clone().accept_new().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
     let now = context.clock.unix_ms();
     let rng = Rng::new(now ^ mix(&context.mesh.id().to_string(), &name));
@@ -219,6 +220,12 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
     if let Some(field) = unknown(&spec.extra, &before.spec.extra).or(template) {
         return Err(Problem::new(422, "refused", format!("{field}: this version of shoal does not know the field")));
     }
+    // Reject only unsupported fields that this update adds. A newer node may have set the others.
+    let stored = before.spec.template.container.unsupported_in_services();
+    let unsupported = spec.template.container.unsupported_in_services();
+    if let Some(field) = unsupported.into_iter().find(|field| !stored.contains(field)) {
+        return Err(Problem::new(422, "refused", format!("{field}: not supported in services")));
+    }
     if spec.template != before.spec.template {
         spec.check_placeholders().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
     }
@@ -230,6 +237,7 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
     let _one = one_at_a_time(context, &spec).await;
     settle_ports(context, &mut spec).await?;
     warnings.extend(held_ports(context, &spec, &before.spec.ports).await?);
+    warnings.extend(spec.order_warning());
     let accept =
         |spec: &ServiceSpec| spec.clone().accept().map_err(|error| Problem::new(422, "refused", error.to_string()));
     let (service, old) = (accept(&spec)?, accept(&before.spec)?);
@@ -260,6 +268,10 @@ pub(super) async fn rollback(context: &Context, call: &Call) -> Answer {
     }
     let row = rolled_back(&before, context.clock.unix_ms());
     let service = row.spec.clone().accept().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
+    if call.flag("dry_run") {
+        let look = move |core: &Core, now: Ms| view(core, &row, &service, now);
+        return Ok(json(200, &context.handle.look(look).await.ok_or_else(Problem::ending)?));
+    }
     let change = Change { before: &before, row: &row, service: &service };
     commit(context, call, change, Some(RolloutState::RollbackStarted), Vec::new()).await
 }
