@@ -7,6 +7,7 @@ mod figure;
 mod image;
 mod measured;
 mod mesh;
+mod processor;
 mod runtime;
 mod youki;
 
@@ -16,6 +17,7 @@ use crate::shell::Result;
 
 /// Runs a benchmark by name. With `--json FILE`, also writes the results to that file.
 pub(crate) fn run(args: &[String]) -> Result<()> {
+    processor::print();
     match args.first().map(String::as_str) {
         Some("runtime") => runtime::run(&args[1..]),
         Some("image") => image::run(&args[1..]),
@@ -28,4 +30,9 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
 /// Returns the argument that follows `option`.
 pub(crate) fn value<'a>(args: &'a [String], option: &str) -> Option<&'a str> {
     args.iter().position(|arg| arg == option).and_then(|at| args.get(at + 1)).map(String::as_str)
+}
+
+/// Returns the path of `program` in the older build that `SHOAL_BASELINE` names, if it is set.
+fn baseline(program: &str) -> Option<std::path::PathBuf> {
+    std::path::absolute(std::env::var_os("SHOAL_BASELINE")?).ok().map(|folder| folder.join(program))
 }

@@ -29,6 +29,9 @@ const HELP: &str = "cargo xtask COMMAND
   demo [--keep]         run the demo
   bench NAME [--json F] runtime | image | engine | mesh, compared with other tools
                         (runtime: --view v1|v2|vm, --vm adds a virtual machine, --build-youki)
+                        (engine run|ps|data and image pull|unpack|serve run one part; image
+                        --without-sha hashes without SHA instructions; SHOAL_BASELINE=DIR
+                        adds an older build to runtime and engine)
   soak NAME [--count N] run a CI test with many more iterations (attacks: --minutes M ends it sooner, --write)
   sim --seeds N         the simulator over N seeds (--seed S replays one; --nodes K; --services); --inject CLASS|all: inject
                         a bug and show the checkers' reports; --figures [N]: mesh benchmark results

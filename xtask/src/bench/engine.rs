@@ -5,6 +5,8 @@
 //! only there), a network namespace of its own, folders below one temporary folder. `--quick` takes
 //! a tenth of everything.
 
+mod data;
+
 use super::figure::Figures;
 use super::measured::{Cost, cost, least_and_median, whole_cost};
 use super::value;
@@ -42,7 +44,7 @@ pub(super) fn run(args: &[String]) -> Result<()> {
     }
     let mut figures = Figures::default();
     let bench = Bench::make(args.iter().any(|arg| arg == "--quick"))?;
-    let result = bench.take(&mut figures);
+    let result = bench.take(&mut figures, args.first().map_or("", String::as_str));
     bench.clean();
     result?;
     let Some(path) = value(args, "--json") else { return Ok(()) };
@@ -106,6 +108,8 @@ impl Drop for Docker {
 struct Bench {
     folder: PathBuf,
     ours: Tool,
+    /// An older build of shoal.
+    baseline: Option<Tool>,
     podman: Option<Tool>,
     docker: Option<Docker>,
     /// One, or ten with `--quick`.
@@ -127,8 +131,10 @@ impl Bench {
         fs::write(folder.join("rootfs/big"), vec![7u8; FILE_BYTES]).map_err(io)?;
         let head = vec!["--root".into(), folder.join("shoal").into_os_string()];
         let ours = Tool { name: "shoal", program: shell::bin_dir().join("shoal"), head };
-        let mut bench = Self { folder, ours, podman: None, docker: None, part: if quick { 10 } else { 1 } };
-        bench.import(&bench.ours)?;
+        let head = vec!["--root".into(), folder.join("baseline").into_os_string()];
+        let baseline = super::baseline("shoal").map(|program| Tool { name: "baseline", program, head });
+        let mut bench = Self { folder, ours, baseline, podman: None, docker: None, part: if quick { 10 } else { 1 } };
+        bench.builds().try_for_each(|tool| bench.import(tool))?;
         bench.podman = bench.podman_tool()?;
         bench.docker = bench.docker_tool()?;
         Ok(bench)
@@ -220,12 +226,17 @@ impl Bench {
         std::iter::once(&self.ours).chain(&self.podman)
     }
 
-    /// With docker, which is measured in what its client alone does.
-    fn all_tools(&self) -> impl Iterator<Item = &Tool> {
-        self.tools().chain(self.docker.as_ref().map(|docker| &docker.tool))
+    /// Returns this build of shoal and the baseline.
+    fn builds(&self) -> impl Iterator<Item = &Tool> {
+        std::iter::once(&self.ours).chain(&self.baseline)
     }
 
-    fn take(&self, figures: &mut Figures) -> Result<()> {
+    /// With docker, which is measured in what its client alone does.
+    fn all_tools(&self) -> impl Iterator<Item = &Tool> {
+        self.builds().chain(&self.podman).chain(self.docker.as_ref().map(|docker| &docker.tool))
+    }
+
+    fn take(&self, figures: &mut Figures, part: &str) -> Result<()> {
         for tool in self.all_tools() {
             println!("version {} {}", tool.name, tool.output(&["--version"]).unwrap_or_default());
         }
@@ -235,13 +246,26 @@ impl Bench {
         if self.docker.is_none() {
             figures.unmeasured("docker", "docker is not installed or its daemon starts no container here");
         }
-        self.one_and_many(figures)?;
-        self.first_line(figures)?;
-        self.detached(figures)?;
-        self.monitor(figures)?;
-        self.listing(figures)?;
-        self.network(figures)?;
-        self.pages(figures)
+        let all = !["run", "ps", "data"].contains(&part);
+        if all || part == "run" {
+            self.one_and_many(figures)?;
+        }
+        if all {
+            self.first_line(figures)?;
+            self.detached(figures)?;
+            self.monitor(figures)?;
+            self.network(figures)?;
+        }
+        if all || part == "ps" {
+            self.listing(figures)?;
+        }
+        if all || part == "data" {
+            self.page_cache(figures)?;
+            self.pages(figures)?;
+            self.commit(figures)?;
+            self.logs(figures)?;
+        }
+        Ok(())
     }
 
     /// `run --rm IMAGE true` alone, interleaved, and 16 at once.
@@ -261,11 +285,12 @@ impl Bench {
         let (elapsed, cpu) = (least(&costs[0], |cost| cost.elapsed_ms), least(&costs[0], |cost| cost.cpu_ms));
         for (tool, theirs) in tools.iter().zip(&costs).skip(1) {
             let (their_elapsed, their_cpu) = (least(theirs, |cost| cost.elapsed_ms), least(theirs, |cost| cost.cpu_ms));
-            let goal = (tool.name == "podman").then_some(0.25);
+            let goal = Some(if tool.name == "baseline" { 0.5 } else { 0.08 });
             figures.ratio("run-rm-elapsed-min", "ms", elapsed.0, tool.name, their_elapsed.0, goal);
             figures.ratio("run-rm-elapsed-median", "ms", elapsed.1, tool.name, their_elapsed.1, goal);
             // docker's work is its daemon's, whose time no client is charged.
-            if tool.name == "podman" {
+            if tool.name != "docker" {
+                let goal = goal.filter(|_| tool.name == "baseline");
                 figures.ratio("run-rm-cpu-min", "ms", cpu.0, tool.name, their_cpu.0, goal);
                 figures.ratio("run-rm-cpu-median", "ms", cpu.1, tool.name, their_cpu.1, goal);
             }
@@ -381,9 +406,14 @@ impl Bench {
         let ours = list(&self.ours)?;
         fill(&self.ours, many - few)?;
         let all = list(&self.ours)?;
+        if let Some(baseline) = &self.baseline {
+            let tools = [self.ours.clone(), Tool { head: self.ours.head.clone(), ..baseline.clone() }];
+            let times = data::medians(&tools, |tool| Ok(list(tool)?.1))?;
+            figures.ratio("ps-1000-median", "ms", times[0], baseline.name, times[1], None);
+        }
         self.remove_all(&self.ours)?;
-        figures.bound("ps-1000-min", "ms", all.0, 50.0);
-        figures.bound("ps-1000-median", "ms", all.1, 50.0);
+        figures.bound("ps-1000-min", "ms", all.0, 20.0);
+        figures.bound("ps-1000-median", "ms", all.1, 20.0);
         match &self.podman {
             Some(podman) => {
                 fill(podman, few)?;
@@ -467,13 +497,7 @@ impl Bench {
     fn pages(&self, figures: &mut Figures) -> Result<()> {
         // All of them live at once, so that the layer stays mounted and what one has read is there
         // for the next.
-        let read = || -> Result<f64> {
-            let id = self.ours.output(&["run", "-d", "--network", "none", IMAGE, "sleep", "1000"])?;
-            let _ = self.ours.output(&["exec", &id, "cat", "/big"])?;
-            let stat = self.ours.output(&["exec", &id, "cat", "/sys/fs/cgroup/memory/memory.stat"])?;
-            let cache = stat.lines().find_map(|line| line.strip_prefix("total_cache ")?.parse().ok());
-            cache.ok_or_else(|| format!("memory.stat of {id} has no total_cache: {stat}"))
-        };
+        let read = || data::cache_of_reader(&self.ours);
         // The first reader may find the file in memory since the image was made: then it is charged
         // to nobody here.
         let _ = read()?;

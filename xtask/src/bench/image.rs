@@ -14,11 +14,15 @@ use std::path::{Path, PathBuf};
 /// Rounds of every side; the least counts.
 const ROUNDS: u8 = 3;
 
+/// The `GODEBUG` setting that keeps the peers, all written in Go, from using SHA instructions.
+const GO_WITHOUT_SHA: &str = "cpu.sha=off";
+
 /// The tools, and where they work.
 struct Bench {
     disk: Disk,
     image: Image,
     shoal: PathBuf,
+    without_sha: bool,
     registry: String,
     _registry: Daemon,
 }
@@ -26,15 +30,21 @@ struct Bench {
 /// Takes and prints the figures; only those of one part (`pull`, `unpack` or `serve`) when it is
 /// named.
 pub(crate) fn run(args: &[String]) -> Result<()> {
-    let mut figures = Figures::default();
-    take(&mut figures, args.first().map_or("", String::as_str))?;
+    let without_sha = args.iter().any(|arg| arg == "--without-sha");
+    if without_sha && std::env::var("GODEBUG").as_deref() != Ok(GO_WITHOUT_SHA) {
+        let mut again = std::process::Command::new("/proc/self/exe");
+        again.args(["bench", "image"]).args(args).env("GODEBUG", GO_WITHOUT_SHA);
+        return shell::status(again);
+    }
+    let mut figures = if without_sha { Figures::of_view("without-sha", "") } else { Figures::default() };
+    take(&mut figures, args.first().map_or("", String::as_str), without_sha)?;
     match super::value(args, "--json") {
         Some(path) => std::fs::write(path, figures.json()?).map_err(|error| format!("write {path}: {error}")),
         None => Ok(()),
     }
 }
 
-fn take(figures: &mut Figures, part: &str) -> Result<()> {
+fn take(figures: &mut Figures, part: &str, without_sha: bool) -> Result<()> {
     let all = !["pull", "unpack", "serve"].contains(&part);
     let need = |name: &str, package: &str| {
         find(name).ok_or_else(|| format!("{name} is not installed: apt-get install {package}"))
@@ -48,8 +58,12 @@ fn take(figures: &mut Figures, part: &str) -> Result<()> {
     let layout = format!("oci:{}:1", image.layout.display());
     let to = format!("docker://{address}/bench:1");
     let _ = shell::output(&skopeo.display().to_string(), &["copy", "-q", "--dest-tls-verify=false", &layout, &to])?;
-    let shoal = shell::bin_dir().join("shoal");
-    let bench = Bench { disk, image, shoal, registry: address, _registry: daemon };
+    let mut shoal = shell::bin_dir().join("shoal");
+    if without_sha {
+        super::processor::copy_without_sha(&shoal, &disk.join("shoal"))?;
+        shoal = disk.join("shoal");
+    }
+    let bench = Bench { disk, image, shoal, without_sha, registry: address, _registry: daemon };
     for (name, args) in [
         ("podman", &["--version"][..]),
         ("umoci", &["--version"]),
@@ -158,7 +172,7 @@ impl Bench {
             }
         }
         if has_podman {
-            compare(figures, "pull-mounted", pulls[0], "podman", pulls[1], 0.25);
+            compare(figures, "pull-mounted", pulls[0], "podman", pulls[1], if self.without_sha { 0.2 } else { 0.1 });
             compare(figures, "save", saves[0], "podman", saves[1], 0.10);
             compare(figures, "rmi", removals[0], "podman", removals[1], 0.2);
         } else {
@@ -242,7 +256,14 @@ impl Bench {
         let [mine, theirs] = least;
         figures.ratio("registry-get-1000-cpu", "ms", mine.get, "docker-registry", theirs.get, Some(0.2));
         figures.ratio("registry-head-1000-cpu", "ms", mine.head, "docker-registry", theirs.head, Some(0.2));
-        figures.ratio("registry-put-gb-cpu", "ms", mine.put, "docker-registry", theirs.put, Some(0.5));
+        figures.ratio(
+            "registry-put-gb-cpu",
+            "ms",
+            mine.put,
+            "docker-registry",
+            theirs.put,
+            Some(if self.without_sha { 0.7 } else { 0.3 }),
+        );
         figures.ratio("registry-blob-gb-cpu", "ms", mine.blob, "docker-registry", theirs.blob, Some(1.1));
         Ok(())
     }

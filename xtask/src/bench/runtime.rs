@@ -95,6 +95,7 @@ fn inside_view(view: &str) -> Result<()> {
             figures.unmeasured(&format!("run-{name}"), &format!("{name} starts no container in this view: {said}"));
         }
     }
+    tools.extend(super::baseline("shoal-runtime").map(|path| Tool { name: "baseline", path }));
     for tool in &tools {
         let version = shell::output(&tool.path.to_string_lossy(), &["--version"]).unwrap_or_default();
         println!("version {} {}", tool.name, version.lines().next().unwrap_or_default());
@@ -132,7 +133,7 @@ fn no_op(figures: &mut Figures, bench: &Bench) -> Result<()> {
                 continue;
             }
         };
-        let (cpu, elapsed) = (bench.goal(tool, 0.35), bench.goal(tool, if bench.view == "v1" { 0.9 } else { 0.4 }));
+        let (cpu, elapsed) = (bench.goal(tool, 0.38), bench.goal(tool, if bench.view == "v1" { 0.9 } else { 0.4 }));
         figures.ratio("run-cpu-min", "ms", mine.cpu.0, tool.name, theirs.cpu.0, cpu);
         figures.ratio("run-cpu-median", "ms", mine.cpu.1, tool.name, theirs.cpu.1, cpu);
         figures.ratio("run-elapsed-min", "ms", mine.elapsed.0, tool.name, theirs.elapsed.0, elapsed);

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Size of the file system, in bytes: room for a handful of copies of the image; the file is
+/// Size of the file system, in bytes: enough for a handful of copies of the image; the file is
 /// sparse.
 const DISK_BYTES: u64 = 12 << 30;
 /// Least size of the image's plain layers, in bytes, and least number of its files.

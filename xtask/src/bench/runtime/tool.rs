@@ -28,7 +28,7 @@ impl Bench {
 
     /// Returns `goal` if `tool` is the reference runtime: crun, or runc if crun does not work.
     pub(super) fn goal(&self, tool: &Tool, goal: f64) -> Option<f64> {
-        let reference = self.tools.get(1).filter(|first| first.name != "youki");
+        let reference = self.tools.get(1).filter(|first| matches!(first.name, "crun" | "runc"));
         reference.is_some_and(|reference| reference.name == tool.name).then_some(goal)
     }
 
