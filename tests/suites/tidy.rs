@@ -93,7 +93,7 @@ fn crates_depend_only_on_allowed_crates() {
             }
         }
     }
-    none("docs/architecture.md \"Who may import whom\"", &found);
+    none("docs/architecture.md \"Crate dependencies\"", &found);
 }
 
 /// Returns the keys in one section of a manifest.

@@ -246,7 +246,8 @@ impl Engine {
             ids.retain(|id| running.contains(id));
         }
         let loaded = crate::host::spread::over(&ids, |id| self.load_as(id, running.contains(id)).map_err(Box::new));
-        // Collecting from `into_iter` reuses the allocation, which saves page faults on a long list.
+        // Collecting from `into_iter` reuses the allocation, which saves page faults on a long
+        // list.
         let mut containers: Vec<Container> = loaded
             .into_iter()
             .zip(&ids)

@@ -57,21 +57,21 @@ pub(crate) fn open_index(index: &Path, tar: &Path, direct: bool) -> Result<std::
         // A kernel that rejects the option still mounts the layer.
         let _ = rustix::mount::fsconfig_set_flag(fs.as_fd(), "directio");
     }
-
-    /// Returns `true` if `tar` allows direct I/O at the 512-byte offsets where its files begin. Disks
-    /// with 4 KiB sectors do not.
-    fn supports_direct_io(tar: &Path) -> bool {
-        use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
-        statx(CWD, tar, AtFlags::empty(), StatxFlags::DIOALIGN).is_ok_and(|stat| {
-            [stat.stx_dio_offset_align, stat.stx_dio_mem_align].iter().all(|alignment| (1..=512).contains(alignment))
-        })
-    }
     if let Some(contexts) = label::Contexts::host() {
         // The index has no SELinux labels, so set one for the whole mount.
         rustix::mount::fsconfig_set_string(fs.as_fd(), "context", &contexts.read_only)?;
     }
     rustix::mount::fsconfig_create(fs.as_fd())?;
     rustix::mount::fsmount(fs.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_RDONLY)
+}
+
+/// Returns `true` if `tar` allows direct I/O at the 512-byte offsets where its files begin. Disks
+/// with 4 KiB sectors do not.
+fn supports_direct_io(tar: &Path) -> bool {
+    use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+    statx(CWD, tar, AtFlags::empty(), StatxFlags::DIOALIGN).is_ok_and(|stat| {
+        [stat.stx_dio_offset_align, stat.stx_dio_mem_align].iter().all(|alignment| (1..=512).contains(alignment))
+    })
 }
 
 /// Releases container `id`'s references to these layers and unmounts the unused ones. Idempotent.

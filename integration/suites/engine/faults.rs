@@ -391,3 +391,34 @@ fn network_rm_cleans_the_firewall_even_if_the_bridge_is_gone() {
     let _ = place.ok("network rm extra");
     assert!(!elements().contains(&bridge), "{}", elements());
 }
+
+#[test]
+fn one_off_container_survives_a_restart_and_leaves_no_link() {
+    let place = Place::new("one-off");
+    let _ = place.ok("create --rm --name box BB sleep 1000");
+    let _ = place.ok("start box");
+    assert!(place.ok("exec box cat /proc/mounts").contains("volatile"));
+    let _ = place.ok("exec box sh -c 'echo kept > /file'");
+    let _ = place.ok("restart -t 0 box");
+    assert_eq!(place.ok("exec box cat /file"), "kept");
+    let links = || place.host.cmd("ip").args(["-o", "link", "show", "type", "veth"]).ok();
+    assert!(links().contains("LOWER_UP"));
+    let _ = place.ok("rm -f box");
+    assert!(!links().contains("LOWER_UP"));
+    eventually("the kernel deletes the veth pair", PATIENCE, || links().is_empty().then_some(()));
+}
+
+#[test]
+fn image_store_on_overlayfs_falls_back_to_unpacked_layers() {
+    let place = Place::new("nested-store");
+    // The first run caches a successful EROFS probe, which must not count on overlayfs.
+    let _ = place.ok("run --rm BB true");
+    let script = r#"cd "$0/data" && mkdir upper work && mount -t overlay -o lowerdir=images,upperdir=upper,workdir=work none images && exec "$@""#;
+    let run = place.cmd("run --rm BB echo ran").line();
+    let outcome = integration::Cmd::new("unshare")
+        .args(["-m", "sh", "-c", script])
+        .arg(place.host.root())
+        .args(run.split(' '))
+        .run();
+    assert_eq!((outcome.stdout.trim(), outcome.stderr.as_str()), ("ran", ""));
+}

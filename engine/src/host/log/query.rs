@@ -176,8 +176,8 @@ impl Query {
                 return Ok(());
             }
             match &notice {
-                // Only a follower creates the watch, because closing one takes milliseconds. The next
-                // iteration reads the lines written before the watch existed.
+                // Only a follower creates the watch, because closing one takes milliseconds. The
+                // next iteration reads the lines written before the watch existed.
                 None => {
                     let changes = libc::IN_MODIFY | libc::IN_MOVED_TO | libc::IN_CREATE | libc::IN_DELETE;
                     notice = Some(kernel::descriptor::watch(data, changes));
