@@ -190,10 +190,10 @@ const IMAGE: &[Command] = &[
 ];
 
 const MIRROR: &[Command] = &[
-    command!("add", image::mirror::standing::add(image::mirror::standing::Add)),
-    command!("ls" | "list", image::mirror::standing::ls(&image::mirror::standing::Ls)),
-    command!("status", image::mirror::standing::status(&image::mirror::standing::Status)),
-    command!("rm" | "remove", image::mirror::standing::rm(&image::mirror::standing::Rm)),
+    command!("add", image::mirror::continuous::add(image::mirror::continuous::Add)),
+    command!("ls" | "list", image::mirror::continuous::ls(&image::mirror::continuous::Ls)),
+    command!("status", image::mirror::continuous::status(&image::mirror::continuous::Status)),
+    command!("rm" | "remove", image::mirror::continuous::rm(&image::mirror::continuous::Rm)),
 ];
 
 const NETWORK: &[Command] = &[
@@ -230,10 +230,12 @@ const MESH: &[Command] = &[
     command!("join", mesh::up::join(mesh::up::Join)).with_log_of_its_own(),
     command!("leave", mesh::leave(&mesh::Confirm)).about("Leave the mesh permanently and stop the node"),
     command!("down", mesh::down(&mesh::Down)),
-    command!("status", mesh::look::status(&mesh::look::Status)),
-    command!("members", mesh::look::members(&mesh::look::List)).about("List mesh members and their status"),
-    command!("rtt", mesh::look::rtt(&mesh::look::List)).about("Show round-trip times to mesh members, nearest first"),
-    command!("sites", mesh::look::sites(&mesh::look::List)).about("List sites with their latency and free capacity"),
+    command!("status", mesh::status::status(&mesh::status::Status)),
+    command!("members", mesh::status::members(&mesh::status::List)).about("List mesh members and their status"),
+    command!("rtt", mesh::status::rtt(&mesh::status::List))
+        .about("Show round-trip times to mesh members, nearest first"),
+    command!("sites", mesh::status::sites(&mesh::status::List))
+        .about("List sites with their latency and free capacity"),
     Command::group("token", "Manage tokens for joining the mesh", TOKEN),
     command!("evict", mesh::evict(&mesh::Evict)),
     Command::group("conflicts", "Inspect and resolve conflicts between concurrent writes", CONFLICTS),
@@ -243,7 +245,7 @@ const MESH: &[Command] = &[
     command!("restore", mesh::restore(&mesh::BackupFile))
         .about("Restore a backup by applying its entries to the mesh as new writes"),
     command!("doctor", mesh::doctor::run(&mesh::doctor::Doctor)),
-    command!("events", mesh::look::events(&mesh::look::Events))
+    command!("events", mesh::status::events(&mesh::status::Events))
         .about("Stream events of this node: placements, updates, members, volumes"),
 ];
 
@@ -254,9 +256,10 @@ const TOKEN: &[Command] = &[
 ];
 
 const CONFLICTS: &[Command] = &[
-    command!("ls" | "list", mesh::look::conflicts(&mesh::look::List)).about("List conflicts between concurrent writes"),
-    command!("show", mesh::look::conflict(&mesh::look::OneConflict)),
-    command!("resolve", mesh::look::resolve(&mesh::look::Resolve)),
+    command!("ls" | "list", mesh::status::conflicts(&mesh::status::List))
+        .about("List conflicts between concurrent writes"),
+    command!("show", mesh::status::conflict(&mesh::status::OneConflict)),
+    command!("resolve", mesh::status::resolve(&mesh::status::Resolve)),
 ];
 
 const NODE: &[Command] = &[

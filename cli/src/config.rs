@@ -151,7 +151,7 @@ fn end_of_verb(words: &[OsString], depth: usize) -> Option<usize> {
         at += 1;
         match word {
             // Skip the flag's value.
-            flag if crate::words::GLOBAL.contains(&flag) => at += 1,
+            flag if crate::argv::GLOBAL.contains(&flag) => at += 1,
             flag if flag.starts_with('-') => {}
             _ => left -= 1,
         }
@@ -211,7 +211,7 @@ mod tests {
     fn applied(text: &str, line: &str) -> Result<String, (usize, String)> {
         let mut config = Config::default();
         config.add(text, &definition())?;
-        let words = crate::words::normalize(&definition(), line.split(' ').skip(1).map(OsString::from).collect());
+        let words = crate::argv::normalize(&definition(), line.split(' ').skip(1).map(OsString::from).collect());
         let whole = std::iter::once(OsString::from("shoal")).chain(words.iter().cloned());
         let matches = definition().try_get_matches_from(whole).expect("a good line");
         let all = config.apply(&words, &definition(), &matches).unwrap_or(words);

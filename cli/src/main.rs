@@ -5,13 +5,13 @@
 // Declared first, so that its print macros shadow std's in all other modules.
 #[macro_use]
 mod output;
+mod argv;
 mod commands;
 mod config;
 mod error;
 mod log;
 mod progress;
 mod usage;
-mod words;
 
 use commands::{Command, Global, Scope};
 use std::ffi::OsString;
@@ -55,13 +55,13 @@ fn ignore_env(command: clap::Command, is_none: &dyn Fn(&std::ffi::OsStr) -> bool
 /// Parses a command line. Returns the normalized arguments and clap's result.
 fn read(given: &[OsString]) -> (Vec<OsString>, Result<clap::ArgMatches, clap::Error>) {
     let by = |definition: clap::Command| {
-        let words = words::normalize(&definition, given.to_vec());
+        let words = argv::normalize(&definition, given.to_vec());
         let matches = definition.try_get_matches_from(line(&words));
         (words, matches)
     };
     // Try with only the requested command defined, which is ten times faster. Only help and errors
     // need the full definition.
-    let name = words::names(given).next();
+    let name = argv::names(given).next();
     match commands::all().find(|command| Some(command.name) == name).map(|command| by(program([command].into_iter()))) {
         Some((words, Ok(matches))) => (words, Ok(matches)),
         _ => by(definition()),
@@ -86,7 +86,7 @@ fn main() -> ExitCode {
     let matches = match with_defaults(&words, matches) {
         Ok(Ok(matches)) => matches,
         Ok(Err(error)) => return refused(error),
-        Err(error) => return error.code(commands::exit_code(words::names(&given)).unwrap_or(1)).report(),
+        Err(error) => return error.code(commands::exit_code(argv::names(&given)).unwrap_or(1)).report(),
     };
     commands::run(matches).unwrap_or_else(|error| error.report())
 }
@@ -120,7 +120,7 @@ fn with_defaults(
 
 /// Returns the exit code for a command-line parsing error.
 fn usage_code(error: &clap::Error, words: &[OsString]) -> u8 {
-    if error.exit_code() == 0 { 0 } else { commands::exit_code(words::names(words)).unwrap_or(2) }
+    if error.exit_code() == 0 { 0 } else { commands::exit_code(argv::names(words)).unwrap_or(2) }
 }
 
 #[cfg(test)]

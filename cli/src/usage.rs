@@ -92,7 +92,7 @@ fn explained(mut error: clap::Error, words: &[OsString]) -> clap::error::Error<F
     let mut definition = crate::definition();
     definition.build();
     let mut command = &mut definition;
-    for word in crate::words::names(words) {
+    for word in crate::argv::names(words) {
         if command.find_subcommand(word).is_none() {
             break;
         }

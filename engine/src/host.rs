@@ -15,6 +15,8 @@ pub mod log;
 pub mod monitor;
 pub mod netns;
 pub mod network;
+#[cfg(feature = "client")]
+pub mod parallel;
 pub mod process;
 pub mod random;
 pub mod record;
@@ -26,8 +28,6 @@ pub mod roots;
 pub mod selinux;
 #[cfg(feature = "client")]
 pub(crate) mod shift;
-#[cfg(feature = "client")]
-pub mod spread;
 pub mod terminal;
 pub(crate) mod trace;
 pub mod userns;

@@ -277,7 +277,7 @@ pub(crate) const FURTHER_VERSION: u32 = 1;
 
 /// The contents of `names.json`: DNS names of mesh services.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Further {
+pub(crate) struct ServiceNames {
     pub(crate) version: u32,
     pub(crate) names: HashMap<String, Vec<IpAddr>>,
     /// Maps a name to its stack's domain, or to an empty string if it is in no stack.

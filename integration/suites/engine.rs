@@ -3,8 +3,6 @@
 //! Each test checks an observable effect in the container or on the host, and runs with its own
 //! temporary network namespace and `SHOAL_ROOT`.
 
-#[path = "engine/care.rs"]
-mod care;
 #[path = "engine/case.rs"]
 mod case;
 #[path = "engine/config.rs"]
@@ -19,16 +17,18 @@ mod everyday;
 mod faults;
 #[path = "engine/flags.rs"]
 mod flags;
-#[path = "engine/life.rs"]
-mod life;
+#[path = "engine/inspection.rs"]
+mod inspection;
+#[path = "engine/lifecycle.rs"]
+mod lifecycle;
 #[path = "engine/limits.rs"]
 mod limits;
-#[path = "engine/look.rs"]
-mod look;
 #[path = "engine/modes.rs"]
 mod modes;
 #[path = "engine/net.rs"]
 mod net;
+#[path = "engine/preservation.rs"]
+mod preservation;
 #[path = "engine/probes.rs"]
 mod probes;
 #[path = "engine/process.rs"]

@@ -3,8 +3,6 @@
 //! Covers joining and leaving, replicated keys, service routing, DNS, image transfer between peers,
 //! node failures and updates under load.
 
-#[path = "mesh/answers.rs"]
-mod answers;
 #[path = "mesh/data.rs"]
 mod data;
 #[path = "mesh/faults.rs"]
@@ -15,14 +13,16 @@ mod homes;
 mod hosts;
 #[path = "mesh/isolation.rs"]
 mod isolation;
-#[path = "mesh/life.rs"]
-mod life;
+#[path = "mesh/lifecycle.rs"]
+mod lifecycle;
 #[path = "mesh/load.rs"]
 mod load;
 #[path = "mesh/logs.rs"]
 mod logs;
 #[path = "mesh/mirrors.rs"]
 mod mirrors;
+#[path = "mesh/openapi.rs"]
+mod openapi;
 #[path = "mesh/paths.rs"]
 mod paths;
 #[path = "mesh/rig.rs"]

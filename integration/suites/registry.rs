@@ -6,6 +6,8 @@
 mod archives;
 #[path = "registry/clients.rs"]
 mod clients;
+#[path = "registry/faults.rs"]
+mod faults;
 #[path = "registry/place.rs"]
 mod place;
 #[path = "registry/proxy.rs"]
@@ -14,5 +16,3 @@ mod proxy;
 mod signature;
 #[path = "registry/soak.rs"]
 mod soak;
-#[path = "registry/trouble.rs"]
-mod trouble;

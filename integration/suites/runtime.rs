@@ -18,8 +18,6 @@ mod details;
 mod exec;
 #[path = "runtime/extras.rs"]
 mod extras;
-#[path = "runtime/familiar.rs"]
-mod familiar;
 #[path = "runtime/generated.rs"]
 mod generated;
 #[path = "runtime/hooks.rs"]
@@ -38,6 +36,8 @@ mod notify;
 mod process;
 #[path = "runtime/raced.rs"]
 mod raced;
+#[path = "runtime/runc_compat.rs"]
+mod runc_compat;
 #[path = "runtime/seccomp.rs"]
 mod seccomp;
 #[path = "runtime/security.rs"]
@@ -101,7 +101,7 @@ fn all() -> Vec<Case> {
         raced::CASES,
         bad_input::CASES,
         extras::CASES,
-        familiar::CASES,
+        runc_compat::CASES,
     ]
     .concat()
 }

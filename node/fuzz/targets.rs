@@ -5,8 +5,8 @@
 
 use container::Amount;
 use node::blobs::Want;
+use node::capacity::HostCapacity;
 use node::cluster::{self, Ask};
-use node::means::HostCapacity;
 use node::sites::Summary;
 use p2p::id::NodeId;
 use p2p::table::row::Version;

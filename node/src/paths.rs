@@ -115,8 +115,8 @@ pub(crate) async fn follow(mut context: Context) {
         prober.update(&targets.nodes);
         for heard in socket.read() {
             match heard {
-                Heard::Answer(from, number) => prober.answered(now, from, number),
-                Heard::Request(from) => prober.asked(now, from),
+                EchoPacket::Answer(from, number) => prober.answered(now, from, number),
+                EchoPacket::Request(from) => prober.asked(now, from),
             }
         }
         if prober.poll_timeout() <= now {
@@ -165,7 +165,7 @@ fn note(node: &NodeId, target: &Target, before: Option<Path>, path: Path) {
 
 /// An echo packet from the socket.
 #[derive(Debug, PartialEq, Eq)]
-enum Heard {
+enum EchoPacket {
     /// The answer to a request of this socket: its sender and number.
     Answer(Ipv4Addr, u16),
     /// A probe sent by another node.
@@ -202,7 +202,7 @@ impl Echo {
     }
 
     /// Returns the echo packets that have arrived.
-    fn read(&self) -> Vec<Heard> {
+    fn read(&self) -> Vec<EchoPacket> {
         let mut packet = [0; IP_BYTES * 3 + ECHO_BYTES];
         let mut all = Vec::new();
         for _ in 0..READ_MAX {
@@ -238,14 +238,14 @@ fn checksum(packet: &[u8]) -> u16 {
 }
 
 /// Parses a packet that begins with its IPv4 header.
-fn heard(packet: &[u8], own_id: u16) -> Option<Heard> {
+fn heard(packet: &[u8], own_id: u16) -> Option<EchoPacket> {
     let header = usize::from(packet.first()? & 0xf) * 4;
     let from = Ipv4Addr::from(<[u8; 4]>::try_from(packet.get(12..16)?).ok()?);
     let echo = packet.get(header..header + ECHO_BYTES)?;
     let word = |at: usize| u16::from_be_bytes([echo[at], echo[at + 1]]);
     match echo[0] {
-        ECHO_REPLY if word(4) == own_id => Some(Heard::Answer(from, word(6))),
-        ECHO_REQUEST => Some(Heard::Request(from)),
+        ECHO_REPLY if word(4) == own_id => Some(EchoPacket::Answer(from, word(6))),
+        ECHO_REQUEST => Some(EchoPacket::Request(from)),
         _ => None,
     }
 }
@@ -265,9 +265,9 @@ mod tests {
             all
         };
         let peer = Ipv4Addr::new(10, 208, 1, 0);
-        assert_eq!(heard(&arrived(ECHO_REPLY), 7), Some(Heard::Answer(peer, 9)));
+        assert_eq!(heard(&arrived(ECHO_REPLY), 7), Some(EchoPacket::Answer(peer, 9)));
         assert_eq!(heard(&arrived(ECHO_REPLY), 8), None, "a reply to another program is ignored");
-        assert_eq!(heard(&arrived(ECHO_REQUEST), 8), Some(Heard::Request(peer)));
+        assert_eq!(heard(&arrived(ECHO_REQUEST), 8), Some(EchoPacket::Request(peer)));
         let whole = arrived(ECHO_REPLY);
         assert!((0..whole.len()).all(|length| heard(&whole[..length], 7).is_none()), "truncated packets are ignored");
         assert_eq!(heard(&[0xff; 28], 7), None);

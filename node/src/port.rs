@@ -109,7 +109,7 @@ pub trait Volumes: Send + Sync + 'static {
         stream: UnixStream,
         progress: &dyn Fn(u64, u64),
     ) -> Result<(), HostError>;
-    /// Serves one request of the volume protocol on a stream, see [`talk`](crate::volumes::talk).
+    /// Serves one request of the volume protocol on a stream, see [`protocol`](crate::volumes::protocol).
     fn serve_volume(&self, stream: UnixStream);
 }
 

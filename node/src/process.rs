@@ -10,7 +10,7 @@ use crate::volumes::Volumes;
 use crate::{
     Clock, Driver, End, Handle, INPUTS_MAX, NodeError, Options, absence, api, blobs, cluster, containers, exec,
 };
-use crate::{host, means, mirror, paths, sites, socket, traffic, volumes};
+use crate::{capacity, host, mirror, paths, sites, socket, traffic, volumes};
 use p2p::Mesh;
 use p2p::supervisor::{Exit, Spawner, Supervisor};
 use scheduler::core::{Config, Core};
@@ -156,7 +156,7 @@ impl Process {
         tasks.spawn("volume mover", volumes::moves::follow(context));
         let (site, folder) = (options.mesh.site.clone(), options.mesh.dir.clone());
         tasks.spawn("site summary", sites::follow(mesh.clone(), site.clone()));
-        tasks.spawn("capacity", means::follow(mesh.clone(), site, folder));
+        tasks.spawn("capacity", capacity::follow(mesh.clone(), site, folder));
 
         let (told_end, ended) = oneshot::channel();
         let told = secure.as_ref().map(|secure| secure.told.clone());

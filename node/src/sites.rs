@@ -1,11 +1,11 @@
 //! Publishes each site's total and free resources to the other sites.
 //!
-//! Per-host measurements ([`super::means`]) stay within a site. The site's live member with the
+//! Per-host measurements ([`super::capacity`]) stay within a site. The site's live member with the
 //! lowest id adds them up into one in-memory [`Summary`] row. A mesh with a single site publishes
 //! no summary.
 
+use super::capacity::{self, CPU_STEP, HostCapacity, STEP, thousandths};
 use super::journal::{self, Subject};
-use super::means::{self, CPU_STEP, HostCapacity, STEP, thousandths};
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member, Role};
 use p2p::table::{Body, Key, Table};
@@ -122,7 +122,7 @@ pub(crate) async fn follow(mesh: Mesh, site: String) {
     let mut told: Option<Summary> = None;
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
-        let (Ok(members), Ok(means)) = (mesh.members().await, means::of_all(&mesh).await) else { return };
+        let (Ok(members), Ok(means)) = (mesh.members().await, capacity::of_all(&mesh).await) else { return };
         let Some(now) = due(&members, &site, &means, told.as_ref()) else { continue };
         let body = Body::json(&now).expect("the value serializes to JSON");
         match mesh.put(key.clone(), body).await {
@@ -190,7 +190,7 @@ fn views(members: &[Member], own: Summary, told: &[(p2p::NodeId, Summary)]) -> V
 pub(crate) async fn all(mesh: &Mesh) -> Result<Vec<SiteView>, p2p::mesh::Error> {
     let members = mesh.members().await?;
     let site = members.iter().find(|member| member.is_self).map(|me| me.site.clone()).unwrap_or_default();
-    let own = Summary::of(&site, means::of_all(mesh).await?.values());
+    let own = Summary::of(&site, capacity::of_all(mesh).await?.values());
     let rows = mesh.rows(Table::SITE_SUMMARY).await?;
     let told: Vec<(p2p::NodeId, Summary)> =
         rows.iter().filter_map(|row| Some((row.key.owner()?, row.body.parse().ok()?))).collect();

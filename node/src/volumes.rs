@@ -5,7 +5,7 @@ mod error;
 pub(crate) mod homes;
 mod link;
 pub(crate) mod moves;
-pub mod talk;
+pub mod protocol;
 
 pub(crate) use error::VolumeError;
 
@@ -20,6 +20,7 @@ use p2p::membership::{Liveness, Role};
 use p2p::mesh::{Handler, Refusal};
 use p2p::supervisor::{Spawner, Supervisor};
 use p2p::table::Table;
+use protocol::PROTOCOL;
 use scheduler::model::NodeId;
 use scheduler::port::VolumeSeen;
 use schemars::JsonSchema;
@@ -29,7 +30,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use talk::PROTOCOL;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 
@@ -426,8 +426,8 @@ impl Volumes {
         match opened {
             Ok(mut stream) => drop(tokio::io::copy_bidirectional(&mut client, &mut stream).await),
             Err(reason) => {
-                let failed = talk::Control::Failed(format!("failed to reach the volume's node: {reason}"));
-                let tell = move |stream: UnixStream| talk::Transfer::new(stream).say(&failed);
+                let failed = protocol::Control::Failed(format!("failed to reach the volume's node: {reason}"));
+                let tell = move |stream: UnixStream| protocol::Transfer::new(stream).say(&failed);
                 let _ = with_thread(client, tell).await;
             }
         }

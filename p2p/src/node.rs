@@ -5,8 +5,8 @@
 
 pub mod event;
 pub mod gossip;
-mod keep;
 pub mod links;
+mod persist;
 mod query;
 pub mod rng;
 pub mod rules;
@@ -74,7 +74,7 @@ pub struct Node {
     replica: Replica,
     view: View,
     links: BTreeMap<NodeId, Link>,
-    tries: BTreeMap<NodeId, links::Try>,
+    tries: BTreeMap<NodeId, links::DialBackoff>,
     marks: BTreeMap<NodeId, u64>,
     recent: VecDeque<(u64, Position)>,
     changes: u64,

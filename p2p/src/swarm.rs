@@ -12,8 +12,8 @@ pub mod commands;
 pub mod lanes;
 pub(crate) mod relays;
 pub mod start;
-pub mod strangers;
 pub(crate) mod stream_limits;
+pub mod unknown_peers;
 pub mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,7 @@ use tokio::sync::{mpsc, oneshot, watch as latest};
 use tracing::{debug, error, info, warn};
 
 use crate::address;
-use crate::disk::store::{Batch, Found, Store, StoreError, Told};
+use crate::disk::store::{Batch, Found, Store, StoreError, StoreEvent};
 use crate::disk::{ClusterFile, Folder};
 use crate::id::NodeId;
 use crate::membership::Role;
@@ -78,11 +78,11 @@ pub(crate) struct Progress {
 
 impl Progress {
     /// Updates the progress from a store notification.
-    pub(crate) fn told(progress: &latest::Sender<Self>, it: Told) {
+    pub(crate) fn told(progress: &latest::Sender<Self>, it: StoreEvent) {
         progress.send_modify(|progress| match it {
-            Told::Batch(upto) => progress.durable = progress.durable.max(upto),
-            Told::Epoch(epoch) => progress.epoch = progress.epoch.max(epoch),
-            Told::Failed(error) => progress.failed = Some(error.to_string()),
+            StoreEvent::Batch(upto) => progress.durable = progress.durable.max(upto),
+            StoreEvent::Epoch(epoch) => progress.epoch = progress.epoch.max(epoch),
+            StoreEvent::Failed(error) => progress.failed = Some(error.to_string()),
         });
     }
 }
@@ -213,17 +213,17 @@ impl Task {
                 woken = next(
                     &mut self.swarm, &mut commands, &mut inbox.messages, &mut inbox.events, &mut self.acceptors, self.restores.due()
                 ) => match woken {
-                    Woken::Restore => self.restore_piece(),
-                    Woken::Swarm(event) => self.swarm_event(event),
-                    Woken::Message(peer, message) => self.message(peer, message),
-                    Woken::Event(event) => self.event(event),
-                    Woken::Command(Command::Stop(done)) => {
+                    TaskEvent::Restore => self.restore_piece(),
+                    TaskEvent::Swarm(event) => self.swarm_event(event),
+                    TaskEvent::Message(peer, message) => self.message(peer, message),
+                    TaskEvent::Event(event) => self.event(event),
+                    TaskEvent::Command(Command::Stop(done)) => {
                         self.act();
                         self.close().await;
                         let _ = done.send(());
                         return Ok(());
                     }
-                    Woken::Command(Command::Leave(actor, done)) => {
+                    TaskEvent::Command(Command::Leave(actor, done)) => {
                         let left = self.leave(&actor, &mut inbox).await;
                         let stop = left.is_ok();
                         let _ = done.send(left);
@@ -231,12 +231,12 @@ impl Task {
                             return Ok(());
                         }
                     }
-                    Woken::Command(command) => self.command(command),
-                    Woken::Alone => {
+                    TaskEvent::Command(command) => self.command(command),
+                    TaskEvent::Alone => {
                         self.close().await;
                         return Ok(());
                     }
-                    Woken::Exit(exit) => {
+                    TaskEvent::Exit(exit) => {
                         self.close().await;
                         return Err(exit);
                     }
@@ -403,7 +403,7 @@ impl Task {
                 Output::Epoch(epoch) => self.keep_epoch(epoch),
                 Output::Changed(row) => self.watchers.changed(row),
                 Output::Gone(key) => self.watchers.gone(key),
-                Output::Turned(node, liveness) => {
+                Output::LivenessChange(node, liveness) => {
                     debug!(peer = %node, "member is {liveness}");
                     self.absent.turned(node, liveness, Instant::now());
                     let epoch = self.node.epoch_of_member(node);
@@ -655,7 +655,7 @@ pub(crate) fn nobody_listens(error: &DialError) -> bool {
 }
 
 /// A normal-priority event for the mesh task.
-enum Woken {
+enum TaskEvent {
     Swarm(SwarmEvent<BehaviourEvent>),
     Message(NodeId, Message),
     Event(Event),
@@ -676,14 +676,14 @@ async fn next(
     events: &mut mpsc::Receiver<Event>,
     acceptors: &mut Supervisor,
     restore: impl Future<Output = ()>,
-) -> Woken {
+) -> TaskEvent {
     tokio::select! {
-        event = swarm.select_next_some() => Woken::Swarm(event),
-        Some((peer, message)) = messages.recv() => Woken::Message(peer, message),
-        Some(event) = events.recv() => Woken::Event(event),
-        exit = acceptors.exited() => Woken::Exit(exit),
-        () = restore => Woken::Restore,
-        command = commands.recv() => command.map_or(Woken::Alone, Woken::Command),
+        event = swarm.select_next_some() => TaskEvent::Swarm(event),
+        Some((peer, message)) = messages.recv() => TaskEvent::Message(peer, message),
+        Some(event) = events.recv() => TaskEvent::Event(event),
+        exit = acceptors.exited() => TaskEvent::Exit(exit),
+        () = restore => TaskEvent::Restore,
+        command = commands.recv() => command.map_or(TaskEvent::Alone, TaskEvent::Command),
     }
 }
 

@@ -17,7 +17,6 @@ pub mod handshake;
 pub mod hooks;
 pub mod idmap;
 pub mod kill;
-pub mod lacks;
 pub mod launch;
 pub mod limits;
 pub mod mounts;
@@ -34,4 +33,5 @@ pub mod start;
 pub mod state;
 #[expect(unsafe_code, reason = "wraps system calls that have no safe wrapper (I2)")]
 pub mod sys;
+pub mod unsupported;
 pub mod update;

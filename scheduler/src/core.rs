@@ -26,7 +26,7 @@ use crate::model::{
 use crate::place::Used;
 use crate::port::Observed;
 use crate::random::Rng;
-use crate::reconcile::{Standing, standing};
+use crate::reconcile::{NodeEffect, standing};
 use crate::service::{Mode, Service};
 use container::Amount;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -201,7 +201,7 @@ struct Pending {
 
 /// In-memory state of a local instance that is not stored in its row.
 #[derive(Debug, Clone, Default)]
-struct Own {
+struct LocalInstance {
     /// Time at which to send the stop signal, once other nodes have updated their routes.
     stop_at: Option<Ms>,
     stop_sent: bool,
@@ -257,7 +257,7 @@ pub struct Core {
     rollouts: BTreeMap<String, RolloutRow>,
     /// The homes of volumes, by volume and slot.
     homes: BTreeMap<(String, u32), VolumeHome>,
-    own: BTreeMap<String, Own>,
+    own: BTreeMap<String, LocalInstance>,
     watches: BTreeMap<String, Watch>,
     pending: BTreeMap<String, Pending>,
     /// For each working instance, the local time at which it was first seen working.
@@ -469,16 +469,16 @@ impl Core {
 
     /// Classifies an instance as good, leaving or lost, based on the state of its node.
     #[must_use]
-    pub fn standing_of(&self, service: &Service, row: &InstanceRow) -> Standing {
+    pub fn standing_of(&self, service: &Service, row: &InstanceRow) -> NodeEffect {
         match self.nodes.get(&row.node) {
             // A node whose process is stopped cannot stop outdated or global instances. Count them
             // as lost, so that their slots do not wait for that node.
             Some(node) if node.away && (row.revision != service.revision || service.spec.mode == Mode::Global) => {
-                Standing::Lost
+                NodeEffect::Lost
             }
             Some(node) => standing(service, node, self.now),
-            None if self.now < self.begun + LISTEN_FIRST_MS => Standing::Good,
-            None => Standing::Lost,
+            None if self.now < self.begun + LISTEN_FIRST_MS => NodeEffect::Good,
+            None => NodeEffect::Lost,
         }
     }
 

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 /// A mount whose data may exist on one node only. Only the node itself can tell: a volume on NFS,
 /// for example, is not tied to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Kept<'a> {
+pub struct PersistentMount<'a> {
     /// The volume's name, or the path of the host folder.
     pub volume: String,
     pub mount: &'a Mount,
@@ -21,7 +21,7 @@ pub struct Kept<'a> {
 /// Returns the mounts of a slot that may have a home: named volumes and writable host folders. The
 /// slot of a global service has none, since it belongs to its node anyway.
 #[must_use]
-pub fn kept<'a>(spec: &'a ServiceSpec, service_id: &str, slot: &Slot) -> Vec<Kept<'a>> {
+pub fn kept<'a>(spec: &'a ServiceSpec, service_id: &str, slot: &Slot) -> Vec<PersistentMount<'a>> {
     if matches!(slot, Slot::Node(_)) {
         return Vec::new();
     }
@@ -39,7 +39,7 @@ pub fn kept<'a>(spec: &'a ServiceSpec, service_id: &str, slot: &Slot) -> Vec<Kep
                 MountKind::Bind => Path::new(&source).components().collect::<PathBuf>().display().to_string(),
                 _ => source,
             };
-            Some(Kept { volume, mount })
+            Some(PersistentMount { volume, mount })
         })
         .collect()
 }

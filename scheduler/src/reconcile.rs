@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 /// The effect of a node's state on the instances that it runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum NodeEffect {
     /// The instances fill their slots.
     Good,
     /// The instances still run but must move, because of a drain, a reboot or a violated
@@ -20,19 +20,19 @@ pub enum Standing {
 
 /// Classifies a service's instances on `node` as good, leaving or lost at time `now`.
 #[must_use]
-pub fn standing(service: &Service, node: &Node, now: Ms) -> Standing {
+pub fn standing(service: &Service, node: &Node, now: Ms) -> NodeEffect {
     match node.liveness {
-        NodeLiveness::Left => return Standing::Lost,
+        NodeLiveness::Left => return NodeEffect::Lost,
         NodeLiveness::Down if !node.away && now >= node.silent_since_ms.saturating_add(service.spec.lost_after_ms) => {
-            return Standing::Lost;
+            return NodeEffect::Lost;
         }
-        _ if node.unheard => return Standing::Lost,
+        _ if node.unheard => return NodeEffect::Lost,
         _ => {}
     }
     let moved = node.policy.availability == Availability::Drain
         || node.announces(AbsenceKind::Reboot)
         || (node.facts.v != 0 && matches!(allowed(service, node), Err(Obstacle::Constraint(_))));
-    if moved { Standing::Leaving } else { Standing::Good }
+    if moved { NodeEffect::Leaving } else { NodeEffect::Good }
 }
 
 /// The instances of one slot, grouped by state.
@@ -90,7 +90,7 @@ pub fn slots<'a>(
     service: &Service,
     wanted: &[Slot],
     instances: impl Iterator<Item = &'a InstanceRow>,
-    stands: impl Fn(&InstanceRow) -> Standing,
+    stands: impl Fn(&InstanceRow) -> NodeEffect,
     ended_at: impl Fn(&InstanceRow) -> Ms,
 ) -> BTreeMap<Slot, SlotView<'a>> {
     let mut out: BTreeMap<Slot, SlotView<'a>> = wanted.iter().map(|slot| (slot.clone(), SlotView::default())).collect();
@@ -107,14 +107,14 @@ pub fn slots<'a>(
             continue;
         }
         match (stands(instance), instance.phase) {
-            (Standing::Lost, _) => {
+            (NodeEffect::Lost, _) => {
                 view.lost = true;
                 *newest = (*newest).max(instance.id.as_str());
             }
             (_, Phase::Stopping) => view.stopping.push(instance),
-            (Standing::Leaving, _) => view.leaving.push(instance),
-            (Standing::Good, _) if is_current => view.current.push(instance),
-            (Standing::Good, _) => view.outdated.push(instance),
+            (NodeEffect::Leaving, _) => view.leaving.push(instance),
+            (NodeEffect::Good, _) if is_current => view.current.push(instance),
+            (NodeEffect::Good, _) => view.outdated.push(instance),
         }
     }
     for (slot, view) in &mut out {
@@ -158,7 +158,7 @@ mod tests {
         let mut dead = row("3", "lost", Phase::Running);
         dead.slot = Slot::Number(1);
         let all = [good, old, dead];
-        let stands = |row: &InstanceRow| if row.node == "lost" { Standing::Lost } else { Standing::Good };
+        let stands = |row: &InstanceRow| if row.node == "lost" { NodeEffect::Lost } else { NodeEffect::Good };
         let slots = slots(&service_row(spec), &service, &[Slot::Number(0), Slot::Number(1)], all.iter(), stands, |_| 0);
         assert_eq!(slots[&Slot::Number(0)].current.len(), 1);
         assert_eq!(slots[&Slot::Number(0)].outdated.len(), 1);
@@ -169,7 +169,7 @@ mod tests {
     fn lost_instance_is_distinguished_from_an_exited_one() {
         let spec = ServiceSpec::new("web", "a");
         let service = spec.clone().accept().unwrap();
-        let stands = |row: &InstanceRow| if row.node == "lost" { Standing::Lost } else { Standing::Good };
+        let stands = |row: &InstanceRow| if row.node == "lost" { NodeEffect::Lost } else { NodeEffect::Good };
         let last = |ended: &str, lost: &str| {
             let mut failed = row(ended, "a", Phase::Failed);
             failed.revision.clone_from(&service.revision);
@@ -192,7 +192,7 @@ mod tests {
         }
         let all = [ahead, behind];
         let seen = |row: &InstanceRow| if row.node == "b" { 2 } else { 1 };
-        let slots = slots(&service_row(spec), &service, &[], all.iter(), |_| Standing::Good, seen);
+        let slots = slots(&service_row(spec), &service, &[], all.iter(), |_| NodeEffect::Good, seen);
         assert_eq!(slots[&Slot::Number(0)].ended.unwrap().node, "b");
     }
 

@@ -9,7 +9,7 @@ use thiserror::Error;
 
 /// A slot that has data on the drained node.
 #[derive(Debug, Clone)]
-pub struct Tied<'a> {
+pub struct SlotWithData<'a> {
     pub service: &'a Service,
     /// The service's random id.
     pub service_id: &'a str,
@@ -34,7 +34,7 @@ pub struct RelocateError {
 /// # Errors
 /// [`RelocateError`] if no node fits. The caller should then move no volume at all.
 pub fn plan<'a>(
-    tied: &[Tied<'_>],
+    tied: &[SlotWithData<'_>],
     nodes: impl Iterator<Item = &'a Node> + Clone,
     used: &mut BTreeMap<NodeId, Used>,
     has: impl Fn(&Node, &str) -> bool,
@@ -70,10 +70,11 @@ pub fn plan<'a>(
 }
 
 /// Groups slots that have to go to one node, because they share volumes.
-fn groups<'s, 'a>(tied: &'s [Tied<'a>]) -> Vec<Vec<&'s Tied<'a>>> {
-    let mut groups: Vec<Vec<&Tied<'_>>> = Vec::new();
+fn groups<'s, 'a>(tied: &'s [SlotWithData<'a>]) -> Vec<Vec<&'s SlotWithData<'a>>> {
+    let mut groups: Vec<Vec<&SlotWithData<'_>>> = Vec::new();
     for slot in tied {
-        let meets = |group: &Vec<&Tied<'_>>| group.iter().any(|other| !other.volumes.is_disjoint(&slot.volumes));
+        let meets =
+            |group: &Vec<&SlotWithData<'_>>| group.iter().any(|other| !other.volumes.is_disjoint(&slot.volumes));
         let (met, mut rest): (Vec<_>, Vec<_>) = groups.into_iter().partition(meets);
         rest.push(met.into_iter().flatten().chain(std::iter::once(slot)).collect());
         groups = rest;
@@ -84,7 +85,7 @@ fn groups<'s, 'a>(tied: &'s [Tied<'a>]) -> Vec<Vec<&'s Tied<'a>>> {
 /// Returns the memory that a node has free after taking all slots of a group, or the obstacle that
 /// prevents this.
 fn free_memory_after(
-    group: &[&Tied<'_>],
+    group: &[&SlotWithData<'_>],
     node: &Node,
     used: Option<&Used>,
 ) -> Result<u64, crate::place::filter::Obstacle> {
@@ -96,7 +97,7 @@ fn free_memory_after(
     Ok(node.facts.capacity.memory_bytes.saturating_sub(used.amount.memory_bytes))
 }
 
-fn take(used: &mut Used, slot: &Tied<'_>) {
+fn take(used: &mut Used, slot: &SlotWithData<'_>) {
     let requested = slot.service.spec.template.container.resources.reservations;
     used.amount.cpu_nanos = used.amount.cpu_nanos.saturating_add(requested.cpu_nanos);
     used.amount.memory_bytes = used.amount.memory_bytes.saturating_add(requested.memory_bytes);
@@ -122,7 +123,7 @@ mod tests {
         nodes[0].policy.availability = Availability::Drain;
         let service = |name: &str| ServiceSpec::new(name, "i").accept().unwrap();
         let (db, backup, web) = (service("db"), service("backup"), service("web"));
-        let tie = |service, service_id, volumes: &[&str]| Tied {
+        let tie = |service, service_id, volumes: &[&str]| SlotWithData {
             service,
             service_id,
             volumes: volumes.iter().map(|volume| (*volume).to_owned()).collect(),

@@ -199,7 +199,7 @@ fn reason(line: &Value, name: &str, why: &str) -> String {
     let known = line["differs"].as_array().into_iter().flatten().find(|differs| differs["peer"] == name);
     if let Some(known) = known.and_then(|known| known["why"].as_str()) {
         // These cases test the behaviour of runc 1.5.1, which Debian does not ship.
-        let newer = line["case"].as_str().is_some_and(|case| case.starts_with("familiar::"));
+        let newer = line["case"].as_str().is_some_and(|case| case.starts_with("runc_compat::"));
         return if newer { format!("{known} (the test follows runc 1.5.1)") } else { known.to_owned() };
     }
     let said = why.lines().find_map(|line| line.strip_prefix("stderr: ")).or_else(|| why.lines().next());

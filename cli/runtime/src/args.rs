@@ -8,7 +8,7 @@ use runtime::host::cgroup::Manager;
 use runtime::host::probe::Rootless;
 
 use crate::failure::{Failure, incorrect};
-use crate::usage::{GLOBAL, Wrong};
+use crate::usage::{GLOBAL, ParseStop};
 
 /// Commands that start a process inside a container.
 pub(crate) const SPAWNING_COMMANDS: [&str; 5] = ["create", "run", "exec", "restore", "mounts"];
@@ -49,8 +49,8 @@ impl Global {
         let mut global = Self { words: args, is_protected, ..Self::default() };
         let mut parser = match GLOBAL.check(global.words.iter().skip(1).cloned().collect()) {
             Ok(plain) => Parser::from_args(plain),
-            Err(Wrong::Help) => return Ok((global, "help".into(), Vec::new())),
-            Err(Wrong::Said(error)) => return Err(incorrect(&GLOBAL, error)),
+            Err(ParseStop::Help) => return Ok((global, "help".into(), Vec::new())),
+            Err(ParseStop::Said(error)) => return Err(incorrect(&GLOBAL, error)),
         };
         while let Some(arg) = parser.next()? {
             match arg {
@@ -76,8 +76,8 @@ impl Global {
                 Arg::Long("rootless") => {
                     global.rootless = match parser.value()?.string()?.as_str() {
                         "auto" => Rootless::Auto,
-                        "true" => Rootless::Told(true),
-                        "false" => Rootless::Told(false),
+                        "true" => Rootless::Explicit(true),
+                        "false" => Rootless::Explicit(false),
                         other => return Err(Failure::usage(format!("invalid rootless: {other:?}"))),
                     }
                 }

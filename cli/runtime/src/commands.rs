@@ -24,7 +24,7 @@ use crate::args::{Global, SPAWNING_COMMANDS};
 pub(crate) use crate::failure::Failure;
 use crate::failure::incorrect;
 use crate::log::Log;
-use crate::usage::{GLOBAL, Usage, Wrong};
+use crate::usage::{GLOBAL, ParseStop, Usage};
 
 /// The global flags and the logger, passed to every command.
 pub(crate) struct Context<'a> {
@@ -62,11 +62,11 @@ pub(crate) fn dispatch(global: &Global, log: &Log, command: &str, mut rest: Vec<
     if let Some(usage) = Usage::of(command) {
         rest = match usage.check(rest) {
             Ok(plain) => plain,
-            Err(Wrong::Help) => {
+            Err(ParseStop::Help) => {
                 print!("{}", usage.help());
                 return Ok(0);
             }
-            Err(Wrong::Said(error)) => return Err(incorrect(usage, error)),
+            Err(ParseStop::Said(error)) => return Err(incorrect(usage, error)),
         };
     }
     let topic = rest.first().map(|word| word.to_string_lossy().into_owned());

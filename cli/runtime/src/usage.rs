@@ -8,7 +8,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 /// The number of positional arguments that a command accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Words {
+pub(crate) enum Arity {
     Exactly(usize),
     /// An inclusive range.
     Between(usize, usize),
@@ -27,20 +27,20 @@ pub(crate) struct Usage {
     /// One-line description shown in the help.
     pub about: &'static str,
     /// The synopsis and the allowed number of positional arguments.
-    pub words: (&'static str, Words),
+    pub words: (&'static str, Arity),
     flags: &'static [&'static [Flag]],
 }
 
 /// The reason why argument parsing stopped.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Wrong {
+pub(crate) enum ParseStop {
     /// The user passed `-h` or `--help`. This is not an error.
     Help,
     /// The arguments are invalid. Holds the error message.
     Said(String),
 }
 
-const ID: (&str, Words) = ("<container-id>", Words::Exactly(1));
+const ID: (&str, Arity) = ("<container-id>", Arity::Exactly(1));
 
 const BUNDLE: &[Flag] = &[("bundle", "b", true, "the bundle's directory (default: the current directory)")];
 const CONSOLE: &[Flag] = &[
@@ -132,7 +132,7 @@ const FORMAT: &[Flag] = &[("format", "f", true, "output format: table or json (d
 pub(crate) const GLOBAL: Usage = Usage {
     name: "",
     about: "Open Container Initiative runtime",
-    words: ("command [command options] [arguments...]", Words::AtLeast(0)),
+    words: ("command [command options] [arguments...]", Arity::AtLeast(0)),
     flags: &[&[
         ("root", "", true, "directory for container state (default: /run/shoal-runtime)"),
         ("log", "", true, "file to write the log to (default: stderr)"),
@@ -154,7 +154,7 @@ pub(crate) const COMMANDS: &[Usage] = &[
     Usage {
         name: "exec",
         about: "execute another process in a container",
-        words: ("<container-id> <command> [arguments...]", Words::AtLeast(1)),
+        words: ("<container-id> <command> [arguments...]", Arity::AtLeast(1)),
         flags: &[CONSOLE, EXEC],
     },
     Usage { name: "pause", about: "suspend all processes of a container", words: ID, flags: &[] },
@@ -162,7 +162,7 @@ pub(crate) const COMMANDS: &[Usage] = &[
     Usage {
         name: "ps",
         about: "list the processes of a container",
-        words: ("<container-id> [ps options]", Words::AtLeast(1)),
+        words: ("<container-id> [ps options]", Arity::AtLeast(1)),
         flags: &[FORMAT],
     },
     Usage {
@@ -180,7 +180,7 @@ pub(crate) const COMMANDS: &[Usage] = &[
     Usage {
         name: "mounts",
         about: "add mounts to a running container, or remove them",
-        words: ("add|remove <container-id> FILE|-|DESTINATION...", Words::Between(3, usize::MAX)),
+        words: ("add|remove <container-id> FILE|-|DESTINATION...", Arity::Between(3, usize::MAX)),
         flags: &[],
     },
     Usage { name: "update", about: "change the resource limits of a container", words: ID, flags: &[UPDATE] },
@@ -196,26 +196,26 @@ pub(crate) const COMMANDS: &[Usage] = &[
     Usage {
         name: "spec",
         about: "write a new config.json",
-        words: ("", Words::Exactly(0)),
+        words: ("", Arity::Exactly(0)),
         flags: &[BUNDLE, &[("rootless", "", false, "generate a configuration for a rootless container")]],
     },
     Usage {
         name: "features",
         about: "print the supported features as JSON",
-        words: ("", Words::Exactly(0)),
+        words: ("", Arity::Exactly(0)),
         flags: &[],
     },
     Usage { name: "state", about: "output the state of a container", words: ID, flags: &[] },
     Usage {
         name: "list",
         about: "list the containers in the state directory (--root)",
-        words: ("", Words::Exactly(0)),
+        words: ("", Arity::Exactly(0)),
         flags: &[FORMAT, &[("quiet", "q", false, "print only container ids")]],
     },
     Usage {
         name: "kill",
         about: "send a signal to a container's init process",
-        words: ("<container-id> [signal]", Words::Between(1, 2)),
+        words: ("<container-id> [signal]", Arity::Between(1, 2)),
         flags: &[&[("all", "a", false, "send the signal to every process of the container")]],
     },
     Usage {
@@ -224,11 +224,11 @@ pub(crate) const COMMANDS: &[Usage] = &[
         words: ID,
         flags: &[&[("force", "f", false, "kill the container if it is running; succeed if it does not exist")]],
     },
-    Usage { name: "man", about: "output the manual page", words: ("", Words::Exactly(0)), flags: &[] },
+    Usage { name: "man", about: "output the manual page", words: ("", Arity::Exactly(0)), flags: &[] },
     Usage {
         name: "completion",
         about: "print a shell completion script",
-        words: ("bash|zsh|fish", Words::Exactly(1)),
+        words: ("bash|zsh|fish", Arity::Exactly(1)),
         flags: &[],
     },
 ];
@@ -272,7 +272,7 @@ impl Usage {
     }
 
     /// Validates the command's arguments and rewrites each flag to its long form.
-    pub(crate) fn check(&self, given: Vec<OsString>) -> Result<Vec<OsString>, Wrong> {
+    pub(crate) fn check(&self, given: Vec<OsString>) -> Result<Vec<OsString>, ParseStop> {
         let (mut plain, mut words) = (Vec::new(), 0);
         let mut given = given.into_iter();
         let mut flags_end = false;
@@ -280,7 +280,7 @@ impl Usage {
             let is_flag = word.as_bytes().starts_with(b"-") && word != OsStr::new("-") && !flags_end;
             if !is_flag {
                 words += 1;
-                flags_end |= matches!(self.words.1, Words::AtLeast(_));
+                flags_end |= matches!(self.words.1, Arity::AtLeast(_));
                 plain.push(word);
             } else if word == OsStr::new("--") {
                 flags_end = true;
@@ -294,14 +294,14 @@ impl Usage {
         }
         let name = self.name;
         let said = match self.words.1 {
-            Words::Exactly(number) if words != number => format!("requires exactly {number} argument(s)"),
-            Words::Between(least, _) | Words::AtLeast(least) if words < least => {
+            Arity::Exactly(number) if words != number => format!("requires exactly {number} argument(s)"),
+            Arity::Between(least, _) | Arity::AtLeast(least) if words < least => {
                 format!("requires a minimum of {least} argument(s)")
             }
-            Words::Between(_, most) if words > most => format!("requires a maximum of {most} argument(s)"),
+            Arity::Between(_, most) if words > most => format!("requires a maximum of {most} argument(s)"),
             _ => return Ok(plain),
         };
-        Err(Wrong::Said(format!("shoal-runtime: {name:?} {said}")))
+        Err(ParseStop::Said(format!("shoal-runtime: {name:?} {said}")))
     }
 
     fn flag(
@@ -309,7 +309,7 @@ impl Usage {
         word: &OsStr,
         given: &mut impl Iterator<Item = OsString>,
         plain: &mut Vec<OsString>,
-    ) -> Result<(), Wrong> {
+    ) -> Result<(), ParseStop> {
         let bytes = word.as_bytes();
         let bare = bytes.strip_prefix(b"--").or_else(|| bytes.strip_prefix(b"-")).unwrap_or(bytes);
         let (name, value) = match bare.iter().position(|&byte| byte == b'=') {
@@ -317,18 +317,18 @@ impl Usage {
             None => (bare, None),
         };
         if matches!(name, b"h" | b"help") {
-            return Err(Wrong::Help);
+            return Err(ParseStop::Help);
         }
         let shown = || String::from_utf8_lossy(name).into_owned();
         let known = self.flags().find(|(long, short, ..)| name == long.as_bytes() || name == short.as_bytes());
         let Some((long, _, takes_value, _)) = known else {
-            return Err(Wrong::Said(format!("flag provided but not defined: -{}", shown())));
+            return Err(ParseStop::Said(format!("flag provided but not defined: -{}", shown())));
         };
         let long_word = OsString::from(format!("--{long}"));
         match (takes_value, value) {
             (true, None) => {
                 let value = given.next();
-                let value = value.ok_or_else(|| Wrong::Said(format!("flag needs an argument: -{}", shown())))?;
+                let value = value.ok_or_else(|| ParseStop::Said(format!("flag needs an argument: -{}", shown())))?;
                 plain.push(joined(&long_word, value.as_bytes()));
             }
             (true, Some(value)) => plain.push(joined(&long_word, value)),
@@ -341,7 +341,7 @@ impl Usage {
             }
             (false, Some(value)) => {
                 let value = String::from_utf8_lossy(value).into_owned();
-                return Err(Wrong::Said(format!("invalid boolean value {value:?} for -{}", shown())));
+                return Err(ParseStop::Said(format!("invalid boolean value {value:?} for -{}", shown())));
             }
         }
         Ok(())
@@ -357,14 +357,14 @@ fn joined(flag: &OsStr, value: &[u8]) -> OsString {
 mod tests {
     use super::*;
 
-    fn check(command: &str, words: &str) -> Result<String, Wrong> {
+    fn check(command: &str, words: &str) -> Result<String, ParseStop> {
         let words = words.split(' ').filter(|word| !word.is_empty()).map(OsString::from).collect();
         let plain = Usage::of(command).expect("a command").check(words)?;
         Ok(plain.iter().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" "))
     }
 
-    fn said(text: &str) -> Result<String, Wrong> {
-        Err(Wrong::Said(text.to_owned()))
+    fn said(text: &str) -> Result<String, ParseStop> {
+        Err(ParseStop::Said(text.to_owned()))
     }
 
     #[test]
@@ -393,7 +393,7 @@ mod tests {
         assert_eq!(check("kill", "x 9 9"), said("shoal-runtime: \"kill\" requires a maximum of 2 argument(s)"));
         assert_eq!(check("run", "--nothing x"), said("flag provided but not defined: -nothing"));
         assert_eq!(check("run", "x -b"), said("flag needs an argument: -b"));
-        assert_eq!(check("run", "x -h"), Err(Wrong::Help));
+        assert_eq!(check("run", "x -h"), Err(ParseStop::Help));
     }
 
     #[test]

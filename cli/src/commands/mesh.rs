@@ -3,11 +3,11 @@
 pub(super) mod audit;
 pub(crate) mod client;
 pub(super) mod doctor;
-mod kept;
 pub(super) mod kv;
-pub(super) mod look;
 pub(crate) mod lost;
+mod saved_settings;
 pub(crate) mod show;
+pub(super) mod status;
 pub(super) mod token;
 pub(super) mod up;
 
@@ -28,7 +28,7 @@ const MOVES_WITHIN: Duration = Duration::from_secs(60);
 #[derive(Debug, Args)]
 pub(crate) struct Confirm {
     #[command(flatten)]
-    at: client::At,
+    at: client::HostFlag,
     /// Do not prompt for confirmation
     #[arg(short, long)]
     yes: bool,
@@ -42,7 +42,7 @@ pub(crate) struct Down {
     #[arg(long)]
     reboot: bool,
     #[command(flatten)]
-    at: client::At,
+    at: client::HostFlag,
 }
 
 /// Permanently remove a node from the mesh
@@ -60,7 +60,7 @@ pub(crate) struct BackupFile {
     /// Path of the backup file (`-` for stdin or stdout)
     file: PathBuf,
     #[command(flatten)]
-    at: client::At,
+    at: client::HostFlag,
 }
 
 /// Prompts for confirmation unless `yes` is set. Fails if the user declines or stdin is not a
@@ -132,7 +132,7 @@ pub(super) fn down(global: &Global, down: &Down) -> Result<ExitCode, Error> {
 
 /// Asks the node to shut down and waits for its process to exit, which releases its table and
 /// ports.
-fn end(global: &Global, at: &client::At, path: &str, within: Duration) -> Result<ExitCode, Error> {
+fn end(global: &Global, at: &client::HostFlag, path: &str, within: Duration) -> Result<ExitCode, Error> {
     let client = client::Client::new(global, at)?;
     let process = client.process()?;
     client.send("POST", path, &[])?.ok()?;

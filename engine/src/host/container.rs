@@ -245,7 +245,7 @@ impl Engine {
         if begun {
             ids.retain(|id| running.contains(id));
         }
-        let loaded = crate::host::spread::over(&ids, |id| (id.clone(), self.load_as(id, running.contains(id))));
+        let loaded = crate::host::parallel::over(&ids, |id| (id.clone(), self.load_as(id, running.contains(id))));
         for (id, loaded) in loaded {
             match loaded {
                 Ok(container) => containers.push(container),

@@ -25,7 +25,7 @@ pub use overlay::{Overlay, end_connections};
 pub use resolver::main as resolver_main;
 pub use resolver::redirect::is_resolver;
 
-use crate::network::{Error, FURTHER, FURTHER_VERSION, Further, Member, Network, Step, plan};
+use crate::network::{Error, FURTHER, FURTHER_VERSION, Member, Network, ServiceNames, Step, plan};
 use crate::roots::Roots;
 use ipam::absent;
 use kernel::file::Durable;
@@ -150,7 +150,7 @@ impl Networks {
         stacks: &BTreeMap<String, String>,
     ) -> Result<(), Error> {
         let folder = self.run_folder(&network.id);
-        let further = Further {
+        let further = ServiceNames {
             version: FURTHER_VERSION,
             names: names.clone().into_iter().collect(),
             stacks: stacks.clone().into_iter().collect(),

@@ -53,7 +53,7 @@ const SIGTERM: i32 = 15;
 #[derive(Debug)]
 pub struct Core {
     config: Config,
-    life: Life,
+    life: RunState,
     state: State,
     /// Clients that have frozen the container, or are about to, and have not thawed it yet.
     freezers: Vec<ClientId>,
@@ -64,7 +64,7 @@ pub struct Core {
 
 /// A container's state as its monitor sees it.
 #[derive(Debug)]
-enum Life {
+enum RunState {
     /// The launching command has not requested the start yet.
     Created,
     /// The runtime is starting the process.
@@ -99,7 +99,14 @@ enum Activity {
 impl Core {
     /// Creates the state machine from a fresh state, or from the one left by a killed monitor.
     pub fn new(config: Config, state: State) -> Self {
-        Self { config, life: Life::Created, state, freezers: Vec::new(), askers: Vec::new(), actions: VecDeque::new() }
+        Self {
+            config,
+            life: RunState::Created,
+            state,
+            freezers: Vec::new(),
+            askers: Vec::new(),
+            actions: VecDeque::new(),
+        }
     }
 
     /// Handles one event. Execute the resulting actions before passing the next event.
@@ -151,9 +158,9 @@ impl Core {
     /// Returns the time of the next [`Event::Tick`], or `None` if no timer is set.
     pub fn poll_timeout(&self) -> Option<Instant> {
         match &self.life {
-            Life::Created | Life::Starting | Life::Ended => None,
-            Life::Restarting { due } => Some(*due),
-            Life::Alive(run) => {
+            RunState::Created | RunState::Starting | RunState::Ended => None,
+            RunState::Restarting { due } => Some(*due),
+            RunState::Alive(run) => {
                 let probe = run.probing.as_ref().and_then(|probing| probing.due(run.activity == Activity::Paused));
                 [run.kill_at, run.expires, probe].into_iter().flatten().min()
             }
@@ -162,7 +169,7 @@ impl Core {
 
     /// Returns true once the container has exited for the last time, or will never start.
     pub fn is_over(&self) -> bool {
-        matches!(self.life, Life::Ended)
+        matches!(self.life, RunState::Ended)
     }
 
     /// Returns the container state to be saved.
@@ -172,19 +179,19 @@ impl Core {
 
     fn status(&self) -> Status {
         match &self.life {
-            Life::Alive(run) => match run.activity {
+            RunState::Alive(run) => match run.activity {
                 Activity::Running => Status::Running,
                 Activity::Paused => Status::Paused,
             },
-            Life::Restarting { .. } => Status::Restarting,
-            Life::Created | Life::Starting | Life::Ended if self.state.started == 0 => Status::Created,
-            Life::Created | Life::Starting => Status::Restarting,
-            Life::Ended => Status::Exited,
+            RunState::Restarting { .. } => Status::Restarting,
+            RunState::Created | RunState::Starting | RunState::Ended if self.state.started == 0 => Status::Created,
+            RunState::Created | RunState::Starting => Status::Restarting,
+            RunState::Ended => Status::Exited,
         }
     }
 
     fn launch(&mut self, now: Now) {
-        if !matches!(self.life, Life::Created) {
+        if !matches!(self.life, RunState::Created) {
             return;
         }
         if !self.config.takes_over {
@@ -192,12 +199,12 @@ impl Core {
         }
         // Reply now so that the launching command does not wait out the restart delay.
         self.actions.push_back(Action::Broadcast(Reply::Exited { code: self.state.exit_code, last: false }));
-        self.life = Life::Restarting { due: now.clock + Duration::from_millis(self.state.backoff.pause_ms()) };
+        self.life = RunState::Restarting { due: now.clock + Duration::from_millis(self.state.backoff.pause_ms()) };
         self.save(Durable::No);
     }
 
     fn start(&mut self) {
-        self.life = Life::Starting;
+        self.life = RunState::Starting;
         self.actions.push_back(Action::Start);
     }
 
@@ -212,7 +219,7 @@ impl Core {
             let health = self.state.health.insert(Health::default());
             Probing::next(now.clock, health.pause(check, 0))
         });
-        self.life = Life::Alive(Run {
+        self.life = RunState::Alive(Run {
             since: now.clock,
             activity: Activity::Running,
             kill_at: None,
@@ -239,14 +246,14 @@ impl Core {
         match again {
             Some(pause) => self.restart_in(now, pause),
             None => {
-                self.life = Life::Ended;
+                self.life = RunState::Ended;
                 self.save(Durable::Yes);
             }
         }
     }
 
     fn exited(&mut self, now: Now, code: i32) {
-        let Life::Alive(run) = &self.life else { return };
+        let RunState::Alive(run) = &self.life else { return };
         let ran = now.clock.saturating_duration_since(run.since);
         self.state.exit_code = code;
         self.state.finished = now.time;
@@ -269,12 +276,12 @@ impl Core {
 
     fn restart_in(&mut self, now: Now, pause: Duration) {
         self.state.restart_count += 1;
-        self.life = Life::Restarting { due: now.clock + pause };
+        self.life = RunState::Restarting { due: now.clock + pause };
         self.save(Durable::Yes);
     }
 
     fn end(&mut self) {
-        self.life = Life::Ended;
+        self.life = RunState::Ended;
         self.save(Durable::Yes);
         self.actions.push_back(Action::Broadcast(Reply::Exited { code: self.state.exit_code, last: true }));
     }
@@ -282,7 +289,7 @@ impl Core {
     /// Records a manual stop. Saving it prevents a restart even if this monitor is killed.
     fn stopped_by_hand(&mut self) {
         let is_new = !std::mem::replace(&mut self.state.stopped_by_hand, true);
-        if is_new && matches!(self.life, Life::Alive(_)) {
+        if is_new && matches!(self.life, RunState::Alive(_)) {
             self.save(Durable::No);
         }
     }
@@ -291,15 +298,15 @@ impl Core {
         self.stopped_by_hand();
         self.reply(client, Reply::Done);
         match &mut self.life {
-            Life::Alive(run) => {
+            RunState::Alive(run) => {
                 run.kill_at = grace.and_then(|grace| now.clock.checked_add(grace));
                 let signal =
                     if grace == Some(Duration::ZERO) { SIGKILL } else { signal.unwrap_or(self.config.stop_signal) };
                 self.send(signal);
             }
             // No process is running, so just cancel the pending start.
-            Life::Created | Life::Restarting { .. } => self.end(),
-            Life::Starting | Life::Ended => {}
+            RunState::Created | RunState::Restarting { .. } => self.end(),
+            RunState::Starting | RunState::Ended => {}
         }
     }
 
@@ -312,10 +319,10 @@ impl Core {
         self.reply(client, Reply::Done);
         match &self.life {
             // No `Thaw` here: a client that kills a paused container resumes it itself.
-            Life::Alive(_) => self.actions.push_back(Action::Signal(signal)),
+            RunState::Alive(_) => self.actions.push_back(Action::Signal(signal)),
             // The container exited after the client checked its status.
-            Life::Created | Life::Restarting { .. } if ends => self.end(),
-            Life::Created | Life::Starting | Life::Restarting { .. } | Life::Ended => {}
+            RunState::Created | RunState::Restarting { .. } if ends => self.end(),
+            RunState::Created | RunState::Starting | RunState::Restarting { .. } | RunState::Ended => {}
         }
     }
 
@@ -323,7 +330,7 @@ impl Core {
     /// and on cgroup v1 cannot even be killed.
     fn send(&mut self, signal: i32) {
         self.actions.push_back(Action::Signal(signal));
-        let is_paused = matches!(&self.life, Life::Alive(run) if run.activity == Activity::Paused);
+        let is_paused = matches!(&self.life, RunState::Alive(run) if run.activity == Activity::Paused);
         // A client may have paused the container without reporting it yet.
         if is_paused || !self.freezers.is_empty() {
             self.actions.push_back(Action::Thaw);
@@ -335,7 +342,7 @@ impl Core {
     }
 
     fn paused(&mut self, now: Now, client: ClientId) {
-        if matches!(&self.life, Life::Alive(run) if run.kill_at.is_some()) {
+        if matches!(&self.life, RunState::Alive(run) if run.kill_at.is_some()) {
             self.actions.push_back(Action::Thaw);
             return self.reply(client, Reply::Refused { message: "is being stopped".into() });
         }
@@ -346,7 +353,7 @@ impl Core {
     /// Records a pause or resume. Returns the previous activity, or `None` if the container is not
     /// alive.
     fn set_activity(&mut self, now: Now, activity: Activity) -> Option<Activity> {
-        let Life::Alive(run) = &mut self.life else { return None };
+        let RunState::Alive(run) = &mut self.life else { return None };
         let before = std::mem::replace(&mut run.activity, activity);
         if let Some(probing) = &mut run.probing {
             probing.freeze(now.clock, activity == Activity::Paused);
@@ -359,20 +366,20 @@ impl Core {
         self.askers.retain(|asker| *asker != client);
         if let Some(at) = self.freezers.iter().position(|freezer| *freezer == client) {
             self.freezers.remove(at);
-            if self.freezers.is_empty() && matches!(self.life, Life::Alive(_)) {
+            if self.freezers.is_empty() && matches!(self.life, RunState::Alive(_)) {
                 self.actions.push_back(Action::Thaw);
             }
         }
-        if remaining == 0 && matches!(self.life, Life::Created) {
+        if remaining == 0 && matches!(self.life, RunState::Created) {
             // The launching command died before it requested the start.
-            self.life = Life::Ended;
+            self.life = RunState::Ended;
         }
     }
 
     fn tick(&mut self, now: Now) {
         match &mut self.life {
-            Life::Restarting { due } if *due <= now.clock => self.start(),
-            Life::Alive(run) => {
+            RunState::Restarting { due } if *due <= now.clock => self.start(),
+            RunState::Alive(run) => {
                 let is_due = |timer: &mut Option<Instant>| timer.take_if(|due| *due <= now.clock).is_some();
                 let is_expired = is_due(&mut run.expires);
                 let is_late = is_due(&mut run.kill_at);
@@ -384,7 +391,7 @@ impl Core {
                 }
                 self.probe(now);
             }
-            Life::Created | Life::Starting | Life::Restarting { .. } | Life::Ended => {}
+            RunState::Created | RunState::Starting | RunState::Restarting { .. } | RunState::Ended => {}
         }
     }
 

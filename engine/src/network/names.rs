@@ -11,7 +11,7 @@
 //!    [`Outcome::Fallback`].
 
 use super::dns::{Answer, Code, Query, kind};
-use super::{DEFAULT, Further, Member};
+use super::{DEFAULT, Member, ServiceNames};
 use ipnet::IpNet;
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -158,7 +158,7 @@ impl Names {
 
     /// Replaces the names of mesh services on a network; `None` for a network that services do not
     /// share.
-    pub(crate) fn set_further(&mut self, network_id: &str, further: Option<Further>) {
+    pub(crate) fn set_further(&mut self, network_id: &str, further: Option<ServiceNames>) {
         let services = further.map(|further| {
             let lower = |text: String| text.to_ascii_lowercase();
             let stacks: HashMap<String, String> =
@@ -411,9 +411,9 @@ mod tests {
 
     /// Builds service names from (name, addresses, stack) tuples. The stack `-` marks a global
     /// name.
-    fn further(all: &[(&str, &str, &str)]) -> Option<Further> {
+    fn further(all: &[(&str, &str, &str)]) -> Option<ServiceNames> {
         let addresses = |text: &str| text.split_whitespace().map(|text| text.parse().expect("an address")).collect();
-        Some(Further {
+        Some(ServiceNames {
             version: 1,
             names: all.iter().map(|(name, address, _)| ((*name).to_owned(), addresses(address))).collect(),
             stacks: all
@@ -533,7 +533,7 @@ mod tests {
     fn handles_services_without_addresses_and_files_without_stacks() {
         assert_eq!(ask(&stacks(), "10.0.0.4", "down", kind::A), Outcome::Answer(Answer::Negative(Code::NoError)));
         let mut names = names();
-        let old: Further = serde_json::from_str(r#"{"version":1,"names":{"shop":["10.9.0.1"]}}"#).expect("a file");
+        let old: ServiceNames = serde_json::from_str(r#"{"version":1,"names":{"shop":["10.9.0.1"]}}"#).expect("a file");
         names.set_further("front", Some(old));
         assert_eq!(addresses(ask(&names, "10.0.0.2", "shop", kind::A)), ["10.9.0.1"]);
         assert_eq!(addresses(ask(&names, "10.0.0.2", "api", kind::A)), ["10.0.0.2", "10.0.0.3"]);

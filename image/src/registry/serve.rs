@@ -208,7 +208,7 @@ async fn connection<S>(
         async move {
             let (parts, body) = registry.answer(request).await.into_parts();
             // The request counts as running until its response body is dropped.
-            Ok::<_, Infallible>(hyper::Response::from_parts(parts, Answering { body, _running: running }))
+            Ok::<_, Infallible>(hyper::Response::from_parts(parts, TrackedBody { body, _running: running }))
         }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
@@ -299,12 +299,12 @@ impl Drop for Running {
 }
 
 /// A response body that keeps its request marked as running.
-struct Answering<B> {
+struct TrackedBody<B> {
     body: B,
     _running: Running,
 }
 
-impl<B: hyper::body::Body + Unpin> hyper::body::Body for Answering<B> {
+impl<B: hyper::body::Body + Unpin> hyper::body::Body for TrackedBody<B> {
     type Data = B::Data;
     type Error = B::Error;
 

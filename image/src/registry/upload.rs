@@ -54,14 +54,14 @@ struct State {
     /// Uploads with an open file, and the time each was last used.
     open: HashMap<String, (Shared, Instant)>,
     /// Uploads on disk: those found by the last scan and those started since.
-    kept: HashMap<String, Kept>,
+    kept: HashMap<String, UploadMeta>,
     /// The time of the last scan triggered by the upload limit.
     swept: Option<Instant>,
 }
 
 /// In-memory metadata of an upload on disk.
 #[derive(Debug)]
-struct Kept {
+struct UploadMeta {
     /// The client that started the upload. Empty if another process started it.
     client: String,
     since: Instant,
@@ -170,7 +170,7 @@ impl Uploads {
         let id = format!("{:016x}{:016x}", random(), random());
         let folder = storage.uploads().join(&id);
         fs::create_dir(&folder)?;
-        state.kept.insert(id.clone(), Kept { client: client.to_owned(), since: Instant::now() });
+        state.kept.insert(id.clone(), UploadMeta { client: client.to_owned(), since: Instant::now() });
         // No fsync: after a power loss the client restarts the upload.
         fs::write(folder.join("repository"), repository)?;
         let file = File::options().read(true).write(true).create_new(true).open(folder.join("data"))?;
@@ -240,7 +240,7 @@ fn sweep(state: &mut State, storage: &Storage, age_max: Duration) {
         if old && state.remove(storage, &id) {
             continue;
         }
-        let kept = before.remove(&id).unwrap_or_else(|| Kept { client: String::new(), since: Instant::now() });
+        let kept = before.remove(&id).unwrap_or_else(|| UploadMeta { client: String::new(), since: Instant::now() });
         state.kept.insert(id, kept);
     }
 }

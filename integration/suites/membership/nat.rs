@@ -6,7 +6,7 @@ use integration::{Host, eventually};
 use std::net::SocketAddr;
 
 /// A mesh of one public node, which acts as relay, and two nodes behind separate NAT routers.
-struct Behind {
+struct NatMesh {
     mesh: Mesh,
     inner: Vec<(Node, Host)>,
 }
@@ -34,7 +34,7 @@ const ROUTER: &str = "
     }
 ";
 
-impl Behind {
+impl NatMesh {
     /// Creates the mesh. If `told` is set, the relay is configured explicitly instead of
     /// discovered.
     fn new(told: bool) -> Self {
@@ -82,7 +82,7 @@ impl Behind {
 
 #[test]
 fn two_nodes_behind_masquerading_routers_find_a_relay_and_reach_each_other_through_it() {
-    let behind = Behind::new(false);
+    let behind = NatMesh::new(false);
     let inner = &behind.inner;
     let _ = inner[0].0.put("through", "the relay");
     eventually("the key is at the other side", PATIENCE, || inner[1].0.get("through"));
@@ -90,7 +90,7 @@ fn two_nodes_behind_masquerading_routers_find_a_relay_and_reach_each_other_throu
 
 #[test]
 fn two_nodes_behind_masquerading_routers_punch_through_and_outlive_their_relay() {
-    let behind = Behind::new(true);
+    let behind = NatMesh::new(true);
     let [(one, _), (two, _)] = &behind.inner[..] else { panic!("two") };
     eventually("a direct connection stands beside the relayed one", PATIENCE, || {
         (one.status()["counters"]["holes_punched"].as_u64() > Some(0)).then_some(())

@@ -104,7 +104,7 @@ const EXEC: &str = "Switches to frames: one byte of kind, four of length (big-en
                     stdin (empty at end of input), 2 the terminal's rows and columns, 3 stdout, 4 stderr, 5 the exit code, 6 the \
                     error if the process failed to start.";
 
-/// Description of the volume protocol for API clients, see [`crate::volumes::talk`].
+/// Description of the volume protocol for API clients, see [`crate::volumes::protocol`].
 const CONTENT: &str = "Switches to frames: one byte of kind, four of length (big-endian), then the body. Kind 0 is a \
                        JSON message, kind 1 a part of a tar archive. Send `{\"export\":{\"volume\":NAME}}` and read parts until \
                        `{\"end\":{\"bytes\":N,\"digest\":BLAKE3}}`; or send `{\"import\":{\"volume\":NAME}}`, the parts and an `end` message, and \

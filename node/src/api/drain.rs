@@ -8,16 +8,16 @@ use scheduler::core::Core;
 use scheduler::home;
 use scheduler::model::{Node, NodeId, NodeLiveness, Slot, VolumeHome};
 use scheduler::place::Used;
-use scheduler::relocate::{self, Tied};
+use scheduler::relocate::{self, SlotWithData};
 use std::collections::BTreeMap;
 
 /// Volumes and writable host folders by name, each with the tasks that use it.
-pub(super) type Kept = BTreeMap<String, Vec<String>>;
+pub(super) type LocalData = BTreeMap<String, Vec<String>>;
 
 /// Returns for each node the volumes and host folders whose data only that node has, including
 /// those of removed services.
-pub(super) fn kept(core: &Core) -> BTreeMap<NodeId, Kept> {
-    let mut nodes: BTreeMap<NodeId, Kept> = BTreeMap::new();
+pub(super) fn kept(core: &Core) -> BTreeMap<NodeId, LocalData> {
+    let mut nodes: BTreeMap<NodeId, LocalData> = BTreeMap::new();
     for row in core.homes() {
         if let Some(node) = row.home() {
             nodes.entry(node.clone()).or_default().entry(row.volume.clone()).or_default();
@@ -64,8 +64,8 @@ pub(super) async fn plan(context: &Context, node: &NodeId) -> Result<BTreeMap<St
             nodes.any(|node| node.id == *id && matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect))
         };
         let waits = |row: &&&VolumeHome| row.home() == Some(&node) && !row.moving_to.as_ref().is_some_and(lives);
-        let tied: Vec<Tied<'_>> = slots(core)
-            .map(|holder| Tied {
+        let tied: Vec<SlotWithData<'_>> = slots(core)
+            .map(|holder| SlotWithData {
                 service: holder.service,
                 service_id: holder.service_id,
                 volumes: holder.homes.iter().filter(waits).map(|row| row.volume.clone()).collect(),

@@ -4,7 +4,7 @@ use super::reply::{Body, Problem, build, json};
 use super::view::{ConflictView, Done, HealthView, MemberView, StatusView, TokenAsk, TokenMade};
 use super::{Call, Context, keys, kv, services};
 use crate::journal::{self, Subject};
-use crate::{End, means, policy};
+use crate::{End, capacity, policy};
 use hyper::Response;
 use p2p::admission::{REVOKED_SUFFIX, Token};
 use p2p::mesh::{Alarm, Conflict, Error, Resolve, TokenOptions};
@@ -48,7 +48,7 @@ pub(super) async fn health(context: &Context) -> Answer {
 }
 
 pub(super) async fn members(context: &Context) -> Answer {
-    let mut means = means::of_all(&context.mesh).await?;
+    let mut means = capacity::of_all(&context.mesh).await?;
     let look = |core: &Core, _| -> BTreeMap<String, (Option<Absence>, Path)> {
         core.nodes().map(|node| (node.id.clone(), (node.absence(), node.path))).collect()
     };

@@ -5,7 +5,7 @@ use super::reply::{Body, Problem, json};
 use super::services::shown;
 use super::view::{Done, NodePatch, NodeView, VolumesAtDrain};
 use super::{Call, Context, drain};
-use crate::means;
+use crate::capacity;
 use crate::merged_labels;
 use crate::policy;
 use container::Amount;
@@ -135,7 +135,7 @@ async fn views(context: &Context) -> Result<Vec<NodeView>, Problem> {
     let addresses: BTreeMap<String, Vec<String>> =
         members.into_iter().map(|member| (member.id.to_string(), member.addresses)).collect();
     let me = context.mesh.id().to_string();
-    let mut means = means::of_all(&context.mesh).await?;
+    let mut means = capacity::of_all(&context.mesh).await?;
     let look = move |core: &Core, _| {
         let mut kept = drain::kept(core);
         core.nodes()

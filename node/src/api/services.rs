@@ -19,7 +19,7 @@ use scheduler::model::{InstanceRow, Ms, Node, NodeLiveness, Phase, RolloutRow, R
 use scheduler::place::lacks_network;
 use scheduler::port::{LogPart, LogQuery};
 use scheduler::random::{Rng, mix};
-use scheduler::reconcile::{Standing, wanted};
+use scheduler::reconcile::{NodeEffect, wanted};
 use scheduler::rollout::rolled_back;
 use scheduler::route::endpoint;
 use scheduler::route::table::{self, RouteTable};
@@ -569,7 +569,7 @@ fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) -> ServiceVie
     // At 0 replicas, count stopping instances too: the user may be waiting to modify the service's
     // data.
     let lives = |instance: &InstanceRow| instance.works() || (wanted == 0 && !instance.phase.ended());
-    let counts = |instance: &&InstanceRow| lives(instance) && core.standing_of(service, instance) != Standing::Lost;
+    let counts = |instance: &&InstanceRow| lives(instance) && core.standing_of(service, instance) != NodeEffect::Lost;
     let working: Vec<&InstanceRow> = core.instances_of(&row.id).filter(counts).collect();
     let current: BTreeSet<_> = working
         .iter()

@@ -2,7 +2,7 @@
 
 pub use crate::pin::PinView;
 
-use crate::means::HostCapacity;
+use crate::capacity::HostCapacity;
 use container::Amount;
 use p2p::NodeId;
 use p2p::table::{Scope, Version};

@@ -5,7 +5,7 @@ use super::view::{Done, VolumeView, VolumesView};
 use super::{Call, Context, exec, homes, nodes};
 use crate::journal::{self, Subject};
 use crate::volumes::Copy;
-use crate::volumes::talk::UPGRADE;
+use crate::volumes::protocol::UPGRADE;
 use container::MountKind;
 use hyper::{Request, Response};
 use p2p::table::Table;

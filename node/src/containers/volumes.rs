@@ -5,7 +5,7 @@ use super::engine::Host;
 use crate::error::HostError;
 use crate::port;
 use crate::volumes::moves::MOVE;
-use crate::volumes::talk::{Adder, Control, SILENCE_MAX, Sum, Transfer};
+use crate::volumes::protocol::{Adder, Control, SILENCE_MAX, Sum, Transfer};
 use ::engine::host::volume::Volumes;
 use ::engine::volume::{ANONYMOUS, MOVED, MOVED_AT, SERVICE};
 use ::engine::{Engine, EngineError};

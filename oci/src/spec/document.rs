@@ -71,7 +71,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for OnlyMap<D> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, D::Error> {
-        self.0.deserialize_map(Folded { inner: visitor, fields })
+        self.0.deserialize_map(CaseInsensitive { inner: visitor, fields })
     }
 
     serde::forward_to_deserialize_any! {
@@ -82,12 +82,12 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for OnlyMap<D> {
 
 /// A serde adapter that matches field names case-insensitively, like Go's `encoding/json`. It wraps
 /// each layer of deserialization, so that names need not be copied.
-struct Folded<T> {
+struct CaseInsensitive<T> {
     inner: T,
     fields: &'static [&'static str],
 }
 
-impl<T> Folded<T> {
+impl<T> CaseInsensitive<T> {
     fn name<'a>(&self, text: &'a str) -> &'a str {
         if self.fields.contains(&text) {
             return text;
@@ -96,7 +96,7 @@ impl<T> Folded<T> {
     }
 }
 
-impl<'de, V: Visitor<'de>> Visitor<'de> for Folded<V> {
+impl<'de, V: Visitor<'de>> Visitor<'de> for CaseInsensitive<V> {
     type Value = V::Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -104,7 +104,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Folded<V> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<V::Value, A::Error> {
-        self.inner.visit_map(Folded { inner: map, fields: self.fields })
+        self.inner.visit_map(CaseInsensitive { inner: map, fields: self.fields })
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<V::Value, E> {
@@ -113,11 +113,11 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Folded<V> {
     }
 }
 
-impl<'de, A: MapAccess<'de>> MapAccess<'de> for Folded<A> {
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for CaseInsensitive<A> {
     type Error = A::Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
-        self.inner.next_key_seed(Folded { inner: seed, fields: self.fields })
+        self.inner.next_key_seed(CaseInsensitive { inner: seed, fields: self.fields })
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
@@ -129,19 +129,19 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Folded<A> {
     }
 }
 
-impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Folded<S> {
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for CaseInsensitive<S> {
     type Value = S::Value;
 
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<S::Value, D::Error> {
-        self.inner.deserialize(Folded { inner: from, fields: self.fields })
+        self.inner.deserialize(CaseInsensitive { inner: from, fields: self.fields })
     }
 }
 
-impl<'de, D: Deserializer<'de>> Deserializer<'de> for Folded<D> {
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for CaseInsensitive<D> {
     type Error = D::Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        self.inner.deserialize_identifier(Folded { inner: visitor, fields: self.fields })
+        self.inner.deserialize_identifier(CaseInsensitive { inner: visitor, fields: self.fields })
     }
 
     serde::forward_to_deserialize_any! {

@@ -42,7 +42,7 @@ pub enum StoreError {
 
 /// A notification from the store thread. Notifications arrive in order.
 #[derive(Debug)]
-pub enum Told {
+pub enum StoreEvent {
     /// Everything up to this batch is durable.
     Batch(u64),
     /// This epoch is durable.
@@ -131,7 +131,7 @@ fn commit(db: &Database, batches: &[Batch], epoch: Option<u64>) -> Result<(), St
     write.commit().map_err(any)
 }
 
-fn run(db: &Database, jobs: &Receiver<Job>, tell: &dyn Fn(Told)) {
+fn run(db: &Database, jobs: &Receiver<Job>, tell: &dyn Fn(StoreEvent)) {
     while let Ok(first) = jobs.recv() {
         let (mut batches, mut upto, mut epoch) = (Vec::new(), None, None);
         let mut next = Some(first);
@@ -148,11 +148,11 @@ fn run(db: &Database, jobs: &Receiver<Job>, tell: &dyn Fn(Told)) {
         let empty = batches.iter().all(Vec::is_empty) && epoch.is_none();
         match if empty { Ok(()) } else { commit(db, &batches, epoch) } {
             Ok(()) => {
-                epoch.into_iter().for_each(|epoch| tell(Told::Epoch(epoch)));
-                upto.into_iter().for_each(|upto| tell(Told::Batch(upto)));
+                epoch.into_iter().for_each(|epoch| tell(StoreEvent::Epoch(epoch)));
+                upto.into_iter().for_each(|upto| tell(StoreEvent::Batch(upto)));
             }
             Err(error) => {
-                tell(Told::Failed(error));
+                tell(StoreEvent::Failed(error));
                 return;
             }
         }
@@ -165,7 +165,7 @@ impl Store {
     ///
     /// # Errors
     /// See [`StoreError`].
-    pub fn open(path: &Path, tell: impl Fn(Told) + Send + 'static) -> Result<(Self, Found), StoreError> {
+    pub fn open(path: &Path, tell: impl Fn(StoreEvent) + Send + 'static) -> Result<(Self, Found), StoreError> {
         let db = Database::builder().set_cache_size(CACHE_BYTES).create(path).map_err(any)?;
         Self::with(db, tell)
     }
@@ -176,13 +176,13 @@ impl Store {
     /// See [`StoreError`].
     pub fn open_backend(
         backend: impl StorageBackend,
-        tell: impl Fn(Told) + Send + 'static,
+        tell: impl Fn(StoreEvent) + Send + 'static,
     ) -> Result<(Self, Found), StoreError> {
         let db = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend).map_err(any)?;
         Self::with(db, tell)
     }
 
-    fn with(db: Database, tell: impl Fn(Told) + Send + 'static) -> Result<(Self, Found), StoreError> {
+    fn with(db: Database, tell: impl Fn(StoreEvent) + Send + 'static) -> Result<(Self, Found), StoreError> {
         let found = load(&db)?;
         let (jobs, inbox) = sync_channel(BATCHES_MAX);
         let thread = std::thread::Builder::new()
@@ -190,7 +190,7 @@ impl Store {
             .spawn(move || {
                 // Report a panic, or pending writes would wait forever.
                 if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&db, &inbox, &tell))) {
-                    tell(Told::Failed(StoreError::Panicked(message(&*panic).to_owned())));
+                    tell(StoreEvent::Failed(StoreError::Panicked(message(&*panic).to_owned())));
                 }
             })
             .map_err(|error| StoreError::Redb(redb::Error::Io(error)))?;
@@ -210,7 +210,7 @@ impl Store {
         }
     }
 
-    /// Queues an epoch to be persisted after all earlier batches; [`Told::Epoch`] confirms it.
+    /// Queues an epoch to be persisted after all earlier batches; [`StoreEvent::Epoch`] confirms it.
     /// Blocks while the queue is full, so call it only at startup or on a thread that may block.
     ///
     /// # Errors

@@ -191,7 +191,7 @@ pub fn beat_ms(observers: usize) -> u64 {
 
 /// The actions that the caller must take after [`View::tick`].
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Judgement {
+pub struct TickActions {
     /// Verdicts to publish, as (subject, verdict, subject's incarnation).
     pub write: Vec<(NodeId, Verdict, Incarnation)>,
     /// Subjects to ask for a heartbeat.
@@ -202,7 +202,7 @@ pub struct Judgement {
 
 /// A change of liveness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Turned {
+pub struct LivenessChange {
     pub node: NodeId,
     pub from: Liveness,
     pub to: Liveness,
@@ -303,7 +303,7 @@ impl View {
         role: Role,
         incarnation: Incarnation,
         unix_ms: u64,
-    ) -> Option<Turned> {
+    ) -> Option<LivenessChange> {
         match self.peers.get_mut(&node) {
             Some(peer) => {
                 if peer.facts.site != facts.site || peer.role != role {
@@ -352,7 +352,7 @@ impl View {
         verdict: Verdict,
         of: Incarnation,
         unix_ms: u64,
-    ) -> (Option<Turned>, bool) {
+    ) -> (Option<LivenessChange>, bool) {
         let Some(peer) = self.peers.get_mut(&subject) else { return (None, false) };
         peer.votes.insert(observer, (verdict, of));
         if subject == self.me {
@@ -362,7 +362,7 @@ impl View {
     }
 
     /// Removes a node that left or was evicted.
-    pub fn remove(&mut self, node: NodeId) -> Option<Turned> {
+    pub fn remove(&mut self, node: NodeId) -> Option<LivenessChange> {
         let peer = self.peers.remove(&node)?;
         for (id, other) in &mut self.peers {
             if other.votes.remove(&node).is_some() {
@@ -375,7 +375,7 @@ impl View {
         self.accused.remove(&node);
         self.watched.remove(&node);
         self.moved.insert(node);
-        Some(Turned { node, from: peer.liveness, to: Liveness::Left })
+        Some(LivenessChange { node, from: peer.liveness, to: Liveness::Left })
     }
 
     /// Records a message from `node`. Returns a `Fine` verdict to publish if this node had accused
@@ -414,12 +414,12 @@ impl View {
     }
 
     /// Checks the observed nodes for overdue heartbeats.
-    pub fn tick(&mut self, now_ms: u64) -> Judgement {
+    pub fn tick(&mut self, now_ms: u64) -> TickActions {
         let late = self.due_ms.map_or(0, |due| now_ms.saturating_sub(due));
         self.due_ms = Some(now_ms + TICK_MS);
         self.hurry = false;
         self.refresh(now_ms);
-        let mut judgement = Judgement { stalled: late > STALL_MS, ..Judgement::default() };
+        let mut judgement = TickActions { stalled: late > STALL_MS, ..TickActions::default() };
         if judgement.stalled {
             // This process stalled and may have missed heartbeats. Reset all timeouts and request
             // new ones.
@@ -525,7 +525,7 @@ impl View {
     }
 
     /// Recomputes a node's liveness from the verdicts about it.
-    fn evaluate(&mut self, node: NodeId, unix_ms: u64) -> Option<Turned> {
+    fn evaluate(&mut self, node: NodeId, unix_ms: u64) -> Option<LivenessChange> {
         let peer = self.peers.get(&node)?;
         let before = peer.liveness;
         if node == self.me {
@@ -563,7 +563,7 @@ impl View {
         if (before == Liveness::Down) != (after == Liveness::Down) {
             self.moved.insert(node);
         }
-        Some(Turned { node, from: before, to: after })
+        Some(LivenessChange { node, from: before, to: after })
     }
 
     /// Returns `true` if three observers, or all live ones, report `Missing`.
@@ -601,7 +601,7 @@ impl View {
     }
 
     /// Re-evaluates all accused members, because their observers may have failed or changed.
-    pub fn reconsider(&mut self, unix_ms: u64) -> Vec<Turned> {
+    pub fn reconsider(&mut self, unix_ms: u64) -> Vec<LivenessChange> {
         let accused: Vec<NodeId> = self.accused.iter().copied().collect();
         accused.into_iter().filter_map(|node| self.evaluate(node, unix_ms)).collect()
     }

@@ -99,7 +99,7 @@ pub enum Output {
     /// A row was removed without leaving a tombstone.
     Gone(Key),
     /// A member's liveness changed.
-    Turned(NodeId, Liveness),
+    LivenessChange(NodeId, Liveness),
     /// The write with this id completed with the given durability.
     Acked(u64, Durability),
     /// Report an alarm to the operator.

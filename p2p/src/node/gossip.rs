@@ -25,7 +25,7 @@ const GATES: usize = 4;
 
 /// The outcome of receiving a row from a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Taken {
+pub(super) enum ReceiveOutcome {
     /// The row changed the table.
     New,
     /// The table already has this row or a newer one.
@@ -94,7 +94,7 @@ impl Node {
             Message::Rows(rows) => {
                 let mut news = false;
                 for packed in &rows {
-                    news |= self.absorb(now, peer, packed) == Ok(Taken::New);
+                    news |= self.absorb(now, peer, packed) == Ok(ReceiveOutcome::New);
                 }
                 if news {
                     self.count("rows_repaired", rows.len() as u64);
@@ -113,7 +113,7 @@ impl Node {
     }
 
     /// Merges an encoded row from a peer, then any buffered rows that were waiting for it.
-    pub(super) fn absorb(&mut self, now: Now, peer: NodeId, packed: &[u8]) -> Result<Taken, Refusal> {
+    pub(super) fn absorb(&mut self, now: Now, peer: NodeId, packed: &[u8]) -> Result<ReceiveOutcome, Refusal> {
         let taken = self.absorb_one(now, peer, packed);
         while let Some(node) = self.certified.pop() {
             let early = self.early.remove(&node).unwrap_or_default();
@@ -126,21 +126,21 @@ impl Node {
         taken
     }
 
-    fn absorb_one(&mut self, now: Now, peer: NodeId, packed: &[u8]) -> Result<Taken, Refusal> {
+    fn absorb_one(&mut self, now: Now, peer: NodeId, packed: &[u8]) -> Result<ReceiveOutcome, Refusal> {
         if !self.may_send(peer, packed) {
             self.count("rows_of_readers_ignored", 1);
-            return Ok(Taken::Ignored);
+            return Ok(ReceiveOutcome::Ignored);
         }
         // An identical row was already validated when it first arrived.
         if self.replica.rows().holds(packed) {
-            return Ok(Taken::Known);
+            return Ok(ReceiveOutcome::Known);
         }
         let taken = match self.admissible(now, packed) {
             Ok(Fit::Yes) => self.replica.merge(packed),
             Ok(Fit::Ignored) => Ok(Vec::new()),
             Ok(Fit::Early(issuer)) => {
                 self.keep_early(issuer, peer, packed);
-                return Ok(Taken::Early);
+                return Ok(ReceiveOutcome::Early);
             }
             Err(refusal) => Err(refusal),
         };
@@ -150,7 +150,7 @@ impl Node {
                     self.stands(now, row);
                 }
                 self.count("merges", 1);
-                Ok(if stand.is_empty() { Taken::Known } else { Taken::New })
+                Ok(if stand.is_empty() { ReceiveOutcome::Known } else { ReceiveOutcome::New })
             }
             Err(refusal) => {
                 self.count("rows_refused", 1);
@@ -176,13 +176,13 @@ impl Node {
         let mut whole = true;
         for packed in rows {
             let taken = self.absorb(now, peer, packed);
-            whole &= matches!(taken, Ok(Taken::New | Taken::Known));
+            whole &= matches!(taken, Ok(ReceiveOutcome::New | ReceiveOutcome::Known));
             // Peers trust the rows that this node forwards, so forward a reader's row only if it
             // was accepted as new.
             let goes_on = match taken {
-                Ok(Taken::New) => true,
-                Ok(Taken::Known | Taken::Early) => !only_reads,
-                Ok(Taken::Ignored) | Err(_) => false,
+                Ok(ReceiveOutcome::New) => true,
+                Ok(ReceiveOutcome::Known | ReceiveOutcome::Early) => !only_reads,
+                Ok(ReceiveOutcome::Ignored) | Err(_) => false,
             };
             if !goes_on {
                 continue;

@@ -92,13 +92,13 @@ pub struct Link {
 
 /// The dial backoff state for one peer.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Try {
+pub struct DialBackoff {
     at_ms: u64,
     wait_ms: u64,
     since_ms: u64,
 }
 
-impl Try {
+impl DialBackoff {
     /// Schedules the first dial for `at_ms`.
     fn first(at_ms: u64, wait_ms: u64) -> Self {
         Self { at_ms, wait_ms, since_ms: at_ms }
@@ -182,7 +182,7 @@ impl Node {
             pending.awaited.remove(&peer);
         }
         // A closed connection does not prove that the peer is down, so redial immediately.
-        self.tries.insert(peer, Try::first(now.ms, DIAL_MIN_MS));
+        self.tries.insert(peer, DialBackoff::first(now.ms, DIAL_MIN_MS));
         self.keep_links(now);
     }
 
@@ -400,7 +400,7 @@ impl Node {
     /// Disconnects a peer and bans it for a minute.
     fn bar(&mut self, now: Now, peer: NodeId, why: &'static str) {
         self.links.remove(&peer);
-        self.tries.insert(peer, Try::first(now.ms + CLONE_WINDOW_MS, DIAL_MAX_MS));
+        self.tries.insert(peer, DialBackoff::first(now.ms + CLONE_WINDOW_MS, DIAL_MAX_MS));
         if self.barred.len() >= MARKS_MAX {
             self.barred.pop_first();
         }
@@ -445,13 +445,14 @@ impl Node {
             }
             let courtesy = if me > peer { DIAL_COURTESY_MS } else { 0 };
             let settles = if is_small || near.binary_search(&peer).is_ok() { 0 } else { SETTLE_MS };
-            let next = *self.tries.entry(peer).or_insert_with(|| Try::first(now.ms + courtesy + settles, DIAL_MIN_MS));
+            let next =
+                *self.tries.entry(peer).or_insert_with(|| DialBackoff::first(now.ms + courtesy + settles, DIAL_MIN_MS));
             if now.ms < next.at_ms {
                 continue;
             }
             let jitter = self.rng.below(next.wait_ms / 4 + 1);
             let wait_ms = (next.wait_ms * 2).min(DIAL_MAX_MS);
-            self.tries.insert(peer, Try { at_ms: now.ms + next.wait_ms + jitter, wait_ms, ..next });
+            self.tries.insert(peer, DialBackoff { at_ms: now.ms + next.wait_ms + jitter, wait_ms, ..next });
             let addresses = self.facts(peer).map(|facts| facts.addresses.clone()).unwrap_or_default();
             self.count("dials", 1);
             self.out.push_back(Output::Dial(peer, addresses));
@@ -472,8 +473,8 @@ impl Node {
     }
 
     /// Reports a liveness change and updates the link state accordingly.
-    pub(super) fn turned(&mut self, now: Now, turned: crate::membership::view::Turned) {
-        self.out.push_back(Output::Turned(turned.node, turned.to));
+    pub(super) fn turned(&mut self, now: Now, turned: crate::membership::view::LivenessChange) {
+        self.out.push_back(Output::LivenessChange(turned.node, turned.to));
         match turned.to {
             Liveness::Down => {
                 self.count("downs", 1);

@@ -243,7 +243,7 @@ impl Node {
         let role = self.role(node);
         self.named(now, node, &facts.name);
         if self.view.liveness(node).is_none() && node != self.setup.id {
-            self.out.push_back(Output::Turned(node, crate::membership::Liveness::Alive));
+            self.out.push_back(Output::LivenessChange(node, crate::membership::Liveness::Alive));
         }
         if let Some(turned) = self.view.set_facts(node, facts, role, (*epoch, *seq), now.unix_ms) {
             self.turned(now, turned);

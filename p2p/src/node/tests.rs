@@ -586,7 +586,7 @@ fn a_reader_cannot_write_other_nodes_rows() {
     for row in
         [shared(Table::SERVICE, "web", 2, vec![1]), owned(Table::INSTANCE, 2, "i"), owned(Table::INSTANCE, 1, "i")]
     {
-        assert_eq!(node.absorb(now, id(3), &row).unwrap(), super::gossip::Taken::Ignored);
+        assert_eq!(node.absorb(now, id(3), &row).unwrap(), super::gossip::ReceiveOutcome::Ignored);
         let key = codec::decode(&row).unwrap().key;
         assert!(node.replica().rows().get(&key).is_none(), "{key}");
     }
@@ -596,15 +596,15 @@ fn a_reader_cannot_write_other_nodes_rows() {
         "a reader may write its own facts"
     );
     // A self-revocation by a non-member has no effect.
-    assert_eq!(node.absorb(now, id(3), &revocation_row(77, 77)).unwrap(), super::gossip::Taken::Early);
+    assert_eq!(node.absorb(now, id(3), &revocation_row(77, 77)).unwrap(), super::gossip::ReceiveOutcome::Early);
     assert!(!node.replica().is_evicted(id(77)));
     // A reader may leave: its self-signed revocation is accepted.
-    assert_eq!(node.absorb(now, id(2), &revocation_row(5, 5)).unwrap(), super::gossip::Taken::New);
+    assert_eq!(node.absorb(now, id(2), &revocation_row(5, 5)).unwrap(), super::gossip::ReceiveOutcome::New);
     assert!(node.replica().is_evicted(id(5)));
     // An instance row would attract traffic, so a reader's is rejected even if a member forwards
     // it.
     let instance = owned(Table::INSTANCE, 3, "i");
-    assert_eq!(node.absorb(now, id(3), &instance).unwrap(), super::gossip::Taken::Ignored);
+    assert_eq!(node.absorb(now, id(3), &instance).unwrap(), super::gossip::ReceiveOutcome::Ignored);
     assert!(node.absorb(now, id(2), &instance).is_err());
     // A row accepted before the reader's certificate arrived is removed when it does.
     let early = owned(Table::INSTANCE, 4, "i");
@@ -724,7 +724,9 @@ fn a_readers_rows_are_limited_in_number_and_size() {
         let version = Version::Owned { owner: id(2), epoch: 1, seq: 1 };
         let row = Row { key, version, deleted: false, body: Body(vec![0; bytes]) };
         let now = lab.now;
-        lab.of(1).absorb(now, id(2), &codec::encode(&row)).is_ok_and(|taken| taken == super::gossip::Taken::New)
+        lab.of(1)
+            .absorb(now, id(2), &codec::encode(&row))
+            .is_ok_and(|taken| taken == super::gossip::ReceiveOutcome::New)
     };
     let known = id(3).to_string();
     let watch = Table::WATCH.0;
@@ -748,7 +750,7 @@ fn a_reader_cannot_deliver_rows_signed_by_an_evicted_node() {
     let _ = lab.of(1).absorb(now, id(3), &certificate_row(certificate(7, Role::Operator, 200))).unwrap();
     let _ = lab.of(1).absorb(now, id(3), &revocation_row(7, 1)).unwrap();
     for row in [revocation_row(3, 7), certificate_row(certificate(8, Role::Operator, 7))] {
-        assert_eq!(lab.of(1).absorb(now, id(2), &row).unwrap(), super::gossip::Taken::Ignored);
+        assert_eq!(lab.of(1).absorb(now, id(2), &row).unwrap(), super::gossip::ReceiveOutcome::Ignored);
     }
     assert!(lab.of(1).is_linked(id(3)));
 }

@@ -20,7 +20,7 @@ use crate::id::ClusterId;
 use crate::membership::Role;
 use crate::supervisor::Supervisor;
 use crate::table::{Body, Key, Table};
-use crate::wire::{self, ADMIT, ADMIT_MAX, Admission as Words};
+use crate::wire::{self, ADMIT, ADMIT_MAX, Admission as AdmissionMessage};
 
 /// Timeout for the whole admission exchange.
 const ADMIT_TIME: Duration = Duration::from_secs(5);
@@ -47,14 +47,14 @@ pub(crate) struct Offer {
     pub(crate) own_key: [u8; 32],
 }
 
-async fn say(stream: &mut Stream, words: &Words) -> Result<(), String> {
+async fn say(stream: &mut Stream, words: &AdmissionMessage) -> Result<(), String> {
     stream.write_all(&wire::frame(&words.encode())).await.map_err(|error| error.to_string())?;
     stream.flush().await.map_err(|error| error.to_string())
 }
 
-async fn hear(stream: &mut Stream) -> Result<Words, String> {
+async fn hear(stream: &mut Stream) -> Result<AdmissionMessage, String> {
     let frame = read_frame(stream, ADMIT_MAX).await?.ok_or("the peer closed the stream")?;
-    Words::decode(&frame).map_err(|_| "a malformed admission message".to_owned())
+    AdmissionMessage::decode(&frame).map_err(|_| "a malformed admission message".to_owned())
 }
 
 /// Proves knowledge of a token's secret to a member and returns the granted chain, leaf first. The
@@ -72,10 +72,12 @@ pub(crate) async fn join(
         let protocol = StreamProtocol::new(ADMIT);
         let mut stream = control.open_stream(peer, protocol).await.map_err(|error| soft(error.to_string()))?;
         let cluster = token.cluster();
-        say(&mut stream, &Words::Ask { cluster, token: token.id, nonce, name: name.to_owned() }).await.map_err(soft)?;
+        say(&mut stream, &AdmissionMessage::Ask { cluster, token: token.id, nonce, name: name.to_owned() })
+            .await
+            .map_err(soft)?;
         let (chain, theirs) = match hear(&mut stream).await.map_err(soft)? {
-            Words::Offer { chain, nonce } => (chain, nonce),
-            Words::Refused(why) => return Err((true, why)),
+            AdmissionMessage::Offer { chain, nonce } => (chain, nonce),
+            AdmissionMessage::Refused(why) => return Err((true, why)),
             _ => return Err(soft("an unexpected admission message".into())),
         };
         let (_, admitter) = node_of(&peer).ok_or_else(|| soft("the peer's key is not Ed25519".into()))?;
@@ -85,14 +87,14 @@ pub(crate) async fn join(
         let challenge =
             Challenge { cluster, token: token.id, joiner: own, admitter, joiner_nonce: nonce, admitter_nonce: theirs };
         let proof = challenge.proof(&admission::token_key(&token.secret));
-        say(&mut stream, &Words::Proof(proof)).await.map_err(soft)?;
+        say(&mut stream, &AdmissionMessage::Proof(proof)).await.map_err(soft)?;
         match hear(&mut stream).await.map_err(soft)? {
-            Words::Granted(chain) => {
+            AdmissionMessage::Granted(chain) => {
                 check(&chain, cluster, &own)
                     .map_err(|error| soft(format!("the granted certificate is invalid: {error}")))?;
                 Ok(chain)
             }
-            Words::Refused(why) => Err((true, why)),
+            AdmissionMessage::Refused(why) => Err((true, why)),
             _ => Err(soft("an unexpected admission message".into())),
         }
     };
@@ -127,7 +129,7 @@ pub(crate) fn listen(
                 let work = async {
                     if let Err(why) = admit(&mut stream, peer, &events, nonce()).await {
                         info!(%peer, "refused: {why}");
-                        let _ = say(&mut stream, &Words::Refused(why)).await;
+                        let _ = say(&mut stream, &AdmissionMessage::Refused(why)).await;
                     }
                     let _ = stream.close().await;
                 };
@@ -159,7 +161,7 @@ async fn admit(stream: &mut Stream, peer: PeerId, events: &mpsc::Sender<Event>, 
     let (_, key) = node_of(&peer).ok_or("only Ed25519 keys can join")?;
     let asked =
         tokio::time::timeout(ASK_TIME, hear(stream)).await.map_err(|_| "no admission request arrived in time")?;
-    let Words::Ask { cluster, token, nonce: theirs, name } = asked? else {
+    let AdmissionMessage::Ask { cluster, token, nonce: theirs, name } = asked? else {
         return Err("an unexpected admission message".into());
     };
     let ask = Ask { cluster, token, key, name };
@@ -167,8 +169,10 @@ async fn admit(stream: &mut Stream, peer: PeerId, events: &mpsc::Sender<Event>, 
     let (answer, wait) = oneshot::channel();
     events.send(Event::Offer(ask.clone(), answer)).await.map_err(|_| "this node is stopping")?;
     let offer = wait.await.map_err(stopped)??;
-    say(stream, &Words::Offer { chain: offer.chain, nonce }).await?;
-    let Words::Proof(proof) = hear(stream).await? else { return Err("an unexpected admission message".into()) };
+    say(stream, &AdmissionMessage::Offer { chain: offer.chain, nonce }).await?;
+    let AdmissionMessage::Proof(proof) = hear(stream).await? else {
+        return Err("an unexpected admission message".into());
+    };
     let challenge =
         Challenge { cluster, token, joiner: key, admitter: offer.own_key, joiner_nonce: theirs, admitter_nonce: nonce };
     if !challenge.is_proof(&offer.public, &proof) {
@@ -177,7 +181,7 @@ async fn admit(stream: &mut Stream, peer: PeerId, events: &mpsc::Sender<Event>, 
     let (answer, wait) = oneshot::channel();
     events.send(Event::Grant(ask, answer)).await.map_err(|_| "this node is stopping")?;
     let chain = wait.await.map_err(stopped)??;
-    say(stream, &Words::Granted(chain)).await
+    say(stream, &AdmissionMessage::Granted(chain)).await
 }
 
 impl Task {
@@ -297,8 +301,8 @@ mod tests {
         #[test]
         fn arbitrary_admission_messages_never_panic(kind in 0u8..6, bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..300)) {
             let bytes = [&[kind][..], &bytes].concat();
-            if let Ok(words) = Words::decode(&bytes)
-                && let Words::Offer { chain, .. } | Words::Granted(chain) = words
+            if let Ok(words) = AdmissionMessage::decode(&bytes)
+                && let AdmissionMessage::Offer { chain, .. } | AdmissionMessage::Granted(chain) = words
             {
                 proptest::prop_assert!(check(&chain, ClusterId(1), &[1; 32]).is_err());
             }

@@ -6,15 +6,15 @@ use std::time::Duration;
 use libp2p::identity::Keypair;
 use libp2p::{Swarm, SwarmBuilder, dcutr, identify, noise, relay, tcp, yamux};
 
-use super::strangers::Strangers;
 use super::stream_limits::Admitted;
+use super::unknown_peers::UnknownPeerLimits;
 
 /// The libp2p behaviours of a node.
 #[derive(libp2p::swarm::NetworkBehaviour)]
 #[behaviour(to_swarm = "BehaviourEvent")]
 pub struct Behaviour {
     /// Listed first, so that it can deny a connection before the other behaviours see it.
-    strangers: Strangers,
+    strangers: UnknownPeerLimits,
     /// Raw streams for shoal's own protocols.
     pub streams: libp2p_stream::Behaviour,
     identify: identify::Behaviour,
@@ -114,7 +114,7 @@ pub(crate) fn swarm(key: Keypair, admitted: Admitted) -> Result<Swarm<Behaviour>
         .with_behaviour(|key, relay_client| {
             let peer = key.public().to_peer_id();
             Behaviour {
-                strangers: Strangers::new(admitted),
+                strangers: UnknownPeerLimits::new(admitted),
                 streams: libp2p_stream::Behaviour::new(),
                 identify: identify::Behaviour::new(
                     identify::Config::new("/shoal/1".into(), key.public()).with_interval(IDENTIFY_EVERY),

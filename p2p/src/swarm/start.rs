@@ -260,7 +260,7 @@ async fn listen(swarm: &mut Swarm<Behaviour>, wanted: &[String]) -> Result<BTree
 }
 
 /// The result of trying each of a token's addresses once.
-enum Asked {
+enum JoinOutcome {
     /// A member granted certificates.
     Granted(ClusterFile),
     /// A member rejected the token for good, or every member that replied declined.
@@ -291,19 +291,19 @@ async fn join(swarm: &mut Swarm<Behaviour>, token: &Token, public: [u8; 32], nam
     }
     loop {
         let tried = match ask_round(swarm, token, public, name, until).await {
-            Asked::Granted(file) => return Ok(file),
-            Asked::Refused(error) => return Err(error),
-            Asked::Nobody(false, tried) if tried.is_empty() => {
+            JoinOutcome::Granted(file) => return Ok(file),
+            JoinOutcome::Refused(error) => return Err(error),
+            JoinOutcome::Nobody(false, tried) if tried.is_empty() => {
                 let text = token.addresses.join(", ");
                 return Err(wrong(format!("join: no name in the token's addresses could be resolved ({text})")));
             }
-            Asked::Nobody(false, tried) => {
+            JoinOutcome::Nobody(false, tried) => {
                 let tried = named(&tried);
                 return Err(wrong(format!(
                     "join: no member could be reached; tried {tried}; is a node up there, and does a firewall let its port in? Another address can be appended to the token: TOKEN@HOST:PORT"
                 )));
             }
-            Asked::Nobody(true, tried) => tried,
+            JoinOutcome::Nobody(true, tried) => tried,
         };
         // Add jitter, so that many joining nodes do not retry in lockstep.
         let pause = JOIN_AGAIN + Duration::from_millis(rand::random::<u64>() % 700);
@@ -348,7 +348,7 @@ async fn ask_round(
     public: [u8; 32],
     name: &str,
     until: tokio::time::Instant,
-) -> Asked {
+) -> JoinOutcome {
     let control = swarm.behaviour().streams.new_control();
     let mut probes = probe(address::resolve(&token.addresses).await);
     let (mut listens, mut tried) = (false, Vec::new());
@@ -372,7 +372,7 @@ async fn ask_round(
                 },
                 () = tokio::time::sleep_until(until) => {
                     tried.push((address, "it accepts connections but does not respond".to_owned()));
-                    return Asked::Nobody(true, tried);
+                    return JoinOutcome::Nobody(true, tried);
                 }
             }
         };
@@ -398,7 +398,7 @@ async fn ask_round(
             Ok(chain) => {
                 let mut bootstrap = token.addresses.clone();
                 bootstrap.insert(0, address.to_string());
-                return Asked::Granted(ClusterFile {
+                return JoinOutcome::Granted(ClusterFile {
                     format: CLUSTER_FORMAT,
                     cluster: token.cluster(),
                     root_hash: hex::encode(token.root_hash),
@@ -408,16 +408,16 @@ async fn ask_round(
                     other: serde_json::Map::new(),
                 });
             }
-            Err((true, reason)) if !is_of_one_member(&reason) => return Asked::Refused(Error::Token { reason }),
+            Err((true, reason)) if !is_of_one_member(&reason) => return JoinOutcome::Refused(Error::Token { reason }),
             Err((true, reason)) if !refusals.contains(&reason) => refusals.push(reason),
             Err((true, _)) => {}
             Err((false, reason)) => tried.push((address, reason)),
         }
     }
     if refusals.is_empty() {
-        return Asked::Nobody(listens, tried);
+        return JoinOutcome::Nobody(listens, tried);
     }
-    Asked::Refused(Error::Token { reason: refusals.join("; ") })
+    JoinOutcome::Refused(Error::Token { reason: refusals.join("; ") })
 }
 
 async fn task(

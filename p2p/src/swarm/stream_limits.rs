@@ -18,7 +18,7 @@ pub(crate) const STRANGERS_MAX: usize = 64;
 
 /// The admission state of peers. The mesh task updates it and its helper tasks read it.
 #[derive(Debug, Default)]
-pub(crate) struct Standing {
+pub(crate) struct AdmittedPeers {
     /// Nodes whose certificate is known.
     pub(crate) certified: BTreeSet<NodeId>,
     /// Currently linked nodes and their roles. Only their calls and streams are served.
@@ -26,7 +26,7 @@ pub(crate) struct Standing {
 }
 
 /// The admission state, shared between the mesh task and its helper tasks.
-pub(crate) type Admitted = Arc<RwLock<Standing>>;
+pub(crate) type Admitted = Arc<RwLock<AdmittedPeers>>;
 
 /// Limits the incoming streams of one lane or protocol.
 #[derive(Debug)]

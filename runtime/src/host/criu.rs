@@ -192,7 +192,7 @@ pub fn ask(
     let (socket, mut child) = start(inherit)?;
     let mut watch = images.map(|images| Watch::begin(child.id(), images, log));
     let answer = converse(kind, options, &socket, watch.as_mut(), &mut notified);
-    if matches!(answer, Ok(Heard::Nothing)) {
+    if matches!(answer, Ok(RequestOutcome::Nothing)) {
         // Killing CRIU releases the processes it traces. An error means that it already exited.
         let _ = child.kill();
     }
@@ -203,16 +203,16 @@ pub fn ask(
         reason: format!("{reason}; log: {}, {}", log.display(), last_line(log)),
     };
     match answer? {
-        Heard::Nothing => Err(failed(format!(
+        RequestOutcome::Nothing => Err(failed(format!(
             "killed after {} s without progress, the container keeps running",
             STALL_TIMEOUT.as_secs()
         ))),
-        Heard::End => Err(failed(format!(
+        RequestOutcome::End => Err(failed(format!(
             "exited without a response ({})",
             ended.map_or_else(|e| e.to_string(), |s| s.to_string())
         ))),
-        Heard::Answer(answer) if answer.success => Ok(answer),
-        Heard::Answer(answer) => {
+        RequestOutcome::Answer(answer) if answer.success => Ok(answer),
+        RequestOutcome::Answer(answer) => {
             let cause = if answer.errno == 0 { String::new() } else { crate::error::describe(answer.errno) };
             let words = [answer.message.as_str(), &cause].into_iter().filter(|text| !text.is_empty());
             let words = words.collect::<Vec<_>>().join(": ");
@@ -238,7 +238,7 @@ fn start(inherit: &[RawFd]) -> Result<(OwnedFd, Child)> {
 }
 
 /// The outcome of a request.
-enum Heard {
+enum RequestOutcome {
     Answer(Answer),
     /// CRIU closed the socket without responding.
     End,
@@ -309,7 +309,7 @@ fn converse(
     socket: &OwnedFd,
     mut watch: Option<&mut Watch<'_>>,
     notified: &mut impl FnMut(&Answer, Option<OwnedFd>) -> Result<()>,
-) -> Result<Heard> {
+) -> Result<RequestOutcome> {
     let mut request = Message::default();
     let operation = || "communicate with criu";
     request.number(1, kind as i64).message(2, options);
@@ -319,7 +319,7 @@ fn converse(
         if let Some(watch) = &mut watch {
             let mut waited = [PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
             match poll(&mut waited, PollTimeout::from(POLL_INTERVAL_MS)) {
-                Ok(0) if watch.is_stalled() => return Ok(Heard::Nothing),
+                Ok(0) if watch.is_stalled() => return Ok(RequestOutcome::Nothing),
                 Ok(0) | Err(nix::Error::EINTR) => continue,
                 answer => drop(answer.during(operation)?),
             }
@@ -340,11 +340,11 @@ fn converse(
         };
         let fd = fd.map(adopt).transpose().during(operation)?;
         if length == 0 {
-            return Ok(Heard::End);
+            return Ok(RequestOutcome::End);
         }
         let answer = Answer::parse(&packet[..length]);
         if answer.kind != NOTIFY {
-            return Ok(Heard::Answer(answer));
+            return Ok(RequestOutcome::Answer(answer));
         }
         let heard = notified(&answer, fd);
         let mut reply = Message::default();

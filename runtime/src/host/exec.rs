@@ -33,7 +33,7 @@ use crate::plan::process::{self, Process};
 
 /// The source of the process configuration for `exec`.
 #[derive(Debug, Clone)]
-pub enum What {
+pub enum ProcessSource {
     /// A `--process` file. Some omitted settings default to the container's.
     Whole {
         process: Box<SpecProcess>,
@@ -50,7 +50,7 @@ pub struct Request {
     /// The state directory.
     pub root: Root,
     pub id: ContainerId,
-    pub what: What,
+    pub what: ProcessSource,
     /// The socket that receives the terminal master.
     pub console_socket: Option<PathBuf>,
     /// The socket that receives a pidfd for the process.
@@ -123,10 +123,10 @@ pub fn prepare(request: &Request) -> Result<Prepared> {
     let mut warnings = Vec::new();
     let base = spec.process.unwrap_or_default();
     let wanted = match &request.what {
-        What::Whole { process, no_new_privileges } => {
+        ProcessSource::Whole { process, no_new_privileges } => {
             crate::plan::exec::complete((**process).clone(), *no_new_privileges, &base)
         }
-        What::Changed(changes) => changes.clone().apply(&base)?,
+        ProcessSource::Changed(changes) => changes.clone().apply(&base)?,
     };
     let process = process::compile(&wanted, &mut warnings)?.with_linux(&linux, true)?;
     let process = process.with_annotations(&spec.annotations)?;

@@ -15,7 +15,7 @@ pub enum Rootless {
     #[default]
     Auto,
     /// Use the given value.
-    Told(bool),
+    Explicit(bool),
 }
 
 /// Collects the [`HostFacts`] for the current process.
@@ -23,7 +23,7 @@ pub fn facts(procfs: &Procfs, rootless: Rootless) -> Result<HostFacts> {
     let euid = nix::unistd::geteuid().as_raw();
     let in_user_namespace = !is_whole(&procfs.read("self/uid_map")?);
     let rootless = match rootless {
-        Rootless::Told(told) => told,
+        Rootless::Explicit(told) => told,
         Rootless::Auto => euid != 0 || in_user_namespace,
     };
     let has_kcore = nix::sys::stat::stat("/proc/kcore").is_ok();

@@ -12,7 +12,7 @@ use nix::sys::stat::Mode;
 use super::procfs::Procfs;
 use super::sys::clone::{Side, clone3, exit_now};
 use super::sys::mount::{self, Attr};
-use super::{idmap, lacks, stage::parent};
+use super::{idmap, stage::parent, unsupported};
 use crate::error::{During, Error, Result};
 use crate::facts::HostFacts;
 use crate::host::handshake;
@@ -112,7 +112,7 @@ fn map_ids(
         None => user_namespace(uids, gids, facts, procfs)?,
     };
     mount::set_idmap(tree.as_fd(), userns.as_fd(), map.recursive)
-        .map_err(|errno| lacks::id_mapping(errno, &format!("map the ids of {}", wanted.describe())))
+        .map_err(|errno| unsupported::id_mapping(errno, &format!("map the ids of {}", wanted.describe())))
 }
 
 /// Creates a user namespace with the given maps, using a temporary child process.

@@ -29,7 +29,7 @@ impl Attr {
 
 /// The effect of one mount option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Meaning {
+pub enum OptionEffect {
     /// No effect, as for `defaults`.
     Nothing,
     /// A mount(2) flag with no equivalent in the new mount API. Accepted for compatibility, but
@@ -60,20 +60,20 @@ pub enum Meaning {
     },
 }
 
-const fn set(bits: u64) -> Meaning {
-    Meaning::Attribute { set: bits, clear: 0 }
+const fn set(bits: u64) -> OptionEffect {
+    OptionEffect::Attribute { set: bits, clear: 0 }
 }
 
-const fn clear(bits: u64) -> Meaning {
-    Meaning::Attribute { set: 0, clear: bits }
+const fn clear(bits: u64) -> OptionEffect {
+    OptionEffect::Attribute { set: 0, clear: bits }
 }
 
-const fn atime(bits: u64) -> Meaning {
-    Meaning::Attribute { set: bits, clear: MOUNT_ATTR__ATIME }
+const fn atime(bits: u64) -> OptionEffect {
+    OptionEffect::Attribute { set: bits, clear: MOUNT_ATTR__ATIME }
 }
 
 /// Options that set mount attributes. Each has a recursive variant with an `r` prefix.
-const ATTRIBUTES: [(&str, Meaning); 18] = [
+const ATTRIBUTES: [(&str, OptionEffect); 18] = [
     ("ro", set(MOUNT_ATTR_RDONLY)),
     ("rw", clear(MOUNT_ATTR_RDONLY)),
     ("nosuid", set(MOUNT_ATTR_NOSUID)),
@@ -100,34 +100,34 @@ const ATTRIBUTES: [(&str, Meaning); 18] = [
 const ATIME_RESETS: [&str; 4] = ["atime", "norelatime", "nostrictatime", "diratime"];
 
 /// The known options that are not mount attributes.
-const WORDS: [(&str, Meaning); 27] = [
-    ("defaults", Meaning::Nothing),
-    ("bind", Meaning::Bind { recursive: false }),
-    ("rbind", Meaning::Bind { recursive: true }),
-    ("private", Meaning::Propagate(PropagationFlag::Private)),
-    ("shared", Meaning::Propagate(PropagationFlag::Shared)),
-    ("slave", Meaning::Propagate(PropagationFlag::Slave)),
-    ("unbindable", Meaning::Propagate(PropagationFlag::Unbindable)),
-    ("rprivate", Meaning::Propagate(PropagationFlag::Private)),
-    ("rshared", Meaning::Propagate(PropagationFlag::Shared)),
-    ("rslave", Meaning::Propagate(PropagationFlag::Slave)),
-    ("runbindable", Meaning::Propagate(PropagationFlag::Unbindable)),
-    ("sync", Meaning::Filesystem),
-    ("async", Meaning::Filesystem),
-    ("dirsync", Meaning::Filesystem),
-    ("lazytime", Meaning::Filesystem),
-    ("nolazytime", Meaning::Filesystem),
-    ("mand", Meaning::Filesystem),
-    ("nomand", Meaning::Filesystem),
-    ("silent", Meaning::Obsolete),
-    ("loud", Meaning::Obsolete),
-    ("iversion", Meaning::Obsolete),
-    ("noiversion", Meaning::Obsolete),
-    ("acl", Meaning::Obsolete),
-    ("noacl", Meaning::Obsolete),
-    ("tmpcopyup", Meaning::CopyUp),
-    ("idmap", Meaning::IdMap { recursive: false }),
-    ("ridmap", Meaning::IdMap { recursive: true }),
+const WORDS: [(&str, OptionEffect); 27] = [
+    ("defaults", OptionEffect::Nothing),
+    ("bind", OptionEffect::Bind { recursive: false }),
+    ("rbind", OptionEffect::Bind { recursive: true }),
+    ("private", OptionEffect::Propagate(PropagationFlag::Private)),
+    ("shared", OptionEffect::Propagate(PropagationFlag::Shared)),
+    ("slave", OptionEffect::Propagate(PropagationFlag::Slave)),
+    ("unbindable", OptionEffect::Propagate(PropagationFlag::Unbindable)),
+    ("rprivate", OptionEffect::Propagate(PropagationFlag::Private)),
+    ("rshared", OptionEffect::Propagate(PropagationFlag::Shared)),
+    ("rslave", OptionEffect::Propagate(PropagationFlag::Slave)),
+    ("runbindable", OptionEffect::Propagate(PropagationFlag::Unbindable)),
+    ("sync", OptionEffect::Filesystem),
+    ("async", OptionEffect::Filesystem),
+    ("dirsync", OptionEffect::Filesystem),
+    ("lazytime", OptionEffect::Filesystem),
+    ("nolazytime", OptionEffect::Filesystem),
+    ("mand", OptionEffect::Filesystem),
+    ("nomand", OptionEffect::Filesystem),
+    ("silent", OptionEffect::Obsolete),
+    ("loud", OptionEffect::Obsolete),
+    ("iversion", OptionEffect::Obsolete),
+    ("noiversion", OptionEffect::Obsolete),
+    ("acl", OptionEffect::Obsolete),
+    ("noacl", OptionEffect::Obsolete),
+    ("tmpcopyup", OptionEffect::CopyUp),
+    ("idmap", OptionEffect::IdMap { recursive: false }),
+    ("ridmap", OptionEffect::IdMap { recursive: true }),
 ];
 
 /// A parsed list of mount options.
@@ -158,7 +158,7 @@ pub fn read<'a>(words: impl IntoIterator<Item = &'a str>) -> Options {
     for word in words.into_iter().filter(|word| !word.is_empty()) {
         if let Some(meaning) = find(&WORDS, word) {
             options.apply(word, meaning);
-        } else if let Some(Meaning::Attribute { set, clear }) = find(&ATTRIBUTES, word) {
+        } else if let Some(OptionEffect::Attribute { set, clear }) = find(&ATTRIBUTES, word) {
             options.replaces_source_flags = true;
             options.attr = if ATIME_RESETS.contains(&word) {
                 let kept = !(MOUNT_ATTR__ATIME | MOUNT_ATTR_NODIRATIME);
@@ -166,7 +166,7 @@ pub fn read<'a>(words: impl IntoIterator<Item = &'a str>) -> Options {
             } else {
                 with(options.attr, set, clear)
             };
-        } else if let Some(Meaning::Attribute { set, clear }) =
+        } else if let Some(OptionEffect::Attribute { set, clear }) =
             word.strip_prefix('r').and_then(|word| find(&ATTRIBUTES, word))
         {
             options.recursive_attr = with(options.recursive_attr, set, clear);
@@ -180,7 +180,7 @@ pub fn read<'a>(words: impl IntoIterator<Item = &'a str>) -> Options {
 
 /// Returns the sorted list of supported options, for `features`.
 pub fn known() -> Vec<String> {
-    let works = WORDS.iter().filter(|row| row.1 != Meaning::Obsolete);
+    let works = WORDS.iter().filter(|row| row.1 != OptionEffect::Obsolete);
     let plain = works.chain(&ATTRIBUTES).map(|row| row.0.to_owned());
     let mut words: Vec<String> = plain.chain(ATTRIBUTES.iter().map(|row| format!("r{}", row.0))).collect();
     words.sort();
@@ -188,7 +188,7 @@ pub fn known() -> Vec<String> {
     words
 }
 
-fn find(table: &[(&str, Meaning)], word: &str) -> Option<Meaning> {
+fn find(table: &[(&str, OptionEffect)], word: &str) -> Option<OptionEffect> {
     table.iter().find(|row| row.0 == word).map(|row| row.1)
 }
 
@@ -198,17 +198,17 @@ fn with(attr: Attr, set: u64, clear: u64) -> Attr {
 }
 
 impl Options {
-    fn apply(&mut self, word: &str, meaning: Meaning) {
+    fn apply(&mut self, word: &str, meaning: OptionEffect) {
         match meaning {
-            Meaning::Nothing | Meaning::Obsolete | Meaning::Attribute { .. } => {}
+            OptionEffect::Nothing | OptionEffect::Obsolete | OptionEffect::Attribute { .. } => {}
             // `bind` plus `rbind` is recursive in either order, because mount(2) flags accumulate.
-            Meaning::Bind { recursive } => self.bind = Some(recursive || self.bind == Some(true)),
-            Meaning::Propagate(flag) => {
+            OptionEffect::Bind { recursive } => self.bind = Some(recursive || self.bind == Some(true)),
+            OptionEffect::Propagate(flag) => {
                 self.propagation.push(Propagation { flag, recursive: word.starts_with('r') });
             }
-            Meaning::Filesystem => self.filesystem.push((word.to_owned(), None)),
-            Meaning::CopyUp => self.copy_up = true,
-            Meaning::IdMap { recursive } => self.idmap = Some(recursive),
+            OptionEffect::Filesystem => self.filesystem.push((word.to_owned(), None)),
+            OptionEffect::CopyUp => self.copy_up = true,
+            OptionEffect::IdMap { recursive } => self.idmap = Some(recursive),
         }
     }
 }

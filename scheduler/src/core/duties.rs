@@ -4,12 +4,12 @@
 //! works out from the replicated rows which of its instances are no longer needed.
 
 use super::homes::Affinity;
-use super::{Action, Core, HISTORY_MAX, Known, Own};
+use super::{Action, Core, HISTORY_MAX, Known, LocalInstance};
 use crate::model::{Answer, FailureKind, InstanceRow, Ms, Phase, Release, Reserve, Slot};
 use crate::place::{Used, admit};
 use crate::port::Observed;
 use crate::presence::Presence;
-use crate::reconcile::{Standing, standing};
+use crate::reconcile::{NodeEffect, standing};
 use crate::rollout;
 use crate::service::{Mode, PortMode, STOP_GRACE_MS};
 use container::HealthStatus;
@@ -119,7 +119,8 @@ impl Core {
             changed_ms: self.now,
             extra: BTreeMap::new(),
         };
-        self.own.insert(row.id.clone(), Own { reserved_with: Some(Box::new(known)), ..Own::default() });
+        self.own
+            .insert(row.id.clone(), LocalInstance { reserved_with: Some(Box::new(known)), ..LocalInstance::default() });
         self.put(row);
         Ok(())
     }
@@ -396,7 +397,7 @@ impl Core {
         self.instances_of(&row.service_id)
             .filter(|other| other.id != row.id && other.slot == row.slot && !other.phase.ended())
             .filter(|other| other.phase != Phase::Stopping)
-            .filter(|other| self.standing_of(&known.service, other) == Standing::Good)
+            .filter(|other| self.standing_of(&known.service, other) == NodeEffect::Good)
             .filter(|other| self.nodes.get(&other.node).is_some_and(|node| Presence::of(node) == Presence::Ready))
             .filter(|other| self.is_at_home(known, other))
             .cloned()
@@ -406,7 +407,7 @@ impl Core {
     fn leaving(&mut self, row: &InstanceRow, known: &Known, replaced: bool) -> Option<String> {
         let now = self.now;
         let leaving =
-            self.nodes.get(&self.me).is_some_and(|node| standing(&known.service, node, now) == Standing::Leaving);
+            self.nodes.get(&self.me).is_some_and(|node| standing(&known.service, node, now) == NodeEffect::Leaving);
         let nowhere = leaving && self.reboots_alone(known);
         let own = self.own.entry(row.id.clone()).or_default();
         if !leaving {

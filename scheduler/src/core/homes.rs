@@ -5,7 +5,7 @@
 //! that run elsewhere.
 
 use super::{Action, Core, Known};
-use crate::home::{self, Kept};
+use crate::home::{self, PersistentMount};
 use crate::model::{
     AbsenceKind, InstanceRow, Node, NodeId, NodeLiveness, Phase, ServiceChange, ServiceRow, Slot, VolumeFacts,
     VolumeHome,
@@ -180,7 +180,7 @@ impl Core {
 
     /// Returns the nodes that have data of a volume without a [`VolumeHome`] row. Such data is
     /// older than these rows, or was not created by a service.
-    fn unclaimed(&self, known: &Known, kept: &Kept<'_>) -> Vec<(&Node, &VolumeFacts)> {
+    fn unclaimed(&self, known: &Known, kept: &PersistentMount<'_>) -> Vec<(&Node, &VolumeFacts)> {
         let of_it = (kept.volume.clone(), 0)..=(kept.volume.clone(), u32::MAX);
         if kept.mount.read_only || kept.mount.kind != MountKind::Volume || self.homes.range(of_it).next().is_some() {
             return Vec::new();
@@ -320,7 +320,7 @@ impl Core {
         let Some(known) = self.known_for(row).or_else(|| self.former(row)) else { return };
         self.own.entry(row.id.clone()).or_default().claimed = true;
         let Slot::Number(number) = row.slot else { return };
-        let lacks = |kept: &Kept<'_>| self.home(&kept.volume, number).is_none();
+        let lacks = |kept: &PersistentMount<'_>| self.home(&kept.volume, number).is_none();
         if kept(&known, &row.slot).iter().any(lacks) {
             self.actions.push_back(Action::Claim(Box::new(row.clone()), Box::new(known.service)));
         }
@@ -344,7 +344,7 @@ fn is_lost(node: &Node) -> bool {
     }
 }
 
-fn kept<'a>(known: &'a Known, slot: &Slot) -> Vec<Kept<'a>> {
+fn kept<'a>(known: &'a Known, slot: &Slot) -> Vec<PersistentMount<'a>> {
     home::kept(&known.row.spec, &known.row.id, slot)
 }
 

@@ -13,7 +13,7 @@ use crate::place::{
     Placer, Used, check_resources, eligible,
     filter::{NoFit, Obstacle},
 };
-use crate::reconcile::{SlotView, Standing, slots, wanted};
+use crate::reconcile::{NodeEffect, SlotView, slots, wanted};
 use crate::rollout;
 use crate::service::UpdateOrder;
 use crate::steward::{PATIENCE_MS, rank};
@@ -117,7 +117,7 @@ impl Core {
         let used = self.used();
         let avoid = BTreeSet::new();
         let has_one = |slot: &Slot| {
-            let counts = |row: &InstanceRow| self.standing_of(&known.service, row) != Standing::Lost;
+            let counts = |row: &InstanceRow| self.standing_of(&known.service, row) != NodeEffect::Lost;
             self.instances_of(&known.row.id).any(|row| row.slot == *slot && !row.phase.ended() && counts(row))
         };
         let waits = |slot: &Slot| {

@@ -910,34 +910,34 @@ fn old_instances_of_a_restarted_node_are_ignored_until_its_facts_arrive() {
     let stands = |core: &Core| core.standing_of(&service, &row);
     // The process restarted without the node being marked down, so its instances still count.
     core.handle(1, Event::Restarted(id(1)));
-    assert_eq!(stands(&core), Standing::Good);
+    assert_eq!(stands(&core), NodeEffect::Good);
     core.handle(2, Event::Member { node: id(1), liveness: NodeLiveness::Down });
     core.handle(5_000, Event::Restarted(id(1)));
     core.handle(5_000, Event::Member { node: id(1), liveness: NodeLiveness::Alive });
-    assert_eq!(stands(&core), Standing::Lost);
+    assert_eq!(stands(&core), NodeEffect::Lost);
     core.handle(5_100, Event::Facts(id(1), facts));
-    assert_eq!(stands(&core), Standing::Good);
+    assert_eq!(stands(&core), NodeEffect::Good);
     // The facts may have arrived before the restart event, so the wait for them times out.
     core.handle(5_200, Event::Member { node: id(1), liveness: NodeLiveness::Down });
     core.handle(5_300, Event::Restarted(id(1)));
     core.handle(5_300, Event::Member { node: id(1), liveness: NodeLiveness::Alive });
-    assert_eq!(stands(&core), Standing::Lost);
+    assert_eq!(stands(&core), NodeEffect::Lost);
     core.handle(8_300, Event::Tick);
-    assert_eq!(stands(&core), Standing::Good);
+    assert_eq!(stands(&core), NodeEffect::Good);
     // A partition healed without a restart, so the instances count again.
     core.handle(8_400, Event::Member { node: id(1), liveness: NodeLiveness::Down });
     core.handle(9_000, Event::Member { node: id(1), liveness: NodeLiveness::Alive });
-    assert_eq!(stands(&core), Standing::Good);
+    assert_eq!(stands(&core), NodeEffect::Good);
     // A restart cannot be ruled out yet, so the node gets no traffic. Once a restart is reported,
     // its instances count as lost.
     let doubtful = |core: &Core| core.nodes().any(|node| node.doubtful);
     assert!(doubtful(&core));
     core.handle(9_100, Event::Restarted(id(1)));
-    assert_eq!(stands(&core), Standing::Lost);
+    assert_eq!(stands(&core), NodeEffect::Lost);
     core.handle(12_000, Event::Tick);
-    assert_eq!((stands(&core), doubtful(&core)), (Standing::Lost, true));
+    assert_eq!((stands(&core), doubtful(&core)), (NodeEffect::Lost, true));
     core.handle(12_100, Event::Tick);
-    assert_eq!((stands(&core), doubtful(&core)), (Standing::Good, false));
+    assert_eq!((stands(&core), doubtful(&core)), (NodeEffect::Good, false));
 }
 
 #[test]

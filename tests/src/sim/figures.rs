@@ -66,14 +66,14 @@ pub fn all(count: usize) {
 
 /// Baseline results for SWIM, measured with `foca`'s defaults on the same simulated LAN.
 #[derive(Debug)]
-struct Theirs {
+struct SwimBaseline {
     messages: f64,
     bytes: f64,
     p99_ms: f64,
     last_ms: f64,
 }
 
-fn swim_death(count: usize) -> Theirs {
+fn swim_death(count: usize) -> SwimBaseline {
     let mut swim = Swim::new(7, u16::try_from(count).unwrap_or(u16::MAX), Profile::LAN);
     swim.run(10_000);
     let before = swim.sent;
@@ -92,7 +92,7 @@ fn swim_death(count: usize) -> Theirs {
         })
         .collect();
     let (p99, last) = (percentile(&mut told, 99), percentile(&mut told, 100));
-    Theirs { messages, bytes, p99_ms: p99 as f64, last_ms: last as f64 }
+    SwimBaseline { messages, bytes, p99_ms: p99 as f64, last_ms: last as f64 }
 }
 
 /// Measures SWIM's false failure reports: per node-hour at 1 % and at 5 % loss, and per 100 stalls.
@@ -124,7 +124,7 @@ fn swim_false(count: u16) -> (f64, f64, f64) {
 }
 
 /// Measures idle traffic (G3), change propagation (G4, G5) and failure detection (G1).
-fn cluster(count: usize, sites: usize, profile: Profile, label: &str, theirs: &Theirs) {
+fn cluster(count: usize, sites: usize, profile: Profile, label: &str, theirs: &SwimBaseline) {
     let (started, began) = (Instant::now(), cpu_seconds());
     let mut world = settled(7, count, sites, profile);
     let born = 1_000;

@@ -17,7 +17,7 @@ use scheduler::port::Observed;
 use scheduler::service::{Mode, Service, ServiceSpec};
 
 use super::net::Profile;
-use super::world::{Bug, Fault, Fed, World};
+use super::world::{Bug, Fault, NodeChange, World};
 
 mod heal;
 
@@ -242,7 +242,7 @@ impl Services {
         for table in cluster::TABLES {
             let node = self.world.machines[at].node.as_ref();
             for row in node.map(|node| node.rows(table, "", true)).unwrap_or_default() {
-                self.feed(at, Fed::Row(row));
+                self.feed(at, NodeChange::Row(row));
             }
         }
         self.tell(at, Event::TablesRead);
@@ -273,12 +273,12 @@ impl Services {
         self.tell(at, Event::Member { node: name, liveness: cluster::liveness(liveness) });
     }
 
-    fn feed(&mut self, at: usize, fed: Fed) {
+    fn feed(&mut self, at: usize, fed: NodeChange) {
         let event = match fed {
-            Fed::Row(row) if row.deleted => cluster::gone(row.key.table, &row.key),
-            Fed::Row(row) => cluster::event(row.key.table, &row).ok().flatten(),
-            Fed::Gone(key) => cluster::gone(key.table, &key),
-            Fed::Turned(id, liveness) => return self.member(at, id, liveness),
+            NodeChange::Row(row) if row.deleted => cluster::gone(row.key.table, &row.key),
+            NodeChange::Row(row) => cluster::event(row.key.table, &row).ok().flatten(),
+            NodeChange::Gone(key) => cluster::gone(key.table, &key),
+            NodeChange::LivenessChange(id, liveness) => return self.member(at, id, liveness),
         };
         let event = event.filter(|event| {
             !matches!(event, Event::Home(_) | Event::HomeGone(_)) || self.world.bug != Some(Bug::ForgetsHomes)

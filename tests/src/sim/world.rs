@@ -159,13 +159,13 @@ pub struct Written {
 
 /// A change notification from a node, to be passed to its scheduler.
 #[derive(Debug, Clone)]
-pub enum Fed {
+pub enum NodeChange {
     /// A row was inserted or replaced.
     Row(Row),
     /// A row was removed without leaving a tombstone.
     Gone(Key),
     /// A member's liveness changed.
-    Turned(NodeId, Liveness),
+    LivenessChange(NodeId, Liveness),
 }
 
 /// A change in the liveness of machine `subject`, as seen by machine `observer`.
@@ -189,7 +189,7 @@ pub struct World {
     /// The injected bug, if any.
     pub bug: Option<Bug>,
     /// Change notifications with their machine index. They are collected only if this is `Some`.
-    pub feed: Option<Vec<(usize, Fed)>>,
+    pub feed: Option<Vec<(usize, NodeChange)>>,
     /// Alarms by machine.
     pub alarms: Vec<(usize, String)>,
     /// For each tracked key id, the time in ms at which each machine first had the row.
@@ -497,11 +497,11 @@ impl World {
                     if let Some(arrivals) = self.arrivals.get_mut(&row.key.id) {
                         arrivals.entry(at).or_insert(self.now / 1_000);
                     }
-                    self.tell(at, || Fed::Row(row));
+                    self.tell(at, || NodeChange::Row(row));
                 }
-                Output::Gone(key) => self.tell(at, || Fed::Gone(key)),
-                Output::Turned(node, liveness) => {
-                    self.tell(at, || Fed::Turned(node, liveness));
+                Output::Gone(key) => self.tell(at, || NodeChange::Gone(key)),
+                Output::LivenessChange(node, liveness) => {
+                    self.tell(at, || NodeChange::LivenessChange(node, liveness));
                     if let Some(subject) = self.index.get(&node).copied() {
                         self.seen.push(Seen { at_ms: self.now / 1_000, observer: at, subject, liveness });
                     }
@@ -525,7 +525,7 @@ impl World {
         }
     }
 
-    fn tell(&mut self, at: usize, fed: impl FnOnce() -> Fed) {
+    fn tell(&mut self, at: usize, fed: impl FnOnce() -> NodeChange) {
         if let Some(feed) = &mut self.feed {
             feed.push((at, fed()));
         }

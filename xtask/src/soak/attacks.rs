@@ -187,7 +187,7 @@ const TURN: u32 = 250;
 
 /// The accumulated results of one test.
 #[derive(Debug, Clone, Default)]
-struct Tried {
+struct TestTotals {
     rounds: u32,
     seconds: f64,
     broken: Option<String>,
@@ -202,11 +202,11 @@ pub(super) fn run(rounds: u32, limit: Option<Duration>, write: bool) -> Result<(
     let suites = Suites::hold()?;
     let known = [listed(&suites.runtime, "")?, listed(&suites.rootless, ROOTLESS)?].concat();
     let cases = || ATTACKS.iter().flat_map(|attack| attack.cases).copied();
-    let mut tried: BTreeMap<&str, Tried> = BTreeMap::new();
+    let mut tried: BTreeMap<&str, TestTotals> = BTreeMap::new();
     for case in cases() {
         let found = known.iter().any(|name| name == case);
         let broken = (!found).then(|| "test not found".to_owned());
-        let entry = tried.entry(case).or_insert_with(|| Tried { broken, ..Tried::default() });
+        let entry = tried.entry(case).or_insert_with(|| TestTotals { broken, ..TestTotals::default() });
         if found && !case.starts_with(RACES) {
             suites.turn(case, 1, entry);
             println!("{case:84} {}", word(entry));
@@ -240,11 +240,11 @@ pub(super) fn run(rounds: u32, limit: Option<Duration>, write: bool) -> Result<(
     if failed.is_empty() { Ok(()) } else { Err(format!("attack tests failed: {}", failed.join(", "))) }
 }
 
-fn word(tried: &Tried) -> String {
+fn word(tried: &TestTotals) -> String {
     tried.broken.as_ref().map_or_else(|| format!("passed ({:.0} s)", tried.seconds), |why| format!("**{why}**"))
 }
 
-fn save(tried: &BTreeMap<&str, Tried>, rounds: u32, limit: Option<Duration>, commit: &str) -> Result<()> {
+fn save(tried: &BTreeMap<&str, TestTotals>, rounds: u32, limit: Option<Duration>, commit: &str) -> Result<()> {
     let counts = crate::counts::of("attacks")?;
     let asked =
         limit.map_or_else(|| format!("--count {rounds}"), |limit| format!("--minutes {}", limit.as_secs() / 60));
@@ -301,7 +301,7 @@ impl Suites {
     }
 
     /// Runs one test, with `rounds` rounds if it is a race, and adds the result to `tried`.
-    fn turn(&self, case: &str, rounds: u32, tried: &mut Tried) {
+    fn turn(&self, case: &str, rounds: u32, tried: &mut TestTotals) {
         let begun = Instant::now();
         let (suite, test) = case.strip_prefix(ROOTLESS).map_or((&self.runtime, case), |test| (&self.rootless, test));
         let mut command = Command::new(suite);

@@ -34,7 +34,8 @@ pub(crate) fn run(count: u32, args: &[String]) -> Result<()> {
     let mut broken = Vec::new();
     for kind in KINDS.iter().filter(|kind| only.is_none_or(|only| only == kind.name)) {
         let seeds = kind.seeds * count / KINDS[0].seeds;
-        let kept = Kept { path: shell::target().join(format!("soak-sim-{}", kind.name)), build: build.clone() };
+        let kept =
+            SavedProgress { path: shell::target().join(format!("soak-sim-{}", kind.name)), build: build.clone() };
         let mut done = if args.iter().any(|arg| arg == "--fresh") { 0 } else { kept.read() };
         while done < seeds {
             let piece = kind.piece.min(seeds - done);
@@ -52,12 +53,12 @@ pub(crate) fn run(count: u32, args: &[String]) -> Result<()> {
 }
 
 /// The saved progress of one scenario.
-struct Kept {
+struct SavedProgress {
     path: PathBuf,
     build: String,
 }
 
-impl Kept {
+impl SavedProgress {
     fn read(&self) -> u32 {
         let text = std::fs::read_to_string(&self.path).unwrap_or_default();
         let (build, done) = text.trim().split_once(' ').unwrap_or_default();

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use lexopt::{Arg, Parser, ValueExt};
 use oci::spec::Process;
-use runtime::host::exec::{self, Request, What};
+use runtime::host::exec::{self, ProcessSource, Request};
 use runtime::host::foreground::{self, Signals};
 use runtime::plan::exec::Changes;
 
@@ -99,10 +99,10 @@ fn read(context: &Context<'_>, mut parser: Parser) -> Result<(Request, bool), Fa
                 oci::spec::parse(&text).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
             let said: NoNewPrivileges = serde_json::from_slice(&text)
                 .map_err(|cause| Failure::usage(format!("{}: {cause}", path.display())))?;
-            What::Whole { process: Box::new(process), no_new_privileges: said.no_new_privileges }
+            ProcessSource::Whole { process: Box::new(process), no_new_privileges: said.no_new_privileges }
         }
         None if changes.args.is_empty() => return Err(Failure::usage("process args cannot be empty")),
-        None => What::Changed(changes),
+        None => ProcessSource::Changed(changes),
     };
     let id = need_id(id)?;
     let root = context.root();

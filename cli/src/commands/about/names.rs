@@ -4,9 +4,9 @@
 //! which kind of name is expected. Names come from the state on disk or from the node's API; a node
 //! that responds slowly is skipped.
 
+use crate::argv::takes_the_next;
 use crate::commands::Global;
-use crate::commands::mesh::client::{At, Client};
-use crate::words::takes_the_next;
+use crate::commands::mesh::client::{Client, HostFlag};
 use clap::{Arg, ArgAction, Command};
 use engine::{Engine, Roots};
 use std::path::PathBuf;
@@ -145,7 +145,7 @@ fn from_node(root: Option<PathBuf>, path: &'static str, name: &'static str) -> V
     let (say, heard) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         let host = std::env::var("SHOAL_HOST").ok().filter(|host| !host.is_empty());
-        let rows = Client::new(&Global { root, ..Global::default() }, &At { host })
+        let rows = Client::new(&Global { root, ..Global::default() }, &HostFlag { host })
             .and_then(|client| client.get::<Vec<serde_json::Value>>(path))
             .unwrap_or_default();
         let names = rows.iter().filter_map(|row| row.pointer(name)?.as_str().map(str::to_owned)).collect();

@@ -85,7 +85,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     }
     let now = engine::host::clock::now();
     let with_size = args.size || args.format.as_deref().is_some_and(|format| format.contains(".Size"));
-    let rows: Vec<Value> = engine::host::spread::over(&listed.containers, |container| {
+    let rows: Vec<Value> = engine::host::parallel::over(&listed.containers, |container| {
         row(&engine, container, args.no_trunc, with_size, now)
     });
     let mut columns = COLUMNS.to_vec();

@@ -1,6 +1,6 @@
 //! `shoal image mirror`: synchronizes two repositories, either once or continuously on the mesh.
 
-pub(in crate::commands) mod standing;
+pub(in crate::commands) mod continuous;
 
 use super::copy::{one_side, sided};
 use super::registry_args::{ProgressArgs, RegistryArgs, block_on, limits, policy};

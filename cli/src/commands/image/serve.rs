@@ -2,7 +2,7 @@
 
 use super::registry_args::block_on;
 use crate::commands::Global;
-use crate::commands::mesh::client::{At, Client, encode};
+use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::error::Error;
 use image::registry::{Push, Registry, Storage, access::Users, serve};
 use std::io::Write as _;
@@ -69,7 +69,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     if let Some(path) = &args.access_log {
         registry = registry.logging(access_log(path)?);
     }
-    let client = Client::new(global, &At::default())?;
+    let client = Client::new(global, &HostFlag::default())?;
     let (sender, pushes) = mpsc::channel(PUSHES_MAX);
     std::thread::spawn(move || report_pushes(&client, pushes));
     let registry = Arc::new(registry.announcing(sender));

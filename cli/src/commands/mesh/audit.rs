@@ -2,7 +2,7 @@
 //!
 //! Each node keeps its last 1000 entries. Entries of evicted nodes are retained.
 
-use super::client::{At, Client};
+use super::client::{Client, HostFlag};
 use super::show::{Entry, Output};
 use crate::commands::Global;
 use crate::error::Error;
@@ -18,7 +18,7 @@ pub(crate) struct Audit {
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Prints the audit log.

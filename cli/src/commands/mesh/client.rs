@@ -28,13 +28,13 @@ const BACK_WITHIN: Duration = Duration::from_secs(30);
 
 /// The `--host` flag, which selects the node to connect to.
 #[derive(Debug, Clone, Default, Args)]
-pub(crate) struct At {
+pub(crate) struct HostFlag {
     /// API socket of the node to connect to [default: this host's node]
     #[arg(long, env = "SHOAL_HOST", hide_env_values = true, value_name = "unix://PATH")]
     pub(crate) host: Option<String>,
 }
 
-impl At {
+impl HostFlag {
     /// Returns `true` if the default local node is selected.
     pub(crate) fn is_here(&self) -> bool {
         self.host.is_none()
@@ -62,7 +62,7 @@ pub(crate) fn roots(global: &Global) -> Result<engine::Roots, Error> {
 impl Client {
     /// Creates a client for the socket given by `--host`, or for the default socket in the run
     /// directory.
-    pub(crate) fn new(global: &Global, at: &At) -> Result<Self, Error> {
+    pub(crate) fn new(global: &Global, at: &HostFlag) -> Result<Self, Error> {
         let socket = match &at.host {
             Some(host) => match host.strip_prefix("unix://") {
                 Some(path) => PathBuf::from(path),

@@ -4,7 +4,7 @@
 //! prints one line, plus a hint if it fails. The only changes to the host are a temporary file and
 //! temporary cgroups, which are removed immediately.
 
-use super::client::{At, Client, roots};
+use super::client::{Client, HostFlag, roots};
 use super::show::{Form, print_document};
 use crate::commands::Global;
 use crate::error::Error;
@@ -44,7 +44,7 @@ pub(crate) struct Doctor {
     #[arg(short, long, value_enum, default_value_t = Form::Table)]
     output: Form,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// The result of one check, with a hint if it failed.

@@ -1,6 +1,6 @@
 //! `shoal kv`: access to the key-value store that is replicated to every node.
 
-use super::client::{At, Client, encode};
+use super::client::{Client, HostFlag, encode};
 use super::show::{Entry, Output};
 use crate::commands::Global;
 use crate::commands::service::each;
@@ -20,7 +20,7 @@ pub(crate) struct Get {
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     key: String,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Set the value of a key
@@ -36,7 +36,7 @@ pub(crate) struct Put {
     #[arg(long, value_name = "VERSION")]
     over: Option<String>,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// List keys
@@ -48,7 +48,7 @@ pub(crate) struct Ls {
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Delete keys
@@ -58,7 +58,7 @@ pub(crate) struct Rm {
     #[arg(required = true, value_parser = NonEmptyStringValueParser::new())]
     keys: Vec<String>,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Stream changes to keys, one JSON object per line
@@ -68,7 +68,7 @@ pub(crate) struct Watch {
     #[arg(default_value = "")]
     prefix: String,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 pub(crate) fn get(global: &Global, get: &Get) -> Result<ExitCode, Error> {

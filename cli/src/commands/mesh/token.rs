@@ -1,6 +1,6 @@
 //! `shoal mesh token`: manages join tokens and, with `--api`, access tokens for the TLS API.
 
-use super::client::{At, Client, encode};
+use super::client::{Client, HostFlag, encode};
 use super::show::{Entry, Output};
 use crate::commands::Global;
 use crate::commands::service::each;
@@ -32,7 +32,7 @@ pub(crate) struct Create {
     #[arg(short, long)]
     quiet: bool,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -54,7 +54,7 @@ pub(crate) struct Ls {
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Revoke tokens
@@ -67,7 +67,7 @@ pub(crate) struct Revoke {
     #[arg(required = true)]
     ids: Vec<String>,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Minimum length of a token ID prefix.

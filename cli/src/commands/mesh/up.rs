@@ -1,7 +1,7 @@
 //! `shoal mesh up`: runs this host's node in the foreground or background.
 
 use super::client::{Client, roots};
-use super::kept::{SavedSettings, is_member};
+use super::saved_settings::{SavedSettings, is_member};
 use crate::commands::Global;
 use crate::error::Error;
 use clap::Args;
@@ -282,7 +282,7 @@ fn options(global: &Global, up: &Up) -> Result<node::Options, Error> {
 
 /// Runs the current command again as a background process and waits until the node is ready.
 fn detach(global: &Global, options: &node::Options) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &super::client::At::default())?;
+    let client = Client::new(global, &super::client::HostFlag::default())?;
     if client.send("GET", "/v1/health", &[]).is_ok() {
         let text = format!("a node already runs here: {} answers", options.socket.display());
         return Err(Error::new(text).hint("inspect it: shoal mesh status; stop it: shoal mesh down"));

@@ -5,7 +5,7 @@ pub(crate) mod mesh;
 use super::prune::{Filter, agreed};
 use super::{each, labels_match, open, pair, print_documents};
 use crate::commands::Global;
-use crate::commands::mesh::client::At;
+use crate::commands::mesh::client::HostFlag;
 use crate::error::Error;
 use crate::output::{Column, Format, labels};
 use clap::Args;
@@ -122,7 +122,7 @@ pub(crate) struct Copy {
     #[arg(value_name = "[NODE:]VOLUME", value_parser = mesh::place)]
     to: mesh::Place,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 pub(crate) fn create(global: &Global, args: Create) -> Result<ExitCode, Error> {

@@ -6,7 +6,7 @@ use super::options::{Shared, parse_env, parse_mount, parse_port, words};
 use super::wait::{Wait, wait_for};
 use crate::commands::Global;
 use crate::commands::engine::flags::pair;
-use crate::commands::mesh::client::{At, Client, encode};
+use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Form, print_document};
 use crate::error::Error;
 use clap::Args;
@@ -101,7 +101,7 @@ pub(crate) struct Update {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
     /// Service name or ID
     service: String,
 }
@@ -118,7 +118,7 @@ pub(crate) struct Scale {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Restart services by replacing all instances in a rolling update
@@ -133,7 +133,7 @@ pub(crate) struct Restart {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Roll back a service to its previous configuration
@@ -144,7 +144,7 @@ pub(crate) struct Rollback {
     #[command(flatten)]
     wait: Wait,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Remove services
@@ -157,7 +157,7 @@ pub(crate) struct Rm {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Updates a service.

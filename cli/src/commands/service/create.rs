@@ -5,7 +5,7 @@ use super::options::{Shared, parse_env, parse_mount, parse_port, read_env_file};
 use super::wait::{Wait, wait_for};
 use crate::commands::Global;
 use crate::commands::engine::flags::pair;
-use crate::commands::mesh::client::{At, Client};
+use crate::commands::mesh::client::{Client, HostFlag};
 use crate::commands::mesh::show::{Form, print_document};
 use crate::error::Error;
 use clap::{Args, ValueEnum};
@@ -74,7 +74,7 @@ pub(crate) struct Create {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
     /// Image to run
     image: String,
     /// Command to run instead of the image's default command

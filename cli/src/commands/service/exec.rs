@@ -1,7 +1,7 @@
 //! `shoal service exec`: runs a command in a service instance on any node.
 
 use crate::commands::Global;
-use crate::commands::mesh::client::{At, Client, encode};
+use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::error::Error;
 use clap::Args;
 use engine::host::terminal::{self, Raw};
@@ -41,7 +41,7 @@ pub(crate) struct Exec {
     #[arg(short, long, value_name = "DIR", default_value = "", hide_default_value = true)]
     workdir: String,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
     /// Service name, replica name (such as web.2) or instance ID
     #[arg(value_name = "SERVICE")]
     target: String,

@@ -4,7 +4,7 @@
 use super::list::conflicts;
 use super::wait::state_word;
 use crate::commands::Global;
-use crate::commands::mesh::client::{At, Client, encode};
+use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::error::Error;
 use clap::Args;
 use container::HealthStatus;
@@ -22,7 +22,7 @@ pub(crate) struct Explain {
     /// Service name or ID
     service: String,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Prints how a service differs from its desired state, and why.

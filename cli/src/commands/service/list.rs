@@ -3,7 +3,7 @@
 use super::docker;
 use super::wait::state_word;
 use crate::commands::Global;
-use crate::commands::mesh::client::{At, Client, encode};
+use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Entry, Inspection, Output, short};
 use crate::error::Error;
 use clap::Args;
@@ -23,7 +23,7 @@ pub(crate) struct Ls {
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// List the instances of services
@@ -38,7 +38,7 @@ pub(crate) struct Ps {
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Show details of services
@@ -53,7 +53,7 @@ pub(crate) struct Inspect {
     #[command(flatten)]
     how: Inspection,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Lists services.

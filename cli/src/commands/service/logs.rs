@@ -2,7 +2,7 @@
 //! one node.
 
 use crate::commands::Global;
-use crate::commands::mesh::client::{At, Client, encode};
+use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::error::Error;
 use clap::Args;
 use node::api::view::LogView;
@@ -43,7 +43,7 @@ pub(crate) struct Logs {
     #[command(flatten)]
     which: LogOptions,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Prints the logs of a service.

@@ -4,14 +4,14 @@ use super::list::{Filters, print_instances};
 use super::wait::{Wait, wait_for};
 use super::{docker, each};
 use crate::commands::Global;
-use crate::commands::mesh::client::{At, Client, encode};
+use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Entry, Inspection, Output, absent};
 use crate::commands::mesh::{confirmed, lost};
 use crate::error::Error;
 use crate::progress::Transfer;
 use clap::{Args, ValueEnum};
 use node::api::view::{Done, InstanceView, NodePatch, NodeView, RowView, VolumesAtDrain};
-use node::means::HostCapacity;
+use node::capacity::HostCapacity;
 use node::volumes::CopyState;
 use oci::quantity::{parse_duration_ms, show_cpus, show_memory};
 use scheduler::core::moves::Move;
@@ -33,7 +33,7 @@ pub(crate) struct Ls {
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Show details of nodes
@@ -48,7 +48,7 @@ pub(crate) struct Inspect {
     #[command(flatten)]
     how: Inspection,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// List the service instances on nodes (by default, on this node)
@@ -60,7 +60,7 @@ pub(crate) struct Ps {
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Arguments shared by `activate`, `pause` and `drain`.
@@ -73,7 +73,7 @@ pub(crate) struct Names {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Move all service instances off nodes and stop scheduling new ones there
@@ -129,7 +129,7 @@ pub(crate) struct Rm {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -160,7 +160,7 @@ pub(crate) struct Update {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
     /// Node name or ID (`self` for this node)
     node: String,
 }
@@ -246,7 +246,13 @@ fn set(global: &Global, names: &Names, availability: Availability) -> Result<Exi
     change(global, &names.at, &names.nodes, &patch, names.dry_run)
 }
 
-fn change(global: &Global, at: &At, nodes: &[String], patch: &NodePatch, dry_run: bool) -> Result<ExitCode, Error> {
+fn change(
+    global: &Global,
+    at: &HostFlag,
+    nodes: &[String],
+    patch: &NodePatch,
+    dry_run: bool,
+) -> Result<ExitCode, Error> {
     let client = Client::new(global, at)?;
     each(nodes, |node| {
         let path = format!("/v1/nodes/{}", encode(node));
@@ -260,7 +266,7 @@ fn change(global: &Global, at: &At, nodes: &[String], patch: &NodePatch, dry_run
 /// Drains nodes. Prompts for how to handle service volumes unless a flag specifies it.
 fn drained(
     global: &Global,
-    at: &At,
+    at: &HostFlag,
     nodes: &[String],
     volumes: Volumes,
     patch: &NodePatch,
@@ -295,7 +301,7 @@ fn drained(
 }
 
 /// Returns the services that have data on nodes.
-fn services_with_volumes(global: &Global, at: &At, nodes: &[String]) -> Result<BTreeSet<String>, Error> {
+fn services_with_volumes(global: &Global, at: &HostFlag, nodes: &[String]) -> Result<BTreeSet<String>, Error> {
     let client = Client::new(global, at)?;
     let mut services = BTreeSet::new();
     for node in nodes {

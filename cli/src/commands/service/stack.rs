@@ -6,7 +6,7 @@ use super::list::{print_services, ps_of};
 use super::wait::{Wait, wait_for};
 use super::{each, logs};
 use crate::commands::Global;
-use crate::commands::mesh::client::{At, Client, encode};
+use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Entry, Output};
 use crate::error::Error;
 use clap::{Args, ValueEnum};
@@ -67,7 +67,7 @@ pub(crate) struct Deploy {
     #[command(flatten)]
     wait: Wait,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
     /// Name of the stack [default: the `name` in the compose file]
     stack: Option<String>,
 }
@@ -84,7 +84,7 @@ pub(crate) struct Plan {
     #[arg(long, value_enum, default_value_t = ResolveImage::Always, value_name = "WHEN")]
     resolve_image: ResolveImage,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
     /// Name of the stack [default: the `name` in the compose file]
     stack: Option<String>,
 }
@@ -104,7 +104,7 @@ pub(crate) struct Ls {
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Arguments shared by `stack services` and `stack ps`.
@@ -115,7 +115,7 @@ pub(crate) struct One {
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// List the instances of a stack
@@ -136,7 +136,7 @@ pub(crate) struct Logs {
     #[command(flatten)]
     which: logs::LogOptions,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Remove stacks
@@ -149,7 +149,7 @@ pub(crate) struct Rm {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 pub(crate) fn plan(global: &Global, plan: &Plan) -> Result<ExitCode, Error> {

@@ -3,7 +3,7 @@
 //! Commands wait by default, even without a terminal, unless `--detach` is given.
 
 use crate::commands::Global;
-use crate::commands::mesh::client::{At, Client, encode};
+use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::error::Error;
 use clap::Args;
 use node::api::view::ServiceView;
@@ -59,7 +59,7 @@ pub(crate) struct WaitFor {
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration_ms)]
     wait_timeout: u64,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Runs `shoal service wait`.

@@ -307,7 +307,7 @@ impl Engine {
     }
 
     /// Returns the container's bind and volume mounts.
-    fn binds(&self, container: &Container) -> Result<Vec<Over>, EngineError> {
+    fn binds(&self, container: &Container) -> Result<Vec<TemporaryBind>, EngineError> {
         let volumes = self.volumes();
         let mut binds = Vec::new();
         for mount in &container.record.config.mounts {
@@ -322,7 +322,7 @@ impl Engine {
                 },
             };
             let (part, place) = (PathBuf::from(&mount.subpath), PathBuf::from(&mount.target));
-            binds.push(Over { source, part, place, read_only: mount.read_only });
+            binds.push(TemporaryBind { source, part, place, read_only: mount.read_only });
         }
         Ok(binds)
     }
@@ -335,7 +335,7 @@ fn within(id: u32, first: u32) -> u32 {
 }
 
 /// A bind mount placed on a stopped container's root during a copy.
-struct Over {
+struct TemporaryBind {
     source: PathBuf,
     /// The subpath to mount, resolved inside `source`. Empty for all of it.
     part: PathBuf,
@@ -345,7 +345,7 @@ struct Over {
 
 /// Moves this thread to a new mount namespace, creates the container's mounts there and opens its
 /// root.
-fn view(rootfs: &Path, read_only: bool, binds: &[Over]) -> io::Result<Rootfs> {
+fn view(rootfs: &Path, read_only: bool, binds: &[TemporaryBind]) -> io::Result<Rootfs> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     let none = None::<&str>;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
@@ -354,7 +354,7 @@ fn view(rootfs: &Path, read_only: bool, binds: &[Over]) -> io::Result<Rootfs> {
         mount(none, rootfs, none, MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY, none)?;
     }
     let root = Rootfs::open(rootfs)?;
-    for Over { source, part, place, read_only } in binds {
+    for TemporaryBind { source, part, place, read_only } in binds {
         let open = || root.file(place, OFlag::O_PATH);
         // The mount point may not exist before the container's first start.
         let Ok(place) = open() else { continue };

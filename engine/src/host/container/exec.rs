@@ -1,7 +1,7 @@
 //! `exec`: starts another process in a running container through the runtime. Only detached
 //! processes involve the monitor.
 
-mod carry;
+mod pipes;
 
 use super::{Container, Engine, attach};
 use crate::container::ExecOptions;
@@ -159,7 +159,7 @@ impl Engine {
     fn exec_pipes(&self, container: &Container, folder: &Path, options: &ExecOptions) -> Result<i32, EngineError> {
         let mut command = self.exec_command(container, folder)?;
         command.arg("--pid-file").arg(folder.join("pid")).arg(container.id());
-        let pipes = carry::Pipes::lay(&mut command, options.interactive).map_err(EngineError::io("create pipes"))?;
+        let pipes = pipes::Pipes::lay(&mut command, options.interactive).map_err(EngineError::io("create pipes"))?;
         let mut child = command.spawn().map_err(EngineError::io("execute the runtime"))?;
         // Dropping the command closes our copies of the child's pipe ends.
         drop(command);

@@ -279,7 +279,7 @@ struct ProxyLoop {
 
 /// The source of a poll event.
 #[derive(Debug, Clone, Copy)]
-enum What {
+enum PollSource {
     Listener(usize),
     Pair(usize),
     Client((usize, SocketAddr)),
@@ -291,14 +291,14 @@ impl ProxyLoop {
         loop {
             for what in self.wait() {
                 match what {
-                    What::Listener(at) => self.accept(at),
-                    What::Pair(at) => {
+                    PollSource::Listener(at) => self.accept(at),
+                    PollSource::Pair(at) => {
                         if !self.pairs[at].is_over() && !self.pairs[at].carry() {
                             self.pairs[at].end();
                         }
                     }
-                    What::Client(key) => self.answer(key),
-                    What::Over => return,
+                    PollSource::Client(key) => self.answer(key),
+                    PollSource::Over => return,
                 }
             }
             self.pairs.retain(|pair| !pair.is_over());
@@ -306,23 +306,23 @@ impl ProxyLoop {
         }
     }
 
-    fn wait(&self) -> Vec<What> {
-        let mut list = vec![(self.over.as_fd(), PollFlags::POLLIN, What::Over)];
+    fn wait(&self) -> Vec<PollSource> {
+        let mut list = vec![(self.over.as_fd(), PollFlags::POLLIN, PollSource::Over)];
         for (at, (listener, _)) in self.listeners.iter().enumerate() {
             match listener {
-                Listener::Tcp(socket) => list.push((socket.as_fd(), PollFlags::POLLIN, What::Listener(at))),
-                Listener::Udp(socket) => list.push((socket.as_fd(), PollFlags::POLLIN, What::Listener(at))),
+                Listener::Tcp(socket) => list.push((socket.as_fd(), PollFlags::POLLIN, PollSource::Listener(at))),
+                Listener::Udp(socket) => list.push((socket.as_fd(), PollFlags::POLLIN, PollSource::Listener(at))),
             }
         }
         for (at, pair) in self.pairs.iter().enumerate() {
             for (side, flags) in [&pair.client, &pair.server].into_iter().zip(pair.wants()) {
                 if !flags.is_empty() {
-                    list.push((side.as_fd(), flags, What::Pair(at)));
+                    list.push((side.as_fd(), flags, PollSource::Pair(at)));
                 }
             }
         }
         for (key, client) in &self.clients {
-            list.push((client.socket.as_fd(), PollFlags::POLLIN, What::Client(*key)));
+            list.push((client.socket.as_fd(), PollFlags::POLLIN, PollSource::Client(*key)));
         }
         let mut polled: Vec<PollFd<'_>> = list.iter().map(|(fd, flags, _)| PollFd::new(*fd, *flags)).collect();
         let timeout = if self.clients.is_empty() { PollTimeout::NONE } else { PollTimeout::from(10_000u16) };

@@ -5,8 +5,8 @@
 
 mod deliver;
 mod execs;
-mod inside;
 mod probe;
+mod probe_scope;
 mod ready;
 mod streams;
 

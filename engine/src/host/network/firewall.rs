@@ -11,7 +11,7 @@ use kernel::netlink::{Family, Socket};
 use kernel::nftables::{self, Batch, INET, SUBSYSTEM, encode_elements, octets};
 use std::io;
 use std::net::IpAddr;
-use table::{Apart, GENERATION, NetworkRules, PortElement, TABLE, apart_elements, network_elements};
+use table::{ForeignInterfaces, GENERATION, NetworkRules, PortElement, TABLE, apart_elements, network_elements};
 
 const GETCHAIN: u16 = SUBSYSTEM | 4;
 const GETRULE: u16 = SUBSYSTEM | 7;
@@ -148,7 +148,7 @@ impl Firewall {
     }
 
     /// Blocks forwarding between the given host interfaces, except for connections that use NAT.
-    pub(crate) fn keep_apart(&mut self, apart: &Apart, ipv6: bool) -> io::Result<()> {
+    pub(crate) fn keep_apart(&mut self, apart: &ForeignInterfaces, ipv6: bool) -> io::Result<()> {
         let mut batch = Batch::new(TABLE);
         for (set, elements) in apart_elements(apart, ipv6).iter().filter(|(_, elements)| !elements.is_empty()) {
             batch.add(set, elements, false);
@@ -158,7 +158,7 @@ impl Firewall {
 
     /// Returns true if `keep_apart` was called for this interface since the table was created.
     pub(crate) fn knows_apart(&mut self, interface: &str) -> io::Result<bool> {
-        let apart = Apart { all: vec![interface.to_owned()], from: Vec::new() };
+        let apart = ForeignInterfaces { all: vec![interface.to_owned()], from: Vec::new() };
         let [.., (set, pairs)] = apart_elements(&apart, false);
         Ok(self.find(set, &pairs)?.is_some())
     }

@@ -1,7 +1,7 @@
 //! Schedules health probes and enforces their timeout. [`crate::container::health`] evaluates the
 //! results.
 
-use super::{Activity, ClientId, Core, Life, Now};
+use super::{Activity, ClientId, Core, Now, RunState};
 use crate::container::health::{Entry, timeout_ns};
 use crate::monitor::core::{Action, Durable};
 use crate::monitor::protocol::Reply;
@@ -51,7 +51,7 @@ impl Probing {
 impl Core {
     /// Starts a probe that is due, or kills one that has taken too long.
     pub(super) fn probe(&mut self, now: Now) {
-        let (Life::Alive(run), Some(check)) = (&mut self.life, &self.config.health) else { return };
+        let (RunState::Alive(run), Some(check)) = (&mut self.life, &self.config.health) else { return };
         let Some(probing) = &mut run.probing else { return };
         if probing.due(run.activity == Activity::Paused).is_none_or(|due| due > now.clock) {
             return;
@@ -77,7 +77,7 @@ impl Core {
             self.askers.push(client);
         }
         // If a probe is already running, the client gets its result.
-        if let Life::Alive(run) = &mut self.life
+        if let RunState::Alive(run) = &mut self.life
             && let Some(probing @ Probing::Waiting(_)) = &mut run.probing
         {
             *probing = Probing::Waiting(now.clock);
@@ -85,7 +85,7 @@ impl Core {
     }
 
     pub(super) fn probe_ended(&mut self, now: Now, id: Option<String>, mut entry: Entry) {
-        let (Life::Alive(run), Some(check)) = (&mut self.life, &self.config.health) else { return };
+        let (RunState::Alive(run), Some(check)) = (&mut self.life, &self.config.health) else { return };
         let Some(probing) = &mut run.probing else { return };
         if *probing == Probing::Killed {
             entry.exit_code = TIMED_OUT;

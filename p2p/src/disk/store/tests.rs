@@ -9,7 +9,7 @@ type Write = (usize, Vec<u8>);
 
 /// A simulated disk that loses or tears unsynced writes on power failure.
 #[derive(Debug, Clone, Default)]
-struct Torn {
+struct TearingDisk {
     now: Arc<Mutex<Vec<u8>>>,
     synced: Arc<Mutex<Vec<u8>>>,
     pending: Arc<Mutex<Vec<Write>>>,
@@ -17,15 +17,15 @@ struct Torn {
 }
 
 /// Forwards the numbers of durable batches to a channel.
-fn tell(told: &mpsc::Sender<u64>, it: Told) {
+fn tell(told: &mpsc::Sender<u64>, it: StoreEvent) {
     match it {
-        Told::Batch(upto) => told.send(upto).unwrap(),
-        Told::Epoch(_) => {}
-        Told::Failed(error) => panic!("{error}"),
+        StoreEvent::Batch(upto) => told.send(upto).unwrap(),
+        StoreEvent::Epoch(_) => {}
+        StoreEvent::Failed(error) => panic!("{error}"),
     }
 }
 
-impl Torn {
+impl TearingDisk {
     /// Returns the disk after a power failure. Each unsynced write is randomly kept, lost or torn.
     fn cut(&self, seed: u64) -> Self {
         let mut image = self.synced.lock().unwrap().clone();
@@ -48,7 +48,7 @@ impl Torn {
     }
 }
 
-impl StorageBackend for Torn {
+impl StorageBackend for TearingDisk {
     fn len(&self) -> Result<u64, std::io::Error> {
         Ok(self.now.lock().unwrap().len() as u64)
     }
@@ -87,7 +87,7 @@ impl StorageBackend for Torn {
 #[test]
 fn durable_batches_survive_a_power_failure_at_any_write() {
     for seed in 0..40 {
-        let disk = Torn::default();
+        let disk = TearingDisk::default();
         let (told, durable) = mpsc::channel();
         let (store, found) = Store::open_backend(disk.clone(), move |it| tell(&told, it)).unwrap();
         assert_eq!((found.epoch, found.rows.len()), (0, 0));
@@ -142,28 +142,28 @@ fn writes_and_deletions_survive_reopening() {
 
 #[test]
 fn a_full_disk_is_reported_and_durable_rows_survive() {
-    let disk = Torn::default();
+    let disk = TearingDisk::default();
     let (told, heard) = mpsc::channel();
     let (store, _) = Store::open_backend(disk.clone(), move |it| told.send(it).unwrap()).unwrap();
     store.put(1, vec![(1, Some(vec![1; 300]))]).unwrap();
-    assert!(matches!(heard.recv().unwrap(), Told::Batch(1)));
+    assert!(matches!(heard.recv().unwrap(), StoreEvent::Batch(1)));
     disk.full.store(true, std::sync::atomic::Ordering::Relaxed);
     store.put(2, vec![(2, Some(vec![2; 300]))]).unwrap();
-    assert!(matches!(heard.recv().unwrap(), Told::Failed(_)), "the failed batch must not be reported durable");
+    assert!(matches!(heard.recv().unwrap(), StoreEvent::Failed(_)), "the failed batch must not be reported durable");
     drop(store);
     disk.full.store(false, std::sync::atomic::Ordering::Relaxed);
     let (told, heard) = mpsc::channel();
     let (store, found) = Store::open_backend(disk, move |it| told.send(it).unwrap()).unwrap();
     assert!(found.positions.contains(&1));
     store.put(3, vec![(2, Some(vec![2; 300]))]).unwrap();
-    assert!(matches!(heard.recv().unwrap(), Told::Batch(3)));
+    assert!(matches!(heard.recv().unwrap(), StoreEvent::Batch(3)));
 }
 
 #[test]
 fn put_does_not_block_when_the_listener_blocks() {
     let (gate, opened) = mpsc::channel::<()>();
     let opened = Mutex::new(opened);
-    let (store, _) = Store::open_backend(Torn::default(), move |_| {
+    let (store, _) = Store::open_backend(TearingDisk::default(), move |_| {
         let _ = opened.lock().unwrap().recv();
     })
     .unwrap();

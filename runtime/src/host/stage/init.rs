@@ -14,7 +14,7 @@ use super::super::cgroup_mount::Known;
 use super::super::procfs::Procfs;
 use super::super::sys::clone::{setns, unshare};
 use super::super::sys::{network, process as sys, schedule};
-use super::super::{console, hooks, lacks, start};
+use super::super::{console, hooks, start, unsupported};
 use super::become_process::{self, Labels};
 use super::tree::{self, Tree};
 use super::{parent, streams};
@@ -181,8 +181,9 @@ fn apply(
             schedule::reset_affinity();
             if *namespace {
                 tree.cgroups().places = places(init.plan, init.procfs);
-                unshare(Kind::Cgroup.flag())
-                    .map_err(|errno| lacks::namespaces(errno, Kind::Cgroup.flag(), "create a cgroup namespace"))?;
+                unshare(Kind::Cgroup.flag()).map_err(|errno| {
+                    unsupported::namespaces(errno, Kind::Cgroup.flag(), "create a cgroup namespace")
+                })?;
             }
             Ok(())
         }

@@ -9,7 +9,7 @@ use oci::spec::{ContainerProcessState, Hooks, OCI_VERSION, State};
 
 use super::super::procfs::Procfs;
 use super::super::sys::clone::{Side, clone3, exit_now, pidfd_open, setns, unshare};
-use super::super::{console, hooks, idmap, lacks};
+use super::super::{console, hooks, idmap, unsupported};
 use crate::error::{During, Error, Result};
 use crate::facts::HostFacts;
 use crate::host::handshake::{Channel, FromChild, ToChild};
@@ -92,7 +92,7 @@ pub fn spawn(
                 make_time(&file, namespaces)?;
             }
             let flags = flags(namespaces);
-            let lacking = |errno| lacks::namespaces(errno, flags, "create the container's process");
+            let lacking = |errno| unsupported::namespaces(errno, flags, "create the container's process");
             clone3(flags, None, true).map_err(lacking)
         };
         return through_intermediate(cgroup, spawn_child, || child(Vec::new()));
@@ -129,7 +129,7 @@ fn join(joins: &[(Kind, OwnedFd)]) -> Result<()> {
 /// Opens this process's `timens_offsets` file for writing.
 pub fn time_offsets(procfs: &Procfs) -> Result<OwnedFd> {
     procfs.to_write("self/timens_offsets").map_err(|errno| match errno {
-        Errno::ENOENT => lacks::namespaces(Errno::EINVAL, Kind::Time.flag(), "create a time namespace"),
+        Errno::ENOENT => unsupported::namespaces(Errno::EINVAL, Kind::Time.flag(), "create a time namespace"),
         errno => Error::Failed { operation: "open /proc/self/timens_offsets".into(), errno: errno as i32 },
     })
 }
@@ -138,7 +138,7 @@ pub fn time_offsets(procfs: &Procfs) -> Result<OwnedFd> {
 /// possible before a process enters it.
 pub fn make_time(offsets: &OwnedFd, namespaces: &Namespaces) -> Result<()> {
     unshare(Kind::Time.flag())
-        .map_err(|errno| lacks::namespaces(errno, Kind::Time.flag(), "create a time namespace"))?;
+        .map_err(|errno| unsupported::namespaces(errno, Kind::Time.flag(), "create a time namespace"))?;
     let lines = namespaces.time_offsets.concat();
     if !lines.is_empty() {
         let written = nix::unistd::write(offsets, lines.as_bytes());
@@ -150,7 +150,7 @@ pub fn make_time(offsets: &OwnedFd, namespaces: &Namespaces) -> Result<()> {
 /// Clones a process, directly into `cgroup` if possible. The returned flag is `true` in that case.
 fn clone_child(flags: u64, cgroup: Option<BorrowedFd<'_>>) -> (Result<Side>, bool) {
     let plain = || {
-        let lacking = |errno| lacks::namespaces(errno, flags, "create the container's process");
+        let lacking = |errno| unsupported::namespaces(errno, flags, "create the container's process");
         clone3(flags, None, false).map_err(lacking)
     };
     let Some(cgroup) = cgroup else { return (plain(), false) };
@@ -168,7 +168,7 @@ fn clone_child(flags: u64, cgroup: Option<BorrowedFd<'_>>) -> (Result<Side>, boo
             // With `pids.max` 0, cloning into the cgroup fails but moving a process there works.
             | Errno::EAGAIN,
         ) => (plain(), false),
-        side => (side.map_err(|errno| lacks::namespaces(errno, flags, "create the container's process")), true),
+        side => (side.map_err(|errno| unsupported::namespaces(errno, flags, "create the container's process")), true),
     }
 }
 

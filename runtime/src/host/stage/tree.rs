@@ -17,10 +17,10 @@ use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
 use nix::unistd::{UnlinkatFlags, fchdir, fchownat, symlinkat, unlinkat};
 
 use super::super::cgroup_mount::Known;
-use super::super::lacks;
 use super::super::root_dir::{RootDir, is_directory, stat};
 use super::super::sys::mount::{self, Attr};
 use super::super::sys::open::close_all;
+use super::super::unsupported;
 use super::become_process::{lacking, selinux_is_there};
 use super::views::Views;
 use crate::error::{During, Error, Result};
@@ -816,7 +816,7 @@ pub fn filesystem(
     attr: u64,
     spent: &mut Vec<OwnedFd>,
 ) -> Result<OwnedFd> {
-    let context = mount::fsopen(kind).map_err(|errno| lacks::filesystem(errno, kind))?;
+    let context = mount::fsopen(kind).map_err(|errno| unsupported::filesystem(errno, kind))?;
     let made = (|| {
         if !source.is_empty() {
             mount::fsconfig_set(context.as_fd(), "source", Some(source))

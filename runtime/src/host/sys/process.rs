@@ -91,15 +91,15 @@ pub fn begin() {
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
 }
 
-/// The process's argv pointer, set by [`Words::read`].
+/// The process's argv pointer, set by [`RawArgv::read`].
 pub(super) static WORDS: AtomicPtr<*const libc::c_char> = AtomicPtr::new(std::ptr::null_mut());
 
 /// The argv pointer that libc passes to `main`.
 #[derive(Debug)]
 #[repr(transparent)]
-pub struct Words(*const *const libc::c_char);
+pub struct RawArgv(*const *const libc::c_char);
 
-impl Words {
+impl RawArgv {
     /// Copies the `count` arguments.
     pub fn read(&self, count: libc::c_int) -> Vec<OsString> {
         WORDS.store(self.0.cast_mut(), Ordering::Relaxed);

@@ -126,7 +126,7 @@ fn intervals(section: &Section, base: u32, foreign: Option<u32>) -> Vec<(u32, Ve
 }
 
 fn tree(intervals: &[(u32, Verdict)], arch: Arch, default: u32) -> Vec<sock_filter> {
-    let mut code = Backwards { code: Vec::with_capacity(2 * intervals.len()), answers: Vec::new(), arch, default };
+    let mut code = ReverseEmitter { code: Vec::with_capacity(2 * intervals.len()), answers: Vec::new(), arch, default };
     let entry = code.tree(intervals);
     if entry + 1 != code.code.len() {
         code.leap(entry);
@@ -140,7 +140,7 @@ const REACH: usize = 255;
 
 /// A builder that emits instructions in reverse, so that the target of each forward jump already
 /// exists. Positions count from the end of the program.
-struct Backwards {
+struct ReverseEmitter {
     code: Vec<sock_filter>,
     /// The position of the latest return instruction for each value, reused by nearby comparisons.
     answers: Vec<(u32, usize)>,
@@ -148,7 +148,7 @@ struct Backwards {
     default: u32,
 }
 
-impl Backwards {
+impl ReverseEmitter {
     fn push(&mut self, instruction: sock_filter) -> usize {
         self.code.push(instruction);
         self.code.len() - 1

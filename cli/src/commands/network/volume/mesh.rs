@@ -4,7 +4,7 @@ use super::super::open;
 use super::super::prune::agreed;
 use super::{Copy, Export, Import, happened};
 use crate::commands::Global;
-use crate::commands::mesh::client::{At, Client, encode};
+use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::error::Error;
 use crate::output::file::{FOR_OWNER, write_file};
 use crate::output::{Column, Format};
@@ -12,7 +12,7 @@ use crate::progress;
 use engine::{Engine, volume};
 use node::api::view::{Done, VolumeView, VolumesView};
 use node::volumes::CopyState;
-use node::volumes::talk::{Control, Transfer, UPGRADE};
+use node::volumes::protocol::{Control, Transfer, UPGRADE};
 use oci::quantity::{show_ago, show_total};
 use serde_json::{Value, json};
 use std::fs::File;
@@ -51,7 +51,7 @@ pub(crate) fn place(text: &str) -> Result<Place, String> {
 
 /// Returns the volumes of all nodes, or `None` if the request to the local node fails.
 pub(super) fn all(global: &Global) -> Option<VolumesView> {
-    Client::new(global, &At::default()).ok()?.get("/v1/volumes").ok()
+    Client::new(global, &HostFlag::default()).ok()?.get("/v1/volumes").ok()
 }
 
 const COLUMNS: [Column; 6] = [
@@ -104,7 +104,7 @@ fn ago(time_ms: u64) -> String {
 
 /// Removes volumes that no service needs from all nodes, after confirmation.
 pub(super) fn prune(global: &Global, force: bool) -> Result<ExitCode, Error> {
-    let client = Client::new(global, &At::default())?;
+    let client = Client::new(global, &HostFlag::default())?;
     let mut view: VolumesView = client.get("/v1/volumes")?;
     view.volumes.retain(|volume| volume.unneeded.is_some());
     warn_unreachable(&view);
@@ -140,14 +140,14 @@ fn remove_from(client: &Client, node: &str, volume: &str) -> Result<Done, Error>
 
 /// Removes a volume of a node.
 pub(super) fn remove(global: &Global, node: &str, volume: &str) -> Result<String, Error> {
-    Ok(remove_from(&Client::new(global, &At::default())?, node, volume)?.subject)
+    Ok(remove_from(&Client::new(global, &HostFlag::default())?, node, volume)?.subject)
 }
 
 /// Notifies the mesh that this host's volume was removed, so that its services start with a new
 /// volume.
 pub(super) fn forget(global: &Global, volume: &str) {
     let path = format!("/v1/volume-homes/{}?node=self", encode(volume));
-    let told = Client::new(global, &At::default()).and_then(|client| client.send("DELETE", &path, &[])?.ok());
+    let told = Client::new(global, &HostFlag::default()).and_then(|client| client.send("DELETE", &path, &[])?.ok());
     if told.is_err() {
         eprintln!(
             "shoal: warning: the mesh was not told that volume {volume} is gone: services that used it start on this host only"
@@ -206,7 +206,7 @@ pub(super) fn missing(global: &Global, volume: &str, error: volume::Error) -> Er
 }
 
 fn conversation(global: &Global, node: &str) -> Result<Transfer<Duplex>, Error> {
-    let client = Client::new(global, &At::default())?;
+    let client = Client::new(global, &HostFlag::default())?;
     let (from, to) = client.stream(&format!("/v1/volumes/{}/content", encode(node)), UPGRADE)?;
     Ok(Transfer::new(Duplex { from, to }))
 }

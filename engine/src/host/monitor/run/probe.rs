@@ -2,7 +2,7 @@
 //! processes. The core decides when a probe starts and times out.
 
 use super::Monitor;
-use super::inside::ProbeScope;
+use super::probe_scope::ProbeScope;
 use crate::container::health;
 use crate::host::clock::now;
 use crate::monitor::core::Event;

@@ -12,10 +12,10 @@ impl Monitor {
     pub(super) fn poll(&self) -> Ready {
         let full = self.connections.iter().any(Connection::is_full);
         let stdin_full = self.streams.stdin.len() > STDIN_WAITING_BYTES_MAX;
-        let mut list: Vec<(BorrowedFd<'_>, PollFlags, What)> = Vec::with_capacity(self.connections.len() + 8);
-        list.push((self.children, PollFlags::POLLIN, What::Children));
+        let mut list: Vec<(BorrowedFd<'_>, PollFlags, PollSource)> = Vec::with_capacity(self.connections.len() + 8);
+        list.push((self.children, PollFlags::POLLIN, PollSource::Children));
         if self.connections.len() < CLIENTS_MAX {
-            list.push((self.listener.as_fd(), PollFlags::POLLIN, What::Listener));
+            list.push((self.listener.as_fd(), PollFlags::POLLIN, PollSource::Listener));
         }
         for (at, connection) in self.connections.iter().enumerate() {
             let mut flags = PollFlags::empty();
@@ -25,32 +25,32 @@ impl Monitor {
             if connection.has_output() {
                 flags |= PollFlags::POLLOUT;
             }
-            list.push((connection.stream.as_fd(), flags, What::Client(at)));
+            list.push((connection.stream.as_fd(), flags, PollSource::Client(at)));
         }
         if let Some(child) = &self.child {
-            list.push((child.handle.as_fd(), PollFlags::POLLIN, What::Exited));
+            list.push((child.handle.as_fd(), PollFlags::POLLIN, PollSource::Exited));
             if let (Some(stdin), true) = (&child.io.stdin, !self.streams.stdin.is_empty()) {
-                list.push((stdin.as_fd(), PollFlags::POLLOUT, What::Stdin));
+                list.push((stdin.as_fd(), PollFlags::POLLOUT, PollSource::Stdin));
             }
-            for (end, which) in [(&child.io.stdout, What::Stdout), (&child.io.stderr, What::Stderr)] {
+            for (end, which) in [(&child.io.stdout, PollSource::Stdout), (&child.io.stderr, PollSource::Stderr)] {
                 if let (Some(end), false) = (end, full) {
                     list.push((end.as_fd(), PollFlags::POLLIN, which));
                 }
             }
         }
         if let Some(oom) = &self.oom {
-            list.push((oom.as_fd(), PollFlags::POLLIN, What::Oom));
+            list.push((oom.as_fd(), PollFlags::POLLIN, PollSource::Oom));
         }
         if let Some(probe) = &self.probe {
-            list.push((probe.handle.as_fd(), PollFlags::POLLIN, What::Probe));
-            list.push((probe.output.as_fd(), PollFlags::POLLIN, What::Probe));
+            list.push((probe.handle.as_fd(), PollFlags::POLLIN, PollSource::Probe));
+            list.push((probe.output.as_fd(), PollFlags::POLLIN, PollSource::Probe));
         }
-        list.extend(self.execs.handles().map(|handle| (handle, PollFlags::POLLIN, What::Exec)));
+        list.extend(self.execs.handles().map(|handle| (handle, PollFlags::POLLIN, PollSource::Exec)));
         if self.child.is_some() {
-            list.extend(self.names.handles().map(|handle| (handle, PollFlags::POLLIN, What::Names)));
+            list.extend(self.names.handles().map(|handle| (handle, PollFlags::POLLIN, PollSource::Names)));
         }
-        list.extend(self.ring.handles().map(|handle| (handle, PollFlags::POLLIN, What::Neighbours)));
-        list.extend(self.ring.told().map(|handle| (handle, PollFlags::POLLIN, What::Answered)));
+        list.extend(self.ring.handles().map(|handle| (handle, PollFlags::POLLIN, PollSource::Neighbours)));
+        list.extend(self.ring.told().map(|handle| (handle, PollFlags::POLLIN, PollSource::Answered)));
         let mut polled: Vec<PollFd<'_>> = list.iter().map(|(fd, flags, _)| PollFd::new(*fd, *flags)).collect();
         let mut ready = Ready::default();
         if poll(&mut polled, self.next_timer()).is_err() {
@@ -61,19 +61,19 @@ impl Monitor {
                 continue;
             }
             match which {
-                What::Listener => ready.listener = true,
-                What::Client(at) => ready.clients.push(*at),
-                What::Stdin => ready.stdin = true,
-                What::Stdout => ready.stdout = true,
-                What::Stderr => ready.stderr = true,
-                What::Exited => ready.exited = true,
-                What::Probe => ready.probe = true,
-                What::Oom => ready.oom = true,
-                What::Names => ready.names = true,
-                What::Neighbours => ready.neighbours = true,
-                What::Answered => ready.answered = true,
-                What::Exec => ready.execs = true,
-                What::Children => ready.children = true,
+                PollSource::Listener => ready.listener = true,
+                PollSource::Client(at) => ready.clients.push(*at),
+                PollSource::Stdin => ready.stdin = true,
+                PollSource::Stdout => ready.stdout = true,
+                PollSource::Stderr => ready.stderr = true,
+                PollSource::Exited => ready.exited = true,
+                PollSource::Probe => ready.probe = true,
+                PollSource::Oom => ready.oom = true,
+                PollSource::Names => ready.names = true,
+                PollSource::Neighbours => ready.neighbours = true,
+                PollSource::Answered => ready.answered = true,
+                PollSource::Exec => ready.execs = true,
+                PollSource::Children => ready.children = true,
             }
         }
         ready
@@ -114,7 +114,7 @@ pub(super) struct Ready {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum What {
+enum PollSource {
     Listener,
     Client(usize),
     Stdin,

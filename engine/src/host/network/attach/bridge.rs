@@ -1,6 +1,6 @@
 //! Creates and removes a network's bridge, with its addresses, firewall elements and sysctls.
 
-use super::super::firewall::table::{Apart, NetworkRules};
+use super::super::firewall::table::{ForeignInterfaces, NetworkRules};
 use super::super::firewall::{Firewall, ForeignDrop};
 use super::{is, set};
 use crate::network::{Driver, Error, Network, Step, plan};
@@ -193,7 +193,7 @@ fn keep_apart(run: &Path, host: &mut Socket, firewall: &mut Firewall, ipv6: bool
     };
     let links = link::list(host)?.into_iter().map(|link| link.name);
     let all: Vec<String> = links.filter(|name| name != "lo" && !ours(name)).collect();
-    let apart = Apart { from: all.iter().filter(|name| !leads(name)).cloned().collect(), all };
+    let apart = ForeignInterfaces { from: all.iter().filter(|name| !leads(name)).cloned().collect(), all };
     let boot_id = kernel::boot::id().unwrap_or_default();
     fs::write(record(run, ipv6), serde_json::to_vec(&(boot_id, &apart))?)?;
     firewall.keep_apart(&apart, ipv6)
@@ -205,7 +205,7 @@ fn keep_apart_again(run: &Path, firewall: &mut Firewall) -> io::Result<()> {
     let boot_id = kernel::boot::id().unwrap_or_default();
     let known = [false, true].map(|ipv6| {
         let text = fs::read(record(run, ipv6)).unwrap_or_default();
-        let known: Option<(String, Apart)> = serde_json::from_slice(&text).ok();
+        let known: Option<(String, ForeignInterfaces)> = serde_json::from_slice(&text).ok();
         (ipv6, known.filter(|(boot, _)| boot == boot_id).map(|(_, apart)| apart).unwrap_or_default())
     });
     match known.iter().find_map(|(_, apart)| apart.all.first()) {

@@ -248,7 +248,7 @@ fn rules(batch: &mut Batch<'_>) {
 /// Names of the host interfaces to isolate from each other, recorded before shoal enabled
 /// forwarding.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Apart {
+pub(crate) struct ForeignInterfaces {
     /// All interfaces except loopback and shoal's own.
     pub(crate) all: Vec<String>,
     /// The interfaces that also had per-interface forwarding disabled.
@@ -259,7 +259,7 @@ pub(crate) struct Apart {
 ///
 /// Each interface may still forward to itself, because with br_netfilter traffic between the ports
 /// of a bridge also passes the `forward` chain.
-pub(crate) fn apart_elements(apart: &Apart, ipv6: bool) -> [(&'static str, Vec<Element>); 3] {
+pub(crate) fn apart_elements(apart: &ForeignInterfaces, ipv6: bool) -> [(&'static str, Vec<Element>); 3] {
     let keys = |names: &[String]| names.iter().map(|name| Element::key(ifname(name))).collect();
     let pairs = apart.all.iter().map(|name| Element::key([ifname(name), ifname(name)].concat())).collect();
     let (from, to) = if ipv6 { ("apart6", "others6") } else { ("apart4", "others4") };

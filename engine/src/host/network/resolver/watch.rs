@@ -3,7 +3,7 @@
 //! Only changed files are re-read, unless the event queue overflows.
 
 use crate::network::names::Names;
-use crate::network::{FURTHER, FURTHER_VERSION, Further, Member};
+use crate::network::{FURTHER, FURTHER_VERSION, Member, ServiceNames};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -144,8 +144,11 @@ impl Watch {
 fn read_further(folder: &Path, id: &str, names: &mut Names) {
     let path = folder.join(FURTHER);
     let fits = fs::metadata(&path).is_ok_and(|found| found.len() <= FURTHER_BYTES_MAX);
-    let further =
-        if fits { fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<Further>(&bytes).ok()) } else { None };
+    let further = if fits {
+        fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<ServiceNames>(&bytes).ok())
+    } else {
+        None
+    };
     // Only the network that all services share has this file. An unreadable file counts as an empty
     // one, so that the network is still recognized.
     let known = further.filter(|further| further.version == FURTHER_VERSION);

@@ -1,13 +1,13 @@
 //! Commands that show the mesh's status, members, latencies, conflicts and events.
 
-use super::client::{At, Client, encode};
+use super::client::{Client, HostFlag, encode};
 use super::show::{Entry, Form, Output, absent, print_document, short};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::template::Template;
 use clap::Args;
 use node::api::view::{Done, MemberView, StatusView};
-use node::means::HostCapacity;
+use node::capacity::HostCapacity;
 use node::sites::{SiteView, Summary};
 use oci::quantity::{show_ago, show_memory};
 use p2p::membership::{Liveness, Member};
@@ -29,7 +29,7 @@ pub(crate) struct Status {
     #[arg(short, long, value_enum, default_value_t = Form::Table)]
     output: Form,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Arguments shared by the commands that print a list.
@@ -38,7 +38,7 @@ pub(crate) struct List {
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Show the winning and the losing version of a write conflict
@@ -49,7 +49,7 @@ pub(crate) struct OneConflict {
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Resolve a write conflict, by default keeping the current value
@@ -61,7 +61,7 @@ pub(crate) struct Resolve {
     #[arg(long)]
     take_lost: bool,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Prints the status of this node and its view of the mesh.
@@ -270,7 +270,7 @@ pub(crate) fn resolve(global: &Global, resolve: &Resolve) -> Result<ExitCode, Er
 #[derive(Debug, Args)]
 pub(crate) struct Events {
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
     /// Print the node's stored past events before streaming new ones
     #[arg(long)]
     past: bool,

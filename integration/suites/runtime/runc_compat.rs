@@ -8,7 +8,7 @@ use integration::{Cmd, Scratch};
 use serde_json::json;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
-cases! { "familiar":
+cases! { "runc_compat":
     file_bind_onto_a_dangling_symlink_creates_its_target,
     a_new_network_namespace_has_its_loopback,
     an_idle_container_can_be_updated ["runc": "1.1 knows no cpu.idle", "crun": "1.8 writes the shares last"],

@@ -37,13 +37,13 @@ struct TooMany(&'static str);
 
 /// A libp2p behaviour that denies connections from unknown peers above the limits.
 #[derive(Debug)]
-pub struct Strangers {
+pub struct UnknownPeerLimits {
     admitted: Admitted,
     handshakes: HashMap<ConnectionId, Option<IpAddr>>,
     strangers: HashMap<ConnectionId, (PeerId, Option<IpAddr>)>,
 }
 
-impl Strangers {
+impl UnknownPeerLimits {
     /// Creates the behaviour. `admitted` identifies the members.
     pub(crate) fn new(admitted: Admitted) -> Self {
         Self { admitted, handshakes: HashMap::new(), strangers: HashMap::new() }
@@ -65,7 +65,7 @@ fn host(address: &Multiaddr) -> Option<IpAddr> {
     }
 }
 
-impl NetworkBehaviour for Strangers {
+impl NetworkBehaviour for UnknownPeerLimits {
     type ConnectionHandler = dummy::ConnectionHandler;
     type ToSwarm = Infallible;
 
@@ -167,10 +167,10 @@ mod tests {
     #[test]
     fn per_host_and_total_limits_apply_only_to_strangers() {
         let admitted = Admitted::default();
-        let mut strangers = Strangers::new(Admitted::clone(&admitted));
+        let mut strangers = UnknownPeerLimits::new(Admitted::clone(&admitted));
         let here = from(999);
         let mut number = 0;
-        let mut come = |strangers: &mut Strangers, host: usize| {
+        let mut come = |strangers: &mut UnknownPeerLimits, host: usize| {
             number += 1;
             let connection = ConnectionId::new_unchecked(number);
             strangers.handle_pending_inbound_connection(connection, &here, &from(host)).ok().map(|()| connection)
@@ -185,14 +185,14 @@ mod tests {
         assert_eq!(HANDSHAKES_PER_HOST_MAX + others, HANDSHAKES_MAX);
 
         // Complete the handshakes. Strangers are limited after that too, but members are not.
-        let enter_from = |strangers: &mut Strangers, connection: ConnectionId, peer: PeerId, host: usize| {
+        let enter_from = |strangers: &mut UnknownPeerLimits, connection: ConnectionId, peer: PeerId, host: usize| {
             strangers.handle_established_inbound_connection(connection, peer, &here, &from(host)).is_ok()
         };
         assert!(held.iter().all(|connection| enter_from(&mut strangers, *connection, key(), 1)));
         assert!(come(&mut strangers, 1).is_some(), "completed handshakes free their slots");
         let next = ConnectionId::new_unchecked(9_999);
         assert!(!enter_from(&mut strangers, next, key(), 1), "that host has its share of these, too");
-        let enter = |strangers: &mut Strangers, connection, peer| enter_from(strangers, connection, peer, 2);
+        let enter = |strangers: &mut UnknownPeerLimits, connection, peer| enter_from(strangers, connection, peer, 2);
         for number in 0..STRANGERS_MAX - held.len() {
             assert!(enter(&mut strangers, ConnectionId::new_unchecked(10_000 + number), key()));
         }

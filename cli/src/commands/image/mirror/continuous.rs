@@ -3,7 +3,7 @@
 
 use super::bandwidth;
 use crate::commands::Global;
-use crate::commands::mesh::client::{At, Client, encode};
+use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Entry, Output};
 use crate::error::Error;
 use clap::{ArgAction, Args};
@@ -50,7 +50,7 @@ pub(crate) struct Add {
     #[arg(long)]
     site: Option<String>,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// List continuous mirrors
@@ -59,7 +59,7 @@ pub(crate) struct Ls {
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Show the synchronization status of a mirror
@@ -70,7 +70,7 @@ pub(crate) struct Status {
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// Remove mirrors, keeping the images they have copied
@@ -80,7 +80,7 @@ pub(crate) struct Rm {
     #[arg(required = true)]
     names: Vec<String>,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 pub(crate) fn add(global: &Global, add: Add) -> Result<ExitCode, Error> {

@@ -83,7 +83,7 @@ fn three_node_mesh_serves_and_survives_losing_two_nodes() {
     }
 
     let _ = first.shoal(["mesh", "token", "create", "--api"]).ok();
-    crate::answers::are_as_described(first);
+    crate::openapi::are_as_described(first);
 
     names_lead_to_all_instances(&mesh);
 
