@@ -8,12 +8,12 @@ use serde_json::{Value, json};
 cases! { "bad_input":
     broken_documents_are_errors,
     wrong_types_are_errors ["crun": "1.8 ignores unknown types"],
-    hostile_ids_are_refused ["crun": "1.8 accepts spaces"],
+    hostile_ids_are_refused ["crun": "1.8 accepts spaces in container IDs"],
     a_missing_bundle_is_an_error,
     json_log_has_the_same_fields_as_runc,
     an_empty_argument_list_is_refused,
-    a_relative_cwd_is_refused ["crun": "1.8 accepts it"],
-    an_unsupported_version_is_refused ["runc": "1.1 does not check it", "crun": "1.8 does not check it"],
+    a_relative_cwd_is_refused ["crun": "1.8 accepts a relative cwd"],
+    an_unsupported_version_is_refused ["runc": "1.1 does not check ociVersion", "crun": "1.8 does not check ociVersion"],
     unknown_flags_are_usage_errors,
     a_rootfs_that_is_missing_is_an_error,
 }

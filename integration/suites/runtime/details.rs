@@ -11,16 +11,16 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 cases! { "details":
     uid_and_gid_minus_one_are_rejected ["crun": "1.8 runs as root"],
     cwd_may_be_inaccessible_to_the_container_user,
-    tmpfs_inherits_the_mode_of_its_mount_point ["runc": "1.1 overrides mode= too", "crun": "1.8 makes it 1777"],
+    tmpfs_inherits_the_mode_of_its_mount_point ["runc": "1.1 overrides mode= too", "crun": "1.8 sets the mode to 1777"],
     start_succeeds_if_seccomp_denies_umask_or_faccessat ["runc": "1.1 needs faccessat or faccessat2"],
     activation_sockets_are_passed_only_if_listen_pid_matches ["crun": "1.8 ignores LISTEN_PID"],
-    exec_inherits_no_systemd_sockets_or_variables ["crun": "1.8 passes them on"],
+    exec_inherits_no_systemd_sockets_or_variables ["crun": "1.8 passes systemd's sockets or variables to the process"],
     container_hooks_get_the_namespaced_pid ["crun": "1.8 reports pid 0"],
-    a_refused_update_changes_nothing ["crun": "1.8 leaves what was set before"],
-    a_pid_file_follows_no_planted_link ["runc": "1.1 stops where its temporary name is taken", "crun": "1.8 follows it"],
+    a_refused_update_changes_nothing ["crun": "1.8 keeps the limits that it applied before the error"],
+    a_pid_file_follows_no_planted_link ["runc": "1.1 fails if its temporary file already exists", "crun": "1.8 follows the symlink"],
     ambient_capabilities_of_the_caller_are_not_passed,
     unopenable_log_file_is_an_error,
-    obsolete_mount_flags_are_accepted ["crun": "1.8 hands them to the file system"],
+    obsolete_mount_flags_are_accepted ["crun": "1.8 passes obsolete flags to the file system"],
     state_has_an_empty_owner ["crun": "1.8 reports the user name"],
 }
 

@@ -18,7 +18,7 @@ cases! { "exec":
     exec_into_a_stopped_container_fails,
     exec_of_a_missing_program_fails,
     exec_into_a_paused_container_is_refused,
-    exec_user_is_exact_or_an_error ["runc": "1.1 takes 4294967296 for root", "crun": "1.8 takes -1 for root"],
+    exec_user_is_exact_or_an_error ["runc": "1.1 treats user 4294967296 as root", "crun": "1.8 treats user -1 as root"],
     exec_passes_no_descriptors,
 }
 

@@ -8,14 +8,14 @@ use integration::{Host, Scratch};
 use serde_json::{Value, json};
 
 cases! { "extras":
-    batch_continues_after_an_invalid_bundle ["runc": "has no batch", "crun": "has no batch"],
+    batch_continues_after_an_invalid_bundle ["runc": "has no batch command", "crun": "has no batch command"],
     mounts_are_added_to_a_running_container_and_removed ["runc": "has no mounts command", "crun": "1.8 has no mounts command"],
     failed_mount_rolls_back_earlier_mounts ["runc": "has no mounts command", "crun": "1.8 has no mounts command"],
-    a_json_log_reports_phase_operation_path_errno_and_hint ["runc": "has no report", "crun": "has no report"],
+    a_json_log_reports_phase_operation_path_errno_and_hint ["runc": "has no structured error report", "crun": "has no structured error report"],
     label_for_a_missing_security_module_is_a_clear_error ["runc": "1.1 prints the raw kernel error", "crun": "1.8 prints the raw kernel error"],
-    checkpoint_and_restore_work_or_report_the_criu_error ["runc": "uses different messages", "crun": "1.8 links CRIU and has none"],
-    checkpoint_does_not_follow_a_planted_symlink ["runc": "1.1 follows it"],
-    landlock_confines_a_container_and_its_execs ["runc": "has no landlock", "crun": "has no landlock"],
+    checkpoint_and_restore_work_or_report_the_criu_error ["runc": "uses different messages", "crun": "1.8 needs the CRIU library, which is missing"],
+    checkpoint_does_not_follow_a_planted_symlink ["runc": "1.1 follows the symlink"],
+    landlock_confines_a_container_and_its_execs ["runc": "does not support Landlock", "crun": "does not support Landlock"],
     a_network_device_keeps_its_addresses_and_is_up ["runc": "1.1 predates netDevices", "crun": "1.8 predates netDevices"],
 }
 

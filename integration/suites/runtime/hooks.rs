@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
 
 cases! { "hooks":
-    hooks_run_in_order_with_the_state_on_stdin ["runc": "1.1 tells poststart hooks the status created"],
+    hooks_run_in_order_with_the_state_on_stdin ["runc": "1.1 reports the status as created to poststart hooks"],
     a_failing_create_hook_fails_create_and_leaves_nothing,
-    a_failing_poststart_hook_stops_or_warns ["runc": "1.1 runs poststart hooks within create", "crun": "1.8 says nothing"],
+    a_failing_poststart_hook_stops_or_warns ["runc": "1.1 runs poststart hooks within create", "crun": "1.8 prints no warning"],
     a_hook_that_hangs_ends_at_its_timeout,
     hook_environment_is_exactly_what_is_given,
     start_container_hooks_run_inside,

@@ -11,12 +11,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 cases! { "notify":
-    service_manager_receives_ready_and_mainpid ["crun": "1.8 names no MAINPID"],
-    start_waits_until_the_program_is_ready ["crun": "1.8 names no MAINPID"],
+    service_manager_receives_ready_and_mainpid ["crun": "1.8 does not send MAINPID"],
+    start_waits_until_the_program_is_ready ["crun": "1.8 does not send MAINPID"],
     run_returns_if_the_program_exits_before_ready ["runc": "1.1 waits for its dead child for ever"],
-    mainpid_and_fdstore_from_the_container_are_dropped ["crun": "1.8 names no MAINPID"],
-    foreground_run_relays_notifications_until_exit ["runc": "1.1 relays READY alone", "crun": "1.8 relays READY alone"],
-    the_socket_of_the_host_is_not_in_the_container ["crun": "1.8 puts its folder over the host's path"],
+    mainpid_and_fdstore_from_the_container_are_dropped ["crun": "1.8 does not send MAINPID"],
+    foreground_run_relays_notifications_until_exit ["runc": "1.1 relays only READY", "crun": "1.8 relays only READY"],
+    the_socket_of_the_host_is_not_in_the_container ["crun": "1.8 mounts its socket directory at the host's socket path"],
 }
 
 /// Timeout for a notification on a busy two-core machine.
