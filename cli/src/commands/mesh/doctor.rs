@@ -431,8 +431,8 @@ fn mirrors(views: &[MirrorView], nodes: &[NodeView]) -> Check {
     };
     let wrong: Vec<String> = views.iter().filter_map(trouble).collect();
     match (views.len(), wrong.is_empty()) {
-        (0, _) => good("there are no standing mirrors"),
-        (count, true) => good(format!("{count} standing mirrors are working")),
+        (0, _) => good("there are no continuous mirrors"),
+        (count, true) => good(format!("{count} continuous mirrors are working")),
         _ => bad(wrong.join("; "), "details: shoal image mirror status NAME; its nodes: shoal node ls"),
     }
 }

@@ -1,5 +1,4 @@
-//! `shoal image mirror add|ls|status|rm`: manages continuous ("standing") mirrors that run on the
-//! mesh.
+//! `shoal image mirror add|ls|status|rm`: manages continuous mirrors that run on the mesh.
 
 use super::bandwidth;
 use crate::commands::Global;
