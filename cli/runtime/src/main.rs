@@ -16,7 +16,7 @@ use std::ffi::OsString;
 use std::io::Write as _;
 
 #[cfg(not(test))]
-use runtime::host::sys::{memory::OneThread, process::Arity};
+use runtime::host::sys::{memory::OneThread, process::RawArgv};
 
 /// An allocator tuned for a short-lived, single-threaded process.
 #[cfg(not(test))]
@@ -30,7 +30,7 @@ static MEMORY: OneThread = OneThread::new();
 #[cfg(not(test))]
 #[expect(unsafe_code, reason = "libc needs the unmangled symbol; no other `main` exists")]
 #[unsafe(no_mangle)]
-extern "C" fn main(count: std::ffi::c_int, words: Arity) -> std::ffi::c_int {
+extern "C" fn main(count: std::ffi::c_int, words: RawArgv) -> std::ffi::c_int {
     runtime::host::sys::process::begin();
     std::panic::set_hook(Box::new(|defect| {
         // Exit directly. Panics do not unwind, and pid 1 of a namespace ignores SIGABRT, so
