@@ -4,7 +4,7 @@
 //! prints one line, plus a hint if it fails. The only changes to the host are a temporary file and
 //! temporary cgroups, which are removed immediately.
 
-use super::client::{At, Client, roots};
+use super::client::{Client, HostFlag, roots};
 use super::show::{Form, print_document};
 use crate::commands::Global;
 use crate::error::Error;
@@ -44,7 +44,7 @@ pub(crate) struct Doctor {
     #[arg(short, long, value_enum, default_value_t = Form::Table)]
     output: Form,
     #[command(flatten)]
-    at: At,
+    at: HostFlag,
 }
 
 /// The result of one check, with a hint if it failed.
@@ -431,8 +431,8 @@ fn mirrors(views: &[MirrorView], nodes: &[NodeView]) -> Check {
     };
     let wrong: Vec<String> = views.iter().filter_map(trouble).collect();
     match (views.len(), wrong.is_empty()) {
-        (0, _) => good("there are no standing mirrors"),
-        (count, true) => good(format!("{count} standing mirrors are working")),
+        (0, _) => good("there are no continuous mirrors"),
+        (count, true) => good(format!("{count} continuous mirrors are working")),
         _ => bad(wrong.join("; "), "details: shoal image mirror status NAME; its nodes: shoal node ls"),
     }
 }

@@ -8,30 +8,30 @@ use integration::{Cmd, Scratch};
 use serde_json::json;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
-cases! { "familiar":
+cases! { "runc_compat":
     file_bind_onto_a_dangling_symlink_creates_its_target,
     a_new_network_namespace_has_its_loopback,
-    an_idle_container_can_be_updated ["runc": "1.1 knows no cpu.idle", "crun": "1.8 writes the shares last"],
+    an_idle_container_can_be_updated ["runc": "1.1 does not support cpu.idle", "crun": "1.8 writes the shares last"],
     bind_and_rbind_together_bring_the_submounts,
-    a_failing_poststart_hook_stops_a_container_of_version_1_3 ["runc": "1.1 refuses the version", "crun": "1.8 says nothing"],
-    the_callers_cpu_affinity_is_not_inherited ["runc": "1.1 hands it on", "crun": "1.8 hands it on"],
-    hooks_without_env_inherit_the_host_or_container_environment ["runc": "1.1 gives startContainer hooks none", "crun": "1.8 gives them none"],
-    an_empty_home_is_filled_from_passwd ["runc": "1.1 in run only", "crun": "1.8 keeps it empty"],
-    a_read_only_dev_has_its_devices ["crun": "1.8 cannot start"],
+    a_failing_poststart_hook_stops_a_container_of_version_1_3 ["runc": "1.1 refuses the version", "crun": "1.8 prints no warning"],
+    the_callers_cpu_affinity_is_not_inherited ["runc": "1.1 passes the caller's CPU affinity to the container", "crun": "1.8 passes the caller's CPU affinity to the container"],
+    hooks_without_env_inherit_the_host_or_container_environment ["runc": "1.1 gives startContainer hooks an empty environment", "crun": "1.8 gives hooks an empty environment"],
+    an_empty_home_is_filled_from_passwd ["runc": "1.1 fills in HOME only for the run command", "crun": "1.8 leaves HOME empty"],
+    a_read_only_dev_has_its_devices ["crun": "1.8 cannot start the container"],
     a_pids_limit_of_zero_is_a_limit ["runc": "1.1 treats 0 as unlimited", "crun": "1.8 treats 0 as unlimited"],
     errors_contain_the_phrases_that_callers_of_runc_match ["runc": "1.1 does not name the kind of a hook", "crun": "1.8 uses different messages"],
-    a_list_below_a_missing_root_is_an_error ["runc": "1.1 lists nothing", "crun": "1.8 makes the folder"],
+    a_list_below_a_missing_root_is_an_error ["runc": "1.1 prints an empty list", "crun": "1.8 creates the missing root directory"],
     a_bind_mount_on_the_root_replaces_it,
     flags_of_a_bind_mount_replace_those_of_its_source,
-    bind_keeps_the_sources_atime_mode_unless_overridden ["runc": "1.1 leaves a tree as it is", "crun": "1.8 turns a source's noatime off"],
-    a_user_namespace_does_not_make_a_read_only_source_writable ["runc": "1.1 starts with it read-only", "crun": "1.8 starts with it read-only"],
-    sigkill_reaches_processes_that_outlive_init ["runc": "1.1 says that nothing runs", "crun": "1.8 says that nothing runs"],
-    an_unbindable_root_starts ["runc": "1.1 cannot bind it", "crun": "1.8 cannot bind it"],
-    ambient_capability_that_cannot_be_raised_is_a_warning ["runc": "1.1 says nothing", "crun": "1.8 fails"],
-    spec_adds_a_cgroup_namespace_only_on_v2 ["crun": "1.8 always adds it"],
-    debug_logs_each_phase ["crun": "1.8 names none"],
+    bind_keeps_the_sources_atime_mode_unless_overridden ["runc": "1.1 does not change the atime mode of a mount tree", "crun": "1.8 turns a source's noatime off"],
+    a_user_namespace_does_not_make_a_read_only_source_writable ["runc": "1.1 starts the container with a read-only mount", "crun": "1.8 starts the container with a read-only mount"],
+    sigkill_reaches_processes_that_outlive_init ["runc": "1.1 reports that the container is not running", "crun": "1.8 reports that the container is not running"],
+    an_unbindable_root_starts ["runc": "1.1 cannot bind-mount an unbindable root", "crun": "1.8 cannot bind-mount an unbindable root"],
+    ambient_capability_that_cannot_be_raised_is_a_warning ["runc": "1.1 prints no warning", "crun": "1.8 fails"],
+    spec_adds_a_cgroup_namespace_only_on_v2 ["crun": "1.8 always adds a cgroup namespace"],
+    debug_logs_each_phase ["crun": "1.8 does not log phases"],
     output_of_a_foreground_terminal_has_plain_line_ends ["crun": "1.8 keeps CRLF line endings"],
-    without_a_mount_namespace_the_host_gets_no_mounts ["runc": "1.1 makes them on the host and leaves them", "crun": "1.8 cannot start"],
+    without_a_mount_namespace_the_host_gets_no_mounts ["runc": "1.1 creates the mounts on the host and leaves them there", "crun": "1.8 cannot start the container"],
 }
 
 fn without_a_mount_namespace_the_host_gets_no_mounts(subject: &Subject) {
