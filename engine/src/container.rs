@@ -57,9 +57,11 @@ pub struct Container {
     pub data: PathBuf,
     /// The runtime directory, `run/containers/ID`.
     pub run: PathBuf,
-    /// True if the monitor is alive: the container is starting, running or has just exited.
+    /// True if the container's monitor (the process that supervises it) is alive. The container is
+    /// then starting, running or has just exited.
     pub monitored: bool,
-    /// True if the monitor was killed and `container cleanup` has not run since.
+    /// True if the container's monitor process was killed and `shoal container cleanup` has not yet
+    /// cleaned up after it.
     pub abandoned: bool,
 }
 
@@ -79,8 +81,8 @@ impl Container {
         &self.record.name
     }
 
-    /// Returns an error reporting that the container is in the wrong state for a command. In the
-    /// message, `reason` follows the container's name.
+    /// Returns an error saying that the container is in the wrong state for a command. The message
+    /// consists of the container's name followed by `reason`.
     pub fn state_error(&self, reason: impl Into<String>) -> EngineError {
         EngineError::State { name: self.record.name.clone(), reason: reason.into() }
     }

@@ -30,13 +30,14 @@ pub enum EngineError {
     #[error("container {name} {reason}")]
     State {
         name: String,
-        /// The rest of the message after the name, such as `is not running`.
+        /// The text that follows the container's name in the error message, such as
+        /// `is not running`.
         reason: String,
     },
     /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// The source of a bind mount does not exist and may not be created.
+    /// The source path of a bind mount does not exist, and shoal is not allowed to create it.
     #[error("bind source path does not exist: {path}")]
     NoSource { path: String },
     /// The container failed to start.
@@ -46,14 +47,14 @@ pub enum EngineError {
         code: u8,
         message: String,
     },
-    /// A helper program is missing.
+    /// A program that shoal needs, such as `shoal-runtime` or `shoal-monitor`, was not found.
     #[error("cannot find {program}: install it next to shoal or in PATH, or set ${variable}")]
     Helper {
         program: &'static str,
         /// The environment variable that overrides the program's path.
         variable: &'static str,
     },
-    /// A helper program failed.
+    /// A program that shoal ran, such as `shoal-runtime` or `shoal-monitor`, failed.
     #[error("{step}: {message}")]
     Runtime {
         /// The operation that failed.
@@ -75,7 +76,8 @@ pub enum EngineError {
     /// A user or group could not be resolved in the image.
     #[error(transparent)]
     Account(#[from] AccountError),
-    /// The image and the flags contradict each other.
+    /// The image's configuration and the user's options could not be combined into a valid runtime
+    /// spec.
     #[cfg(feature = "client")]
     #[error(transparent)]
     Conversion(#[from] container::conversion::ConversionError),
@@ -95,7 +97,7 @@ pub enum EngineError {
     #[cfg(feature = "client")]
     #[error(transparent)]
     Volume(#[from] crate::volume::Error),
-    /// A record cannot be read or written.
+    /// One of the engine's state files could not be read or written.
     #[error(transparent)]
     File(#[from] FileError),
     /// A system call failed.
@@ -108,8 +110,8 @@ pub enum EngineError {
 }
 
 impl EngineError {
-    /// Builds an error from the runtime's stderr, extracting `msg=` from the last log line if
-    /// present.
+    /// Builds an error from the OCI runtime's stderr. The message is the `msg=` field of the last
+    /// log line, or all of stderr if that line has no such field.
     #[cfg(feature = "client")]
     pub(crate) fn runtime(step: String, stderr: &[u8]) -> Self {
         let text = String::from_utf8_lossy(stderr);

@@ -4,8 +4,9 @@ use crate::time::Nanos;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Events above this size lose their long attributes, so that one container's labels cannot
-/// displace the rest of the event log.
+/// Size limit for one line of the event log. Long attributes are removed from larger events. The
+/// log has a limited size, so a container with huge labels would otherwise push out all other
+/// events.
 pub(crate) const LINE_BYTES_MAX: usize = 64 << 10;
 
 /// The format version of an event log line.

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 
 /// Longer log lines are split into several records. docker uses the same limit.
 pub const LINE_BYTES_MAX: usize = 16 * 1024;
-/// Maximum length of a UTF-8 character in bytes. A long line is cut between two characters, so a
-/// piece may be a few bytes shorter than [`LINE_BYTES_MAX`].
+/// Maximum length of a UTF-8 character in bytes. Long log lines are split only at character
+/// boundaries, so a chunk may be a few bytes shorter than [`LINE_BYTES_MAX`].
 const CHARACTER_BYTES_MAX: usize = 4;
 
 /// Returns the log file of a container whose data folder is `data`, or `None` if its driver writes
@@ -85,7 +85,8 @@ impl Lines {
         }
         self.held.extend_from_slice(later);
         if self.held.len() >= LINE_BYTES_MAX {
-            // Keep the bytes of a character that has not arrived completely.
+            // If the buffer ends in an incomplete UTF-8 character, hold those bytes back for the
+            // next call.
             let rest = self.held.split_off(boundary(&self.held, self.held.len()));
             out(&std::mem::replace(&mut self.held, rest));
         }
@@ -99,8 +100,8 @@ impl Lines {
     }
 }
 
-/// Splits a text into pieces of at most [`LINE_BYTES_MAX`], each ending with a newline or cut
-/// between two characters.
+/// Splits `text` into lines. A line longer than [`LINE_BYTES_MAX`] is split further at UTF-8
+/// character boundaries.
 pub(crate) fn pieces(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     text.split_inclusive(|&byte| byte == b'\n').flat_map(|mut line| {
         std::iter::from_fn(move || {

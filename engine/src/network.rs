@@ -96,7 +96,7 @@ pub enum Error {
     /// No free port in the range.
     #[error("no free host port in {low}-{high} for {protocol}")]
     NoFreePort { low: u16, high: u16, protocol: Protocol },
-    /// The rootless networking helper failed.
+    /// pasta or slirp4netns, which provide rootless networking, failed.
     #[error(transparent)]
     Usernet(#[from] UsernetError),
     /// A kernel or file system operation failed.
@@ -133,7 +133,7 @@ pub enum Mode {
     None,
     /// The namespace of another container.
     Container(String),
-    /// One or more networks, the default one included.
+    /// Attach to the named networks. The default `bridge` network also uses this variant.
     Networks(Vec<String>),
 }
 
@@ -215,7 +215,7 @@ pub struct Attachment {
     pub driver: Driver,
     /// Interface name inside the container.
     pub interface: String,
-    /// The host's end of the link; empty for macvlan.
+    /// Name of the host end of the veth pair. Empty for macvlan networks.
     pub host_interface: String,
     /// The hardware address.
     pub mac: String,
@@ -235,7 +235,8 @@ pub struct Attachment {
     /// The container's host name, which is resolvable on the network.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hostname: String,
-    /// The container's domain, which is searched first for its DNS queries.
+    /// The container's DNS domain. When the container looks up `NAME`, the resolver tries
+    /// `NAME.DOMAIN` first.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub domain: String,
     /// The published ports.
@@ -249,7 +250,7 @@ pub struct Attachment {
     pub unknown: BTreeMap<String, serde_json::Value>,
 }
 
-/// The version of [`Attachment`] and of a member's file.
+/// Format version of the JSON form of [`Attachment`] and [`Member`].
 pub const ATTACHMENT_VERSION: u32 = 1;
 
 impl Attachment {
@@ -280,11 +281,12 @@ pub(crate) const FURTHER_VERSION: u32 = 1;
 pub(crate) struct ServiceNames {
     pub(crate) version: u32,
     pub(crate) names: HashMap<String, Vec<IpAddr>>,
-    /// Maps a name to its stack's domain, or to an empty string if it is in no stack.
+    /// Maps a service name to the DNS domain of the service's stack, or to an empty string if the
+    /// service is not in a stack.
     ///
-    /// Containers in that domain resolve the name directly. For others, the upstream DNS servers
-    /// are tried first. A name without an entry resolves directly for all containers; older nodes
-    /// write no entries.
+    /// Containers of the same stack get the service's address immediately. For other containers,
+    /// the resolver asks the upstream DNS servers first. A name that is missing from this map
+    /// resolves immediately for every container. Older shoal versions do not write this field.
     #[serde(default)]
     pub(crate) stacks: HashMap<String, String>,
 }

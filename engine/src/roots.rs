@@ -19,7 +19,9 @@ impl Roots {
         Self { data: root.join("data"), run: root.join("run"), config: root.join("config.toml") }
     }
 
-    /// Returns the common directory if the paths have the layout of [`Self::below`].
+    /// Returns the `--root` directory that contains the data directory, run directory and
+    /// configuration file. Returns `None` if they are not laid out under one directory as in
+    /// [`Self::below`].
     pub fn root(&self) -> Option<PathBuf> {
         let root = self.data.parent().filter(|_| self.data.ends_with("data"))?;
         (Self::below(root) == *self).then(|| root.to_owned())
@@ -46,8 +48,8 @@ impl Roots {
     }
 }
 
-/// Computes the FNV-1a hash, which is stable across builds. It only has to distinguish different
-/// roots.
+/// Computes the FNV-1a hash, used to derive a cgroup name from the run directory's path. Unlike the
+/// standard library's hasher, it is guaranteed to give the same result in every build.
 fn fnv(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }

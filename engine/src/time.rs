@@ -32,8 +32,9 @@ fn civil(days: u64) -> (u64, u64, u64) {
     (yoe + era * 400 + u64::from(month <= 2), month, doy - (153 * mp + 2) / 5 + 1)
 }
 
-/// Parses a time like docker's `--since`: RFC 3339 with optional time and zone, fractional Unix
-/// seconds, or a Go duration before `now`.
+/// Parses a time in the formats of docker's `--since`: an RFC 3339 timestamp (time of day and zone
+/// are optional), Unix seconds with an optional fraction, or a duration such as `10m` that is
+/// subtracted from `now`.
 pub fn parse(text: &str, now: Nanos) -> Option<Nanos> {
     parse_in(text, now, &|seconds| seconds)
 }
@@ -61,7 +62,8 @@ fn unix_seconds([year, month, day]: [u64; 3], [hour, minute, second]: [u64; 3]) 
     (is_date && is_time).then(|| days(year, month, day) * 86_400 + hour * 3600 + minute * 60 + second)
 }
 
-/// Like [`parse`], but uses `local` to convert a time without a zone from local seconds to UTC.
+/// Like [`parse`], but treats a timestamp without a zone as local time. The `local` callback
+/// converts local time to UTC, both in seconds since 1970.
 pub(crate) fn parse_in(text: &str, now: Nanos, local: &dyn Fn(i64) -> i64) -> Option<Nanos> {
     if let Ok(ago) = parse_duration_nanos(text) {
         return Some(now.saturating_sub(ago));

@@ -13,16 +13,17 @@ use std::path::PathBuf;
 pub(crate) const VERSION: u32 = 1;
 /// docker's label for anonymous volumes. By default, `prune` removes only these.
 pub const ANONYMOUS: &str = "com.docker.volume.anonymous";
-/// Label of a volume that a mesh service uses, with the service's name as value. `prune` keeps such
-/// volumes.
+/// The label key that marks a volume as used by a cluster service. The value is the service's name.
+/// `volume prune` keeps such volumes.
 pub const SERVICE: &str = "shoal.service";
-/// Label of the copy that stays behind when a volume moves to another node, with that node's name
-/// as value.
+/// The label key set on the old local copy of a volume that has moved to another node. The value is
+/// the name of the destination node.
 pub const MOVED: &str = "shoal.moved-to";
-/// Label of the copy that stays behind after a move, with the time of the move in Unix milliseconds
-/// as value.
+/// The label key set on the old local copy of a volume that has moved to another node. The value is
+/// the time of the move in Unix milliseconds.
 pub const MOVED_AT: &str = "shoal.moved-at";
-/// Part of the name of the copy that stays behind after a move. The date follows.
+/// The infix used to rename the old local copy of a volume that has moved to another node, as in
+/// `data.moved-2026-12-20`.
 pub const RETIRED: &str = ".moved-";
 
 /// A volume's record, stored in `volume.json`.
@@ -54,8 +55,8 @@ impl Volume {
         self.labels.contains_key(ANONYMOUS)
     }
 
-    /// Returns true if `prune` must keep the volume: a mesh service uses it, or a move left it
-    /// behind.
+    /// Returns true if `volume prune` must keep the volume, because it belongs to a cluster service
+    /// or is the old local copy of a volume that moved to another node.
     pub fn is_kept(&self) -> bool {
         self.labels.contains_key(SERVICE) || self.labels.contains_key(MOVED)
     }
@@ -75,7 +76,7 @@ pub enum Error {
         /// Comma-separated short container ids.
         containers: String,
     },
-    /// A running container uses the volume and would see its files change.
+    /// The operation would modify the files of a volume that a running container is using.
     #[error(
         "container {container} runs with volume {name}, and its files would change under it: stop it first, or use --force"
     )]

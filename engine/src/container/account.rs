@@ -6,13 +6,14 @@ use oci::spec::User;
 /// A resolved user account.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Account {
-    /// Numeric ids with supplementary groups.
+    /// The user id, the primary group id and the supplementary group ids.
     pub user: User,
     /// The home directory, `/` when unknown.
     pub home: String,
 }
 
-/// Looks up `USER[:GROUP]`; empty means root.
+/// Resolves `text`, a `USER[:GROUP]` string, to an account. An empty string means root. `passwd`
+/// and `group` are the contents of `/etc/passwd` and `/etc/group`.
 pub fn resolve(text: &str, extra_groups: &[String], passwd: &str, group: &str) -> Result<Account, AccountError> {
     let (user, wanted_group) = text.split_once(':').map_or((text, None), |(user, group)| (user, Some(group)));
     let user = if user.is_empty() { "0" } else { user };

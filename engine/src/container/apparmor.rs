@@ -3,7 +3,8 @@
 
 use container::ContainerConfig;
 
-/// Default container profiles in order of preference. podman's name has a version suffix.
+/// Names of the AppArmor profiles that can serve as the default for containers, in order of
+/// preference. The last one is podman's, and is loaded with a version number appended.
 const PROFILES: [&str; 3] = ["shoal-default", "docker-default", "containers-default"];
 
 /// Source of the `shoal-default` profile. The kernel accepts only compiled profiles, so the
@@ -30,8 +31,9 @@ impl Default {
     }
 }
 
-/// Returns the profile that the container specifies, or else the default unless the container is
-/// privileged. `None` means unconfined.
+/// Returns the AppArmor profile for a container, or `None` to run it unconfined. A profile given
+/// with `--security-opt` takes precedence. Without that option, unprivileged containers get the
+/// host's default profile and privileged containers get none.
 pub fn profile(config: &ContainerConfig, default: Default) -> Option<String> {
     let asked = |text: &String| Some(text.strip_prefix("apparmor")?.strip_prefix(['=', ':'])?.to_owned());
     match (config.security_opt.iter().rev().find_map(asked), default) {
@@ -41,8 +43,8 @@ pub fn profile(config: &ContainerConfig, default: Default) -> Option<String> {
     }
 }
 
-/// Returns the preferred container profile in the kernel's list, which has one `NAME (enforce)`
-/// line per profile.
+/// Returns the first of `PROFILES` that is loaded in the kernel. `list` is the kernel's list of
+/// AppArmor profiles, with lines such as `NAME (enforce)`.
 pub(crate) fn loaded(list: &str) -> Option<String> {
     let names = || list.lines().filter_map(|line| line.rsplit_once(" (")).map(|(name, _)| name);
     PROFILES.iter().find_map(|wanted| {

@@ -79,8 +79,8 @@ fn reject_address_options(config: &ContainerConfig) -> Result<(), EngineError> {
     }
 }
 
-/// Validates the configuration and returns warnings for the user. `is_users` is true in rootless
-/// mode.
+/// Validates a container's configuration and returns warnings to show to the user. Pass
+/// `is_users = true` when shoal runs rootless (as an unprivileged user).
 pub(crate) fn config(config: &ContainerConfig, host: &Processors, is_users: bool) -> Result<Vec<String>, EngineError> {
     let invalid = |text: &str| Err(EngineError::Invalid(text.to_owned()));
     config.logging.check()?;

@@ -58,7 +58,8 @@ impl<'a> Keys<'a> {
         Some(out)
     }
 
-    /// Returns the buffered partial match. Call this at the end of input.
+    /// Returns the bytes that were held back because they match the start of the detach sequence.
+    /// Call this at the end of input so that they are not lost.
     pub(crate) fn rest(&mut self) -> &'a [u8] {
         &self.keys[..std::mem::take(&mut self.matched)]
     }

@@ -15,7 +15,8 @@ pub struct Filter {
     conditions: Vec<(String, String)>,
 }
 
-/// Host queries that a filter runs only when a condition needs them.
+/// Provides the data about images, containers and networks that some filter conditions need. The
+/// methods are called only if such a condition is present.
 pub(crate) trait Lookup {
     /// Returns the layers of an image, bottom first, or `None` if the image is not stored locally.
     fn layers_of(&self, image: &str) -> Result<Option<Vec<Digest>>, EngineError>;
@@ -77,12 +78,14 @@ impl Filter {
         Ok(Self { conditions })
     }
 
-    /// Returns true if the filter implies `-a`, as `status=exited` does.
+    /// Returns true if the filter makes `ps` consider stopped containers even without `--all`. This
+    /// is the case for `status=` and `exited=` conditions.
     pub(crate) fn wants_stopped(&self) -> bool {
         self.conditions.iter().any(|(key, _)| matches!(key.as_str(), "status" | "exited"))
     }
 
-    /// Compiles name patterns and looks up ancestor images, once for all containers.
+    /// Compiles the patterns of `name=` conditions and looks up the images of `ancestor=`
+    /// conditions, so that this work is not repeated for each container.
     pub(crate) fn known(&self, host: &dyn Lookup) -> Result<Known, EngineError> {
         let mut known = Known::default();
         for (key, value) in &self.conditions {
@@ -134,15 +137,16 @@ impl Filter {
 #[derive(Debug, Default)]
 pub(crate) struct Known {
     names: HashMap<String, regex_lite::Regex>,
-    /// The layers of each `ancestor` image, bottom first. `None` if it is not stored locally.
+    /// The layers of each image named in an `ancestor=` condition, base layer first. `None` if the
+    /// image is not stored locally.
     ancestors: HashMap<String, Option<Vec<Digest>>>,
     /// The layers of the containers' images, by id.
     images: HashMap<String, Option<Vec<Digest>>>,
 }
 
 impl Known {
-    /// Returns true if the container's image is built on the image `value`, or matches it by name
-    /// or id.
+    /// Evaluates an `ancestor=` condition. Returns true if `value` is the name or id of the
+    /// container's image, or of an image on which that image is built.
     fn descends(&mut self, host: &dyn Lookup, container: &Container, value: &str) -> Result<bool, EngineError> {
         let record = &container.record;
         if let Some(Some(below)) = self.ancestors.get(value) {

@@ -1,5 +1,5 @@
-//! Health check state machine: schedules probes and evaluates their results. The caller supplies
-//! all times.
+//! Health check state machine: schedules probes and evaluates their results. It never reads the
+//! clock; the caller passes in the time.
 
 use crate::time::Nanos;
 use container::{HealthCheck, HealthStatus};
@@ -24,8 +24,8 @@ fn or_default(value: u64, default: u64) -> u64 {
     if value == 0 { default } else { value }
 }
 
-/// JSON form of a health check in records and monitor plans, with times in nanoseconds. Other shoal
-/// versions read it, so it must stay stable.
+/// Serializes a health check for the container's JSON files, with durations in nanoseconds. Other
+/// shoal versions read those files, so the format must not change.
 pub(crate) mod stored {
     use container::HealthCheck;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};

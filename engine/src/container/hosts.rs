@@ -47,8 +47,9 @@ pub(crate) fn text(
     text
 }
 
-/// Applies the difference between the generated texts `before` and `after` to `text`. Preserves
-/// edits made inside the container.
+/// Updates `text`, the current contents of a container's `/etc/hosts`, without losing edits made
+/// inside the container. `before` and `after` are the old and new versions that shoal generated.
+/// Only lines that differ between those two are added or removed.
 pub(crate) fn edited(text: &str, before: &str, after: &str) -> String {
     let lacks = |text: &str, line: &str| !text.lines().any(|other| other == line);
     let kept = text.lines().filter(|line| lacks(before, line) || !lacks(after, line));

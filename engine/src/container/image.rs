@@ -44,8 +44,8 @@ pub(crate) fn defaults(config: ExecutionConfig) -> ImageDefaults {
 /// Converts an image's health check. Negative values are treated as unset.
 fn check(health: Healthcheck) -> HealthCheck {
     let nanos = |value: i64| u64::try_from(value).unwrap_or(0);
-    // Enforce a minimum interval: starting a probe costs host resources outside the container's
-    // limits.
+    // Enforce a minimum interval so that an image cannot overload the host. The work of starting a
+    // health probe does not count against the container's resource limits.
     let bounded = |value: i64| match nanos(value) {
         0 => 0,
         value => value.max(INTERVAL_NS_MIN),
@@ -60,8 +60,8 @@ fn check(health: Healthcheck) -> HealthCheck {
     }
 }
 
-/// Scores the image name `known` as a suggestion for `given`. Lower is closer; `None` means too
-/// different.
+/// Measures how close the name of a stored image (`known`) is to the name that the user typed
+/// (`given`), for "did you mean" hints. Lower is closer; `None` means too different to suggest.
 pub(crate) fn likeness(given: &str, known: &str) -> Option<usize> {
     let untagged = |name: &str| match name.rsplit_once(':') {
         Some((base, tag)) if !tag.contains('/') => base.to_owned(),

@@ -33,9 +33,11 @@ pub(crate) fn device_rule(text: &str) -> Result<LinuxDeviceCgroup, EngineError> 
     })
 }
 
-/// Builds `linux.resources` of the runtime spec. `numbers` resolves block device paths.
+/// Builds `linux.resources` of the runtime spec. The `numbers` callback returns the major and minor
+/// number of the block device at a path.
 pub(crate) fn resources(limits: &Limits, numbers: Numbers<'_>) -> Result<LinuxResources, EngineError> {
-    // Destructure exhaustively so that a new limit cannot be forgotten here or in `cpu`.
+    // List every field, so that adding a field to `Limits` is a compile error until it is handled
+    // here.
     let Limits {
         memory_bytes,
         memory_swap,

@@ -36,8 +36,8 @@ pub(crate) fn bind(mount: &Mount, source: &str, kernel: (u32, u32)) -> SpecMount
     options.push(if mount.options.iter().any(|option| option == "bind") { "bind" } else { "rbind" }.to_owned());
     for option in &mount.options {
         match option.as_str() {
-            // Skip these: they are handled elsewhere, or have no effect on Linux (`cached`,
-            // `delegated`).
+            // Do not pass these options on to the runtime. `cached` and `delegated` have no effect
+            // on Linux, and shoal applies the others separately.
             "z" | "Z" | "bind" | "rbind" | "cached" | "delegated" | SUBMOUNTS_WRITABLE => {}
             _ => options.push(option.clone()),
         }

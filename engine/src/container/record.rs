@@ -1,8 +1,9 @@
 //! The persistent data of a container: its record (configuration) and its state.
 //!
 //! Both are versioned JSON files in `data/containers/ID/`. Only commands such as `rename`, `update`
-//! and `network connect` change the record. The monitor writes the state while it is alive;
-//! otherwise the holder of the container's lock does.
+//! and `network connect` change the record. The state is written by the container's monitor (its
+//! supervising process). If no monitor is running, the process that holds the container's lock may
+//! write the state.
 
 mod version_1;
 
@@ -21,8 +22,9 @@ use std::collections::BTreeMap;
 
 /// The version of `record.json`.
 pub const RECORD_VERSION: u32 = 2;
-/// The key under which version 1 stores the configuration. Later versions write a string there, so
-/// that builds that only know version 1 reject the record.
+/// The JSON key that holds the container's configuration in version 1 of `record.json`. Newer
+/// records deliberately store a plain string under this key, so that old shoal builds fail to parse
+/// them instead of misreading them.
 const FORMER: &str = "wish";
 
 /// The version of `state.json`.
@@ -63,8 +65,8 @@ impl Record {
         Ok(self)
     }
 
-    /// Returns the JSON to store on disk. Empty image defaults are omitted, because `ps` may parse
-    /// thousands of records.
+    /// Returns the record as the JSON to store on disk. Empty fields of `defaults` are omitted to
+    /// keep the file small, because `ps` may have to parse thousands of these files.
     pub fn sparse(&self) -> Value {
         let mut own = serde_json::to_value(self).expect("all map keys in a record are strings");
         if let Value::Object(fields) = &mut own["defaults"] {
@@ -77,8 +79,9 @@ impl Record {
             };
             fields.retain(|_, value| !is_empty(value));
         }
-        // Make version 1 builds reject the record. They would otherwise start the container without
-        // its options.
+        // Put an invalid value where format version 1 kept the configuration, so that old shoal
+        // builds fail to parse this record. They would otherwise start the container with an empty
+        // configuration.
         own[FORMER] = "of a newer version of shoal".into();
         own
     }
@@ -120,7 +123,8 @@ pub enum Status {
     Restarting,
     Removing,
     Exited,
-    /// The monitor or the host died during an operation. Only `rm` and `start` are useful.
+    /// An operation on the container was interrupted because its monitor process or the host died.
+    /// The container can be removed or started again.
     Dead,
 }
 
@@ -155,7 +159,8 @@ pub struct State {
     pub process: ProcessId,
     /// The container's monitor process.
     pub monitor: ProcessId,
-    /// The kernel boot id for which `process` and `monitor` are valid.
+    /// The kernel's boot id at the time the container started. After a reboot it no longer matches,
+    /// which shows that the pids in `process` and `monitor` are stale.
     pub boot_id: String,
     /// Time of the last start.
     pub started: Nanos,
@@ -202,11 +207,13 @@ impl State {
         }
         if same_boot && lives(self.process) {
             "its monitor was killed: restart it with `shoal restart`".clone_into(&mut self.error);
-            // Without a monitor, no health probes run.
+            // Clear the health status. It is stale, because the dead monitor process was the one
+            // that ran the health checks.
             self.health = None;
             return self;
         }
-        // Keep the error that caused the pending restart; it is more informative.
+        // If the container was waiting to restart after an error, keep that error. It is more
+        // informative than the generic message below.
         let is_told = same_boot && self.status == Status::Restarting && !self.error.is_empty();
         self.status = Status::Exited;
         if self.exit_code == 0 {

@@ -1,5 +1,5 @@
-//! Decides whether to restart an exited container, and after what delay. The caller supplies all
-//! times.
+//! Decides whether to restart an exited container, and after what delay. This module never reads
+//! the clock; the caller passes in how long the container ran.
 
 use container::RestartPolicy;
 use serde::{Deserialize, Serialize};

@@ -52,8 +52,8 @@ impl Security {
                     }
                     return Err(EngineError::Invalid(format!("--security-opt {text}: this host has no AppArmor")));
                 }
-                // `selinux.rs` applies the option. Validate it here so that mistakes are also
-                // reported on hosts without SELinux.
+                // Only validate the SELinux `label=` option here; `selinux.rs` applies it. This
+                // way, an invalid value is reported even on hosts without SELinux.
                 ("label", part) => {
                     Labels::new(&Contexts::default(), 0, &[part])
                         .map_err(|error| EngineError::Invalid(format!("--security-opt {error}")))?;

@@ -50,10 +50,11 @@ const KEPT: [&str; 28] = [
 /// Directory trees in which nothing may be relabelled: kernel file systems and boot files.
 const KEPT_WHOLE: [&str; 4] = ["/boot", "/dev", "/proc", "/sys"];
 
-/// The labels of one container.
+/// The SELinux labels of one container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Labels {
-    /// The process label. `None` means that processes inherit the caller's label.
+    /// The SELinux label of the container's processes. If `None`, they inherit the label of the
+    /// shoal process that starts them.
     pub process: Option<String>,
     /// The label of the container's files.
     pub files: Option<String>,
@@ -88,8 +89,9 @@ impl fmt::Display for Label {
 }
 
 impl Labels {
-    /// Builds a container's labels. `pair` is the index of its category pair. `options` are the
-    /// values of `--security-opt label=`; later ones override earlier ones.
+    /// Builds a container's SELinux labels. `pair` is the index of the MCS category pair (such as
+    /// `c1,c2`) that isolates it from other containers. `options` are the values of
+    /// `--security-opt label=`; later ones override earlier ones.
     pub(crate) fn new(contexts: &Contexts, pair: u32, options: &[&str]) -> Result<Self, String> {
         let level = level(pair);
         let (mut process, mut files) = (Label::parse(&contexts.process)?, Label::parse(&contexts.file)?);

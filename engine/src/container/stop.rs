@@ -16,8 +16,9 @@ const SIGNALS: [&str; 31] = [
     "PWR", "SYS",
 ];
 
-/// Returns the time between the stop signal and SIGKILL, or `None` to wait forever. `timeout_s`
-/// overrides the container's setting, which overrides the default.
+/// Returns how many milliseconds to wait between the stop signal and SIGKILL, or `None` to wait
+/// forever. Uses `timeout_s` (the `-t` option) if given, otherwise the container's own stop
+/// timeout, otherwise the default.
 pub(crate) fn timeout_ms(container: &Container, timeout_s: Option<i64>) -> Result<Option<u64>, EngineError> {
     match timeout_s {
         Some(-1) => Ok(None),

@@ -75,7 +75,7 @@ pub fn usage(cgroup: &str) -> Usage {
     Usage {
         cpu_ns,
         memory: used.saturating_sub(cache.unwrap_or(0)),
-        // v1 writes "no limit" as the largest page-aligned number.
+        // cgroup v1 reports "no limit" as a number close to `i64::MAX`. Convert that to 0.
         memory_limit: limit.filter(|limit| *limit < 1 << 60).unwrap_or(0),
         read,
         written,

@@ -51,13 +51,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Maximum time a command waits for a starting or stopping container to settle. It covers a slow
-/// start including hooks.
+/// Maximum time that a command waits for a container to finish starting or stopping. It is long
+/// enough for a slow start that runs OCI hooks.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Polling interval while waiting for a container to settle.
+/// Polling interval while waiting for a container to finish starting or stopping.
 const SETTLE_POLL: Duration = Duration::from_millis(2);
 
-/// A handle to the containers stored under one [`Roots`]. It is cheap to open and needs no cleanup.
+/// A handle for managing the containers in one pair of data and run directories ([`Roots`]). It is
+/// cheap to open and needs no cleanup.
 #[derive(Debug)]
 pub struct Engine {
     roots: Roots,
@@ -67,7 +68,7 @@ pub struct Engine {
 /// An exclusive lock on one container, released on drop.
 #[derive(Debug)]
 pub struct Locked {
-    /// The container as read under the lock.
+    /// The container's record and state, loaded after the lock was acquired.
     pub container: Container,
     lock: Flock<fs::File>,
 }
@@ -158,8 +159,8 @@ impl Engine {
         self.load_as(id, true)
     }
 
-    /// Loads a container. Pass `has_run = false` if it has no run directory, to skip checking the
-    /// monitor's lock.
+    /// Loads a container. `has_run` says whether the container may have a run directory. If it is
+    /// false, the monitor's lock file in that directory is not checked.
     fn load_as(&self, id: &str, has_run: bool) -> Result<Container, EngineError> {
         let data = self.roots.container_data(id);
         let record = match Record::load(&data.join("record.json")) {
@@ -177,14 +178,16 @@ impl Engine {
         };
         let mut state = read()?;
         let run = self.roots.container_run(id);
-        // Monitors of older versions hold no lock, so fall back to their PID.
+        // A monitor process holds a lock file while it is alive. Monitors started by older shoal
+        // versions have no such file, so check their PID instead.
         let monitored = has_run
             .then(|| lock::held(&run))
             .flatten()
             .unwrap_or_else(|| state.status.is_active() && state.boot_id == self.boot_id && state.monitor.alive());
         if monitored != state.status.is_active() {
-            // Reread the state: the monitor may have written its final state and exited since the
-            // first read. Also, if the disk is full, only the run directory has the current state.
+            // The state disagrees with whether the monitor is alive, so load it again. The monitor
+            // may have saved a new state and exited since the first read. `State::load` also checks
+            // the run directory, where the state is saved when the data disk is full.
             state = State::load(&data, &run).or_else(|_| read())?;
         }
         let abandoned = !monitored && state.status.is_active() && state.boot_id == self.boot_id;
@@ -199,10 +202,12 @@ impl Engine {
             io::ErrorKind::NotFound => EngineError::NoSuchContainer { name: name.to_owned(), similar: None },
             _ => EngineError::io(format!("lock container {name}"))(error),
         })?;
-        // The previous lock holder may have removed the container.
+        // Load the container only after locking it, because the previous lock holder may have
+        // changed or removed it.
         let mut container = self.load(&id)?;
-        // A live monitor with an inactive state is either still starting (its launcher was killed)
-        // or about to exit. Wait until it settles.
+        // If the monitor process is alive but the container is not running, the container is in the
+        // middle of starting or exiting. Wait for that to finish, so that the caller sees a stable
+        // state.
         let deadline = Instant::now() + SETTLE_TIMEOUT;
         while container.monitored && !container.state.status.is_active() && Instant::now() < deadline {
             std::thread::sleep(SETTLE_POLL);
@@ -211,8 +216,8 @@ impl Engine {
         Ok(Locked { container, lock })
     }
 
-    /// Returns the name of a running container that uses the volume. Waits for a container that is
-    /// just starting.
+    /// Returns the name of a running container that uses the volume, if there is one. If such a
+    /// container is being started, blocks until the start has finished.
     pub fn running_with(&self, volume: &str) -> Result<Option<String>, EngineError> {
         for id in self.volumes().users(volume)? {
             match self.lock(&id) {
@@ -229,12 +234,12 @@ impl Engine {
         self.read(false)
     }
 
-    /// Loads containers like [`Self::all`]. If `begun` is set, skips those without a run directory,
-    /// which cannot be running.
+    /// Loads containers like [`Self::all`]. If `begun` is true, loads only the containers that
+    /// might be running, that is, those that have a run directory.
     fn read(&self, begun: bool) -> Result<(Vec<Container>, Vec<String>), EngineError> {
         let mut damaged = Vec::new();
-        // List the run directories once instead of per container; most containers in a long list
-        // are stopped.
+        // Find out with one directory listing which containers have a run directory. This saves a
+        // file lookup for every stopped container.
         let running: HashSet<String> = fs::read_dir(self.roots.run.join("containers"))
             .into_iter()
             .flatten()
@@ -246,13 +251,14 @@ impl Engine {
             ids.retain(|id| running.contains(id));
         }
         let loaded = crate::host::parallel::over(&ids, |id| self.load_as(id, running.contains(id)).map_err(Box::new));
-        // Collecting from `into_iter` reuses the allocation, which saves page faults on a long
-        // list.
+        // Use `into_iter().collect()` so that the new vector reuses the memory of `loaded`. This is
+        // faster when there are many containers.
         let mut containers: Vec<Container> = loaded
             .into_iter()
             .zip(&ids)
             .filter_map(|(loaded, id)| {
-                // A container without a record is being created or removed right now.
+                // Do not report a container as damaged if its `record.json` is missing. Another
+                // command is creating or removing it.
                 if let Err(error) = &loaded
                     && !matches!(**error, EngineError::NoSuchContainer { .. })
                 {
@@ -276,13 +282,14 @@ impl Engine {
 
     /// Appends an event for any kind of object to the event log.
     pub fn happened(&self, kind: &str, action: &str, id: &str, attributes: BTreeMap<String, String>) {
-        // Keep labels and the command line of an exec action (after the colon) out of the debug
-        // log.
+        // Log only the object's name and the first part of the action. Labels, and the command line
+        // in an action such as `exec_start: CMD`, may contain secrets.
         let (name, step) = (attributes.get("name"), action.split(':').next());
         tracing::debug!(kind, id, name, step, "event");
         let (kind, action, id) = (kind.to_owned(), action.to_owned(), id.to_owned());
         let event = Event { version: event::VERSION, time: now(), kind, action, id, attributes };
-        // Events are best effort. The run directory may not exist yet.
+        // If the run directory does not exist yet, create it and retry. Ignore other errors,
+        // because a lost event must not fail the command.
         let append = || events::append(&events::file(&self.roots.run), &event);
         if append().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             fs::create_dir_all(&self.roots.run).and_then(|()| append()).ok();
@@ -314,7 +321,8 @@ impl Locked {
         Ok(file::save(&self.container.data.join("record.json"), &self.container.record.sparse(), Durable::Yes)?)
     }
 
-    /// Writes `state.json`. Call this only while no monitor is running.
+    /// Writes `state.json`. Call this only while the container has no monitor process, because a
+    /// monitor writes the same file.
     pub fn save_state(&self) -> Result<(), EngineError> {
         Ok(self.container.state.save(&self.container.data, &self.container.run, Durable::Yes)?)
     }

@@ -40,8 +40,9 @@ pub(crate) struct Merge<'a> {
     pub(crate) owners: Owners<'a>,
     /// Copy all extended attributes, not only `user.*`.
     pub(crate) attributes: bool,
-    /// Inodes of source directories without metadata of their own. An existing target directory
-    /// keeps its metadata.
+    /// Inode numbers of source directories that were created implicitly while unpacking a tar
+    /// archive. Their owner and mode are only defaults, so they are not applied to a target
+    /// directory that already exists.
     pub(crate) implied: &'a BTreeSet<u64>,
 }
 
@@ -49,8 +50,9 @@ pub(crate) struct Merge<'a> {
 pub(crate) static NONE_IMPLIED: BTreeSet<u64> = BTreeSet::new();
 
 impl Merge<'_> {
-    /// Copies the entry `name` in `from` to `new` in `to` and returns the bytes copied. Replaces
-    /// files and merges directories, but never replaces one kind with the other.
+    /// Copies the entry `name` of the directory `from` into the directory `to`, under the name
+    /// `new`. Returns the number of bytes copied. Existing files are replaced and existing
+    /// directories are merged. Replacing a directory with a file, or the reverse, is an error.
     pub(crate) fn entry(&self, from: BorrowedFd<'_>, name: &OsStr, to: BorrowedFd<'_>, new: &OsStr) -> io::Result<u64> {
         let mut copier = Copier::new(to, self.owners, self.attributes, true)?;
         copier.entry(from, name, to, &mut vec![new.to_owned()])?;
@@ -176,8 +178,8 @@ impl<'a> Copier<'a> {
         Ok(linkat(AT_FDCWD, path.as_str(), to, new, AtFlags::AT_SYMLINK_FOLLOW)?)
     }
 
-    /// Opens a source directory and its target, creating the target if needed. The flag is true if
-    /// it was created.
+    /// Opens a source directory and its target directory, creating the target if needed. The
+    /// returned boolean is true if the target was created.
     fn open_both(
         &self,
         from: BorrowedFd<'_>,
@@ -204,7 +206,8 @@ impl<'a> Copier<'a> {
     /// Unlinks `name` so that it can be replaced. Fails if it is a directory.
     fn free(&self, to: BorrowedFd<'_>, name: &OsStr) -> io::Result<()> {
         match unlinkat(to, name, UnlinkatFlags::NoRemoveDir) {
-            // EBUSY means a mount point, which is later overwritten in place.
+            // EBUSY means that the file is a mount point. Ignore the error, because such a file is
+            // later overwritten in place instead of being replaced.
             Ok(()) | Err(Errno::ENOENT | Errno::EBUSY) => Ok(()),
             Err(Errno::EISDIR) => Err(io::Error::other(format!(
                 "cannot overwrite directory {} with a non-directory",
@@ -298,7 +301,9 @@ impl<'a> Copier<'a> {
 fn content(source: &mut File, target: &mut File) -> io::Result<u64> {
     let length = source.metadata()?.len();
     let (mut copied, mut offset) = (0, 0);
-    // Virtual files such as those in /proc report length 0, so use a plain copy for them.
+    // Copy only the data regions, skipping holes. If the reported length is 0, fall through to the
+    // plain copy after the loop, because files such as those in /proc have content despite that
+    // length.
     loop {
         if length == 0 {
             break;

@@ -30,7 +30,8 @@ pub fn image(roots: &Roots, action: &str, id: &str, name: &str) {
     let attributes = BTreeMap::from([("name".to_owned(), name.to_owned())]);
     let (kind, action, id) = ("image".to_owned(), action.to_owned(), id.to_owned());
     let event = Event { version: VERSION, time: crate::host::clock::now(), kind, action, id, attributes };
-    // Events are best effort. The run directory may not exist yet.
+    // Create the run directory if it is missing. Ignore all errors, because a lost event must not
+    // fail the command.
     roots.make_private();
     fs::create_dir_all(&roots.run).ok();
     append(&file(&roots.run), &event).ok();
@@ -54,8 +55,8 @@ pub fn append(file: &Path, event: &Event) -> io::Result<()> {
     handle.write_all(&line)
 }
 
-/// Rotates the log. Compares inodes under the lock, because another writer may have rotated it
-/// first.
+/// Rotates the event log, unless another process has already done so. In that case the path `file`
+/// no longer refers to the inode that `handle` has open.
 fn rotate(file: &Path, handle: &fs::File) -> io::Result<()> {
     let _lock =
         Flock::lock(handle.try_clone()?, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
@@ -77,7 +78,8 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Watches the run directory rather than the log file, which rotation replaces.
+    /// Starts watching for new events. The watch is on the run directory and not on the log file,
+    /// because rotation replaces that file.
     pub fn new(run: &Path) -> io::Result<Self> {
         fs::create_dir_all(run)?;
         let mask = libc::IN_MODIFY | libc::IN_CREATE | libc::IN_MOVED_TO;
@@ -105,8 +107,8 @@ impl Watcher {
 #[derive(Debug)]
 pub struct Follower {
     file: PathBuf,
-    /// The current log file. The rotated one (`before`) is read too, because writers that opened it
-    /// earlier may still append.
+    /// The current log file. `before` is the previous, rotated file. It is still read because a
+    /// process that opened it before the rotation may append to it.
     current: Option<Place>,
     before: Option<Place>,
 }
@@ -125,8 +127,9 @@ impl Follower {
     pub fn new(file: &Path, history: bool) -> io::Result<Self> {
         let mut follower = Self { file: file.to_owned(), current: Place::open(file)?, before: None };
         if history {
-            // Open the older file second: a concurrent rotation then shows us one file twice
-            // instead of hiding one.
+            // Open the rotated file after the current one, so that a rotation between the two opens
+            // cannot make us miss the current file. Both opens then return the same file, and the
+            // inode check drops the duplicate.
             let known = follower.current.as_ref().map(|place| place.inode);
             follower.before = Place::open(&older(file))?.filter(|place| Some(place.inode) != known);
         } else if let Some(place) = &mut follower.current {
@@ -206,7 +209,8 @@ mod tests {
         let (mut all, mut new) = (Follower::new(&path, true).unwrap(), Follower::new(&path, false).unwrap());
         let late = fs::OpenOptions::new().append(true).open(&path).unwrap();
         assert_eq!(numbers(&all.news().unwrap()), [0]);
-        // Timestamps decrease here, as they can with concurrent writers.
+        // Each of these events has an earlier timestamp than the one before, as can happen with
+        // concurrent writers.
         append(&path, &event(1)).unwrap();
         append(&path, &event(2)).unwrap();
         for follower in [&mut all, &mut new] {
@@ -222,7 +226,8 @@ mod tests {
         (&late).write_all(&line).unwrap();
         assert_eq!(numbers(&all.news().unwrap()), [4]);
         assert_eq!(numbers(&new.news().unwrap()), [4, 3]);
-        // A second writer that saw the same size does not rename the new file.
+        // A second rotation through a handle to the already rotated file must leave the new log
+        // file in place.
         rotate(&path, &late).unwrap();
         assert!(path.exists());
         // Rotate twice between two reads.

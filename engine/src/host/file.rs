@@ -19,7 +19,7 @@ const FIRST_READ_BYTES: usize = 8 * 1024;
 pub fn save<T: Serialize>(path: &Path, document: &T, durable: Durable) -> Result<(), FileError> {
     let text = serde_json::to_vec(document).map_err(|source| FileError::Malformed { path: path.to_owned(), source })?;
     if text.len() as u64 > DOCUMENT_BYTES_MAX {
-        // `load` would reject a file this large.
+        // Refuse to write a file that is too large for `load` to read back.
         return Err(FileError::io("write", path)(io::Error::other(format!("larger than {DOCUMENT_BYTES_MAX} bytes"))));
     }
     kernel::file::replace(path, &text, durable).map_err(FileError::io("write", path))
@@ -34,7 +34,8 @@ pub fn load<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
 /// Reads at most `max` bytes of a file; a larger one is an error.
 pub fn read(path: &Path, max: u64) -> Result<Vec<u8>, FileError> {
     use std::io::Read;
-    // Most files fit in one read, which matters because `ps` reads thousands.
+    // Start with a buffer large enough to read a typical file in one system call. This speeds up
+    // `ps`, because it may read thousands of files.
     let mut first = [0; FIRST_READ_BYTES];
     let mut file = fs::File::open(path).map_err(FileError::io("open", path))?;
     let count = loop {

@@ -29,7 +29,8 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
         }
     };
     let pid = Pid::from_raw(i32::try_from(child.id()).expect("PIDs fit in 22 bits"));
-    // Make the command the terminal's foreground process group, or its first read would suspend it.
+    // Make the child the terminal's foreground process group. Otherwise it would be stopped by
+    // SIGTTIN when it reads from the terminal.
     let signals = SigSet::all();
     signals.thread_block().ok();
     nix::unistd::tcsetpgrp(std::io::stdin(), pid).ok();

@@ -17,8 +17,9 @@ pub const DEFAULTS: [&str; 2] = ["net.ipv4.ip_unprivileged_port_start", "net.ipv
 
 /// Creates a network namespace and bind-mounts it on the new file `file`.
 ///
-/// If `groups` (the number of mapped gids) is given, also sets [`DEFAULTS`], which a container in
-/// its own user namespace may not do.
+/// If `groups` is given, also sets the sysctls in [`DEFAULTS`], because a container in its own user
+/// namespace lacks the permission to set them. `groups` is the number of gids that
+/// `ping_group_range` should cover.
 pub fn pin(file: &Path, groups: Option<u32>) -> io::Result<()> {
     fs::File::create(file)?;
     let work = || -> io::Result<()> {

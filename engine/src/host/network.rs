@@ -1,8 +1,9 @@
 //! Manages container networks on the host: records, interfaces, addresses and firewall entries.
 //! There is no daemon; each process sets up the networks it needs.
 //!
-//! A network is stored in `data/networks/NAME/network.json`, so the file system keeps names unique.
-//! State that does not survive a reboot (leases, members, resolver files) is in `run/networks/ID`.
+//! Each network's configuration is stored in `data/networks/NAME/network.json`. Runtime state is
+//! stored in `run/networks/ID` and is lost on reboot. It consists of the IP address leases, one
+//! file per attached container, and the files of the network's DNS resolver.
 
 mod addresses;
 pub(crate) mod attach;
@@ -36,13 +37,15 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use uplink::Uplink;
 
-/// The networks stored under one data root and run root.
+/// Handle to all container networks of one engine, identified by its data and runtime directories.
 #[derive(Debug, Clone)]
 pub struct Networks {
     pub(crate) data: PathBuf,
     pub(crate) run: PathBuf,
     pub(crate) containers: PathBuf,
-    /// Offset at which the search for a free subnet starts; 0 for the default data root.
+    /// Offset at which the search for a free subnet starts. It is a hash of the data directory's
+    /// path, so that two engines on one host tend to pick different subnets. It is 0 for
+    /// `/var/lib/shoal`.
     pub(crate) salt: u64,
     /// In rootless mode, the network namespace that holds the bridges.
     pub(crate) uplink: Option<Uplink>,
@@ -70,8 +73,8 @@ impl Networks {
         uplink.within(work)
     }
 
-    /// Runs the cleanup `work` in the namespace used by [`Networks::make`]. Does nothing if that
-    /// namespace no longer exists.
+    /// Runs the cleanup function `work` in the network namespace that holds the bridges. If the
+    /// rootless namespace no longer exists, there is nothing to clean up and `work` is skipped.
     pub(crate) fn undo(&self, work: impl FnOnce() -> Result<(), Error> + Send) -> Result<(), Error> {
         match &self.uplink {
             None => work(),
@@ -86,7 +89,8 @@ impl Networks {
         resolver::ensure(network, &self.run_folder(&network.id), beyond)
     }
 
-    /// Returns the directory with a network's leases, member files and resolver state.
+    /// Returns a network's runtime directory. It holds the IP address leases, one file per attached
+    /// container, and the DNS resolver's state.
     pub(crate) fn run_folder(&self, network_id: &str) -> PathBuf {
         self.run.join(network_id)
     }
@@ -107,10 +111,11 @@ impl Networks {
         attach::make_present(network, &self.run)
     }
 
-    /// Creates a network's bridge and resolver and keeps them up, even with no containers attached,
-    /// until [`Networks::let_go`] is called.
+    /// Creates a network's bridge and starts its DNS resolver. The resolver then keeps running even
+    /// when no container is attached, until [`Networks::let_go`] is called.
     ///
-    /// Repeated calls are cheap, and restart a resolver that has died or runs another version.
+    /// Calling this again is cheap. It restarts the resolver if the resolver has died or belongs to
+    /// a different version of shoal.
     pub fn keep(&self, network: &Network) -> Result<(), Error> {
         let folder = self.run_folder(&network.id);
         // Prevent concurrent removal of the network.
@@ -132,17 +137,21 @@ impl Networks {
         absent(fs::remove_file(&kept)).map(|_| ()).step(|| format!("remove {}", kept.display()))
     }
 
-    /// Returns true if [`Networks::keep`] is in effect for the network.
+    /// Returns true if [`Networks::keep`] has told the network's DNS resolver to keep running
+    /// without containers.
     pub fn is_kept(&self, network: &Network) -> bool {
         self.run_folder(&network.id).join(resolver::KEPT).exists()
     }
 
-    /// Replaces the mesh service names served by a network's resolver, effective from the next
-    /// query.
+    /// Replaces the cluster service names that a network's DNS resolver serves. The change applies
+    /// from the next query.
     ///
-    /// A name without addresses exists but has no records. A name listed in `stacks` resolves
-    /// directly for containers in that domain. For other containers, the upstream DNS servers are
-    /// tried first.
+    /// `names` maps each service name to its addresses. A name with no addresses gets an empty
+    /// reply instead of NXDOMAIN.
+    ///
+    /// `stacks` maps a service name to the DNS domain of its stack. Containers of that stack get
+    /// the service's addresses immediately. For all other containers, the resolver asks the
+    /// upstream DNS servers first.
     pub fn set_names(
         &self,
         network: &Network,

@@ -51,10 +51,11 @@ impl ProcessId {
     }
 }
 
-/// The `oom_score_adj` of monitors, so that the kernel kills them last. -1000 would protect even a
-/// monitor that leaks memory.
+/// The `oom_score_adj` of monitor processes, so that the OOM killer picks them last. It is not
+/// -1000, because the kernel must still be able to kill a monitor that leaks memory.
 pub const MONITOR_OOM_SCORE: i32 = -999;
-/// The `oom_score_adj` of the node process, matching dockerd.
+/// The `oom_score_adj` of the shoal daemon that runs on each cluster node. dockerd uses the same
+/// value.
 pub const NODE_OOM_SCORE: i32 = -500;
 /// See `proc_pid_oom_score_adj(5)`.
 const OOM_SCORE: &str = "/proc/self/oom_score_adj";
@@ -73,7 +74,8 @@ pub fn default_oom_score() -> Option<i32> {
     let own = own_oom_score();
     if own > 0 {
         fs::write(OOM_SCORE, "0").ok()?;
-        // Restore our own score. Raising it needs no privilege.
+        // The write above only tested whether we may lower the score. Restore the original value;
+        // raising the score needs no privilege.
         fs::write(OOM_SCORE, own.to_string()).ok();
     }
     Some(0)

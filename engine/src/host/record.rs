@@ -19,8 +19,9 @@ impl Record {
 }
 
 impl State {
-    /// Writes `state.json` in `data`. If the disk is full, writes to the run directory instead, so
-    /// that a normal exit is not mistaken for a killed monitor.
+    /// Writes `state.json` in the directory `data`. If that disk is full, saves the state in the
+    /// run directory instead. Otherwise an exited container would stay recorded as running, as if
+    /// its monitor process had been killed.
     pub fn save(&self, data: &Path, run: &Path, durable: Durable) -> Result<(), FileError> {
         let unsaved = run.join(UNSAVED);
         match file::save(&data.join("state.json"), self, durable) {

@@ -30,8 +30,8 @@ struct Record {
     process: ProcessId,
 }
 
-/// Enters the user's rootless namespaces, creating them if needed, and returns warnings. Root
-/// enters none.
+/// Enters the user and mount namespaces in which rootless shoal runs, creating them if needed.
+/// Returns warnings for the user. No namespace is entered if the caller is root.
 ///
 /// Must be called before any thread is spawned.
 pub fn enter(roots: &Roots, monitor: &Path) -> Result<Vec<String>, EngineError> {
@@ -109,7 +109,8 @@ fn private(folder: &Path) -> Result<(), EngineError> {
     Err(EngineError::Invalid(format!("{} {problem}: set XDG_RUNTIME_DIR to a folder of your own", folder.display())))
 }
 
-/// Maps id 0 to the user, and ids from 1 up to the user's subordinate ranges.
+/// Writes the uid and gid maps of process `pid` with `newuidmap` and `newgidmap`. Id 0 maps to the
+/// calling user. Ids 1 and above map to the user's ranges in `/etc/subuid` and `/etc/subgid`.
 fn map_subordinate(pid: u32, uid: u32) -> Result<(), String> {
     let user = nix::unistd::User::from_uid(uid.into()).ok().flatten();
     let name = user.map(|user| user.name).unwrap_or_default();

@@ -44,10 +44,11 @@ impl Roots {
         (self.config == Path::new(SYSTEM_CONFIG)).then(user_config)
     }
 
-    /// Creates the data and run directories with mode 0700, since they hold volumes, logs and
-    /// command lines. Ignores errors; the first write reports them.
+    /// Creates the data and run directories with mode 0700, because they hold sensitive data such
+    /// as volumes and logs. Errors are ignored here and surface when a file is first written.
     ///
-    /// Does nothing in rootless mode, where a directory in `/tmp` needs an ownership check first.
+    /// Does nothing in rootless mode. The run directory may then be under `/tmp`, so
+    /// `rootless::enter` creates it and checks its owner.
     pub fn make_private(&self) {
         if rootless().is_some() {
             return;
@@ -63,8 +64,8 @@ impl Roots {
     }
 }
 
-/// Returns the folder for run-time files of a user without `XDG_RUNTIME_DIR`. Other users may have
-/// created it first.
+/// Returns the directory under `/tmp` to use if `XDG_RUNTIME_DIR` is unset. Check its owner before
+/// using it, because another user could have created it.
 pub(crate) fn shared_run(uid: u32) -> PathBuf {
     PathBuf::from(format!("/tmp/shoal-{uid}"))
 }
@@ -90,8 +91,9 @@ pub fn rootless() -> Option<u32> {
     })
 }
 
-/// Returns the host uid if the uid map maps a single non-root user to 0. A container's map, which
-/// starts with a whole range, yields `None`.
+/// Detects a rootless user namespace from the text of `/proc/self/uid_map`. If the first line maps
+/// uid 0, and only uid 0, to a non-root host user, returns that user's uid. Returns `None` if the
+/// line maps a range of ids, as on the host or inside a container.
 fn root_of(map: &str) -> Option<u32> {
     let mut numbers = map.lines().next()?.split_whitespace().map(str::parse::<u32>);
     match (numbers.next()?, numbers.next()?, numbers.next()?) {

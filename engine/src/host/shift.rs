@@ -63,8 +63,8 @@ impl Maps<'_> {
 
     fn entries(&self, folder: OwnedFd, depth: usize) -> io::Result<()> {
         let mut listing = nix::dir::Dir::from_fd(folder.try_clone()?)?;
-        // Collect the names first: chown can copy a file up in overlayfs, which changes the
-        // directory.
+        // Read the whole directory before changing any entry. On overlayfs, chown triggers a
+        // copy-up, and that would modify the directory while we iterate over it.
         let names: Vec<std::ffi::CString> = listing
             .iter()
             .filter_map(|entry| entry.ok().map(|entry| entry.file_name().to_owned()))

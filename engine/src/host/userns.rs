@@ -13,9 +13,10 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 
-/// The `shoal-monitor` subcommand that runs the namespace helper.
+/// The `shoal-monitor` subcommand that creates a user namespace and keeps it alive.
 pub const VERB: &str = "hold-namespaces";
-/// The handshake byte, sent once the namespaces exist and again when the helper detaches.
+/// The handshake byte exchanged with the child process that holds the namespaces. The child sends
+/// it after creating the namespaces, and again after detaching from its parent.
 const READY: u8 = b'+';
 
 /// A helper process that holds namespaces. It exits on drop unless [`Holder::stay`] is called.
@@ -26,8 +27,8 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// Spawns the helper in a new user namespace without id maps and, if `mounts` is set, a new
-    /// mount namespace.
+    /// Spawns a child process in a new user namespace that has no id maps yet. If `mounts` is true,
+    /// the child also gets a new mount namespace.
     pub fn start(monitor: &Path, mounts: bool) -> io::Result<Self> {
         let mut command = Command::new(monitor);
         command.arg(VERB).args(mounts.then_some("mounts"));
@@ -38,12 +39,12 @@ impl Holder {
         Ok(holder)
     }
 
-    /// Returns the helper's PID.
+    /// Returns the PID of the process that holds the namespaces.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Opens the helper's user namespace.
+    /// Opens the user namespace that the child process holds.
     pub fn user_namespace(&self) -> io::Result<File> {
         File::open(self.namespace("user"))
     }
@@ -66,7 +67,8 @@ impl Holder {
         fs::write(format!("/proc/{}/gid_map", self.pid()), format!("0 {gid} 1\n"))
     }
 
-    /// Detaches the helper so that it outlives this process, and returns its identity.
+    /// Detaches the child process so that it and its namespaces outlive the current process.
+    /// Returns the child's PID and start time.
     pub fn stay(mut self) -> io::Result<ProcessId> {
         let mut to = self.to.take().ok_or_else(gone)?;
         to.write_all(&[READY])?;
@@ -87,13 +89,14 @@ impl Holder {
 impl Drop for Holder {
     fn drop(&mut self) {
         if self.to.take().is_some() {
-            // The helper exits when its stdin closes.
+            // Taking `self.to` closed the child's stdin, and that makes the child exit. Reap it.
             self.child.wait().ok();
         }
     }
 }
 
-/// Runs the helper process, `shoal-monitor hold-namespaces [mounts]`.
+/// Entry point of `shoal-monitor hold-namespaces [mounts]`, the process that creates a user
+/// namespace and keeps it alive.
 pub fn main(arguments: &[std::ffi::OsString]) -> io::Result<()> {
     let mounts = arguments.first().is_some_and(|word| word == "mounts");
     unshare(if mounts { CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS } else { CloneFlags::CLONE_NEWUSER })?;

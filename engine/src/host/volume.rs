@@ -1,7 +1,7 @@
 //! Creates, populates, mounts and removes volumes.
 //!
-//! A volume is a directory `data/volumes/NAME`, which makes its name unique. It contains the record
-//! `volume.json` and, unless driver options point elsewhere, the content in `_data`.
+//! Each volume is a directory `data/volumes/NAME`. The directory contains the metadata in
+//! `volume.json` and the volume's files in `_data`, unless driver options select other storage.
 
 mod content;
 pub mod local;
@@ -29,9 +29,11 @@ use std::time::Duration;
 
 /// Maximum size of `volume.json`.
 const RECORD_BYTES_MAX: u64 = 1 << 20;
-/// Maximum number of attempts to create a volume that disappears before its first use.
+/// Maximum number of attempts to create a volume and register a container as its user. A retry is
+/// needed if another command removes the volume between the two steps.
 const OBTAIN_MAX: usize = 8;
-/// Time after which [`Volumes::sweep`] removes the partly received content of a volume.
+/// Age at which [`Volumes::sweep`] deletes the temporary file of an interrupted volume transfer
+/// from another node.
 const PART_KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// A handle for managing an engine's volumes.
@@ -111,8 +113,8 @@ impl Volumes {
         }
     }
 
-    /// Creates a volume's folder under a temporary name, lets `fill` add content, then gives the
-    /// folder the volume's name.
+    /// Creates a volume atomically: builds its directory under a temporary name, calls `fill` to
+    /// add content, and renames the directory into place.
     fn write_new(&self, volume: &Volume, fill: impl FnOnce(&Path) -> io::Result<()>) -> Result<(), Error> {
         let tail = random_name().step(|| "read random bytes".to_owned())?;
         let draft = self.data.join(format!(".new-{tail}"));
@@ -123,8 +125,9 @@ impl Volumes {
             let lock = File::create(draft.join("lock"))?;
             let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
             if !volume.maker.is_empty() {
-                // Register the container atomically with the creation, so that `forget` finds the
-                // volume if this command is killed.
+                // Register the container as a user before the volume becomes visible. If this
+                // command is killed, the cleanup of that container (`forget`) can then still find
+                // the volume.
                 fs::create_dir(draft.join("users"))?;
                 File::create(draft.join("users").join(&volume.maker))?;
             }
@@ -266,8 +269,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// Removes the remains of killed commands: half-created and half-removed volumes, and partly
-    /// received content that is older than a week.
+    /// Removes what interrupted commands left behind: half-created volumes, half-removed volumes,
+    /// and temporary files of volume transfers that are more than a week old.
     pub fn sweep(&self) -> Result<(), Error> {
         let Ok(entries) = fs::read_dir(&self.data) else { return Ok(()) };
         for entry in entries.flatten() {
@@ -292,9 +295,10 @@ impl Volumes {
                         remove_tree(&path).step(step)?;
                     }
                 }
-                // An interrupted removal had already deleted the lock file.
+                // This half-removed volume has already lost its lock file. Finish removing it.
                 Err(_) if old => remove_tree(&path).step(step)?,
-                // The lock file does not exist yet, so remove the directory only if it is empty.
+                // This half-created volume has no lock file yet, so a command may still be creating
+                // it. Remove the directory only if it is empty.
                 Err(_) => drop(fs::remove_dir(&path)),
             }
         }
@@ -345,11 +349,11 @@ impl Volumes {
         Ok(path)
     }
 
-    /// Copies the image directory `target`, with its metadata, into an empty volume. Returns false
-    /// if the volume has content or the image has no such directory.
+    /// Fills an empty volume with the image's files at the path `target`, preserving their
+    /// metadata. Returns false if the volume is not empty or the image has no such directory.
     ///
-    /// Existing data is never removed. A plain volume is filled through a staging directory, so an
-    /// interrupted copy can start over.
+    /// Existing data is never removed. For a volume without driver options, the files are copied to
+    /// a staging directory first, so that an interrupted copy can be repeated.
     pub fn populate(&self, volume: &Volume, rootfs: &Path, target: &Path, first: u32) -> Result<bool, Error> {
         let to = self.path(volume);
         let step = || format!("fill volume {} from {} of the image", volume.name, target.display());
@@ -379,7 +383,8 @@ impl Volumes {
             label.map_or(Ok(()), |label| label::give(&draft, &label)).step(step)?;
             fs::rename(&draft, &whole).and_then(|()| move_in(&whole, &to)).step(step)?;
         } else {
-            // External storage is filled in place. A partial copy is left for the user to inspect.
+            // A volume backed by a host directory or a mounted file system is filled directly,
+            // without a staging directory. If the copy fails, the files copied so far remain.
             fill(&to).step(step)?;
         }
         Ok(true)
@@ -412,9 +417,9 @@ impl Volumes {
         Ok(volume)
     }
 
-    /// Removes the volumes that no container uses and that `wanted` accepts. Returns their names
-    /// and the bytes they held. Never removes volumes of mesh services: only the mesh knows whether
-    /// their data is needed.
+    /// Removes the unused volumes for which `wanted` returns true. Returns their names and the
+    /// number of bytes freed. Volumes of cluster services are always kept, because a service may
+    /// need its data even while it has no container on this host.
     pub fn prune(&self, wanted: impl Fn(&Volume) -> bool) -> Result<(Vec<String>, u64), Error> {
         let (mut names, mut bytes) = (Vec::new(), 0);
         for volume in self.list()?.into_iter().filter(|volume| !volume.is_kept() && wanted(volume)) {
@@ -455,7 +460,8 @@ impl Volumes {
 
     /// Locks a volume. Fails with `NotFound` if it was removed while waiting.
     fn lock(&self, name: &str) -> Result<Flock<File>, Error> {
-        // Names also come from other nodes, so validate against path traversal.
+        // Validate the volume name to prevent path traversal, because it may have come from another
+        // cluster node.
         check_name(name)?;
         let path = self.data.join(name).join("lock");
         loop {
@@ -485,7 +491,8 @@ impl Volumes {
         file.take(RECORD_BYTES_MAX).read_to_string(&mut text).step(|| format!("read {}", path.display()))?;
         let mut volume: Volume = serde_json::from_str(&text)
             .map_err(|error| Error::Record { path: path.clone(), reason: error.to_string() })?;
-        // After a rename the record still holds the old name.
+        // Take the volume's name from its directory, because renaming a volume does not update
+        // `volume.json`.
         name.clone_into(&mut volume.name);
         if volume.version != VERSION {
             return Err(Error::Record {
@@ -497,8 +504,9 @@ impl Volumes {
     }
 }
 
-/// Moves the entries of `whole` into `to` without replacing any, then copies the directory's owner,
-/// mode and attributes.
+/// Moves the entries of the staging directory `whole` into the directory `to`, skipping names that
+/// already exist there. Then copies the owner, mode and extended attributes of `whole` to `to`, and
+/// removes `whole`.
 fn move_in(whole: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(whole)? {
         let entry = entry?;
@@ -520,7 +528,8 @@ fn is_mounted(path: &Path) -> io::Result<bool> {
 }
 
 fn bytes_below(folder: &Path, depth: usize) -> u64 {
-    // Limit the recursion; the size is only for display.
+    // Stop at a depth of 64 to bound the recursion. An underestimate is acceptable, because the
+    // size is only displayed.
     if depth > 64 {
         return 0;
     }
@@ -732,13 +741,15 @@ mod tests {
         let folder = root.join("data/volumes/data");
         let volume = make(&volumes, "data");
         let fill = || volumes.populate(&volume, &image, Path::new("/srv"), 0).expect("populate");
-        // Killed while copying: the partial staging directory is discarded.
+        // Simulate a crash during the copy into the staging directory. The next call must discard
+        // the partial copy and start over.
         fs::create_dir(folder.join("filling")).expect("writable");
         fs::write(folder.join("filling/a"), "of the").expect("writable");
         assert!(fill());
         let read = |name: &str| fs::read_to_string(folder.join("_data").join(name)).expect("there");
         assert_eq!((read("a"), read("b")), ("of the image".to_owned(), "of the image".to_owned()));
-        // Killed while moving: the remaining files are moved, and newer user data is kept.
+        // Simulate a crash while the staged files were being moved into the volume. The next call
+        // must move the rest without overwriting a file that the user has changed.
         fs::rename(folder.join("_data/b"), folder.join("b")).expect("movable");
         fs::create_dir(folder.join("filled")).expect("writable");
         fs::rename(folder.join("b"), folder.join("filled/b")).expect("movable");
@@ -747,11 +758,13 @@ mod tests {
         assert!(fill());
         assert_eq!((read("a"), read("b")), ("precious".to_owned(), "of the image".to_owned()));
         assert!(!folder.join("filled").exists() && !folder.join("filling").exists());
-        // A marker file left by an older version must not cause user data to be overwritten.
+        // Older shoal versions left `filling` as a plain marker file. Finding one must not cause
+        // user data to be overwritten.
         File::create(folder.join("filling")).expect("writable");
         assert!(!fill());
         assert_eq!(read("a"), "precious");
-        // A bind volume: a later start must not delete anything after a partial copy.
+        // If a volume bound to a host directory holds only some of the image's files, a second
+        // `populate` must leave its contents alone.
         let device = root.join("device");
         fs::create_dir(&device).expect("a scratch folder");
         let options = [("type", "none"), ("o", "bind"), ("device", device.to_str().expect("text"))];

@@ -39,7 +39,8 @@ fn from_plain_json(line: &[u8], entry: &mut Entry) -> Option<()> {
 
 /// Returns `true` if `text` is ASCII that JSON does not escape.
 fn is_literal(text: &[u8]) -> bool {
-    // The fold has no branches, so the compiler checks 16 bytes at once.
+    // Use `fold` with `&` instead of a short-circuiting `all`, so that the compiler can vectorize
+    // the check.
     let check = |bytes: &[u8]| {
         bytes.iter().fold(true, |all, &byte| all & (byte.cast_signed() >= 0x20) & (byte != b'"') & (byte != b'\\'))
     };
@@ -49,7 +50,8 @@ fn is_literal(text: &[u8]) -> bool {
     }
 }
 
-/// Decodes the inside of a JSON string into `out`. Supports the escapes that the monitor writes.
+/// Unescapes the contents of a JSON string (without its quotes) into `out`. Supports only the
+/// escape sequences that shoal's log writer produces, and returns `None` for others.
 fn unescape(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     std::str::from_utf8(text).ok()?;
     out.resize(text.len(), 0);

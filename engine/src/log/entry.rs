@@ -7,14 +7,14 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
-/// Maximum length of a line reassembled from its pieces (64 records). A longer line becomes several
-/// entries.
+/// Maximum length of a log line that is reassembled from several 16 KiB records. A longer line is
+/// returned as several entries.
 const JOINED_BYTES_MAX: usize = 1 << 20;
 
-/// Selection of log entries.
+/// The criteria that select log entries: `--tail`, `--since` and `--until`.
 #[derive(Debug, Clone, Default)]
 pub struct Query {
-    /// Number of last lines to read; `None` reads all.
+    /// Number of lines to read from the end of the log. `None` reads the whole log.
     pub tail: Option<usize>,
     /// Earliest timestamp to include.
     pub since: Option<Nanos>,
@@ -36,12 +36,12 @@ pub struct Entry {
     pub time: Nanos,
     /// The text as the container wrote it.
     pub text: Vec<u8>,
-    /// True if entries before this one may have been rotated away unread.
+    /// True if log rotation may have deleted entries before this one before they could be read.
     pub after_gap: bool,
 }
 
-/// A position between two records of a log. Only the host that holds the log can interpret its text
-/// form.
+/// A cursor from which reading a container's log can resume. Clients on other hosts should treat
+/// its string form as an opaque token.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Position {
     /// The file's inode, which rotation does not change.
@@ -68,22 +68,22 @@ impl std::str::FromStr for Position {
     }
 }
 
-/// A part of a log, with the position at which the next part begins.
+/// A batch of log entries, with the position from which to read the next batch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Part {
     /// The lines, oldest first.
     pub entries: Vec<Entry>,
-    /// Position at which the next part begins.
+    /// The position from which to read the next batch of entries.
     pub next: Position,
-    /// True if lines before `entries` are missing: they exceeded the byte limit, or were rotated
-    /// away since the previous part.
+    /// True if lines before `entries` were skipped, either because they did not fit the byte limit
+    /// or because log rotation deleted them before they were read.
     pub gap: bool,
 }
 
 /// Failure to read a log.
 #[derive(Debug, thiserror::Error)]
 pub enum QueryError {
-    /// The driver keeps nothing that can be read back.
+    /// The log driver, such as `syslog`, writes no file that shoal can read.
     #[error("the log driver {driver} does not support reading")]
     NotKept { driver: String },
     /// The log file could not be read.
@@ -91,16 +91,16 @@ pub enum QueryError {
     Io { path: PathBuf, source: io::Error },
 }
 
-/// Tells a following reader whether to continue at the end of the log.
+/// Specifies what `logs --follow` does when it reaches the end of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Follow {
-    /// Wait for more.
+    /// Wait for the container to write more output.
     Wait,
     /// The container has exited: read the rest and stop.
     Stop,
 }
 
-/// The newest lines, at most `tail` of them and about `bytes_max` bytes.
+/// A buffer that keeps only the most recent log lines, up to `tail` lines and `bytes_max` bytes.
 #[derive(Debug)]
 pub(crate) struct Kept {
     pub(crate) entries: VecDeque<Entry>,
@@ -128,11 +128,13 @@ impl Kept {
     }
 }
 
-/// Joins the pieces of long lines, separately for each output.
+/// Reassembles long lines that were split into several log records. Stdout and stderr are
+/// reassembled separately.
 #[derive(Debug, Default)]
 pub(crate) struct Joiner {
     held: [Option<Held>; 2],
-    /// The time after which no further line is wanted. Only set for a log that is sorted by time.
+    /// The `--until` time, after which reading can stop. It is `None` if the log's timestamps are
+    /// out of order, because the whole log must then be read.
     until: Option<Nanos>,
     /// The time of the most recent record.
     latest: Nanos,
@@ -142,23 +144,26 @@ pub(crate) struct Joiner {
 #[derive(Debug)]
 struct Held {
     entry: Entry,
-    /// Time at which its last piece was written.
+    /// The timestamp of the most recent log record appended to this line.
     latest: Nanos,
 }
 
 impl Joiner {
-    /// Creates a joiner that is finished once all lines up to `until` are complete.
+    /// Creates a `Joiner` for a query with an `--until` time. [`Self::is_finished`] returns true
+    /// once all lines that began by that time are complete.
     pub(crate) fn until(until: Option<Nanos>) -> Self {
         Self { until, ..Self::default() }
     }
 
-    /// Returns `true` if the rest of the log holds no part of a wanted line.
+    /// Returns `true` if reading can stop: the latest record is newer than `until`, and every line
+    /// that began by that time is complete.
     pub(crate) fn is_finished(&self) -> bool {
         self.until
             .is_some_and(|until| self.latest > until && self.held.iter().flatten().all(|held| held.entry.time > until))
     }
 
-    /// Adds a record. Returns `true` if it completes a line, which `entry` then contains.
+    /// Processes the log record in `entry`. If it completes a line, replaces `entry` with the whole
+    /// line and returns `true`. Otherwise buffers the record and returns `false`.
     pub(crate) fn push(&mut self, entry: &mut Entry) -> bool {
         let held = &mut self.held[usize::from(entry.stream == Stream::Stderr)];
         self.latest = entry.time;
@@ -167,7 +172,9 @@ impl Joiner {
             *entry = line.entry;
         }
         let length = entry.text.len();
-        // A short text without a newline is the end of the stream, not a piece of a long line.
+        // Expect a continuation only if the text has no newline and is long enough to have been
+        // split at the size limit. Shorter text without a newline is the stream's unterminated last
+        // line.
         let is_cut = entry.text.last() != Some(&b'\n') && length + CHARACTER_BYTES_MAX > LINE_BYTES_MAX;
         if is_cut && length < JOINED_BYTES_MAX {
             *held = Some(Held { entry: std::mem::take(entry), latest: self.latest });
@@ -176,12 +183,14 @@ impl Joiner {
         true
     }
 
-    /// Returns true if the last piece of an unfinished line was written after `since`.
+    /// Returns true if an incomplete line is buffered and its most recent log record is newer than
+    /// `since`.
     pub(crate) fn waits_since(&self, since: Nanos) -> bool {
         self.held.iter().flatten().any(|held| held.latest > since)
     }
 
-    /// Removes and returns the unfinished lines whose last piece was written at `latest` or before.
+    /// Removes and returns the buffered incomplete lines that have received no data after the time
+    /// `latest`.
     pub(crate) fn overdue(&mut self, latest: Nanos) -> Vec<Entry> {
         let mut lines: Vec<Entry> = self
             .held

@@ -27,9 +27,10 @@
 //! - Health probes run at the intervals given by [`crate::container::health`]. A probe's timeout is
 //!   suspended while the container is paused.
 //!
-//! [`State`] is saved on every status change. If the monitor is killed, a neighbouring monitor runs
-//! a cleanup that stops the container and may launch a new monitor. That one continues in
-//! `Restarting` with the saved backoff.
+//! [`State`] is saved on every status change. If the monitor is killed, the monitor of another
+//! container notices and runs `container cleanup`. That command stops the container and, if the
+//! restart policy requires it, launches a new monitor. The new monitor begins in `Restarting` with
+//! the saved restart delay.
 
 mod event;
 mod probing;
@@ -55,9 +56,10 @@ pub struct Core {
     config: Config,
     life: RunState,
     state: State,
-    /// Clients that have frozen the container, or are about to, and have not thawed it yet.
+    /// Clients that announced a temporary pause of the container and have not resumed it yet. If
+    /// they all disconnect, the monitor resumes the container.
     freezers: Vec<ClientId>,
-    /// Clients that wait for the result of a probe.
+    /// Clients that are waiting for the result of a health probe.
     askers: Vec<ClientId>,
     actions: VecDeque<Action>,
 }
@@ -197,7 +199,8 @@ impl Core {
         if !self.config.takes_over {
             return self.start();
         }
-        // Reply now so that the launching command does not wait out the restart delay.
+        // This monitor replaces a killed one and starts the container only after the restart delay.
+        // Reply now, so that the command that launched the monitor need not wait that long.
         self.actions.push_back(Action::Broadcast(Reply::Exited { code: self.state.exit_code, last: false }));
         self.life = RunState::Restarting { due: now.clock + Duration::from_millis(self.state.backoff.pause_ms()) };
         self.save(Durable::No);
@@ -286,7 +289,8 @@ impl Core {
         self.actions.push_back(Action::Broadcast(Reply::Exited { code: self.state.exit_code, last: true }));
     }
 
-    /// Records a manual stop. Saving it prevents a restart even if this monitor is killed.
+    /// Records that the user stopped the container. The flag is saved to disk right away, so that
+    /// the container is not restarted even if this monitor is killed.
     fn stopped_by_hand(&mut self) {
         let is_new = !std::mem::replace(&mut self.state.stopped_by_hand, true);
         if is_new && matches!(self.life, RunState::Alive(_)) {
@@ -318,9 +322,11 @@ impl Core {
         }
         self.reply(client, Reply::Done);
         match &self.life {
-            // No `Thaw` here: a client that kills a paused container resumes it itself.
+            // Send the signal without unpausing the container. `shoal kill` unpauses it when that
+            // is needed.
             RunState::Alive(_) => self.actions.push_back(Action::Signal(signal)),
-            // The container exited after the client checked its status.
+            // There is no process to signal, because the container is waiting to be started or
+            // restarted. A terminating signal cancels that start.
             RunState::Created | RunState::Restarting { .. } if ends => self.end(),
             RunState::Created | RunState::Starting | RunState::Restarting { .. } | RunState::Ended => {}
         }
@@ -331,7 +337,8 @@ impl Core {
     fn send(&mut self, signal: i32) {
         self.actions.push_back(Action::Signal(signal));
         let is_paused = matches!(&self.life, RunState::Alive(run) if run.activity == Activity::Paused);
-        // A client may have paused the container without reporting it yet.
+        // Also resume the container if a client has only announced a pause, because the pause may
+        // already have taken effect.
         if is_paused || !self.freezers.is_empty() {
             self.actions.push_back(Action::Thaw);
         }
@@ -350,8 +357,8 @@ impl Core {
         self.reply(client, Reply::Done);
     }
 
-    /// Records a pause or resume. Returns the previous activity, or `None` if the container is not
-    /// alive.
+    /// Sets whether the container is running or paused, and returns the previous value. Returns
+    /// `None` if the container has no process.
     fn set_activity(&mut self, now: Now, activity: Activity) -> Option<Activity> {
         let RunState::Alive(run) = &mut self.life else { return None };
         let before = std::mem::replace(&mut run.activity, activity);

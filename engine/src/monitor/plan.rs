@@ -29,7 +29,7 @@ pub struct Plan {
     pub runtime_root: PathBuf,
     /// The container's data folder, where state and log live.
     pub data: PathBuf,
-    /// The events file.
+    /// The path of the event log that `shoal events` reads.
     pub events: PathBuf,
     /// The container's cgroup, as in the runtime spec's `cgroupsPath`.
     pub cgroup: String,
@@ -60,9 +60,11 @@ pub struct Plan {
     /// True for a rootless container. The host cannot route to it, so the port proxy connects from
     /// inside its network namespace (the file `netns`).
     pub is_users: bool,
-    /// The directory of the networks' DNS resolvers, `run/networks`. Empty if there are none.
+    /// The directory `run/networks`, in which the monitor finds the DNS resolver of each network.
+    /// If the path is empty, the monitor supervises no resolvers.
     pub networks: PathBuf,
-    /// The network namespace of the networks' bridges; empty for the monitor's own.
+    /// The path of the network namespace that contains the bridge interfaces. Empty if they are in
+    /// the same namespace as the monitor.
     pub bridges: PathBuf,
     /// The namespaces of other containers that this one joins.
     pub joins: Vec<Join>,
@@ -73,20 +75,22 @@ pub struct Plan {
     pub cleanup: Vec<String>,
 }
 
-/// A namespace shared with another container, pinned at `ns-KIND` in the run directory. It is
-/// pinned again on restart, because the other container may have a new one.
+/// A namespace that this container joins with `--pid container:NAME` or `--ipc container:NAME`. The
+/// monitor looks it up again at each restart, because the container `NAME` may have restarted with
+/// a new namespace.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Join {
     /// `pid` or `ipc`, as in `/proc/PID/ns`.
     pub kind: String,
-    /// The other container's `state.json`.
+    /// The path of the `state.json` of the container that owns the namespace.
     pub state: PathBuf,
 }
 
 impl Plan {
     /// Sets the reserved `ports` and proxied `forwards` from the current network attachments.
     pub fn take_ports(&mut self, attachments: &[Attachment]) {
-        // pasta and slirp4netns bind their own ports.
+        // Do not reserve the ports of the default rootless network, because pasta or slirp4netns
+        // binds them.
         let held = attachments.iter().filter(|one| !usernet::is_one(one));
         self.ports = held.flat_map(|one| one.ports.clone()).collect();
         let forwards = |one: &Attachment| match self.is_users {

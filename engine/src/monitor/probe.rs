@@ -1,14 +1,16 @@
-//! Identifies a health probe's processes, either by a child cgroup or by a unique resource limit
-//! value.
+//! Identifies the processes that belong to a health probe, so that all of them can be killed. They
+//! either run in a dedicated cgroup, or inherit a unique `RLIMIT_LOCKS` value that serves as a tag.
 
 /// The name of the probe's cgroup, a child of the container's.
 pub(crate) const GROUP: &str = "shoal-probe";
 
-/// The cgroup v1 controllers whose new cgroups need no setup, in order of preference.
+/// The cgroup v1 controllers under which a health probe's cgroup can be created, in order of
+/// preference. With these controllers, a new cgroup is usable without any configuration.
 pub(crate) const PLAIN_V1: [&str; 3] = ["freezer", "pids", "devices"];
 
-/// The resource limit used to mark probe processes. It is inherited and visible in `/proc`, but has
-/// not been enforced since Linux 2.4.25 (`getrlimit(2)`).
+/// The resource limit that is set to a unique value to tag a health probe's processes. It suits
+/// this purpose because children inherit it, `/proc` shows it, and Linux has not enforced it since
+/// 2.4.25 (`getrlimit(2)`).
 pub(crate) const MARK: &str = "RLIMIT_LOCKS";
 
 /// Finds the container's cgroup in the text of `/proc/PID/cgroup`, ignoring path components after
@@ -32,15 +34,17 @@ pub(crate) fn home(text: &str, id: &str, is_mounted: impl Fn(&str) -> bool) -> O
     }
 }
 
-/// Derives the limit value that marks a container's probes from its id. It does not exceed the
-/// current hard limit `own`, so setting it needs no privilege.
+/// Returns the `RLIMIT_LOCKS` value that tags the health probe processes of the container `id`. The
+/// value does not exceed `own`, the caller's current hard limit, because raising a hard limit needs
+/// privileges.
 pub(crate) fn mark(id: &str, own: Option<u64>) -> u64 {
     let drawn = id.get(..15).and_then(|digits| u64::from_str_radix(digits, 16).ok()).unwrap_or(0) | 1 << 59;
     own.map_or(drawn, |own| drawn % own.max(1))
 }
 
-/// Builds the process spec for `exec --process`: the container's process with `argv` and the marker
-/// limit.
+/// Builds a health probe's process spec for the runtime's `exec --process`. It is a copy of the
+/// container's process spec, with `argv` as the command and `RLIMIT_LOCKS` set to the identifying
+/// value `mark`.
 pub(crate) fn marked(mut config: serde_json::Value, argv: &[String], mark: u64) -> serde_json::Value {
     let mut process = config["process"].take();
     process["args"] = argv.into();
@@ -66,7 +70,8 @@ mod tests {
         let hybrid = "5:pids:/shoal/ff/0123abcd\n3:cpu,cpuacct:/x\n1:name=systemd:/\n0::/shoal/ff/0123abcd\n";
         assert_eq!(find(hybrid, &["pids", "cpu"]), Some((Some("pids"), "/shoal/ff/0123abcd".into())));
         assert_eq!(find("0::/parent/shoal-0123abcd\n", &[]), Some((None, "/parent/shoal-0123abcd".into())));
-        // A container without its own cgroup stays in its launcher's, which must not match.
+        // A cgroup that is not named after the container must not be returned. For example, a
+        // container without its own cgroup runs in that of the user's session.
         for other in ["0::/user.slice/session-1.scope\n", "0::/shoal/0123abcdef\n", "4:freezer:/\n0::/0123abcd\n", ""] {
             assert_eq!(find(other, &["freezer"]), None, "{other}");
         }

@@ -13,7 +13,7 @@ use std::io;
 /// The protocol version of this build.
 pub const VERSION: u32 = 1;
 
-/// The largest payload either side accepts, in bytes: one read of a pipe is 64 KiB at most.
+/// Maximum payload of one frame in bytes. It equals the default capacity of a pipe.
 pub const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 
 /// The file name of the socket.
@@ -51,7 +51,7 @@ impl Kind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "do")]
 pub enum Request {
-    /// The first frame.
+    /// The handshake. It must be the client's first message.
     Hello {
         /// The client's [`VERSION`].
         version: u32,
@@ -83,7 +83,8 @@ pub enum Request {
     ThawAfterMe,
     /// The container was connected to a network or disconnected from one.
     NetworksChanged,
-    /// The receiver's successor in the ring of monitors has changed.
+    /// Another container's monitor has started or is exiting. Monitors watch each other in a ring,
+    /// so the receiver must determine again which one to watch.
     NeighboursChanged,
     /// Change the restart policy.
     Restart { policy: RestartPolicy },
@@ -106,7 +107,7 @@ pub enum Request {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "is")]
 pub enum Reply {
-    /// The first frame.
+    /// The handshake, sent as the monitor's first message on each connection.
     Hello {
         /// The monitor's [`VERSION`].
         version: u32,
@@ -132,7 +133,7 @@ pub enum Reply {
     Done,
     /// The request was refused.
     Refused { message: String },
-    /// The result of a probe.
+    /// The result of a health probe.
     Probed { entry: Entry },
 }
 

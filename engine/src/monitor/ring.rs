@@ -9,8 +9,9 @@ pub(crate) enum Direction {
     Back,
 }
 
-/// Returns the id that follows `last` when walking the ring from `own` in `direction`, or `None`
-/// after a full circle.
+/// Returns the next container id in a walk around the ring of sorted ids. The walk starts at `own`,
+/// and `last` is the id returned by the previous step. Returns `None` once all other ids have been
+/// visited.
 pub(crate) fn step(
     own: &str,
     last: Option<&str>,

@@ -111,7 +111,8 @@ fn name(message: &[u8]) -> Option<(String, usize)> {
             text.push('.');
         }
         for byte in message.get(at..at + length)? {
-            // Non-ASCII bytes never match a local name, so any one-to-one mapping will do.
+            // Decode each byte as Latin-1. The exact decoding of non-ASCII bytes does not matter,
+            // because container and service names are ASCII and can never match them.
             text.push(char::from(byte.to_ascii_lowercase()));
         }
         at += length;
@@ -160,7 +161,8 @@ impl Query {
 /// The contents of a reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Answer {
-    /// Addresses of the types asked for, in this order.
+    /// The addresses to return as A or AAAA records, in the order in which they appear in the
+    /// reply.
     Addresses(Vec<IpAddr>),
     /// The result of a reverse lookup.
     Name(String),
@@ -249,7 +251,8 @@ fn push_address(out: &mut Vec<u8>, address: IpAddr) {
     }
 }
 
-/// Writes a record's header whose owner is the question's name.
+/// Appends the header of a resource record. Its name field is a compression pointer to the name in
+/// the question section.
 fn push_header(out: &mut Vec<u8>, kind: u16, length: usize) {
     out.extend_from_slice(&[0xc0, 0x0c]);
     out.extend_from_slice(&kind.to_be_bytes());

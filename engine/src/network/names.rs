@@ -3,12 +3,11 @@
 //!
 //! A name is looked up in this order:
 //!
-//! 1. services of the client's own stack, and its containers on this host;
-//! 2. containers on user-defined networks, starting with the resolver's own network;
-//! 3. names below `.mesh`;
-//! 4. the upstream DNS servers (for [`Outcome::Unknown`] and [`Outcome::Fallback`]);
-//! 5. services of other stacks, and their containers on this host: the answer within
-//!    [`Outcome::Fallback`].
+//! 1. Services in the client's own stack, and that stack's containers on this host.
+//! 2. Containers on user-defined networks, starting with the resolver's own network.
+//! 3. Fully qualified service names, which end in `.mesh`.
+//! 4. The upstream DNS servers. The caller performs this step.
+//! 5. Services and local containers of other stacks (see [`Outcome::Fallback`]).
 
 use super::dns::{Answer, Code, Query, kind};
 use super::{DEFAULT, Member, ServiceNames};
@@ -23,7 +22,8 @@ struct Entry {
     /// The name returned for PTR queries.
     canonical: String,
     addresses: Vec<IpAddr>,
-    /// The domain searched first for this container's queries.
+    /// The container's DNS domain. When the container looks up `NAME`, `NAME.DOMAIN` is tried
+    /// first.
     domain: String,
     /// True if this network gives the container a gateway.
     outward: bool,
@@ -31,39 +31,43 @@ struct Entry {
     dns: Vec<IpAddr>,
 }
 
-/// DNS names of mesh services. The node process writes them for the network that all services
-/// share.
+/// The DNS names of cluster services, as loaded from the `names.json` file of the cluster's service
+/// network.
 #[derive(Debug, Clone, Default)]
 struct Services {
     addresses: HashMap<String, Vec<IpAddr>>,
-    /// Name → domain of its stack. A name without an entry belongs to all containers.
+    /// Maps a service name to the DNS domain of its stack. A name without an entry is global and
+    /// resolves the same way for every container.
     stacks: HashMap<String, String>,
     /// All domains in `stacks`.
     domains: HashSet<String>,
 }
 
 impl Services {
-    /// Returns `domain` if a stack has that domain, else an empty string: the container is in no
-    /// stack.
+    /// Returns the stack that a container with this DNS domain belongs to. A stack is identified by
+    /// its domain, so the result is `domain` itself, or an empty string if no stack uses that
+    /// domain.
     fn stack<'a>(&self, domain: &'a str) -> &'a str {
         if self.domains.contains(domain) { domain } else { "" }
     }
 
-    /// Returns the addresses of a name for containers of one stack.
+    /// Returns the addresses of the service `name` if that service belongs to `stack`.
     fn of_stack(&self, stack: &str, name: &str) -> Option<&Vec<IpAddr>> {
         self.stacks.get(name).filter(|of| *of == stack).and_then(|_| self.addresses.get(name))
     }
 
-    /// Returns the addresses of a name that belongs to no stack.
+    /// Returns the addresses of `name` if it is a global service name, meaning one that is not
+    /// scoped to a stack.
     fn of_all(&self, name: &str) -> Option<&Vec<IpAddr>> {
         self.addresses.get(name).filter(|_| !self.stacks.contains_key(name))
     }
 }
 
-/// The members of one network and an index by name.
+/// The containers attached to one network, indexed by DNS name.
 #[derive(Debug, Clone, Default)]
 struct Zone {
-    /// Names of the mesh's services; `None` on every network but the one that all services share.
+    /// DNS names of cluster services. Set only for the cluster's service network, and `None` for
+    /// ordinary networks.
     services: Option<Services>,
     network: String,
     entries: HashMap<String, Entry>,
@@ -85,8 +89,8 @@ pub(crate) struct Names {
 pub(crate) enum Outcome {
     /// The name was resolved locally.
     Answer(Answer),
-    /// Answer to send only if no DNS server knows the name. A container or service of another stack
-    /// has that name.
+    /// The name belongs to a container or service outside the client's stack. The caller must ask
+    /// the upstream DNS servers first, and send this answer only if they do not know the name.
     Fallback(Answer),
     /// The name is not known locally.
     Unknown,
@@ -107,8 +111,9 @@ impl Names {
         names.dedup();
         names.retain(|name| !name.is_empty());
         if member.attachment.network == DEFAULT {
-            // As in docker, the default network has no container names. The entry only records that
-            // the container has a gateway.
+            // Container names do not resolve on the default network, as in docker. The container is
+            // still registered without names, so that the resolver recognizes it and forwards its
+            // queries.
             names.clear();
         }
         for name in &names {
@@ -156,8 +161,8 @@ impl Names {
         }
     }
 
-    /// Replaces the names of mesh services on a network; `None` for a network that services do not
-    /// share.
+    /// Replaces the DNS names of cluster services on a network. Pass `None` for an ordinary
+    /// network, which has no cluster services.
     pub(crate) fn set_further(&mut self, network_id: &str, further: Option<ServiceNames>) {
         let services = further.map(|further| {
             let lower = |text: String| text.to_ascii_lowercase();
@@ -187,13 +192,14 @@ impl Names {
         self.zones.get(network_id).map_or(0, |zone| zone.entries.len())
     }
 
-    /// Returns true if a member of the network `home` has this address.
+    /// Returns true if `client` is the address of a container attached to the network whose id is
+    /// `home`.
     pub(crate) fn knows(&self, home: &str, client: IpAddr) -> bool {
         self.clients.contains_key(&(home.to_owned(), client))
     }
 
-    /// Resolves a query from `client` on the network `home`. `random` seeds the order of the
-    /// returned addresses.
+    /// Resolves a DNS query from `client`. `home` is the id of the network on which the query
+    /// arrived. `random` is the seed for shuffling the returned addresses.
     pub(crate) fn ask(&self, home: &str, subnets: &[IpNet], client: IpAddr, query: &Query, random: u64) -> Outcome {
         if query.class != 1 && query.class != 255 {
             return Outcome::Unknown;
@@ -207,8 +213,9 @@ impl Names {
             Some(addresses) => Some((addresses, true)),
             None => Some((self.last(home, client, name)?, false)),
         };
-        // Virtual addresses work only from containers. The host gets the addresses of the
-        // instances.
+        // If the query comes from the host, look up `tasks.NAME` first, which lists the addresses
+        // of the service's containers. The plain name gives the service's virtual IP, and the host
+        // cannot connect to that.
         let instances = if self.knows(home, client) { None } else { look(&format!("tasks.{}", query.name)) };
         let Some((addresses, is_first)) = instances.or_else(|| look(&query.name)) else { return Outcome::Unknown };
         let outcome = if is_first { Outcome::Answer } else { Outcome::Fallback };
@@ -227,7 +234,8 @@ impl Names {
         outcome(Answer::Addresses(fitting))
     }
 
-    /// Looks up a name among those that take precedence over the upstream DNS servers.
+    /// Looks up `name` in the client's own stack, then on its user-defined networks, then among
+    /// global service names. A match here is answered without asking the upstream DNS servers.
     fn first(&self, home: &str, client: IpAddr, name: &str) -> Option<Vec<IpAddr>> {
         let domain = self.domain(home, client).unwrap_or_default();
         let full = format!("{name}.{domain}");
@@ -247,7 +255,8 @@ impl Names {
             .or_else(|| shared().find_map(|(_, services)| services.of_all(name).cloned()))
     }
 
-    /// Looks up a name in other stacks.
+    /// Looks up `name` among the services and containers of all stacks. The result is used only if
+    /// the upstream DNS servers do not know the name.
     fn last(&self, home: &str, client: IpAddr, name: &str) -> Option<Vec<IpAddr>> {
         let mut shared = self.networks(home, client).filter_map(|zone| Some((zone, zone.services.as_ref()?)));
         shared.find_map(|(zone, services)| services.addresses.get(name).cloned().or_else(|| zone.find(name, |_| true)))
@@ -272,7 +281,8 @@ impl Names {
         (!domain.is_empty()).then_some(domain)
     }
 
-    /// Returns the networks visible to a client, starting with `home`.
+    /// Returns the networks that the client's container is attached to. The network on which the
+    /// query arrived (`home`) comes first.
     fn networks<'a>(&'a self, home: &'a str, client: IpAddr) -> impl Iterator<Item = &'a Zone> {
         let places = self
             .clients
@@ -301,8 +311,9 @@ impl Names {
 }
 
 impl Zone {
-    /// Returns the addresses of the members that match `name` (`NAME` or `NAME.NETWORK`) and pass
-    /// the filter `counts`.
+    /// Returns the addresses of this network's containers that are called `name`, which may have
+    /// the form `NAME` or `NAME.NETWORK`. Only containers for which the predicate `counts` returns
+    /// true are included.
     fn find(&self, name: &str, counts: impl Fn(&Entry) -> bool) -> Option<Vec<IpAddr>> {
         let holders = self.index.get(name).or_else(|| {
             let short = name.strip_suffix(self.network.as_str())?.strip_suffix('.')?;

@@ -2,10 +2,10 @@
 //! ports published on every node. The caller chooses the peers and backends. Traffic is not
 //! encrypted.
 //!
-//! Client addresses are preserved. The receiving node rewrites only the destination, to a container
-//! on any node. That container's node identifies the peer by the inner frame's source address and
-//! stores it in the conntrack mark. Replies are routed back through that peer, which reverses the
-//! translation.
+//! Containers see the real client address. When a client connects to a published port on node A, A
+//! rewrites only the destination and forwards the packets to a container on node B. B recognizes A
+//! by the source MAC address of the inner frame and records this in the conntrack mark. B uses the
+//! mark to route replies back through A, and A reverses the DNAT.
 
 use crate::network::{Create, Driver};
 use container::Protocol;
@@ -13,18 +13,19 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The device's name.
+/// Interface name of the overlay's VXLAN device.
 pub const DEVICE: &str = "sh-vxlan";
 /// The nf_tables table's name; the family is inet.
 pub const TABLE: &str = "shoal-mesh";
 /// Per-packet overhead of VXLAN over IPv4, in bytes.
 pub const OVERHEAD_BYTES: u32 = 50;
-/// Base of the conntrack marks. The top byte identifies shoal, and the low 12 bits hold the peer's
-/// slot.
+/// Base value of the conntrack mark that records which peer node forwarded a connection. The top
+/// byte identifies the mark as shoal's. The low 12 bits hold the index of the peer's subnet.
 pub(crate) const MARK: u32 = 0x5a00_0000;
 /// The bits of a mark that shoal uses.
 pub(crate) const MARK_MASK: u32 = 0xff00_0fff;
-/// Base id of the routing tables for return traffic. Each peer's table is this value plus its slot.
+/// Base id of the routing tables that send replies back through the peer node that forwarded a
+/// connection. A peer's table id is this value plus the index of the peer's subnet.
 pub(crate) const TABLE_BASE: u32 = 0x5a00_0000;
 /// Priority of shoal's routing rules, ahead of `main` (32766).
 pub(crate) const RULE_PRIORITY: u32 = 5270;
@@ -34,7 +35,7 @@ const MESH_PREFIX: u8 = 12;
 /// Prefix length of the IPv6 network that contains the subnets of all nodes.
 const MESH_PREFIX6: u8 = 48;
 
-/// This node in the overlay.
+/// The overlay network settings of the local node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Local {
     /// The host address at which peers reach this node.
@@ -53,7 +54,7 @@ pub struct Local {
     pub mtu: u32,
 }
 
-/// Another node.
+/// The overlay network addresses of another cluster node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Peer {
     /// The IPv4 subnet of the peer's containers.
@@ -76,7 +77,8 @@ pub struct Backend {
     pub weight: u32,
 }
 
-/// Maximum backend weight. Each unit of weight takes one element in the kernel's map.
+/// Maximum load-balancing weight of a backend. It is limited because a backend with weight N takes
+/// N entries in an nftables map.
 pub const WEIGHT_MAX: u32 = 100;
 
 /// A container port open to clients, as (container address, protocol, container port).
@@ -89,30 +91,33 @@ pub struct Wanted {
     pub local: Local,
     /// The other nodes that are alive.
     pub peers: BTreeSet<Peer>,
-    /// Every address of another member's host, with the subnet of its containers. A member may have
-    /// several.
+    /// Maps each host address of the other cluster nodes to that node's container subnet. A node
+    /// may have several host addresses.
     pub members: BTreeMap<IpAddr, Ipv4Net>,
     /// The backends that accept new connections, by published port. Traffic to a port without
     /// backends is left untranslated.
     pub ports: BTreeMap<(u16, Protocol), BTreeSet<Backend>>,
-    /// Every container of a service that may still serve connections, including stopping containers
-    /// that take no new ones. Connections from published ports to any other container are ended.
+    /// Addresses of all service containers that may still have open connections. This includes
+    /// containers that are stopping and accept no new ones. When a container leaves this set, its
+    /// connections through published ports are terminated.
     pub standing: BTreeSet<IpAddr>,
-    /// Ports of this node's containers that a service publishes: address, protocol, port inside.
-    /// Clients can connect to no other port.
+    /// The ports of local containers that their services publish. The firewall blocks external
+    /// clients from all other container ports.
     pub published: BTreeSet<OpenPort>,
     /// Virtual addresses of services.
     pub services: Services,
 }
 
 impl Wanted {
-    /// Returns true if a TCP connection through the published `port` is stale, because `container`
-    /// was removed since `before`.
+    /// Returns true if a TCP connection to the published `port` should be terminated because its
+    /// target, `container`, has been removed. `before` is the previously applied state, if there is
+    /// one.
     pub(crate) fn has_lost(&self, before: Option<&Self>, port: u16, container: IpAddr) -> bool {
         let was_there = || match before {
             Some(before) => before.standing.contains(&container),
-            // Without a previous state, decide by address. A local container may not belong to a
-            // service, so consider only ports that the mesh publishes.
+            // With no previous state, infer from the address whether this was a service container.
+            // An address in another node's subnet always counts. A local address could belong to a
+            // standalone container, so it counts only if a service publishes the port.
             None if self.local.owns(container) => self.ports.contains_key(&(port, Protocol::Tcp)),
             None => self.local.shares_mesh_with(container),
         };
@@ -124,10 +129,11 @@ impl Wanted {
 /// goes to a random container of the service, on any port.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Services {
-    /// The networks that the addresses come from. Connections to an address without containers are
-    /// refused.
+    /// The subnets from which virtual IPs are allocated. Connections to an address in them are
+    /// refused if no container serves that address.
     pub subnets: Vec<IpNet>,
-    /// Virtual address → containers of its family that take new connections.
+    /// Maps each virtual IP to the addresses of the containers that accept new connections for it.
+    /// These are of the same IP family as the virtual IP.
     pub addresses: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
 }
 
@@ -194,13 +200,15 @@ pub(crate) fn device_address(subnet: Ipv4Net) -> Ipv4Addr {
     subnet.network()
 }
 
-/// Returns the source address for connections that another host makes through this node to its own
-/// containers. It is this node's own address in the overlay, to which every peer has a route.
+/// Returns the SNAT address for a connection that this node forwards back to the host it came from.
+/// This happens when host A connects to a published port here and the chosen container runs on A.
+/// The result is this node's own overlay address, because every peer can route replies to it.
 pub(crate) fn source_towards_home(local: &Local, ipv4: bool) -> Option<IpAddr> {
     if ipv4 {
         return Some(device_address(local.subnet).into());
     }
-    // No interface needs this address: conntrack translates the answers before they are routed.
+    // Use the subnet's network address although it is not assigned to any interface. This works
+    // because conntrack reverses the SNAT on replies before they are routed.
     local.subnet6.map(|subnet| subnet.network().into())
 }
 
@@ -267,7 +275,7 @@ mod tests {
         assert!(!both.has_lost(Some(&both), 80, old), "a stopping container keeps its connections");
         assert!(after.has_lost(Some(&both), 80, old));
         assert!(!after.has_lost(Some(&both), 80, new) && !after.has_lost(Some(&both), 81, plain));
-        // A new process has no previous state.
+        // Pass `None` as the previous state, as happens after the node process restarts.
         assert!(after.has_lost(None, 80, old) && wanted(&[old]).has_lost(None, 81, new));
         assert!(!after.has_lost(None, 81, plain), "not a service container");
         assert!(!after.has_lost(None, 80, "172.17.0.2".parse().expect("an address")), "not a mesh container");

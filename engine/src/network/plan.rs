@@ -15,7 +15,7 @@ pub(crate) fn spread(parts: &[&str]) -> u64 {
     for byte in parts.join("\0").bytes() {
         hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     }
-    // One more round of mixing: FNV's upper bits move little for short inputs.
+    // Mix the bits once more, because FNV's high bits are poorly distributed for short inputs.
     hash ^= hash >> 32;
     hash = hash.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     hash ^ (hash >> 29)
@@ -51,7 +51,7 @@ pub fn bridge_mac(network_id: &str) -> [u8; 6] {
     [0x06, bytes[0], bytes[1], bytes[2], bytes[3], bytes[4]]
 }
 
-/// Returns whether two networks share an address.
+/// Returns true if the two subnets overlap.
 pub fn overlap(a: &IpNet, b: &IpNet) -> bool {
     match (a, b) {
         (IpNet::V4(a), IpNet::V4(b)) => a.contains(b) || b.contains(a),
@@ -68,7 +68,7 @@ pub fn free_subnet4(taken: &[IpNet], default: bool, salt: u64) -> Option<Ipv4Net
     let free = |net: &Ipv4Net| !taken.iter().any(|other| overlap(&IpNet::V4(*net), other));
     let offset = |count: u64| u32::try_from(salt % count).unwrap_or_default();
     if default {
-        // 10.92.0.0/16 and the seven /16 from 10.200.0.0 on.
+        // The candidates are 10.92.0.0/16, followed by 10.200.0.0/16 to 10.206.0.0/16.
         let choices = [92u8, 200, 201, 202, 203, 204, 205, 206];
         return (0..8u32)
             .map(|step| choices[((offset(8) + step) % 8) as usize])

@@ -41,7 +41,8 @@ impl PublishedPort {
         }
     }
 
-    /// Returns the host's addresses as docker prints them: the given one, or all of both families.
+    /// Returns the host addresses on which the port is published: `host_ip` if it is set, and
+    /// otherwise both `0.0.0.0` and `::`.
     pub fn host_addresses(&self) -> Vec<IpAddr> {
         self.host_ip.map_or_else(
             || vec![IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)],
@@ -73,7 +74,8 @@ pub fn forwards(ports: &[PublishedPort], ipv4: Option<Ipv4Addr>, ipv6: Option<Ip
     let mut forwards = Vec::new();
     for port in ports.iter().filter(|port| port.protocol != Protocol::Sctp) {
         for address in port.host_addresses().into_iter().filter(IpAddr::is_ipv6) {
-            // The wildcard address includes loopback.
+            // A proxy is needed if the container has no IPv6 address, or if the port must be
+            // reachable on `[::1]`. The wildcard `[::]` includes `[::1]`, so it needs a proxy too.
             if ipv6.is_none() || address.is_loopback() || address.is_unspecified() {
                 forwards.push(Forward {
                     listen: SocketAddr::new(address, port.host_port),
@@ -87,8 +89,8 @@ pub fn forwards(ports: &[PublishedPort], ipv4: Option<Ipv4Addr>, ipv6: Option<Ip
     forwards
 }
 
-/// Returns proxy entries for all TCP and UDP ports, for a container whose bridge the host cannot
-/// reach.
+/// Returns a user-space proxy entry for every published TCP and UDP port. This is used when the
+/// host has no route to the container's bridge, as in rootless mode.
 pub fn forwards_of_all(ports: &[PublishedPort], target: IpAddr) -> Vec<Forward> {
     let all = ports.iter().filter(|port| port.protocol != Protocol::Sctp);
     all.flat_map(|port| port.host_addresses().into_iter().map(move |address| (address, port)))
@@ -104,7 +106,8 @@ pub fn forwards_of_all(ports: &[PublishedPort], target: IpAddr) -> Vec<Forward> 
 /// Removes duplicate mappings. Fails if one host port is mapped to different container ports.
 pub fn unique(ports: Vec<PortMapping>) -> Result<Vec<PortMapping>, PortError> {
     let mut all: Vec<PortMapping> = Vec::with_capacity(ports.len());
-    // Only fixed host ports can conflict; mappings may share a port range.
+    // Check for conflicts only among mappings with a single host port. Mappings with a host port
+    // range may overlap, because each later picks a free port from its range.
     let mut taken = std::collections::HashMap::new();
     let mut seen = std::collections::HashSet::new();
     for port in ports {
@@ -216,7 +219,8 @@ fn split_parts(text: &str) -> Result<(Option<IpAddr>, &str, &str), PortError> {
     }
     let bare = address.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(address);
     let ip: IpAddr = bare.parse().map_err(|_| PortError::Address { address: address.to_owned() })?;
-    // Keep 0.0.0.0 and :: as they are, because each selects a single address family.
+    // Do not convert 0.0.0.0 or :: to `None`. Each of them means all addresses of one IP family,
+    // whereas `None` means both families.
     Ok((Some(ip), host, container))
 }
 

@@ -38,7 +38,7 @@ pub struct Subnet {
     /// The part of the subnet from which container addresses are allocated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub range: Option<IpNet>,
-    /// Addresses of other devices, by name.
+    /// Named addresses that are never assigned to containers (`--aux-address`).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub reserved: BTreeMap<String, IpAddr>,
 }
@@ -89,8 +89,8 @@ const OPTION_MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade"
 const OPTION_BINDING: &str = "com.docker.network.bridge.host_binding_ipv4";
 /// Option that sets the bridge's interface name.
 const OPTION_NAME: &str = "com.docker.network.bridge.name";
-/// `com.docker.network.bridge.gateway_mode_ipv4`: `routed` opens containers to other hosts without
-/// published ports.
+/// Option that selects `nat` or `routed` mode. In `routed` mode, other hosts can connect to
+/// containers directly, even on ports that are not published.
 const OPTION_GATEWAY_MODE: &str = "com.docker.network.bridge.gateway_mode_ipv4";
 /// Option that sets the MTU. `mtu` is an alias.
 const OPTION_MTU: &str = "com.docker.network.driver.mtu";
@@ -112,7 +112,8 @@ impl Network {
         self.flag(OPTION_MASQUERADE, true) && !self.routed()
     }
 
-    /// Returns whether other hosts reach containers without published ports.
+    /// Returns true if the network is in `routed` mode, in which other hosts can connect to any
+    /// container port directly.
     pub fn routed(&self) -> bool {
         self.options.get(OPTION_GATEWAY_MODE).is_some_and(|mode| mode == "routed")
     }

@@ -8,10 +8,12 @@ use std::net::{IpAddr, Ipv6Addr};
 /// Service names by host port and protocol.
 pub type ServicePorts = BTreeMap<(u16, Protocol), String>;
 
-/// Rejects a mapping if services use all of its candidate host ports.
+/// Fails if a mapping asks for a host port that a cluster service already publishes. A mapping with
+/// a host port range fails only if services occupy the whole range.
 pub(crate) fn refuse(wanted: &[PortMapping], services: &ServicePorts) -> Result<(), Error> {
     for mapping in wanted {
-        // Services are never published on [::1], so it cannot conflict.
+        // Skip mappings on [::1]. They cannot conflict, because services are never published on
+        // that address.
         let Some((low, high)) = mapping.host_ports.filter(|_| mapping.host_ip != Some(IpAddr::V6(Ipv6Addr::LOCALHOST)))
         else {
             continue;

@@ -1,5 +1,6 @@
-//! Rootless networking with pasta(1) or slirp4netns(1). Parses the `--network` values and decides
-//! whether the helper or the monitor forwards each port.
+//! Rootless networking with pasta(1) or slirp4netns(1). This module parses the `--network` values.
+//! It also decides which published ports those programs forward, and which ones the container's
+//! monitor process must proxy.
 
 use super::publish::{self, Forward};
 #[cfg(feature = "client")]
@@ -16,7 +17,7 @@ pub(crate) const SUBNET: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(10,
 /// An error setting up rootless networking.
 #[derive(Debug, thiserror::Error)]
 pub enum UsernetError {
-    /// The required helper is not installed.
+    /// The required program, pasta or slirp4netns, is not installed.
     #[error("rootless networking needs {wanted}: install the package {package}, or use --network none or host")]
     Missing {
         /// Name of the missing program.
@@ -24,14 +25,14 @@ pub enum UsernetError {
         /// The Debian package that provides the program.
         package: &'static str,
     },
-    /// Starting or communicating with the helper failed.
+    /// An I/O error occurred while starting or talking to pasta or slirp4netns.
     #[error("failed to {step}: {source}")]
     Io { step: String, source: io::Error },
-    /// The helper exited or rejected a request.
+    /// pasta or slirp4netns exited unexpectedly or rejected a request.
     #[error("{program}: {said}")]
     Refused {
         program: &'static str,
-        /// The helper's error message.
+        /// The error message from pasta or slirp4netns.
         said: String,
     },
     /// The `--network` value is invalid.
@@ -39,7 +40,7 @@ pub enum UsernetError {
     Invalid { text: String, reason: String },
 }
 
-/// A rootless networking helper.
+/// An external program that provides networking for rootless containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Program {
     Pasta,
@@ -58,8 +59,8 @@ impl Program {
     }
 }
 
-/// The helper and options requested with `--network`. Without a `program`, any installed helper is
-/// used.
+/// The rootless networking program (pasta or slirp4netns) and its options, as requested with
+/// `--network`. If `program` is `None`, whichever one is installed is used.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Wanted {
     pub(crate) program: Option<Program>,
@@ -78,8 +79,11 @@ impl Wanted {
     }
 }
 
-/// Returns the helper selected by these `--network` values, or `None` for ordinary networks. In
-/// rootless mode (`is_users`), a helper is the default.
+/// Returns the pasta or slirp4netns settings that these `--network` values select, or `None` if
+/// they name ordinary networks.
+///
+/// `is_users` is true when shoal runs rootless. In that case, pasta or slirp4netns is used when no
+/// network is given.
 #[cfg(feature = "client")]
 pub(crate) fn wanted(networks: &[String], is_users: bool) -> Result<Option<Wanted>, UsernetError> {
     let invalid =
@@ -96,7 +100,7 @@ pub(crate) fn wanted(networks: &[String], is_users: bool) -> Result<Option<Wante
     }
 }
 
-/// The network configuration that a helper has set up in a namespace.
+/// The network configuration that pasta or slirp4netns has set up in a namespace.
 #[derive(Debug)]
 #[cfg_attr(not(feature = "client"), expect(dead_code, reason = "a monitor connects no container"))]
 pub(crate) struct Connected {
@@ -104,12 +108,12 @@ pub(crate) struct Connected {
     pub(crate) interface: String,
     pub(crate) addresses: Vec<IpNet>,
     pub(crate) gateways: Vec<IpAddr>,
-    /// Address that the helper forwards to the host's DNS servers, which makes loopback servers
-    /// reachable.
+    /// DNS server address for the container. pasta or slirp4netns relays queries from this address
+    /// to the host's DNS servers, even if those listen only on loopback.
     pub(crate) nameserver: Option<IpAddr>,
 }
 
-/// Builds the attachment record of a container connected through a helper.
+/// Builds the [`Attachment`] for a container that is connected through pasta or slirp4netns.
 #[cfg(feature = "client")]
 pub(crate) fn attachment(container: &str, connected: Connected, ports: Vec<PublishedPort>) -> Attachment {
     Attachment {
@@ -143,8 +147,9 @@ fn program_of(attachment: &Attachment) -> Option<Program> {
     Program::ALL.into_iter().find(|program| program.name() == attachment.network_id)
 }
 
-/// Returns the ports of a rootless container that its monitor must proxy because no helper forwards
-/// them. On a bridge network, that is every port.
+/// Returns the published ports of a rootless container that pasta or slirp4netns does not forward.
+/// The container's monitor process must proxy them. For a container on a bridge network, this
+/// includes all of its TCP and UDP ports.
 pub(crate) fn forwards(attachment: &Attachment) -> Vec<Forward> {
     let (ipv4, ipv6) = (attachment.ipv4(), attachment.ipv6());
     let Some(target) = ipv4.map(IpAddr::V4).or_else(|| ipv6.map(IpAddr::V6)) else { return Vec::new() };
@@ -163,15 +168,16 @@ pub(crate) fn forwards(attachment: &Attachment) -> Vec<Forward> {
                 target: (target, port.container_port).into(),
                 beside: false,
             });
-            // pasta handles localhost correctly if the host and container ports are equal.
+            // Also proxy UDP ports on 127.0.0.1 if the host and container port numbers differ,
+            // because pasta loses the replies in that case.
             let others = attachment.ports.iter().filter(|port| port.host_port != port.container_port);
             left.chain(of_localhost(others, target)).collect()
         }
     }
 }
 
-/// Returns proxy entries for UDP ports on 127.0.0.1. Both helpers deliver such datagrams but lose
-/// the replies.
+/// Returns a proxy entry for each published UDP port that is reachable on 127.0.0.1. The proxy is
+/// needed because pasta and slirp4netns deliver datagrams from localhost but lose the replies.
 fn of_localhost<'a>(ports: impl IntoIterator<Item = &'a PublishedPort>, target: IpAddr) -> Vec<Forward> {
     let here = |port: &&PublishedPort| {
         port.protocol == container::Protocol::Udp
@@ -186,7 +192,9 @@ fn of_localhost<'a>(ports: impl IntoIterator<Item = &'a PublishedPort>, target: 
     ports.into_iter().filter(here).map(forward).collect()
 }
 
-/// Splits published ports into those that pasta forwards and the remaining listen addresses.
+/// Decides which published ports pasta can forward. Returns those ports, and a second list with the
+/// host addresses and ports that shoal must proxy itself. `ipv4` and `ipv6` say which IP families
+/// pasta has enabled.
 pub(crate) fn share(
     ports: &[PublishedPort],
     ipv4: bool,

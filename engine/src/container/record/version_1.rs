@@ -1,7 +1,7 @@
-//! Reads version 1 records, which store the configuration under the key `wish` with different field
-//! names and units.
+//! Reads version 1 of a container's `record.json`. That version stores the configuration under the
+//! JSON key `"wish"`, and some field names and units differ from the current format.
 //!
-//! This format is frozen and no longer written.
+//! shoal no longer writes this version.
 
 use container::ContainerConfig;
 use serde_json::{Map, Value, json};
@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 const RENAMED: [(&str, &str); 4] =
     [("command", "args"), ("add_host", "hosts"), ("log", "logging"), ("restart", "restart_policy")];
 
-/// Converts the `wish` field of a version 1 record to a [`ContainerConfig`].
+/// Converts a container configuration from the JSON format of version 1 to a [`ContainerConfig`].
 pub(super) fn config(legacy: Value) -> serde_json::Result<ContainerConfig> {
     let mut fields: Map<String, Value> = serde_json::from_value(legacy)?;
     for (old, new) in RENAMED {
@@ -20,7 +20,8 @@ pub(super) fn config(legacy: Value) -> serde_json::Result<ContainerConfig> {
     }
     let check = crate::container::health::stored::deserialize(fields.remove("health").unwrap_or_default())?;
     fields.insert("healthcheck".to_owned(), serde_json::to_value(check)?);
-    // `stop_timeout` is in seconds; `u64::MAX` means never kill.
+    // Convert the stop timeout from seconds to milliseconds. The multiplication saturates so that
+    // `u64::MAX`, which means "wait forever", is preserved.
     let grace = fields.remove("stop_timeout").and_then(|seconds| seconds.as_u64());
     fields.insert("stop_grace_ms".to_owned(), json!(grace.map(|seconds| seconds.saturating_mul(1000))));
     if let Some(Value::Array(limits)) = fields.get_mut("ulimits") {

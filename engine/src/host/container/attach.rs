@@ -1,5 +1,5 @@
-//! The client side of `attach`: relays data between this process's standard streams and the
-//! monitor's socket.
+//! The client side of `attach`. Relays this process's standard streams to and from a container,
+//! through the Unix socket of the monitor process that supervises the container.
 
 use super::stop::{CleanupGuard, connect_monitor};
 use super::{Engine, Launch, Streams};
@@ -78,13 +78,14 @@ impl Engine {
         Ok(Launch { container, client, warnings: Vec::new() })
     }
 
-    /// Cleans up after an attached `run`: releases the container's resources and, with `--rm`,
-    /// removes it. If this process dies before confirming the cleanup, the monitor runs it instead.
+    /// Cleans up after the container of a foreground `run` has exited: releases its resources and,
+    /// with `--rm`, removes it. If this process is killed before it finishes, the container's
+    /// monitor process does the cleanup instead.
     pub fn after_end(&self, launch: Launch) -> Result<(), EngineError> {
         let _promise = CleanupGuard(launch.client);
         let id = launch.container.id();
         match self.load(id) {
-            // Another command has restarted the container.
+            // Skip the cleanup, because another command has started the container again.
             Ok(container) if container.state.status.is_active() => return Ok(()),
             Ok(container) => self.settle(&container),
             Err(EngineError::NoSuchContainer { .. }) => return Ok(()),
@@ -130,7 +131,8 @@ fn carry(client: &mut Client, options: &AttachOptions, signals: &SignalFd) -> io
             match received {
                 Received::Output(kind, bytes) => {
                     let out = if kind == Kind::Stderr { &mut stderr } else { &mut stdout };
-                    // If the reader has exited (`| head`), drop the output but stay attached.
+                    // Ignore a broken pipe, as in `shoal attach NAME | head`: discard the output
+                    // and stay attached to the container.
                     if let Err(error) = write_whole(out, &bytes)
                         && error.kind() != io::ErrorKind::BrokenPipe
                     {
@@ -182,7 +184,8 @@ fn carry(client: &mut Client, options: &AttachOptions, signals: &SignalFd) -> io
                     client.queue_stdin(b"");
                 }
                 Ok(count) => match keys.filter(&bytes[..count]) {
-                    // Do not send an empty frame, which means end of input.
+                    // There is nothing to forward yet. Do not send an empty message, because the
+                    // monitor would treat it as the end of stdin.
                     Some(bytes) if bytes.is_empty() => {}
                     Some(bytes) => client.queue_stdin(&bytes),
                     None => return Ok(AttachEnd::Detached),
@@ -210,7 +213,8 @@ fn forward(client: &mut Client, options: &AttachOptions, signal: i32) {
     }
 }
 
-/// Ignores write errors caused by an exited monitor, so that its final replies can still be read.
+/// Ignores the errors that a socket write returns after the container's monitor has exited. The
+/// caller must carry on, because the socket may still hold unread output and the exit code.
 fn tolerant(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) => Ok(()),
@@ -234,8 +238,8 @@ pub(super) fn write_whole(out: &mut std::fs::File, mut bytes: &[u8]) -> io::Resu
     Ok(())
 }
 
-/// Relays data between this process's terminal and the pty master `other` (`exec -t`). Returns true
-/// if the user detached.
+/// Relays data between the user's terminal and the process started by `exec -t`. `other` is the
+/// master side of that process's pty. Returns true if the user pressed the detach keys.
 pub(super) fn terminal(
     other: std::os::fd::OwnedFd,
     ended: &std::os::fd::OwnedFd,
@@ -252,8 +256,8 @@ pub(super) fn terminal(
     mask.thread_block()?;
     let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
     let mut other = std::fs::File::from(other);
-    // A blocking write could deadlock: the program may stop reading input until we drain its
-    // output.
+    // Make the pty non-blocking. A blocking write could deadlock, because the program may not read
+    // more input until we have read its output.
     nix::fcntl::fcntl(&other, nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK))?;
     let mut typed: Vec<u8> = Vec::new();
     resize(&other);

@@ -39,8 +39,9 @@ impl Engine {
         let root = self.rootfs(container)?;
         // Export file owners as seen inside the container, not their mapped host ids.
         let first = self.first_id(container);
-        // An open descriptor keeps the rootfs mount alive, so the lock can be dropped and a slow
-        // reader blocks no other command.
+        // Open the rootfs directory so that it stays readable even if another command unmounts it.
+        // The container's lock can then be released, and a slow export does not block other
+        // commands.
         let held = std::fs::File::open(&root).map_err(step())?;
         self.event(&container.record, "export", &[]);
         let (container, active) = (container.id().to_owned(), locked.is_active());

@@ -16,8 +16,9 @@ use std::time::Duration;
 /// Timeout for the monitor to acknowledge a network change.
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Marker file in the data directory while a running container is being connected. If it exists,
-/// some network resources may not be recorded yet.
+/// Name of a marker file that exists in a container's data directory while `network connect` runs.
+/// A leftover marker means that the command was interrupted and may have allocated network
+/// resources without recording them.
 pub(super) const CONNECTING: &str = "connecting";
 
 impl Engine {
@@ -41,8 +42,8 @@ impl Engine {
         if names.contains(&network.name) {
             return Err(locked.container.state_error(format!("is on network {} already", network.name)));
         }
-        // Validate for stopped containers too, so that the error appears now and not at the next
-        // start.
+        // Validate the MAC address even if the container is stopped, so that an error is reported
+        // now and not at the next start.
         let mac = wanted.mac.as_deref().map(mac_address).transpose()?;
         let mut warnings = Vec::new();
         if locked.is_active() {
@@ -95,8 +96,8 @@ impl Engine {
     pub fn network_disconnect(&self, network: &str, container: &str, force: bool) -> Result<(), EngineError> {
         let networks = self.networks();
         if network == "none" && own_networks(&self.find(container)?)?.is_empty() {
-            // Accept this as a no-op: docker requires disconnecting from `none` before connecting
-            // elsewhere.
+            // Succeed without doing anything. Scripts written for docker disconnect a container
+            // from `none` first, because docker requires that before `network connect`.
             return Ok(());
         }
         let network = networks.find(network)?;
@@ -116,15 +117,16 @@ impl Engine {
         }
         self.save_attachments(&locked.container, &kept)?;
         if led_out && let Some(at) = self.way_out(&kept)? {
-            // Move the default route and published ports to the network that a fresh start would
-            // choose.
+            // The disconnected network provided the default route and the published ports. Move
+            // both to the first remaining network that is not internal.
             networks.set_default_routes(&kept[at], &namespace(&locked.container))?;
             self.publish_on(&networks, &locked.container, &mut kept[at])?;
             self.save_attachments(&locked.container, &kept)?;
         }
         names.retain(|name| *name != network.name);
         if names.is_empty() {
-            // Only loopback is left, also after the next start.
+            // Store `none` explicitly, because an empty list would connect the container to the
+            // default network at its next start.
             names.push("none".to_owned());
         }
         locked.container.record.config.networks = names;
@@ -136,8 +138,9 @@ impl Engine {
         if locked.is_active() { self.update_network_files(&locked.container, &before, &kept) } else { Ok(()) }
     }
 
-    /// Publishes a running container's ports on an attachment. The monitor reserved the host ports
-    /// at start.
+    /// Publishes a running container's ports on the network of `attachment`. The host ports need no
+    /// new reservation, because the container's monitor process reserved them when the container
+    /// started.
     fn publish_on(
         &self,
         networks: &Networks,
@@ -187,8 +190,9 @@ fn own_networks(container: &Container) -> Result<Vec<String>, EngineError> {
     }
 }
 
-/// Notifies the monitor that the networks changed, so that it supervises the right DNS resolvers.
-/// On failure it keeps supervising the old ones.
+/// Notifies the container's monitor process that the container joined or left a network. The
+/// monitor needs to know because it supervises the DNS resolver of each of the container's
+/// networks. Errors are ignored.
 fn tell(container: &Container) {
     if let Ok(mut client) = Client::connect(&container.run) {
         client.send(&Request::NetworksChanged).and_then(|()| client.reply_within(ACK_TIMEOUT)).ok();

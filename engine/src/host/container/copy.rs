@@ -38,7 +38,8 @@ pub struct CopyOptions {
     pub follow: bool,
 }
 
-/// The source or destination of a copy: a root and an unresolved path inside it.
+/// The source or destination of a copy: a root directory (the host's or a container's) and a path
+/// to resolve inside it.
 struct End<'a> {
     root: &'a Rootfs,
     path: &'a Path,
@@ -92,8 +93,8 @@ impl End<'_> {
         let mut path = Path::new("/").join(self.path);
         for _ in 0..LINKS_MAX {
             let Some(name) = path.file_name().map(OsStr::to_owned) else {
-                // The path is `/` or ends in `..`, so open the directory itself and address it as
-                // `.`.
+                // The path is `/` or ends in `..`, so it has no file name. Use the directory itself
+                // as the parent, and `.` as the name.
                 let parent = self.root.file(&path, flags)?;
                 let stat = fstatat(&parent, ".", AtFlags::AT_SYMLINK_NOFOLLOW)?;
                 return Ok(ResolvedPath { parent, name: ".".into(), stat: Some(stat) });
@@ -109,7 +110,8 @@ impl End<'_> {
             if !((follow || self.is_directory()) && spot.is(SFlag::S_IFLNK)) {
                 return Ok(spot);
             }
-            // For an absolute link target, `join` restarts at the root.
+            // Follow the symlink. If its target is absolute, `join` discards `folder`, and the next
+            // iteration resolves the target from `self.root`.
             path = folder.join(readlinkat(&spot.parent, spot.name.as_os_str())?);
         }
         Err(Errno::ELOOP.into())
@@ -155,7 +157,8 @@ impl Engine {
         let own = move |_: u32, _: u32| (user, group);
         let to = absolute(to).map_err(EngineError::io("find the working directory"))?;
         if fs::metadata(&to).is_ok_and(|there| !there.is_file() && !there.is_dir()) {
-            // The copy would replace a special file such as `/dev/null` with a regular file.
+            // Reject a special file such as `/dev/null` as the destination, because the copy would
+            // replace it with a regular file.
             return Err(EngineError::Invalid(format!(
                 "{} is a device, a pipe or a socket: copy to a file or directory, or use `-` for standard output",
                 to.display()
@@ -218,8 +221,9 @@ impl Engine {
         sweep_drafts(&container.data);
         let draft = container.data.join(format!("{DRAFT}{}", std::process::id()));
         fs::create_dir(&draft).map_err(EngineError::io(format!("create {}", draft.display())))?;
-        // The lock marks the directory as in use. If another copy deletes it before we lock it,
-        // this copy merely fails.
+        // Lock the staging directory so that a concurrent `cp` does not remove it as a leftover. If
+        // it is removed just before the lock is taken, this copy fails with an error and does no
+        // damage.
         let held = File::open(&draft).and_then(|folder| folder.lock().map(|()| folder));
         let _held = held.map_err(EngineError::io(format!("lock {}", draft.display())))?;
         let copied = unpack(&draft, input).and_then(|(folder, implied)| {
@@ -236,16 +240,18 @@ impl Engine {
             })?
             .map_err(step())
         });
-        // On failure, the directory is removed later with the container.
+        // Ignore a failure to remove the staging directory. It is deleted at the latest when the
+        // container is removed.
         image::store::remove_tree(&draft).ok();
         copied
     }
 
-    /// Runs `work` on a container's root with its volumes mounted. `work` also receives the host
-    /// uid of the container's root user.
+    /// Calls `work` with the container's root directory (volumes included) and the host uid of the
+    /// container's root user.
     ///
-    /// If `writes` is set and the rootfs is id-mapped, files are created as that user, because the
-    /// kernel rejects owners that the mount does not map.
+    /// Set `writes` if `work` creates files. On an id-mapped rootfs, the files are then created as
+    /// the container's root user, because the kernel refuses to create files for a uid that the
+    /// mount does not map.
     fn in_root<T: Send>(
         &self,
         name: &str,
@@ -275,15 +281,16 @@ impl Engine {
         if locked.is_active() {
             return Err(locked.container.state_error("is being started or stopped: try again"));
         }
-        // A read-only copy drops the container's lock once the rootfs is open, so a slow reader
-        // blocks nobody.
+        // When only reading, `in_stopped` releases the container's lock as soon as the rootfs is
+        // open, so that a slow copy does not block other commands.
         let done = self.in_stopped(locked, writes, work);
         self.release_unused(container.id())?;
         done?.map_err(step())
     }
 
-    /// Runs `work` on a stopped container's root. The mounts are created in a temporary thread's
-    /// own mount namespace and disappear with it.
+    /// Calls `work` with the root directory of a stopped container. `work` runs on a temporary
+    /// thread with a private mount namespace, so the volumes mounted for it are unmounted when the
+    /// thread exits.
     fn in_stopped<T: Send>(
         &self,
         locked: Locked,
@@ -316,7 +323,8 @@ impl Engine {
                 MountKind::Bind => PathBuf::from(&mount.source),
                 MountKind::Volume => match volumes.find(&mount.source) {
                     Ok(volume) => volumes.prepare(&volume)?,
-                    // The next start recreates the volume.
+                    // Skip a volume that has been removed. It is created again when the container
+                    // next starts.
                     Err(crate::volume::Error::NotFound { .. }) => continue,
                     Err(error) => return Err(error.into()),
                 },
@@ -328,8 +336,8 @@ impl Engine {
     }
 }
 
-/// Maps a host id to a container id, where `first` is the host id of the container's root. Lower
-/// ids are unchanged.
+/// Converts a host uid or gid to the id seen inside the container. `first` is the host id of the
+/// container's root user. Ids below `first` are returned unchanged.
 fn within(id: u32, first: u32) -> u32 {
     id.checked_sub(first).unwrap_or(id)
 }
@@ -337,7 +345,7 @@ fn within(id: u32, first: u32) -> u32 {
 /// A bind mount placed on a stopped container's root during a copy.
 struct TemporaryBind {
     source: PathBuf,
-    /// The subpath to mount, resolved inside `source`. Empty for all of it.
+    /// The subdirectory of `source` to mount. If empty, `source` itself is mounted.
     part: PathBuf,
     place: PathBuf,
     read_only: bool,
@@ -356,7 +364,8 @@ fn view(rootfs: &Path, read_only: bool, binds: &[TemporaryBind]) -> io::Result<R
     let root = Rootfs::open(rootfs)?;
     for TemporaryBind { source, part, place, read_only } in binds {
         let open = || root.file(place, OFlag::O_PATH);
-        // The mount point may not exist before the container's first start.
+        // Skip this mount if its mount point is missing, as it can be before the container's first
+        // start.
         let Ok(place) = open() else { continue };
         let path = |fd: &OwnedFd| format!("/proc/self/fd/{}", fd.as_raw_fd());
         let held = match part.as_os_str().is_empty() {
@@ -383,14 +392,14 @@ fn sweep_drafts(data: &Path) {
             && let Ok(left) = File::open(entry.path())
             && left.try_lock().is_ok()
         {
-            // Ignore errors: another copy may be removing it too.
+            // Ignore errors, because a concurrent `cp` may be removing the same directory.
             image::store::remove_tree(&entry.path()).ok();
         }
     }
 }
 
-/// Unpacks a tar archive into `draft`. Returns that directory and the inodes of parent directories
-/// that had no entry in the archive.
+/// Unpacks a tar archive into the staging directory `draft`. Returns the open staging directory and
+/// the inode numbers of implicitly created directories (parents that the archive does not list).
 fn unpack(draft: &Path, input: impl Read) -> Result<(File, BTreeSet<u64>), EngineError> {
     let step = || EngineError::io("unpack the tar on stdin");
     let folder = File::open(draft).map_err(step())?;

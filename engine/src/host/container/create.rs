@@ -35,7 +35,8 @@ impl Engine {
         self.image_of(config).map(drop)
     }
 
-    /// Validates a configuration without its image, so that typos are reported before a slow pull.
+    /// Runs the configuration checks that do not need the image, so that mistakes can be reported
+    /// before a slow pull.
     pub fn check_but_image(&self, config: &ContainerConfig) -> Result<(), EngineError> {
         check(config)?;
         if let Mode::Networks(names) = Mode::parse(&config.networks)?
@@ -67,8 +68,8 @@ impl Engine {
         Ok(Created { id, name, warnings })
     }
 
-    /// Returns the configuration with network ids replaced by names, so that they can be compared
-    /// later.
+    /// Returns a copy of the configuration in which every network is given by name instead of by
+    /// id. Commands such as `network disconnect` search the configuration by network name.
     fn with_networks_named(&self, config: &ContainerConfig) -> Result<ContainerConfig, EngineError> {
         let mut config = config.clone();
         let Mode::Networks(names) = Mode::parse(&config.networks)? else { return Ok(config) };
@@ -99,22 +100,23 @@ impl Engine {
         let swept =
             || EngineError::Invalid("the new container was removed by a concurrent cleanup: try again".to_owned());
         fs::File::create(data.join("lock")).map_err(|_| swept())?;
-        // Hold the lock until the record is written. A name counts as free if its container has
-        // neither a record nor a held lock.
+        // Hold the container's lock until `record.json` is written. Otherwise, other commands would
+        // consider the half-created container abandoned and could take its name.
         let lock = lock_file(data).map_err(|_| swept())?;
         if lock.metadata().map_or(0, |meta| meta.nlink()) == 0 {
             return Err(swept());
         }
         let made = self.record_in(data, id, config, image);
         if made.is_err() {
-            // We hold the lock, so no other command is using the directory.
+            // Remove the half-created container's directory. No other command can be using it,
+            // because we hold its lock.
             super::remove::remove_data(data).ok();
         }
         drop(lock);
         let record = made?;
         if let Ok(container) = self.load(id) {
-            // Allocate SELinux categories now so that `inspect` shows them. On failure, `start`
-            // retries.
+            // Allocate the container's SELinux categories now so that `inspect` can show them.
+            // Ignore errors, because `start` tries the allocation again.
             self.claim_categories(&container).ok();
         }
         self.event(&record, "create", &[]);
@@ -138,7 +140,8 @@ impl Engine {
             defaults: image.defaults,
             ..Record::default()
         };
-        // Reject a container without a command now, before it claims a name.
+        // Fail if neither the image nor the user specifies a command. Check this first, so that no
+        // container name has to be released again.
         record.argv()?;
         record.name = self.claim_name(&config.name, id)?;
         let saved = self
@@ -168,7 +171,8 @@ impl Engine {
                 return Ok(name);
             }
         }
-        // With thousands of containers, generated names run out. Append part of the id.
+        // Every random name that was tried is taken, as can happen with thousands of containers.
+        // Append part of the container id to make the name unique.
         let name = format!("{}_{}", name::generate(random::bytes()), &id[..6]);
         self.names().claim(&name, id)?;
         Ok(name)

@@ -1,5 +1,7 @@
-//! `exec`: starts another process in a running container through the runtime. Only detached
-//! processes involve the monitor.
+//! `exec`: starts an additional process in a running container.
+//!
+//! A foreground `exec` calls the OCI runtime directly. `exec --detach` asks the container's monitor
+//! process to call it.
 
 mod pipes;
 
@@ -56,8 +58,9 @@ impl Engine {
             });
         let code = match ended {
             Ok(code) => Ok(code),
-            // In pipe mode the runtime has already printed its error to our stderr, so return only
-            // the exit code.
+            // In a foreground exec without a terminal, the runtime has already printed its error to
+            // stderr. Return only the exit code in that case, so that the error is not printed
+            // twice.
             Err(error) => match self.explain_exec(&container, &folder, &process, error) {
                 EngineError::Start { code, .. } if !options.tty && !options.detach && has_logged_error(&folder) => {
                     Ok(i32::from(code))
@@ -66,7 +69,8 @@ impl Engine {
             },
         };
         fs::remove_dir_all(&folder).ok();
-        // For a detached process, the monitor emits `exec_die`.
+        // Emit the `exec_die` event only for a foreground process. For a detached process, the
+        // container's monitor emits it.
         if let Ok(code) = &code
             && !options.detach
         {
@@ -133,7 +137,8 @@ impl Engine {
             Ok(ReplyOutcome::Received(Reply::Failed { .. })) => {
                 Err(EngineError::Start { code: 0, message: String::new() })
             }
-            // Do not fall back: the monitor may have started the process, or may still do so.
+            // After a timeout, fail instead of starting the process ourselves. The monitor may
+            // still act on the request, and the process would then run twice.
             Ok(ReplyOutcome::TimedOut) => {
                 Err(container.state_error("cannot start a process: its monitor does not answer"))
             }
@@ -141,7 +146,9 @@ impl Engine {
         }
     }
 
-    /// Starts a process without the monitor. The nearest subreaper adopts it.
+    /// Starts a background process by calling the OCI runtime directly instead of through the
+    /// container's monitor. When the runtime exits, the process is reparented to the nearest
+    /// subreaper.
     fn exec_unwatched(&self, container: &Container, folder: &Path, tty: bool) -> Result<(), EngineError> {
         let mut command = self.exec_command(container, folder)?;
         command.arg("--detach");
@@ -172,8 +179,8 @@ impl Engine {
         Ok(code)
     }
 
-    /// Runs the process on a pty. This process holds the master and becomes a subreaper to collect
-    /// the exit code.
+    /// Runs the exec process on a pty. The calling shoal process makes itself a subreaper, so that
+    /// it becomes the parent of the exec process and can collect its exit code.
     fn exec_tty(
         &self,
         container: &Container,
@@ -206,7 +213,8 @@ impl Engine {
                 step: "exec".into(),
                 message: "the runtime sent no terminal".into(),
             })?;
-        // A helper keeps the pty master open, so the program survives if this command exits.
+        // Start a background process that keeps the pty master open. Otherwise the program in the
+        // container would get SIGHUP when this command exits.
         let (gone, here) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC)
             .map_err(io::Error::from)
             .map_err(EngineError::io("create a pipe"))?;
@@ -225,8 +233,9 @@ impl Engine {
         Ok(kernel::process::wait_child(pid, 0).ok().flatten().map_or(255, |(_, code)| code))
     }
 
-    /// Fills in a start error from the runtime's log. The exit code follows from the logged errno,
-    /// or else from whether the program exists in the rootfs.
+    /// Adds a message and an exit code to the error of an exec that failed to start. The message
+    /// comes from the runtime's log. The exit code is 127 if the program was not found, and 126
+    /// otherwise.
     fn explain_exec(&self, container: &Container, folder: &Path, process: &Process, error: EngineError) -> EngineError {
         let EngineError::Start { .. } = error else { return error };
         let last = last_error(folder);
@@ -250,10 +259,12 @@ impl Engine {
     }
 }
 
-/// Timeout for the monitor to start a process, sized for a busy host.
+/// How long to wait for the container's monitor to start a detached exec process. The value is
+/// generous to allow for a heavily loaded host.
 const EXEC_ANSWER: Duration = Duration::from_secs(30);
 
-/// Name prefix of the per-exec directories.
+/// Name prefix of the temporary directory that each `exec` creates in the container's run
+/// directory.
 const FOLDER: &str = "exec-";
 
 /// Creates and locks a directory for this exec, and removes those left by killed commands.
@@ -263,7 +274,8 @@ fn exec_folder(run: &Path) -> io::Result<(PathBuf, fs::File)> {
             && let Ok(left) = fs::File::open(entry.path())
             && left.try_lock().is_ok()
         {
-            // Ignore errors: another exec may be removing it too, and the next one retries.
+            // Ignore errors, because a concurrent `exec` may be removing the same directory. If it
+            // remains, the next `exec` tries again.
             fs::remove_dir_all(entry.path()).ok();
         }
     }

@@ -10,14 +10,15 @@ use std::io::Read;
 use std::net::IpAddr;
 use std::path::Path;
 
-/// The upstream servers of systemd-resolved, whose loopback listener containers cannot reach.
+/// The file in which systemd-resolved lists its upstream DNS servers. Containers use those servers
+/// because they cannot reach systemd-resolved on the host's loopback address.
 const RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
 
 impl Engine {
     /// Writes `hostname`, `hosts` and `resolv.conf` and returns their mounts.
     ///
-    /// They go into the data directory because a container can grow them without limit, and the run
-    /// directory is in memory shared by all containers.
+    /// The files are stored on disk in the data directory, not in the run directory. A container
+    /// can write to them, and could otherwise fill the tmpfs that all containers share.
     pub(super) fn generated_files(
         &self,
         container: &Container,
@@ -26,10 +27,12 @@ impl Engine {
     ) -> Result<Vec<Mount>, EngineError> {
         let config = &container.record.config;
         let folder = match mode {
-            // Containers that share a network namespace also share these files.
+            // Containers that share a network namespace also share `hostname`, `hosts` and
+            // `resolv.conf`.
             Mode::Container(name) => {
                 let other = self.find(name)?;
-                // Containers started by older versions have the files in their run directory.
+                // Fall back to the run directory, where older shoal versions stored `hosts` and the
+                // other generated files.
                 if other.data.join("hosts").exists() { other.data } else { other.run }
             }
             _ => {
@@ -72,7 +75,8 @@ impl Engine {
         let name = container.record.hostname();
         let hosts = |attachments| self.hosts(container, &mode, attachments, &name);
         let resolver = |attachments| self.resolver(container, &mode, attachments);
-        // Leave a file alone if the container made it oversized or binary.
+        // Skip the update if the container has made the file too large or written invalid UTF-8 to
+        // it (`held` then returns `None`).
         if let Some(text) = held(&container.data.join("hosts")) {
             write(&container.data, "hosts", &edited(&text, &hosts(before)?, &hosts(after)?))?;
         }
@@ -134,8 +138,9 @@ fn held(path: &Path) -> Option<String> {
     (read as u64 <= HELD_BYTES_MAX).then_some(text)
 }
 
-/// Returns the host's `resolv.conf`, or systemd-resolved's upstream list if the host uses only its
-/// loopback listener.
+/// Returns the contents of the host's `resolv.conf`. If its only name server is systemd-resolved at
+/// 127.0.0.53, returns systemd-resolved's list of upstream servers instead, because containers
+/// cannot reach that address.
 fn host_resolver() -> String {
     let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let stub_only = text.lines().filter(|line| line.starts_with("nameserver")).all(|line| line.contains("127.0.0.53"));
@@ -145,7 +150,8 @@ fn host_resolver() -> String {
     text
 }
 
-/// Writes a file in place, because it may be bind-mounted into a running container.
+/// Overwrites a file in place instead of replacing it by a rename. The file may be bind-mounted
+/// into a running container, and the mount would keep showing the old file after a rename.
 fn write(folder: &Path, name: &str, text: &str) -> Result<(), EngineError> {
     let path = folder.join(name);
     let written = fs::write(&path, text).and_then(|()| {

@@ -16,7 +16,8 @@ use std::fs;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
-/// Marker files: chowning the rootfs for a user namespace is in progress, or complete.
+/// Names of the marker files that track the recursive chown of a rootfs to the ids of a user
+/// namespace. `SHIFTING` exists while the chown is in progress, and `SHIFTED` once it is complete.
 const SHIFTING: &str = "shifting";
 const SHIFTED: &str = "shifted";
 
@@ -34,8 +35,7 @@ impl Engine {
         Store::open(&self.roots().data.join("images")).map_err(|error| image_error("open the image store", error))
     }
 
-    /// Returns whether the image of a container is in the store, for the platform that was asked
-    /// for.
+    /// Returns true if the image named in `config` is stored locally for the requested platform.
     pub fn has_image(&self, config: &ContainerConfig) -> Result<bool, EngineError> {
         match self.image_of(config) {
             Ok(_) => Ok(true),
@@ -142,8 +142,8 @@ impl Engine {
         Ok(made)
     }
 
-    /// Returns true if the rootfs was chowned for a user namespace, which copies every file into
-    /// the writable layer.
+    /// Returns true if the rootfs was recursively chowned to the ids of a user namespace. In that
+    /// case overlayfs has copied every file of the image into the writable layer.
     pub(super) fn is_shifted(&self, container: &Container) -> bool {
         container.data.join("rootfs").join(SHIFTED).exists()
     }
@@ -204,7 +204,8 @@ impl Engine {
     }
 }
 
-/// Finds an image by name. A given `platform` must match, even for a single-platform image.
+/// Finds a stored image by name. If `platform` is not empty, fails unless the image is available
+/// for that platform.
 fn find(store: &Store, name: &str, platform: &str) -> Result<ImageRecord, StoreError> {
     match platform.parse::<Platform>() {
         Ok(platform) if !name.starts_with("sha256:") => {
@@ -224,8 +225,8 @@ fn find(store: &Store, name: &str, platform: &str) -> Result<ImageRecord, StoreE
 
 /// Finds the image that a container was created from.
 ///
-/// Tries its name first, because a lookup by ID reads every manifest in the store. The ID decides
-/// if the name has moved to another image.
+/// Looks the image up by name first, because a lookup by ID reads every manifest in the store.
+/// Falls back to the ID if the name no longer refers to the same image.
 pub(super) fn image_of_record(store: &Store, record: &Record) -> Result<ImageRecord, StoreError> {
     match find(store, &record.image, &record.config.platform) {
         Ok(image) if image.id.to_string() == record.image_id => Ok(image),

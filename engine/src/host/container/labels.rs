@@ -15,7 +15,8 @@ use std::path::Path;
 /// The allocator of SELinux category pairs.
 pub(super) const CATEGORIES: Slots = Slots { kind: "categories", count: PAIRS, what: "SELinux category pairs" };
 
-/// Subdirectory of the run directory that records the hints shown since boot.
+/// Subdirectory of the run directory with one marker file for each AppArmor or SELinux setup hint
+/// that was printed. It ensures that each hint appears only once per boot.
 const HINTS: &str = "hints";
 
 impl Engine {
@@ -27,8 +28,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Returns the labels of a container's processes and files. They are empty if SELinux is
-    /// disabled or has no container policy.
+    /// Returns the SELinux labels of a container's processes and files. They are empty if SELinux
+    /// is disabled or has no container policy.
     pub fn labels(&self, container: &Container) -> Result<Labels, EngineError> {
         let Some(contexts) = Contexts::host() else { return Ok(Labels::default()) };
         let config = &container.record.config;
@@ -37,7 +38,8 @@ impl Engine {
         if options.is_empty() && (config.privileged || config.pid == "host" || config.ipc == "host") {
             return Labels::separate_from_none(contexts).map_err(refuse);
         }
-        // A container that shares another's IPC or PID namespace needs that container's label.
+        // When joining the IPC or PID namespace of another container, reuse that container's
+        // SELinux labels. SELinux would otherwise deny access to its processes and IPC objects.
         let others = [&config.ipc, &config.pid].into_iter().find_map(|text| text.strip_prefix("container:"));
         let joined = others.map(|name| self.find(name)).transpose()?.and_then(|other| running(&other));
         match joined {
@@ -47,23 +49,26 @@ impl Engine {
         .map_err(refuse)
     }
 
-    /// Labels the generated files, such as `/etc/hosts`, that are mounted into the container.
+    /// Sets the SELinux label of the generated files, such as `/etc/hosts`, that are mounted into
+    /// the container.
     pub(super) fn label_own(&self, labels: &Labels, mounts: &[SpecMount]) -> Result<(), EngineError> {
         let Some(shared) = labels.shared() else { return Ok(()) };
-        // Use the shared label, because containers that share a network namespace share these
-        // files.
+        // Use the SELinux label that all containers can access, because any container that joins
+        // this one's network namespace mounts the same files.
         mounts.iter().filter_map(|mount| mount.source.as_deref()).try_for_each(|path| give(Path::new(path), &shared))
     }
 
-    /// Relabels a mount's source: shared with `z`, private with `Z`. Volumes in the data directory
-    /// are shared by default.
+    /// Sets the SELinux label of a mount's source. The `z` option makes it accessible to all
+    /// containers, and `Z` only to this one. Volumes stored in shoal's data directory default to
+    /// `z`.
     pub(super) fn label_mount(&self, labels: &Labels, mount: &Mount, source: &Path) -> Result<(), EngineError> {
         let Some(shared) = labels.shared() else { return Ok(()) };
         let wanted = match relabelled(mount) {
             Some('Z') => labels.files.clone().unwrap_or_default(),
             Some(_) => shared,
             None if mount.kind == MountKind::Volume && source.starts_with(&self.roots.data) => {
-                // Keep an existing container label, which may be private to another container.
+                // If the volume already has an SELinux label for containers, keep it. Another
+                // container may have made the volume private with `Z`.
                 if label::of(source).is_some_and(|label| selinux::same_type(&label, &shared)) {
                     return Ok(());
                 }
@@ -84,7 +89,9 @@ impl Engine {
         let hints = [("apparmor", apparmor::for_containers().hint()), ("label", crate::host::selinux::hint())];
         for (name, hint) in hints.into_iter().filter_map(|(name, hint)| Some((name, hint?))) {
             let folder = self.roots.run.join(HINTS);
-            // Skip the hint if it cannot be recorded, or it would repeat for every container.
+            // Show the hint only if its marker file was newly created. If the marker cannot be
+            // written, stay silent, because the hint would otherwise appear at every container
+            // start.
             let first = || fs::create_dir_all(&folder).and_then(|()| fs::File::create_new(folder.join(name))).is_ok();
             if !asked(name) && first() {
                 warnings.push(hint.to_owned());
@@ -93,7 +100,8 @@ impl Engine {
     }
 }
 
-/// Rejects `z` and `Z` if the source is a system or home directory of the host.
+/// Rejects the SELinux relabelling options `z` and `Z` if the mount's source is a system or home
+/// directory of the host.
 pub(super) fn may_be_relabelled(mount: &Mount, source: &Path) -> Result<(), EngineError> {
     let letter = relabelled(mount).filter(|_| Contexts::host().is_some());
     let Some(letter) = letter else { return Ok(()) };
@@ -124,7 +132,7 @@ fn options(config: &ContainerConfig) -> Vec<&str> {
     config.security_opt.iter().filter_map(|text| text.strip_prefix("label")?.strip_prefix(['=', ':'])).collect()
 }
 
-/// Reads a running container's labels from its `config.json`.
+/// Reads a running container's SELinux labels from its `config.json`.
 fn running(container: &Container) -> Option<Labels> {
     let spec: Spec = crate::host::file::load(&container.run.join("config.json")).ok()?;
     Some(Labels { process: spec.process?.selinux_label, files: spec.linux?.mount_label })

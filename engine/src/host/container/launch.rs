@@ -56,8 +56,9 @@ impl Engine {
         self.launch(locked, None).map(|launch| launch.warnings)
     }
 
-    /// Locks a container for starting. If it is running without a monitor, stops it first. Returns
-    /// `None` if its restart policy then restarted it.
+    /// Locks a container so that the caller can start it. A container that is still running after
+    /// its monitor process died is stopped first. Returns `None` if the restart policy has then
+    /// already started the container again.
     fn lock_monitored(&self, name: &str) -> Result<Option<Locked>, EngineError> {
         let locked = self.lock(name)?;
         let alone = locked.container.abandoned && locked.container.state.status.is_active();
@@ -103,10 +104,12 @@ impl Engine {
             }
             Err(error) => {
                 self.settle(&locked.container);
-                // Report the original error. If releasing fails, the next command retries it.
+                // Ignore a cleanup failure, so that the user sees why the start failed. A later
+                // command retries the cleanup.
                 self.release_resources(&locked.container).ok();
-                // A container that has run before stays `exited` rather than `created`, so its
-                // restart policy still applies at boot.
+                // Record the failed start. If the container has run before, set its status to
+                // `exited` and not `created`, because restart policies are not applied to `created`
+                // containers at boot.
                 let former = if former.started == 0 { State::created() } else { former };
                 let status = if former.started == 0 { Status::Created } else { Status::Exited };
                 let exit_code = match &error {
@@ -148,8 +151,9 @@ impl Engine {
         mounts.extend(self.mounts(container, &rootfs, &labels)?);
         mounts.extend(self.secret_mounts(container)?);
         if self.mapped_from(container) > 0 {
-            // Id-map secrets and the engine's own mounts so that root owns them inside the
-            // container too. The user's bind mounts are not mapped.
+            // The container has a user namespace. Use id-mapped mounts for secrets and for files in
+            // shoal's own directories, so that files owned by the host's root appear owned by the
+            // container's root. The user's bind mounts are left unmapped.
             let (uids, gids) = self.id_mappings(container)?;
             let roots = [&self.roots.data, &self.roots.run];
             let own = |source: &String| roots.iter().any(|root| std::path::Path::new(source).starts_with(root));
@@ -245,7 +249,8 @@ impl Engine {
         let groups = others.then(|| super::prepare::ids_known("gid_map"));
         netns::pin(&file, groups).map_err(EngineError::io("create a network namespace"))?;
         let by_process = usernet::wanted(&config.networks)?;
-        // Attaching to a network brings the loopback interface up as well.
+        // Bring up the loopback interface here only if `networks.attach` will not be called below,
+        // because that call does it too.
         if names.is_empty() || by_process.is_some() {
             loopback(&file)?;
         }
@@ -259,8 +264,9 @@ impl Engine {
         let mut attachments: Vec<Attachment> = Vec::new();
         for (at, network) in found.iter().enumerate() {
             let first = at == 0;
-            // If every network is internal, give the ports to the first, so that it warns that `-p`
-            // has no effect.
+            // The first non-internal network gets the default route and the published ports. If all
+            // networks are internal, use the first network anyway, so that `attach` warns the user
+            // that `-p` has no effect.
             let leads_out = outward.unwrap_or(0) == at;
             let own = match config.endpoints.get(&network.name) {
                 Some(own) => own.clone(),
@@ -293,7 +299,8 @@ impl Engine {
         Ok(Some(file.to_string_lossy().into_owned()))
     }
 
-    /// Connects the default rootless network, which uses a helper process instead of a bridge.
+    /// Connects the container to the default rootless network. That network is provided by a pasta
+    /// or slirp4netns process instead of a bridge.
     fn connect_by_process(
         &self,
         container: &Container,
@@ -307,7 +314,8 @@ impl Engine {
         let connected = usernet::start(wanted, &container.run, netns, &ports)?;
         let mut attachment = attachment(container.id(), connected, ports);
         if !config.dns.is_empty() {
-            // The container queries its `--dns` servers directly.
+            // With `--dns`, the container queries the given servers directly, so remove the DNS
+            // forwarder of pasta or slirp4netns from its name servers.
             attachment.nameservers.clear();
         }
         self.save_attachments(container, &[attachment])
@@ -394,8 +402,8 @@ impl Engine {
         Ok(plan)
     }
 
-    /// Returns the containers whose PID or IPC namespace is shared, so that the monitor can rejoin
-    /// them on restart.
+    /// Returns the containers named in `--pid container:NAME` and `--ipc container:NAME`. The
+    /// monitor process needs them to join their namespaces again when it restarts this container.
     fn joins(&self, config: &ContainerConfig) -> Result<Vec<Join>, EngineError> {
         let of = |(kind, text): (&str, &str)| {
             let other = text.strip_prefix("container:").map(|name| self.find(name));
@@ -422,8 +430,9 @@ impl Engine {
         }
         ask(&Request::Start)?;
         let program = self.monitor()?;
-        // The monitor inherits this lock, so the container counts as monitored from here on, even
-        // if this command is killed.
+        // Take the lock that signals a live monitor before spawning the monitor, and let the
+        // monitor inherit it. Other commands then see the container as monitored without a gap,
+        // even if this command is killed.
         let lock = lock::take(&container.run)
             .map_err(EngineError::io("take the monitor's lock"))?
             .ok_or_else(|| container.state_error("has a monitor already"))?;
@@ -442,11 +451,12 @@ impl Engine {
         }
         let answer = start_reply(&mut client).map_err(EngineError::io("read the monitor's reply"))?;
         match answer {
-            // A monitor that takes over a pending restart replies `Exited` and starts the container
-            // later.
+            // `Exited { last: false }` also counts as success. It means that the container is
+            // waiting for a restart, and the new monitor will start it after the restart delay.
             Some(Reply::Started { .. } | Reply::Exited { last: false, .. }) => Ok(client),
             Some(Reply::Failed { code, message }) => {
-                // Our caller releases the resources, so the monitor can skip its cleanup.
+                // Tell the monitor to skip its cleanup, because our caller releases the container's
+                // resources.
                 client.send(&Request::Cleaned).ok();
                 let code = if code == 0 { self.start_code(spec) } else { code };
                 Err(EngineError::Start { code, message })
@@ -461,8 +471,8 @@ pub(super) fn console_size((rows, columns): (u16, u16)) -> oci::spec::ConsoleSiz
     oci::spec::ConsoleSize { height: rows, width: columns }
 }
 
-/// Returns the index of the first non-internal network, which gets the default route and the
-/// published ports.
+/// Selects the network that provides a container's default route and published ports: the first one
+/// that is not internal. Returns its index.
 pub(super) fn outward(internal: impl Iterator<Item = bool>) -> Option<usize> {
     internal.into_iter().position(|internal| !internal)
 }

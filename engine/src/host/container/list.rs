@@ -18,8 +18,9 @@ pub struct Listed {
 }
 
 impl Engine {
-    /// Lists containers, newest first. Includes stopped ones if `all` or `last` is set or the
-    /// filter implies it. `last` limits the count.
+    /// Lists the containers that match `filter`, newest first. `last` limits the result to that
+    /// many containers. Stopped containers are included if `all` or `last` is set, or if the filter
+    /// has a `status=` or `exited=` condition.
     pub fn list(&self, all: bool, last: Option<usize>, filter: &Filter) -> Result<Listed, EngineError> {
         let all = all || last.is_some() || filter.wants_stopped();
         let (mut containers, damaged) = self.read(!all)?;

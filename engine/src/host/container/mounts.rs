@@ -23,8 +23,8 @@ use std::path::{Path, PathBuf};
 /// Subdirectory of a container's run directory where volume subpaths are bind-mounted.
 const PINS: &str = "pins";
 
-/// Marker file: the container's volumes were populated from the image. This happens only once, so
-/// deleted files do not come back.
+/// Name of the marker file that records that the image's files were copied into the container's
+/// volumes. Later starts skip the copy, so that files deleted from a volume do not reappear.
 const FILLED: &str = "filled";
 
 impl Engine {
@@ -108,8 +108,9 @@ impl Engine {
         Volumes::new(self.roots())
     }
 
-    /// Returns a volume's directory. Mounts it if its options require that, and populates it from
-    /// the image if it is empty.
+    /// Prepares a volume for a container and returns its host path. The volume is mounted first if
+    /// its driver options require it. At the container's first start, an empty volume is filled
+    /// with the image's files.
     fn volume(&self, container: &Container, rootfs: &Path, mount: &Mount) -> Result<String, EngineError> {
         let volumes = self.volumes();
         // Recreate the volume if it was force-removed, and register this container as its user
@@ -192,10 +193,11 @@ fn make_shared(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// Rejects a bind mount with a missing source unless `create_source` is set, so that a typo does
-/// not yield an empty directory.
+/// Fails if the source of a bind mount does not exist, unless `create_source` allows shoal to
+/// create it as a directory. This keeps a mistyped path from being mounted as an empty directory.
 ///
-/// Socket paths are never created: a directory there would keep the server from starting.
+/// A missing source that is named like a socket is always an error, because a directory at that
+/// path would prevent the socket's server from binding it.
 pub(super) fn has_source(mount: &Mount) -> Result<(), EngineError> {
     let is_made = mount.create_source && !is_socket(&mount.source);
     if mount.kind == MountKind::Bind && !is_made && !Path::new(&mount.source).exists() {
@@ -204,9 +206,9 @@ pub(super) fn has_source(mount: &Mount) -> Result<(), EngineError> {
     Ok(())
 }
 
-/// Bind-mounts an open volume subdirectory under `run` and returns the mount point. Using its
-/// original path would be unsafe, because any container with the volume can replace it with a
-/// symlink.
+/// Bind-mounts `part`, an open subdirectory of a volume, under the container's run directory and
+/// returns the mount point. The runtime is given this mount point instead of the subdirectory's
+/// path, because another container that uses the volume could swap the subdirectory for a symlink.
 fn pin(run: &Path, part: &OwnedFd) -> io::Result<PathBuf> {
     let pins = run.join(PINS);
     fs::create_dir_all(&pins)?;

@@ -1,7 +1,8 @@
 //! The on-disk registry of container names.
 //!
 //! Each name is a file `data/names/NAME` that contains a container id and is created atomically. A
-//! name is stale and can be reused if its container has neither a record nor a held lock.
+//! name is stale, and can be reused, if that container has no `record.json` and is not locked by a
+//! command that is still creating it.
 
 use crate::error::FileError;
 use crate::host::record::lives;
@@ -10,7 +11,8 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// Lock file held while a stale name is replaced.
+/// Lock file that is held while the name of a container that no longer exists is removed or given
+/// to a new container.
 const TAKEOVER: &str = "#takeover.lock";
 
 /// The registry of container names in one data directory.
@@ -39,7 +41,8 @@ impl Names {
     pub(crate) fn claim(&self, name: &str, id: &str) -> Result<Claim, FileError> {
         fs::create_dir_all(&self.folder).map_err(FileError::io("create", &self.folder))?;
         let path = self.folder.join(name);
-        // Write a temporary file and hard-link it, so that the name never appears without its id.
+        // Write the container id to a temporary file and hard-link that into place, so that other
+        // commands never see an empty name file.
         let temporary = self.folder.join(format!("#{id}"));
         fs::File::create(&temporary)
             .and_then(|mut file| file.write_all(id.as_bytes()))
@@ -56,8 +59,8 @@ impl Names {
         if !is_taken(&first) {
             return first.map(|()| Claim::Ours);
         }
-        // Without the lock, two commands replacing one stale name could delete each other's new
-        // file.
+        // The name file exists, but its container may be gone. Take a lock before replacing the
+        // file, because two commands doing so at once could delete each other's new file.
         let lock = fs::File::create(self.folder.join(TAKEOVER))?;
         let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
         loop {
@@ -102,7 +105,8 @@ impl Names {
         }
         let path = self.folder.join(name);
         let remove = || -> io::Result<()> {
-            // The lock prevents a new claim between the second check and the removal.
+            // Check again under the lock, so that a name that a new container has just claimed is
+            // not removed.
             let lock = fs::File::create(self.folder.join(TAKEOVER))?;
             let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
             match is_dead().map_err(io::Error::other)? {

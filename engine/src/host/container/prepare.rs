@@ -19,7 +19,8 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
-/// The path at which `--init` mounts `shoal-monitor` in the container. docker uses the same path.
+/// The path of the init program inside a container started with `--init`, the same as in docker.
+/// The `shoal-monitor` binary is mounted there and acts as the init.
 const INIT: &str = "/sbin/docker-init";
 
 /// Number of ids in one `--userns auto` range.
@@ -123,8 +124,8 @@ impl Engine {
             cgroup: match config.cgroupns.as_str() {
                 "host" => Namespace::Host,
                 "private" => Namespace::Private,
-                // Privileged containers default to the host's cgroup namespace, which is docker's
-                // default on cgroup v1.
+                // Without `--cgroupns`, a privileged container uses the host's cgroup namespace.
+                // docker does the same on cgroup v1 hosts.
                 "" if config.privileged => Namespace::Host,
                 "" => Namespace::Private,
                 other => return Err(EngineError::Invalid(format!("--cgroupns {other:?}: use private or host"))),
@@ -146,13 +147,15 @@ impl Engine {
         };
         let mut spec = conversion::spec(config, &resolved)?;
         if config.privileged || config.cap_add.iter().any(|name| name.eq_ignore_ascii_case("all")) {
-            // Limit "all" to our own bounding set; the runtime rejects capabilities that it cannot
-            // grant.
+            // All capabilities were requested. Keep only those in this process's bounding set,
+            // because the runtime fails if asked for a capability that it cannot grant.
             let capabilities = spec.process.as_mut().and_then(|process| process.capabilities.as_mut());
             capabilities.into_iter().for_each(within_bound);
         }
         if let Some(linux) = spec.linux.as_mut().filter(|_| own_users) {
-            // The default sysctls were already set when the network namespace was created.
+            // Remove the default network sysctls from the spec unless the user gave them
+            // explicitly. For a container in a user namespace, shoal has already set them while
+            // creating the network namespace.
             let given = |name: &String| config.sysctls.contains_key(name);
             linux.sysctl.retain(|name, _| given(name) || !crate::host::netns::DEFAULTS.contains(&name.as_str()));
         }
@@ -271,8 +274,8 @@ impl Engine {
         })
     }
 
-    /// Chooses the exit code for a failed start when the runtime gave no errno, by looking up the
-    /// program in the rootfs.
+    /// Chooses the exit code for a failed start when the runtime reported no errno: 127 if the
+    /// program is missing from the rootfs, 126 if it is not executable, and 125 otherwise.
     pub(super) fn start_code(&self, spec: &Spec) -> u8 {
         let (Some(process), Some(root)) = (&spec.process, &spec.root) else { return 125 };
         let Ok(rootfs) = Rootfs::open(Path::new(&root.path)) else { return 125 };
@@ -300,8 +303,9 @@ impl Engine {
                 let Some(user) = crate::host::roots::rootless() else {
                     return Err(EngineError::Invalid("--userns keep-id is for users other than root".to_owned()));
                 };
-                // In the parent (rootless) namespace, the user has id 0 and the subordinate ids
-                // start at 1.
+                // Map the user's own id to the same number inside the container, and fill the other
+                // container ids with subordinate ids. The mapping is relative to shoal's rootless
+                // user namespace, in which the user is id 0 and the subordinate ids start at 1.
                 let keep = |id: u32, known: u32| {
                     let below = id.min(known - 1);
                     let above = known - 1 - below;
@@ -340,8 +344,8 @@ impl Engine {
         USER_IDS.of(container).map_or(0, |slot| IDS_FIRST + slot * IDS)
     }
 
-    /// Returns the host id to which id-mapped mounts map owner 0, or 0 if the container uses no
-    /// such mounts.
+    /// Returns the host id of the container's root user if the container uses id-mapped mounts, and
+    /// 0 otherwise.
     pub(super) fn mapped_from(&self, container: &Container) -> u32 {
         if crate::host::roots::rootless().is_some() || self.is_shifted(container) {
             0
@@ -351,8 +355,9 @@ impl Engine {
     }
 }
 
-/// Returns the default `oom_score_adj`, which keeps the container from inheriting its monitor's OOM
-/// protection. Rootless monitors have no protection, so this is `None` for them.
+/// Returns the default `oom_score_adj` for a container. The monitor process lowers its own score to
+/// avoid the OOM killer, and the container must not inherit that score. Returns `None` in rootless
+/// mode, where the monitor cannot lower its score.
 fn default_oom_score() -> Option<i32> {
     crate::host::roots::rootless().map_or_else(process::default_oom_score, |_| None)
 }

@@ -110,7 +110,8 @@ impl Engine {
             attachments.iter().filter(has_names).try_for_each(|attachment| networks.rename(attachment, new))?;
         }
         if let Ok(mut client) = Client::connect(&locked.container.run) {
-            // Best effort: the monitor uses the name only in logs and events.
+            // Send the new name to the container's monitor process. Ignore errors, because the
+            // monitor uses the name only in logs and events.
             client.send(&Request::Rename { name: new.to_owned() }).ok();
             client.reply_within(super::stop::ANSWER).ok();
         }
@@ -204,14 +205,14 @@ impl Engine {
     }
 }
 
-/// Mount points created in every container. `diff` hides them, as docker does by keeping them in a
-/// separate layer.
+/// Mount points that are created in every container. `diff` does not report them as changes, to
+/// match `docker diff`.
 const MOUNTED: [&str; 6] = ["/dev", "/proc", "/sys", "/etc/hostname", "/etc/hosts", "/etc/resolv.conf"];
 
-/// Collects changes from an overlayfs upper directory. A 0/0 device is a deletion, a path that
-/// exists in the image is a change, and anything else is an addition.
+/// Collects the changes in an overlayfs upper directory. A whiteout (character device 0:0) counts
+/// as deleted, a path that also exists in the image as changed, and any other path as added.
 ///
-/// Returns true if a [`MOUNTED`] path was skipped.
+/// Returns true if one of the standard mount points in [`MOUNTED`] was left out of the result.
 fn walk_upper(
     upper: &std::path::Path,
     lower: &[std::path::PathBuf],
@@ -243,8 +244,8 @@ fn walk_upper(
         let place = out.len();
         out.push(Change { path: inside.to_string_lossy().into_owned(), kind });
         if meta.is_dir() && walk_upper(&path, lower, &inside, out)? && out.len() == place + 1 {
-            // This directory contains only skipped mount points. Hide it too, unless its mode or
-            // owner changed.
+            // The only changes in this directory are mount points that `diff` hides, such as
+            // `/etc/hosts`. Hide the directory too, unless its own mode or owner changed.
             let same = |known: std::fs::Metadata| {
                 (known.mode(), known.uid(), known.gid()) == (meta.mode(), meta.uid(), meta.gid())
             };

@@ -42,18 +42,19 @@ impl Engine {
         if unsaved() {
             container.state.save(&container.data, &container.run, Durable::Yes).ok();
         }
-        // If the disk is still full, keep the run directory: it has the only current copy of the
-        // state.
+        // When the data disk is full, the container's state is saved in the run directory instead.
+        // Do not remove that directory while it holds the only up-to-date copy.
         if first.is_ok() && !unsaved() {
-            // Remove the run directory last. While it exists, the next call checks for crash
-            // leftovers.
+            // Remove the run directory last, because its presence tells a later call that this
+            // cleanup did not finish.
             first =
                 remove_folder(&container.run).map_err(EngineError::io(format!("remove {}", container.run.display())));
         }
         first
     }
 
-    /// Detaches the container from all networks. Attachments that fail stay recorded for a retry.
+    /// Detaches the container from all its networks. If a detach fails, that network stays listed
+    /// in `network.json` so that a later cleanup can retry it.
     fn disconnect_all(&self, container: &Container, keep: &mut dyn FnMut(Result<(), EngineError>)) {
         if crate::host::roots::rootless().is_some() {
             usernet::stop(&container.run);
@@ -61,7 +62,8 @@ impl Engine {
         let networks = self.networks();
         let record = container.data.join("network.json");
         let mut attachments = self.attachments(container);
-        // A rootless attachment disappears with its helper process.
+        // Skip the default rootless network. It needs no detaching, because its pasta or
+        // slirp4netns process was stopped above.
         attachments.retain(|attachment| !crate::network::usernet::is_one(attachment));
         let mut left = Vec::new();
         for attachment in &attachments {
@@ -75,8 +77,9 @@ impl Engine {
                 left.push(attachment.clone());
             }
         }
-        // A crash between attaching and recording can leak resources. Finding them requires
-        // scanning all leases, so do that only if the record looks incomplete.
+        // If a command crashed after attaching a network but before saving `network.json`, the
+        // container may own addresses that the file does not list. Finding them takes a scan of all
+        // address leases, so scan only if the file appears to be incomplete.
         let connecting = container.data.join(super::connect::CONNECTING);
         let own = &container.record.config.networks;
         let wanted = match (Mode::parse(own), usernet::wanted(own)) {
@@ -112,11 +115,11 @@ impl Engine {
         Err(EngineError::runtime(format!("delete {id}"), &output.stderr))
     }
 
-    /// Cleans up after a container has exited. The monitor execs this command if no client does the
-    /// cleanup.
+    /// Releases the resources of an exited container (`shoal container cleanup`). The container's
+    /// monitor process runs this command unless another command, such as `stop`, does the cleanup.
     ///
-    /// A container that was restarted meanwhile is left alone. If its monitor was killed, the
-    /// container is stopped and its restart policy is applied.
+    /// Does nothing if the container has been started again. If the monitor was killed, stops the
+    /// container and applies its restart policy.
     pub fn cleanup(&self, name: &str) -> Result<(), EngineError> {
         let mut locked = match self.lock(name) {
             Err(EngineError::NoSuchContainer { .. }) => return Ok(()),
@@ -144,12 +147,14 @@ impl Engine {
         if force {
             match self.find(name) {
                 Err(EngineError::File(damage)) if !damage.is_missing() => return self.remove_damaged(name),
-                // Kill before locking: the lock holder may be waiting for the container to stop.
+                // Kill the container before taking its lock, because another command may hold the
+                // lock until the container has stopped.
                 Ok(container) if container.monitored && container.state.status.is_active() => {
                     killing = self.kill_at_once(&container);
                 }
-                // Kill before locking: a cleanup may hold the lock while it waits for the container
-                // to stop.
+                // The container's monitor is dead, so send SIGKILL directly. Do it before taking
+                // the container's lock, because a concurrent cleanup may hold the lock until the
+                // container has stopped.
                 Ok(container) if container.abandoned => {
                     container.state.process.signal(libc::SIGKILL).ok();
                 }
@@ -236,7 +241,8 @@ impl Engine {
         let mount = Path::new("/sys/fs/cgroup");
         let hierarchies = fs::read_dir(mount).into_iter().flatten().flatten().map(|entry| entry.path());
         for hierarchy in hierarchies.chain([mount.to_owned()]) {
-            // The top-level `shoal` cgroup stays, like Docker's `docker`: all roots share it.
+            // Remove only the cgroup of this data root. Keep the top-level `shoal` cgroup, because
+            // shoal instances with another `--root` use it too.
             fs::remove_dir(hierarchy.join(own)).ok();
         }
     }
@@ -250,7 +256,8 @@ impl Engine {
             if data.join("record.json").exists() {
                 continue;
             }
-            // A running `create` or `rm` holds the lock. Create the lock file if it is missing.
+            // Skip the directory if it is locked, because a `create` or `rm` is then still working
+            // on it. The lock file may not exist, so create it if needed.
             let file = fs::OpenOptions::new().write(true).create(true).truncate(false).open(data.join("lock"));
             let Ok(file) = file else { continue };
             let Ok(_lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else { continue };
@@ -264,7 +271,8 @@ impl Engine {
         self.volumes().sweep()?;
         self.networks().forget_resolvers()?;
         if self.ids()?.is_empty() {
-            // The `rm` of the last container may have been killed before this step.
+            // Normally the `rm` of the last container removes the parent cgroups. Do it here too,
+            // in case that command was killed.
             self.remove_cgroup_parents();
         }
         Ok(swept)
@@ -277,8 +285,8 @@ const REMOVALS_MAX: usize = 64;
 
 /// Removes a container's data directory, ignoring missing files.
 ///
-/// The record and then the lock file are deleted last. An interrupted removal can therefore be
-/// repeated, and a command waiting for the lock finds the container gone.
+/// `record.json` and the lock file are deleted last, in that order. If the removal is interrupted
+/// earlier, the container is still listed and `rm` can be run again.
 pub(super) fn remove_data(data: &Path) -> Result<(), EngineError> {
     let entries = match fs::read_dir(data) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

@@ -1,8 +1,9 @@
-//! Allocates numbers that must be unique per container: user id ranges and SELinux category pairs.
+//! Assigns each container a unique index from a fixed-size pool. One pool selects the container's
+//! user id range, and another its SELinux category pair.
 //!
-//! A container keeps its number until it is removed. It claims a number by creating
-//! `data/KIND/NUMBER` with `O_EXCL` and writing its id there, so no lock is needed. The file `KIND`
-//! in the container's directory stores the number.
+//! An index is claimed by creating the file `data/POOL/INDEX` with `O_EXCL` and writing the
+//! container id into it, so no lock is needed. The index is also saved in the container's own
+//! directory, and stays allocated until the container is removed.
 
 use super::labels::CATEGORIES;
 use super::prepare::USER_IDS;
@@ -11,11 +12,12 @@ use crate::error::EngineError;
 use std::fs;
 use std::io::{self, Write};
 
-/// A pool of numbers, each of which can be allocated to one container.
+/// A pool of indexes that identify user id ranges or SELinux category pairs. Each index is
+/// allocated to at most one container.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Slots {
-    /// The name of the pool's directory under `data`, and of the file in each container's
-    /// directory.
+    /// The pool's name on disk. Allocations are files in `data/<kind>/`, and each container stores
+    /// its own index in a file named `<kind>`.
     pub(super) kind: &'static str,
     /// The size of the pool.
     pub(super) count: u32,
@@ -24,14 +26,16 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    /// Returns the container's number, or `None` if it is missing or unreadable.
+    /// Returns the index allocated to the container from this pool, or `None` if it has none or the
+    /// index cannot be read.
     pub(super) fn of(&self, container: &Container) -> Option<u32> {
         fs::read_to_string(container.data.join(self.kind)).ok()?.trim().parse().ok().filter(|slot| *slot < self.count)
     }
 }
 
 impl Engine {
-    /// Returns the container's number, allocating one if needed.
+    /// Returns the index allocated to the container from the pool `slots`. Allocates a free index
+    /// if the container has none yet.
     pub(super) fn claim(&self, slots: Slots, container: &Container) -> Result<u32, EngineError> {
         if let Some(slot) = slots.of(container) {
             return Ok(slot);
@@ -45,7 +49,8 @@ impl Engine {
             let path = folder.join(slot.to_string());
             match fs::OpenOptions::new().write(true).create_new(true).open(&path) {
                 Ok(mut file) => file.write_all(container.id().as_bytes()).map_err(step())?,
-                // A killed command may already have claimed this number for the same container.
+                // This index is taken. Try the next one, unless an earlier, interrupted command
+                // claimed it for this same container.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                     if fs::read_to_string(&path).ok().as_deref() != Some(container.id()) {
                         continue;
@@ -62,11 +67,12 @@ impl Engine {
         )))
     }
 
-    /// Frees the numbers allocated to a removed container.
+    /// Frees the user id range and the SELinux category pair of a container that is being removed.
     pub(super) fn release_slots(&self, container: &Container) {
         for slots in [USER_IDS, CATEGORIES] {
             if let Some(slot) = slots.of(container) {
-                // Ignore errors: a leaked claim wastes only one number out of thousands.
+                // Ignore a failed removal. At worst, one of the pool's thousands of indexes stays
+                // allocated.
                 fs::remove_file(self.roots.data.join(slots.kind).join(slot.to_string())).ok();
             }
         }
@@ -102,7 +108,8 @@ mod tests {
         assert_ne!(slots[0], slots[1]);
         assert_eq!(engine.claim(few, &first).expect("it has one"), slots[0]);
         assert!(engine.claim(few, &third).is_err());
-        // Simulate a command that was killed before it recorded the number.
+        // Simulate a command that was killed after claiming an index but before saving it in the
+        // container's directory.
         fs::remove_file(first.data.join(few.kind)).expect("it was there");
         assert_eq!(engine.claim(few, &first).expect("the claim is recovered"), slots[0]);
         engine.release_slots(&first);

@@ -16,15 +16,16 @@ use std::time::{Duration, Instant};
 
 /// Timeout for a monitor to release its lock after reporting the container's exit.
 const SETTLE: Duration = Duration::from_secs(5);
-/// Timeout for a monitor to exit after the cleanup is confirmed.
+/// How long to wait for a monitor process to exit after telling it that its container has been
+/// cleaned up.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a new monitor to start listening on its socket.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for a monitor's reply, on top of any grace period. `stop` kills a monitor that exceeds
-/// it.
+/// How long to wait for a reply from a container's monitor process. `stop` waits this long in
+/// addition to the stop timeout, then considers the monitor hung and kills it.
 pub(super) const ANSWER: Duration = Duration::from_secs(10);
-/// A monitor that stays suspended (by SIGSTOP or a tracer) this long is killed, since it cannot
-/// stop its container.
+/// How long `stop` waits for a monitor process that is suspended by SIGSTOP or a debugger. After
+/// that, it kills the monitor and stops the container directly.
 const STOPPED: Duration = Duration::from_secs(2);
 /// Interval between checks on a monitor that has not replied.
 const ANSWER_POLL: Duration = Duration::from_millis(200);
@@ -40,7 +41,8 @@ impl Engine {
         let timeout = timeout_ms(&container, timeout_s)?;
         let mut answered = None;
         if container.monitored && container.state.status.is_active() {
-            // Wait without the lock, so that another command can request a shorter timeout.
+            // Do not hold the container's lock while waiting for it to stop, so that a second
+            // `stop` with a shorter timeout is not blocked.
             let heard = self.asked(&container, signal, timeout)?;
             if heard.is_some() {
                 self.settle(&container);
@@ -53,18 +55,19 @@ impl Engine {
             other => other?,
         };
         if locked.container.abandoned && !locked.is_active() {
-            // The container exited without a monitor. Record the manual stop so that `boot` does
-            // not start it.
+            // The container has already exited and its monitor is dead. Still record that the user
+            // stopped it, so that the `unless-stopped` policy does not start it at the next boot.
             locked.container.state.stopped_by_hand = true;
             locked.save_state()?;
         }
         let promise = match (locked.is_active(), answered) {
-            // The container was not running; only release leftovers.
+            // The container was already stopped. Just release any resources left from its last run.
             (false, None) => return self.release_resources(&locked.container),
             (false, Some(promise)) => promise,
             // The container stopped, and another command has already restarted it.
             (true, Some(Some(_))) => return Ok(()),
-            // The monitor died during the stop, and the container was restarted under a new one.
+            // The monitor process died while stopping the container, and the container has since
+            // been restarted with a new monitor. Stop it again.
             (true, Some(None)) if locked.container.state.monitor != container.state.monitor => {
                 self.stop_locked(&locked.container, signal, timeout)?
             }
@@ -84,10 +87,10 @@ impl Engine {
         Ok(())
     }
 
-    /// Stops a locked container and waits for its final exit.
+    /// Stops a container whose lock the caller holds, and waits until it has exited.
     ///
-    /// Keep the returned guard until all resources are released. If this command is killed before
-    /// that, the monitor cleans up.
+    /// The caller must release the container's resources and only then drop the returned guard. If
+    /// the caller is killed first, the container's monitor process releases them instead.
     pub(super) fn stop_locked(
         &self,
         container: &Container,
@@ -102,8 +105,9 @@ impl Engine {
         Ok(promise)
     }
 
-    /// Asks the monitor to kill the container, without waiting. The caller owns the cleanup while
-    /// it holds the returned guard. Returns `None` if the monitor is unreachable.
+    /// Asks the container's monitor process to send SIGKILL, and returns without waiting for the
+    /// exit. The caller must release the container's resources before dropping the returned guard.
+    /// Returns `None` if the monitor is unreachable.
     pub(super) fn kill_at_once(&self, container: &Container) -> Option<CleanupGuard> {
         let mut client = Client::connect(&container.run).ok()?;
         let stop = Request::Stop { signal: Some(libc::SIGKILL), timeout_ms: Some(0) };
@@ -111,8 +115,8 @@ impl Engine {
         Some(CleanupGuard(client))
     }
 
-    /// Sends a stop request and waits for the final exit. Returns `None` if the monitor is
-    /// unreachable, hung or killed.
+    /// Asks the container's monitor process to stop the container, and waits until the container
+    /// has exited. Returns `None` if the monitor is unreachable, hangs or is killed.
     fn asked(
         &self,
         container: &Container,
@@ -146,8 +150,9 @@ impl Engine {
                     lock::await_free(&container.run, SETTLE);
                     let killed =
                         self.load(container.id()).is_ok_and(|now| !now.monitored && now.state.status.is_active());
-                    // A monitor that exited normally has recorded the exit in the state. A killed
-                    // one has not, and its container may still be running.
+                    // The monitor closed the connection. If the saved state still says that the
+                    // container is running, the monitor was killed. Return `None` in that case, so
+                    // that the caller stops the container directly.
                     return Ok((!killed).then_some(CleanupGuard(client)));
                 }
                 ReplyOutcome::Received(_) => {}
@@ -165,8 +170,8 @@ impl Engine {
         }
     }
 
-    /// Waits briefly for the container to leave the paused state and returns true if it does. The
-    /// monitor may be resuming it concurrently before a kill.
+    /// Waits briefly and returns true if the container is no longer paused. Used after a failed
+    /// `resume`, because the container's monitor may have been resuming it at the same time.
     fn is_thawed(&self, container: &Container) -> bool {
         let deadline = Instant::now() + STOPPED;
         while Instant::now() < deadline {
@@ -189,8 +194,9 @@ impl Engine {
         }
     }
 
-    /// Stops a container whose monitor is dead or hung. Does nothing if the exit is already
-    /// recorded. The real exit code is lost, so 128 + signal is stored.
+    /// Stops a container directly because its monitor process is dead or hung. Does nothing if the
+    /// container is already recorded as exited. Only the monitor could collect the real exit code,
+    /// so 128 plus the number of the last signal sent is recorded instead.
     fn without_monitor(
         &self,
         container: &Container,
@@ -207,7 +213,8 @@ impl Engine {
         } else if !now.state.status.is_active() {
             return Ok(());
         }
-        // With a hung monitor we have already waited, so skip the grace period.
+        // Stop the container gracefully only if its monitor was already dead. If the monitor was
+        // hung, we have already waited for it, so send SIGKILL right away.
         let asked = !now.monitored && timeout_ms != Some(0);
         let exit_code = 128 + self.end_process(&now, asked, signal, timeout_ms)?;
         let mut state = now.state;
@@ -219,8 +226,9 @@ impl Engine {
         Ok(())
     }
 
-    /// Terminates the init process of an unmonitored container and returns the last signal sent.
-    /// With `asked`, tries the stop signal before SIGKILL.
+    /// Terminates the init process of a container that has no monitor, and returns the last signal
+    /// sent. If `asked` is true, the stop is graceful: the stop signal comes first, and SIGKILL
+    /// follows after `timeout_ms`. Otherwise SIGKILL is sent immediately.
     pub(super) fn end_process(
         &self,
         container: &Container,
@@ -298,8 +306,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Restarts a container. The lock is held throughout, so `--rm` and other commands cannot act
-    /// on the stopped container.
+    /// Stops a container and starts it again. Holds the container's lock throughout, so that
+    /// neither the `--rm` cleanup nor another command can remove the container in between.
     pub fn restart(
         &self,
         name: &str,
@@ -345,12 +353,13 @@ impl Engine {
         }
         let speak = || EngineError::io(format!("send a request to the monitor of {}", container.name()));
         let mut client = connect_monitor(container)?;
-        // Older monitors reject this request. With them, the container stays paused if this process
-        // is killed.
+        // Ask the monitor to unpause the container if this process dies. Monitors of older shoal
+        // versions reject the request; continue without this safeguard in that case.
         client.send(&Request::ThawAfterMe).map_err(speak())?;
         client.reply_within(ANSWER).map_err(speak())?;
-        // Pass the connection to the runtime too. If we are killed now, the monitor then resumes
-        // the container only after the runtime has finished pausing it.
+        // The monitor unpauses the container when this connection closes. Let the runtime's `pause`
+        // process inherit the connection, so that the unpause cannot come before the pause if we
+        // are killed now.
         let held = client.stream().try_clone().map_err(speak())?;
         self.runtime_command_with(container, "pause", Stdio::from(OwnedFd::from(held)))?;
         client.send(&Request::Paused { paused: true }).map_err(speak())?;
@@ -378,7 +387,8 @@ impl Engine {
     pub fn unpause(&self, name: &str) -> Result<(), EngineError> {
         let locked = self.lock(name)?;
         match (locked.container.state.status, self.runtime_command(&locked.container, "resume")) {
-            // Ignore the recorded status: on a full disk, the pause may not have been saved.
+            // A successful `resume` is accepted even if the saved status is not `Paused`, because a
+            // full disk may have prevented saving that status.
             (_, Ok(())) => {}
             (Status::Paused, Err(error)) => return Err(error),
             _ => return Err(locked.container.state_error("is not paused")),
@@ -415,7 +425,9 @@ impl Engine {
                 }
             }
         }
-        // If the monitor was killed, wait for the process itself. Its exit code is lost.
+        // The monitor reported no exit, perhaps because it was killed. Wait for the container's
+        // process directly. This cannot provide the exit code, because we are not the parent of
+        // that process.
         if let Some(handle) = container.state.process.open() {
             poll(&mut [PollFd::new(handle.as_fd(), PollFlags::POLLIN)], PollTimeout::NONE).ok();
         }
@@ -443,8 +455,9 @@ impl Engine {
     }
 }
 
-/// A guard held by a command that cleans up in the monitor's place. Dropping it confirms the
-/// cleanup. If the connection closes without confirmation, the monitor cleans up.
+/// A connection to a container's monitor, held while this command releases the container's
+/// resources. Dropping the guard tells the monitor that the cleanup is done. If this process is
+/// killed first, the monitor does the cleanup itself.
 #[derive(Debug)]
 #[must_use]
 pub(super) struct CleanupGuard(pub(super) Client);
@@ -480,8 +493,8 @@ fn await_end(client: &mut Client) {
     }
 }
 
-/// Converts a rejected pause to an error. The monitor has already resumed the container in that
-/// case.
+/// Returns an error if the monitor refused to record that the container is paused. The caller need
+/// not undo the pause, because a monitor that refuses also resumes the container.
 fn refused(container: &Container, word: &ReplyOutcome) -> Result<(), EngineError> {
     match word {
         ReplyOutcome::Received(Reply::Refused { message }) => Err(container.state_error(message.clone())),

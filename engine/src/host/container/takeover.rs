@@ -15,15 +15,16 @@ use crate::host::file::Durable;
 pub(super) const LOST_CODE: i32 = 255;
 
 impl Engine {
-    /// Stops an abandoned container and applies its restart policy. Returns the lock if the
-    /// container stays stopped.
+    /// Stops a container whose monitor process was killed, and applies its restart policy. Returns
+    /// the still-locked container if it stays stopped, or `None` if it is being restarted.
     ///
-    /// If this process is killed midway, the container remains abandoned and the next cleanup
-    /// continues.
+    /// If this function is interrupted, the next `container cleanup` finishes the work.
     pub(super) fn take_over(&self, mut locked: Locked) -> Result<Option<Locked>, EngineError> {
-        // Load the stored state, without the corrections that `Engine::load` applies.
+        // Read the state directly from disk. The copy in `locked` may already have been changed to
+        // `Exited` because the monitor is dead.
         let mut state = State::load(&locked.container.data, &locked.container.run)?;
-        // A `Restarting` container has already exited, and its restart is already counted.
+        // Stop the container and record its exit. Skip this if the status is `Restarting`, because
+        // the old monitor has then already recorded the exit.
         if state.status != Status::Restarting {
             let container = &locked.container;
             self.end_process(container, true, None, crate::container::stop::timeout_ms(container, None)?)?;
@@ -45,7 +46,8 @@ impl Engine {
         }
         let id = locked.container.id().to_owned();
         locked.container.state = state.clone();
-        // The new monitor waits out the restart delay in the background.
+        // Launch a new monitor right away. It waits for the restart delay before it starts the
+        // container.
         match self.launch(locked, None) {
             Ok(_) => Ok(None),
             Err(error) => {
@@ -55,10 +57,11 @@ impl Engine {
         }
     }
 
-    /// Marks the container as restarting after a failed start, if its policy allows, so that a
-    /// later cleanup retries.
+    /// After a failed restart, sets the status back to `Restarting` if the restart policy allows
+    /// another attempt. A later `container cleanup` then tries again.
     ///
-    /// The failure may be temporary: a container whose network it joins may itself be recovering.
+    /// A retry can succeed because some failures are temporary. For example, the container named in
+    /// `--network container:NAME` may not be running again yet.
     fn try_again(&self, id: &str, mut state: State) -> Result<(), EngineError> {
         let mut locked = self.lock(id)?;
         let container = &locked.container;

@@ -10,8 +10,8 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 
-/// Maximum wait when the daemon's queue fills up. A healthy daemon drains it much faster, and a
-/// delay this short goes unnoticed.
+/// How long a send waits when the logging daemon's socket queue is full, before the line is
+/// dropped. This is ample for a healthy daemon, and too short to stall the container noticeably.
 const BUSY_MS: u8 = 100;
 
 /// The address of the logging daemon.
@@ -65,7 +65,8 @@ impl Socket {
 pub(super) struct Sender {
     target: Target,
     socket: Socket,
-    /// True if the last send timed out. Further sends do not wait until one succeeds.
+    /// True if the last send timed out on a full queue. While this is set, lines that do not fit in
+    /// the queue are dropped without waiting.
     stuck: bool,
     lost: u64,
 }
@@ -76,8 +77,9 @@ impl Sender {
         Ok(Self { socket: Socket::connect(&target)?, target, stuck: false, lost: 0 })
     }
 
-    /// Sends one line, or returns an error if it was dropped. `told` builds the datagram that
-    /// reports the number of earlier drops.
+    /// Sends one log line, or returns an error if the line had to be dropped. If earlier lines were
+    /// dropped, a notice about them is sent first. The `told` callback builds that notice from the
+    /// number of dropped lines.
     pub(super) fn send(&mut self, packet: &[u8], told: impl FnOnce(u64) -> Vec<u8>) -> io::Result<()> {
         if self.lost > 0 && self.try_send(&told(self.lost)) {
             self.lost = 0;

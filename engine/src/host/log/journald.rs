@@ -24,7 +24,8 @@ impl Writer {
             origin.id, origin.name, origin.image
         );
         let own = origin.attributes.iter().filter(|(name, _)| *name != LOG_TAG);
-        // In the `KEY=VALUE` form, a newline would terminate the value.
+        // Replace newlines with spaces, because a newline ends a `KEY=VALUE` field in journald's
+        // protocol.
         let own = own.map(|(name, value)| format!("{}={}\n", key(name), value.replace('\n', " ")));
         let fields = own.fold(fields, |fields, field| fields + &field);
         Ok(Self { sender, fields })

@@ -55,8 +55,8 @@ impl Writer {
     }
 }
 
-/// Writes bytes as the inside of a JSON string; bytes that are not UTF-8 become U+FFFD, as docker
-/// does.
+/// Appends `bytes` to `out` with JSON string escaping, without the surrounding quotes. Invalid
+/// UTF-8 is replaced with U+FFFD, as in docker.
 fn escape(bytes: &[u8], out: &mut Vec<u8>) {
     for chunk in bytes.utf8_chunks() {
         for &byte in chunk.valid().as_bytes() {

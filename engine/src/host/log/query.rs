@@ -13,17 +13,17 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-/// The largest record accepted from a log file: a piece of 16 KiB grows at most six-fold when
-/// escaped.
+/// Maximum size of one encoded record in a log file. A record holds up to 16 KiB of container
+/// output, and JSON escaping can make that six times larger.
 const RAW_LINE_BYTES_MAX: u64 = 128 * 1024;
-/// Number of extra records to read at the end of a log, so that a long line in many pieces needs no
-/// second read.
+/// Number of log records to read in addition to the requested number of lines. A long line is
+/// stored as several records, and this margin usually avoids having to read the file again.
 const PIECES_SPARE: usize = 64;
-/// Maximum time to wait for the rest of a long line, whose pieces are written as the container
-/// produces them.
+/// How long to wait for the rest of a partially logged line. Long lines are stored as several
+/// records, and the container may not have written the last one yet.
 const PIECE_WAIT_NANOS: Nanos = 1_000_000_000;
-/// Pause between two attempts to read the rest of a line, and their maximum number. That number
-/// ends the wait even if the clock is set back.
+/// Polling interval and maximum number of polls while waiting for the rest of a partially logged
+/// line. The limit on polls ensures that the wait ends even if the system clock jumps backwards.
 const PIECE_LOOK: Duration = Duration::from_millis(20);
 const PIECE_LOOKS_MAX: usize = 50;
 
@@ -52,9 +52,8 @@ impl Query {
             .map_err(|source| QueryError::Io { path, source })
     }
 
-    /// Reads the lines after the position `after`, or the last lines if `after` is `None`. Returns
-    /// at most about `bytes_max` bytes of text: the oldest lines after a position, else the newest
-    /// lines.
+    /// Reads one batch of log lines, limited to about `bytes_max` bytes of text. If `after` is
+    /// given, the batch starts at that position. Otherwise it holds the most recent lines.
     pub fn part(
         &self,
         config: &LogConfig,
@@ -71,7 +70,8 @@ impl Query {
         part.map_err(|source| QueryError::Io { path, source })
     }
 
-    /// Reads the last lines, and returns them with the position of the next record.
+    /// Reads the most recent lines of the log. Also returns the position from which a later call
+    /// can continue.
     fn newest(&self, path: &Path, decode: Decode, max_file: u32, bytes_max: usize) -> io::Result<Part> {
         let Last { mut lines, mut joiner, mut reader } =
             self.last(path, decode, max_file, self.tail.unwrap_or(usize::MAX), bytes_max)?;
@@ -106,8 +106,9 @@ impl Query {
                     Ok(true)
                 })?;
             }
-            // The first line of each stream may lack its beginning. Read more records unless that
-            // line is older than the last `tail` lines.
+            // Reading may have started in the middle of a long line, so the first stdout line and
+            // the first stderr line may be truncated. Require two lines more than `tail` to allow
+            // for that, and otherwise retry from further back.
             if !more || tail == 0 || count >= tail.saturating_add(2) {
                 return Ok(last);
             }
@@ -140,8 +141,8 @@ impl Query {
             Ok(self.until.is_none_or(|until| entry.time <= until))
         };
         loop {
-            // Check the state before reading, so that output written just before the exit is not
-            // missed.
+            // Check whether the container is still running before reading the log, not after.
+            // Otherwise output written just before it exits could be missed.
             let next = state();
             if let Some(reader) = &mut reader
                 && !drain(reader, &mut joiner, decode, &mut |entry| emit(entry, &mut gap))?
@@ -158,7 +159,9 @@ impl Query {
                     return Ok(());
                 }
                 let (files, met) = tailing::newer(path, max_file, known)?;
-                // With a single log file, we cannot detect whether a rotation was missed.
+                // If the file that we were reading has been deleted by rotation, report that lines
+                // may be missing. Do not report this with `max-file=1`, where every rotation
+                // deletes that file.
                 gap |= known.is_some() && !met && max_file > 1;
                 for file in files {
                     let reader = reader.insert(Reader::new(file, decode)?);
@@ -176,8 +179,9 @@ impl Query {
                 return Ok(());
             }
             match &notice {
-                // Only a follower creates the watch, because closing one takes milliseconds. The
-                // next iteration reads the lines written before the watch existed.
+                // Create the inotify watch only now that we need to wait, because closing a watch
+                // takes milliseconds and would slow down a plain `logs`. Then loop once more
+                // without waiting, to read lines written before the watch existed.
                 None => {
                     let changes = libc::IN_MODIFY | libc::IN_MOVED_TO | libc::IN_CREATE | libc::IN_DELETE;
                     notice = Some(kernel::descriptor::watch(data, changes));
@@ -214,7 +218,7 @@ impl Query {
     }
 }
 
-/// The last lines of a log, with the joiner and the reader that continue after them.
+/// The last lines of a log, and the state needed to continue reading after them.
 #[derive(Debug)]
 struct Last {
     lines: Kept,
@@ -233,7 +237,8 @@ fn behind(path: &Path, decode: Decode, max_file: u32, after: Position, bytes_max
     let (mut files, met) = tailing::newer(path, max_file, Some(after.inode))?;
     let mut part = Part { next: after, ..Part::default() };
     let mut readers = Vec::new();
-    // The file that `after` points into, unless a new file has taken its inode.
+    // Find the log file that the position `after` refers to. Inode numbers can be reused, so also
+    // compare the timestamp of the file's first record.
     let known = tailing::with_inode(path, max_file, after.inode)?;
     let known = known.map(|file| Reader::new(file, decode)).transpose()?;
     match known.filter(|reader| reader.first == after.first || after.first == 0) {
@@ -242,7 +247,8 @@ fn behind(path: &Path, decode: Decode, max_file: u32, after: Position, bytes_max
             readers.push(reader);
         }
         None => {
-            // That file was rotated away, so all existing lines are new.
+            // Rotation has deleted the file that `after` refers to. All remaining files are newer,
+            // so read all of them and report a gap.
             part.gap = after != Position::default();
             if met {
                 files = tailing::newer(path, max_file, None)?.0;
@@ -274,8 +280,8 @@ fn behind(path: &Path, decode: Decode, max_file: u32, after: Position, bytes_max
     Ok(part)
 }
 
-/// Waits up to a second for the rest of a line whose pieces are still being written, then passes on
-/// the pieces that arrived.
+/// Waits up to a second for the rest of any line that is only partly in the log. Then passes the
+/// line to `take`, even if it is still incomplete.
 fn finish(
     reader: &mut Reader,
     joiner: &mut Joiner,
@@ -287,8 +293,9 @@ fn finish(
             break;
         }
         std::thread::sleep(PIECE_LOOK);
-        // Stop at the end of the line, since later records belong to the next part. The other
-        // output may have written many records meanwhile.
+        // Read records only until the unfinished line is complete, and leave later records for the
+        // next query. This can take many records, because stdout and stderr are interleaved in the
+        // file.
         for _ in 0..PIECES_SPARE {
             let Some(mut entry) = joiner.waits_since(0).then(|| reader.next(decode)).transpose()?.flatten() else {
                 break;
@@ -301,8 +308,8 @@ fn finish(
     joiner.overdue(Nanos::MAX).iter_mut().try_for_each(|line| take(line).map(drop))
 }
 
-/// Waits for the log directory to change. Times out after a second, because a killed monitor
-/// triggers no change.
+/// Waits up to a second for a change in the log directory. The timeout lets the caller notice that
+/// the process writing the log was killed, since that causes no inotify event.
 fn wait(notice: Option<&std::os::fd::OwnedFd>) {
     let Some(notice) = notice else {
         std::thread::sleep(std::time::Duration::from_millis(100));
@@ -313,8 +320,8 @@ fn wait(notice: Option<&std::os::fd::OwnedFd>) {
     while nix::unistd::read(notice, &mut events).is_ok_and(|count| count > 0) {}
 }
 
-/// Passes the lines that a file holds so far to `take`. Returns `false` if reading should stop,
-/// because `take` returned `false` or the joiner is finished.
+/// Passes each complete line that `reader` can currently read to `take`. Returns `true` at the end
+/// of the file. Returns `false` if `take` returned `false` or the `--until` time was passed.
 fn drain(
     reader: &mut Reader,
     joiner: &mut Joiner,
@@ -333,7 +340,8 @@ fn drain(
     Ok(false)
 }
 
-/// Reads complete records of one file. Leaves an incomplete record for a later call.
+/// A reader for the records of one log file. A partially written record at the end of the file is
+/// not consumed until it is complete.
 #[derive(Debug)]
 pub(super) struct Reader {
     file: BufReader<fs::File>,
@@ -392,7 +400,8 @@ impl Reader {
             self.offset += count as u64;
             // Skip damaged records, which a full disk or a power failure can leave.
             if decoded.is_some() {
-                // The file may have been empty when it was opened. Its first record identifies it.
+                // Remember the timestamp of the file's first record, because a `Position` uses it
+                // to identify the file. `Reader::new` could not set it if the file was still empty.
                 self.first = if is_first { entry.time } else { self.first };
                 return Ok(true);
             }

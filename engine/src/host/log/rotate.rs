@@ -19,7 +19,8 @@ pub(super) struct File {
 }
 
 impl File {
-    /// Opens for appending; `max_size` 0 never rotates, `max_file` counts the current file too.
+    /// Opens a log file for appending. A `max_size` of 0 disables rotation. `max_file` is the
+    /// number of files to keep, including the current one.
     pub(super) fn open(path: &Path, max_size: u64, max_file: u32) -> io::Result<Self> {
         let file = append(path)?;
         let meta = file.metadata()?;
@@ -30,12 +31,12 @@ impl File {
         Ok(Self { path: path.to_owned(), file, size, max_size, max_file: max_file.max(1), latest })
     }
 
-    /// Sets the timestamp of the next records. If the clock went backwards, creates a marker file
-    /// so that readers do not assume sorted timestamps.
+    /// Notes the timestamp of the records about to be written. If the clock went backwards, creates
+    /// a marker file that tells `logs` that the records are not in time order.
     pub(super) fn at(&mut self, time: Nanos) {
         if time < self.latest {
-            // Ignore errors: without the marker `logs --since` may skip lines, but logging
-            // continues.
+            // Create the marker file that flags this log as out of time order. Ignore a failure so
+            // that logging continues; at worst, `logs --since` misses some lines.
             fs::File::create(note(&self.path)).ok();
         }
         self.latest = time;

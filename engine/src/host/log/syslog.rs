@@ -18,7 +18,8 @@ impl Writer {
     pub(super) fn open(config: &LogConfig, origin: &Origin) -> io::Result<Self> {
         let address = config.options.get("syslog-address").map_or("unixgram:///dev/log", String::as_str);
         let target = match address.strip_prefix("udp://") {
-            // The monitor cannot resolve names; the engine has already resolved this address.
+            // Expect a numeric address. This code runs in the monitor process, which cannot do DNS
+            // lookups, so `shoal start` has already resolved the host name.
             Some(target) => Target::Udp(
                 target.parse().map_err(|_| io::Error::other("syslog-address: a numeric HOST:PORT is needed"))?,
             ),
@@ -39,7 +40,8 @@ impl Writer {
                 packet.extend_from_slice(line);
                 packet
             };
-            // If the daemon is down, lines are dropped and the container keeps running.
+            // Builds the warning that tells the syslog daemon how many lines were dropped while it
+            // was unavailable.
             let told = |lost: u64| packet(4, format!("{lost} lines were lost").as_bytes());
             // Keep sending the remaining lines after a failure.
             let sent = self.sender.send(&packet(severity, line), told);

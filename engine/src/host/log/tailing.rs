@@ -15,8 +15,8 @@ use std::path::Path;
 /// Block size for reading a file backwards.
 const BLOCK_BYTES: u64 = 64 * 1024;
 
-/// Opens the log files newer than the one with inode `known` and returns them oldest first. The
-/// flag is true if that inode was found.
+/// Opens the log files that are newer than the file with inode number `known`, and returns them
+/// oldest first. The returned boolean is true if the file with that inode still exists.
 pub(super) fn newer(path: &Path, max_file: u32, known: Option<u64>) -> io::Result<(Vec<fs::File>, bool)> {
     let mut found: Vec<(u64, fs::File)> = Vec::new();
     let mut met = false;
@@ -42,8 +42,8 @@ pub(super) fn newer(path: &Path, max_file: u32, known: Option<u64>) -> io::Resul
 
 /// Opens the log file with this inode; returns `None` if the file was removed.
 pub(super) fn with_inode(path: &Path, max_file: u32, inode: u64) -> io::Result<Option<fs::File>> {
-    // Try the newest name first: a file that is rotated during this loop moves to a name that is
-    // still to come.
+    // Search from the newest file to the oldest. Rotation renames files in the same direction (`.1`
+    // to `.2`), so a concurrent rotation cannot make the loop miss the file.
     for number in 0..max_file {
         let name = if number == 0 { path.to_owned() } else { rotate::numbered(path, number) };
         match fs::File::open(&name) {
@@ -55,10 +55,12 @@ pub(super) fn with_inode(path: &Path, max_file: u32, inode: u64) -> io::Result<O
     Ok(None)
 }
 
-/// Limits `files` to their last `count` records: drops older files, and moves the oldest remaining
-/// file to its first such record. Returns true if records were skipped.
+/// Positions `files` so that reading them yields only the last `count` log records. Removes files
+/// that are too old from the list and seeks forward in the first remaining file. Returns true if
+/// any records were skipped.
 ///
-/// With `until`, counts back from a record shortly before that time instead of from the end.
+/// If `until` is given, the records are counted backwards from about that time instead of from the
+/// end of the log.
 pub(super) fn last_lines(
     files: &mut Vec<fs::File>,
     count: usize,
@@ -106,7 +108,8 @@ fn lines_from_end(file: &fs::File, mut end: u64, count: usize) -> io::Result<(us
         }
         end = start;
     }
-    // The first line of the file has no line feed before it.
+    // The start of the file was reached. Count its first line too; the loop missed it because no
+    // newline precedes it.
     Ok((lines + usize::from(!first), 0))
 }
 

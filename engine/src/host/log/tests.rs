@@ -161,8 +161,9 @@ fn follower_keeps_up_with_several_rotations_between_reads() {
         }
     };
     write(5);
-    // A file holds about 14 lines. The first bursts cause one to three rotations; the last exceeds
-    // the retained files.
+    // Numbers of lines to write between two reads. A log file holds about 14 lines, so the first
+    // three bursts fit in the four retained files. The last burst does not, so some of its lines
+    // are lost.
     let mut bursts = [10, 30, 20, 200].into_iter();
     let (mut got, mut gaps) = (Vec::new(), Vec::new());
     let query = Query::default();
@@ -263,8 +264,8 @@ fn stuck_syslog_drops_lines_and_gets_the_count_on_recovery() {
     assert_eq!(received(&daemon), "<27>t: back");
 }
 
-/// Returns a 50 KB line of multi-byte characters, which splitting by byte count alone would
-/// corrupt.
+/// Returns a 50 KB line of multi-byte UTF-8 characters, for checking that long lines are never
+/// split in the middle of a character.
 fn long_line() -> String {
     format!("a{}\n", "é—".repeat(10_000))
 }
@@ -305,7 +306,8 @@ fn reading_resumes_at_a_position_despite_identical_lines() {
     let mut write = |count: usize| {
         for _ in 0..count {
             written += 1;
-            // Groups of five lines also share a timestamp.
+            // All lines have the same text, and every five share a timestamp, so only the file
+            // position can tell them apart.
             writer.write(Stream::Stdout, T0 + written / 5, b"again\n").unwrap();
         }
     };
@@ -313,7 +315,8 @@ fn reading_resumes_at_a_position_despite_identical_lines() {
     let first = query(0).part(&config, &folder.0, None, 1 << 20).unwrap();
     assert_eq!((first.entries.len(), first.gap), (0, false));
     let mut next = first.next;
-    // Resume across zero, one and two rotations.
+    // Write batches that cause zero, one or two log rotations. Reading from the saved position must
+    // return exactly the new lines each time.
     for count in [1, 1, 3, 0, 20, 30] {
         write(count);
         let at: Position = next.to_string().parse().unwrap();
@@ -345,7 +348,8 @@ fn until_stops_reading_at_the_first_later_line() {
     for number in 0..10_000 {
         writer.write(Stream::Stdout, T0 + number, b"line\n").unwrap();
     }
-    // Only a reader that continues to the end of the log finds this record.
+    // Append a record with an early timestamp at the end of the log. It appears in the result only
+    // if the query wrongly keeps reading past the `until` time.
     let path = crate::log::file(&config, &folder.0).unwrap();
     let trap = serde_json::json!({"log": "trap\n", "stream": "stdout", "time": crate::time::rfc3339(T0)});
     std::fs::write(&path, format!("{}{trap}\n", std::fs::read_to_string(&path).unwrap())).unwrap();

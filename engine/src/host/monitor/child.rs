@@ -52,7 +52,8 @@ const LOG: &str = "runtime.log";
 const PID_FILE: &str = "pid";
 const CONSOLE: &str = "console.sock";
 
-/// Pins the shared namespaces of other containers again, since those containers may have restarted.
+/// Renews the bind mounts of the PID and IPC namespaces that this container joins with
+/// `container:NAME`. The containers that own them may have restarted and now have new namespaces.
 pub(super) fn join_anew(plan: &Plan) -> Result<(), StartError> {
     for Join { kind, state } in &plan.joins {
         let held = PathBuf::from(format!("ns-{kind}"));
@@ -75,8 +76,9 @@ pub(super) fn start(plan: &Plan) -> Result<Child, StartError> {
     let mut command = Command::new(&plan.runtime);
     command.arg("--root").arg(&plan.runtime_root).args(["--log", LOG, "--log-format", "json"]);
     command.args(["run", "--detach", "--bundle", ".", "--pid-file", PID_FILE]);
-    // With `NOTIFY_SOCKET`, the runtime would block until the program is ready, while nothing
-    // drains the program's output.
+    // Unset `NOTIFY_SOCKET`, because it makes the runtime wait until the container reports
+    // readiness. That could deadlock, since we do not read the container's output until the runtime
+    // has exited.
     command.env_remove("NOTIFY_SOCKET");
     let mut ends = Ends::default();
     let mut listener = None;
@@ -152,8 +154,9 @@ fn nonblocking(fd: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Builds a start error from the runtime's log, or else from its stderr. A logged exec errno
-/// determines the exit code.
+/// Builds the error for a failed container start. The message comes from the runtime's log file, or
+/// from its stderr if no error was logged. If the log contains the errno of a failed `execve`, the
+/// exit code is derived from it.
 fn explain(stderr: Option<&OwnedFd>) -> StartError {
     let mut text = String::new();
     if let Ok(bytes) = crate::host::file::read(LOG.as_ref(), crate::host::file::DOCUMENT_BYTES_MAX) {
@@ -211,8 +214,9 @@ pub(super) fn reap(process: ProcessId) -> i32 {
     }
 }
 
-/// Reaps exited orphans, except the PIDs in `keep`, which are reaped elsewhere. Returns false if an
-/// exited `keep` process blocks the scan; call again later.
+/// Reaps exited child processes, except for the PIDs in `keep`, whose exit codes other code
+/// collects. Stops and returns false on reaching an exited process in `keep`. Call this again after
+/// that process has been reaped.
 pub(super) fn reap_orphans(keep: &[i32]) -> bool {
     while let Ok(Some(pid)) = kernel::process::ended_child() {
         if keep.contains(&pid) || kernel::process::wait_child(pid, libc::WNOHANG).is_err() {

@@ -12,11 +12,11 @@ use std::time::Duration;
 pub enum Received {
     /// A control message.
     Reply(Reply),
-    /// Output.
+    /// Bytes from the container's stdout or stderr.
     Output(Kind, Vec<u8>),
 }
 
-/// Result of waiting for an answer.
+/// The result of waiting for a reply from the monitor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplyOutcome {
     /// A control message.
@@ -32,7 +32,7 @@ pub enum ReplyOutcome {
 pub struct Client {
     stream: UnixStream,
     buffer: Vec<u8>,
-    /// Bytes that wait to be written.
+    /// Bytes queued for sending to the monitor.
     waiting: Vec<u8>,
 }
 
@@ -79,7 +79,7 @@ impl Client {
         put(&mut self.waiting, Kind::Stdin, bytes);
     }
 
-    /// Returns whether bytes wait to be sent.
+    /// Returns true if some queued bytes have not been sent yet.
     pub fn is_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }

@@ -109,7 +109,8 @@ impl Connection {
                     Ok(_) if !self.greeted => return Err(io::Error::other("no greeting")),
                     Ok(request) => {
                         if let Request::Attach { stdin, .. } = request {
-                            // Set this now, because stdin frames may follow in the same read.
+                            // Mark the client as attached to stdin right away. Stdin frames may
+                            // follow in the same buffer, and this loop would otherwise reject them.
                             self.stdin = stdin;
                         }
                         frames.push(Incoming::Request(request));

@@ -24,14 +24,17 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Ports per thread. Ports, connections and UDP clients together must fit the limit of 1024
+/// Number of ports that one proxy thread serves. Each thread has its own file descriptor table, and
+/// its listening sockets, TCP connections and UDP clients must fit within the usual limit of 1024
 /// descriptors.
 const PORTS_A_THREAD: usize = 200;
-/// Maximum number of ports that one monitor proxies. Additional ports are only reserved.
+/// Maximum number of ports that one monitor proxies. Ports beyond this limit are bound so that no
+/// other program takes them, but their traffic is not proxied.
 pub(super) const FORWARDS_MAX: usize = 64 * PORTS_A_THREAD;
 /// Maximum connections per thread. A new connection evicts the one that has been idle longest.
 const PAIRS_MAX: usize = 256;
-/// Maximum connections accepted per round, so that existing ones are not starved.
+/// Maximum number of connections accepted on a port per iteration of the poll loop, so that a flood
+/// of new connections cannot starve existing ones.
 const ACCEPTED_MAX: usize = 32;
 /// Maximum UDP clients per thread. A new client evicts the one that has been idle longest.
 const CLIENTS_MAX: usize = 256;
@@ -63,7 +66,9 @@ impl Listeners {
             let fd = match bound {
                 Ok(Some(fd)) => fd,
                 Ok(None) => continue,
-                // The socket bound to the wildcard address serves this address too.
+                // `beside` marks an additional socket for a port that is also bound on the wildcard
+                // address. Ignore a failure to bind it, because the wildcard socket receives its
+                // traffic anyway.
                 Err(_) if forward.beside => continue,
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
                     if only_resolvers_have(forward.listen.ip(), forward.listen.port(), forward.protocol) {
@@ -80,8 +85,9 @@ impl Listeners {
                     Listener::Udp(socket)
                 }
                 _ => {
-                    // Accepted connections inherit `SO_REUSEADDR`, so lingering ones do not block
-                    // the next monitor from binding. The listener still has the port exclusively.
+                    // Set `SO_REUSEADDR` so that accepted connections inherit it. Otherwise,
+                    // connections left in TIME_WAIT would prevent binding the port again after a
+                    // container restart.
                     setsockopt(&fd, sockopt::ReuseAddr, &true).map_err(io::Error::from).step(step)?;
                     listen(&fd, Backlog::MAXALLOWABLE).map_err(io::Error::from).step(step)?;
                     let socket = TcpListener::from(fd);
@@ -101,8 +107,8 @@ pub(super) fn lead(forwards: &[Forward], inside: Option<&Path>) -> Result<Vec<Pr
     let leading = forwards.chunks(PORTS_A_THREAD).take(FORWARDS_MAX / PORTS_A_THREAD).map(|part| {
         let (part, inside) = (part.to_vec(), inside.map(Path::to_owned));
         ProxyThread::begin(move |over| {
-            // If the kernel cannot unshare the descriptor table, all threads share one limit and
-            // fewer ports fit.
+            // Give this thread its own file descriptor table, so that the open file limit applies
+            // to it separately. Ignore a failure: the proxy still works, but can serve fewer ports.
             kernel::descriptor::own_files(over).ok();
             let listeners = Listeners::open(&part)?;
             if let Some(netns) = inside {
@@ -234,8 +240,8 @@ impl Pair {
         self.there.told && self.back.told
     }
 
-    /// Marks the connection as closed. It is removed after the poll round, so that indices stay
-    /// valid.
+    /// Marks the connection as closed. It is removed from `ProxyLoop::pairs` only at the end of the
+    /// loop iteration, because pending poll events refer to connections by index.
     fn end(&mut self) {
         (self.there.told, self.back.told) = (true, true);
     }
@@ -379,7 +385,8 @@ impl ProxyLoop {
                     client.last = Instant::now();
                     listener.send_to(&buffer[..count], key.1).ok();
                 }
-                // Nothing is listening in the container; the next datagram tries again.
+                // Nothing is listening on this UDP port in the container. Ignore the error and keep
+                // the socket for later datagrams.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
                 Err(_) => return,
             }

@@ -1,12 +1,12 @@
-//! `monitor.lock` in a container's run directory, which is locked while the container has a
-//! monitor.
+//! The file `monitor.lock` in a container's run directory. It is locked for as long as a monitor
+//! process supervises the container.
 //!
-//! The launcher takes the lock and passes the descriptor to the monitor, which holds it until the
-//! container's final exit. The lock thus covers the monitor's startup even if the launcher is
-//! killed.
+//! The command that starts the container takes the lock and passes the descriptor to the monitor.
+//! The lock is therefore already held while the monitor starts up, even if that command is killed.
 //!
-//! It is an open file description lock (`fcntl_locking(2)`). Such locks are inherited and can be
-//! tested without acquiring them, so `ps` never blocks a launcher.
+//! It is an open file description lock (`fcntl_locking(2)`). Such locks are inherited by child
+//! processes and can be tested without acquiring them, so a check by `ps` never interferes with a
+//! starting container.
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
@@ -29,8 +29,8 @@ pub fn take(run: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Returns whether the lock is held, or `None` if there is no lock file. Monitors of older versions
-/// create none.
+/// Returns whether a monitor holds the lock in the run directory `run`. Returns `None` if there is
+/// no lock file, for example because an older shoal version started the container.
 pub fn held(run: &Path) -> Option<bool> {
     let file = File::open(run.join(LOCK)).ok()?;
     let mut lock = whole();

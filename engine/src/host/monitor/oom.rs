@@ -6,11 +6,12 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
-/// A watch on one cgroup's memory.
+/// A watcher for OOM kills in one cgroup.
 #[derive(Debug)]
 pub(super) struct Oom {
     signal: OwnedFd,
-    /// True on cgroup v1, which notifies before the kill counter is incremented.
+    /// True if a notification can arrive before the cgroup's `oom_kill` counter is incremented.
+    /// This is the case on cgroup v1.
     early: bool,
     /// Number of kills already reported.
     told: u64,
@@ -32,8 +33,8 @@ impl Oom {
         Some(Self { signal, early, told: 0 })
     }
 
-    /// Returns true if an OOM kill occurred since the last call. Pass `woken` if the descriptor was
-    /// readable.
+    /// Returns true if an OOM kill occurred since the last call. Set `woken` to true if `poll`
+    /// reported this watcher's file descriptor as readable.
     pub(super) fn happened(&mut self, path: &str, woken: bool) -> bool {
         if woken {
             let mut told = [0u8; 1024];

@@ -1,7 +1,8 @@
 //! Supervises the DNS resolvers of a container's networks and restarts any that die.
 //!
-//! All monitors on a network notice a resolver's exit at once. Each waits a different delay, and
-//! the first to check restarts it.
+//! Each container has a monitor process, and all monitors on a network notice the exit of its
+//! resolver at the same time. Each waits for a different delay, so that only the first one has to
+//! restart the resolver.
 
 use crate::host::file;
 use crate::host::network::resolver;
@@ -12,18 +13,19 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// Maximum jitter before a monitor checks on an exited resolver.
+/// Maximum delay before a monitor tries to restart a DNS resolver that has exited. Each monitor
+/// picks a different delay so that they do not all try at once.
 const SPREAD_MS: u32 = 500;
 /// Retry delay after a resolver failed to start.
 const AGAIN: Duration = Duration::from_secs(5);
 /// Delay before checking again on a resolver that is still starting.
 const SOON: Duration = Duration::from_millis(200);
 
-/// The resolvers of one container.
+/// Watches the DNS resolver processes of the networks that one container is attached to.
 #[derive(Debug, Default)]
 pub(super) struct Resolvers {
     alive: Vec<OwnedFd>,
-    /// Time of the next check.
+    /// The time at which to check again that the DNS resolvers are running.
     pub(super) due: Option<Instant>,
 }
 
@@ -33,14 +35,14 @@ impl Resolvers {
         self.alive.iter().map(AsFd::as_fd)
     }
 
-    /// Schedules a check after a resolver has exited. The delay is derived from our PID to stagger
-    /// the monitors.
+    /// Schedules a restart of a DNS resolver that has exited. The delay is derived from this
+    /// process's PID, so that the monitors of different containers do not all restart it at once.
     pub(super) fn ended(&mut self) {
         self.alive.clear();
         self.due = Some(Instant::now() + Duration::from_millis(u64::from(std::process::id() % SPREAD_MS)));
     }
 
-    /// Schedules an immediate check.
+    /// Schedules an immediate check that the DNS resolvers are running.
     pub(super) fn look_anew(&mut self) {
         self.alive.clear();
         self.due = Some(Instant::now());
@@ -58,7 +60,7 @@ impl Resolvers {
             };
             match revived {
                 Ok(Some(handle)) => self.alive.push(handle),
-                // Name resolution may fail until the next check; the container keeps running.
+                // The DNS resolver is still starting, so check again soon.
                 Ok(None) => self.due = Some(Instant::now() + SOON),
                 Err(_) => self.due = Some(self.due.unwrap_or_else(|| Instant::now() + AGAIN)),
             }

@@ -1,8 +1,10 @@
-//! The monitors of an engine supervise each other in a ring ordered by container id.
+//! Detects killed monitor processes. Each container has one monitor, and the monitors watch each
+//! other in a ring ordered by container id.
 //!
-//! Each monitor watches the next one and runs `container cleanup` if that monitor is killed. The
-//! command takes the container's lock, so duplicate runs are harmless. A monitor holds one
-//! descriptor for its successor and wakes only when that one exits or a new one joins between them.
+//! Each monitor holds a pidfd for the next one in the ring. If that monitor is killed, the watcher
+//! runs `shoal container cleanup` for its container. Duplicate cleanups are harmless, because the
+//! command takes the container's lock. A monitor wakes up only when the next one exits or a new one
+//! joins between the two.
 
 use super::lock;
 use crate::container::record::State;
@@ -19,38 +21,40 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Delay between a change of neighbours and the next scan, so that many exits cause only one scan.
+/// How long to wait after a change in the ring of monitors before searching for the next monitor to
+/// watch. The delay lets one search handle many containers that exit together.
 const SOON: Duration = Duration::from_millis(100);
 /// Delay before retrying an unsuccessful cleanup.
 const AGAIN: Duration = Duration::from_secs(5);
-/// Maximum number of cleanups that one monitor runs at once. Each is a process that stops a
-/// container.
+/// Maximum number of `shoal container cleanup` processes that one monitor runs at the same time.
 const CLEANUPS_MAX: usize = 16;
 /// The parent of all run directories, relative to the monitor's working directory.
 const ALL: &str = "..";
 
-/// A monitor's progress in joining the ring.
+/// A monitor's progress in joining the ring in which monitors watch each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum Place {
-    /// Its container has not been started yet.
+    /// The monitor is not in the ring, because its container has not been started yet.
     #[default]
     Outside,
-    /// The predecessor has not been notified yet.
+    /// The monitor is joining, but has not yet asked the previous monitor in the ring to watch it.
     New,
     /// The monitor has joined the ring.
     Member,
 }
 
-/// One monitor's part in the ring.
+/// The state with which one monitor watches the next monitor in container id order, and cleans up
+/// if that one is killed.
 #[derive(Debug, Default)]
 pub(super) struct Ring {
     place: Place,
     /// A pidfd of the next monitor.
     next: Option<OwnedFd>,
     cleanups: Vec<Cleanup>,
-    /// Time of the next scan.
+    /// The time at which to search again for the next monitor to watch.
     pub(super) due: Option<Instant>,
-    /// The connection to the monitor before this one, until that one answers.
+    /// The connection on which this monitor asked the previous one in the ring to watch it. It
+    /// stays open until the reply arrives.
     told: Option<OwnedFd>,
 }
 
@@ -72,27 +76,33 @@ enum Found {
     Alive(OwnedFd),
     /// The monitor died while its container was active.
     Killed,
-    /// The monitor exited normally, or is still starting and will announce itself.
+    /// The monitor needs neither watching nor a cleanup. It has either exited normally, or is still
+    /// starting and will notify us when it joins the ring.
     Neither,
 }
 
 impl Ring {
-    /// Returns descriptors that become readable when the next monitor or a cleanup has ended.
+    /// Returns pidfds that become readable when the watched monitor or a `container cleanup`
+    /// process exits.
     pub(super) fn handles(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         self.next.iter().chain(self.cleanups.iter().filter_map(|cleanup| cleanup.handle.as_ref())).map(AsFd::as_fd)
     }
 
-    /// Returns a descriptor that becomes readable when the monitor before this one answers.
+    /// Returns the socket on which a reply from the previous monitor in the ring is expected, if
+    /// any.
     pub(super) fn told(&self) -> Option<BorrowedFd<'_>> {
         self.told.as_ref().map(AsFd::as_fd)
     }
 
-    /// Ends the connection to the monitor before this one.
+    /// Closes the connection to the previous monitor in the ring. Call this once its reply has
+    /// arrived.
     pub(super) fn answered(&mut self) {
         self.told = None;
     }
 
-    /// Schedules joining the ring. The saved state must name this monitor before the next scan.
+    /// Schedules this monitor to join the ring at the next call of [`Self::look`]. The caller must
+    /// save `state.json` before then, because other monitors read this monitor's PID from that
+    /// file.
     pub(super) fn join(&mut self) {
         if self.place == Place::Outside {
             self.place = Place::New;
@@ -100,19 +110,21 @@ impl Ring {
         }
     }
 
-    /// Handles a notification from a monitor that considers this one its predecessor.
+    /// Handles a notification that a monitor has joined or left the ring directly after this one.
     pub(super) fn joined(&mut self, plan: &Plan) {
         match self.place {
-            // We are not in the ring yet and may never be, so pass the notification to our
-            // predecessor.
+            // This monitor has not joined the ring, so it cannot watch the sender. Forward the
+            // notification to the previous monitor in the ring.
             Place::Outside => self.told = walk(&plan.id, Direction::Back).find_map(|id| tell(&id)),
             Place::New | Place::Member => self.changed(),
         }
     }
 
-    /// Schedules a scan after a neighbour or cleanup has exited, or another monitor has joined.
+    /// Schedules a new search for the monitor to watch. Called when the watched monitor or a
+    /// cleanup process exits, or when another monitor joins the ring.
     pub(super) fn changed(&mut self) {
-        // Stop polling the successor. The scan finds it again if it is alive.
+        // Drop the pidfd of the watched monitor, because it stays readable forever if that monitor
+        // has exited. `look` opens it again if the monitor is still alive.
         self.next = None;
         for cleanup in self.cleanups.iter_mut().filter(|cleanup| !cleanup.process.alive()) {
             cleanup.handle = None;
@@ -124,7 +136,8 @@ impl Ring {
         self.due = Some(self.due.map_or(time, |due| due.min(time)));
     }
 
-    /// Finds the next live monitor and starts a cleanup for each killed one before it.
+    /// Walks the ring to the next live monitor and starts watching it. Runs `container cleanup` for
+    /// every container on the way whose monitor was killed.
     pub(super) fn look(&mut self, plan: &Plan) {
         self.due = None;
         self.next = None;
@@ -150,8 +163,8 @@ impl Ring {
         }
     }
 
-    /// Leaves the ring and notifies the predecessor. Keep the returned connection open so that the
-    /// message can be read.
+    /// Leaves the ring and tells the previous monitor to watch another one. The caller must keep
+    /// the returned connection open so that the previous monitor can read the message.
     pub(super) fn leave(self, plan: &Plan) -> Option<OwnedFd> {
         if self.place == Place::Outside {
             return None;
@@ -159,7 +172,8 @@ impl Ring {
         walk(&plan.id, Direction::Back).find_map(|id| tell(&id))
     }
 
-    /// Starts a cleanup, unless one is running or failed recently.
+    /// Runs `container cleanup` for the container `id`, unless such a process is already running or
+    /// failed recently.
     fn start_cleanup(&mut self, id: String) {
         let now = Instant::now();
         if let Some(former) = self.cleanups.iter().position(|cleanup| cleanup.id == id) {
@@ -173,7 +187,8 @@ impl Ring {
             self.cleanups.remove(former);
         }
         if self.cleanups.iter().filter(|cleanup| cleanup.handle.is_some()).count() >= CLEANUPS_MAX {
-            // The next scan runs when one of the cleanups exits.
+            // Too many cleanups are running. Skip this container; it is tried again when one of
+            // them exits.
             return;
         }
         match clean_up(&id) {
@@ -185,9 +200,11 @@ impl Ring {
     }
 }
 
-/// Iterates over the other container ids in ring order, starting next to `own`.
+/// Iterates over the ids of the other containers in ring order, starting with the neighbour of the
+/// container `own`.
 ///
-/// Each step rereads the directory to keep memory use constant. One step is almost always enough.
+/// The list of run directories is read again for every item, so that it need not be kept in memory.
+/// This is cheap because callers usually need only the first item.
 fn walk(own: &str, direction: Direction) -> impl Iterator<Item = String> {
     let step = move |last: Option<&String>| {
         let all = fs::read_dir(ALL).into_iter().flatten().flatten();
@@ -197,7 +214,8 @@ fn walk(own: &str, direction: Direction) -> impl Iterator<Item = String> {
 }
 
 fn find(plan: &Plan, id: &str, boot_id: &str) -> Found {
-    // Check the lock before the state: a monitor saves its final state before it releases the lock.
+    // Check the monitor's lock before reading its state file. In the opposite order, a monitor that
+    // exits normally between the two reads would look as if it had been killed.
     let held = lock::held(&Path::new(ALL).join(id));
     let state: State = match State::load(&plan.data.with_file_name(id), &Path::new(ALL).join(id)) {
         Ok(state) => state,
@@ -214,8 +232,8 @@ fn find(plan: &Plan, id: &str, boot_id: &str) -> Found {
     }
 }
 
-/// Notifies a monitor that its neighbours changed, without blocking. Returns `None` if it is not
-/// listening.
+/// Notifies the monitor of container `id` that the ring has changed, without blocking. Returns the
+/// connection, or `None` if that monitor is not listening.
 fn tell(id: &str) -> Option<OwnedFd> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let stream = socket(AddressFamily::Unix, SockType::Stream, flags, None).ok()?;
@@ -232,7 +250,7 @@ fn clean_up(id: &str) -> io::Result<(ProcessId, OwnedFd)> {
     let plan: Plan = file::load(&Path::new(ALL).join(id).join("monitor.json")).map_err(io::Error::other)?;
     let (program, arguments) = plan.cleanup.split_first().ok_or(io::ErrorKind::InvalidData)?;
     let mut command = Command::new(program);
-    // The main loop reaps this child along with the orphans.
+    // There is no need to wait for this child, because the monitor's main loop reaps it.
     let child = command.args(arguments).current_dir("/").stdin(Stdio::null()).spawn()?;
     let pid = i32::try_from(child.id()).map_err(io::Error::other)?;
     Ok((ProcessId::of(pid).unwrap_or_default(), kernel::process::pidfd_open(pid)?))

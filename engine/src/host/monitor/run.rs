@@ -1,7 +1,8 @@
-//! The monitor's poll loop, which feeds events to [`Core`] and executes its actions.
+//! The poll loop of the monitor, the process that supervises one container. It feeds events to the
+//! lifecycle state machine ([`Core`]) and executes the actions that it returns.
 //!
-//! Work that involves no lifecycle decision is handled here directly: streams, exec processes
-//! ([`execs`]), ports, resolvers and the ring of monitors.
+//! Other work bypasses the state machine: relaying standard streams, running exec processes
+//! ([`execs`]), proxying ports, and watching DNS resolvers and other monitors.
 
 mod deliver;
 mod execs;
@@ -40,7 +41,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use streams::Streams;
 
-/// Maximum number of clients that one monitor serves. A further one waits in the socket's queue.
+/// Maximum number of clients connected to one monitor at a time. Further clients wait in the
+/// socket's listen backlog.
 const CLIENTS_MAX: usize = 256;
 
 /// An error during monitor startup.
@@ -68,8 +70,9 @@ fn step(step: &'static str) -> impl FnOnce(io::Error) -> MonitorError {
     move |source| MonitorError::Io { step, source }
 }
 
-/// Runs the monitor. Descriptor 0 must be a connection to the launching command, and descriptor 1
-/// the held [`super::lock`].
+/// Runs the monitor process. File descriptor 0 must be a socket connected to the shoal command that
+/// launched it. File descriptor 1 must be the already locked `monitor.lock` file (see
+/// [`super::lock`]).
 pub fn main(arguments: &[std::ffi::OsString]) -> Result<(), MonitorError> {
     let [folder] = arguments else { return Err(MonitorError::Usage) };
     kernel::descriptor::close_inherited();
@@ -79,7 +82,8 @@ pub fn main(arguments: &[std::ffi::OsString]) -> Result<(), MonitorError> {
         return Err(MonitorError::Version { version: plan.version });
     }
     let launcher = io::stdin().as_fd().try_clone_to_owned().map_err(step("take descriptor 0"))?;
-    // Holding this lock marks the container as monitored, so children must not inherit it.
+    // Duplicate the lock on descriptor 1 as a close-on-exec descriptor. If a child process
+    // inherited the lock, this monitor would still appear to be alive after it exits.
     let lock = io::stdout().as_fd().try_clone_to_owned().map_err(step("take descriptor 1"))?;
     kernel::process::daemonize().map_err(step("start a new session"))?;
     let null = fs::OpenOptions::new().read(true).write(true).open("/dev/null").map_err(step("open /dev/null"))?;
@@ -107,7 +111,7 @@ struct Monitor {
     connections: Vec<Connection>,
     /// The id for the next client.
     next_client: u64,
-    /// Opened by the first start.
+    /// The container's log. `None` until the container is first started.
     log: Option<Writer>,
     child: Option<Child>,
     streams: Streams,
@@ -160,8 +164,8 @@ impl Monitor {
         Ok(monitor)
     }
 
-    /// Runs until the container's final exit. Returns the cleanup command if the cleanup is still
-    /// to be done.
+    /// Runs until the container has exited and will not be restarted. Returns the command line that
+    /// releases the container's resources, or `None` if that cleanup has already been handled.
     fn run(mut self, lock: OwnedFd) -> Option<Vec<String>> {
         while !self.core.is_over() {
             self.wait();
@@ -172,11 +176,13 @@ impl Monitor {
         fs::remove_file(SOCKET).ok();
         drop((listener, log, ports));
         drop(lock);
-        // A slow client can delay our exit, so leave the ring now and let the predecessor watch our
-        // successor.
+        // Sending the remaining output to slow clients can take long, and we watch no other monitor
+        // in the meantime. So leave the ring of monitors now, and let the previous monitor take
+        // over the watching.
         let told = if connections.is_empty() { None } else { ring.leave(&plan) };
         let clean_up = || {
-            // If this fails, the next command on the container releases the leftovers.
+            // Spawn the cleanup command and ignore errors. If it does not run, a later `start` or
+            // `rm` releases the container's resources.
             let mut words = plan.cleanup.iter();
             drop(words.next().map(|program| Command::new(program).args(words).spawn()));
         };
@@ -225,7 +231,8 @@ impl Monitor {
         self.reap_orphans(ready.children);
         self.timers();
         if !self.core.is_over() {
-            // After the final exit, `deliver` sends the remaining replies instead.
+            // Flush queued output to the clients. Once the container has exited for the last time,
+            // `deliver` does this instead.
             let gone =
                 self.connections.iter_mut().filter_map(|connection| (!connection.flush()).then_some(connection.id));
             let gone = gone.collect();
@@ -233,7 +240,7 @@ impl Monitor {
         }
     }
 
-    /// Passes an event to the core and executes the resulting actions.
+    /// Passes an event to the lifecycle state machine and executes the resulting actions.
     fn tell(&mut self, event: Event) {
         let now = || Now { clock: Instant::now(), time: now() };
         self.core.handle(now(), event);
@@ -244,7 +251,8 @@ impl Monitor {
         }
     }
 
-    /// Executes one action. Returns an event if the core needs to know the outcome.
+    /// Executes one action of the lifecycle state machine. Returns an event if the state machine
+    /// needs to know the outcome.
     fn carry_out(&mut self, action: Action) -> Option<Event> {
         match action {
             Action::Start => return Some(self.start()),
@@ -270,8 +278,9 @@ impl Monitor {
                 if state.status.is_active() {
                     self.ring.join();
                 }
-                // `.` is the run directory. If saving fails, the container keeps running and
-                // clients still receive its exit over the socket.
+                // The monitor's working directory (`.`) is the container's run directory. A failed
+                // save is not fatal, because connected clients still receive the exit code over the
+                // socket.
                 let saved = state.save(&self.plan.data, Path::new("."), durable);
                 return saved.err().map(|error| Event::WriteFailed { message: error.to_string() });
             }
@@ -319,8 +328,9 @@ impl Monitor {
             let Some(at) = self.connections.iter().position(|connection| connection.id == client) else { continue };
             let left = self.connections.remove(at);
             self.tell(Event::ClientLeft { client, remaining: self.connections.len() });
-            // For an attached `run -i`, close stdin when the last writer leaves. Keep a terminal
-            // open, since the user may reattach.
+            // For a foreground `run -i`, close the container's stdin when the last client attached
+            // to it disconnects. Do not do this if the container has a terminal, because the user
+            // may attach again.
             if left.stdin
                 && self.plan.stdin_once
                 && !self.plan.tty
@@ -337,7 +347,8 @@ impl Monitor {
             // Discard input for a container that has no stdin.
             Incoming::Stdin(_) if !self.connections[at].stdin => return,
             Incoming::Stdin(bytes) if bytes.is_empty() => {
-                // Without `stdin_once` other clients may still write.
+                // An empty frame ends this client's input. Close the container's stdin only if
+                // `stdin_once` is set; otherwise it stays open for other clients.
                 self.streams.is_stdin_closing |= self.plan.stdin_once;
                 return self.feed();
             }
@@ -349,7 +360,8 @@ impl Monitor {
         };
         let client = self.connections[at].id;
         let event = match request {
-            // `Connection` handles `Hello`, and `deliver` handles `Cleaned` after the final exit.
+            // Nothing to do here. `Hello` is handled in `Connection::fill`. `Cleaned` matters only
+            // during monitor shutdown, where `deliver` handles it.
             Request::Hello { .. } | Request::Cleaned => return,
             Request::Start => Event::Launch,
             Request::Signal { signal } => Event::Signal { client, signal },
@@ -420,13 +432,15 @@ impl Monitor {
     fn try_start(&mut self) -> Result<Child, StartError> {
         let refused = |message| StartError { code: 125, message };
         if self.log.is_none() {
-            // Fail the start rather than lose the container's output.
+            // If the log cannot be opened, fail the start, because the container's output would be
+            // lost.
             self.log = Some(self.open_log().map_err(refused)?);
         }
         if self.ports.is_none() {
             self.ports = Some(self.hold_ports().map_err(|error| refused(error.to_string()))?);
         }
-        // For the first start, the launcher has already pinned the shared namespaces.
+        // On a restart, look up the namespaces shared with other containers again. For the first
+        // start, the command that launched this monitor has already done so.
         if self.core.state().started > 0 {
             child::join_anew(&self.plan)?;
         }
@@ -461,8 +475,9 @@ impl Monitor {
             return;
         }
         if self.ports.take().is_some() {
-            // This fails if a host program took a port meanwhile. Kernel forwarding still works in
-            // that case.
+            // Bind the new set of ports. This fails if another program has taken one of them.
+            // Ignore the error, because the ports that the kernel forwards with NAT rules work
+            // anyway.
             self.ports = self.hold_ports().ok();
         }
     }
@@ -490,7 +505,7 @@ impl Monitor {
         self.tell(Event::Exited { code });
     }
 
-    /// Reports any new OOM kill to the core.
+    /// Checks for a new OOM kill in the container and reports it to the lifecycle state machine.
     fn look_for_oom(&mut self, woken: bool) {
         let happened = match &mut self.oom {
             Some(oom) => oom.happened(&self.plan.cgroup, woken),
@@ -518,11 +533,12 @@ impl Monitor {
         }
     }
 
-    /// Reaps adopted orphans: container processes in the host's PID namespace, resolvers, and
-    /// leftovers of failed probes.
+    /// Reaps the orphaned processes that the monitor has adopted as a subreaper. They include DNS
+    /// resolvers, processes of a `--pid host` container and processes left by health probes.
     ///
-    /// Zombies would count against the container's PID limit. They would also block the exit of its
-    /// init process, which waits until every process in its PID namespace is reaped.
+    /// Zombies would count against the container's PID limit. They would also keep the container
+    /// from exiting, because an init process cannot finish exiting until every process in its PID
+    /// namespace is reaped.
     fn reap_orphans(&mut self, woken: bool) {
         if woken {
             nix::unistd::read(self.children, &mut [0; 8]).ok();
@@ -550,7 +566,7 @@ impl Monitor {
             id: self.plan.id.clone(),
             attributes,
         };
-        // Events are best effort.
+        // Ignore errors, because a failure to log an event must not affect the container.
         events::append(&self.plan.events, &event).ok();
     }
 }

@@ -1,8 +1,9 @@
 //! Attaches containers to networks and detaches them.
 //!
-//! An [`Attach`] request for a [`Network`] yields an [`Attachment`], backed by an address lease, a
-//! veth pair, a member file and elements in the table `inet shoal`. Every step is idempotent and is
-//! rolled back if a later one fails. [`Networks::sweep`] cleans up after a killed process.
+//! Attaching a container leases an IP address, creates a veth pair, writes a file that records the
+//! container as a member of the network, and adds its published ports to the nftables table
+//! `inet shoal`. Every step is idempotent and is rolled back if a later step fails. If the process
+//! is killed midway, [`Networks::sweep`] removes what it left behind.
 
 mod bridge;
 mod ports;
@@ -31,7 +32,8 @@ use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::path::Path;
 
-/// A function that stops all traffic through the named link.
+/// A function that disconnects the named network interface, either by deleting it or by setting it
+/// down.
 type CutLink = fn(&mut Socket, &str) -> io::Result<()>;
 
 impl Networks {
@@ -48,7 +50,8 @@ impl Networks {
                 reason: format!("network {} is a macvlan network, which requires root", network.name),
             });
         }
-        // Choose host ports before entering the rootless network namespace.
+        // Choose the host ports now, because free host ports cannot be detected from inside the
+        // rootless network namespace.
         let ports = settle(&request.ports, &request.container)?.iter().map(PublishedPort::wanted).collect();
         let request = Attach { ports, ..request.clone() };
         let attachment = self.make(|| self.attach_here(network, &request))?;
@@ -85,8 +88,8 @@ impl Networks {
         match self.attach_steps(network, request, &mut attachment) {
             Ok(()) => Ok(attachment),
             Err(error) => {
-                // Report the original error. Any leftovers are cleaned up when the container is
-                // removed.
+                // Ignore a failed rollback, so that the caller sees why the attach failed. Anything
+                // left over is cleaned up when the container is removed.
                 let _ = self.detach(&attachment);
                 Err(error)
             }
@@ -94,7 +97,8 @@ impl Networks {
     }
 
     fn attach_steps(&self, network: &Network, request: &Attach, out: &mut Attachment) -> Result<(), Error> {
-        // Prevent removal of the network until the member file is written.
+        // Lock the network so that it cannot be removed before this container is recorded as
+        // attached.
         let _use = self.hold(network)?;
         self.lease(network, request, out)?;
         let mac = request.mac.unwrap_or_else(|| plan::container_mac(out.ipv4(), &out.container, &network.id));
@@ -113,8 +117,9 @@ impl Networks {
             Driver::Macvlan => link_macvlan(network, &mut host, &netns, mac, &out.interface)?,
         }
         configure(network, request, &mut inside, out)?;
-        // Containers cannot reach DNS servers on the host's loopback. The network's resolver runs
-        // on the host, so it can forward queries to them.
+        // If the host's DNS servers listen only on loopback, containers cannot reach them. In that
+        // case, point the container at shoal's resolver, which runs on the host and can forward the
+        // queries.
         let stands_in = network.driver == Driver::Bridge && !network.internal && request.dns.is_empty();
         let stands_in = stands_in && !network.has_names() && resolver::only_the_host_can_ask();
         if network.has_names() || stands_in {
@@ -123,8 +128,8 @@ impl Networks {
         if network.driver == Driver::Bridge && !network.internal {
             out.ports = self.publish_here(out, &request.ports)?;
             if self.uplink.is_none() {
-                // Fail early if a host program uses one of the ports. The monitor reserves them
-                // later.
+                // Bind the ports and release them again, to fail early if a host program already
+                // uses one. The container's monitor process binds them permanently later.
                 drop(reserve(&out.ports)?);
             }
         } else if !request.ports.is_empty() {
@@ -135,7 +140,8 @@ impl Networks {
             return Ok(());
         }
         match self.resolve(network) {
-            // Not fatal: only lookups of external names will fail.
+            // Only warn if the resolver cannot start. This network needs it only to forward queries
+            // for external names, so the container can still run.
             Err(error) if stands_in => {
                 out.warnings.push(format!(
                     "the host's name servers are on its loopback, where containers cannot reach them: use --dns ({error})"
@@ -201,8 +207,9 @@ impl Networks {
         let request = link::veth_request(outer, inner, netns.as_fd(), bridge.index, bridge.mtu);
         let mut made = link::apply(host, &request);
         if made.as_ref().is_err_and(|error| error.raw_os_error() == Some(libc::EEXIST)) {
-            // A killed process left this link behind. Its name is derived from the container and
-            // network ids, so it is safe to remove.
+            // The veth already exists, so remove it and try again. Its name is derived from the
+            // container and network ids, so it can only be a leftover from an interrupted attach of
+            // this container.
             link::remove(host, &out.host_interface).step(|| format!("remove the stale link {}", out.host_interface))?;
             made = link::apply(host, &request);
         }
@@ -219,7 +226,8 @@ impl Networks {
         Ok(())
     }
 
-    /// Removes an attachment. Idempotent. Continues after a failure and returns the first error.
+    /// Detaches a container from a network. Calling it twice is harmless. If a cleanup step fails,
+    /// the remaining steps still run and the first error is returned.
     pub fn detach(&self, attachment: &Attachment) -> Result<(), Error> {
         self.detach_with(attachment, link::remove)
     }
@@ -290,19 +298,22 @@ impl Networks {
         first
     }
 
-    /// Removes the DNS redirects left behind by killed resolvers.
+    /// Removes the firewall rules that still redirect DNS queries to resolver processes that were
+    /// killed.
     #[cfg(feature = "client")]
     pub(crate) fn forget_resolvers(&self) -> Result<(), Error> {
         self.list()?.iter().try_for_each(|network| self.forget_resolver(network))
     }
 
-    /// Removes the DNS redirect of a network's dead resolver, if the network has no members.
+    /// Removes the firewall rules that redirect DNS queries to a network's resolver, if the
+    /// resolver has died and no container is attached.
     fn forget_resolver(&self, network: &Network) -> Result<(), Error> {
         let run = self.run_folder(&network.id);
         if !resolver::redirect::is_left(&run) || resolver::lives(&run) || !self.members(network)?.is_empty() {
             return Ok(());
         }
-        // If a container is being attached right now, that attach sets up the redirect again.
+        // Skip the cleanup if the network is locked. That means a container is being attached, and
+        // it will need the DNS redirect again.
         let Some(_alone) = self.hold_alone(network)? else { return Ok(()) };
         let gateways = network.subnets.iter().map(|subnet| subnet.gateway);
         self.undo(|| {
@@ -405,7 +416,8 @@ impl Networks {
         self.enrol(&attachment.network_id, name, attachment)
     }
 
-    /// Writes a member's file: the resolver and `network inspect` read it.
+    /// Writes the JSON file that records a container as a member of the network. The DNS resolver
+    /// and `network inspect` read these files.
     fn enrol(&self, network: &str, name: &str, attachment: &Attachment) -> Result<(), Error> {
         let folder = self.run_folder(network).join("members");
         let member = Member { name: name.to_owned(), attachment: attachment.clone() };
@@ -478,7 +490,9 @@ fn configure(network: &Network, request: &Attach, inside: &mut Socket, out: &Att
     link::up(inside, index("lo")?).step(|| "set lo up".to_owned())?;
     let interface = index(&out.interface)?;
     let has_ipv6 = out.ipv6().is_some();
-    // A macvlan interface is on the user's own network, whose IPv6 routers are trusted.
+    // Make the container ignore IPv6 router advertisements, because other containers could forge
+    // them. The exception is macvlan with IPv6, where they come from the routers of the user's own
+    // LAN.
     if !(has_ipv6 && network.driver == Driver::Macvlan) {
         in_namespace(&request.netns, || disable_router_advertisements(&out.interface, has_ipv6))
             .and_then(|done| done)

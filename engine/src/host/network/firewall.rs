@@ -26,7 +26,8 @@ pub(crate) struct Firewall {
 /// A third-party base chain whose `drop` policy affects container traffic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ForeignDrop {
-    /// True for the input hook, which affects DNS queries to the host; false for the forward hook.
+    /// True if the chain is on the input hook, where it drops DNS queries from containers to the
+    /// host. False if it is on the forward hook, where it drops routed container traffic.
     pub(crate) input: bool,
     /// `ip`, `ip6` or `inet`.
     pub(crate) family: &'static str,
@@ -83,8 +84,8 @@ impl Firewall {
         let mut firewall = Self { socket };
         if !firewall.current()? {
             match firewall.commit(table::create()) {
-                // Either another process just created the table, or it holds an older generation of
-                // rules.
+                // The table already exists. Either another process has just created it, or an older
+                // version of shoal did. In the second case, upgrade its rules.
                 Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {
                     if !firewall.current()? {
                         firewall.commit(table::upgrade())?;
@@ -116,15 +117,16 @@ impl Firewall {
         }
     }
 
-    /// Adds a network's elements to the sets. Idempotent.
+    /// Adds a network's bridge name and subnets to the nftables sets. Calling it twice is harmless.
     pub(crate) fn network_add(&mut self, rules: &NetworkRules) -> io::Result<()> {
         let mut batch = Batch::new(TABLE);
         for (set, elements) in network_elements(rules) {
             batch.add(set, &elements, false);
         }
         match self.commit(batch) {
-            // Some kernels return EEXIST for existing ranges even without EXCL. Retry one set at a
-            // time.
+            // Some kernels return EEXIST for an address range that is already in a set, even
+            // without `NLM_F_EXCL`, and this aborts the whole transaction. Retry with one
+            // transaction per set and ignore EEXIST.
             Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {
                 for (set, elements) in network_elements(rules) {
                     let mut batch = Batch::new(TABLE);
@@ -137,7 +139,8 @@ impl Firewall {
         }
     }
 
-    /// Removes a network's elements, ignoring missing ones.
+    /// Removes a network's bridge name and subnets from the nftables sets. Missing entries are
+    /// ignored.
     pub(crate) fn network_remove(&mut self, rules: &NetworkRules) -> io::Result<()> {
         for (set, elements) in network_elements(rules) {
             let mut batch = Batch::new(TABLE);
@@ -156,7 +159,8 @@ impl Firewall {
         self.commit(batch)
     }
 
-    /// Returns true if `keep_apart` was called for this interface since the table was created.
+    /// Returns true if the table still has the entry that `keep_apart` added for this host
+    /// interface when it blocked forwarding. The entry is lost when the table is recreated.
     pub(crate) fn knows_apart(&mut self, interface: &str) -> io::Result<bool> {
         let apart = ForeignInterfaces { all: vec![interface.to_owned()], from: Vec::new() };
         let [.., (set, pairs)] = apart_elements(&apart, false);
@@ -243,8 +247,9 @@ impl Firewall {
         Ok(self.socket.query(&b)?.iter().flat_map(elements).collect())
     }
 
-    /// Returns whether a host port points to this element's container, or `None` if it is not
-    /// published.
+    /// Checks where a host port is currently forwarded. Returns `Some(true)` if it goes to the
+    /// container address and port in `port`, `Some(false)` if it goes elsewhere, and `None` if it
+    /// is not published.
     pub(crate) fn target(&mut self, port: &PortElement) -> io::Result<Option<bool>> {
         let nftables::Data::Value(expected) = port.element().data else { return Ok(None) };
         Ok(self.lookup(port.map(), port.element())?.map(|found| found == expected))
@@ -267,8 +272,9 @@ impl Firewall {
         }
     }
 
-    /// Finds third-party forward chains that have a `drop` policy and no rule for our bridges. With
-    /// `input`, also checks input chains.
+    /// Finds chains of other software that would drop container traffic. These are forward chains
+    /// with a `drop` policy and no exception for shoal's bridges. If `input` is true, input chains
+    /// are checked too.
     pub(crate) fn foreign_drops(&mut self, prefix: &str, input: bool) -> io::Result<Vec<ForeignDrop>> {
         const INPUT: u32 = 1;
         const FORWARD: u32 = 2;
@@ -294,15 +300,16 @@ impl Firewall {
         if found.is_empty() {
             return Ok(found);
         }
-        // A rule that mentions our bridge prefix means that the user has already added an
-        // exception.
+        // Do not report a chain if its table has a rule that mentions the name prefix of shoal's
+        // bridges. Such a rule means that the user has already allowed container traffic.
         let rules = self.socket.dump(GETRULE, &[0, 0, 0, 0])?;
         found.retain(|chain| {
             !rules.iter().any(|rule| {
                 let attributes = rule.payload.get(4..).unwrap_or_default();
                 let within = Attributes::find(attributes, 2).map(text).unwrap_or_default();
                 Attributes::find(attributes, 1).map(text).as_deref() == Some(&chain.table)
-                    // An exception in a forward chain does not let DNS queries reach the host.
+                    // For an input chain, count only rules that are themselves in an input chain. A
+                    // forward rule would not let DNS queries reach the host.
                     && (!chain.input || within.to_ascii_lowercase().contains("input"))
                     && Attributes::find(attributes, 4)
                         .is_some_and(|body| body.windows(prefix.len()).any(|window| window == prefix.as_bytes()))

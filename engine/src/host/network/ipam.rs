@@ -28,7 +28,7 @@ pub(crate) enum Refusal {
     Taken(String),
     /// Every address of the subnet is held.
     Exhausted,
-    /// The folder could not be used.
+    /// An I/O error occurred in the lease directory.
     Io(io::Error),
 }
 
@@ -90,8 +90,9 @@ impl Leases {
         let candidates = || plan::candidates(subnet, range, reserved.clone(), last);
         for address in candidates() {
             if self.link(draft, address)? {
-                // This file is only a hint. A race between writers just costs a few extra attempts.
-                // Overwrite it in place, because ext4 flushes a truncated file when it is closed.
+                // Record the address, so that the next search starts after it. No lock is needed,
+                // because a wrong value only costs a few extra attempts. The file is overwritten
+                // without truncation, because truncation would make ext4 flush it to disk on close.
                 let mut file = File::options().write(true).create(true).truncate(false).open(&hint)?;
                 file.write_all(format!("{address:<45}").as_bytes())?;
                 return Ok(address);
@@ -113,14 +114,16 @@ impl Leases {
         }
     }
 
-    /// Takes over an address leased to a removed container or to this one. A lock serializes
-    /// concurrent attempts.
+    /// Tries to acquire an address that already has a lease file. Returns true if the lease belongs
+    /// to `container` itself, or if it was taken over from a container that no longer exists. A
+    /// file lock prevents two processes from taking over the same lease.
     fn reclaim(&self, draft: &Path, container: &str, address: IpAddr) -> io::Result<bool> {
         let lock = File::create(self.folder.with_file_name("reclaim.lock"))?;
         let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
         match self.holder(address)? {
             Some(holder) if holder == container => return Ok(true),
-            // A container's directory outlives all of its leases, so this lease is stale.
+            // The container that holds the lease has no directory, so it has been removed. Delete
+            // its stale lease.
             Some(holder) if !holder.is_empty() && !self.containers.join(&holder).exists() => self.remove(address)?,
             Some(_) => return Ok(false),
             None => {}

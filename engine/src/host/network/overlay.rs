@@ -30,8 +30,9 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
-/// Maximum time that a port opened by [`Overlay::open`] stays open without appearing in the desired
-/// state. Its container may have exited immediately.
+/// Time after which a port opened by [`Overlay::open`] is closed again if it has not appeared in
+/// the state passed to [`Overlay::apply`]. Without this limit, the port of a container that exits
+/// immediately would stay open forever.
 const OPENED_MAX: Duration = Duration::from_secs(30);
 
 /// The overlay state that this process last applied.
@@ -41,7 +42,8 @@ pub struct Overlay {
     /// Ports opened by [`Overlay::open`] that are not yet in the desired state, and when they were
     /// opened.
     opened: BTreeMap<OpenPort, Instant>,
-    /// Removed containers that have not yet been passed to [`end_connections`].
+    /// Addresses of removed containers whose TCP connections still have to be terminated with
+    /// [`end_connections`].
     gone: BTreeSet<IpAddr>,
     sources: Sources,
     /// True if the kernel turned out not to support conntrack zones.
@@ -65,8 +67,9 @@ impl Overlay {
         self.make(&wanted)
     }
 
-    /// Lets clients connect to ports of a container that has just started. Other nodes may route
-    /// connections to the container before [`Self::apply`] is called with its ports.
+    /// Opens the firewall for the ports of a container that has just started. This cannot wait for
+    /// the next [`Self::apply`], because other nodes may already be sending connections to the
+    /// container.
     pub fn open(&mut self, ports: &BTreeSet<OpenPort>) -> Result<(), Error> {
         let now = Instant::now();
         self.opened.extend(ports.iter().map(|port| (*port, now)));
@@ -84,7 +87,8 @@ impl Overlay {
         self.applied.as_ref().is_some_and(|applied| applied.standing.contains(&container))
     }
 
-    /// Returns the containers that are gone since the last call, for [`end_connections`].
+    /// Returns the addresses of the containers that were removed since the last call. The caller
+    /// should terminate their TCP connections with [`end_connections`].
     pub fn take_gone(&mut self) -> BTreeSet<IpAddr> {
         std::mem::take(&mut self.gone)
     }
@@ -97,8 +101,9 @@ impl Overlay {
         let device = device(&mut socket, &wanted.local)?;
         let known: BTreeSet<Peer> = before.as_ref().map(|before| before.peers.clone()).unwrap_or_default();
         let mut refused = None;
-        // Add new routes before updating the ports and remove old routes afterwards, so that every
-        // backend always has a route.
+        // Add the routes to new peer nodes before updating the firewall, and remove old routes only
+        // afterwards. This way the firewall never forwards a connection to a container that has no
+        // route.
         for peer in wanted.peers.difference(&known) {
             if let Err(error) = add_peer(&mut socket, &wanted.local, device, peer) {
                 refused.get_or_insert(error);
@@ -121,15 +126,18 @@ impl Overlay {
         if refused.is_none() {
             self.applied = Some(wanted.clone());
         }
-        // New connections are routed correctly from here on. A failed clean-up is reported and
-        // undoes nothing.
+        // The new state is now in effect. If removing the old routes and conntrack entries fails,
+        // return the error but do not roll back.
         let cleaned = self.clean_up(&mut socket, device, before.as_ref(), wanted);
         refused.map_or(cleaned, Err)
     }
 
-    /// Removes the routes of former peers and the UDP conntrack entries of former containers. Ends
-    /// TCP connections on the first call only; later calls collect their containers in `gone`.
-    /// Tries every step and returns the first error.
+    /// Removes the routes to nodes that are no longer peers, and the UDP conntrack entries of
+    /// removed containers. Runs every step and returns the first error.
+    ///
+    /// On the first call (`before` is `None`), this also terminates TCP connections to removed
+    /// containers. Later calls only add those containers to `self.gone`, and the caller terminates
+    /// the connections.
     fn clean_up(
         &mut self,
         socket: &mut Socket,
@@ -151,14 +159,16 @@ impl Overlay {
         routes.and(ended).and(flows).and(services)
     }
 
-    /// Creates the table again if it is missing, and returns true in that case: a restart of the
-    /// host's own firewall flushes all tables. Also renews the fixed source addresses of this
-    /// host's containers.
+    /// Performs periodic maintenance of the overlay's nftables table.
+    ///
+    /// If the table is missing, for example because a firewall restart flushed it, this recreates
+    /// the table and returns true. Otherwise it refreshes the expiring map entries that select the
+    /// SNAT address for outgoing container traffic.
     pub fn tend(&mut self) -> Result<bool, Error> {
         let Some(wanted) = self.applied.clone() else { return Ok(false) };
         if is_present().step(|| format!("look up table inet {TABLE}"))? {
-            // On failure the elements expire, and `masquerade` chooses the source addresses until a
-            // later call succeeds.
+            // Ignore a failure to refresh the SNAT addresses. Their map entries then expire, and
+            // outgoing traffic falls back to `masquerade` until a later refresh succeeds.
             let _ = self.sources.tend();
             return Ok(false);
         }
@@ -217,8 +227,9 @@ fn settings6() -> io::Result<()> {
     Ok(())
 }
 
-/// Enables forwarding and relaxes reverse path filtering on the overlay device. Client packets
-/// arrive on it although the route to the client uses another interface.
+/// Enables IP forwarding and relaxes reverse path filtering on the overlay device. Strict filtering
+/// would drop packets that other nodes forward from external clients, because this host's route to
+/// those clients uses a different interface.
 fn settings() -> io::Result<()> {
     let read = |name: &str| fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter")).unwrap_or_default();
     // The kernel uses the higher of the `all` and per-device values. If `all` enables the filter,
@@ -228,9 +239,11 @@ fn settings() -> io::Result<()> {
     fs::write("/proc/sys/net/ipv4/ip_forward", "1")
 }
 
-/// Sets `route_localnet` on the overlay's device, so that programs of this host reach published
-/// ports on 127.0.0.1 even if the container is on another node. Call it after the filters are in
-/// place: they drop every other packet to or from 127.0.0.0/8.
+/// Enables `route_localnet` on the overlay device. This lets host programs reach a published port
+/// through 127.0.0.1 even if the container runs on another node.
+///
+/// Call this only after the firewall rules are installed. Without them, the setting would expose
+/// the host's loopback addresses to the overlay.
 fn loopback() -> io::Result<()> {
     fs::write(format!("/proc/sys/net/ipv4/conf/{DEVICE}/route_localnet"), "1")
 }
@@ -290,7 +303,8 @@ fn add_peer(socket: &mut Socket, local: &Local, device: u32, peer: &Peer) -> Res
 }
 
 fn remove_peer(socket: &mut Socket, local: &Local, device: u32, peer: &Peer, wanted: &Wanted) -> Result<(), Error> {
-    // If the node only changed its address, its routes have already been replaced.
+    // Keep the routes if a current peer has the same subnet. This happens when a node changes its
+    // host address, and `add_peer` has then already updated the routes.
     if wanted.peers.iter().any(|other| other.subnet == peer.subnet) {
         return Ok(());
     }
@@ -352,7 +366,8 @@ fn is_present() -> io::Result<bool> {
     }
 }
 
-/// Returns the name of a port's chain and of its IPv4 backend map.
+/// Returns the name of the nftables chain for a published port, such as `tcp-80`. The map of the
+/// port's IPv4 backends has the same name.
 fn chain_name(port: u16, protocol: Protocol) -> String {
     format!("{protocol}-{port}")
 }
@@ -418,8 +433,8 @@ fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(),
     if before.is_none() {
         let mut batch = Batch::new(TABLE);
         services::refuse(&mut batch, &wanted.local, &wanted.services);
-        // Linux before 5.9 rejects these rules. There the `unreachable` routes refuse the
-        // connections.
+        // Ignore a failure, because Linux before 5.9 does not support these reject rules. On those
+        // kernels, `unreachable` routes reject connections to unused service addresses instead.
         let _ = commit(batch, "refuse connections to unused addresses");
     }
     Ok(())
@@ -442,9 +457,11 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
     let from = |name: &[u8]| Rule::new().meta(meta::IIFNAME, R1).equals(R1, name);
     const NEW: u32 = 8;
     if zones {
-        // A client may use the same source port towards two nodes. If both pick the same container,
-        // conntrack would treat the two connections as one. Give each peer its own zone (the low
-        // half of its mark), so that the kernel assigns the second connection another source port.
+        // Put the connections from each peer node in a separate conntrack zone. A client may
+        // connect to two nodes from the same source port, and both nodes may forward to the same
+        // container. Without zones, conntrack would confuse the two connections. With zones, the
+        // kernel gives the second one a different source port. The zone id is the low 16 bits of
+        // the peer's packet mark.
         batch
             .chain("zone", hook("filter", 0, -300))
             .rule("zone", &from(&device).link_header(6, 6, R1).map("peers", R1, R1).ct_zone_of_origin(R1));
@@ -469,8 +486,8 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
         batch.rule(chain, &to_port(Rule::new().family(IPV4).destined_here()));
         if local.subnet6.is_some() {
             let six = || Rule::new().family(IPV6);
-            // Skip link-local sources (fe80::/10) and ::1, because replies to them cannot be
-            // routed.
+            // Skip DNAT for packets from a link-local address (fe80::/10) and for packets to ::1,
+            // because a container's replies could not be routed back.
             let of_link = six().network_header(8, 2, R1).mask(R1, &[0xff, 0xc0]).equals(R1, &[0xfe, 0x80]);
             let loopback = six().network_header(24, 16, R1).equals(R1, &Ipv6Addr::LOCALHOST.octets());
             batch
@@ -480,8 +497,9 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
         }
     }
     homeward(batch, local);
-    // Masquerade the host's connections to 127.0.0.1, which would enter the overlay with a loopback
-    // source.
+    // Masquerade packets that enter the overlay with a loopback source address, because the remote
+    // container could not reply to it. This happens when the host connects to a published port on
+    // 127.0.0.1.
     let loopback =
         |rule: Rule| rule.family(IPV4).network_header(12, 4, R1).mask(R1, &[255, 0, 0, 0]).equals(R1, &[127, 0, 0, 0]);
     batch.rule("postrouting", &loopback(Rule::new().meta(meta::OIFNAME, R1).equals(R1, &device)).masquerade());
@@ -505,8 +523,11 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
 
 /// Keeps local DNS working when a service publishes port 53.
 ///
-/// Exempts queries from containers to their gateway, and from the host to the mesh gateway or to
-/// loopback resolvers such as systemd's 127.0.0.53. Queries to 127.0.0.1 go to the service.
+/// These DNS queries are not forwarded to the service:
+/// - Queries from a container to its gateway.
+/// - Queries from the host to this node's container subnet.
+/// - Queries from the host to loopback addresses other than 127.0.0.1, such as systemd-resolved's
+///   127.0.0.53.
 fn questions(batch: &mut Batch<'_>, local: &Local) {
     let question = || Rule::new().transport_header(2, 2, R1).equals(R1, &53_u16.to_be_bytes());
     let to = |bits: u8, network: Ipv4Addr| {
@@ -521,8 +542,11 @@ fn questions(batch: &mut Batch<'_>, local: &Local) {
         .rule("output", &own.verdict(Verdict::Return));
 }
 
-/// Translates the source of a connection whose client is the host that also runs the container.
-/// That host would drop incoming packets that carry its own address as their source.
+/// Adds SNAT rules for connections that are forwarded back to the host they came from.
+///
+/// This happens when host A connects to a published port on this node, and the chosen container
+/// runs on A. Without SNAT, A would receive packets with its own address as the source and drop
+/// them.
 fn homeward(batch: &mut Batch<'_>, local: &Local) {
     let device = ifname(DEVICE);
     let leaves = || Rule::new().meta(meta::OIFNAME, R1).equals(R1, &device);
@@ -543,7 +567,9 @@ fn homeward(batch: &mut Batch<'_>, local: &Local) {
     }
 }
 
-/// Fills `homes4` and `homes6` with pairs of a host's address and its containers' subnet.
+/// Fills the nftables sets `homes4` and `homes6`. Each entry pairs a node's host address with that
+/// node's container subnet. The rules use them to detect connections that are forwarded back to the
+/// host they came from.
 fn homes(batch: &mut Batch<'_>, wanted: &Wanted) {
     let (mut homes4, mut homes6) = (Vec::new(), Vec::new());
     for (address, subnet) in &wanted.members {
@@ -610,7 +636,8 @@ fn fill_map(batch: &mut Batch<'_>, chain: &str, family: u8, map: &str, list: &[B
     for some in elements.chunks(ELEMENTS_MAX) {
         batch.add(map, some, false);
     }
-    // The port is in the first register after the address.
+    // The map lookup loads the backend's address and then its port into consecutive nftables
+    // registers. The port's register therefore depends on the length of the address.
     let port = if family == IPV4 { R32 + 1 } else { R2 };
     batch.rule(chain, &Rule::new().family(family).random(count, R1).map(map, R1, R1).dnat(family, R1, port));
 }
@@ -622,10 +649,11 @@ fn close_port(batch: &mut Batch<'_>, port: u16, protocol: Protocol) {
     batch.set_remove(&six(&name));
 }
 
-/// Deletes the conntrack entries of UDP flows to changed ports, unless they point to a current
-/// backend.
+/// Deletes stale UDP conntrack entries for each published port whose set of backend containers has
+/// changed. Entries that point to a current backend are kept.
 ///
-/// A flow otherwise keeps its first target, which is the host itself if there was no backend.
+/// Without this, an existing UDP flow would keep going to a removed container, or to the host
+/// itself if the flow began while the port had no backend.
 fn forget_gone(before: Option<&Wanted>, wanted: &Wanted) -> Result<(), Error> {
     let of = |wanted: &Wanted, port: u16| -> BTreeSet<IpAddr> {
         let backends = wanted.ports.get(&(port, Protocol::Udp)).into_iter().flatten();

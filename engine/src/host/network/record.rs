@@ -14,7 +14,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::Path;
 
-/// Size limit for reading a record, far above any real size.
+/// Maximum number of bytes to read from a `network.json` file. Valid files are far smaller.
 const RECORD_BYTES_MAX: u64 = 1 << 20;
 
 impl Networks {
@@ -103,7 +103,8 @@ impl Networks {
         let mut taken = Socket::open(Family::Route)
             .and_then(|mut socket| route::networks_in_use(&mut socket))
             .step(|| "list this host's routes".to_owned())?;
-        // In rootless mode, the uplink's subnet is taken too.
+        // In rootless mode, also exclude the subnet that pasta or slirp4netns uses to connect to
+        // the host.
         taken.extend(self.uplink.as_ref().map(|_| crate::network::usernet::SUBNET));
         taken.extend(self.list()?.iter().flat_map(|network| network.subnets.iter().map(|subnet| subnet.subnet)));
         Ok(taken)
@@ -151,14 +152,16 @@ impl Networks {
         Ok(networks)
     }
 
-    /// Removes a network without containers: its record, its bridge, its firewall elements.
+    /// Removes a network, including its stored configuration, bridge and firewall entries. Fails if
+    /// a running container is attached.
     pub fn remove(&self, name: &str) -> Result<Network, Error> {
         let network = self.find(name)?;
         if network.name == DEFAULT {
             return Err(Error::Predefined { name: network.name });
         }
         let _lock = self.lock()?;
-        // Wait for attaches in progress. Later ones fail with "not found".
+        // Take the exclusive lock to wait for containers that are being attached right now. Any
+        // attach that starts later fails with "not found".
         let _alone = self.lock_one(&network, FlockArg::LockExclusive)?;
         let members = self.members(&network)?;
         let alive: Vec<&str> = members

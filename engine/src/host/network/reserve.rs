@@ -26,7 +26,8 @@ fn bind_as(address: IpAddr, port: u16, protocol: Protocol, beside: bool) -> io::
     let (kind, number) = match protocol {
         Protocol::Tcp => (SockType::Stream, SockProtocol::Tcp),
         Protocol::Udp => (SockType::Datagram, SockProtocol::Udp),
-        // Few kernels have the SCTP module loaded, so only the firewall element claims the port.
+        // Do not bind a socket for SCTP, because few hosts have the SCTP module loaded. The port is
+        // still published through nftables.
         Protocol::Sctp => return Ok(None),
     };
     let fd = match socket(family, kind, SockFlag::SOCK_CLOEXEC, number) {
@@ -43,9 +44,9 @@ fn bind_as(address: IpAddr, port: u16, protocol: Protocol, beside: bool) -> io::
     let place = SockaddrStorage::from(SocketAddr::new(address, port));
     let mut bound = bind_fd(fd.as_raw_fd(), &place);
     if bound == Err(Errno::EADDRINUSE) && protocol == Protocol::Tcp {
-        // TIME_WAIT connections of an exited server block the port for a minute unless
-        // `SO_REUSEADDR` is set. Use it only as a fallback, because it lets other programs with
-        // `SO_REUSEADDR` bind the port too.
+        // Retry with `SO_REUSEADDR`, because the port may only be blocked by TIME_WAIT connections
+        // of a server that has exited. The first attempt omits the option, because it would let
+        // other programs that set it bind the reserved port too.
         setsockopt(&fd, ReuseAddr, &true)?;
         bound = bind_fd(fd.as_raw_fd(), &place);
     }
@@ -72,7 +73,7 @@ mod tests {
         let (accepted, _) = server.accept().unwrap();
         assert_eq!(bind(here, port, Protocol::Tcp).unwrap_err().kind(), io::ErrorKind::AddrInUse);
         drop(server);
-        // The side that closes first is left in TIME_WAIT.
+        // Close the server side first, so that the server's port is left in TIME_WAIT.
         drop(accepted);
         assert_eq!(client.read(&mut [0]).unwrap(), 0);
         drop(client);

@@ -1,8 +1,8 @@
 //! The per-network DNS resolver process.
 //!
-//! It serves port 53 on the bridge's addresses while the network has containers. It resolves
-//! container names from the member files and forwards other queries to the host's DNS servers. UDP
-//! uses one poll loop; TCP connections are rare and get a thread each.
+//! It serves port 53 on the bridge's addresses while the network has containers. It answers queries
+//! for container names itself, and forwards other queries to the host's DNS servers. A single poll
+//! loop handles UDP. TCP connections are rare, so each gets its own thread.
 //!
 //! The process runs as `shoal-monitor resolver FOLDER`. [`ensure`] starts it when a container is
 //! attached.
@@ -34,10 +34,11 @@ use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 use watch::Watch;
 
-/// Queries read from one socket before the others get their turn.
+/// Maximum number of queries to read from one socket per poll, so that a busy socket cannot starve
+/// the others.
 const BATCH: usize = 64;
-/// Maximum number of times the resolver cancels its exit because a container joined during
-/// shutdown.
+/// The resolver resumes serving if a container joins the network while it is shutting down. This
+/// constant limits how many times that can happen.
 const RESTARTS_MAX: usize = 16;
 
 /// Resolver configuration, stored in `run/networks/ID/resolver.json`.
@@ -61,8 +62,8 @@ fn yes() -> bool {
     true
 }
 
-/// Marker file in `run/networks/ID` that keeps the resolver running without containers. Mesh nodes
-/// use it to serve service names.
+/// Name of a marker file in `run/networks/ID`. While it exists, the resolver keeps running even if
+/// no container is attached. Cluster nodes create it so that service names always resolve.
 pub(crate) const KEPT: &str = "kept";
 /// Time to wait for a killed resolver to exit.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -71,8 +72,9 @@ const PROCESS: &str = "resolver.pid";
 /// The version of [`Config`].
 const VERSION: u32 = 1;
 
-/// Starts the network's resolver unless one is running, and waits until it is ready. `beyond`
-/// overrides the host's DNS servers.
+/// Starts the network's DNS resolver unless one is running, and waits until it is ready. If
+/// `beyond` is set, the resolver forwards queries to that address instead of to the host's DNS
+/// servers.
 pub(crate) fn ensure(network: &Network, folder: &Path, beyond: Option<IpAddr>) -> Result<(), Error> {
     let config = Config {
         version: VERSION,
@@ -86,8 +88,9 @@ pub(crate) fn ensure(network: &Network, folder: &Path, beyond: Option<IpAddr>) -
     let what = || format!("start the resolver of network {}", network.name);
     match lock(folder, FlockArg::LockExclusiveNonblock).step(what)? {
         None => return Ok(()),
-        // Release the lock so that the resolver can take it. If two resolvers start, the second one
-        // exits.
+        // The lock was free, so no resolver is running. Release it for the resolver that we are
+        // about to start. If another process starts one at the same time, the resolver that fails
+        // to get the lock exits.
         Some(lock) => drop(lock),
     }
     let path = folder.join("resolver.json");
@@ -147,7 +150,7 @@ pub(crate) fn end_outdated(folder: &Path) {
     }
 }
 
-/// Returns true if both paths exist and install to different files.
+/// Returns true if both paths exist and refer to different files, compared by device and inode.
 fn are_different(one: &Path, other: &Path) -> bool {
     let file = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     matches!((file(one), file(other)), (Some(one), Some(other)) if one != other)
@@ -160,8 +163,11 @@ pub(crate) fn only_the_host_can_ask() -> bool {
     hidden(&servers(forward::RESOLV_CONF), &servers(forward::SYSTEMD_CONF))
 }
 
-/// Implements [`only_the_host_can_ask`]. `own` lists the host's servers, and `behind` the upstream
-/// servers of systemd-resolved.
+/// Returns true if containers can reach none of the host's DNS servers because all of them are on
+/// loopback.
+///
+/// `own` lists the servers in `/etc/resolv.conf`. If that file only points at systemd-resolved, the
+/// result depends on systemd-resolved's upstream servers, which are passed in `behind`.
 fn hidden(own: &[IpAddr], behind: &[IpAddr]) -> bool {
     let local = |servers: &[IpAddr]| servers.iter().all(IpAddr::is_loopback);
     let systemd = own.iter().all(|server| *server == IpAddr::from([127, 0, 0, 53]));
@@ -208,16 +214,18 @@ pub fn main(arguments: &[OsString]) -> Result<(), Error> {
     }
     let mut server = Server::open(&config, &folder)?;
     background().step(|| "daemonize".to_owned())?;
-    // Monitors use this file to watch the process. Without it they fall back to polling.
+    // Record our PID so that container monitor processes can wait for this resolver to exit and
+    // restart it. Ignore a write error, because the monitors then fall back to polling.
     crate::host::file::save(&folder.join(PROCESS), &ProcessId::own(), crate::host::file::Durable::No).ok();
     for _ in 0..RESTARTS_MAX {
         server.serve()?;
-        // Remove the redirect, so that a published port 53 now also covers the gateway address.
+        // The resolver is stopping, so remove the firewall entries that send the gateway's port 53
+        // to it. They would otherwise take traffic away from a container that publishes port 53.
         redirect::close(&folder, config.listen.iter().copied()).ok();
         drop(server);
         drop(held);
-        // A container that joined while we still held the lock started no new resolver, so check
-        // again.
+        // Check for containers once more after releasing the lock. A container that attached while
+        // we held the lock assumed that this resolver was running, and would be left without DNS.
         if !is_needed(&folder) {
             break;
         }
@@ -245,7 +253,8 @@ fn claim(folder: &Path) -> Result<Option<Flock<File>>, Error> {
     }
 }
 
-/// Returns true if the network has a member or the `KEPT` marker exists.
+/// Returns true if the resolver must keep running, because a container is attached or because the
+/// keep-alive marker file (`KEPT`) exists.
 fn is_needed(folder: &Path) -> bool {
     let members = fs::read_dir(folder.join("members")).into_iter().flatten().flatten();
     folder.join(KEPT).exists() || members.into_iter().any(|entry| watch::container(&entry.file_name()).is_some())
@@ -295,8 +304,8 @@ impl Shared {
             && !self.config.listen.contains(&client)
             && !is_of_this_host(client)
         {
-            // Refuse outsiders, such as containers on other networks or machines that route through
-            // this host.
+            // Refuse the query, because the client is neither this host nor a container on this
+            // network.
             return (Next::Reply(dns::failure(message, &query, Code::Refused)), Some(query));
         }
         let asked = match self.config.names {
@@ -337,17 +346,17 @@ fn is_of_this_host(address: IpAddr) -> bool {
 /// The event sources that `poll` reported as ready.
 #[derive(Debug)]
 struct Ready {
-    /// A member's file changed.
+    /// True if inotify reported a change to the files that define container or service names.
     names: bool,
-    /// UDP sockets with queries.
+    /// Indices of the UDP sockets that have queries waiting.
     sockets: Vec<usize>,
-    /// TCP sockets with connections.
+    /// Indices of the TCP listeners that have connections waiting.
     listeners: Vec<usize>,
-    /// Sockets of the forwarder with replies.
+    /// Indices of the upstream sockets that have replies waiting.
     upstreams: Vec<usize>,
 }
 
-/// The open sockets and the state of the loop.
+/// The DNS server's sockets and the state of its poll loop.
 #[derive(Debug)]
 struct Server {
     shared: Arc<Shared>,
@@ -356,7 +365,7 @@ struct Server {
     tcp: Vec<TcpListener>,
     forwarder: Forwarder,
     random: u64,
-    /// Path of the `KEPT` marker file.
+    /// Path of the marker file that keeps the resolver running when no container is attached.
     kept: PathBuf,
 }
 
@@ -403,7 +412,8 @@ impl Server {
         }
     }
 
-    /// Waits for work; returns whether names changed and which sockets are ready.
+    /// Blocks until a socket is readable, a watched file changes or a forwarded query times out.
+    /// Returns the event sources that are ready.
     fn wait(&self) -> Result<Ready, Error> {
         let mut polls = vec![PollFd::new(self.watch.as_fd(), PollFlags::POLLIN)];
         polls.extend(self.udp.iter().map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLIN)));
@@ -427,7 +437,8 @@ impl Server {
         })
     }
 
-    /// Reloads changed member files. Returns true if the resolver is still needed.
+    /// Updates the DNS names from the files that changed. Returns false if the resolver is no
+    /// longer needed and should exit.
     fn update(&mut self) -> Result<bool, Error> {
         let mut names = self.shared.names.write().unwrap_or_else(std::sync::PoisonError::into_inner);
         self.watch.update(&mut names).step(|| "read the members' files".to_owned())?;

@@ -1,8 +1,8 @@
 //! Records the host ports used by mesh services in `service-ports.json`.
 //!
-//! Service ports take precedence over container ports in the firewall, so a container that
-//! publishes one fails to start. The file is valid only while the node process that wrote it is
-//! running.
+//! The engine reads this file to reject a standalone container that publishes one of these ports,
+//! because the firewall would send the traffic to the service instead. The file is ignored once the
+//! cluster node process that wrote it has exited.
 
 use super::Networks;
 use crate::host::file::{self, Durable};
@@ -18,7 +18,7 @@ const FILE: &str = "service-ports.json";
 #[derive(Debug, Serialize, Deserialize)]
 struct Document {
     version: u32,
-    /// The node process.
+    /// The cluster node process that wrote this file. The file is ignored after that process exits.
     node: ProcessId,
     ports: Vec<Entry>,
 }

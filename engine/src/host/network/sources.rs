@@ -1,10 +1,10 @@
-//! Maintains fixed source addresses for outgoing container connections, in the maps `sources4` and
-//! `sources6` of the tables `shoal` and `shoal-mesh`.
+//! Chooses the SNAT address for outgoing container traffic on each host interface, and stores it in
+//! the nftables maps `sources4` and `sources6`.
 //!
-//! With `masquerade`, the kernel drops connections as soon as their interface goes down, even for a
-//! second. With `snat` to a fixed address they survive, but the kernel does not notice when that
-//! address changes. The elements therefore expire unless this process renews them. Once they have
-//! expired, `masquerade` takes over.
+//! Plain `masquerade` drops all connections as soon as their interface goes down, even briefly.
+//! SNAT to a fixed address avoids that, but would keep using the address after the host has lost
+//! it. The map entries therefore have a timeout, and this process keeps renewing them. If they
+//! expire, the rules fall back to `masquerade`.
 
 use super::addresses::outward;
 use super::firewall::{Firewall, conntrack, table};
@@ -17,10 +17,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-/// Time after which the kernel drops a source address that was not renewed.
+/// Timeout of an SNAT address in the nftables maps. The kernel removes the entry unless it is
+/// renewed within this time.
 pub(crate) const LEASE: Duration = Duration::from_secs(60);
-/// Interval at which unchanged addresses are renewed. One renewal may be late without an address
-/// expiring.
+/// Interval at which the SNAT addresses are rewritten to reset their timeout. It is a third of
+/// `LEASE`, so one missed renewal does not make them expire.
 const RENEW_EVERY: Duration = Duration::from_secs(20);
 
 /// Fixed source addresses, keyed by interface name and address family (true for IPv4).
@@ -34,8 +35,8 @@ pub(crate) struct Sources {
 }
 
 impl Sources {
-    /// Writes the elements if they changed or are due for renewal. Ends connections from addresses
-    /// that this host has lost.
+    /// Writes the SNAT addresses to nftables if they have changed or are due for renewal. Also
+    /// deletes the conntrack entries of connections that use an address the host no longer has.
     pub(crate) fn tend(&mut self) -> Result<(), Error> {
         let mut socket = Socket::open(Family::Route).step(|| "open a netlink socket".to_owned())?;
         let links = link::list(&mut socket).step(|| "list links".to_owned())?;
@@ -56,16 +57,18 @@ impl Sources {
         Ok(())
     }
 
-    /// Makes the next [`Self::tend`] write all elements, because a table was created again and is
-    /// empty.
+    /// Forces the next [`Self::tend`] to write the SNAT addresses even if they are unchanged. Call
+    /// this after the nftables table has been recreated.
     pub(crate) fn rewrite(&mut self) {
         self.written = None;
     }
 }
 
-/// Returns the fixed address of each interface that has exactly one address of a family, if that
-/// address never expires. An interface that lost all its addresses keeps the last one: the uplink
-/// may be back in a second, and without an address nothing leaves through it.
+/// Chooses the SNAT address for each interface and IP family. An interface gets one only if it has
+/// exactly one address of that family and that address is permanent.
+///
+/// An interface that currently has no address keeps its entry from `before`, so that connections
+/// survive a brief outage.
 fn fixed(before: &Fixed, links: &[Link], addresses: &[HostAddress]) -> Fixed {
     let mut found: BTreeMap<(String, bool), Vec<&HostAddress>> = BTreeMap::new();
     for (link, address) in outward(links, addresses) {
@@ -89,7 +92,8 @@ fn lost(before: &Fixed, now: &Fixed, addresses: &[HostAddress]) -> BTreeSet<IpAd
     before.values().copied().filter(|address| !is_here(address)).collect()
 }
 
-/// Replaces the elements in one transaction. Does nothing if the table is absent.
+/// Replaces all SNAT addresses in the nftables table `name` in one transaction. Does nothing if the
+/// table does not exist.
 fn write(name: &str, fixed: &Fixed) -> std::io::Result<()> {
     let Some(mut firewall) = Firewall::present()? else { return Ok(()) };
     let mut batch = Batch::new(name);
@@ -135,7 +139,8 @@ mod tests {
         let eth0 = ("eth0".to_owned(), true);
         assert_eq!(found, Fixed::from([(eth0.clone(), addresses[0].address)]));
 
-        // The uplink briefly loses its address, disappears, or gets a new address.
+        // Test three cases in turn: eth0 loses its address, eth0 disappears, and eth0 gets a new
+        // address.
         assert_eq!(fixed(&found, &links, &[]), found);
         assert!(fixed(&found, &links[1..], &[]).is_empty());
         let moved = [address(2, "192.0.2.9", true)];

@@ -1,9 +1,10 @@
 //! The network namespace that holds the bridges in rootless mode, since an unprivileged user cannot
 //! create them in the host's namespace.
 //!
-//! It is created for the first attached container and removed with the last. One [`usernet`]
-//! process provides outbound connectivity, and the container monitors proxy published ports into
-//! it.
+//! The namespace is created when the first container attaches and removed when the last one
+//! detaches. A single pasta or slirp4netns process (see [`usernet`]) gives it outbound
+//! connectivity. Each container's monitor process proxies the container's published ports into the
+//! namespace.
 
 use super::attach;
 use super::usernet;
@@ -37,8 +38,8 @@ impl Uplink {
         self.folder.join("netns")
     }
 
-    /// Returns true if the namespace is mounted. The file alone may be left over from before a
-    /// reboot.
+    /// Returns true if the network namespace is bind-mounted on its file. Checking that the file
+    /// exists is not enough, because it may be left over from before a reboot.
     pub(crate) fn is_present(&self) -> bool {
         let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
         device(&self.netns()).is_some_and(|own| Some(own) != device(&self.folder))
@@ -49,7 +50,8 @@ impl Uplink {
         usernet::nameserver(&self.folder)
     }
 
-    /// Creates and connects the namespace if needed. The returned lock prevents its removal.
+    /// Creates the rootless network namespace and starts pasta or slirp4netns for it, unless both
+    /// are already there. The namespace cannot be removed while the returned lock is held.
     pub(crate) fn open(&self) -> Result<Flock<File>, Error> {
         fs::create_dir_all(&self.folder).step(|| format!("create {}", self.folder.display()))?;
         let lock = |how| self.lock(how).step(|| format!("lock {}", self.folder.display()));

@@ -19,7 +19,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Timeout for a helper to start, or to exit after being killed.
+/// Time to wait for pasta or slirp4netns to start, or to exit after being killed.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Format version of `Record`.
@@ -30,7 +30,8 @@ fn step(step: impl Into<String>) -> impl FnOnce(io::Error) -> UsernetError {
 }
 
 impl Program {
-    /// Returns the name of the file that records this helper's process.
+    /// Returns the name of the JSON file that stores the PID of the running pasta or slirp4netns
+    /// process.
     fn record(self) -> &'static str {
         match self {
             Self::Pasta => "pasta.json",
@@ -48,7 +49,8 @@ impl Program {
 }
 
 impl Wanted {
-    /// Selects the helper to run. Like podman, prefers pasta to slirp4netns.
+    /// Chooses between pasta and slirp4netns and locates the executable. If the user requested
+    /// neither, pasta is preferred, as in podman.
     fn choose(&self) -> Result<(Program, PathBuf), UsernetError> {
         let found = match self.program {
             Some(program) => program.find().map(|path| (program, path)),
@@ -62,8 +64,11 @@ impl Wanted {
     }
 }
 
-/// Starts a helper for the namespace `netns`, with its files in `folder`. The helper forwards the
-/// ports that it supports; [`forwards`](crate::network::usernet::forwards) returns the rest.
+/// Starts pasta or slirp4netns for the network namespace `netns`, with its PID and log files in
+/// `folder`.
+///
+/// Neither program can forward every kind of published port.
+/// [`forwards`](crate::network::usernet::forwards) returns the ports that shoal must proxy itself.
 pub(crate) fn start(
     wanted: &Wanted,
     folder: &Path,
@@ -106,17 +111,18 @@ fn recorded(program: Program, folder: &Path) -> Option<Record> {
     (record.version == VERSION).then_some(record)
 }
 
-/// Returns the DNS forwarding address of the helper recorded in `folder`.
+/// Returns the address on which pasta or slirp4netns accepts DNS queries inside the namespace, as
+/// recorded in `folder`.
 pub(crate) fn nameserver(folder: &Path) -> Option<IpAddr> {
     Program::ALL.into_iter().find_map(|program| recorded(program, folder)?.nameserver)
 }
 
-/// Returns true if the helper recorded in `folder` is running.
+/// Returns true if the pasta or slirp4netns process recorded in `folder` is running.
 pub(crate) fn runs(folder: &Path) -> bool {
     Program::ALL.into_iter().any(|program| recorded(program, folder).is_some_and(|record| record.process.alive()))
 }
 
-/// Kills the helper recorded in `folder`, if any, and removes its files.
+/// Kills the pasta or slirp4netns process recorded in `folder`, if any, and removes its files.
 pub(crate) fn stop(folder: &Path) {
     for program in Program::ALL {
         if let Some(Record { process, .. }) = recorded(program, folder) {
@@ -129,7 +135,7 @@ pub(crate) fn stop(folder: &Path) {
     }
 }
 
-/// Builds a one-line error from a helper's log files.
+/// Builds a one-line error from the log files of pasta or slirp4netns.
 fn said(program: Program, files: &[PathBuf]) -> UsernetError {
     let text: String = files.iter().filter_map(|path| fs::read_to_string(path).ok()).collect();
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
@@ -145,7 +151,8 @@ fn configuration(netns: &Path, interface: &str) -> io::Result<(Vec<IpNet>, Vec<I
     Ok((route::addresses(&mut inside, index)?, route::gateways(&mut inside)?))
 }
 
-/// Returns the helper, if any, that these `--network` values select for the current user.
+/// Returns the pasta or slirp4netns settings that these `--network` values select, or `None` if
+/// neither program is used. The result depends on whether shoal runs rootless.
 #[cfg(feature = "client")]
 pub(crate) fn wanted(networks: &[String]) -> Result<Option<Wanted>, UsernetError> {
     crate::network::usernet::wanted(networks, crate::host::roots::rootless().is_some())

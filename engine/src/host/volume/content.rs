@@ -2,9 +2,9 @@
 //! streams are untrusted. A failed [`Volumes::install`] leaves no volume; a failed
 //! [`Volumes::import`] leaves the files unpacked so far.
 //!
-//! While a volume moves to another node, its folder holds the file `leaving`, and no container
-//! starts with the volume. A volume that came from another host holds the file `arrived` until the
-//! first container uses it.
+//! Two marker files in a volume's directory track a move. `leaving` exists on the source node
+//! during the move and prevents containers from starting with the volume. `arrived` exists on the
+//! destination node until a container first uses the volume.
 
 use super::Volumes;
 use crate::time::{Nanos, rfc3339};
@@ -20,19 +20,22 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Instant;
 
-/// File in the folder of a volume that is moving to another node. It contains that node's name.
+/// Name of the marker file that exists in a volume's directory while the volume is being moved to
+/// another node. It contains the name of the destination node.
 const LEAVING: &str = "leaving";
-/// File in a volume's folder that is locked while its content is read.
+/// Name of the file in a volume's directory that is locked while the volume is being exported.
 const READING: &str = "reading";
-/// Marker file that exists from a volume's arrival until its first use. It contains the sender's
-/// identifier for the content.
+/// Name of the marker file in a volume that was received from another node and has not been used
+/// yet. It contains a string with which the sending node identifies the transferred data.
 const ARRIVED: &str = "arrived";
-/// Name prefix of the files that collect a volume's content while it is received.
+/// Name prefix of the temporary files that store a volume's data while it is being received from
+/// another node.
 pub(super) const PART: &str = ".part-";
-/// Maximum number of entries that [`Volumes::usage`] counts before it returns a lower bound.
-/// 100,000 take about half a second.
+/// Maximum number of directory entries that [`Volumes::usage`] visits. For a larger volume, it
+/// reports a partial size. Visiting this many entries takes about half a second.
 const ENTRIES_MAX: usize = 100_000;
-/// Maximum number of copies that moves of one volume may leave behind per day.
+/// Upper limit for `N` in `NAME.moved-DATE-N`, the name given to the old local copy of a volume
+/// after it has moved to another node.
 const MOVES_MAX: usize = 1_000;
 /// Size of a block of a tar, in bytes.
 const TAR_BLOCK_BYTES: usize = 512;
@@ -70,9 +73,9 @@ impl Volumes {
         written
     }
 
-    /// Unpacks a tar, compressed or not, into a volume. Entries of the archive replace existing
-    /// files; all other files stay. Fails while the volume moves to another node, since the new
-    /// files would stay behind.
+    /// Unpacks a tar archive, optionally compressed, into a volume. Files in the archive replace
+    /// existing ones, and all other files are kept. Fails if the volume is being moved to another
+    /// node, because the imported files would not be transferred.
     pub fn import(&self, name: &str, input: impl Read + Send) -> Result<(), Error> {
         let volume = self.find(name)?;
         let path = self.data.join(name).join(IMPORTING);
@@ -109,8 +112,11 @@ impl Volumes {
         if self.users(&volume.name)?.is_empty() { self.unmount(volume) } else { Ok(()) }
     }
 
-    /// Atomically creates a volume with content from another host. `input` must return an error if
-    /// its data is corrupt. [`Self::arrived`] returns `mark` until the first use.
+    /// Atomically creates a volume from a tar stream sent by another host. Reads from `input` must
+    /// fail if the data is corrupt.
+    ///
+    /// `mark` is a string that identifies the transferred data. [`Self::arrived`] returns it until
+    /// the volume is first used.
     pub fn install(
         &self,
         name: &str,
@@ -124,22 +130,25 @@ impl Volumes {
             unpack(&draft.join("_data"), input)?;
             fs::write(draft.join(ARRIVED), mark)?;
             File::open(draft.join(ARRIVED))?.sync_all()?;
-            // One call for the whole file system is faster than one for each of thousands of files.
+            // Flush the unpacked files to disk with one `syncfs`, because that is faster than an
+            // `fsync` for each file.
             nix::unistd::syncfs(File::open(draft)?).map_err(io::Error::from)
         })?;
-        // Make the rename durable too, because the sender retires its copy after this.
+        // Sync the parent directory so that the new volume survives a power failure. The sending
+        // node stops using its own copy once we report success.
         let synced = File::open(&self.data).and_then(|folder| folder.sync_all());
         synced.step(|| format!("write the name of volume {name} to disk"))?;
         Ok(volume)
     }
 
-    /// Returns the `mark` passed to [`Self::install`], unless the volume has been used since.
+    /// For a volume received from another host, returns the identifier that [`Self::install`]
+    /// stored with it. Returns `None` once the volume has been used.
     pub fn arrived(&self, name: &str) -> Option<String> {
         fs::read_to_string(self.data.join(name).join(ARRIVED)).ok()
     }
 
-    /// Opens and locks the file that collects a volume's content while it is received. Fails if
-    /// another process holds the lock.
+    /// Opens and locks the temporary file that stores a volume's data while it is being received
+    /// from another node. Fails if another process holds the lock.
     pub fn part(&self, name: &str) -> Result<File, Error> {
         check_name(name)?;
         let path = self.data.join(format!("{PART}{name}"));
@@ -156,9 +165,9 @@ impl Volumes {
         }
     }
 
-    /// Removes the file that collected a volume's content.
+    /// Removes the temporary file used for receiving the volume `name` from another node.
     pub fn drop_part(&self, name: &str) {
-        // A file that cannot be removed only takes space; `sweep` removes it later.
+        // Ignore errors, because a leftover file only wastes space and `sweep` removes it later.
         let _ = fs::remove_file(self.data.join(format!("{PART}{name}")));
     }
 
@@ -182,8 +191,8 @@ impl Volumes {
         fs::read_to_string(self.data.join(name).join(LEAVING)).ok()
     }
 
-    /// Fails while the volume moves to another node. Otherwise removes the mark that
-    /// [`Self::arrived`] returns.
+    /// Records that a volume is about to be used, by deleting the marker file that flags it as
+    /// newly received from another node. Fails if the volume is being moved to another node.
     pub(super) fn begin_use(&self, name: &str) -> Result<(), Error> {
         if let Some(to) = self.leaving(name) {
             return Err(Error::Leaving { name: name.to_owned(), to });
@@ -196,12 +205,13 @@ impl Volumes {
         }
     }
 
-    /// Renames a volume whose content has moved to the node `to`: `data` becomes
-    /// `data.moved-2026-12-20`. Returns the new name. The rename is atomic: after a kill, a
-    /// repeated move finds the volume under its old name or has nothing left to copy.
+    /// Renames the local copy of a volume after its data has moved to the node `to`, and returns
+    /// the new name. For example, `data` becomes `data.moved-2026-12-20`. The rename is atomic, so
+    /// an interrupted move can safely be run again.
     pub fn retire(&self, name: &str, to: &str) -> Result<String, Error> {
         if name.contains(RETIRED) {
-            // An earlier call was killed after the rename.
+            // The volume already has its `.moved-` name, because an earlier call was interrupted
+            // after renaming it. Only the remaining steps are needed.
             return self.finish_retiring(name, to).map(|()| name.to_owned());
         }
         let lock = self.lock(name)?;
@@ -220,13 +230,15 @@ impl Volumes {
     fn finish_retiring(&self, name: &str, to: &str) -> Result<(), Error> {
         self.label(name, MOVED_AT, &(crate::host::clock::now() / 1_000_000).to_string())?;
         self.label(name, MOVED, to)?;
-        // Stopped containers refer to the volume's old name, so they do not use this copy.
+        // Clear the list of containers that use this volume. They refer to it by its old name, so
+        // they no longer use the renamed copy.
         let _ = fs::remove_dir_all(self.data.join(name).join("users"));
         self.set_leaving(name, None)
     }
 
-    /// Returns the destination node and time (Unix milliseconds) of the volume's latest move.
-    /// Returns `None` if the volume exists here or no copy was left behind.
+    /// For a volume that was moved away from this host, returns the destination node and the time
+    /// of the move in Unix milliseconds. Returns `None` if a volume called `name` exists here, or
+    /// if no renamed copy (`NAME.moved-DATE`) remains to provide the answer.
     pub fn moved_to(&self, name: &str) -> Result<Option<(String, u64)>, Error> {
         if self.read(name)?.is_some() {
             return Ok(None);
@@ -241,8 +253,8 @@ impl Volumes {
 
     /// Returns the volumes that are moving away, each with its destination node.
     pub fn all_leaving(&self) -> Result<BTreeMap<String, String>, Error> {
-        // List directories rather than records, so that one corrupt record does not hide the
-        // others.
+        // Read the directory names instead of calling `list`, because `list` fails if any volume
+        // has a corrupt `volume.json`.
         let entries = match fs::read_dir(&self.data) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
             entries => entries.step(|| format!("list {}", self.data.display()))?,
@@ -299,7 +311,8 @@ pub(super) fn importing(name: &str) -> Error {
     Error::Invalid { reason: format!("content is being unpacked into volume {name}: wait until that has ended") }
 }
 
-/// Unpacks a tar into a folder. Names are resolved inside the folder by the kernel.
+/// Unpacks a tar archive into `folder`. The kernel confines path resolution to that directory, so
+/// entries cannot escape it.
 fn unpack(folder: &Path, input: impl Read + Send) -> io::Result<()> {
     let root = OwnedFd::from(File::open(folder)?);
     let options = Options { whiteouts: Whiteouts::Keep, owners: nix::unistd::geteuid().is_root() };
@@ -321,7 +334,8 @@ fn unpack(folder: &Path, input: impl Read + Send) -> io::Result<()> {
     Ok(())
 }
 
-/// A reader that counts trailing zero bytes, since a complete tar archive ends with zero blocks.
+/// A reader that counts the zero bytes at the end of a stream. It is used to detect truncation,
+/// because a complete tar archive ends with blocks of zeros.
 struct Tail<R> {
     inner: R,
     zeros: usize,
@@ -361,7 +375,7 @@ mod tests {
         assert_eq!(fs::metadata(to.join("sub/a")).expect("there").mode() & 0o7777, 0o640);
         assert_eq!(fs::metadata(&to).expect("there").mode() & 0o7777, 0o700);
         assert_eq!(fs::read_link(to.join("out")).expect("a link"), Path::new("/etc/passwd"));
-        // An import replaces what the archive names and keeps the rest.
+        // An import overwrites the files that are in the archive and keeps all other files.
         fs::write(to.join("b"), "changed").expect("writable");
         fs::write(to.join("own"), "kept").expect("writable");
         volumes.import("copy", tar.as_slice()).expect("unpacked");

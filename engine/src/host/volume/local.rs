@@ -12,12 +12,14 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Maximum depth of folders that are measured below a volume.
+/// Maximum directory depth visited when measuring the size of a volume.
 const DEPTH_MAX: usize = 64;
 
-/// Returns true if the path is a folder whose data exists on this host alone. If the path does not
-/// exist yet, its nearest existing parent decides. Returns false for sockets, devices and single
-/// files: a configuration file ties no service to a host.
+/// Returns true if `path` is a directory on a local, persistent file system (not NFS or tmpfs, for
+/// example). If the path does not exist, its nearest existing ancestor is checked instead.
+///
+/// Returns false for anything other than a directory, because mounting a socket or a single
+/// configuration file should not restrict a service to this host.
 ///
 /// # Errors
 /// When the path or the list of mounts cannot be read.
@@ -27,8 +29,8 @@ pub fn is_local(path: &Path) -> io::Result<bool> {
         return Ok(false);
     }
     let mountinfo = fs::read_to_string("/proc/self/mountinfo")?;
-    // A device that the list does not name belongs to a local file system with several device
-    // numbers, such as btrfs.
+    // Treat a device number that is missing from mountinfo as local. This happens on btrfs, where
+    // each subvolume has its own device number.
     Ok(type_of(&mountinfo, (libc::major(found.dev()), libc::minor(found.dev()))).is_none_or(stays))
 }
 
@@ -45,8 +47,8 @@ fn nearest(path: &Path) -> io::Result<fs::Metadata> {
 }
 
 impl Volumes {
-    /// Returns true if the volume's data exists on this host alone, or if there is no such volume
-    /// yet.
+    /// Returns true if the volume's data is stored only on this host. A volume that does not exist
+    /// yet also counts as local, because new volumes are local by default.
     ///
     /// # Errors
     /// Fails if the volume's record or directory cannot be read.
@@ -66,14 +68,14 @@ impl Volumes {
         }
     }
 
-    /// Lists the named volumes that hold data in a folder of their own. Skips volumes with driver
-    /// options, since a file server that does not answer would block the caller.
+    /// Returns the names of the non-empty named volumes. Volumes with driver options are skipped,
+    /// because they may be on a file server and reading them could hang.
     ///
     /// # Errors
     /// When the volumes cannot be listed.
     pub fn with_data(&self) -> Result<Vec<String>, Error> {
         let has_data = |volume: &Volume| {
-            // A folder that cannot be read may hold data.
+            // Treat an unreadable directory as non-empty, because it may hold data.
             let is_empty = fs::read_dir(self.path(volume)).is_ok_and(|mut entries| entries.next().is_none());
             !is_empty
         };
@@ -81,8 +83,8 @@ impl Volumes {
         Ok(named.filter(has_data).map(|volume| volume.name).collect())
     }
 
-    /// Returns a volume's size on disk in bytes, and the time of the last change below it in the
-    /// format of RFC 3339.
+    /// Returns a volume's disk usage in bytes, and the latest modification time of its files as an
+    /// RFC 3339 timestamp.
     ///
     /// # Errors
     /// When there is no such volume.

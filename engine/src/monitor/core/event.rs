@@ -28,7 +28,7 @@ pub struct Config {
     pub stop_signal: i32,
     /// Maximum duration of one run (`--timeout`).
     pub timeout: Option<Duration>,
-    /// The health check, if it has a command to run.
+    /// The container's health check. `None` if it has none or the check is disabled.
     pub health: Option<HealthCheck>,
     /// True if this monitor replaces a killed one. It then starts the container after the restart
     /// delay.
@@ -68,18 +68,19 @@ pub enum Event {
     /// A client is about to pause the container. The monitor resumes it if the client disconnects
     /// before [`Event::Resumed`].
     Freeze { client: ClientId },
-    /// A client has frozen the container.
+    /// A client has paused the container.
     Paused { client: ClientId },
-    /// A client has thawed the container.
+    /// A client has resumed the container.
     Resumed { client: ClientId },
-    /// Outcome of [`Action::Thaw`], if the container was frozen.
+    /// [`Action::Thaw`] has resumed the paused container.
     Thawed,
     /// A client wants the container's health probed now.
     Probe { client: ClientId },
     /// The probe started by [`Action::StartProbe`] has finished. Not sent if the container exited
     /// first.
     ProbeEnded {
-        /// The probe's id in events; `None` if it did not start.
+        /// The `execID` of the health probe in the event log, or `None` if the probe failed to
+        /// start.
         id: Option<String>,
         entry: Entry,
     },
@@ -97,16 +98,17 @@ pub enum Event {
     WriteFailed { message: String },
 }
 
-/// An operation that the state machine asks its driver to perform.
+/// An operation that the state machine asks the monitor's event loop to perform.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Start the container; answered with [`Event::Started`] or [`Event::NotStarted`].
+    /// Start the container. The event loop reports the result as [`Event::Started`] or
+    /// [`Event::NotStarted`].
     Start,
     /// Send a signal to the init process.
     Signal(i32),
-    /// Thaw the container's processes; answered with [`Event::Thawed`] if they were frozen.
+    /// Resume the container. If it was paused, the event loop then reports [`Event::Thawed`].
     Thaw,
-    /// Run the health check's command; answered with [`Event::ProbeEnded`].
+    /// Run the health check's command. The event loop reports the result as [`Event::ProbeEnded`].
     StartProbe,
     /// Kill the running probe and its descendants. [`Event::ProbeEnded`] still follows.
     KillProbe,
@@ -119,7 +121,7 @@ pub enum Action {
         /// Attributes in addition to the container's name, image and labels.
         attributes: Vec<(&'static str, String)>,
     },
-    /// Answer one client.
+    /// Send a reply to one client.
     Reply(ClientId, Reply),
     /// Send a reply to all clients.
     Broadcast(Reply),

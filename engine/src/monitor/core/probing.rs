@@ -13,11 +13,13 @@ const TIMED_OUT: i32 = -1;
 /// The probe state of a running or paused container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Probing {
-    /// The next probe begins at this time, or as soon as the container is thawed.
+    /// The next health probe is due at this time. If the container is paused then, the probe starts
+    /// when it is resumed.
     Waiting(Instant),
     /// A probe is running and times out at this instant.
     Running(Instant),
-    /// A probe is paused with the container and has this much of its timeout left.
+    /// The container was paused while a health probe was running. The value is the remainder of the
+    /// probe's timeout.
     Frozen(Duration),
     /// A probe timed out and was killed, but has not exited yet.
     Killed,
@@ -76,7 +78,8 @@ impl Core {
         if !self.askers.contains(&client) {
             self.askers.push(client);
         }
-        // If a probe is already running, the client gets its result.
+        // Make the next health probe due immediately. If one is already running, the client
+        // receives the result of that probe instead.
         if let RunState::Alive(run) = &mut self.life
             && let Some(probing @ Probing::Waiting(_)) = &mut run.probing
         {

@@ -1,8 +1,8 @@
-//! Relays the standard streams of an `exec` without a terminal through pipes.
+//! Relays stdin, stdout and stderr through pipes for an `exec` that has no `-t` option.
 //!
-//! The container's process must never hold a host terminal or file: it could keep the terminal and
-//! read later input, or reopen the file with more permissions. Streams that are already pipes are
-//! safe and are inherited directly.
+//! A process in a container must not inherit a descriptor for a host terminal or file. It could
+//! keep the terminal open and read what the user types later, or reopen the file with more
+//! permissions. Streams that are already pipes are safe and are inherited directly.
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -95,7 +95,8 @@ impl Pipes {
         if !over {
             polled.push(PollFd::new(ended.as_fd(), PollFlags::POLLIN));
             if let Some((from, to)) = &self.input {
-                // Poll the pipe even with nothing to write, to notice when the reader closes it.
+                // Poll the process's stdin pipe even when there is nothing to write, in order to
+                // notice when the process closes it.
                 let writable = if hungry { PollFlags::empty() } else { PollFlags::POLLOUT };
                 polled.push(PollFd::new(to.as_fd(), writable));
                 if hungry {

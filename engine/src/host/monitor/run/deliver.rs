@@ -10,15 +10,16 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-/// Time allowed for a client to do the cleanup it took on. A suspended (ctrl-Z) or blocked client
-/// may never do it. Running both cleanups at once is harmless.
+/// How long the monitor waits for a client that promised to clean up the exited container. After
+/// that, the monitor runs the cleanup itself, because the client may be suspended (ctrl-Z) or
+/// blocked. It is harmless if both end up running it.
 pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Serves clients until each has disconnected, or has received its output and finished any cleanup
-/// it took on.
+/// Sends the remaining output to all clients, and waits for any client that promised to clean up
+/// the exited container.
 ///
-/// Calls `clean_up` if no client has cleaned up within the timeout. Returns true if the cleanup is
-/// still to be done.
+/// Calls `clean_up` if `timeout` passes before a client has confirmed the cleanup. Returns true if
+/// nobody has cleaned up, in which case the caller must do it.
 pub(super) fn deliver(mut connections: Vec<Connection>, timeout: Duration, clean_up: impl FnOnce()) -> bool {
     let (mut cleaned, due) = (false, Instant::now() + timeout);
     let mut clean_up = Some(clean_up);
@@ -55,7 +56,8 @@ pub(super) fn deliver(mut connections: Vec<Connection>, timeout: Duration, clean
             if !readable.next().unwrap_or(false) {
                 return true;
             }
-            // Keep discarding input, or a client blocked on writing would never read its output.
+            // Keep reading from the client, even though its stdin data is now discarded. Otherwise
+            // it could block in a write and never read the output that we are sending.
             let Ok(frames) = connection.fill() else { return false };
             if frames.iter().any(|frame| matches!(frame, Incoming::Request(Request::Cleaned))) {
                 cleaned = true;

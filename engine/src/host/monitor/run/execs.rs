@@ -1,8 +1,8 @@
 //! Runs `exec -d` processes as children of the monitor, so that it can emit `exec_die` with their
 //! exit codes.
 //!
-//! Their output is discarded. Starting is asynchronous, because the runtime blocks if the container
-//! is paused meanwhile.
+//! The output of these processes is discarded. The monitor does not block while the OCI runtime
+//! starts one, because the runtime hangs if the container is paused at that moment.
 
 use super::Monitor;
 use crate::monitor::protocol::Reply;
@@ -12,7 +12,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// Maximum number of supervised execs; each costs a descriptor. Additional ones run unsupervised.
+/// Maximum number of `exec -d` processes that one monitor watches, since each needs a file
+/// descriptor. Further processes still run, but their exit is not reported.
 const EXECS_MAX: usize = 256;
 
 /// The detached exec processes of one container.
@@ -48,7 +49,8 @@ impl Execs {
         starting.chain(self.running.iter().map(|exec| exec.handle.as_fd()))
     }
 
-    /// Returns true if an exec is starting, so we may adopt a child whose PID is not yet known.
+    /// Returns true while the runtime is starting an exec process. The monitor must not reap
+    /// unknown children during that time, because one of them may be the new process.
     pub(super) fn is_any_starting(&self) -> bool {
         !self.starting.is_empty()
     }
@@ -61,7 +63,8 @@ impl Execs {
 }
 
 impl Monitor {
-    /// Spawns the runtime to start an exec. On error, the client starts the process itself.
+    /// Spawns the OCI runtime to start a detached exec process. If this returns an error, the
+    /// `shoal exec` command falls back to starting the process without the monitor.
     pub(super) fn exec(&mut self, folder: &str, id: &str, tty: bool) -> io::Result<()> {
         let full = self.execs.handles().count() >= EXECS_MAX;
         if self.child.is_none() || full || folder.contains('/') || folder.starts_with('.') {
@@ -82,8 +85,9 @@ impl Monitor {
         Ok(())
     }
 
-    /// Replies to clients whose exec has started and emits `exec_die` for those that exited. Pass
-    /// `all` when the container has exited, which terminates every exec.
+    /// Replies to clients whose exec process has started, and emits an `exec_die` event for each
+    /// exec process that has exited. Set `all` to true once the container has exited; every exec
+    /// process is then treated as finished.
     pub(super) fn execs_progress(&mut self, all: bool) {
         for mut exec in std::mem::take(&mut self.execs.starting) {
             if all {
@@ -96,7 +100,8 @@ impl Monitor {
                     continue;
                 }
                 Ok(Some(status)) if status.success() => Reply::Done,
-                // The client reads the cause from the runtime's log.
+                // Send an empty error message, because `shoal exec` reads the details from the
+                // runtime's log file.
                 _ => Reply::Failed { code: 0, message: String::new() },
             };
             if reply == Reply::Done {
@@ -115,7 +120,8 @@ impl Monitor {
                     self.execs.running.push(exec);
                     continue;
                 }
-                // The process was just killed with the container, or was reaped elsewhere.
+                // No exit code is available, so report death by SIGKILL. The process is being
+                // killed along with the container, or other code has already reaped it.
                 _ => 128 + libc::SIGKILL,
             };
             self.event("exec_die", &[("execID", exec.id), ("exitCode", code.to_string())]);

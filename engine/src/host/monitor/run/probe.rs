@@ -1,5 +1,6 @@
-//! Runs health probes through the runtime's `exec`, collects their results and kills their leftover
-//! processes. The core decides when a probe starts and times out.
+//! Runs health probes through the OCI runtime's `exec`, collects their results and kills any
+//! processes that they leave behind. The monitor's state machine (`Core`) decides when a probe
+//! starts and when it has timed out.
 
 use super::Monitor;
 use super::probe_scope::ProbeScope;
@@ -16,11 +17,12 @@ use std::time::{Duration, Instant};
 const PROBE_READS_MAX: usize = 16;
 /// Initial delay before checking that killed processes are gone. It doubles on each retry.
 const ENDS: Duration = Duration::from_millis(5);
-/// Maximum retry delay. Processes that survive this long are stuck in the kernel and are left to
-/// the next probe's cleanup.
+/// Maximum delay between attempts to kill a health probe's leftover processes. A process that
+/// survives this long is stuck in the kernel, so the monitor gives up until the next probe has
+/// finished.
 const ENDS_MAX: Duration = Duration::from_secs(2);
 
-/// A probe in flight.
+/// A running health probe.
 #[derive(Debug)]
 pub(super) struct Probe {
     pub(super) child: std::process::Child,
@@ -37,7 +39,7 @@ pub(super) struct Probe {
 #[derive(Debug)]
 pub(super) struct Leftovers {
     inside: ProbeScope,
-    /// Time of the next check.
+    /// The time at which to check again whether the killed processes are gone.
     pub(super) due: Instant,
     pause: Duration,
 }
@@ -56,8 +58,8 @@ impl Leftovers {
 impl Probe {
     /// Kills the runtime process and all processes of the probe.
     pub(super) fn kill(&mut self) {
-        // Kill the runtime first. A probe process that it has not finished setting up then exits on
-        // its own.
+        // Kill the OCI runtime process first, so that it cannot start the probe command after we
+        // have killed the probe's processes.
         self.child.kill().ok();
         self.inside.end();
     }
@@ -71,7 +73,8 @@ impl Probe {
 }
 
 impl Monitor {
-    /// Starts a probe; returns its result if it could not be started.
+    /// Starts a health probe. Returns `None` on success, or a `ProbeEnded` event with the error if
+    /// the probe could not be started.
     pub(super) fn start_probe(&mut self) -> Option<Event> {
         let start = now();
         match self.try_probe(start) {

@@ -1,8 +1,8 @@
 //! Tracks a health probe's processes so that all of its descendants can be killed.
 //!
-//! A probe runs in a child cgroup of the container, where the container's limits apply. If none can
-//! be created (rootless without delegation), the probe is marked with a unique resource limit value
-//! that its descendants inherit.
+//! A probe normally runs in its own cgroup below the container's. A rootless container may be
+//! unable to create one. The probe is then given a unique `RLIMIT_LOCKS` value instead, and its
+//! descendants are recognised by having inherited that value.
 
 use crate::error::FileError;
 use crate::host::cgroup;
@@ -14,11 +14,14 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The process spec file of a probe that is marked by a resource limit.
+/// The file passed to the runtime's `exec --process` for a health probe that has no cgroup of its
+/// own. It sets the unique `RLIMIT_LOCKS` value that identifies the probe's processes.
 const DOCUMENT: &str = "probe.json";
-/// The line of [`MARK`](crate::monitor::probe::MARK) in `/proc/PID/limits`.
+/// The name under which `/proc/PID/limits` lists `RLIMIT_LOCKS`, the limit used to tag a health
+/// probe's processes.
 const MARK_LINE: &str = "Max file locks";
-/// Maximum number of rescans for newly forked processes.
+/// Maximum number of times that `kill_all` lists the processes to kill. It repeats the listing to
+/// catch newly forked children.
 const ROUNDS_MAX: usize = 32;
 
 /// The mechanism that identifies a probe's processes.
@@ -30,13 +33,14 @@ pub(super) enum ProbeScope {
         /// The controller of the v1 hierarchy; `None` on cgroup v2.
         controller: Option<&'static str>,
     },
-    /// The processes whose [`MARK`](crate::monitor::probe::MARK) limit has this value.
+    /// The processes whose `RLIMIT_LOCKS` has this value. The value is only a tag that child
+    /// processes inherit.
     Marked(u64),
 }
 
 impl ProbeScope {
-    /// Creates a cgroup for a probe, or falls back to a mark. `first` is the container's init
-    /// process.
+    /// Creates a cgroup for a health probe. If that fails, chooses a unique `RLIMIT_LOCKS` value to
+    /// tag the probe's processes with instead. `first` is the container's init process.
     pub(super) fn make(id: &str, first: ProcessId) -> Self {
         Self::group(id, first).unwrap_or_else(|| Self::Marked(mark(id, limit_of("self"))))
     }
@@ -44,7 +48,8 @@ impl ProbeScope {
     fn group(id: &str, first: ProcessId) -> Option<Self> {
         let text = fs::read_to_string(format!("/proc/{}/cgroup", first.pid)).ok()?;
         let (controller, own) = home(&text, id, |controller| cgroup::hierarchy(controller).is_some())?;
-        // On cgroup v2, any controller name resolves to the unified hierarchy.
+        // `controller` is `None` on cgroup v2. Pass an arbitrary controller name then, because all
+        // controllers share one hierarchy.
         let folder = cgroup::folder(controller.unwrap_or(PLAIN_V1[0]), &own).join(GROUP);
         match fs::create_dir(&folder) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return None,
@@ -89,7 +94,8 @@ impl ProbeScope {
                 if remove(folder) {
                     return true;
                 }
-                // `cgroup.kill` requires cgroup v2 and Linux 5.14.
+                // Kill the processes one by one if `cgroup.kill` is unavailable. It requires cgroup
+                // v2 and Linux 5.14.
                 if fs::write(folder.join("cgroup.kill"), "1").is_err() {
                     kill_all(|| cgroup::processes_in(folder));
                 }
@@ -100,15 +106,16 @@ impl ProbeScope {
     }
 }
 
-/// Returns the hard limit [`MARK`](crate::monitor::probe::MARK) of a process; `None` when it has
-/// none, or there is no such process.
+/// Returns the hard `RLIMIT_LOCKS` of a process, or `None` if it is unlimited or the process does
+/// not exist.
 fn limit_of(process: &str) -> Option<u64> {
     let text = fs::read_to_string(format!("/proc/{process}/limits")).ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix(MARK_LINE))?;
     line.split_whitespace().nth(1)?.parse().ok()
 }
 
-/// Lists the processes with this mark. The mark survives `setsid` and clearing the environment.
+/// Lists the processes whose hard `RLIMIT_LOCKS` equals `mark`. Descendants of a health probe keep
+/// this value even if they call `setsid` or clear their environment.
 fn marked_with(mark: u64) -> Vec<i32> {
     let names =
         fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());

@@ -12,20 +12,21 @@ use std::fs;
 use std::io::Write;
 use std::os::fd::AsFd;
 
-/// Maximum 16 KiB reads per stream after the container exits. This exceeds the largest pipe
-/// capacity.
+/// Maximum number of 16 KiB reads from stdout or stderr after the container has exited. The total
+/// of 2 MiB is enough to empty a full pipe.
 const DRAINED_READS_MAX: usize = 128;
-/// Maximum size of the input that waits for a container that does not read, in bytes.
+/// Limit on the bytes buffered for the container's stdin. Above it, the monitor stops reading input
+/// from clients.
 pub(super) const STDIN_WAITING_BYTES_MAX: usize = 64 * 1024;
 
-/// Bytes on their way between the container, its log and its clients.
+/// Buffers for the container's stdin, stdout and stderr.
 #[derive(Debug, Default)]
 pub(super) struct Streams {
     /// The unfinished line of stdout.
     stdout: Lines,
     /// The unfinished line of stderr.
     stderr: Lines,
-    /// Input that the container has not taken yet.
+    /// Input from clients that has not been written to the container's stdin yet.
     pub(super) stdin: Vec<u8>,
     /// True if stdin is to be closed once the queued input is written.
     pub(super) is_stdin_closing: bool,
@@ -129,7 +130,8 @@ impl Monitor {
                 };
                 let Some(end) = end else { break };
                 let mut polled = [PollFd::new(end.as_fd(), PollFlags::POLLIN)];
-                // No data and no EOF means that another process holds the pipe, so stop waiting.
+                // Give up after 20 ms without data. EOF may never arrive, because a process that
+                // outlived the container can keep the pipe open.
                 match poll(&mut polled, PollTimeout::from(20u8)) {
                     Ok(0) => break,
                     Ok(_) => {}

@@ -40,8 +40,8 @@ pub(super) fn build(
         route::address_add(host, bridge.index, address).step(|| format!("give bridge {name} the address {address}"))?;
     }
     if network.ipv6 {
-        // Without an immediately valid link-local address, the bridge cannot do neighbour discovery
-        // during its first second.
+        // Assign a link-local address explicitly. The kernel's automatic one only becomes valid
+        // after about a second, and the bridge could not do IPv6 neighbour discovery until then.
         route::address_add(host, bridge.index, LINK_LOCAL.into())
             .step(|| format!("give bridge {name} the address {LINK_LOCAL}"))?;
     }
@@ -79,7 +79,7 @@ fn warning(drop: &ForeignDrop) -> String {
     )
 }
 
-/// Creates the bridge and returns it with the MTU to set.
+/// Creates the network's bridge. Returns the bridge and the MTU that the caller should set on it.
 fn make_bridge(network: &Network, host: &mut Socket) -> Result<(link::Link, Option<u32>), Error> {
     let name = &network.bridge;
     let mtu = match network.mtu {
@@ -128,8 +128,8 @@ pub(crate) fn dismantle(network: &Network) -> Result<(), Error> {
     if found.is_some_and(|link| is_ours(network, &link)) {
         link::remove(&mut host, &network.bridge).step(|| format!("remove bridge {}", network.bridge))?;
     }
-    // Remove the elements even if the bridge is already gone, or they would apply to a later bridge
-    // with the same name.
+    // Remove the network's nftables entries even if the bridge is already gone. Otherwise they
+    // would apply to a future bridge with the same name.
     let step = || format!("remove network {} from table inet shoal", network.name);
     match Firewall::present().step(step)? {
         Some(mut firewall) => firewall.network_remove(&rules(network)).step(step),
@@ -149,8 +149,9 @@ fn rules(network: &Network) -> NetworkRules {
 
 /// Enables IP forwarding for the network's address families, if it is off.
 ///
-/// The sysctl affects all interfaces, so forwarding between the host's existing interfaces is first
-/// blocked in the firewall.
+/// The forwarding sysctl is global and would turn the host into a router between all of its
+/// interfaces. To prevent that, this function first adds firewall entries that block forwarding
+/// between the host's existing interfaces.
 fn forwarding(network: &Network, run: &Path, host: &mut Socket, firewall: &mut Firewall) -> io::Result<()> {
     let bridge = &network.bridge;
     let families = [(false, FORWARD4), (true, FORWARD6)];
@@ -158,8 +159,9 @@ fn forwarding(network: &Network, run: &Path, host: &mut Socket, firewall: &mut F
         fs::create_dir_all(run)?;
         let lock = Flock::lock(fs::File::create(run.with_file_name("apart.lock"))?, FlockArg::LockExclusive);
         let _lock = lock.map_err(|(_, errno)| io::Error::from(errno))?;
-        // Check again under the lock. Once another process has enabled forwarding, the previous
-        // per-interface settings are lost.
+        // Check the sysctl again now that we hold the lock. If another process has just enabled it,
+        // all interfaces now report that they forward, and `keep_apart` would record that as their
+        // original state.
         if !is(switch, "1") {
             keep_apart(run, host, firewall, ipv6)?;
             if ipv6 {
@@ -168,8 +170,9 @@ fn forwarding(network: &Network, run: &Path, host: &mut Socket, firewall: &mut F
             set(switch, "1")?;
         }
     }
-    // Packets to ports published on 127.0.0.1 are routed to the bridge with a loopback source
-    // address, which is only rewritten in postrouting.
+    // Enable `route_localnet` so that ports published on 127.0.0.1 work. Such packets still have a
+    // loopback source address when they are routed to the bridge, and the kernel would otherwise
+    // drop them.
     set(&format!("/proc/sys/net/ipv4/conf/{bridge}/route_localnet"), "1")?;
     disable_router_advertisements(bridge, network.ipv6)
 }
@@ -177,8 +180,8 @@ fn forwarding(network: &Network, run: &Path, host: &mut Socket, firewall: &mut F
 const FORWARD4: &str = "/proc/sys/net/ipv4/ip_forward";
 const FORWARD6: &str = "/proc/sys/net/ipv6/conf/all/forwarding";
 
-/// Returns the file that lists the isolated host interfaces of one address family. It is used to
-/// restore the isolation after a firewall flush.
+/// Returns the path of the file that lists the host interfaces between which shoal blocks
+/// forwarding. The file is used to restore the block after the firewall has been flushed.
 fn record(run: &Path, ipv6: bool) -> PathBuf {
     run.with_file_name(if ipv6 { "apart6.json" } else { "apart4.json" })
 }
@@ -186,7 +189,8 @@ fn record(run: &Path, ipv6: bool) -> PathBuf {
 fn keep_apart(run: &Path, host: &mut Socket, firewall: &mut Firewall, ipv6: bool) -> io::Result<()> {
     let bridges: Vec<Vec<u8>> = firewall.keys("bridges")?;
     let ours = |name: &str| name.starts_with(plan::BRIDGE_PREFIX) || bridges.contains(&ifname(name));
-    // Forwarding may already be enabled for individual interfaces.
+    // Detect interfaces on which the administrator has already enabled forwarding. Traffic from
+    // those interfaces must not be blocked.
     let leads = |name: &str| {
         let switch = if ipv6 { "ipv6/conf/NAME/force_forwarding" } else { "ipv4/conf/NAME/forwarding" };
         is(&format!("/proc/sys/net/{}", switch.replace("NAME", name)), "1")
@@ -199,8 +203,9 @@ fn keep_apart(run: &Path, host: &mut Socket, firewall: &mut Firewall, ipv6: bool
     firewall.keep_apart(&apart, ipv6)
 }
 
-/// Restores the isolation of host interfaces if the table was recreated. Sets that an administrator
-/// emptied in the existing table stay empty.
+/// Blocks forwarding between the host's own interfaces again after the nftables table was deleted
+/// and recreated. Does nothing if the table was not recreated, so that an administrator can lift
+/// the block by emptying its sets.
 fn keep_apart_again(run: &Path, firewall: &mut Firewall) -> io::Result<()> {
     let boot_id = kernel::boot::id().unwrap_or_default();
     let known = [false, true].map(|ipv6| {
@@ -223,7 +228,7 @@ fn keep_apart_again(run: &Path, firewall: &mut Firewall) -> io::Result<()> {
 pub(super) fn disable_router_advertisements(interface: &str, ipv6: bool) -> io::Result<()> {
     let folder = Path::new("/proc/sys/net/ipv6/conf").join(interface);
     if !folder.exists() {
-        // A kernel without IPv6.
+        // The kernel has no IPv6 support, so there is nothing to disable.
         return Ok(());
     }
     let values: &[(&str, &str)] =

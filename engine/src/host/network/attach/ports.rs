@@ -14,7 +14,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 
-/// Maximum ports per transaction. At 130 bytes per port, they must fit the netlink send buffer.
+/// Maximum number of ports in one nftables transaction. Each port takes about 130 bytes, and the
+/// whole transaction must fit in the netlink send buffer.
 const PORTS_A_TRANSACTION: usize = 512;
 
 impl Networks {
@@ -24,7 +25,8 @@ impl Networks {
         if self.uplink.is_none() {
             return self.publish_here(attachment, wanted);
         }
-        // The monitor has reserved the fixed ports since the container started.
+        // Choose host ports for the mappings that do not specify one. Explicit host ports need no
+        // check, because the container's monitor process has held them since the container started.
         let wanted = settle(wanted, &attachment.container)?;
         let wanted: Vec<PortMapping> = wanted.iter().map(PublishedPort::wanted).collect();
         self.make(|| self.publish_here(attachment, &wanted))
@@ -45,7 +47,8 @@ impl Networks {
         let result = self.publish_each(&mut firewall, attachment, wanted, &mut published);
         if result.is_err() {
             let elements: Vec<_> = published.iter().flat_map(|port| elements(attachment, port)).collect();
-            // If this fails too, the elements are cleaned up when the container is removed.
+            // Ignore a failed rollback. Any remaining firewall entries are deleted when the
+            // container is removed.
             let _ = firewall.unpublish(&elements);
         }
         result.map(|()| published)
@@ -84,7 +87,8 @@ impl Networks {
             .flat_map(|port| elements(attachment, port).into_iter().map(move |element| (port, element)))
             .collect();
         let list: Vec<PortElement> = owners.iter().map(|(_, element)| element.clone()).collect();
-        // Each round removes one stale element, so there are no more rounds than ports.
+        // Retry when a stale firewall entry blocks a port. Each retry removes one such entry, so
+        // the number of entries bounds the loop.
         for _ in 0..=list.len() {
             match firewall.publish(&list) {
                 Ok(()) => return Ok(()),
@@ -125,8 +129,8 @@ impl Networks {
         Err(none_free(mapping))
     }
 
-    /// Removes a port's element if it points to this container or to a removed one. Returns true if
-    /// the port is now free.
+    /// Removes the firewall entry that occupies a host port, if it forwards to this container or to
+    /// a container that no longer exists. Returns true if the port is now free.
     fn reclaim_port(
         &self,
         firewall: &mut Firewall,
@@ -204,10 +208,10 @@ impl Networks {
     }
 }
 
-/// Picks a currently free host port for each mapping without a fixed one. Fixed ports are returned
-/// unchecked.
+/// Assigns a host port to every mapping. A mapping that names a single host port keeps it, without
+/// a check that it is free. Every other mapping gets a port that is currently free.
 pub(crate) fn settle(wanted: &[PortMapping], container: &str) -> Result<Vec<PublishedPort>, Error> {
-    // Keep the reservations until the end, so that no port is chosen twice.
+    // Keep each chosen port bound until this function returns, so that no port is chosen twice.
     let mut held = Vec::new();
     let mut choose = |mapping: &PortMapping| {
         let free = |port: PublishedPort| Some((reserve(std::slice::from_ref(&port)).ok()?, port));
@@ -248,15 +252,17 @@ fn fixed(mapping: &PortMapping) -> Option<PublishedPort> {
     })
 }
 
-/// Returns the nftables elements for a published port, one per address family that the host address
-/// and the container share.
+/// Returns the nftables map entries for a published port: one for the container's IPv4 address and
+/// one for its IPv6 address. If the port is published on a specific host address, only that
+/// address's family is included.
 pub(super) fn elements(attachment: &Attachment, port: &PublishedPort) -> Vec<PortElement> {
     let targets = [attachment.ipv4().map(IpAddr::V4), attachment.ipv6().map(IpAddr::V6)];
     targets
         .into_iter()
         .flatten()
         .filter(|target| port.host_ip.is_none_or(|host| host.is_ipv4() == target.is_ipv4()))
-        // [::1] cannot be routed to a bridge: the monitor forwards it.
+        // Skip ports published on [::1], because the kernel cannot route that address to a bridge.
+        // The container's monitor process proxies those connections instead.
         .filter(|_| port.host_ip != Some(IpAddr::V6(Ipv6Addr::LOCALHOST)))
         .map(|target| PortElement {
             host: port.host_ip.filter(|host| !host.is_unspecified()),
@@ -283,10 +289,12 @@ fn ephemeral_range() -> (u16, u16) {
     }
 }
 
-/// A reservation of host ports through bound sockets that never listen. Released on drop.
+/// Keeps host ports reserved by holding sockets that are bound but not listening. Dropping it
+/// releases the ports.
 ///
-/// Thousands of sockets would not fit in the process's file descriptor table, so they are parked as
-/// unread `SCM_RIGHTS` messages in socket pairs.
+/// Thousands of open sockets would exceed the file descriptor limit. They are therefore sent into
+/// Unix socket pairs as `SCM_RIGHTS` messages and never read. This keeps them alive without a
+/// descriptor each.
 #[derive(Debug, Default)]
 pub struct Reservation {
     pairs: Vec<(UnixStream, UnixStream)>,
@@ -311,7 +319,8 @@ pub fn reserve(ports: &[PublishedPort]) -> Result<Reservation, Error> {
     reserve_but(ports, |_, _| false)
 }
 
-/// Like [`reserve`], but skips addresses that already have a listener, as reported by `led`.
+/// Reserves host ports like [`reserve`], but skips each address and port for which the predicate
+/// `led` returns true. Callers use this for ports on which they already listen.
 pub fn reserve_but(
     ports: &[PublishedPort],
     led: impl Fn(IpAddr, &PublishedPort) -> bool,

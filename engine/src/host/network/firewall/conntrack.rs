@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// `NFNL_SUBSYS_CTNETLINK`, shifted to its place in a message type.
+/// `NFNL_SUBSYS_CTNETLINK`, shifted into the high byte of the netlink message type.
 const SUBSYSTEM: u16 = 1 << 8;
 const CT_GET: u16 = SUBSYSTEM | 1;
 const CT_DELETE: u16 = SUBSYSTEM | 2;
@@ -36,8 +36,10 @@ pub(crate) fn forget_udp(ports: &[u16]) -> io::Result<usize> {
     forget(|attributes| Attributes::find(attributes, CTA_TUPLE_ORIG).is_some_and(|tuple| matches(tuple, ports)))
 }
 
-/// Deletes UDP entries for these ports whose replies do not come from one of the port's backends.
-/// Outgoing flows that are only masqueraded are kept.
+/// Deletes stale conntrack entries of UDP flows to published ports. `ports` maps each port to the
+/// addresses of the containers that now serve it. A flow is stale if it goes to any other address.
+///
+/// Masqueraded flows from a container to an external server on the same port number are kept.
 pub(crate) fn forget_udp_beside(ports: &BTreeMap<u16, BTreeSet<IpAddr>>) -> io::Result<usize> {
     forget(|attributes| is_beside(attributes, ports))
 }
@@ -51,19 +53,19 @@ pub(crate) fn forget_from(sources: &BTreeSet<IpAddr>) -> io::Result<usize> {
     })
 }
 
-/// Deletes the TCP entries of published ports whose container is gone. `is_gone` gets the published
-/// port and the container's address.
+/// Deletes the conntrack entries of TCP connections to published ports whose container no longer
+/// exists. `is_gone` is called with the published port and the container's address.
 ///
-/// Without its entry, the client's next packet is translated anew. It reaches another container or
-/// the host itself, which answers the unknown connection with a reset. With the entry, the packet
-/// would go to an address that no container has, and a client that only writes would retransmit it
-/// for a quarter of an hour.
+/// This makes clients notice quickly. Their next packet goes through NAT again and reaches another
+/// container or the host, and either one replies with a TCP reset. If the entry stayed, packets
+/// would keep going to the dead address, and the client would retransmit for about 15 minutes.
 pub(crate) fn forget_tcp(is_gone: impl Fn(u16, IpAddr) -> bool) -> io::Result<usize> {
     forget(|attributes| translated_tcp(attributes).is_some_and(|(port, by)| is_gone(port, by)))
 }
 
-/// Returns the original destination port and the answering address of a TCP connection whose
-/// destination was translated; `None` for any other entry.
+/// Parses the conntrack entry of an open TCP connection that went through DNAT. Returns the
+/// destination port before DNAT and the destination address after DNAT. Returns `None` for any
+/// other entry.
 fn translated_tcp(attributes: &[u8]) -> Option<(u16, IpAddr)> {
     let (asked, answer) =
         (Attributes::find(attributes, CTA_TUPLE_ORIG)?, Attributes::find(attributes, CTA_TUPLE_REPLY)?);
@@ -77,8 +79,9 @@ fn translated_tcp(attributes: &[u8]) -> Option<(u16, IpAddr)> {
     (address(asked, DESTINATION)? != by).then_some((port_of(asked, TCP)?, by))
 }
 
-/// Deletes UDP entries for a virtual address whose replies do not come from one of its current
-/// containers.
+/// Deletes stale conntrack entries of UDP flows to the virtual IPs of services. `addresses` maps
+/// each virtual IP to the containers that now serve it. A flow is stale if it goes to any other
+/// address.
 pub(crate) fn forget_udp_behind(addresses: &BTreeMap<IpAddr, BTreeSet<IpAddr>>) -> io::Result<usize> {
     forget(|attributes| is_behind_no_more(attributes, addresses))
 }
@@ -172,7 +175,8 @@ mod tests {
         assert!(!matches(&[1, 2, 3], &[53]));
     }
 
-    /// Encodes an entry. `asked` and `answer` are the source and destination of each direction.
+    /// Encodes a conntrack entry. `asked` is the `[source, destination]` pair of the original
+    /// direction, and `answer` is that of the reply direction.
     fn entry(protocol: u8, asked: [[u8; 4]; 2], answer: [[u8; 4]; 2], port: u16) -> Vec<u8> {
         let mut b = Buffer::new();
         for (kind, [from, to]) in [(CTA_TUPLE_ORIG, asked), (CTA_TUPLE_REPLY, answer)] {
@@ -211,7 +215,7 @@ mod tests {
         assert!(beside(old, host, 53), "flow from the host's loopback address");
         assert!(!is_beside(&entry(UDP, [client, old], [old, host], 53), &ports), "outgoing masqueraded flow");
 
-        // Entries to virtual addresses match on every port.
+        // Flows to a service's virtual IP are checked regardless of their destination port.
         let own = [10, 223, 0, 1];
         let behind = BTreeMap::from([(IpAddr::from(own), BTreeSet::from([IpAddr::from(new)]))]);
         let gone = |asked, by| is_behind_no_more(&entry(UDP, [client, asked], [by, client], 5000), &behind);

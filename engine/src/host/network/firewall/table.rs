@@ -17,16 +17,21 @@ pub(crate) const TABLE: &str = "shoal";
 /// Name of an empty chain that marks the version of the rules, so that a newer shoal can detect and
 /// replace older ones.
 pub(crate) const GENERATION: &str = "generation-7";
-/// The previous generation. Monitors from before an upgrade look for this chain; while it exists,
-/// they do not replace the newer rules.
+/// Name of the chain that marked the previous version of the rules. It is still created, because
+/// processes of the previous shoal release may keep running after an upgrade. If they did not find
+/// this chain, they would overwrite the new rules with their old ones.
 const BEFORE: &str = "generation-6";
 
-/// Packet priority with which the `forward` chain tags traffic between isolated host interfaces for
-/// the `apart` chain. The priority is unused at that stage, whereas other software may use the
-/// packet mark.
+/// Tag for packets that are forwarded from one of the host's own interfaces to another. The
+/// `forward` chain sets the tag, and the `apart` chain later drops tagged packets unless they use
+/// NAT.
+///
+/// The tag is stored in the packet's priority field, because other software may be using the packet
+/// mark.
 const LED: u32 = 0x7368_6f61;
 
-/// One published port: an element of one of the four maps. Both addresses are of one family.
+/// A published port, as an entry in an nftables DNAT map. The host address and the container
+/// address must be of the same IP family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PortElement {
     /// The host address, or `None` for all addresses of the family.
@@ -51,7 +56,8 @@ impl PortElement {
         }
     }
 
-    /// Returns the key and the data.
+    /// Encodes this port as an nftables map entry. The key is the optional host address, the
+    /// protocol and the host port. The value is the container's address and port.
     pub(crate) fn element(&self) -> Element {
         let mut key = self.host.map(octets).unwrap_or_default();
         key.extend(part(&[self.protocol.number()]));
@@ -90,7 +96,8 @@ pub(crate) fn create() -> Batch<'static> {
     batch
 }
 
-/// Builds the transaction that replaces the rules of an older generation and keeps the elements.
+/// Builds the transaction that replaces the rules written by an older version of shoal. The
+/// contents of sets and maps, such as published ports, are preserved.
 pub(crate) fn upgrade() -> Batch<'static> {
     let mut batch = Batch::new(TABLE);
     batch.table(false);
@@ -157,11 +164,13 @@ fn rules(batch: &mut Batch<'_>) {
         batch.rule("raw", &to_gateway.destined_beside_its_interface().verdict(Verdict::Drop));
     }
 
-    // Ports published on 127.0.0.1 are for the host only, whose packets use `output` rather than
-    // `prerouting`.
+    // Skip DNAT for incoming packets addressed to 127.0.0.0/8, so that only the host can reach
+    // ports published on loopback. The host's own packets are not affected, because they are
+    // translated in the `output` chain.
     batch
         .rule("prerouting", &Rule::new().loopback4(DESTINATION4).verdict(Verdict::Return))
-        // IPv6 has no `route_localnet`, so the monitor proxies connections to [::1] instead.
+        // Skip DNAT for [::1], because IPv6 has no equivalent of `route_localnet`. The container's
+        // monitor process proxies these connections instead.
         .rule(
             "output",
             &Rule::new()
@@ -198,9 +207,9 @@ fn rules(batch: &mut Batch<'_>) {
         .rule("forward", &from_bridge().meta(meta::OIFNAME, R1).in_set("bridges", R1).verdict(Verdict::Drop))
         .rule("forward", &Rule::new().meta(meta::OIFNAME, R1).in_set("routed", R1).verdict(Verdict::Accept))
         .rule("forward", &to_bridge().verdict(Verdict::Drop));
-    // Enabling forwarding must not turn the host into a router between its own interfaces. NAT
-    // traffic is exempt, because the administrator set it up deliberately (a hotspot, virtual
-    // machines, another container engine).
+    // Block forwarding between the host's own interfaces, so that enabling IP forwarding does not
+    // turn the host into a router. Connections that use NAT stay allowed, because someone
+    // configured them deliberately, for example for a hotspot or for virtual machines.
     for (family, from, to) in [(IPV4, "apart4", "others4"), (IPV6, "apart6", "others6")] {
         let from = Rule::new().family(family).meta(meta::IIFNAME, R1).in_set(from, R1);
         batch.rule("forward", &from.meta(meta::OIFNAME, R1).in_set(to, R1).meta_set_value(meta::PRIORITY, LED));
@@ -210,8 +219,9 @@ fn rules(batch: &mut Batch<'_>) {
         .rule("apart", &led().ct_any(ct::STATUS, ct::NAT).meta_set_value(meta::PRIORITY, 0).verdict(Verdict::Accept))
         .rule("apart", &led().verdict(Verdict::Drop));
 
-    // Hairpin NAT: when a container connects to a published port, the reply must pass through the
-    // host, or it would arrive from an unexpected address.
+    // Masquerade connections from a container to a published port (hairpin NAT). Otherwise the
+    // target container would reply directly over the bridge, and the client would see a reply from
+    // an unexpected address.
     batch
         .rule(
             "postrouting",
@@ -232,9 +242,9 @@ fn rules(batch: &mut Batch<'_>) {
                 .masquerade(),
         )
         .rule("postrouting", &to_bridge().loopback4(SOURCE4).masquerade());
-    // The source is the interface's fixed address from `sources4` or `sources6`, which a node's
-    // process keeps up to date. Without an element there, `masquerade` uses the interface's current
-    // address.
+    // Rewrite the source address of traffic that leaves the host. If the map `sources4` or
+    // `sources6` has an address for the outgoing interface, SNAT to that address. Otherwise fall
+    // back to `masquerade`. The cluster node process maintains these maps.
     let leaves = |rule: Rule| rule.meta(meta::OIFNAME, R1).not_in_set("bridges", R1);
     let out4 = || leaves(v4().header_in(SOURCE4, "masq4"));
     let out6 = || leaves(v6().header_in(SOURCE6, "masq6"));
@@ -251,11 +261,13 @@ fn rules(batch: &mut Batch<'_>) {
 pub(crate) struct ForeignInterfaces {
     /// All interfaces except loopback and shoal's own.
     pub(crate) all: Vec<String>,
-    /// The interfaces that also had per-interface forwarding disabled.
+    /// The subset of `all` that had forwarding disabled. Only packets that arrive on these
+    /// interfaces are blocked.
     pub(crate) from: Vec<String>,
 }
 
-/// Returns the elements that isolate host interfaces, grouped by set.
+/// Returns the nftables set entries that block forwarding between host interfaces, grouped by set
+/// name.
 ///
 /// Each interface may still forward to itself, because with br_netfilter traffic between the ports
 /// of a bridge also passes the `forward` chain.
@@ -266,7 +278,7 @@ pub(crate) fn apart_elements(apart: &ForeignInterfaces, ipv6: bool) -> [(&'stati
     [(from, keys(&apart.from)), (to, keys(&apart.all)), ("same", pairs)]
 }
 
-/// Returns a network's elements, grouped by set.
+/// Returns the nftables set entries for a network's bridge and subnets, grouped by set name.
 pub(crate) fn network_elements(rules: &NetworkRules) -> Vec<(&'static str, Vec<Element>)> {
     let name = ifname(&rules.bridge);
     let pair = [name.clone(), name.clone()].concat();
@@ -288,7 +300,8 @@ pub(crate) fn network_elements(rules: &NetworkRules) -> Vec<(&'static str, Vec<E
     elements
 }
 
-/// Returns the key of the next address, for use as the exclusive end of a range.
+/// Returns the bytes of `address + 1`, for use as the exclusive end of an nftables range. Returns
+/// `None` on overflow.
 fn after(address: IpAddr) -> Option<Vec<u8>> {
     match address {
         IpAddr::V4(address) => u32::from(address).checked_add(1).map(|next| next.to_be_bytes().to_vec()),

@@ -1,18 +1,17 @@
-//! Packet filters of the overlay, in the table `shoal-mesh`. They accept encapsulated packets only
-//! from mesh members, and limit the connections that other hosts may open to containers. They do no
-//! NAT.
+//! Packet filters that protect the VXLAN overlay, in the nftables table `shoal-mesh`. They accept
+//! VXLAN packets only from cluster members, and restrict which connections other hosts may open to
+//! containers.
 //!
-//! The chains, in the order in which a packet meets them:
-//! - `wrapped` accepts encapsulated packets, which arrive on the overlay's UDP port, from members
-//!   only and never from a container bridge.
-//! - `unwrapped` filters the decapsulated packets. Containers of the sending node may reach every
-//!   container of this node. All other sources may reach published ports only.
-//! - `between` drops connections to containers of the mesh, here or on another node, unless they
-//!   come through the overlay's device, the mesh network's bridge or a published port.
-//! - `shadow` drops container packets whose source port was translated to the overlay's port. The
-//!   answers would be packets of the overlay, and conntrack would hand them to the container.
-//! - `outgoing` drops packets that programs of this host send to the overlay's port of a member.
-//!   Only the overlay's device may send there.
+//! The chains are:
+//! - `wrapped` checks incoming VXLAN packets. It accepts them only from cluster members, and never
+//!   from a container bridge.
+//! - `unwrapped` checks the packets after decapsulation. Containers of the sending node may reach
+//!   every container on this node. All other sources may reach only published ports.
+//! - `between` drops forwarded connections to cluster containers, unless they come from the overlay
+//!   device, from the cluster network's bridge or through a published port.
+//! - `shadow` drops packets to members if their source port after NAT is the VXLAN port. Otherwise
+//!   conntrack would mistake incoming VXLAN traffic for replies and deliver it to a container.
+//! - `outgoing` stops programs on this host from sending forged VXLAN packets to members.
 
 use super::ELEMENTS_MAX;
 use crate::network::overlay::{DEVICE, Local, MARK, OpenPort, Wanted, device_address, mac};
@@ -22,18 +21,20 @@ use kernel::nftables::{Batch, Element, Hook, IPV4, IPV6, Kind, R1, R32, Rule, Ty
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 
-/// Addresses of the members' hosts.
+/// Name of the nftables set that holds the host addresses of all cluster members.
 const MEMBERS: &str = "members";
-/// Set of pairs of a member's host address and the MAC address of its overlay device.
+/// Name of the nftables set of allowed VXLAN senders. Each entry pairs a cluster member's host
+/// address with the MAC address of its overlay device.
 const SENDERS: &str = "senders";
 
-/// Priority that marks packets of this host's programs on the overlay's device until they are
-/// encapsulated. A program cannot set this priority itself unless it may open raw sockets.
+/// Packet priority that tags locally generated packets as they enter the overlay device. The tag
+/// lets the firewall tell real VXLAN packets from ones that a local program has forged.
+/// Unprivileged programs cannot set this priority themselves.
 const OWN: u32 = 0x7368_6f76;
 
 /// `IPPROTO_UDP`.
 const UDP: u8 = 17;
-/// Protocol and type of an echo request.
+/// IP protocol number and message type of an echo request (ping), for ICMP and for ICMPv6.
 const ECHO: [(u8, u8); 2] = [(1, 8), (58, 128)];
 /// Offset of the source address in an Ethernet header.
 const LINK_SOURCE: u32 = 6;
@@ -50,7 +51,8 @@ struct Version {
     destination: u32,
     /// Length of an address in bytes.
     length: u32,
-    /// Set of pairs of a member's overlay MAC address and its container subnet.
+    /// Name of the nftables set that pairs each peer node's overlay MAC address with its container
+    /// subnet.
     origins: &'static str,
     /// Set of (container address, protocol, port) for the service ports published on this node.
     published: &'static str,
@@ -69,16 +71,17 @@ fn mesh(subnet: IpNet) -> IpNet {
     }
 }
 
-/// Loads a key of the set `origins`: the sender's hardware address and the subnet of the
-/// source.
+/// Extends `rule` to load the packet's source MAC address and source subnet into registers.
+/// Together they form the lookup key for the `origins` set, which records the subnet that each node
+/// may send from.
 fn origin(rule: Rule, version: &Version, subnet: IpNet) -> Rule {
     rule.link_header(LINK_SOURCE, 6, R32)
         .network_header(version.source, version.length, R32 + 2)
         .mask(R32 + 2, &octets(subnet.netmask()))
 }
 
-/// Creates the sets and chains. Until `fill` adds the members, `wrapped` drops every encapsulated
-/// packet.
+/// Creates the nftables sets and chains that filter overlay traffic. The sets start empty, so all
+/// incoming VXLAN packets are dropped until `fill` adds the cluster members.
 pub(super) fn frame(batch: &mut Batch<'_>, local: &Local) {
     let hook = |number, priority| Some(Hook { kind: "filter", number, priority });
     let port = |address| Type::concat(&[address, Type::PROTOCOL, Type::PORT]);
@@ -109,7 +112,8 @@ pub(super) fn frame(batch: &mut Batch<'_>, local: &Local) {
 const FROM_PORT: u32 = 0;
 const TO_PORT: u32 = 2;
 
-/// Begins a rule for UDP packets that have the overlay's port at `offset` of their UDP header.
+/// Starts a rule that matches UDP packets on the overlay's VXLAN port. `offset` selects whether the
+/// source port (`FROM_PORT`) or the destination port (`TO_PORT`) is compared.
 fn on_port(local: &Local, offset: u32) -> Rule {
     Rule::new()
         .meta(meta::L4PROTO, R1)
@@ -122,9 +126,11 @@ fn to_member(rule: Rule) -> Rule {
     rule.family(IPV4).network_header(V4.destination, 4, R1).in_set(MEMBERS, R1)
 }
 
-/// Drops packets that programs of this host send to the overlay's port themselves. An encapsulated
-/// packet still belongs to the socket that sent the inner packet, so `shadow` marks inner packets
-/// with the priority `OWN`, and `program` accepts that priority.
+/// Adds rules that stop local programs from sending forged VXLAN packets to other nodes.
+///
+/// Dropping every VXLAN packet that belongs to a local socket would not work, because a real VXLAN
+/// packet still belongs to the socket that sent its inner packet. Packets are therefore tagged with
+/// the priority `OWN` when they enter the overlay device, and tagged packets are allowed.
 fn outgoing(batch: &mut Batch<'_>, local: &Local) {
     let own = Rule::new().meta(meta::PRIORITY, R1).equals(R1, &OWN.to_ne_bytes());
     batch
@@ -143,7 +149,8 @@ fn wrapped(batch: &mut Batch<'_>, local: &Local) {
     batch
         .rule("wrapped", &on_port(local, TO_PORT).verdict(Verdict::Jump("sender")))
         .rule("sender", &from_containers().verdict(Verdict::Drop))
-        // A container on another engine's bridge may forge a member's address.
+        // Drop packets from any bridge that fail the reverse path check. A container of another
+        // engine, such as docker, could otherwise spoof the address of a cluster member.
         .rule("sender", &Rule::new().interface(meta::IIFKIND, "bridge").fails_reverse_path().verdict(Verdict::Drop))
         .rule(
             "sender",
@@ -157,8 +164,9 @@ fn wrapped(batch: &mut Batch<'_>, local: &Local) {
                 .verdict(Verdict::Accept),
         )
         .rule("sender", &Rule::new().verdict(Verdict::Drop));
-    // Address translation gives a container's packet this host's address, which other members
-    // accept. Drop such packets before they leave.
+    // Do not forward packets from containers to the VXLAN port of a cluster member. Masquerading
+    // would give them this host's source address, so the member would trust them as overlay
+    // traffic.
     batch
         .rule("between", &to_member(on_port(local, TO_PORT)).verdict(Verdict::Jump("relay")))
         .rule("relay", &from_containers().verdict(Verdict::Drop))
@@ -171,8 +179,8 @@ fn unwrapped(batch: &mut Batch<'_>, local: &Local) {
     let known = || Rule::new().ct_any(ct::STATE, ct::ESTABLISHED_RELATED);
     let versions = || std::iter::once((&V4, IpNet::V4(local.subnet))).chain(local.subnet6.map(|net| (&V6, net.into())));
 
-    // Accept packets of established connections first: those that carry the overlay's mark, and
-    // answers from containers of other nodes.
+    // Accept packets of established connections first. This covers connections that arrived through
+    // the overlay, recognized by their conntrack mark, and replies from containers on other nodes.
     batch.rule("unwrapped", &Rule::new().interface(meta::IIFNAME, DEVICE).verdict(Verdict::Jump("inner"))).rule(
         "inner",
         &known()
@@ -194,15 +202,17 @@ fn unwrapped(batch: &mut Batch<'_>, local: &Local) {
         let to_container = of_family().within(version.destination, subnet);
         batch.rule("inner", &to_container.verdict(Verdict::Jump("container")));
 
-        // The first address of a subnet is the node's own. Programs on that host are clients, not
-        // containers.
+        // Treat a source address as a container only if its host bits are not all zero. The
+        // all-zero address of each subnet belongs to the node itself, and programs on a node may
+        // reach only published ports.
         let of_host = octets(subnet.hostmask());
         let container = of_family()
             .network_header(version.source, version.length, R1)
             .mask(R1, &of_host)
             .differs(R1, &vec![0; of_host.len()]);
         let forged = origin(of_family().within(version.source, mesh(subnet)), version, subnet);
-        // The first register after the address.
+        // The lookup key is (address, protocol, port) in consecutive 4-byte registers. `next` is
+        // the register for the protocol, directly after the address.
         let next = R32 + version.length / 4;
         let client = of_family()
             .network_header(version.destination, version.length, R1)
@@ -213,7 +223,8 @@ fn unwrapped(batch: &mut Batch<'_>, local: &Local) {
             .rule("container", &forged.not_in_set(version.origins, R1).verdict(Verdict::Drop))
             .rule("container", &client.in_set(version.published, R1).verdict(Verdict::Accept));
     }
-    // Nodes ping each other's overlay device, or a container if its host does not answer.
+    // Allow the pings with which nodes check connectivity. A node pings a peer's overlay device,
+    // and pings one of the peer's containers if the device does not reply.
     let echo = |rule: Rule, (protocol, kind): (u8, u8)| {
         rule.meta(meta::L4PROTO, R1).equals(R1, &[protocol]).transport_header(0, 1, R1).equals(R1, &[kind])
     };
@@ -243,7 +254,8 @@ fn between(batch: &mut Batch<'_>, local: &Local) {
         .rule("isolated", &Rule::new().verdict(Verdict::Drop));
 }
 
-/// Fills the sets. With `before`, writes only the sets whose elements changed.
+/// Writes the cluster members and published ports of `wanted` into the nftables sets. If the
+/// previous state is given in `before`, unchanged sets are skipped.
 pub(super) fn fill(batch: &mut Batch<'_>, before: Option<&Wanted>, wanted: &Wanted) {
     let (old, new) = (before.map(elements), elements(wanted));
     for (at, (set, list)) in new.iter().enumerate() {
@@ -260,7 +272,8 @@ pub(super) fn fill(batch: &mut Batch<'_>, before: Option<&Wanted>, wanted: &Want
     }
 }
 
-/// Returns every set with its elements.
+/// Returns the name of each nftables set of the overlay filter, with the entries that it should
+/// contain.
 fn elements(wanted: &Wanted) -> [(&'static str, Vec<Element>); 6] {
     let padded = |subnet: Ipv4Net| part(&mac(subnet));
     let members = || wanted.members.iter().filter(|(address, _)| address.is_ipv4());
@@ -279,7 +292,8 @@ fn elements(wanted: &Wanted) -> [(&'static str, Vec<Element>); 6] {
     ]
 }
 
-/// Adds ports of this node's containers to the sets of published ports, and keeps the present ones.
+/// Adds ports of local containers to the nftables sets of published ports, without removing
+/// existing entries.
 pub(super) fn open(batch: &mut Batch<'_>, ports: &BTreeSet<OpenPort>) {
     for (set, ipv4) in [(V4.published, true), (V6.published, false)] {
         let elements = opened(ports, ipv4);

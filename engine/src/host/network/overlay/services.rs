@@ -2,10 +2,10 @@
 //! a random container of the service. This module manages the required sets and chains in the table
 //! `shoal-mesh`, and the routes that reject packets to unused addresses.
 //!
-//! The client's node translates only the destination address, before routing. Any port and protocol
-//! therefore works, and the overlay carries an ordinary packet between two containers. If client
-//! and container are on one bridge, the rules of published ports (table `shoal`) also translate the
-//! source: the container must not answer the client directly.
+//! The node that runs the client rewrites only the destination address (DNAT), so every port and
+//! protocol works. If the client and the chosen container share a bridge, the hairpin rules in the
+//! table `shoal` also rewrite the source address. Otherwise the container would reply directly over
+//! the bridge and bypass the reverse translation.
 
 use super::ELEMENTS_MAX;
 use crate::host::network::firewall::conntrack;
@@ -16,12 +16,14 @@ use kernel::nftables::{Batch, Data, Element, Hook, IPV4, IPV6, Kind, R1, Rule, T
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// Maps from a virtual address to the chain that picks a container.
+/// Names of the IPv4 and IPv6 nftables maps that send each service's virtual IP to that service's
+/// load-balancing chain.
 const MAPS: [&str; 2] = ["services4", "services6"];
-/// Chain that looks up the destination in `MAPS`. It runs before the published ports.
+/// Name of the nftables chain that checks whether a packet is addressed to a service's virtual IP.
+/// It runs before the chains that handle published ports.
 const CHAIN: &str = "services";
 const PRIORITY: i32 = -102;
-/// The chain that refuses connections to addresses without containers.
+/// Name of the nftables chain that rejects connections to virtual IPs that no container serves.
 const REFUSE: &str = "refuse";
 const AFTER_TRANSLATION: i32 = -90;
 
@@ -29,8 +31,9 @@ fn map_of(address: IpAddr) -> &'static str {
     MAPS[usize::from(address.is_ipv6())]
 }
 
-/// Returns the name that an address's chain shares with its map of containers. Colons become dots,
-/// because the program `nft` ends a name at a colon.
+/// Returns the name of the nftables chain for a virtual IP. The map of its backend containers has
+/// the same name. Colons in IPv6 addresses are replaced with dots, because the `nft` tool cannot
+/// parse names with colons.
 fn name(address: IpAddr) -> String {
     format!("service-{address}").replace(':', ".")
 }
@@ -48,9 +51,11 @@ pub(super) fn frame(batch: &mut Batch<'_>, local: &Local) {
         .rule(CHAIN, &from_container(IPV6).network_header(24, 16, R1).map(MAPS[1], R1, 0));
 }
 
-/// Answers packets from containers to unused virtual addresses with a TCP reset or "port
-/// unreachable", so that connecting fails at once. Linux before 5.9 rejects these rules. There the
-/// `unreachable` route refuses a connection's second packet, after a second.
+/// Adds rules that reject packets from containers to unused virtual IPs, with a TCP reset or ICMP
+/// "port unreachable". Connection attempts then fail immediately.
+///
+/// Linux before 5.9 does not support these rules. On those kernels, an `unreachable` route makes
+/// the attempt fail after about a second.
 pub(super) fn refuse(batch: &mut Batch<'_>, local: &Local, services: &Services) {
     batch.chain(REFUSE, Some(Hook { kind: "filter", number: 0, priority: AFTER_TRANSLATION }));
     let bridge = ifname(&local.bridge);
@@ -94,8 +99,9 @@ fn open(batch: &mut Batch<'_>, address: IpAddr, containers: &BTreeSet<IpAddr>) {
     batch.add(map_of(address), &[Element { key: octets(address), data: Data::Jump(name), range_end: false }], false);
 }
 
-/// Fills the map of an address and adds the rule that picks a random container from the map.
-/// Without containers there is no rule, and the `unreachable` route refuses the packets.
+/// Writes the backend containers of a virtual IP into its nftables map, and adds a DNAT rule that
+/// picks one at random. If there are no containers, no rule is added, so packets hit the subnet's
+/// `unreachable` route and are rejected.
 fn fill(batch: &mut Batch<'_>, address: IpAddr, containers: &BTreeSet<IpAddr>) {
     let Ok(count @ 1..) = u32::try_from(containers.len()) else { return };
     let name = name(address);
@@ -123,7 +129,7 @@ pub(super) fn close_routes(socket: &mut Socket, services: &Services) -> Result<(
 /// address. Conntrack would keep sending such a flow to its first container.
 pub(super) fn forget_gone(before: Option<&Services>, wanted: &Services) -> Result<(), Error> {
     let has_lost = |(address, containers): &(&IpAddr, &BTreeSet<IpAddr>)| match before {
-        // Flows from before this process started may lead to any container.
+        // There is no previous state on the first call, so check every virtual IP for stale flows.
         None => true,
         Some(before) => before.addresses.get(*address).is_some_and(|old| !old.is_subset(containers)),
     };
@@ -154,7 +160,8 @@ mod tests {
         }
     }
 
-    /// Applies all changes in a network namespace of its own.
+    /// Applies a series of virtual IP changes and checks that the kernel accepts each one. The
+    /// caller must have entered a new network namespace.
     fn change_all() {
         let local = Local {
             underlay: Ipv4Addr::LOCALHOST,

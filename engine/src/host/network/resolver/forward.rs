@@ -16,7 +16,8 @@ use std::time::{Duration, Instant, SystemTime};
 const PENDING_MAX: usize = 1024;
 /// Maximum pending queries per client, so that one container cannot starve the others.
 const PENDING_OF_ONE_MAX: usize = PENDING_MAX / 4;
-/// Sockets per server: different source ports make answers hard to forge.
+/// Number of sockets per upstream server. Queries are spread over several source ports to make
+/// replies harder to spoof.
 const SOCKETS_PER_SERVER: usize = 4;
 /// Maximum number of upstream sockets, enough for 16 servers.
 const SOCKETS_MAX: usize = 64;
@@ -35,8 +36,9 @@ pub(super) struct Question {
     pub(super) message: Vec<u8>,
     /// The parsed message.
     pub(super) query: Query,
-    /// Reply to send if the servers do not know the name or do not answer: a container or service
-    /// of another stack has that name.
+    /// Reply to send if the upstream servers do not know the name or do not respond. It is set when
+    /// the name matches a container or service outside the client's own stack, because public DNS
+    /// takes precedence over such names.
     pub(super) fallback: Option<Vec<u8>>,
 }
 
@@ -67,7 +69,7 @@ pub(super) struct Forwarder {
     counter: u64,
 }
 
-/// The host's list of servers.
+/// Path of the file that lists the host's DNS servers.
 pub(super) const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The file in which systemd-resolved lists its upstream servers.
 pub(super) const SYSTEMD_CONF: &str = "/run/systemd/resolve/resolv.conf";
@@ -123,7 +125,8 @@ impl Forwarder {
                 .collect()
         };
         if self.pending.len() >= PENDING_MAX || self.floods(question.client.ip()) {
-            // Reply "server failure" instead of the fallback: a server might know the name.
+            // Too many queries are pending, so reply with SERVFAIL. Do not send the local fallback
+            // answer, because it is only valid after the upstream servers have been asked.
             fail(&Question { fallback: None, ..question }, listeners);
             return;
         }
@@ -150,8 +153,9 @@ impl Forwarder {
     /// Tries the servers in turn until a send succeeds or no attempts are left.
     fn attempt(&mut self, mut pending: Pending, listeners: &[UdpSocket]) {
         let attempts = match pending.question.fallback {
-            // Ask at least twice, so that one lost packet does not select the fallback. Stop early
-            // enough for the client to still receive the fallback.
+            // This query has a local answer to fall back on. Try upstream at least twice, so that a
+            // single lost packet does not trigger the fallback. Cap the attempts, so that the
+            // fallback is sent before the client times out.
             Some(_) => pending.servers.len().clamp(2, ATTEMPTS_MAX),
             None => ATTEMPTS_MAX.max(pending.servers.len()),
         };
@@ -172,7 +176,8 @@ impl Forwarder {
         fail(&pending.question, listeners);
     }
 
-    /// Returns a keyed hash of a counter, so that observed query ids do not reveal later ones.
+    /// Returns an unpredictable number for choosing query ids and sockets. It is a keyed hash of a
+    /// counter, so an attacker cannot derive future values from past ones.
     fn next_random(&mut self) -> u64 {
         self.counter += 1;
         self.key.hash_one(self.counter)
@@ -200,8 +205,8 @@ impl Forwarder {
             self.slots.push(Slot { server, socket });
             return Some(self.slots.len() - 1);
         }
-        // All slots are taken, for example after the host's servers changed. Replace an idle
-        // socket.
+        // The socket limit has been reached, so replace a socket that has no pending queries. This
+        // can happen after the host's DNS servers have changed.
         let at = (0..self.slots.len()).find(|at| !self.pending.keys().any(|(slot, _)| slot == at))?;
         self.slots[at] = Slot { server, socket };
         Some(at)
@@ -312,7 +317,8 @@ mod tests {
 
     #[test]
     fn a_name_of_another_stack_is_answered_only_if_no_server_knows_it() {
-        // No other test uses this address. Binding port 53 requires root.
+        // Run a fake upstream server on an address that no other test uses. Skip the test if
+        // binding port 53 fails, because that requires root.
         let address: IpAddr = "127.91.0.55".parse().expect("an address");
         let Ok(server) = UdpSocket::bind((address, 53)) else { return };
         let client = UdpSocket::bind("127.0.0.1:0").expect("loopback");
@@ -337,7 +343,8 @@ mod tests {
             buffer[2] |= 0x80;
             buffer[3] = code;
             server.send_to(&buffer[..length], from).expect("sent");
-            // On loopback, the reply is already queued when `send_to` returns.
+            // No wait is needed here, because a loopback packet is delivered before `send_to`
+            // returns.
             let at = (0..forwarder.slots.len()).find(|at| forwarder.slots[*at].socket.local_addr().ok() == Some(from));
             forwarder.receive(at.expect("the socket that asked"), &mut buffer, &listeners);
             let length = client.recv(&mut buffer).expect("a reply");

@@ -1,9 +1,9 @@
-//! Redirects port 53 of a network's gateway address to the resolver's sockets, using elements in
-//! the table `inet shoal`.
+//! Redirects DNS queries sent to a network's gateway address to the resolver's sockets, using DNAT
+//! entries in the nftables table `inet shoal`.
 //!
-//! If a host program or a published port occupies port 53 on all addresses, the resolver listens on
-//! another port. The redirect also keeps the network's queries away from a container that publishes
-//! port 53.
+//! The redirect serves two purposes. It lets the resolver listen on another port when port 53 is
+//! already taken. It also prevents a container that publishes port 53 from receiving the network's
+//! DNS queries.
 
 use crate::host::network::firewall::Firewall;
 use crate::host::network::firewall::table::PortElement;
@@ -19,9 +19,11 @@ use std::time::{Duration, Instant};
 pub(super) const PORT: u16 = 53;
 /// Number of attempts to find a fallback port that is free for both UDP and TCP.
 const TRIES_MAX: usize = 16;
-/// An address of this host that no program listens on.
+/// A loopback address that no program is expected to use. A failed bind to it shows that some
+/// socket holds the port on the wildcard address.
 const SPARE: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 255, 53, 53));
-/// Maximum time that a starting or exiting resolver holds its port without a redirect.
+/// Time to wait for a resolver to finish starting or exiting. During those phases it is bound to
+/// port 53 but has no firewall redirect, so it cannot be told apart from an unrelated program.
 const GRACE: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// File in `run/networks/ID` that stores the redirects, to restore them after a firewall flush.
@@ -48,12 +50,14 @@ pub(super) fn listen(address: IpAddr) -> io::Result<(UdpSocket, TcpListener, u16
     tried
 }
 
-/// Redirects port 53 of each address to the paired port, and stores the redirects in `folder`.
+/// Installs a firewall redirect from `address:53` to `address:port` for each pair in `redirects`.
+/// Also saves the list in `folder`, so that it can be restored after a firewall flush.
 pub(super) fn install(folder: &Path, redirects: &[(IpAddr, u16)]) -> Result<(), Error> {
     let step = || "redirect DNS queries to the resolver".to_owned();
     let mut firewall = Firewall::open().step(step)?;
     for element in elements(redirects) {
-        // Remove any element left by a killed resolver.
+        // Remove any old redirect that a killed resolver left behind, because it would conflict
+        // with the new one.
         firewall.unpublish_key(&element).step(step)?;
     }
     firewall.publish(&elements(redirects)).map_err(|failure| Error::Io { step: step(), source: failure.into() })?;
@@ -97,12 +101,15 @@ fn elements(redirects: &[(IpAddr, u16)]) -> Vec<PortElement> {
 
 /// Returns true if `port` is 53 and only shoal's resolvers are bound to it in this address family.
 ///
-/// The port can then still be published, because queries to a gateway have their own redirect.
+/// In that case a container may still publish port 53. The resolvers keep receiving their queries,
+/// because their address-specific firewall redirects take precedence.
 pub(crate) fn only_resolvers_have(family: IpAddr, port: u16, protocol: Protocol) -> bool {
     if port != PORT {
         return false;
     }
-    // Retry briefly: a starting or exiting resolver holds the port without a redirect.
+    // Resolvers are recognized by their firewall redirect. A resolver that is starting or exiting
+    // briefly has none, so retry for a moment before concluding that another program holds the
+    // port.
     let deadline = Instant::now() + GRACE;
     let mut seen = false;
     loop {
@@ -131,8 +138,9 @@ fn holders(family: IpAddr, port: u16, protocol: Protocol) -> Vec<IpAddr> {
     fs::read_to_string(file).map_or_else(|_| Vec::new(), |text| bound(&text, port))
 }
 
-/// Returns true unless a dual-stack IPv6 socket holds the port on all IPv4 addresses. `/proc` does
-/// not show this, so it is tested by binding an unused address.
+/// Returns false if a dual-stack socket bound to `[::]` also occupies the port for IPv4.
+/// `/proc/net` does not show whether a socket is dual-stack, so this tries to bind the port on an
+/// unused IPv4 address.
 fn nobody_has_all(family: IpAddr, port: u16, protocol: Protocol) -> bool {
     family.is_ipv6() || reserve::bind(SPARE, port, protocol).is_ok()
 }

@@ -1,4 +1,5 @@
-//! Watches the member files of all networks with inotify and keeps [`Names`] up to date.
+//! Keeps the resolver's name table ([`Names`]) up to date. Each attached container has a JSON file
+//! in its network's `members` directory, and this module watches those directories with inotify.
 //!
 //! Only changed files are re-read, unless the event queue overflows.
 
@@ -12,7 +13,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 
-/// Maximum size of a member file.
+/// Maximum size of the JSON file that describes one attached container.
 const MEMBER_BYTES_MAX: u64 = 1 << 20;
 
 /// Maximum size of the mesh service names file, enough for 100,000 services.
@@ -25,12 +26,13 @@ pub(super) struct Watch {
     /// The `run/networks` directory, watched for new networks.
     root: PathBuf,
     root_watch: WatchDescriptor,
-    /// For each watch, the network id and whether it is on the `members` subdirectory rather than
-    /// on `run/networks/ID` itself.
+    /// Maps each inotify watch to a network id and a flag. The flag is true if the watch is on
+    /// `run/networks/ID/members`, and false if it is on `run/networks/ID`.
     watches: HashMap<WatchDescriptor, (String, bool)>,
 }
 
-/// Returns the container whose member file has this name.
+/// Extracts the container id from a file name of the form `ID.json`. Returns `None` for other names
+/// and for hidden files.
 pub(super) fn container(name: &OsStr) -> Option<&str> {
     let name = name.to_str()?;
     name.strip_suffix(".json").filter(|id| !id.is_empty() && !id.starts_with('.'))
@@ -83,7 +85,7 @@ impl Watch {
         Ok(())
     }
 
-    /// Applies everything that changed since the last call.
+    /// Reads all pending inotify events and updates `names` accordingly.
     pub(super) fn update(&mut self, names: &mut Names) -> io::Result<()> {
         loop {
             let events = match self.inotify.read_events() {
@@ -140,7 +142,7 @@ impl Watch {
     }
 }
 
-/// Reads the names of a mesh's services from the file `FURTHER` of a network.
+/// Loads the DNS names of cluster services from a network's `names.json` into `names`.
 fn read_further(folder: &Path, id: &str, names: &mut Names) {
     let path = folder.join(FURTHER);
     let fits = fs::metadata(&path).is_ok_and(|found| found.len() <= FURTHER_BYTES_MAX);
@@ -149,13 +151,14 @@ fn read_further(folder: &Path, id: &str, names: &mut Names) {
     } else {
         None
     };
-    // Only the network that all services share has this file. An unreadable file counts as an empty
-    // one, so that the network is still recognized.
+    // Treat an unreadable file as empty rather than as missing. The resolver relies on the file's
+    // existence to tell the cluster's service network from ordinary networks.
     let known = further.filter(|further| further.version == FURTHER_VERSION);
     names.set_further(id, path.exists().then(|| known.unwrap_or_default()));
 }
 
-/// Reloads a member file. Removes the member if the file is missing or corrupt.
+/// Reloads a container's DNS names from its file in the `members` directory. Removes the names if
+/// the file is missing or corrupt.
 fn read_member(members: &Path, id: &str, container: &str, names: &mut Names) {
     let path = members.join(format!("{container}.json"));
     let fits = fs::metadata(&path).is_ok_and(|found| found.len() <= MEMBER_BYTES_MAX);

@@ -1,8 +1,9 @@
 //! Runs pasta(1), which copies the host's addresses and routes into a namespace and forwards ports
 //! while preserving client addresses.
 //!
-//! pasta cannot forward ports of an address family that has no default route, or one port on two
-//! addresses. The monitor handles those cases.
+//! pasta cannot forward a port for an IP family in which the host has no default route. It also
+//! cannot forward the same port on two addresses. The container's monitor process proxies such
+//! ports instead.
 
 use super::{Connected, Program, UsernetError, configuration, said, step, write_down};
 use crate::host::network::resolver::only_the_host_can_ask;
@@ -27,8 +28,9 @@ const INTERFACE: &str = "eth0";
 /// Address that pasta forwards to the host's first DNS server. Matches podman.
 const NAMESERVER: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 
-/// Arguments for a host without a default route, so that ports on loopback still work. The
-/// addresses match those of slirp4netns.
+/// Extra pasta arguments for a host without a default route. pasta has no configuration to copy on
+/// such a host, so it gets the static addresses that slirp4netns uses. This keeps ports published
+/// on loopback working.
 const NOWHERE: [&str; 11] =
     ["-4", "-i", "lo", "-a", "10.0.2.100", "-n", "24", "-g", "10.0.2.2", "-M", "02:73:00:00:02:02"];
 
@@ -48,7 +50,7 @@ pub(super) fn start(
         .args(["-P", PID, "-l", LOG, "--netns"])
         .arg(netns)
         .current_dir(folder)
-        // Use a new process group, so that Ctrl-C does not kill the helper.
+        // Use a new process group, so that Ctrl-C in the terminal does not kill pasta.
         .process_group(0)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
@@ -73,12 +75,15 @@ fn arguments(ipv4: bool, ipv6: bool, ports: &[PublishedPort], options: &[String]
     let nameserver = NAMESERVER.to_string();
     let words = ["-q", "--config-net", "-I", INTERFACE, "--dns-forward", &nameserver];
     let mut arguments: Vec<String> = words.into_iter().map(str::to_owned).collect();
-    // `--map-gw` is podman's option for restoring pasta's default, which we otherwise disable.
+    // Pass `--no-map-gw` so that the container cannot reach the host through the gateway address.
+    // As in podman, the user can opt out with `--map-gw`. That is not a real pasta option, so it is
+    // removed from the list.
     let (maps, options): (Vec<&String>, Vec<&String>) = options.iter().partition(|option| *option == "--map-gw");
     if maps.is_empty() {
         arguments.push("--no-map-gw".to_owned());
     }
-    // pasta rejects "none" if the user also passes ports for the same flag.
+    // pasta forwards ports automatically unless a port flag is set to "none". Pass "none" only for
+    // flags that the user has not set, because pasta rejects the combination.
     let names = |short: &str, long: &str| {
         options.iter().any(|option| option.starts_with(short) || option.split('=').next() == Some(long))
     };

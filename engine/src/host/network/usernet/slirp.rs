@@ -48,7 +48,7 @@ pub(super) fn start(
         .arg(netns)
         .arg(INTERFACE)
         .current_dir(folder)
-        // Use a new process group, so that Ctrl-C does not kill the helper.
+        // Use a new process group, so that Ctrl-C in the terminal does not kill slirp4netns.
         .process_group(0)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
