@@ -1,8 +1,9 @@
 //! Fuzz targets for the parsers of untrusted input from layers, registries and clients.
 //!
-//! Each target takes arbitrary bytes and returns an outcome class, such as the error message
-//! without numbers and names. The driver has no coverage data and uses the class to detect new
-//! behaviour. A target panics only when an invariant is violated.
+//! Each target takes arbitrary bytes and returns an outcome class: a short string that summarizes
+//! the result, such as the error message without numbers and names. The fuzz driver has no coverage
+//! data, so it treats a class it has not seen before as new behaviour. A target panics only when an
+//! invariant is violated.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -39,7 +40,8 @@ pub(crate) fn layer(bytes: &[u8]) -> String {
         Ok(plain) => plain,
         Err(why) => return class("compression", &why),
     };
-    // Also parse with repaired checksums. Otherwise most mutations stop at the checksum test.
+    // Parse the tar a second time with its header checksums recomputed. Otherwise most mutated
+    // inputs would be rejected for a bad checksum and never reach the rest of the parser.
     let (raw, summed) = (entries(&plain), entries(&with_sums(plain.clone())));
     format!("{} | {}", raw.1, summed.1)
 }
@@ -51,7 +53,8 @@ fn plain(bytes: &[u8]) -> Result<Vec<u8>, String> {
     Ok(plain)
 }
 
-/// Reads entries until the end of the tar or the first error. Returns them with the outcome class.
+/// Reads entries until the end of the tar or the first error. Returns the entries and a short
+/// summary string that the fuzzer uses to recognize new behaviour.
 fn entries(plain: &[u8]) -> (Vec<Entry>, String) {
     let mut reader = Reader::new(plain);
     let mut found: Vec<Entry> = Vec::new();
@@ -131,7 +134,8 @@ pub(crate) fn unpack(bytes: &[u8]) -> String {
     let names = std::fs::read_dir(folder.path()).expect("the temporary directory is readable").count();
     assert_eq!(names, 2, "a file was created outside the root");
     let made = std::fs::read_dir(&root).map_or(0, Iterator::count).min(8);
-    // `remove_tree` also removes read-only directories.
+    // Clean up with `remove_tree`, because the layer may have created read-only directories that
+    // the temporary directory's own cleanup cannot remove.
     image::store::remove_tree(&root).expect("a tree of ours can be removed");
     match outcome {
         Ok(()) => format!("unpacked {made}"),
@@ -264,7 +268,8 @@ fn repository(route: &Route) -> Option<&str> {
     }
 }
 
-/// Returns the URL path of a route, or `None` for an upload, whose id is only validated on lookup.
+/// Rebuilds the URL path of a route for the round-trip check. Returns `None` for an upload route,
+/// because the parser does not validate upload ids and they may not round-trip.
 fn canonical(route: &Route) -> Option<String> {
     Some(match route {
         Route::Base => "/v2/".to_owned(),
@@ -294,7 +299,8 @@ pub(crate) fn manifest(bytes: &[u8]) -> String {
     }
 }
 
-/// Builds an outcome class by removing quoted text and digits from a message.
+/// Removes quoted text and digits from an error message, so that the fuzzer counts errors of the
+/// same kind as one outcome.
 fn class(stage: &str, words: &str) -> String {
     let quote = |letter: char| matches!(letter, '"' | '`' | '\'');
     let words = match (words.find(quote), words.rfind(quote)) {

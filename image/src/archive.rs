@@ -24,9 +24,9 @@ pub(crate) const DOCKER_MANIFEST: &str = "manifest.json";
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct DockerImage {
-    /// The path of the config.
+    /// The path of the image config file inside the archive.
     pub(crate) config: String,
-    /// `name:tag`, as docker shows it.
+    /// The image's names, each in docker's short `name:tag` form.
     #[serde(default)]
     pub(crate) repo_tags: Option<Vec<String>>,
     /// The paths of the layers, base first.

@@ -62,7 +62,8 @@ impl Store {
             Err(StoreError::Missing { .. }) => Ok(None),
             other => other.map(Some),
         };
-        // Treat unreadable blobs as present: the loop above already reported them.
+        // Count a blob as present if looking it up fails. The digest check above has already
+        // reported unreadable blobs, and they should not also be reported as missing.
         let has = |digest: &Digest| self.has(digest).unwrap_or(true);
         let lost = crate::registry::storage::lost(&registry, &read, &has);
         checked.problems.extend(lost.map_err(StoreError::io("read the registry's folder", &registry))?);
@@ -108,7 +109,8 @@ impl Store {
         }
     }
 
-    /// Re-hashes the tar of each indexed layer. Unpacked layers cannot be checked against a digest.
+    /// Verifies the digest of each layer that is stored as a tar file. Layers that were unpacked
+    /// into directories are skipped, because a directory cannot be compared with a tar digest.
     fn check_layers(&self, checked: &mut Checked) -> Result<(), StoreError> {
         let dir = self.path().join("layers");
         for entry in std::fs::read_dir(&dir).map_err(StoreError::io("read the directory", &dir))? {
@@ -119,7 +121,8 @@ impl Store {
             };
             let digest: Digest = digest;
             if self.is_of_another_boot(&digest, Form::Index) {
-                // A layer left unsynced by an earlier boot is rebuilt before use.
+                // Skip a layer that was not synced to disk before the last reboot. It may be
+                // corrupt, but it will be rebuilt before its next use anyway.
                 continue;
             }
             let Some(layer) = self.layer(&digest, Form::Index)? else {
@@ -127,7 +130,9 @@ impl Store {
                 continue;
             };
             if layer.meta.below.needs.is_some() {
-                // This layer depends on lower layers and has only metadata here.
+                // There is no tar to verify in this directory. The layer depends on its lower
+                // layers, so its data is stored under a different name and this directory holds
+                // only metadata.
                 continue;
             }
             checked.layers += 1;

@@ -27,7 +27,8 @@ use std::str::FromStr;
 const DEPTH_MAX: usize = 4;
 /// Maximum number of manifests in one copy.
 const MANIFESTS_MAX: usize = 10_000;
-/// Maximum total size of the manifests of one copy. They stay in memory until it finishes.
+/// Maximum total size of the manifests in one copy operation. The limit bounds memory use, because
+/// all manifests are kept in memory until the copy finishes.
 const MANIFESTS_BYTES_MAX: usize = 256 << 20;
 /// Maximum length of a referrer chain, such as a signature of an SBOM of an image.
 const REFERRERS_DEPTH_MAX: usize = 3;
@@ -100,7 +101,7 @@ impl FromStr for Place {
 }
 
 impl Place {
-    /// Returns the image reference, if this kind of place uses one.
+    /// Returns the image reference of this source or destination, if it has one.
     fn reference(&self) -> Option<Reference> {
         match self {
             Self::Registry(name) | Self::DockerArchive(_, Some(name)) => Some(name.clone()),
@@ -109,7 +110,8 @@ impl Place {
         }
     }
 
-    /// Fails if this destination's reference pins a digest other than `digest`.
+    /// Fails if the destination is given as `NAME@DIGEST` and that digest differs from `digest`,
+    /// the digest of the image being copied.
     fn takes(&self, digest: &Digest) -> Result<(), CopyError> {
         let Some(name) = self.reference() else { return Ok(()) };
         match name.digest() {
@@ -270,7 +272,8 @@ pub async fn estimate(
     Ok((digest, copied))
 }
 
-/// Returns the manifests to copy, starting with `top`. Children are included only with `all`.
+/// Returns the manifests to copy, starting with the top-level manifest `top`. The manifests that an
+/// index lists are included only if `options.all` is set.
 async fn gather(source: &Source, top: Manifest, options: &CopyOptions) -> Result<Vec<Manifest>, CopyError> {
     if !options.all {
         return Ok(vec![top]);
@@ -345,7 +348,8 @@ async fn move_blobs(
     Ok(())
 }
 
-/// Copies the referrers of `subject` and their own referrers, breadth first.
+/// Copies the OCI referrers (such as signatures and SBOMs) of the manifest `subject`. Referrers of
+/// those referrers are copied too, breadth first.
 async fn move_referrers(
     source: &Source,
     sink: &mut Sink,
@@ -378,7 +382,7 @@ async fn move_referrers(
     Ok(())
 }
 
-/// Returns the platform to select when `all` is not set.
+/// Returns the platform whose image is copied from a multi-platform index. Defaults to the host's.
 fn platform(options: &CopyOptions) -> Platform {
     options.from.platform.clone().unwrap_or_else(Platform::host)
 }
@@ -453,7 +457,8 @@ mod tests {
         let reject = r#"{"default":[{"type":"reject"}]}"#;
         for from in &sources {
             assert!(matches!(judged(reject, from).await, Err(CopyError::Pull(_))), "{from}");
-            // Signatures come only from registries, so local sources fail a signature rule.
+            // Signatures can only be fetched from a registry, so a policy that requires a signature
+            // must reject every local source.
             let signed = r#"{"default":[{"type":"sigstoreSigned","keyPath":"/nowhere"}]}"#;
             assert!(matches!(judged(signed, from).await, Err(CopyError::Pull(_))), "{from}");
             judged(r#"{"default":[{"type":"insecureAcceptAnything"}]}"#, from).await.unwrap();

@@ -13,7 +13,8 @@ use std::time::Duration;
 const PAUSE_FIRST: Duration = Duration::from_millis(200);
 /// Upper limit of the exponential backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
-/// The longest `Retry-After` to wait for. Beyond it, the request fails with the server's error.
+/// The longest `Retry-After` delay that the client honours. If a server asks for a longer delay,
+/// the request fails instead of being retried.
 pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
 /// Number of consecutive attempts without progress after which a transfer fails.
 pub const ATTEMPTS_MAX: u32 = 6;
@@ -33,7 +34,8 @@ pub const BLOBS_IN_FLIGHT_MAX: usize = 6;
 pub fn pause(attempt: u32, random: u64, retry_after: Option<Duration>) -> Option<Duration> {
     let ceiling = PAUSE_FIRST.saturating_mul(1 << attempt.saturating_sub(1).min(16)).min(PAUSE_MAX);
     let millis = u64::try_from(ceiling.as_millis()).unwrap_or(u64::MAX);
-    // Wait at least half of the ceiling, because a delay near zero would hammer a failing server.
+    // Pick a random delay between half of the current backoff limit and the full limit. Jitter that
+    // went down to zero would let clients hammer a failing server.
     let own = Duration::from_millis(millis / 2 + random % (millis / 2 + 1));
     match retry_after {
         Some(asked) if asked > RETRY_AFTER_MAX => None,
@@ -42,7 +44,8 @@ pub fn pause(attempt: u32, random: u64, retry_after: Option<Duration>) -> Option
     }
 }
 
-/// Reads `Retry-After`: seconds, or an HTTP date relative to `now_unix` seconds.
+/// Parses a `Retry-After` header into a delay. The value is either a number of seconds or an HTTP
+/// date. `now_unix` is the current Unix time.
 #[must_use]
 pub fn retry_after(value: &str, now_unix: u64) -> Option<Duration> {
     let value = value.trim();
@@ -73,7 +76,8 @@ fn http_date(text: &str) -> Option<u64> {
     Some(days * 86_400 + hour * 3600 + minute * 60 + second)
 }
 
-/// Returns the parts of `0..size` not covered by `have`, whose ranges may be unsorted and overlap.
+/// Returns the byte ranges of a `size`-byte blob that still have to be downloaded. `have` lists the
+/// ranges already received, and may be unsorted or overlapping.
 #[must_use]
 pub fn missing(size: u64, have: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut have: Vec<_> = have.iter().filter(|r| r.start < r.end).cloned().collect();
@@ -95,9 +99,10 @@ pub fn missing(size: u64, have: &[Range<u64>]) -> Vec<Range<u64>> {
     gaps
 }
 
-/// Splits `gaps` into ranges of at most `bytes` bytes, in order.
+/// Splits the byte ranges in `gaps` into consecutive ranges that are each at most `bytes` long.
 ///
-/// The iterator is lazy because the blob size comes from an untrusted registry.
+/// The ranges are generated lazily. A malicious registry could claim a huge blob size, and
+/// collecting all ranges would then exhaust memory.
 pub fn cut(gaps: &[Range<u64>], bytes: u64) -> impl Iterator<Item = Range<u64>> {
     let bytes = bytes.max(1);
     gaps.iter().flat_map(move |gap| {
@@ -116,7 +121,8 @@ pub(crate) fn blobs<'a>(manifests: impl IntoIterator<Item = &'a Manifest>) -> Ve
     let mut seen = HashSet::new();
     let mut blobs = Vec::new();
     for manifest in manifests {
-        // Every child of an image manifest is a blob, regardless of its media type.
+        // Only an index can have manifests as children. Treat every child of an image manifest as a
+        // blob, even if its media type claims that it is a manifest.
         let is_blob = |child: &&Descriptor| manifest.index().is_none() || !media::is_document(&child.media_type);
         blobs.extend(manifest.children().filter(is_blob).filter(|child| seen.insert(child.digest)));
     }

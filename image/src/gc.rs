@@ -1,8 +1,9 @@
 //! Mark-and-sweep garbage collection that runs while the store is in use.
 //!
-//! The roots are `index.json`, the registry's repositories, images used by containers, and leases
-//! of running processes. Only the final marking pass and the moving of garbage to a trash directory
-//! hold the exclusive lock. If a collection is killed, the next one removes its trash from `tmp/`.
+//! Content is kept if it is reachable from the store's `index.json`, a repository of the built-in
+//! registry, a container's image, or a lease (a list of blobs that a running process is using). The
+//! exclusive GC lock is held only for the final marking pass and while garbage is moved to a trash
+//! directory. If a collection is killed, the next one deletes that directory.
 
 use crate::registry::leftovers::{self, Leftover};
 use crate::store::{Store, StoreError, layout, lease, rootfs};
@@ -43,7 +44,8 @@ pub struct Options {
 
 /// Maximum number of marking passes before the exclusive lock is taken.
 const PASSES_MAX: usize = 4;
-/// A marking pass that finishes within this time is fast enough to repeat under the lock.
+/// Target duration of a marking pass. Once a pass without the GC lock is this fast, the collector
+/// takes the lock and runs the final pass.
 const SHORT: Duration = Duration::from_millis(200);
 
 /// Cache of parsed manifests and configs, which are immutable. Manifests are also keyed by media
@@ -52,7 +54,8 @@ const SHORT: Duration = Duration::from_millis(200);
 struct Known {
     children: HashMap<(Digest, String), Vec<Descriptor>>,
     diff_ids: HashMap<Digest, Vec<Digest>>,
-    /// Children of the registry's manifests. Only digests are kept, to save memory.
+    /// The digests referenced by each manifest that was pushed to the built-in registry. Full
+    /// descriptors are not cached, to save memory.
     pushed: HashMap<(Digest, Option<String>), Vec<Digest>>,
 }
 
@@ -62,8 +65,9 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
     let turn = layout::open_lock(&turn_path)?;
     turn.lock().map_err(StoreError::io("lock", &turn_path))?;
     let mut known = Known::default();
-    // Mark without the lock first. This fills `known`, so the pass under the lock is fast. Repeat
-    // to pick up images pushed during a slow pass.
+    // Mark reachable content before taking the GC lock. This caches the parsed manifests in
+    // `known`, so the final pass blocks writers only briefly. If a pass is slow, run another one to
+    // also cache the images that were pushed in the meantime.
     let mut needed = HashSet::new();
     for _ in 0..PASSES_MAX {
         let began = Instant::now();
@@ -81,8 +85,9 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
         let lock_path = store.path().join("gc.lock");
         let lock = layout::open_lock(&lock_path)?;
         lock.lock().map_err(StoreError::io("lock", &lock_path))?;
-        // Read leases before marking. A writer tags its image before it drops the lease, so one of
-        // the two steps sees its blobs.
+        // Read the leases (blobs in use by running processes) before marking from tags. A pull
+        // first tags its image and then drops its lease. In the opposite order, a pull that
+        // finished between the two steps would be missed by both and lose its blobs.
         let mut needed = lease::held(store.path())?;
         needed.extend(mark(store, &mut known)?);
         let idle = idle(store, options, &trash)?;
@@ -95,12 +100,14 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
                 let to = trash.path().join(taken.len().to_string());
                 match std::fs::rename(&path, &to) {
                     Ok(()) if matches!(item, Item::Link) && leftovers::is_young(&to) => {
-                        // A concurrent push refreshed the link.
+                        // A concurrent push has just linked this blob into the repository again, so
+                        // move the link file back out of the trash.
                         std::fs::rename(&to, &path).map_err(StoreError::io("restore", &path))?;
                         continue;
                     }
                     Ok(()) => taken.push(to),
-                    // A registry server removed it first. Servers do that without the GC lock.
+                    // Ignore a leftover file that is already gone. A running registry server cleans
+                    // up its own leftovers without taking the GC lock.
                     Err(error) if error.kind() == std::io::ErrorKind::NotFound && item.is_leftover() => continue,
                     Err(error) => return Err(StoreError::io("remove", &path)(error)),
                 }
@@ -123,7 +130,7 @@ enum Item {
     Blob(Digest),
     Layer(Digest, String),
     Leftover,
-    /// A registry link to a blob that is no longer needed.
+    /// A file that links a blob into a registry repository, where the blob is no longer needed.
     Link,
 }
 
@@ -143,7 +150,9 @@ impl Item {
 /// Returns the digests of all blobs and layers reachable from tags, containers and the registry.
 fn mark(store: &Store, known: &mut Known) -> Result<HashSet<Digest>, StoreError> {
     let mut needed = HashSet::new();
-    // The flag is true for children. A child that fails to parse as a manifest counts as a blob.
+    // Descriptors still to visit. The bool is false for a root and true for a descriptor found
+    // inside another manifest. Only the latter may be treated as a plain blob if it turns out not
+    // to be a manifest.
     let mut todo: Vec<(Descriptor, bool)> =
         store.layout().index()?.manifests.into_iter().map(|entry| (entry, false)).collect();
     for (_, used) in rootfs::uses(store, true)? {
@@ -152,8 +161,8 @@ fn mark(store: &Store, known: &mut Known) -> Result<HashSet<Digest>, StoreError>
         todo.push((Descriptor::new("", used.manifest, 0), false));
         todo.push((Descriptor::new(media::OCI_CONFIG, used.config, 0), false));
     }
-    // Track visited documents separately from `needed`, because one image may list another's
-    // manifest as a plain blob.
+    // Do not use `needed` as the visited set. A malicious image could list another image's manifest
+    // as a layer. That manifest would then look visited, and its own layers would never be marked.
     let (mut documents, mut configs) = (HashSet::new(), HashSet::new());
     while let Some((target, within)) = todo.pop() {
         needed.insert(target.digest);
@@ -174,10 +183,11 @@ fn mark(store: &Store, known: &mut Known) -> Result<HashSet<Digest>, StoreError>
 }
 
 impl Known {
-    /// Returns the children of a manifest or index.
+    /// Returns the descriptors that a manifest or index refers to.
     ///
-    /// An unreadable manifest aborts the collection, because its children are unknown. However, an
-    /// intact child of an index (`within`) that is not a manifest simply has no children.
+    /// An unreadable manifest is an error, because the collector could otherwise delete blobs that
+    /// it still needs. `within` means that `target` was listed by another manifest. In that case,
+    /// an intact blob that is not a manifest is accepted and has no children.
     fn children(&mut self, store: &Store, target: &Descriptor, within: bool) -> Result<&[Descriptor], StoreError> {
         match self.children.entry((target.digest, target.media_type.clone())) {
             Entry::Occupied(place) => Ok(place.into_mut()),
@@ -185,7 +195,8 @@ impl Known {
                 let declared = Some(target.media_type.as_str()).filter(|text| !text.is_empty());
                 match store.manifest(&target.digest, declared) {
                     Ok(manifest) => Ok(place.insert(manifest.children().cloned().collect())),
-                    // Manifests for other platforms may not have been pulled.
+                    // A missing manifest is not an error, because a pull usually fetches only one
+                    // of the platforms that an index lists.
                     Err(StoreError::Missing { .. }) => Ok(&[]),
                     Err(error) if within && error.is_no_manifest() => Ok(&[]),
                     Err(error) => Err(StoreError::Unknown { digest: target.digest, source: Box::new(error) }),
@@ -245,8 +256,8 @@ fn everything(store: &Store) -> Result<Vec<(PathBuf, Item)>, StoreError> {
 
 /// Lists abandoned files: unlocked temporary files and old partial transfers.
 ///
-/// The caller must hold the exclusive GC lock, so that no writer has created a file but not yet
-/// locked it.
+/// The caller must hold the exclusive GC lock. Otherwise a file that a writer has just created, but
+/// not yet locked, would look abandoned.
 fn idle(
     store: &Store,
     options: Options,
@@ -258,14 +269,16 @@ fn idle(
             items.push((path, Item::Leftover));
         }
     }
-    // Layer lock files left by dead processes. Removal is safe because waiters reopen the path.
+    // Collect layer lock files left by dead processes. Deleting one is safe, because a process that
+    // was waiting for the lock notices the deletion and opens the path again.
     for (path, name) in names(&store.path().join("layers"))? {
         if name.ends_with(".lock") && !name.starts_with('.') && is_idle(&path) {
             items.push((path, Item::Leftover));
         }
     }
-    // Temporary files of interrupted atomic writes. Writers hold the GC lock for `uses/` and
-    // `index.lock` for the index, so holding those locks rules out a write in progress.
+    // Collect the temporary files of interrupted atomic writes to `uses/` and `index.json`. Writes
+    // to `uses/` need the GC lock and writes to the index need `index.lock`. While we hold those
+    // locks, any such temporary file must be abandoned.
     let mut halves = names(&store.path().join("uses"))?;
     let index_lock = layout::open_lock(&store.path().join("index.lock"))?;
     if index_lock.try_lock().is_ok() {
@@ -342,7 +355,8 @@ pub(crate) fn disk_bytes(path: &Path) -> u64 {
     // Avoid recursion: a layer can be 2000 levels deep and the stack may be small.
     let mut todo = vec![(path.to_owned(), metadata)];
     while let Some((path, metadata)) = todo.pop() {
-        // Each hard link counts for its share, so a blob that is also a layer's tar counts once.
+        // Divide a file's size by its link count, so that a file with several hard links is counted
+        // only once in total.
         sum += metadata.blocks() * 512 / if metadata.is_dir() { 1 } else { metadata.nlink().max(1) };
         if metadata.is_dir() {
             for entry in std::fs::read_dir(&path).into_iter().flatten().flatten() {
@@ -387,7 +401,8 @@ mod tests {
         use oci::manifest::ImageManifest;
         let (dir, store) = scratch();
         let victim = image(&store, b"victim");
-        // Two images list the victim's manifest as a layer. One is visited before it, one after.
+        // Two malicious images list the victim image's manifest as a layer. The collector visits
+        // one of them before the victim and one after, so both orders are tested.
         let names: [Reference; 3] = ["a:1", "b:1", "c:1"].map(|name| name.parse().unwrap());
         let mut attackers = Vec::new();
         for content in ["one", "two"] {
@@ -413,7 +428,8 @@ mod tests {
         use oci::manifest::ImageIndex;
         let (dir, store) = scratch();
         let good = image(&store, b"good");
-        // Another image's layer, which is stored only after the index is tagged.
+        // The index will falsely list this layer as a manifest. The layer is added to the store
+        // only after the index has been tagged.
         let layer = b"somebody's layer";
         let false_child = Descriptor::new(media::OCI_MANIFEST, Digest::sha256(layer), layer.len() as u64);
         let raw = serde_json::to_vec(&ImageIndex::new(vec![good.clone(), false_child.clone()])).unwrap();
@@ -445,7 +461,8 @@ mod tests {
         storage.put_manifest("a/b", &manifest, &raw, None).unwrap();
         let id = store.record(&manifest, &oci::Platform::host()).unwrap().id;
         storage.link_blob("a/b", &id).unwrap();
-        // Backdate the link so that only the manifest keeps the blob alive.
+        // Make the repository's link to the blob look old. A recent link would protect the blob by
+        // itself, and the test needs the manifest to be the only reference.
         let link = dir.path().join("registry/repositories/a/b/_blobs/sha256").join(id.hex());
         let link = std::fs::File::options().write(true).open(link).unwrap();
         link.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(1)).unwrap();
@@ -472,7 +489,8 @@ mod tests {
         }
         let raw = store.read_blob(&manifest.digest, 1 << 20).unwrap();
         storage.put_manifest("a/b", &manifest, &raw, None).unwrap();
-        // Backdate the links so that only the manifest keeps the blobs alive.
+        // Make the repository's blob links look old. Recent links would protect the blobs by
+        // themselves, and the test needs the manifest to be the only reference.
         let links = dir.path().join("registry/repositories/a/b/_blobs/sha256");
         for link in std::fs::read_dir(&links).unwrap() {
             let link = std::fs::File::options().write(true).open(link.unwrap().path()).unwrap();
@@ -495,7 +513,8 @@ mod tests {
     fn an_unreadable_use_record_stops_the_collection() {
         let (dir, store) = scratch();
         image(&store.leased(), b"x");
-        // Reading a directory as a file fails even for root.
+        // Make the container's usage record unreadable by creating a directory at its path. Unlike
+        // file permissions, this also works when the test runs as root.
         std::fs::create_dir(dir.path().join("uses/container")).unwrap();
         assert!(run(&store, Options::default()).is_err());
         assert_eq!(blobs(dir.path()), 3, "nothing was deleted");
@@ -519,7 +538,8 @@ mod tests {
         };
         rootfs::claim(&store, &record, &request).unwrap();
         std::fs::remove_dir_all(&request.dir).unwrap();
-        // Make releasing the layer fail by putting a non-empty directory at its hold file.
+        // Releasing a layer deletes the marker file that records the container's use of it. Make
+        // that fail by creating a non-empty directory at the marker's path.
         let diff_id = store.diff_ids(&record).unwrap()[0];
         let hold = place("run").join(format!(".held/sha256-{}/gone", diff_id.hex()));
         std::fs::create_dir_all(hold.join("busy")).unwrap();
@@ -612,7 +632,8 @@ mod tests {
         assert_eq!(run(&store, Options::default()).unwrap().leftovers, 3);
         assert!(old.iter().all(|path| !path.exists()) && kept.iter().all(|path| path.exists()) && busy.exists());
         assert!(!registry.join("uploads/old").exists());
-        // `partial` also removes recent uploads, unless a server has them locked.
+        // With the `partial` option, GC also removes recent uploads, except for those that a
+        // registry server has locked.
         assert_eq!(run(&store, Options { partial: true, ..Options::default() }).unwrap().leftovers, 1);
         assert!(!kept[1].exists() && busy.exists());
     }
@@ -621,7 +642,7 @@ mod tests {
     fn temporary_files_of_interrupted_writes_are_removed() {
         let (dir, store) = scratch();
         let places = [dir.path().join("uses/x"), dir.path().join("index.json")];
-        // Leak the drafts to simulate a killed process.
+        // Create temporary files and skip their cleanup, as if the writing process had been killed.
         places.iter().for_each(|place| std::mem::forget(kernel::file::Draft::new(place).unwrap()));
         let halves = || {
             let folders = places.iter().flat_map(|place| names(place.parent().unwrap()).unwrap());

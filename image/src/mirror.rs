@@ -1,7 +1,8 @@
 //! Mirrors the tags of a repository, OCI layout or directory to another one.
 //!
-//! A tag with the same digest on both sides costs only two requests. Other images are copied with
-//! the tag written last, so an interrupted run leaves no incomplete image and can be resumed.
+//! A tag is skipped if it already has the same digest at the source and the destination. When an
+//! image is copied, its tag is written last. An interrupted run therefore leaves no incomplete
+//! image and can be resumed.
 
 use crate::copy::{Copied, CopyError, CopyOptions, Place, copy, estimate};
 use crate::progress::{Event, Progress};
@@ -29,7 +30,7 @@ pub struct MirrorOptions {
 /// The result of mirroring one tag.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// Both sides had the same digest.
+    /// The destination tag already has the same digest as the source tag.
     Equal(Digest),
     /// The image was copied, or would be in a dry run.
     Copied(Digest, Copied),
@@ -59,7 +60,8 @@ pub async fn mirror(
             let done = one(store, &tag, (&source, &target), options, progress).await;
             done.unwrap_or_else(|error| Outcome::Failed(chain(&error)))
         } else {
-            // Names in a layout are arbitrary and could escape the target directory (`../x`).
+            // Reject image names that are not valid tags. An OCI layout allows any name, and one
+            // such as `../x` could escape from the destination directory.
             Outcome::Failed("its name is not a valid tag: use `shoal image copy` for this image".to_owned())
         };
         progress.event(Event::Message(&format!("{tag}: {}", describe(&outcome, options.dry_run))));
@@ -159,7 +161,7 @@ impl Side {
         }
     }
 
-    /// Returns the location of the image `tag` on this side.
+    /// Returns the location of the image tagged `tag` in this repository, OCI layout or directory.
     fn place(&self, tag: &str) -> Result<Place, CopyError> {
         match self {
             Self::Registry(reference, _) => reference

@@ -1,7 +1,8 @@
 //! Fetches images from other hosts instead of a registry.
 //!
-//! The caller supplies the image's descriptor and a function that reads blob ranges. Blobs are
-//! claimed, resumed and verified as in a [`pull`](crate::pull), and the image is tagged last.
+//! The caller supplies the image's descriptor and a function that reads byte ranges of blobs from
+//! another host. As in a [`pull`](crate::pull), only one process downloads each blob, interrupted
+//! downloads are resumed, digests are verified, and the image is tagged last.
 
 use crate::platform;
 use crate::progress::Silent;
@@ -16,11 +17,11 @@ use oci::reference::Reference;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// A function that reads a range of a blob from a peer. It must return a non-empty prefix of the
-/// range.
+/// A function that reads a byte range of a blob from another host. It may return fewer bytes than
+/// requested, but must return at least one.
 pub type ReadPart<'a, E> = &'a (dyn Fn(Digest, Range<u64>) -> BoxFuture<'a, Result<Vec<u8>, E>> + Send + Sync);
 
-/// Failure to fetch one blob; the caller adds the reference.
+/// An error from fetching one blob, either from the remote host or from the local store.
 enum Failure<E> {
     Holder(E),
     Store(StoreError),
@@ -84,8 +85,8 @@ async fn fetch_blob<E>(store: &Store, blob: &Descriptor, read: ReadPart<'_, E>) 
         }
         Ok::<(), Failure<E>>(())
     };
-    // Do not retry on a digest mismatch, since the faulty peer is unknown. The caller falls back to
-    // the registry.
+    // Make only one attempt. After a digest mismatch we cannot tell which host sent the bad data,
+    // so the caller pulls from the registry instead of retrying.
     obtain(store, blob, 1, &Silent, fill).await
 }
 

@@ -47,7 +47,8 @@ struct Requirement {
     key_paths: Option<Vec<PathBuf>>,
     key_data: Option<String>,
     signed_identity: Option<Identity>,
-    /// Unrecognized fields. A signature requirement that has any rejects the image.
+    /// Unrecognized JSON fields. If a signature requirement has such fields, the image is rejected,
+    /// because ignoring them could weaken the policy.
     #[serde(flatten)]
     rest: BTreeMap<String, serde_json::Value>,
 }
@@ -121,8 +122,9 @@ impl Policy {
         own.into_iter().chain([host]).find(|path| path.exists()).map(|path| Self::read(&path)).transpose()
     }
 
-    /// Returns the scope and requirements of the matching rule. The transport's most specific scope
-    /// wins, then its empty scope, then the default.
+    /// Returns the policy rule that applies to an image, and the name of that rule's scope.
+    /// `scopes` lists the candidates from most to least specific, and the first one configured for
+    /// `transport` is used. If none is configured, the policy's `default` rule applies.
     fn rule(&self, transport: &str, scopes: Vec<String>) -> (String, &[Requirement]) {
         if let Some(rules) = self.transports.get(transport) {
             for scope in scopes {
@@ -134,8 +136,8 @@ impl Policy {
         ("default".to_owned(), &self.default)
     }
 
-    /// Checks an image from a local source. Local signatures are not supported, so a rule that
-    /// requires one rejects the image.
+    /// Checks an image from a local archive, directory or store against the policy. Signatures can
+    /// only be fetched from a registry, so the image is rejected if its rule requires one.
     pub fn check_local(&self, local: Local<'_>) -> Result<(), PolicyError> {
         let (transport, scopes) = local.scopes();
         let (scope, rule) = self.rule(transport, scopes);
@@ -213,7 +215,7 @@ pub enum Local<'a> {
     Layout(&'a Path, Option<&'a str>),
     /// `oci-archive:FILE[:NAME]`.
     OciArchive(&'a Path, Option<&'a str>),
-    /// A docker archive. This transport has only the empty scope.
+    /// A docker archive. The policy has one rule for all docker archives and cannot select by path.
     DockerArchive,
     /// `dir:DIRECTORY`.
     Dir(&'a Path),
@@ -222,10 +224,12 @@ pub enum Local<'a> {
 }
 
 impl Local<'_> {
-    /// Returns the transport name and the matching scopes, most specific first.
+    /// Returns the keys under which `policy.json` may have a rule for this source: the transport
+    /// name, and the candidate scopes from most to least specific.
     fn scopes(&self) -> (&'static str, Vec<String>) {
         let below = |path: &Path, name: Option<&str>| {
-            // Policy scopes are absolute paths with symlinks resolved.
+            // Canonicalize the path, because `policy.json` identifies local sources by absolute
+            // paths without symlinks.
             let path =
                 std::fs::canonicalize(path).or_else(|_| std::path::absolute(path)).unwrap_or_else(|_| path.to_owned());
             let named = name.map(|name| format!("{}:{name}", path.display()));
@@ -309,8 +313,9 @@ struct Key {
 }
 
 impl Key {
-    /// Reads a PEM `PUBLIC KEY` (RFC 5280 SubjectPublicKeyInfo). The two algorithms have exactly
-    /// one DER form each.
+    /// Parses a PEM `PUBLIC KEY` (RFC 5280 SubjectPublicKeyInfo) for ECDSA P-256 or Ed25519. No
+    /// ASN.1 parser is needed, because the DER encoding of each key type starts with a fixed
+    /// prefix.
     fn parse(pem: &str) -> Option<Self> {
         const P256: &[u8] = &[
             0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a, 0x86, 0x48,
@@ -348,7 +353,8 @@ fn statement(payload: &[u8]) -> Option<(Digest, String)> {
 /// which defaults to `matchRepoDigestOrExact`.
 fn identity_fits(identity: Option<&Identity>, reference: &Reference, signed: &str) -> bool {
     let Ok(named) = signed.parse::<Reference>() else { return false };
-    // The tag must be signed too, unless the image was asked for by its digest.
+    // The image name in the signature must include the requested tag. If the image was requested by
+    // digest, a matching repository name is enough.
     let exact = |name: &str| has_tag(signed) && named.tag() == reference.tag() && named.name() == name;
     let digest_or_exact = |name: &str| match reference.digest() {
         Some(_) => named.name() == name,
@@ -365,7 +371,8 @@ fn identity_fits(identity: Option<&Identity>, reference: &Reference, signed: &st
             let wanted = identity.docker_repository.as_deref().and_then(|text| text.parse::<Reference>().ok());
             wanted.is_some_and(|wanted| wanted.name() == named.name())
         }
-        // The name is rewritten, and then the default rule applies.
+        // Replace `prefix` in the requested image name with `signed_prefix`, then compare the
+        // result with the signed name as `matchRepoDigestOrExact` does.
         "remapIdentity" => {
             let (Some(prefix), Some(new)) = (&identity.prefix, &identity.signed_prefix) else { return false };
             let rest = name.strip_prefix(prefix.as_str()).filter(|rest| rest.is_empty() || rest.starts_with('/'));
@@ -495,7 +502,8 @@ mod tests {
             judge(&rule, &Digest::sha256(b"other"), std::slice::from_ref(&good)).unwrap_err().contains("is for sha256")
         );
         assert!(judge(&rule, &digest, &[]).unwrap_err().contains("not signed"));
-        // By default the tag must be signed too, which cosign does not do.
+        // Without a `signedIdentity` setting, the signed image name must include the tag. This
+        // payload omits the tag, as cosign does, so the signature is rejected.
         assert!(
             judge(&requirement(&key, ""), &digest, std::slice::from_ref(&good)).unwrap_err().contains("for the name")
         );

@@ -29,8 +29,8 @@ use tracing::info;
 
 /// Minimum number of missing bytes for a blob to be downloaded over several connections.
 const PARALLEL_FROM: u64 = 4 * fetch::RANGE_BYTES;
-/// Maximum time to wait for another process to download a blob. It allows for large layers on slow
-/// links, but a suspended process cannot block a pull forever.
+/// Maximum time to wait while another process downloads the same blob. It is long enough for a
+/// large layer on a slow link. Without a limit, a suspended process could block this pull forever.
 const BUSY_MAX: Duration = Duration::from_secs(3600);
 /// Polling interval while another process downloads a blob.
 const BUSY_POLL: Duration = Duration::from_millis(100);
@@ -185,7 +185,8 @@ async fn pull_with(
     if unpack {
         layers.learn(store, &repository, &manifests, progress).await.map_err(|failure| failure.of(reference))?;
     }
-    // When pulling a single platform, skip blobs that only the index references.
+    // An index can list plain blobs as well as manifests. Download those blobs only when all
+    // platforms were requested.
     let wanted: Vec<&Manifest> =
         manifests.iter().filter(|manifest| options.all_platforms || manifest.index().is_none()).collect();
     fetch_all(store, &repository, &wanted, layers, progress).await.map_err(|failure| failure.of(reference))?;
@@ -193,7 +194,7 @@ async fn pull_with(
         store.put_as(manifest.media_type(), manifest.raw(), manifest.digest().algorithm()).map_err(kept)?;
     }
     let target = manifests[0].descriptor();
-    // `name@digest` is kept under its digest, `name:tag@digest` under both.
+    // Tag the image last, so that its name never refers to incomplete content.
     store.tag(reference, &target).map_err(kept)?;
     info!(image = %reference, digest = %target.digest, ms = began.elapsed().as_millis(), "pulled");
     let record = store.image_for(reference, &platform).map_err(kept)?;
@@ -203,7 +204,8 @@ async fn pull_with(
     })
 }
 
-/// Fetches an image's manifests, starting with `top`. Follows only `platform`, if one is given.
+/// Returns the top-level manifest `top` and fetches the manifests that it lists. If `platform` is
+/// given, only that platform's entry of each index is fetched.
 pub(crate) async fn collect(
     repository: &Repository,
     top: Manifest,
@@ -252,7 +254,8 @@ pub(crate) async fn collect(
     Ok(all)
 }
 
-/// The layers to prepare once they are downloaded, as a map from blob digest to `diff_id`.
+/// The layers to prepare for mounting as soon as they are downloaded. Maps each layer's blob digest
+/// to its `diff_id` (the digest of the uncompressed tar).
 #[derive(Debug, Default)]
 pub(crate) struct Layers {
     diff_ids: HashMap<Digest, Digest>,
@@ -261,8 +264,9 @@ pub(crate) struct Layers {
 }
 
 impl Layers {
-    /// Fetches the image configs and records their `diff_id`s. Skips artifacts and configs that do
-    /// not match their manifest. Such a mismatch is reported when the image is used.
+    /// Downloads the image configs and records the `diff_id` of each layer. Non-image artifacts are
+    /// skipped. So is a config whose layer count differs from its manifest's; that error is
+    /// reported later, when the image is used.
     async fn learn(
         &mut self,
         store: &Store,
@@ -289,8 +293,8 @@ impl Layers {
     }
 }
 
-/// Fetches the configs and layers of `manifests` concurrently, preparing `layers` in the
-/// background.
+/// Downloads the config and layer blobs of `manifests` concurrently. Each layer listed in `layers`
+/// is prepared for mounting in the background as soon as its download finishes.
 pub(crate) async fn fetch_all(
     store: &Store,
     repository: &Repository,
@@ -333,10 +337,12 @@ async fn make_ready(store: Store, blob: Descriptor, diff_id: Digest, permits: Ar
     Ok(made.expect("a layer's preparation does not panic")?)
 }
 
-/// Claims a blob, calls `fill` to fetch its missing bytes, then verifies and stores it.
+/// Ensures that a blob is in the store. If it is missing, takes its download lock, calls `fill` to
+/// fetch the missing bytes, and verifies the digest.
 ///
-/// Waits while another process or task fetches the blob. A digest mismatch starts a new attempt, up
-/// to `rounds` in total. `fill` receives the attempt number, starting at 0.
+/// Waits if another process or task is already downloading the blob. After a digest mismatch the
+/// download starts again, for at most `rounds` attempts in total. `fill` receives the attempt
+/// number, starting at 0.
 pub(crate) async fn obtain<E: From<StoreError>>(
     store: &Store,
     blob: &Descriptor,
@@ -389,7 +395,8 @@ pub(crate) async fn fetch_blob(
     blob: &Descriptor,
     progress: &dyn Progress,
 ) -> Result<(), Failure> {
-    // After a digest mismatch, the next attempt starts with the next source.
+    // Allow one attempt per source (each mirror and the registry itself), and at least two. After a
+    // digest mismatch, the next attempt starts with the next source.
     let rounds = repository.sources.len().max(2);
     let fill = async |partial: &Arc<Partial>, round| {
         Download {
@@ -449,9 +456,11 @@ impl Download<'_> {
         let mut failures = 0;
         let (mut source, mut last_resort) = (self.first_source, false);
         while at < piece.end {
-            // Without range support each response carries the whole blob, so send only one request.
+            // If the server does not support range requests, every response contains the whole
+            // blob. In that case, take a lock so that the parallel workers do not all download it.
             let _alone = if self.whole.load(Ordering::Relaxed) { Some(self.alone.lock().await) } else { None };
-            // A whole-blob response to another request may already have filled this range.
+            // Check which bytes of this range are still missing. Another worker may have received
+            // the whole blob in the meantime.
             let Some(gap) = self.partial.missing().into_iter().find(|gap| gap.end > at && gap.start < piece.end) else {
                 return Ok(());
             };
@@ -504,7 +513,8 @@ impl Download<'_> {
         self.repository.sources.get(at % self.sources_max())
     }
 
-    /// Returns the first source index from `at` on, skipping failed mirrors unless `last_resort`.
+    /// Returns the index of the next download source to try, starting at index `at`. Mirrors that
+    /// failed recently are skipped, unless `last_resort` is set.
     fn usable(&self, at: usize, last_resort: bool) -> usize {
         let failed = |at: &usize| self.source(*at).is_some_and(|endpoint| self.repository.is_skipped(endpoint));
         (at..at + self.sources_max()).find(|at| last_resort || !failed(at)).unwrap_or(at)

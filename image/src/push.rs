@@ -81,7 +81,8 @@ pub struct Pushed {
 
 /// Pushes the stored image `target` to `reference`.
 ///
-/// If the store has only one image of a multi-platform index, that image is pushed instead.
+/// If `target` is a multi-platform index but only one platform was pulled, that platform's image is
+/// pushed in place of the index.
 pub async fn push(
     store: &Store,
     target: &Descriptor,
@@ -156,7 +157,8 @@ async fn send_blob(
     };
     let kept = |source| PushError::Store { reference: reference.to_string(), source };
     let place = format!("{}/{}", repository.registry, repository.name);
-    // `None` if another process is pushing this blob. A later run then cannot resume this upload.
+    // Open the file that saves the upload URL for resuming. If another process is pushing the same
+    // blob, the result is `None` and this upload proceeds without being resumable.
     let sending = store.sending(&place, &blob.digest).map_err(kept)?;
     let begun = sending.as_ref().and_then(Sending::place).map(str::to_owned);
     let watch = Watcher { blob, progress, sending: Mutex::new(sending) };
@@ -193,8 +195,9 @@ impl Watch for Watcher<'_> {
     }
 }
 
-/// Returns `top` followed by its stored descendant manifests. If only one image of a larger index
-/// is stored, returns just that image.
+/// Returns the manifests to push: the top-level manifest `top`, followed by those it refers to. If
+/// `top` is a multi-platform index but the store has only one of its images, returns only that
+/// image's manifest.
 fn gather(store: &Store, top: Manifest, seen: &mut HashSet<Digest>) -> Result<Vec<Manifest>, StoreError> {
     let Some(index) = top.index() else { return Ok(vec![top]) };
     let mut children = Vec::new();
@@ -225,8 +228,9 @@ fn gather(store: &Store, top: Manifest, seen: &mut HashSet<Digest>) -> Result<Ve
     Ok(all)
 }
 
-/// Maps each layer to other repositories of the destination registry that it could be mounted from,
-/// based on the names of local images.
+/// Finds candidates for cross-repository blob mounts. For each layer digest, returns other
+/// repositories in the destination registry that probably have the layer, because a local image
+/// with that layer is named after them.
 fn siblings(store: &Store, reference: &Reference) -> Result<HashMap<Digest, Vec<String>>, StoreError> {
     let mut holders: HashMap<Digest, Vec<String>> = HashMap::new();
     for image in store.images()? {

@@ -47,8 +47,9 @@ use std::time::{Duration, Instant};
 
 /// A handle to an image store.
 ///
-/// Clones share one lease. Content written or claimed through a handle is protected from garbage
-/// collection until the last clone is dropped.
+/// Content written or downloaded through a handle is recorded in a lease, a file that protects it
+/// from garbage collection. Clones of a handle share that lease, and it is released when the last
+/// clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Store {
     inner: Arc<Inner>,
@@ -61,15 +62,17 @@ pub(crate) struct Inner {
     recent: Mutex<Recent>,
 }
 
-/// Two rotating leases that protect a digest for at least [`RECENT_PERIOD`].
+/// Time-limited protection from garbage collection. New digests are added to the current lease, and
+/// a new lease is started after [`RECENT_PERIOD`]. The previous lease is kept too, so each digest
+/// stays protected for at least one full period.
 #[derive(Debug, Default)]
 struct Recent {
     now: Option<(Instant, Lease)>,
     before: Option<Lease>,
 }
 
-/// Minimum duration of [`Store::hold_recent`]. It covers the gap between a blob upload and the push
-/// of its manifest.
+/// Minimum time for which a newly uploaded blob is protected from garbage collection. It gives the
+/// client time to push the manifest that refers to the blob.
 const RECENT_PERIOD: Duration = Duration::from_secs(600);
 
 impl Inner {
@@ -84,7 +87,8 @@ impl Store {
         if !path.exists()
             && let Some(contexts) = label::Contexts::host()
         {
-            // Layers inherit this SELinux label, so container starts do not have to relabel them.
+            // Set the SELinux label on the empty store directory. Layers created inside will
+            // inherit it, so they need no relabelling when a container starts.
             sys::create_dirs(path).map_err(StoreError::io("create the directory", path))?;
             label::give(path, &contexts.read_only).map_err(StoreError::io("label", path))?;
         }
@@ -96,7 +100,9 @@ impl Store {
         Ok(Self { inner: Arc::new(Inner { layout, recent: Mutex::default() }), lease: Arc::default() })
     }
 
-    /// Returns a handle with a separate lease, for one operation in a long-running process.
+    /// Returns a new handle whose protection from garbage collection ends when it is dropped,
+    /// independently of `self`. A long-running process uses one per operation, so that it does not
+    /// keep blobs alive forever.
     #[must_use]
     pub fn leased(&self) -> Self {
         Self { inner: Arc::clone(&self.inner), lease: Arc::default() }
@@ -114,7 +120,8 @@ impl Store {
         &self.inner.layout
     }
 
-    /// Returns `true` if the blob exists. Call [`Store::hold`] first to ensure that it stays.
+    /// Returns `true` if the blob exists. Call [`Store::hold`] first if garbage collection must not
+    /// delete the blob after this check.
     pub fn has(&self, digest: &Digest) -> Result<bool, StoreError> {
         Ok(self.layout().find_blob(digest)?.is_some())
     }
@@ -175,7 +182,8 @@ impl Store {
         let path = self.path().join("tmp").join(kernel::file::unique_name(what));
         let lock_path = self.path().join("gc.lock");
         let lock = layout::open_lock(&lock_path)?;
-        // Block garbage collection until the new file is locked, or it would look abandoned.
+        // Block garbage collection until the new file is locked. The collector deletes unlocked
+        // temporary files as abandoned.
         lock.lock_shared().map_err(StoreError::io("lock", &lock_path))?;
         let file = File::options()
             .create_new(true)
@@ -192,7 +200,7 @@ impl Store {
 #[derive(Debug)]
 pub(crate) struct TemporaryDir {
     path: PathBuf,
-    /// Holds the lock.
+    /// The open directory. Its `flock` stops garbage collection from deleting the directory.
     _handle: File,
 }
 
@@ -204,8 +212,8 @@ impl TemporaryDir {
 
 impl Drop for TemporaryDir {
     fn drop(&mut self) {
-        // The directory may have been renamed. On other errors, garbage collection removes it
-        // later.
+        // Ignore errors. Either the directory was already moved to its final path, or garbage
+        // collection will remove it later.
         let _ = remove_tree(&self.path);
     }
 }

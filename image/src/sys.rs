@@ -48,8 +48,8 @@ fn open2(
     }
 }
 
-/// Opens the regular file `name` under `root`, or returns `None` if it does not exist. Rejects
-/// symlinks and special files, through which an untrusted layout could expose host files.
+/// Opens the regular file `name` under `root`, or returns `None` if it does not exist. Symlinks and
+/// special files are rejected, because an untrusted OCI layout could use them to read host files.
 pub(crate) fn open_regular(root: impl AsFd, name: impl rustix::path::Arg + Copy) -> io::Result<Option<(File, Stat)>> {
     let fd = match open_no_links(root, name, OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK) {
         Ok(fd) => fd,
@@ -101,8 +101,8 @@ fn ids_known() -> u64 {
     })
 }
 
-/// Returns `true` for root in the host's user namespace, who can create devices and `trusted.`
-/// xattrs.
+/// Returns `true` if this process is root in the host's user namespace. Only such a process can
+/// create device nodes and set `trusted.` xattrs.
 pub(crate) fn is_host_root() -> bool {
     rustix::process::geteuid().is_root() && ids_known() >= u64::from(u32::MAX)
 }

@@ -1,8 +1,8 @@
 //! Removes untrusted directory trees, such as a container's changes or a volume.
 //!
 //! Removal uses directory descriptors and never follows symlinks or enters another file system.
-//! Deep subtrees are first moved to the top, so neither PATH_MAX nor the open file limit restricts
-//! the depth.
+//! Deeply nested directories are first renamed into the top-level directory being removed. Trees of
+//! any depth can thus be removed without exceeding PATH_MAX or the open file limit.
 
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
@@ -11,7 +11,8 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
-/// Maximum recursion depth. At two descriptors per level it is far below the usual limit of 1,024.
+/// Maximum recursion depth while removing a directory tree. Each level holds two file descriptors,
+/// so this stays far below the usual limit of 1,024 open files.
 const OPEN_MAX: usize = 32;
 
 /// Maximum number of passes over a directory that another process keeps refilling.
@@ -67,7 +68,8 @@ fn clear(top: &OwnedFd) -> io::Result<()> {
 struct Remover<'a> {
     top: BorrowedFd<'a>,
     device: u64,
-    /// Number of directories moved to the top, used to generate unique names.
+    /// Counter for generating unique names when deeply nested directories are moved up into the
+    /// top-level directory.
     moved: u64,
 }
 
@@ -90,7 +92,8 @@ impl Remover<'_> {
             if !found {
                 return Ok(());
             }
-            // Moving directories to the top adds entries, so such a pass does not count as a retry.
+            // Reset the retry counter if this pass moved deeply nested directories up to the top
+            // level. The new entries are then our own, not a sign that another process is writing.
             passes = if self.moved == moved { passes + 1 } else { 0 };
         }
         Err(io::Error::other("another process keeps writing into the tree"))
@@ -119,7 +122,8 @@ impl Remover<'_> {
         gone(rustix::fs::unlinkat(folder, name, AtFlags::REMOVEDIR))
     }
 
-    /// Moves a directory to the top of the tree under an unused name.
+    /// Moves a deeply nested directory into the top-level directory being removed, under an unused
+    /// name. A later pass deletes it there without deep recursion.
     fn lift(&mut self, folder: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
         loop {
             let fresh = CString::new(format!(".removed-{}", self.moved)).expect("digits hold no NUL");
@@ -138,7 +142,8 @@ fn open_below(folder: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> {
     let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::RDONLY | OFlags::CLOEXEC;
     match rustix::fs::openat(folder, name, flags, Mode::empty()) {
         Err(Errno::ACCESS) => {
-            // If a symlink replaces the directory concurrently, the second open rejects it.
+            // Make the directory accessible and retry. If it has been replaced by a symlink in the
+            // meantime, the retry fails because of `O_NOFOLLOW`.
             rustix::fs::chmodat(folder, name, Mode::RWXU, AtFlags::empty())?;
             rustix::fs::openat(folder, name, flags, Mode::empty())
         }
@@ -174,7 +179,8 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let tree = temp.path().join("tree");
         std::fs::create_dir(&tree).unwrap();
-        // 3,000 levels: 33,000 bytes of path, and more than the usual 1,024 open files.
+        // With 3,000 levels, the path is far longer than PATH_MAX, and one descriptor per level
+        // would exceed the usual limit of 1,024 open files.
         chain(&tree, 3_000);
         std::fs::create_dir(tree.join(".removed-0")).unwrap();
         std::fs::write(tree.join(".removed-0/mine"), "x").unwrap();

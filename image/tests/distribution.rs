@@ -125,7 +125,7 @@ fn storage(folder: &tempfile::TempDir) -> Storage {
     Storage::open(&folder.path().join("images/registry"), Arc::new(store)).unwrap()
 }
 
-// Endpoint end-1: the API version check
+// Tests of the API version check (endpoint `end-1` in the OCI distribution spec).
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn the_base_answers_200_and_names_its_version() {
@@ -134,7 +134,7 @@ async fn the_base_answers_200_and_names_its_version() {
     assert_eq!(answer.header("docker-distribution-api-version"), "registry/2.0");
 }
 
-// Endpoint end-2: pulling blobs
+// Tests of blob pulls (endpoint `end-2` in the OCI distribution spec).
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_blob_is_pulled_with_its_digest_and_length_also_by_head() {
@@ -197,7 +197,7 @@ async fn a_blob_of_one_repository_is_not_readable_through_another() {
     fixture.get(&format!("/v2/open/blobs/{}", Digest::sha256(b"bytes"))).await.refused(404, "BLOB_UNKNOWN");
 }
 
-// Endpoint end-4: monolithic uploads
+// Tests of monolithic blob uploads (endpoint `end-4` in the OCI distribution spec).
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_blob_is_pushed_by_post_then_put() {
@@ -243,7 +243,7 @@ async fn a_wrong_or_malformed_digest_is_refused_and_leaves_nothing() {
     assert_eq!(std::fs::read_dir(fixture.folder.path().join("images/registry/uploads")).unwrap().count(), 0);
 }
 
-// Endpoints end-5, end-6, end-13: chunked uploads
+// Tests of chunked uploads (endpoints `end-5`, `end-6` and `end-13` in the OCI distribution spec).
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn chunks_must_be_in_order_and_the_status_reports_the_offset() {
@@ -314,7 +314,7 @@ async fn an_upload_is_cancelled_and_belongs_to_its_repository() {
     }
 }
 
-// Endpoint end-11: cross-repository mounts
+// Tests of cross-repository blob mounts (endpoint `end-11` in the OCI distribution spec).
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_blob_is_mounted_from_another_repository_or_uploaded() {
@@ -326,9 +326,10 @@ async fn a_blob_is_mounted_from_another_repository_or_uploaded() {
     assert_eq!(answer.header("location"), format!("/v2/to/blobs/{digest}"));
     assert_eq!(answer.header("docker-content-digest"), digest.to_string());
     fixture.get(&format!("/v2/to/blobs/{digest}")).await.is(200);
-    // Without `from`, the blob is mounted from any repository that has it.
+    // If the request names no source repository, the blob is mounted from any repository that has
+    // it.
     fixture.ask(Method::POST, &format!("/v2/third/blobs/uploads/?mount={digest}"), &[], "").await.is(201);
-    // A failed mount starts an upload instead.
+    // If the blob cannot be mounted, the registry starts a normal upload instead.
     let other = Digest::sha256(b"other");
     for query in
         [format!("{other}&from=from"), format!("{digest}&from=nowhere"), format!("{other}"), "junk&from=from".into()]
@@ -338,7 +339,7 @@ async fn a_blob_is_mounted_from_another_repository_or_uploaded() {
     }
 }
 
-// Endpoints end-3, end-7: manifests
+// Tests of manifest pulls and pushes (endpoints `end-3` and `end-7` in the OCI distribution spec).
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_manifest_comes_back_byte_for_byte_by_tag_and_digest() {
@@ -393,7 +394,8 @@ async fn bad_manifests_are_refused_with_their_codes() {
     fixture.put("a/../b", "v1", media::OCI_MANIFEST, &raw).await.refused(400, "NAME_INVALID");
     let huge = vec![b' '; 4 * 1024 * 1024 + 1];
     fixture.put("a", "v1", media::OCI_MANIFEST, &huge).await.refused(413, "MANIFEST_INVALID");
-    // The manifest's blobs exist only in another repository, which is not enough.
+    // The push to repository `b` is rejected, because the manifest's blobs were uploaded only to
+    // `a`.
     fixture.put("b", "v1", media::OCI_MANIFEST, &raw).await.refused(404, "MANIFEST_BLOB_UNKNOWN");
     fixture.get("/v2/b/manifests/v1").await.refused(404, "NAME_UNKNOWN");
 }
@@ -409,7 +411,7 @@ async fn an_index_needs_its_children() {
     fixture.put("b", "all", media::OCI_INDEX, index.as_bytes()).await.refused(404, "MANIFEST_BLOB_UNKNOWN");
 }
 
-// Endpoints end-8, end-8b: listing
+// Tests of tag and repository listings (endpoint `end-8` in the OCI distribution spec).
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn tags_are_listed_in_order_and_in_pages() {
@@ -426,7 +428,8 @@ async fn tags_are_listed_in_order_and_in_pages() {
     assert_eq!(answer.json()["tags"], json!(["a", "b"]));
     let answer = fixture.get("/v2/x/y/tags/list?n=2&last=b").await.is(200);
     assert_eq!((answer.json()["tags"].clone(), answer.header("link")), (json!(["C"]), ""));
-    // `n` is optional, `last` need not exist, and an exactly full page has no `Link` header.
+    // Pagination edge cases: the page size `n` may be omitted, the `last` tag need not exist, and a
+    // final page that is exactly full has no `Link` to a next page.
     assert_eq!(fixture.get("/v2/x/y/tags/list?last=A9").await.is(200).json()["tags"], json!(["b", "C"]));
     assert_eq!(fixture.get("/v2/x/y/tags/list?n=5").await.is(200).header("link"), "");
     let none = fixture.get("/v2/x/y/tags/list?n=0").await.is(200);
@@ -455,7 +458,7 @@ async fn the_catalog_lists_nested_repositories_in_pages() {
     assert_eq!(fixture.get("/v2/_catalog?n=3&last=a%2Fb%2Fc").await.json()["repositories"], json!(["z"]));
 }
 
-// Endpoints end-9, end-10: deleting
+// Tests of deletion (endpoints `end-9` and `end-10` in the OCI distribution spec).
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn tags_manifests_and_blobs_are_deleted() {
@@ -480,7 +483,7 @@ async fn tags_manifests_and_blobs_are_deleted() {
     fixture.get(&blob).await.refused(404, "BLOB_UNKNOWN");
 }
 
-// Endpoint end-12: referrers
+// Tests of the referrers API (endpoint `end-12` in the OCI distribution spec).
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn referrers_are_kept_filtered_and_deleted() {
@@ -490,7 +493,7 @@ async fn referrers_are_kept_filtered_and_deleted() {
     let answer = fixture.get(&path).await.is(200);
     assert_eq!(answer.header("content-type"), media::OCI_INDEX);
     assert_eq!(answer.json()["manifests"], json!([]));
-    // An unknown repository and digest also return 200.
+    // The referrers API returns 200 even for an unknown repository and digest.
     fixture.get(&format!("/v2/never/referrers/{}", Digest::sha256(b"x"))).await.is(200);
     fixture.get("/v2/a/referrers/latest").await.refused(400, "DIGEST_INVALID");
 
@@ -525,7 +528,7 @@ async fn referrers_are_kept_filtered_and_deleted() {
 
     fixture.ask(Method::DELETE, &format!("/v2/a/manifests/{}", digests[0]), &[], "").await.is(202);
     assert_eq!(fixture.get(&path).await.json()["manifests"].as_array().unwrap().len(), 2);
-    // Referrers survive deleting the subject and pushing it again.
+    // An image's referrers stay listed after the image is deleted, and after it is pushed again.
     fixture.ask(Method::DELETE, &format!("/v2/a/manifests/{subject}"), &[], "").await.is(202);
     assert_eq!(fixture.get(&path).await.is(200).json()["manifests"].as_array().unwrap().len(), 2);
     fixture.image("a", "v1", "1").await;
@@ -550,7 +553,8 @@ async fn an_index_may_have_a_subject_that_is_not_pushed_yet() {
         (&found["manifests"][0]["artifactType"], &found["manifests"][0]["annotations"]["k"]),
         (&json!("example/all"), &json!("v"))
     );
-    // Another repository lists no referrers. Without a filter, `OCI-Filters-Applied` is absent.
+    // The referrer must not be listed in another repository. This request has no filter, so the
+    // response must also lack the `OCI-Filters-Applied` header.
     let elsewhere = fixture.get(&format!("/v2/b/referrers/{subject}")).await.is(200);
     assert_eq!((elsewhere.json()["manifests"].clone(), elsewhere.header("oci-filters-applied")), (json!([]), ""));
 }
@@ -661,7 +665,8 @@ async fn gc_never_removes_acknowledged_pushes() {
     for number in 0..30 {
         let salt = number.to_string();
         fixture.image("a/b", &format!("v{number}"), &salt).await;
-        // Deleting the same image from another repository must not affect the first.
+        // Push the same image to a second repository and delete it there. The copy in `a/b` must
+        // survive.
         let (_, digest) = fixture.image("other", "latest", &salt).await;
         fixture.ask(Method::DELETE, &format!("/v2/other/manifests/{digest}"), &[], "").await.is(202);
     }
@@ -697,7 +702,8 @@ async fn unreferenced_blobs_are_collected_after_the_grace_period() {
     image::gc::run(&store, image::gc::Options::default()).unwrap();
     assert!(store.has(&layer).unwrap(), "a referenced blob is kept regardless of age");
     fixture.ask(Method::DELETE, &format!("/v2/a/manifests/{digest}"), &[], "").await.is(202);
-    // The running server still has a lease on these blobs, so check `roots` directly.
+    // A real garbage collection would keep these blobs, because the running server protects recent
+    // uploads. Check instead that the registry no longer lists them as GC roots.
     let root = fixture.folder.path().join("images/registry");
     let mut needs = |digest: &Digest, declared: Option<&str>| {
         let manifest = store.manifest(digest, declared)?;

@@ -49,7 +49,8 @@ pub fn load(store: &Store, stream: impl Read + Send, name: Option<&Reference>) -
     load_with_policy(store, stream, name, None, Path::new("-"))
 }
 
-/// Like [`load`], but fails before tagging anything if `policy` rejects an archive at `path`.
+/// Like [`load`], but checks the trust policy first and tags nothing if the policy rejects the
+/// archive. `path` is the archive's location, and is used only to select the policy rule.
 pub fn load_with_policy(
     store: &Store,
     stream: impl Read + Send,
@@ -190,8 +191,9 @@ impl Files {
         images.iter().map(|image| self.load_docker_image(store, image)).collect()
     }
 
-    /// Loads one image of a docker archive and builds the manifest that this format lacks. The
-    /// config is unchanged, so the image id is preserved.
+    /// Loads one image of a docker archive. Docker archives contain no registry-style image
+    /// manifest, so this function generates one. The config is not modified, so the image id stays
+    /// the same.
     fn load_docker_image(&self, store: &Store, image: &DockerImage) -> Result<Loaded, StoreError> {
         let missing = |path: &str| refused(format!("manifest.json names {path}, which is not in the archive"));
         let (config_digest, config_size) = self.find(&image.config).ok_or_else(|| missing(&image.config))?;
@@ -235,7 +237,8 @@ impl Files {
     }
 }
 
-/// Tags every entry of an index. Entries with the same digest are merged into one result.
+/// Tags each image listed in an OCI index with the name in its annotations. Entries with the same
+/// digest are returned as one image with several names.
 fn name_all(store: &Store, index: &ImageIndex) -> Result<Vec<Loaded>, StoreError> {
     let mut targets: Vec<(Descriptor, BTreeSet<Reference>, BTreeSet<String>)> = Vec::new();
     for entry in &index.manifests {

@@ -25,8 +25,8 @@ pub enum Format {
     Oci,
 }
 
-/// Writes images to one archive, each under the names paired with it. An empty list selects all
-/// names of that image.
+/// Writes images to one archive. Each image comes with the list of names to save it under. If that
+/// list is empty, all names that the image has in the store are used.
 pub fn save<W: Write>(
     store: &Store,
     images: &[(ImageRecord, Vec<Reference>)],
@@ -130,7 +130,8 @@ pub fn save_layout(
     })
 }
 
-/// Returns the archive's index and its deduplicated blobs, each manifest before its children.
+/// Builds the archive's `index.json` and lists the blobs to write. Each blob is listed once, and a
+/// manifest comes before the blobs it refers to.
 fn collect(store: &Store, images: &[(ImageRecord, Vec<Reference>)]) -> Result<(ImageIndex, Vec<Digest>), StoreError> {
     let mut index = ImageIndex::new(Vec::new());
     let mut blobs = Vec::new();
@@ -163,7 +164,8 @@ fn walk(store: &Store, target: &Descriptor, blobs: &mut Vec<Digest>) -> Result<(
     for child in manifest.children() {
         store.hold(&child.digest)?;
         if !store.has(&child.digest)? {
-            // Only other platforms and foreign layers can be missing: tagging checked the rest.
+            // Skip a missing blob. It can only belong to another platform or be a foreign
+            // (URL-only) layer, because all required blobs were checked when the image was tagged.
             continue;
         }
         if media::is_document(&child.media_type) {

@@ -22,11 +22,12 @@ use std::sync::Arc;
 /// Size of the copy buffer.
 const COPY_BYTES: usize = 1 << 20;
 
-/// One open destination.
+/// The opened destination of an image copy.
 pub(super) struct Sink {
     kind: Kind,
     place: String,
-    /// The source repository if it is in the same registry, so that blobs can be mounted from it.
+    /// The repository being copied from, if it is in the same registry as the destination. The
+    /// registry can then mount blobs across repositories, and no upload is needed.
     mount_from: Option<String>,
 }
 
@@ -106,7 +107,8 @@ impl Sink {
     /// Tries to mount a blob from the source repository. Returns `false` if it must be uploaded.
     pub(super) async fn mount(&self, blob: &Descriptor) -> bool {
         match (&self.kind, &self.mount_from) {
-            // The push credentials may not allow reading `from`. On any error, upload instead.
+            // Ignore a failed mount and let the caller upload the blob. The mount can fail simply
+            // because the push credentials do not allow reading the source repository.
             (Kind::Registry { repository, .. }, Some(from)) => {
                 repository.mount(&blob.digest, from).await.unwrap_or(false)
             }
@@ -139,7 +141,8 @@ impl Sink {
                 store.has(&blob.digest).map_err(|source| self.store(source))
             }
             Kind::Archive { staging, .. } => staging.store.has(&blob.digest).map_err(|source| self.store(source)),
-            // Always overwrite: an existing file in the directory has not been verified.
+            // Report the blob as missing so that it is always rewritten, because a file that is
+            // already in the directory has not been verified.
             Kind::Dir(_) => Ok(false),
         }
     }
@@ -185,7 +188,8 @@ impl Sink {
         }
     }
 
-    /// Writes a manifest under its digest. A registry stores it under the tag `name`, if given.
+    /// Writes a manifest to the destination under its digest. If the destination is a registry and
+    /// `name` is given, the manifest is pushed under that tag.
     pub(super) async fn put_manifest(&mut self, manifest: &Manifest, name: Option<&str>) -> Result<(), CopyError> {
         let digest = *manifest.digest();
         match &self.kind {

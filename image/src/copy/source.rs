@@ -15,13 +15,13 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// One open source.
+/// The opened source of an image copy.
 pub(super) struct Source {
     kind: Kind,
     place: String,
     /// Holds downloaded blobs until they are written to the destination.
     store: Store,
-    /// The unpacked archive, if any. Removed on drop.
+    /// The temporary store that an archive source was loaded into. It is deleted on drop.
     _staging: Option<Staging>,
 }
 
@@ -38,10 +38,12 @@ enum Kind {
     Dir(PathBuf),
 }
 
-/// A temporary store beside the real one, on the same file system.
+/// A temporary image store for reading or writing an archive. It is on the same file system as the
+/// main store.
 pub(super) struct Staging {
     pub(super) store: Store,
-    /// Stays locked during the copy, because garbage collection removes unlocked directories.
+    /// The temporary store's directory. This handle holds a lock on it, so that garbage collection
+    /// does not delete it during the copy.
     _folder: TemporaryDir,
 }
 
@@ -135,7 +137,8 @@ impl Source {
         Ok(Self { kind, place: text, store: store.clone(), _staging: staging })
     }
 
-    /// Returns the manifest to copy: the top-level one with `all`, otherwise the platform's.
+    /// Returns the manifest to copy. If `options.all` is set, this is the top-level manifest or
+    /// index. Otherwise it is the manifest for the requested platform.
     pub(super) async fn top(&self, options: &CopyOptions) -> Result<Manifest, CopyError> {
         let mut manifest = match &self.kind {
             Kind::Registry { repository, reference } => {
@@ -253,8 +256,9 @@ impl Source {
     }
 }
 
-/// Filters out a download's queue and completion events. A copied blob is complete only once it is
-/// written to the destination.
+/// A progress wrapper for the download half of a copy. It drops the `Queued`, `Exists` and `Done`
+/// events, because a blob should be shown as done only after it has also been written to the
+/// destination.
 struct Unfinished<'a>(&'a dyn Progress);
 
 impl Progress for Unfinished<'_> {

@@ -19,9 +19,9 @@ const XZ_EXTRA_KIB: u32 = 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compression {
     None,
-    /// RFC 1952.
+    /// Gzip, as specified in RFC 1952.
     Gzip,
-    /// RFC 8878.
+    /// Zstandard, as specified in RFC 8878.
     Zstd,
     Bzip2,
     Xz,
@@ -36,7 +36,9 @@ impl Compression {
             [0x1f, 0x8b, ..] => Self::Gzip,
             [0x28, 0xb5, 0x2f, 0xfd, ..] => Self::Zstd,
             [a, b, c, d, ..] if ZSTD_SKIPPABLE.contains(&u32::from_le_bytes([*a, *b, *c, *d])) => Self::Zstd,
-            // Also match the block or end marker, since a tar may start with a file named "BZh…".
+            // The bzip2 magic "BZh" is not enough, because an uncompressed tar starts with a file
+            // name that could begin the same way. Also require bzip2's block or end-of-stream
+            // marker.
             [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, ..] | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72, ..] => {
                 Self::Bzip2
             }
@@ -291,7 +293,8 @@ mod tests {
                 packed[place] = byte;
             }
             packed.truncate(cut.index(packed.len() + 1));
-            // Corrupt input may yield anything, so limit the read. Intact input must round-trip.
+            // Read at most 1 MiB, because corrupt input could decompress to any size. If the input
+            // happens to be undamaged, the output must equal the original data.
             if let Ok((mut reader, compression)) = super::plain(packed.as_slice()) {
                 let mut out = Vec::new();
                 let read = reader.by_ref().take(1 << 20).read_to_end(&mut out);

@@ -37,8 +37,8 @@ pub fn write<W: Write>(root: &Path, form: Form, out: W) -> io::Result<W> {
     write_from(root, form, 0, out)
 }
 
-/// Like [`write()`], but subtracts `first` from every uid and gid. `first` is the host id of root
-/// in the container's user namespace.
+/// Like [`write()`], but converts file owners from host ids to container ids by subtracting
+/// `first`, the host uid and gid that the container's root user is mapped to.
 pub fn write_from<W: Write>(root: &Path, form: Form, first: u32, out: W) -> io::Result<W> {
     let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
     let folder = rustix::fs::open(root, flags, Mode::empty())?;
@@ -47,8 +47,9 @@ pub fn write_from<W: Write>(root: &Path, form: Form, first: u32, out: W) -> io::
     walk.writer.finish()
 }
 
-/// Writes the entry `name` of `folder` recursively as a tar, under the name `path`. Subtracts
-/// `first` from every uid and gid.
+/// Writes the file or directory `name` inside `folder` to a tar, recursively. `path` is its name in
+/// the tar. `first` is the host id that the container's root is mapped to, and is subtracted from
+/// every uid and gid.
 pub fn write_entry<W: Write>(folder: &OwnedFd, name: &OsStr, path: &[u8], first: u32, out: W) -> io::Result<W> {
     let mut walk = Walk { writer: Writer::new(out), form: Form::Whole, first, links: HashMap::new() };
     walk.entry(folder, name, &mut path.to_vec(), 0)?;
@@ -58,7 +59,7 @@ pub fn write_entry<W: Write>(folder: &OwnedFd, name: &OsStr, path: &[u8], first:
 struct Walk<W> {
     writer: Writer<W>,
     form: Form,
-    /// The host uid and gid that is written as 0.
+    /// The host id that the container's root is mapped to. It is subtracted from every uid and gid.
     first: u32,
     /// The first archived path of each hard-linked file, keyed by device and inode.
     links: HashMap<(u64, u64), Vec<u8>>,
@@ -149,7 +150,7 @@ impl<W: Write> Walk<W> {
                 entry.kind = Kind::Fifo;
                 self.writer.entry(&entry)
             }
-            // Tar cannot represent sockets.
+            // Skip sockets, because tar cannot represent them.
             _ => Ok(()),
         }
     }
@@ -182,7 +183,7 @@ impl<W: Write> Walk<W> {
                     ));
                 }
                 Some(_) => {}
-                // SELinux labels are specific to the host.
+                // Do not archive the SELinux label, because it is only meaningful on this host.
                 None if key == b"security.selinux" => {}
                 None => kept.push((key.to_vec(), value)),
             }

@@ -26,9 +26,11 @@ const COPY_BYTES: usize = 256 * 1024;
 /// The handling of whiteout entries during unpacking.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Whiteouts {
-    /// Delete the files that lower layers unpacked into the directory.
+    /// Apply each whiteout by deleting the file that a lower layer unpacked into the same
+    /// directory.
     Apply,
-    /// Like `Apply`, for a directory that will be the lowest layer of an overlay mount.
+    /// Apply whiteouts by deleting files, like `Apply`. Used when several layers are merged into
+    /// one directory that becomes the lowest layer of an overlay mount.
     Merge,
     /// Convert to overlayfs whiteouts and `trusted.` xattrs, for a single layer. Requires root.
     Overlay,
@@ -55,7 +57,8 @@ impl Whiteouts {
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
     pub whiteouts: Whiteouts,
-    /// Preserve file owners. If `false`, the caller owns all files and devices are skipped.
+    /// Preserve file owners. If `false`, all files belong to the current user and device nodes are
+    /// not created.
     pub owners: bool,
 }
 
@@ -91,9 +94,11 @@ pub struct Extractor {
     options: Options,
     /// Cached parent directory of the previous entry. Consecutive entries usually share it.
     parent: Option<(Vec<u8>, OwnedFd)>,
-    /// Entries created by the current layer. Its own whiteouts do not remove them.
+    /// Files and directories created by the layer being unpacked. A whiteout applies only to lower
+    /// layers, so it must not remove these.
     made: HashSet<Place>,
-    /// Number of path components resolved individually for the current layer.
+    /// Number of path components resolved one by one for the current layer. The count is limited so
+    /// that a malicious layer cannot use unbounded CPU time.
     steps: u64,
     /// Inodes of the directories that the current layer has already cleared of lower-layer files.
     opaque: HashSet<u64>,
@@ -149,7 +154,8 @@ impl Extractor {
         self.root_entry
     }
 
-    /// Returns the parent directories that were created although the last layer does not list them.
+    /// Returns the paths of parent directories that had to be created implicitly, because the most
+    /// recently unpacked layer has no tar entry for them.
     pub(crate) fn implied(&self) -> Vec<Vec<u8>> {
         self.implied.values().cloned().collect()
     }
@@ -186,8 +192,9 @@ impl Extractor {
         result
     }
 
-    /// Returns the error for a missing link target. When a layer is unpacked on its own, the error
-    /// is `Below`, because a lower layer may have the target.
+    /// Returns the error for a link whose target does not exist. If the layer is unpacked without
+    /// its lower layers, one of them may contain the target, and the error is
+    /// [`ExtractError::Below`]. Otherwise the entry is rejected as invalid.
     fn absent(&self, entry: &Entry, reason: &str) -> ExtractError {
         if self.options.whiteouts.apply() {
             return refused(entry, reason);
@@ -262,8 +269,9 @@ impl Extractor {
         let Some(stat) = sys::stat_at(parent, name).map_err(io("stat"))? else { return Ok(false) };
         let there = FileType::from_raw_mode(stat.st_mode);
         if self.options.whiteouts.is_overlay() && there == FileType::CharacterDevice && stat.st_rdev == 0 {
-            // The layer deletes this path and recreates it. A new directory must be opaque to hide
-            // the lower one.
+            // This layer has already created a whiteout at this path, and now adds an entry there.
+            // Remove the whiteout. If the entry is a directory, mark it opaque so that the deleted
+            // lower-layer contents stay hidden.
             rustix::fs::unlinkat(parent, name, AtFlags::empty()).map_err(io("remove"))?;
             if entry.kind == Kind::Directory {
                 rustix::fs::mkdirat(parent, name, Mode::RWXU).map_err(io("create the directory"))?;
@@ -375,7 +383,9 @@ impl Extractor {
         if self.options.whiteouts.apply() {
             match there {
                 None => {}
-                // Keep this layer's own directory and remove only its lower-layer contents.
+                // The whiteout names a directory that the current layer also provides. Whiteouts
+                // apply only to lower layers, so keep the directory and remove just the files that
+                // came from them.
                 Some(stat)
                     if self.made.contains(&place) && FileType::from_raw_mode(stat.st_mode) == FileType::Directory =>
                 {
@@ -466,7 +476,8 @@ impl Extractor {
         }
         let xattrs: Vec<_> = self.xattrs(entry).collect();
         if entry.kind != Kind::Symlink || !xattrs.is_empty() {
-            // An `O_PATH` descriptor refers to the node itself, even for a symlink or device.
+            // Open with `O_PATH` to get a handle for setting metadata without following a symlink
+            // or actually opening a device.
             let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             let fd = rustix::fs::openat(parent, name, flags, Mode::empty()).map_err(io("open"))?;
             let handle = format!("/proc/self/fd/{}", fd.as_raw_fd());
@@ -481,7 +492,9 @@ impl Extractor {
         rustix::fs::utimensat(parent, name, &times(entry), AtFlags::SYMLINK_NOFOLLOW).map_err(io("set the times of"))
     }
 
-    /// Returns the xattrs to set. Overlayfs xattrs are dropped because they affect other layers.
+    /// Returns the entry's xattrs that may be set on the unpacked file. Overlayfs xattrs are
+    /// filtered out, because a malicious layer could use them to hide or redirect files of other
+    /// layers.
     fn xattrs<'a>(&self, entry: &'a Entry) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
         let owners = self.options.owners;
         entry
@@ -494,13 +507,15 @@ impl Extractor {
     fn check_xattr(&self, set: Result<(), Errno>, name: &[u8], entry: &Entry) -> Result<(), ExtractError> {
         match set {
             Ok(()) => Ok(()),
-            // The kernel allows `user.` xattrs only on regular files and directories.
+            // Ignore the error for symlinks and special files, because the kernel allows `user.`
+            // xattrs only on regular files and directories.
             Err(Errno::PERM) if name.starts_with(b"user.") && !matches!(entry.kind, Kind::File | Kind::Directory) => {
                 Ok(())
             }
             // Never drop file capabilities silently.
             Err(errno) if name == b"security.capability" => Err(refused_xattr(entry, name, errno)),
-            // Only the host's root user may set these.
+            // Ignore the error when running rootless, because only the host's root user may set
+            // `trusted.` and `security.` xattrs.
             Err(Errno::PERM)
                 if (name.starts_with(b"trusted.") || name.starts_with(b"security.")) && !sys::is_host_root() =>
             {

@@ -30,8 +30,8 @@ const DEVICE_MAJOR_MAX: u32 = 0xfff;
 /// The kernel's largest minor device number (20 bits).
 const DEVICE_MINOR_MAX: u32 = 0xf_ffff;
 
-/// Maximum total size of a layer's paths, link targets, xattrs and extents, which callers keep in
-/// memory. A million 100-byte paths use a fifth of it.
+/// Maximum total size of a layer's paths, link targets, xattrs and sparse maps. Callers keep this
+/// metadata in memory, so it must be bounded. The limit allows about five million 100-byte paths.
 const METADATA_BYTES_MAX: u64 = 512 << 20;
 
 /// An error from reading an invalid or unsafe tar stream.
@@ -283,9 +283,9 @@ impl<R: Read> Reader<R> {
                 )));
             }
         };
-        // A hard link may state its target's size in the ustar header, but no data follows. Tar
-        // readers disagree about any other size on an entry without data. That can be used to
-        // smuggle entries, so reject it.
+        // Only regular files have data. Reject a non-zero size on other entry types, because tar
+        // readers disagree on whether to skip that many bytes and an attacker could hide entries
+        // there. The exception is a hard link, whose ustar header may repeat its target's size.
         let stored = match kind {
             Kind::File => stored_size,
             Kind::HardLink if pax.size.unwrap_or(0) == 0 => 0,
@@ -326,7 +326,8 @@ impl<R: Read> Reader<R> {
         };
         let device = match kind {
             Kind::Char | Kind::Block => {
-                // The kernel truncates larger numbers: 4096:0 would become the whiteout 0:0.
+                // Reject device numbers that the kernel would truncate. For example, 4096:0 would
+                // become 0:0, and overlayfs would treat that device as a whiteout.
                 let part = |offset, max| match u32::try_from(raw.number(offset, 8)?) {
                     Ok(number) if number <= max => Ok(number),
                     _ => Err(refused("device number out of range".into())),
@@ -340,7 +341,7 @@ impl<R: Read> Reader<R> {
                 Some(number) => number,
                 None => raw.number(offset, 8)?,
             };
-            // u32::MAX means "leave as it is" to chown(2).
+            // Reject `u32::MAX` as a uid or gid, because chown(2) interprets it as "do not change".
             u32::try_from(number)
                 .ok()
                 .filter(|id| *id != u32::MAX)
@@ -388,7 +389,7 @@ impl<R: Read> Reader<R> {
                 return Err(header(at, "the sparse map has too many extents"));
             }
         }
-        // A last extent of length 0 only marks the end of the file.
+        // Drop empty extents. GNU tar writes one only to mark the end of the file.
         map.retain(|extent| extent.length > 0);
         Ok((real, map))
     }
@@ -529,7 +530,7 @@ impl Header<'_> {
             signed += i64::from(byte.cast_signed());
         }
         let stated = self.number(148, 8)?;
-        // Some old writers summed signed bytes.
+        // Accept both sums, because some old tar programs computed the checksum over signed bytes.
         if stated == unsigned || i64::try_from(stated).is_ok_and(|stated| stated == signed) {
             Ok(())
         } else {
@@ -623,7 +624,8 @@ fn check_map(map: &[Extent], size: u64, stored: u64) -> Result<(), String> {
     if sum == stored { Ok(()) } else { Err(format!("its sparse map has {sum} bytes but {stored} are stored")) }
 }
 
-/// Returns the PAX or GNU name, falling back to the header's own. Fails if PAX and GNU differ.
+/// Chooses an entry's name or link target. A value from a PAX header or a GNU long-name record
+/// overrides `own`, the value in the ustar header. Fails if the PAX and GNU values conflict.
 fn pick(pax: Option<Vec<u8>>, gnu: Option<Vec<u8>>, own: Vec<u8>, at: u64, what: &str) -> Result<Vec<u8>, TarError> {
     match (pax, gnu) {
         (Some(pax), Some(gnu)) if pax != gnu => {

@@ -182,8 +182,8 @@ fn plain(path: &str, kind: Kind, mode: u32, size: u64) -> Entry {
     }
 }
 
-/// Splits a name into prefix (≤ 155 bytes) and name (≤ 100 bytes) at a slash; `None` when it does
-/// not fit.
+/// Splits a path at a slash into the ustar `prefix` field (up to 155 bytes) and `name` field (up to
+/// 100 bytes). Returns `None` if no split fits.
 fn split_name(name: &[u8]) -> Option<(&[u8], &[u8])> {
     if name.len() <= 100 {
         return Some((b"", name));
@@ -198,7 +198,8 @@ fn octal(field: &mut [u8], number: u64) {
     field[width] = 0;
 }
 
-/// Adds `LENGTH KEY=VALUE\n`, where the length counts its own digits.
+/// Appends a PAX record of the form `LENGTH KEY=VALUE\n`. `LENGTH` is the size of the whole record,
+/// including the digits of `LENGTH` itself.
 fn record(pax: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     let rest = key.len() + value.len() + 3;
     let mut length = rest + 1;
@@ -220,7 +221,8 @@ fn time_text(seconds: i64, nanos: u32) -> String {
     let text = if seconds >= 0 {
         format!("{seconds}.{nanos:09}")
     } else {
-        // `seconds` is rounded down, but PAX uses sign and magnitude: (-5, 0.25) is "-4.75".
+        // A time before 1970 is held as negative seconds plus positive nanoseconds, but PAX needs
+        // one signed decimal. For example, -5 s plus 0.25 s is written as "-4.75".
         format!("-{}.{:09}", -(seconds + 1), 1_000_000_000 - nanos)
     };
     text.trim_end_matches('0').to_owned()

@@ -52,7 +52,8 @@ pub struct Users {
 struct State {
     modified: Option<SystemTime>,
     hashes: HashMap<String, String>,
-    /// A dummy hash checked for unknown users. It has the highest bcrypt cost found in the file.
+    /// A dummy bcrypt hash that passwords of unknown users are checked against, so that response
+    /// times do not reveal which users exist. It uses the highest cost in the `htpasswd` file.
     nobody: String,
     failures: HashMap<(String, String), Failures>,
     accepted: HashMap<oci::digest::Digest, Instant>,
@@ -67,8 +68,8 @@ impl Users {
         Ok(users)
     }
 
-    /// Returns the user if these credentials were accepted recently, or `None` if they need a
-    /// check.
+    /// Looks up an `Authorization` header in the cache of recently accepted credentials. Returns
+    /// the user name, or `None` if the password still has to be verified with bcrypt.
     pub fn known(&self, authorization: Option<&str>) -> Result<Option<String>, Refusal> {
         let Some((user, password)) = authorization.and_then(decode) else {
             return Err(challenge("credentials are needed"));
@@ -160,7 +161,7 @@ impl Users {
             }
             hashes.insert(user.to_owned(), hash.to_owned());
         }
-        // `$2y$12$…`: the digits are the cost.
+        // A bcrypt hash contains its cost factor at bytes 4 and 5, such as the 12 in `$2y$12$…`.
         let cost = |hash: &String| hash.get(4..6).and_then(|digits| digits.parse::<u32>().ok());
         let cost = hashes.values().filter_map(cost).max().unwrap_or(bcrypt::DEFAULT_COST).clamp(4, 31);
         let nobody = format!("$2b${cost:02}$abcdefghijklmnopqrstuuPBFUoLwAdOYSWSyMmFrwQoqAEyz0HaS");

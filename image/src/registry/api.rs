@@ -32,8 +32,8 @@ use tokio::sync::{Semaphore, mpsc};
 use tracing::{debug, warn};
 use upload::upload_answer;
 
-/// Maximum number of requests blocking on disk I/O or garbage collection. It is far below the
-/// runtime's thread limit, so non-blocking requests always make progress.
+/// Maximum number of requests that may block on disk I/O or the GC lock at once. Each occupies a
+/// thread. The limit is far below tokio's thread limit, so that threads remain for other requests.
 const WAITING_MAX: usize = 64;
 /// Maximum number of concurrent password checks. Each takes tens of milliseconds of CPU time.
 const VERIFYING_MAX: usize = 2;
@@ -64,7 +64,8 @@ pub struct Registry {
 #[derive(Debug, Clone, Copy)]
 pub struct Client(pub IpAddr);
 
-/// A manifest that a client has pushed. Everything that the manifest names is stored.
+/// A notification that a client has pushed a manifest. All blobs that the manifest requires are
+/// already in the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Push {
     /// Name of the repository.
@@ -122,8 +123,8 @@ impl Registry {
         self
     }
 
-    /// Sends every push to `pushes`. Clients do not wait for the receiver: a push is dropped if the
-    /// channel is full.
+    /// Sends a notification to the channel `pushes` whenever a client pushes a manifest. If the
+    /// channel is full, the notification is dropped so that the client is not delayed.
     #[must_use]
     pub fn announcing(mut self, pushes: mpsc::Sender<Push>) -> Self {
         self.pushes = Some(pushes);
@@ -159,7 +160,8 @@ impl Registry {
             Ok(answer) => answer,
             Err(refusal) => {
                 if let Some(cause) = &refusal.cause {
-                    // The disk or the store failed. Clients get only the kind of the failure.
+                    // Log the details of an internal error here, because the response tells the
+                    // client only the error kind.
                     warn!(%method, path, cause, "failed to answer");
                 }
                 refuse(&refusal)
@@ -211,7 +213,8 @@ impl Registry {
         if let Some(users) = &self.users {
             *user = Some(self.admit(users, &parts.headers, client).await?);
         }
-        // Uploads are counted per user, or per IP address if authentication is off.
+        // Identify the client for the limit on concurrent uploads: by user name, or by IP address
+        // if authentication is off.
         let whose = user.clone().unwrap_or_else(|| client.to_owned());
         let route = route::parse(&parts.method, parts.uri.path())?;
         let write = !matches!(parts.method, Method::GET | Method::HEAD);
@@ -236,7 +239,8 @@ impl Registry {
                     Err(blob_unknown())
                 }
             }
-            // HEAD renews the blob's grace period, which can block on garbage collection.
+            // Run HEAD as blocking work. It also protects the blob from garbage collection for a
+            // while, and may have to wait for the GC lock to do so.
             (Route::Blob { repository, digest }, &Method::HEAD) => {
                 self.off(|| self.blob(&repository, &digest, headers, true)).await
             }

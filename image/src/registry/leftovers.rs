@@ -1,8 +1,9 @@
 //! Finds abandoned files in the registry directory for the garbage collector.
 //!
-//! The caller holds the GC lock and removes the returned paths. Servers keep writing meanwhile, so
-//! only old or unlocked files are returned, and the caller must re-check a link with [`is_young`]
-//! after moving it.
+//! The caller holds the GC lock and removes the returned paths. Registry servers can still write
+//! during that time, so only old or unlocked files are returned. A push can also refresh a
+//! repository's link to a blob at any moment. After moving a link file to the trash, the caller
+//! must therefore check its age again with [`is_young`].
 
 use super::storage::{self, ORPHAN_GRACE};
 use oci::Digest;
@@ -15,7 +16,8 @@ use std::time::{Duration, SystemTime};
 const WRITING_MAX: Duration = Duration::from_secs(3600);
 /// Idle time after which an upload counts as abandoned. The server uses the same value.
 const UPLOAD_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Minimum age for removing an upload without a data file, which a server may still be creating.
+/// Minimum age before an upload directory without a data file is removed. A newer directory may
+/// belong to an upload that a server is just starting.
 const BEGINNING_MAX: Duration = Duration::from_secs(60);
 
 /// A removable path in the registry directory.
@@ -27,12 +29,14 @@ pub(crate) enum Leftover {
     Link(PathBuf),
 }
 
-/// Returns `true` if `path` was modified within [`ORPHAN_GRACE`] or its age is unknown.
+/// Returns `true` if `path` is too new to be garbage-collected, meaning it was modified less than
+/// [`ORPHAN_GRACE`] ago. An unknown age also counts as too new.
 pub(crate) fn is_young(path: &Path) -> bool {
     age(path).is_none_or(|age| age < ORPHAN_GRACE)
 }
 
-/// Lists all removable paths. With `all`, includes recent uploads that no server has locked.
+/// Lists abandoned uploads, stale temporary files and unneeded blob links under `root`. If `all` is
+/// set, recent uploads are included too, unless a server has them locked.
 pub(crate) fn find(root: &Path, needed: &HashSet<Digest>, all: bool) -> Vec<Leftover> {
     let mut found = Vec::new();
     for upload in entries(&root.join("uploads")) {

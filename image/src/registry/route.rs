@@ -67,8 +67,9 @@ impl Route {
 /// Parses a percent-encoded path without its query, and checks that `method` is allowed on it.
 pub fn parse(method: &Method, path: &str) -> Result<Route, Refusal> {
     let route = resource(path).map_err(|refusal| match *method {
-        // Distribution-spec "Pulling manifests" requires 404 for a manifest that is not found. That
-        // includes lookups with an invalid tag.
+        // When a client reads or deletes a manifest by a malformed tag, respond with 404 rather
+        // than 400. Distribution-spec "Pulling manifests" requires 404 whenever the manifest is not
+        // found.
         Method::GET | Method::HEAD | Method::DELETE if refusal.code == Code::TagInvalid => {
             Refusal::new(Code::ManifestUnknown, "no such manifest: the tag is invalid")
         }
@@ -119,7 +120,7 @@ fn resource(path: &str) -> Result<Route, Refusal> {
     }
 }
 
-/// Checks a repository name: distribution-spec
+/// Validates a repository name against the pattern in the OCI distribution spec:
 /// `[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*(\/[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*)*`.
 pub fn name(text: &str) -> Result<String, Refusal> {
     let refuse = |why: &str| Refusal::new(Code::NameInvalid, format!("the repository name {why}"));
@@ -185,7 +186,7 @@ pub fn query(text: Option<&str>) -> Vec<(String, String)> {
 pub enum Range {
     /// The whole blob.
     Whole,
-    /// From the first to the last byte, both included.
+    /// The offsets of the first and last requested byte, both inclusive.
     Part(u64, u64),
     /// The range lies outside the blob.
     Unsatisfiable,
@@ -210,8 +211,8 @@ pub fn range(header: Option<&str>, size: u64) -> Range {
     }
 }
 
-/// Reads an upload's `Content-Range: FIRST-LAST` (distribution-spec "Pushing a blob in chunks"; the
-/// RFC form is understood too).
+/// Parses the `Content-Range` header of an upload chunk into its first and last byte offsets.
+/// Accepts both the distribution spec's `FIRST-LAST` and standard HTTP's `bytes FIRST-LAST/TOTAL`.
 #[must_use]
 pub fn chunk_range(text: &str) -> Option<(u64, u64)> {
     let text = text.trim();

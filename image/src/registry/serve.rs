@@ -32,7 +32,8 @@ const IDLE_MAX: Duration = Duration::from_secs(90);
 const STALLED_MAX: Duration = Duration::from_secs(1800);
 /// Interval and timeout of HTTP/2 keep-alive pings.
 const PING_EVERY: Duration = Duration::from_secs(30);
-/// Minimum number of bytes a client must read per [`UNREAD_MAX`] while output is pending.
+/// Number of bytes that a slow client must read to reset the write timeout, [`UNREAD_MAX`]. Without
+/// a minimum, a client could keep a connection open by reading one byte at a time.
 const TAKEN_MIN: u64 = 4096;
 /// Time after which a client that does not read its response is disconnected.
 const UNREAD_MAX: Duration = Duration::from_secs(60);
@@ -109,7 +110,8 @@ pub async fn serve_within(
     tokio::pin!(stop);
     let mut sweep = tokio::time::interval_at(tokio::time::Instant::now() + SWEEP_EVERY, SWEEP_EVERY);
     loop {
-        // Acquire the permit inside `select!`, so that `stop` also works at the connection limit.
+        // Wait for a free connection permit as part of the `select!` below. Otherwise the server
+        // would ignore the shutdown signal while it is at its connection limit.
         let next = async {
             let permit = Arc::clone(&permits).acquire_owned().await.map_err(io::Error::other)?;
             Ok::<_, io::Error>((permit, listener.accept().await))
@@ -154,7 +156,7 @@ pub async fn serve_within(
 #[derive(Debug, Default)]
 struct Addresses(Mutex<HashMap<IpAddr, usize>>);
 
-/// A guard that counts one connection against its address until dropped.
+/// A guard that counts one open connection towards its client IP address's limit until dropped.
 struct AddressPermit {
     addresses: Arc<Addresses>,
     address: IpAddr,
@@ -328,7 +330,8 @@ impl<B: hyper::body::Body + Unpin> hyper::body::Body for TrackedBody<B> {
 struct Watched<S> {
     stream: S,
     activity: Arc<Activity>,
-    /// The timeout of a blocked write, and the bytes written since it started.
+    /// Set once a write blocks: the timer for the write timeout, and the number of bytes written
+    /// since that timer started.
     waits: Option<(Pin<Box<tokio::time::Sleep>>, u64)>,
 }
 
@@ -347,7 +350,8 @@ impl<S: Unpin> Watched<S> {
         let mut state = self.activity.state();
         match &written {
             Poll::Ready(Ok(value)) => {
-                // The write made progress. `bytes` returns `None` for a flush or shutdown.
+                // Cancel the write timeout once the client has accepted enough bytes, or when a
+                // flush or shutdown completes. For those two operations, `bytes` returns `None`.
                 state.moved = Instant::now();
                 match (bytes(value), &mut self.waits) {
                     (Some(count), Some((_, taken))) if *taken + (count as u64) < TAKEN_MIN => *taken += count as u64,

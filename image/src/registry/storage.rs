@@ -33,14 +33,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// The layout's version.
+/// Version of the registry's on-disk directory layout.
 const VERSION: &str = "1";
 /// Time for which an unreferenced blob is kept, because a push sends blobs before their manifest.
 pub const ORPHAN_GRACE: Duration = Duration::from_secs(6 * 3600);
 /// Recursion limit for repository directories. A 255-byte name has at most 128 components.
 const DEPTH_MAX: usize = 130;
 
-/// Number of hex digits of a key's hash that select its lock file, giving 256 locks per kind.
+/// Tags and digests are hashed onto a fixed set of lock files. This is the number of hex digits of
+/// the hash that are used in the file name, so there are 256 files per object kind.
 const LOCK_DIGITS: usize = 2;
 /// Age after which a temporary file counts as abandoned.
 const HALF_WRITTEN_AFTER: Duration = Duration::from_secs(3600);
@@ -99,9 +100,11 @@ impl Storage {
         self.root.join("uploads")
     }
 
-    /// Locks `keys` of repository `name` across processes until the returned files are dropped.
+    /// Takes cross-process locks on the tags or digests `keys` in repository `name`. The locks are
+    /// held until the returned files are dropped.
     ///
-    /// Take manifest locks before tag locks. Never combine a blob lock with another lock.
+    /// To avoid deadlocks, take manifest locks before tag locks, and never hold a blob lock
+    /// together with another lock.
     fn locked<'a>(
         &self,
         kind: Kind,
@@ -137,8 +140,6 @@ impl Storage {
         ["_manifests", "_blobs"].iter().any(|part| self.repository(name).join(part).is_dir())
     }
 
-    // Blobs
-
     /// Returns the size of a blob, or `None` if the repository does not have it.
     pub fn blob(&self, name: &str, digest: &Digest) -> io::Result<Option<u64>> {
         if !link(&self.repository(name).join("_blobs"), digest).exists() {
@@ -147,7 +148,8 @@ impl Storage {
         self.blobs.size(digest)
     }
 
-    /// Like [`Storage::blob`], but also restarts the blob's garbage collection grace period.
+    /// Returns a blob's size like [`Storage::blob`], and also marks the blob as recently pushed so
+    /// that garbage collection keeps it for another [`ORPHAN_GRACE`].
     pub fn renew_blob(&self, name: &str, digest: &Digest) -> io::Result<Option<u64>> {
         let path = link(&self.repository(name).join("_blobs"), digest);
         match fs::File::options().write(true).open(&path) {
@@ -162,11 +164,12 @@ impl Storage {
     pub fn link_blob(&self, name: &str, digest: &Digest) -> io::Result<bool> {
         let path = link(&self.repository(name).join("_blobs"), digest);
         let _turn = self.locked(Kind::Blob, name, [digest.to_string().into()])?;
-        // Create the link first, so that any later garbage collection sees the blob as used.
+        // Create the repository's link file before checking that the blob exists. In the other
+        // order, garbage collection could delete the blob between the two steps.
         let made = make_link(&path)?;
         let there = self.blobs.keep(digest);
         if made && !matches!(there, Ok(true)) {
-            // Remove the dangling link, but only if this call created it.
+            // The blob is not available, so remove the link file that this call just created.
             remove(&path)?;
         }
         there
@@ -190,23 +193,24 @@ impl Storage {
         remove(&link(&self.repository(name).join("_blobs"), digest))
     }
 
-    /// Returns `true` if any repository has the blob. Used for mount requests without `from`.
+    /// Returns `true` if any repository has the blob. Used for cross-repository mount requests that
+    /// do not name a source repository.
     pub fn any_holds(&self, digest: &Digest) -> io::Result<bool> {
-        // A finishing upload creates the link before the blob, so check the blob too.
+        // Check that the blob itself exists. A repository's link file is not enough, because an
+        // upload creates the link just before it moves the blob into the store.
         if self.blobs.size(digest)?.is_none() {
             return Ok(false);
         }
         Ok(self.repositories()?.iter().any(|name| link(&self.repository(name).join("_blobs"), digest).exists()))
     }
 
-    // Manifests
-
     /// Returns a manifest's descriptor, or `None` if the repository does not have it.
     pub fn manifest(&self, name: &str, digest: &Digest) -> io::Result<Option<Descriptor>> {
         read_descriptor(&link(&self.repository(name).join("_manifests"), digest))
     }
 
-    /// Stores a manifest that the caller has verified, linking it to its subject.
+    /// Stores a manifest that the caller has verified. If `subject` is given, also records the
+    /// manifest as an OCI referrer of that digest.
     pub fn put_manifest(
         &self,
         name: &str,
@@ -217,10 +221,11 @@ impl Storage {
         self.put_tagged(name, descriptor, raw, subject, &[], true).map(drop)
     }
 
-    /// Like [`Storage::put_manifest`], but also sets `tags` while excluding concurrent deletion.
+    /// Stores a manifest like [`Storage::put_manifest`] and points `tags` at it. A lock prevents
+    /// the manifest from being deleted in between.
     ///
-    /// If `moves` is `false` and a tag points to another manifest, stores nothing and returns that
-    /// tag.
+    /// `moves` allows existing tags to be overwritten. If it is `false` and one of the tags already
+    /// points to another manifest, nothing is stored and that tag is returned.
     pub fn put_tagged(
         &self,
         name: &str,
@@ -244,7 +249,8 @@ impl Storage {
         self.blobs.put(&descriptor.digest, raw)?;
         write_atomic(&link(&repository.join("_manifests"), &descriptor.digest), &text)?;
         if !self.blobs.keep(&descriptor.digest)? {
-            // Garbage collection removed the blob before the link existed. Write it again.
+            // Garbage collection deleted the manifest blob before its link file was written. Store
+            // the blob again, now that the link protects it.
             self.blobs.put(&descriptor.digest, raw)?;
         }
         if let Some(subject) = subject {
@@ -288,8 +294,6 @@ impl Storage {
         Ok(all)
     }
 
-    // Tags
-
     /// Returns the descriptor that a tag points to.
     pub fn tag(&self, name: &str, tag: &str) -> io::Result<Option<Descriptor>> {
         read_descriptor(&self.repository(name).join("_tags").join(tag))
@@ -317,14 +321,15 @@ impl Storage {
 /// A function that returns a manifest's bytes, or `None` if the blob is missing.
 pub type ReadManifest<'a> = dyn Fn(&Digest) -> Result<Option<Vec<u8>>, StoreError> + 'a;
 
-/// A function that returns a manifest's children, given its digest and media type. The list is
-/// empty if the manifest is missing.
+/// A function that returns the digests a manifest refers to, given the manifest's digest and media
+/// type. The list is empty if the manifest is not in the store.
 pub type Needs<'a> = dyn FnMut(&Digest, Option<&str>) -> Result<Vec<Digest>, StoreError> + 'a;
 
 /// Returns the digests that the registry at `root` protects from garbage collection.
 ///
-/// These are all linked manifests, the linked blobs they reference, and blobs pushed within
-/// [`ORPHAN_GRACE`]. Fails on an unreadable manifest, because its blobs are then unknown.
+/// These are the manifests of every repository, the repository's blobs that those manifests refer
+/// to, and all blobs pushed less than [`ORPHAN_GRACE`] ago. An unreadable manifest is an error,
+/// because the blobs it needs could otherwise be deleted.
 pub fn roots(root: &Path, needs: &mut Needs<'_>) -> Result<BTreeSet<Digest>, StoreError> {
     let failed = |path: &Path| StoreError::io("read the registry's folder", path.to_owned());
     let mut names = BTreeSet::new();
@@ -338,13 +343,15 @@ pub fn roots(root: &Path, needs: &mut Needs<'_>) -> Result<BTreeSet<Digest>, Sto
             let declared = read_descriptor(&path).map_err(failed(&path))?.map(|descriptor| descriptor.media_type);
             let unknown =
                 |source: StoreError| StoreError::Pushed { repository: name.clone(), digest, source: Box::new(source) };
-            // A manifest whose blob is missing, for example during a push, has no children.
+            // Collect the blobs that this manifest refers to. There are none if the manifest is not
+            // in the store, as can happen in the middle of a push.
             named.extend(needs(&digest, declared.as_deref()).map_err(unknown)?);
         }
         for (digest, path) in links(&repository.join("_blobs")).map_err(failed(&repository))? {
             let young = || {
                 let touched = path.metadata().and_then(|metadata| metadata.modified());
-                // Keep links whose mtime is unreadable or in the future.
+                // If the link's mtime is unreadable or in the future, treat the blob as recently
+                // pushed and keep it.
                 touched.map_or(true, |at| at.elapsed().map_or(true, |age| age < ORPHAN_GRACE))
             };
             if named.contains(&digest) || young() {
@@ -355,8 +362,9 @@ pub fn roots(root: &Path, needs: &mut Needs<'_>) -> Result<BTreeSet<Digest>, Sto
     Ok(kept)
 }
 
-/// Returns a message for each linked manifest or referenced blob that is missing or unreadable.
-/// `has` tests whether the store has a blob.
+/// Checks the integrity of the registry's repositories. Returns one message for each manifest or
+/// blob that a repository lists but that is missing or unreadable. `has` tests whether the store
+/// has a blob.
 pub(crate) fn lost(root: &Path, read: &ReadManifest<'_>, has: &dyn Fn(&Digest) -> bool) -> io::Result<Vec<String>> {
     let mut names = BTreeSet::new();
     walk(&root.join("repositories"), "", 0, &mut names)?;
@@ -378,7 +386,8 @@ pub(crate) fn lost(root: &Path, read: &ReadManifest<'_>, has: &dyn Fn(&Digest) -
             };
             match Manifest::parse_with(raw, declared.as_deref(), digest.algorithm()) {
                 Err(error) => lost.push(format!("repository {name}: manifest {digest}: {error}")),
-                // A blob without a link was deleted by a client.
+                // Report a missing blob only if the repository still has a link file for it. If the
+                // link is gone too, a client deleted the blob on purpose.
                 Ok(manifest) => lost.extend(
                     manifest
                         .children()
@@ -493,7 +502,8 @@ fn make_link(path: &Path) -> io::Result<bool> {
             Ok(_) => return sync_folder(folder).map(|()| true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => make_folder(folder)?,
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-                // Restart the grace period. Retry if the link is removed concurrently.
+                // The link file already exists, so update its mtime to protect the blob from
+                // garbage collection. Retry if another process removes the file at the same time.
                 match fs::File::options().write(true).open(path) {
                     Ok(file) => {
                         file.set_modified(SystemTime::now())?;
@@ -543,7 +553,8 @@ fn sweep(folder: &Path, depth: usize) {
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
         let Ok(metadata) = entry.metadata() else { continue };
         if metadata.is_dir() {
-            // Allow for the kind, algorithm and subject directories inside a repository.
+            // `DEPTH_MAX` covers only the components of a repository name. Allow extra levels for
+            // directories inside a repository, such as `_referrers/ALG/HEX`.
             if depth < DEPTH_MAX + 4 {
                 sweep(&entry.path(), depth + 1);
             }
@@ -564,7 +575,7 @@ mod tests {
     use std::sync::atomic::Ordering;
     use std::sync::{Mutex, mpsc};
 
-    /// A fake store whose `adopt` blocks until the test sends its result.
+    /// A fake blob store in which adding a blob blocks until the test says whether it succeeds.
     #[derive(Debug)]
     struct Slow {
         begun: mpsc::Sender<()>,
@@ -604,7 +615,8 @@ mod tests {
         let storage = Storage::open(folder.path(), blobs).unwrap();
         let digest = Digest::sha256(b"x");
         std::thread::scope(|scope| {
-            // Mount while an upload has created the link but not yet stored the blob.
+            // Request a cross-repository mount of a blob whose upload has created its link file but
+            // has not yet stored the data.
             let uploader = scope.spawn(|| storage.adopt_blob("a/b", &digest, Path::new("/x")));
             has_begun.recv().unwrap();
             assert!(!storage.any_holds(&digest).unwrap());

@@ -25,10 +25,11 @@ const OPEN_MAX: usize = 256;
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of unfinished uploads per client.
 const KEPT_PER_CLIENT_MAX: usize = KEPT_MAX / 4;
-/// Idle time after which an upload is removed once [`KEPT_MAX`] is reached. It still exceeds any
-/// client's pause between requests.
+/// The shorter idle timeout for uploads that applies when the registry has reached its limit on
+/// unfinished uploads. It is still longer than any active client pauses between requests.
 const ABANDONED_WHEN_FULL_AFTER: Duration = Duration::from_secs(3600);
-/// Minimum interval between scans for idle uploads while [`KEPT_MAX`] is reached.
+/// Minimum interval between scans for idle uploads while the registry is at its limit on unfinished
+/// uploads.
 const SWEEP_WHEN_FULL_EVERY: Duration = Duration::from_secs(10);
 /// Maximum number of uploads examined when searching for an empty one to evict.
 const EVICTION_LOOKS_MAX: usize = 64;
@@ -53,16 +54,18 @@ type Shared = Arc<tokio::sync::Mutex<Upload>>;
 struct State {
     /// Uploads with an open file, and the time each was last used.
     open: HashMap<String, (Shared, Instant)>,
-    /// Uploads on disk: those found by the last scan and those started since.
+    /// All unfinished uploads on disk, keyed by upload id, whether or not their file is open.
     kept: HashMap<String, UploadMeta>,
-    /// The time of the last scan triggered by the upload limit.
+    /// The last time the upload directory was scanned because there were too many unfinished
+    /// uploads.
     swept: Option<Instant>,
 }
 
 /// In-memory metadata of an upload on disk.
 #[derive(Debug)]
 struct UploadMeta {
-    /// The client that started the upload. Empty if another process started it.
+    /// The user name or IP address of the client that started the upload. Empty if the upload was
+    /// started through another server process.
     client: String,
     since: Instant,
 }
@@ -137,7 +140,8 @@ pub(crate) struct Upload {
     folder: PathBuf,
     file: File,
     offset: u64,
-    /// The running SHA-256. `None` if the upload already had data when it was reopened.
+    /// The SHA-256 state of the data received so far. It is `None` if a non-empty upload was
+    /// reopened from disk; the whole file is then hashed when the upload finishes.
     hasher: Option<Hasher>,
     finished: bool,
 }
@@ -145,8 +149,10 @@ pub(crate) struct Upload {
 impl Uploads {
     /// Starts an upload for `client`.
     ///
-    /// At the per-client limit, evicts that client's oldest empty upload. At the global limit,
-    /// evicts one from the client with the most uploads. Fails if nothing can be evicted.
+    /// The number of unfinished uploads is limited per client and in total. If this client is at
+    /// its limit, its oldest upload without data is removed first. If the total limit is reached,
+    /// such an upload is removed from the client that has the most uploads. Fails if none can be
+    /// removed.
     pub(crate) fn start(&self, storage: &Storage, repository: &str, client: &str) -> Result<Shared, Refusal> {
         let mut state = self.state();
         if state.kept.len() >= self.kept_max && state.swept.is_none_or(|at| at.elapsed() >= SWEEP_WHEN_FULL_EVERY) {
@@ -219,7 +225,7 @@ impl Uploads {
         state.kept.remove(id);
     }
 
-    /// Removes uploads that have been idle for a day and recounts the rest.
+    /// Removes uploads that have been idle for a day, and refreshes the in-memory list of uploads.
     pub(crate) fn sweep_abandoned(&self, storage: &Storage) {
         sweep(&mut self.state(), storage, ABANDONED_AFTER);
     }
@@ -257,7 +263,8 @@ impl Upload {
             return Err(Refusal::new(Code::BlobUploadUnknown, "this upload was already finished or cancelled"));
         }
         if let Err(error) = self.file.write_all(bytes) {
-            // Undo a partial write, as on a full disk, so that the file still matches the hash.
+            // Truncate any partly written bytes, for example after the disk filled up. Otherwise
+            // the file would contain data that the running hash and offset do not include.
             let _ = self.file.set_len(self.offset);
             let _ = self.file.seek(SeekFrom::Start(self.offset));
             return Err(error.into());
@@ -295,7 +302,8 @@ impl Upload {
     }
 
     fn discard(&self) {
-        // If this fails, the sweep removes the directory a day later.
+        // Ignore errors, because the periodic cleanup of abandoned uploads will remove the
+        // directory later.
         let _ = fs::remove_dir_all(&self.folder);
     }
 
@@ -317,7 +325,8 @@ pub(crate) fn location(repository: &str, id: &str) -> String {
     format!("/v2/{repository}/blobs/uploads/{id}")
 }
 
-/// Formats the inclusive `Range` header of an upload. An empty upload is `0-0`, as clients expect.
+/// Formats the `Range` header that tells a client which bytes of an upload have been received. The
+/// end is inclusive. Clients expect `0-0` when nothing has been received yet.
 pub(crate) fn range(offset: u64) -> String {
     format!("0-{}", offset.saturating_sub(1))
 }
@@ -387,7 +396,8 @@ mod tests {
     fn unfinished_uploads_are_limited_and_old_ones_evicted() {
         let (_dir, storage) = storage();
         let uploads = Uploads { kept_max: 20, kept_per_client_max: 20, ..Uploads::default() };
-        // Write a byte to each upload so that none is evicted as empty.
+        // Write one byte to each upload. Otherwise the server would evict an empty upload instead
+        // of rejecting the request when it reaches the limit.
         let begin = |client: &str| {
             let upload = uploads.start(&storage, "a/b", client)?;
             upload.try_lock().unwrap().append(b"x")?;
@@ -399,7 +409,8 @@ mod tests {
         }
         assert!(matches!(begin("one"), Err(refusal) if refusal.code == Code::TooManyRequests));
         touch(&storage, &old, ABANDONED_WHEN_FULL_AFTER + Duration::from_secs(60));
-        // Scans are rate-limited, so the old upload is not found yet.
+        // The request still fails, because the server has just scanned for abandoned uploads and
+        // will not scan again so soon.
         assert!(begin("one").is_err());
         uploads.state().swept = None;
         begin("one").unwrap();

@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 
 /// Maximum size of an auth file in bytes, enough for many thousands of logins.
 const FILE_MAX: u64 = 4 << 20;
-/// docker's historic key for Docker Hub.
+/// The key under which docker stores Docker Hub credentials.
 const HUB_KEY: &str = "https://index.docker.io/v1/";
 
 /// Credentials for a registry.
@@ -74,10 +74,11 @@ pub enum AuthError {
     },
 }
 
-/// Returns the credentials for `registry` (`host[:port]`) and `repository` from the first of
-/// `files` that has any.
+/// Searches the auth files in order and returns the first credentials that match `registry`
+/// (`host[:port]`) and `repository`.
 ///
-/// Keys may name a host, a host with a path (the longest match wins), or a URL.
+/// An entry in an auth file may name a host, a URL, or a host with a repository path. The entry
+/// with the longest matching path is used.
 pub fn find(files: &[PathBuf], registry: &str, repository: &str) -> Result<Credentials, AuthError> {
     for path in files {
         let Some(document) = read(path)? else { continue };
@@ -91,8 +92,9 @@ pub fn find(files: &[PathBuf], registry: &str, repository: &str) -> Result<Crede
 
 /// Returns the auth files to search, in order.
 ///
-/// If `explicit` or else `$REGISTRY_AUTH_FILE` is set, only that file is used. Otherwise the order
-/// is `containers/auth.json` in the runtime and config directories, then docker's `config.json`.
+/// If the user gave a path (`explicit`), only that file is used. Failing that, only
+/// `$REGISTRY_AUTH_FILE` is used if it is set. Otherwise the order is `containers/auth.json` in the
+/// XDG runtime and config directories, then docker's `config.json`.
 pub fn default_files(explicit: Option<&Path>, env: impl Fn(&str) -> Option<String>) -> Vec<PathBuf> {
     if let Some(path) = explicit {
         return vec![path.to_owned()];
@@ -240,7 +242,8 @@ fn run_helper(helper: &str, verb: &str, registry: &str, input: &[u8]) -> Result<
         .spawn()
         .map_err(|error| fail(format!("it cannot be started: {error}")))?;
     if let Some(mut stdin) = child.stdin.take() {
-        // Ignore write errors. The helper's exit code is checked below.
+        // Ignore write errors. If the credential helper exited early, its exit status reports that
+        // below.
         let _ = stdin.write_all(input);
     }
     let output = child.wait_with_output().map_err(|error| fail(error.to_string()))?;
@@ -251,7 +254,7 @@ fn run_helper(helper: &str, verb: &str, registry: &str, input: &[u8]) -> Result<
     Err(fail(String::from_utf8_lossy(&said).trim().chars().take(300).collect()))
 }
 
-/// The file `login` writes to and `logout` erases from.
+/// A registry credentials file, as modified by the `login` and `logout` commands.
 #[derive(Debug, Clone)]
 pub struct AuthFile {
     pub path: PathBuf,
@@ -270,12 +273,13 @@ impl AuthFile {
         Self { path: files.into_iter().next_back().unwrap_or_else(|| PathBuf::from("/root/.docker/config.json")) }
     }
 
-    /// Returns the first file that already covers `registry`, since it would shadow later files.
-    /// Falls back to [`AuthFile::pick`].
+    /// Chooses the file in which to save credentials for `registry`. This is the first auth file
+    /// that already has an entry for the registry, because that old entry would take precedence
+    /// over a new one in a later file. If there is none, uses [`AuthFile::pick`].
     pub fn pick_for(registry: &str, explicit: Option<&Path>, env: impl Fn(&str) -> Option<String>) -> Self {
         let files = default_files(explicit, &env);
         let uses = |path: &&PathBuf| {
-            // Skip unreadable files. `find` reports them.
+            // Skip unreadable files here. The error is reported when credentials are looked up.
             let document = read(path).ok().flatten();
             document.is_some_and(|document| knows(&document, registry))
         };
@@ -409,7 +413,8 @@ mod tests {
         std::fs::create_dir_all(first.parent().unwrap()).unwrap();
         std::fs::write(&first, r#"{"auths":{"r.example":{"auth":"YTpi"}}}"#).unwrap();
         let files = default_files(None, env);
-        // The new password must not be shadowed by the old one.
+        // A new login must update the file that holds the old password. Otherwise lookups would
+        // still find the old password first.
         AuthFile::pick_for("r.example", None, env).store("r.example", "me", "new").unwrap();
         assert_eq!(find(&files, "r.example", "x").unwrap(), basic("me", "new"));
         // Credentials for a new registry go to docker's `config.json`.

@@ -26,7 +26,7 @@ pub enum Challenge {
 pub struct Bearer {
     /// The URL of the token server. The caller must validate it.
     pub realm: String,
-    /// The registry's name at the token server.
+    /// The `service` parameter, which identifies the registry to the token server.
     pub service: Option<String>,
     /// The space-separated scopes that the request requires.
     pub scope: Option<String>,
@@ -74,7 +74,8 @@ impl<'a> Cursor<'a> {
             let name = self.token();
             self.skip(|c| c == ' ' || c == '\t');
             if name.is_empty() || !self.text.starts_with('=') {
-                // This is the next scheme or a `token68`, not a parameter. Rewind for the caller.
+                // This word is not followed by `=`, so it is not a parameter. Rewind so that the
+                // caller can parse it as the next authentication scheme.
                 self.text = before;
                 return parameters;
             }
@@ -142,7 +143,7 @@ fn challenge(scheme: &str, parameters: Vec<(&str, String)>) -> Challenge {
     Challenge::Bearer(bearer)
 }
 
-/// Returns `true` if `c` is a `tchar` of RFC 9110.
+/// Returns `true` if `c` may appear in an HTTP token (`tchar` in RFC 9110).
 fn is_token(c: char) -> bool {
     c.is_ascii_alphanumeric() || "!#$%&'*+-.^_`|~".contains(c)
 }

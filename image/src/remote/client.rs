@@ -81,10 +81,8 @@ impl Repository {
         Request::new(method, format!("/{}{rest}", endpoint.repository), self.scopes(endpoint))
     }
 
-    // Reading
-
-    /// Tries each source in order until one succeeds. Recently failed mirrors are tried last, and
-    /// only if the registry itself is unreachable.
+    /// Runs a request against each mirror and then the registry itself, until one succeeds. Mirrors
+    /// that failed recently are tried last, and only if the registry is unreachable.
     async fn ask<'a, T>(&'a self, for_tag: bool, ask: impl Fn(&'a Endpoint) -> BoxFuture<'a, Result<T>>) -> Result<T> {
         let sources = self.sources.iter().filter(|endpoint| endpoint.resolves_tags || !for_tag);
         let (failed, usable): (Vec<_>, Vec<_>) = sources.partition(|endpoint| self.is_skipped(endpoint));
@@ -118,7 +116,8 @@ impl Repository {
         self.transport.is_skipped(endpoint)
     }
 
-    /// Marks a mirror as failed if it stalled during a response or returned a web page.
+    /// Marks a mirror as failed if `error` shows that it stopped sending data or returned an HTML
+    /// page instead of an API response.
     pub(crate) fn note_failure(&self, endpoint: &Endpoint, error: &Error) {
         if endpoint.mirror && matches!(error, Error::Silent { .. } | Error::WebPage { .. }) {
             self.transport.mirror_failed(endpoint, &error.to_string());
@@ -190,14 +189,14 @@ impl Repository {
         match (response.status(), told.and_then(|text| text.parse().ok())) {
             (StatusCode::OK, Some(digest)) => Ok(digest),
             (StatusCode::OK, None) => Ok(*self.manifest_from(endpoint, tag, None).await?.digest()),
-            // A HEAD response has no body with error details.
             _ => Err(transport::refused(&Method::HEAD, response).await),
         }
     }
 
     /// Requests a blob, or an inclusive byte range of it, from `endpoint`.
     ///
-    /// Returns the response and the offset of its first byte, which is 0 if the range was ignored.
+    /// Returns the response and the blob offset at which its body starts. The offset is 0 if the
+    /// server ignored the range and sent the whole blob.
     pub async fn blob(
         &self,
         endpoint: &Endpoint,
@@ -272,7 +271,7 @@ impl Repository {
                 serde_json::from_slice(&body).map_err(|_| Error::protocol(&url, "sent a tag list that is not JSON"))?;
             let names = document.get("tags").and_then(serde_json::Value::as_array);
             let names = names.into_iter().flatten().filter_map(serde_json::Value::as_str);
-            // Skip invalid tags, which could not be pulled.
+            // Skip syntactically invalid tags, because they cannot be pulled anyway.
             tags.extend(names.filter(|tag| oci::reference::is_tag(tag)).map(str::to_owned));
             // Fail instead of truncating, because callers assume that the list is complete.
             if tags.len() > TAGS_MAX || page >= PAGES_MAX {
@@ -282,7 +281,8 @@ impl Repository {
         Ok(tags)
     }
 
-    /// Lists the referrers of `subject` through the referrers API, or else the fallback tag.
+    /// Lists the OCI referrers (such as signatures) of the manifest `subject`. If the registry has
+    /// no referrers API, reads the index stored under the tag `sha256-HEX` instead.
     pub async fn referrers(&self, subject: &Digest) -> Result<Vec<Descriptor>> {
         let target = self.sources.last().unwrap_or(&self.target);
         let (mut all, mut bytes) = (Vec::new(), 0);
@@ -319,8 +319,6 @@ impl Repository {
         }
     }
 
-    // Writing
-
     /// Uploads a manifest under a tag or digest. Returns `true` if the response has `OCI-Subject`,
     /// which means that the registry supports the referrers API.
     pub async fn push_manifest(&self, name: &str, manifest: &Manifest) -> Result<bool> {
@@ -336,7 +334,8 @@ impl Repository {
         Ok(upload::accepted(response).await?.contains_key("oci-subject"))
     }
 
-    /// Adds a referrer to the fallback tag's index, for registries without the referrers API.
+    /// Records `referrer` as an OCI referrer of `subject` on a registry that has no referrers API.
+    /// The list of referrers is kept as an image index under the tag returned by [`fallback_tag`].
     pub async fn add_fallback_referrer(&self, subject: &Digest, referrer: Descriptor) -> Result<()> {
         let mut all = self.referrers_by_tag(subject).await?;
         if all.iter().any(|known| known.digest == referrer.digest) {
@@ -380,7 +379,8 @@ async fn check_blob_response(response: Response, size: u64, range: Option<(u64, 
     let length = header(&response, &CONTENT_LENGTH).and_then(|text| text.parse::<u64>().ok());
     match response.status() {
         StatusCode::OK => {
-            // A real blob can be HTML too, so accept it if the size matches.
+            // Treat an HTML response as a proxy's login page only if its length differs from the
+            // blob's size, because the blob itself could be an HTML file.
             if length != Some(size) && is_login(&response) {
                 return Err(Error::web_page(&url));
             }
@@ -409,7 +409,8 @@ async fn check_blob_response(response: Response, size: u64, range: Option<(u64, 
 
 /// Returns the path of the next page from the `Link` header, relative to the endpoint.
 ///
-/// If the link points elsewhere, such as to a host behind a proxy, only its query is used.
+/// A registry behind a proxy may put its internal host name in the link. If the link does not point
+/// to `endpoint`, only its query string is used, appended to the current path.
 fn next_page(response: &Response, endpoint: &Endpoint, path: &str) -> Option<String> {
     let link = header(response, &LINK)?;
     let (target, rest) = link.trim().strip_prefix('<')?.split_once('>')?;

@@ -23,7 +23,8 @@ pub struct Endpoint {
     pub tls: Tls,
     /// Extra headers from `hosts.toml`, sent only to this endpoint.
     pub headers: Vec<(String, String)>,
-    /// Added to every request as `?ns=`, so that a containerd style mirror knows the upstream.
+    /// The upstream registry's name, sent as the `ns` query parameter. As with containerd, it tells
+    /// a mirror which registry the request is meant for.
     pub namespace: Option<String>,
     /// Set for mirrors, which serve only pulls. If one fails, the next endpoint is tried.
     pub mirror: bool,
@@ -98,8 +99,9 @@ struct Mirror {
 }
 
 impl Config {
-    /// Loads the user's `registries.conf`, or else the one in `/etc/containers`, plus its drop-in
-    /// directory. `$CONTAINERS_REGISTRIES_CONF` overrides both.
+    /// Loads the user's `registries.conf`, or the one in `/etc/containers` if the user has none.
+    /// Files in the adjacent `registries.conf.d` are loaded too. If `$CONTAINERS_REGISTRIES_CONF`
+    /// is set, only that file is loaded.
     pub fn load(env: impl Fn(&str) -> Option<String>) -> Result<Self, ConfigError> {
         let mut config = Self {
             hosts_folders: vec!["/etc/containerd/certs.d".into(), "/etc/docker/certs.d".into()],
@@ -136,7 +138,7 @@ impl Config {
         Ok(config)
     }
 
-    /// Reads one `registries.conf`; later files win.
+    /// Reads one `registries.conf` file. Its settings override those of files read earlier.
     pub fn read(&mut self, path: &Path) -> Result<(), ConfigError> {
         let file: File = parse(path)?;
         if !file.unqualified_search_registries.is_empty() {
@@ -166,7 +168,9 @@ impl Config {
         self.certs_folders.insert(0, folder.to_owned());
     }
 
-    /// Expands a name without a registry to its alias, or else to one name per search registry.
+    /// Returns the fully qualified candidates for a short image name such as `alpine`. If
+    /// `registries.conf` has an alias for the name, that is the only candidate. Otherwise there is
+    /// one for each entry of `unqualified-search-registries`.
     pub fn search(&self, name: &str) -> Vec<String> {
         if let Some(full) = self.aliases.get(name) {
             return vec![full.clone()];
@@ -179,7 +183,8 @@ impl Config {
         let full = format!("{registry}/{repository}");
         let found = self.registries.iter().filter_map(|(r, path)| Some((prefix_length(&r.prefix, &full)?, r, path)));
         let found = found.max_by_key(|(length, ..)| *length);
-        // Check this first so that `hosts.toml` cannot override a block.
+        // Reject a registry that `registries.conf` blocks before reading `hosts.toml`, so that
+        // `hosts.toml` cannot bypass the block.
         if let Some((_, rule, path)) = found
             && rule.blocked
         {
@@ -369,7 +374,8 @@ fn strings(value: Option<&toml::Value>) -> Vec<String> {
     }
 }
 
-/// Returns the match length if `prefix` matches `full`. `*.example.com` matches subdomains.
+/// Matches a `registries.conf` prefix against the full image name `full`, and returns the length of
+/// the match. A prefix such as `*.example.com` matches any subdomain.
 fn prefix_length(prefix: &str, full: &str) -> Option<usize> {
     if let Some(domain) = prefix.strip_prefix('*') {
         let host = full.split(['/', ':']).next().unwrap_or(full);
@@ -379,7 +385,8 @@ fn prefix_length(prefix: &str, full: &str) -> Option<usize> {
     (rest.is_empty() || rest.starts_with(['/', ':', '@'])).then_some(prefix.len())
 }
 
-/// Replaces `prefix` at the front of `full` by `location`, and splits host from repository.
+/// Rewrites the image name `full` by replacing a `registries.conf` rule's `prefix` with its
+/// `location`. Returns the resulting registry host and repository.
 fn moved(prefix: &str, location: &str, full: &str) -> (String, String) {
     let renamed = match (prefix.strip_prefix('*'), location.is_empty()) {
         (_, true) => full.to_owned(),

@@ -28,7 +28,7 @@ pub enum Error {
     Connect {
         /// Host and port.
         host: String,
-        /// The innermost cause.
+        /// The message of the lowest-level error, such as "connection refused".
         reason: String,
     },
     /// The connection failed during a request.
@@ -36,7 +36,7 @@ pub enum Error {
     Broken {
         /// Host and port.
         host: String,
-        /// The innermost cause.
+        /// The message of the lowest-level error, such as "connection reset".
         reason: String,
     },
     /// The server sent no data within the timeout.
@@ -97,7 +97,7 @@ pub enum Error {
     Protocol {
         /// Host and port.
         host: String,
-        /// A description of the violation, phrased to follow the host name.
+        /// The rest of the error message after the host name, such as "redirects too many times".
         what: String,
     },
     /// The server did not return the requested byte range.

@@ -1,10 +1,10 @@
 //! Finds the registered domain of a host name using the Public Suffix List.
 
-/// The list's rules, one per line. The file's header names its source.
+/// The rules of the Public Suffix List, one per line.
 const RULES: &str = include_str!("suffixes.txt");
 
-/// Returns the public suffix of `host` plus one label. Returns `None` for a public suffix, a single
-/// label or an IP address.
+/// Returns the registered domain of `host`, such as `example.co.uk` for `a.example.co.uk`. Returns
+/// `None` if `host` is an IP address, has no dots, or is itself a public suffix such as `co.uk`.
 pub(super) fn registered_domain(host: &str) -> Option<&str> {
     let host = host.trim_end_matches('.');
     if host.starts_with('[') || host.parse::<std::net::IpAddr>().is_ok() {
@@ -16,8 +16,9 @@ pub(super) fn registered_domain(host: &str) -> Option<&str> {
     Some(&host[starts[start]..])
 }
 
-/// Returns the number of labels in the public suffix of `host`. An exception such as
-/// `!city.kobe.jp` takes precedence, then the longest matching rule. The default is 1.
+/// Returns the number of DNS labels in the public suffix of `host`, such as 2 for `example.co.uk`.
+/// The longest matching rule of the Public Suffix List applies, unless an exception rule (one
+/// starting with `!`) matches. Returns 1 if no rule matches.
 fn public_labels(host: &str) -> usize {
     let below = |name: &str| host.strip_suffix(name).is_some_and(|rest| rest.ends_with('.'));
     let labels = |name: &str| name.split('.').count();
@@ -44,7 +45,8 @@ mod tests {
 
     #[test]
     fn a_registered_domain_is_the_public_suffix_and_one_label() {
-        // Cases from the list's official test file, plus IP addresses and an empty host.
+        // These cases come from the Public Suffix List's official tests, plus IP addresses and an
+        // empty host.
         for (host, domain) in [
             ("com", None),
             ("example.com", Some("example.com")),

@@ -27,7 +27,8 @@ pub(crate) fn client(tls: &Tls, limits: Limits, sends: bool) -> Result<reqwest::
         .pool_max_idle_per_host(IDLE_MAX)
         .pool_idle_timeout(Duration::from_secs(60))
         .tcp_nodelay(true)
-        // Parallel ranges need separate TCP connections, and HTTP/1.1 uses less CPU than HTTP/2.
+        // Disable HTTP/2. It would multiplex parallel range requests over one TCP connection and
+        // remove their speed benefit. It also uses more CPU.
         .http1_only();
     if !sends {
         builder = builder.read_timeout(limits.stall);

@@ -32,9 +32,10 @@ const REDIRECTS_MAX: usize = 8;
 const SMALL_BODY_MAX: u64 = 1 << 20;
 /// Number of leading body bytes searched for HTML tags.
 const HTML_HEAD_BYTES: usize = 1024;
-/// The slowest upload rate that timeouts allow for, in bytes per second.
+/// The slowest expected upload rate in bytes per second, used to compute upload timeouts.
 const UPLOAD_RATE_MIN: u64 = 16 << 10;
-/// Maximum number of attempts at a busy mirror. Kept low because another source is available.
+/// Maximum number of attempts when a mirror returns a temporary error such as 429 or 503. It is low
+/// because the client can fall back to the next mirror or the registry itself.
 const MIRROR_ATTEMPTS_MAX: u32 = 3;
 
 /// Timeouts, retry limits and the bandwidth limit for registry requests.
@@ -48,12 +49,14 @@ pub struct Limits {
     pub attempts: u32,
     /// Connect timeout for mirrors, including the TLS handshake.
     pub mirror_connect: Duration,
-    /// Timeout for a mirror's first response. Later ones use `stall`, because a caching mirror may
-    /// fetch a whole layer before it sends anything.
+    /// Timeout for the first response from a mirror, to detect a dead mirror quickly. Later
+    /// requests use the longer `stall` timeout, because a caching mirror may download a whole layer
+    /// before it responds.
     pub mirror_answer: Duration,
     /// Rate limit for blob transfers in bytes per second. `None` means unlimited.
     pub bandwidth: Option<u64>,
-    /// Callback that explains delays to the user: the first retry and each skipped mirror.
+    /// Callback that shows the user why a transfer is delayed. It is called on the first retry and
+    /// once for each mirror that is skipped.
     pub tell: Option<fn(&str)>,
 }
 
@@ -141,7 +144,7 @@ pub struct Transport {
     tokens: Mutex<HashMap<TokenKey, Granted>>,
     /// Serializes token requests so that parallel downloads share one token.
     granting: tokio::sync::Mutex<()>,
-    /// Set once a retry has been reported through [`Limits::tell`].
+    /// Set once the user has been notified of a retry, so that the notice is shown only once.
     told: std::sync::atomic::AtomicBool,
     /// Enforces [`Limits::bandwidth`].
     pub(crate) throttle: Arc<Throttle>,
@@ -153,7 +156,8 @@ type ClientKey = (Tls, bool, Duration);
 impl Transport {
     /// Builds a transport; nothing is sent yet.
     pub fn new(config: Config, identity: Identity, limits: Limits) -> Self {
-        // This fails harmlessly if a provider is already installed, since ring is the only one.
+        // Install ring as the rustls crypto provider. An error only means that it is already
+        // installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         Self {
             config,
@@ -182,8 +186,8 @@ impl Transport {
 
     /// Sends a request, handling retries, redirects and authentication challenges.
     ///
-    /// File uploads are not retried, because the caller must first ask how much arrived. Dropping
-    /// the future cancels the request.
+    /// Requests with a file body are not retried here, because the caller must first ask the
+    /// registry how many bytes it received. Dropping the future cancels the request.
     pub async fn send(&self, endpoint: &Endpoint, request: &Request) -> Result<Response> {
         let outcome = self.send_with_retries(endpoint, request).await;
         if endpoint.mirror {
@@ -310,8 +314,8 @@ impl Transport {
         }
         let mut base = parse_url(&endpoint.base)?;
         if endpoint.plain_fallback && request.target.starts_with("http://") {
-            // After a fallback to plain HTTP, upload URLs use http but still belong to the
-            // registry.
+            // If the client fell back from https to plain HTTP, the registry's upload URLs use
+            // http. Switch the base URL to http too, so that they pass the same-origin check below.
             let _ = base.set_scheme("http");
         }
         // Never send credentials or configured headers to another origin.
@@ -327,7 +331,8 @@ impl Transport {
             }
         }
         let key = (endpoint.base.clone(), request.scopes.clone());
-        // An upload location may be on another host.
+        // A registry can send uploads to another host. Use the registry's client certificate only
+        // for its own origin.
         let tls = if ours { endpoint.tls.clone() } else { self.redirect_tls(&endpoint.tls, &url) };
         let way = (&tls, self.connect_limit(endpoint));
         let known = if ours { self.known_token(&key) } else { None };
@@ -356,8 +361,9 @@ impl Transport {
 
     /// Sends a request and follows redirects.
     ///
-    /// `authorization` is dropped at the first change of origin. It is not restored by a redirect
-    /// back, because the other host then controls the path.
+    /// The `Authorization` header is no longer sent once a redirect leads to another origin. This
+    /// holds even if a later redirect leads back, because the other host could otherwise choose
+    /// which registry URL is requested with our credentials.
     async fn follow(
         &self,
         (tls, connect): (&Tls, Duration),
@@ -435,8 +441,8 @@ impl Transport {
         self.limits.stall + self.limits.connect + Duration::from_secs(length / slowest * 2)
     }
 
-    /// Returns the TLS settings for a redirect target: the registry's and the target's CAs, and no
-    /// client certificate.
+    /// Returns the TLS settings for following a redirect to another host. They trust the CAs
+    /// configured for either the registry or that host, and omit the registry's client certificate.
     fn redirect_tls(&self, tls: &Tls, url: &Url) -> Tls {
         let mut authorities = tls.authorities.clone();
         authorities.extend(self.config.authorities(&super::error::host(url)));
@@ -489,7 +495,8 @@ pub(crate) fn is_html(headers: &HeaderMap) -> bool {
 
 /// Returns `true` if `body` is a web page, such as a login page, instead of JSON.
 ///
-/// `html` is the result of [`is_html`]. It is only a hint, as some registries label JSON as HTML.
+/// `html` tells whether the `Content-Type` header says HTML. The body is inspected too, because
+/// some registries send JSON with that content type.
 pub(crate) fn is_web_page(html: bool, body: &[u8]) -> bool {
     let text = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body).trim_ascii_start();
     let head = text[..text.len().min(HTML_HEAD_BYTES)].to_ascii_lowercase();

@@ -1,7 +1,7 @@
 //! Implements [`Blobs`] for the store, for use by the registry server.
 //!
-//! New blobs are protected with [`Store::hold_recent`], because the manifest that references them
-//! arrives in a later request.
+//! New blobs are protected from garbage collection for a few minutes with [`Store::hold_recent`],
+//! because the manifest that refers to them arrives in a later request.
 
 use crate::source::Blobs;
 use crate::store::ingest::publish;
@@ -19,7 +19,7 @@ impl Store {
         own.hold_recent(digest)?;
         let file = File::open(path).map_err(StoreError::io("open", path))?;
         publish(&own, &file, path, digest)?;
-        // The file remains only if the store already had the blob.
+        // If the store already had the blob, the file was not moved, so delete it.
         let _ = std::fs::remove_file(path);
         Ok(())
     }

@@ -24,7 +24,8 @@ const COMPAT_MTIME: u32 = 0x2;
 const INCOMPAT_CHUNKED: u32 = 0x4;
 /// Feature flag: the image has a table of extra devices.
 const INCOMPAT_DEVICES: u32 = 0x8;
-/// Size of a device table slot in bytes. The only slot follows the superblock.
+/// Size in bytes of one entry in the EROFS device table. The table follows the superblock and has a
+/// single entry, for the layer's tar file.
 const DEVICE_SLOT: u64 = 128;
 const DEVICE_SLOT_BYTES: usize = 128;
 /// An inode's number is its byte offset divided by this value.
@@ -41,18 +42,22 @@ const LAYOUT_CHUNKS: u16 = 4 << 1;
 const CHUNK_INDEXES: u32 = 0x20;
 /// Base-2 logarithm of the maximum number of blocks per chunk.
 const CHUNK_BITS_MAX: u32 = 31;
-/// Maximum number of chunks per file (32 MiB of index). Beyond it, the layer is unpacked instead.
+/// Maximum number of chunks per file, equal to 32 MiB of chunk table. A layer with a file that
+/// needs more is unpacked into a directory instead of being mounted through EROFS.
 const CHUNKS_MAX: u64 = 4 << 20;
-/// The block address that marks a hole.
+/// The block address that marks a hole in a sparse file.
 const HOLE: u32 = u32::MAX;
-/// Maximum size of an inode's xattrs, which is stored as a 16-bit count of 4-byte units.
+/// Maximum total size of an inode's xattrs in bytes. EROFS stores this size as a 16-bit count of
+/// 4-byte units.
 const XATTR_BYTES_MAX: usize = 65_535 * 4;
 
-/// The reason a layer cannot be indexed and must be unpacked into a directory.
+/// The reason why a layer cannot be represented as an EROFS image. Such a layer is unpacked into a
+/// directory instead.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NotIndexable(pub(crate) String);
 
-/// The computed layout of the image. The vectors are indexed by node id.
+/// The position of every inode and data block in the EROFS image, computed before writing. Each
+/// vector has one element per node of the layer's file tree.
 struct Plan<'a> {
     tree: &'a Tree,
     /// Byte offset of each inode.
@@ -65,7 +70,8 @@ struct Plan<'a> {
     device_blocks: u32,
 }
 
-/// A file's chunks: each spans `1 << bits` blocks and starts at the given block of the tar.
+/// The location of a file's data in the tar. The file is divided into chunks of `1 << bits` blocks,
+/// and `blocks` holds the tar block number at which each chunk starts.
 struct Chunks {
     bits: u32,
     blocks: Vec<u32>,
@@ -90,7 +96,8 @@ impl<'a> Plan<'a> {
             device_blocks: u32::try_from(tar_bytes.div_ceil(BLOCK)).map_err(|_| too_large())?,
         };
         let mut at = (SUPER_OFFSET + 128 + DEVICE_SLOT).next_multiple_of(INODE_BYTES);
-        // The root (node 0) must come first, because the superblock stores its number in 16 bits.
+        // Place the root directory's inode first. Inode numbers grow with the offset in the image,
+        // and the superblock has only 16 bits for the root's number.
         for (id, node) in tree.nodes.iter().enumerate() {
             if node.links == 0 {
                 plan.chunks.push(None);
@@ -103,7 +110,8 @@ impl<'a> Plan<'a> {
                 (Content::Symlink(target), None) if is_inline(node, xattrs) => target.len() as u64,
                 _ => 0,
             };
-            // Inline data must not cross a block boundary.
+            // A short symlink target is stored directly after its inode. EROFS requires both to be
+            // in one block, so skip to the next block if they do not fit.
             let inline = matches!(node.content, Content::Symlink(_)) && tail > 0;
             let length = INODE_BYTES + xattrs + tail;
             if inline && at % BLOCK + length > BLOCK {
@@ -283,7 +291,7 @@ fn entries(tree: &Tree, id: usize) -> Vec<(&[u8], usize)> {
     entries
 }
 
-/// Returns the number of leading entries that fit in one block.
+/// Returns how many directory entries from the start of `entries` fit in one EROFS block.
 fn fit(entries: &[(&[u8], usize)]) -> usize {
     let mut bytes = 0;
     let count = entries

@@ -97,7 +97,7 @@ pub enum StoreError {
     #[error("image {name} is in use by {by}")]
     InUse {
         name: String,
-        /// The users, separated by commas.
+        /// The containers that use the image, separated by commas.
         by: String,
     },
     /// Garbage collection stopped because a manifest in use is unreadable.
@@ -116,13 +116,14 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Returns `true` if the blob is not a valid manifest, as opposed to missing or corrupt.
+    /// Returns `true` if this error means that the blob exists but is not a manifest. Returns
+    /// `false` for a missing blob or a digest mismatch.
     pub(crate) fn is_no_manifest(&self) -> bool {
         matches!(self, Self::Manifest(_) | Self::TooLarge { .. })
     }
 
-    /// Returns a closure that adds `step` and `path` to an I/O error. A full disk becomes
-    /// `NoSpace`.
+    /// Returns a closure for `map_err` that wraps an I/O error with the failed operation `step` and
+    /// its `path`. A disk-full error is converted to [`StoreError::NoSpace`].
     pub(crate) fn io(step: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| match source.kind() {

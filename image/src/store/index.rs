@@ -1,7 +1,8 @@
-//! Builds the index form of a layer: its uncompressed `tar` and an EROFS `index` that points into
-//! it.
+//! Makes a layer mountable without unpacking it. The layer is stored as two files: `tar`, the
+//! uncompressed archive, and `index`, a metadata-only EROFS image that points to the file data in
+//! the archive.
 //!
-//! Kernel support is probed once per process by mounting an empty layer.
+//! Kernel support is detected by mounting an empty layer as a test.
 
 use crate::layer::tar::Reader;
 use crate::progress::{Progress, Silent};
@@ -20,11 +21,12 @@ use std::sync::OnceLock;
 /// Buffer size for hashing and copying a layer, chosen to fit the L2 cache.
 const COPY_BYTES: usize = 256 * 1024;
 
-/// The extended attribute of the store's directory that records a successful test mount.
+/// Name of the xattr on the store directory that caches a successful EROFS test mount.
 const PROBED: &str = "trusted.shoal.erofs";
 
 impl Store {
-    /// Returns the layer form for this host: an EROFS index if it can be mounted, else a directory.
+    /// Returns the format in which this host stores layers: a tar with an EROFS index if the host
+    /// can mount that, and an unpacked directory otherwise.
     pub fn layer_form(&self) -> Form {
         static FORM: OnceLock<Form> = OnceLock::new();
         *FORM.get_or_init(|| match std::env::var("SHOAL_LAYER_FORM").as_deref() {
@@ -35,8 +37,8 @@ impl Store {
         })
     }
 
-    /// Returns `true` if an index in this store can be mounted. That fails on tmpfs and without
-    /// root.
+    /// Tests whether an EROFS image in this store can be mounted. Mounting is not possible without
+    /// root, or if the store is on tmpfs.
     fn probe_index(&self) -> bool {
         if !sys::is_host_root() {
             return false;
@@ -50,8 +52,8 @@ impl Store {
             mounts::open_index(&index, &tar, false).ok()?;
             Some(())
         };
-        // A probe takes a millisecond, so its success is cached for this boot, mount namespace and
-        // file system.
+        // The test mount takes about a millisecond, so cache a success in an xattr. The cached
+        // result is valid only for the same boot, mount namespace and store directory.
         let identity = |path: &Path| path.metadata().map(|meta| (meta.dev(), meta.ino())).ok();
         let scope = format!(
             "1 {:?} {:?} {:?}",
@@ -67,14 +69,15 @@ impl Store {
         }
         let works = probe().is_some();
         if works {
-            // If the file system has no extended attributes, the next process probes again.
+            // Ignore a failure to cache the result. The next process then simply repeats the test
+            // mount.
             let _ = rustix::fs::setxattr(self.path(), PROBED, scope.as_bytes(), rustix::fs::XattrFlags::empty());
         }
         works
     }
 
-    /// Creates `tar` and `index` in `dir`. Returns `Ok(Err(_))` if the layer must be unpacked
-    /// instead.
+    /// Writes a layer's uncompressed tar and its EROFS index into `dir`. The inner error means that
+    /// EROFS cannot represent the layer, so the caller must unpack it instead.
     pub(crate) fn make_index(
         &self,
         blob: &Descriptor,
@@ -139,7 +142,8 @@ impl Store {
 /// A reader that copies everything it reads to a file.
 struct Tee<'a, 'b> {
     from: &'a mut Plain<'b>,
-    /// `None` if the tar is a link to the blob and needs no copy.
+    /// The file to copy to. `None` if no copy is needed, because the layer's tar is a hard link to
+    /// its blob.
     to: Option<&'a File>,
     buffer: Vec<u8>,
     start: usize,

@@ -13,7 +13,8 @@ use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-/// Writeback starts each time this many bytes are written, so the disk works while hashing goes on.
+/// Ask the kernel to start flushing to disk each time this many bytes have been written. Disk
+/// writes then overlap with hashing, and the final fsync is short.
 const WRITEBACK_BYTES: u64 = 16 << 20;
 
 /// A writer for a new blob. Dropping it without [`Ingest::commit`] discards the data.
@@ -92,7 +93,8 @@ impl Write for Ingest {
 
 impl Drop for Ingest {
     fn drop(&mut self) {
-        // A commit may have moved the file. On other errors, garbage collection removes it later.
+        // Ignore errors. Either `commit` already moved the temporary file into the store, or
+        // garbage collection will remove it later.
         let _ = std::fs::remove_file(&self.temporary);
     }
 }
@@ -114,10 +116,12 @@ pub(crate) fn publish(store: &Store, file: &File, temporary: &Path, digest: &Dig
     rustix::fs::fsync(&to).map_err(StoreError::errno("sync the directory of", &blob))
 }
 
-/// Renames `from` to `name` in the directory `to`, checking that it is still the verified `file`.
+/// Renames the path `from` to `name` in the directory `to`. Fails if the path no longer refers to
+/// `file`, the open file whose digest was verified.
 ///
-/// A different file at the destination is removed unless `is_blob` verifies it, which happens when
-/// another writer stores the same blob concurrently.
+/// After the rename, the destination may be a different file, because another process can store the
+/// same blob at the same time. That file is kept if `is_blob` confirms its digest, and is deleted
+/// otherwise.
 fn move_verified(file: &File, from: &Path, to: &OwnedFd, name: &str, is_blob: impl FnOnce() -> bool) -> io::Result<()> {
     let own = rustix::fs::fstat(file)?;
     let is_own = |folder: &OwnedFd, name: &std::ffi::OsStr| {

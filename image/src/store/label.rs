@@ -14,13 +14,14 @@ use std::sync::OnceLock;
 
 /// Mount point of selinuxfs.
 const KERNEL: &str = "/sys/fs/selinux";
-/// The file that lists the container contexts. Older policies use `contexts/lxc_contexts`.
+/// The file that lists the SELinux contexts for containers. Older SELinux policies keep them in
+/// `contexts/lxc_contexts` instead.
 const CONTEXTS: &str = "/usr/share/containers/selinux/contexts";
-/// The attribute that holds a file's label.
+/// The extended attribute that holds a file's SELinux label.
 const ATTRIBUTE: &CStr = c"security.selinux";
-/// Maximum size of a label. The kernel's limit is one page.
+/// Maximum size of an SELinux label in bytes. The kernel's limit is one page.
 const LABEL_BYTES_MAX: usize = 4096;
-/// Maximum size of a contexts file. Real ones have a few hundred bytes.
+/// Maximum number of bytes read from an SELinux configuration file.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 /// Flags for opening a directory without following symlinks.
 const FOLDER: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::RDONLY).union(OFlags::CLOEXEC);
@@ -28,11 +29,12 @@ const FOLDER: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::R
 /// The host's SELinux contexts for containers, without MCS categories.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Contexts {
-    /// Context of container processes.
+    /// The SELinux context of container processes.
     pub process: String,
-    /// Context of a container's writable files.
+    /// The SELinux context of a container's writable files.
     pub file: String,
-    /// Context of image files, which all containers may read and execute but not write.
+    /// The SELinux context of image files. All containers may read and execute such files, but not
+    /// write them.
     pub read_only: String,
 }
 
@@ -47,12 +49,13 @@ impl Default for Contexts {
 }
 
 impl Contexts {
-    /// Returns the host's contexts, cached after the first call. Returns `None` if SELinux is
-    /// disabled or the policy does not support containers.
+    /// Returns the host's SELinux contexts for containers, cached after the first call. Returns
+    /// `None` if SELinux is disabled or its policy does not support containers.
     pub fn host() -> Option<&'static Self> {
         static HOST: OnceLock<Option<Contexts>> = OnceLock::new();
         HOST.get_or_init(|| {
-            // Without a loaded policy the kernel accepts any label, even this invalid one.
+            // Detect a missing SELinux policy by asking the kernel to validate a bogus label. The
+            // kernel accepts any label when no policy is loaded.
             if !is_on() || is_known("nobody:nobody:nothing:s0") {
                 return None;
             }
@@ -77,7 +80,7 @@ impl Contexts {
                 lines.filter(|(key, _)| key.trim() == wanted).map(|(_, value)| value.trim().trim_matches('"'));
             found.next_back().filter(|value| !value.is_empty()).map(str::to_owned)
         };
-        // Policies from before 2018 call this key `content`.
+        // SELinux policies from before 2018 use the key `content` instead of `file`.
         let file = value("file").or_else(|| value("content"))?;
         Some(Self { process: value("process")?, read_only: value("ro_file").unwrap_or_else(|| file.clone()), file })
     }
@@ -90,13 +93,13 @@ pub fn is_on() -> bool {
         && rustix::fs::statvfs(KERNEL).is_ok_and(|found| !found.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 
-/// Returns `true` if `label` is valid in the loaded policy.
+/// Returns `true` if `label` is valid in the loaded SELinux policy.
 fn is_known(label: &str) -> bool {
     let file = std::fs::OpenOptions::new().write(true).open(Path::new(KERNEL).join("context"));
     file.and_then(|mut file| file.write_all(&[label.as_bytes(), b"\0"].concat())).is_ok()
 }
 
-/// Returns the directory of the policy that is loaded at boot.
+/// Returns the directory of the SELinux policy that is loaded at boot.
 fn policy() -> Option<PathBuf> {
     let config = read(Path::new("/etc/selinux/config"))?;
     let name = config.lines().rev().find_map(|line| line.trim().strip_prefix("SELINUXTYPE="))?;
@@ -109,7 +112,8 @@ fn read(path: &Path) -> Option<String> {
     Some(text)
 }
 
-/// Labels `path` recursively, unless `path` itself already has the label from an earlier run.
+/// Sets the SELinux label on `path` and everything under it. Does nothing if `path` itself already
+/// has the label, because that means an earlier run finished.
 ///
 /// # Errors
 /// See [`give`].
@@ -117,8 +121,8 @@ pub fn settle(path: &Path, label: &str) -> io::Result<()> {
     if has(path, label) { Ok(()) } else { give(path, label) }
 }
 
-/// Labels `path` recursively, `path` itself last. Skips files that already have the label and file
-/// systems without label support.
+/// Sets the SELinux label on `path` and everything under it. `path` itself is labelled last, so its
+/// label shows that the work finished. File systems without SELinux support are skipped.
 ///
 /// # Errors
 /// Returns the first error with its path. The tree may then be partly labelled.
@@ -131,7 +135,8 @@ pub fn give(path: &Path, label: &str) -> io::Result<()> {
     set(path, path, label)
 }
 
-/// Labels everything under `root`. Avoids recursion because images can be thousands of levels deep.
+/// Sets the SELinux label on everything under `root`. Uses a loop instead of recursion, because an
+/// image's directories can be nested thousands of levels deep.
 fn below(root: &OwnedFd, path: &Path, label: &str) -> io::Result<()> {
     let mut todo = vec![PathBuf::from(".")];
     while let Some(inner) = todo.pop() {
@@ -155,7 +160,8 @@ fn within(folder: &OwnedFd, root: &Path, inner: &Path, label: &str, todo: &mut V
             continue;
         }
         let name = OsStr::from_bytes(name.to_bytes());
-        // Label a directory before its contents, so that new files inherit the label.
+        // Set a directory's SELinux label before visiting its contents, so that files created in
+        // the meantime inherit the new label.
         set(&place.join(name), &path.join(name), label)?;
         if matches!(entry.file_type(), FileType::Directory | FileType::Unknown) {
             todo.push(inner.join(name));
@@ -164,13 +170,14 @@ fn within(folder: &OwnedFd, root: &Path, inner: &Path, label: &str, todo: &mut V
     Ok(())
 }
 
-/// Labels the file at `place` without following symlinks. `path` is used in error messages.
+/// Sets the SELinux label of one file without following symlinks. `place` is the path passed to the
+/// kernel, and `path` is the one shown in error messages.
 fn set(place: &Path, path: &Path, label: &str) -> io::Result<()> {
     if has(place, label) {
         return Ok(());
     }
     match rustix::fs::lsetxattr(place, ATTRIBUTE, &[label.as_bytes(), b"\0"].concat(), XattrFlags::empty()) {
-        // Ignore file systems without label support and files removed concurrently.
+        // Ignore file systems without SELinux support and files that were removed concurrently.
         Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOENT) => Ok(()),
         Err(errno) => Err(path_error(path, errno)),
     }
@@ -180,11 +187,12 @@ fn has(place: &Path, label: &str) -> bool {
     of(place).as_deref() == Some(label)
 }
 
-/// Returns the label of a file, if any, without following symlinks.
+/// Returns the SELinux label of a file, if any, without following symlinks.
 pub fn of(path: &Path) -> Option<String> {
     let mut found = [0; LABEL_BYTES_MAX];
     let length = rustix::fs::lgetxattr(path, ATTRIBUTE, &mut found[..]).ok()?;
-    // The kernel terminates labels with a NUL, but other tools may not.
+    // Strip the trailing NUL if there is one. The kernel adds it to SELinux labels, but other tools
+    // may not.
     let label = found[..length].strip_suffix(b"\0").unwrap_or(&found[..length]);
     std::str::from_utf8(label).ok().map(str::to_owned)
 }

@@ -26,12 +26,12 @@ use std::time::Duration;
 
 /// The version of `meta.json`.
 const META_VERSION: u32 = 3;
-/// Age after which an indexed layer is synced on its next use. By then the kernel has written it
-/// back (`vm.dirty_expire_centisecs` is 30 seconds), so the sync is fast.
+/// A new EROFS layer is not fsynced right away, but on its first use after reaching this age. The
+/// kernel normally writes dirty pages back after 30 seconds, so the fsync is cheap by then.
 const SETTLE_AFTER: Duration = Duration::from_secs(60);
 /// Maximum uncompressed size of a layer. Free disk space is usually the tighter limit.
 const PLAIN_BYTES_MAX: u64 = 1 << 40;
-/// Layers up to this uncompressed size are exempt from `RATIO_MAX`.
+/// The compression ratio limit applies only to layers that unpack to more than this many bytes.
 const RATIO_FREE_BYTES: u64 = 1 << 30;
 /// Maximum compression ratio. Real layers reach 2 to 20, a gzip bomb about 1000.
 const RATIO_MAX: u64 = 200;
@@ -46,7 +46,8 @@ pub enum Form {
     Directory,
     /// The uncompressed tar, and an EROFS image whose files point into it.
     Index,
-    /// Unpacked into a directory together with every layer below; named by the chain id.
+    /// Unpacked into one directory together with all lower layers. The directory is named after the
+    /// OCI chain id of those layers.
     Merged,
 }
 
@@ -68,12 +69,13 @@ pub struct LayerMeta {
     pub form: Form,
     /// Size of the uncompressed tar in bytes.
     pub plain: u64,
-    /// Attributes of the layer's own root entry; `None` when it has none.
+    /// The owner, mode and mtime of `/`, or `None` if the layer's tar has no entry for `/`.
     pub root: Option<RootEntry>,
     #[serde(default)]
     pub below: Below,
-    /// The boot id at creation, until the layer is synced to disk. After a reboot an unsynced layer
-    /// may be corrupt, so it is rebuilt from its blob.
+    /// The kernel boot id at the time the layer was built, or `None` once the layer has been synced
+    /// to disk. If it differs from the current boot id, a crash may have corrupted the layer, so it
+    /// is rebuilt from its blob.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot: Option<String>,
 }
@@ -81,17 +83,19 @@ pub struct LayerMeta {
 /// A layer's dependencies on lower layers, recorded when it is built and checked when mounting.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Below {
-    /// The reason the layer cannot be built on its own. If set, only its metadata is stored.
+    /// The reason why the layer cannot be built without its lower layers, such as a hard link to
+    /// one of their files. If this is set, the layer's directory contains only `meta.json`.
     #[serde(default)]
     pub needs: Option<String>,
-    /// Hex-encoded paths of parent directories without a tar entry, outermost first. They get
-    /// default attributes, which is wrong if a lower layer gives them different ones.
+    /// Hex-encoded paths of parent directories that have no entry in the layer's tar, outermost
+    /// first. They are created with a default owner and mode. In an overlay mount, those defaults
+    /// would wrongly override the owner and mode from a lower layer.
     #[serde(default)]
     pub implied: Vec<String>,
 }
 
-/// Maximum number of implicit parent directories recorded per layer. A layer with more is always
-/// merged with its lower layers. Real layers have only a few.
+/// Maximum number of parent directories without a tar entry that are recorded for a layer. A layer
+/// that has more is always unpacked into one directory together with its lower layers.
 const IMPLIED_MAX: usize = 4096;
 
 impl Below {
@@ -153,13 +157,13 @@ impl LayerOnDisk {
 }
 
 impl Store {
-    /// Returns the directory in which a layer is stored in `form`.
+    /// Returns the directory that holds a layer in the given on-disk format.
     pub(crate) fn layer_path(&self, diff_id: &Digest, form: Form) -> PathBuf {
         let name = format!("{}-{}.{}", diff_id.algorithm().name(), diff_id.hex(), form.suffix());
         self.path().join("layers").join(name)
     }
 
-    /// Returns the layer if it has already been built in `form`.
+    /// Returns the layer if it has already been built in the on-disk format `form`.
     pub fn layer(&self, diff_id: &Digest, form: Form) -> Result<Option<LayerOnDisk>, StoreError> {
         let path = self.layer_path(diff_id, form);
         let meta_path = path.join("meta.json");
@@ -177,7 +181,7 @@ impl Store {
         }
     }
 
-    /// Returns the layer in `form`, building it from `blob` if needed.
+    /// Returns the layer in the on-disk format `form`, building it from `blob` if needed.
     pub fn ensure_layer(
         &self,
         blob: &Descriptor,
@@ -189,7 +193,8 @@ impl Store {
         if let Some(layer) = self.layer(diff_id, form)? {
             return Ok(layer);
         }
-        // Reuse the directory form, which is the fallback for layers that cannot be indexed.
+        // If an EROFS index was requested but the layer is already unpacked, use the unpacked
+        // directory. Layers that EROFS cannot represent exist only in that format.
         if form == Form::Index
             && let Some(layer) = self.layer(diff_id, Form::Directory)?
         {
@@ -212,7 +217,8 @@ impl Store {
             return Ok(layer);
         }
         let made = make(&path);
-        // Removing the locked file is safe, because waiters notice that and reopen the path.
+        // Delete the lock file while still holding the lock. A process that is waiting for it
+        // detects the deletion and opens the path again.
         let _ = std::fs::remove_file(&lock_path);
         drop(lock);
         made
@@ -250,7 +256,8 @@ impl Store {
     ) -> Result<LayerOnDisk, StoreError> {
         let mut meta = meta;
         if meta.form == Form::Index && meta.below.needs.is_none() {
-            // Skip the slow fsync and record the boot id. After a crash the layer can be rebuilt.
+            // Record the current boot id instead of doing a slow fsync. If the host reboots before
+            // the layer is synced, the changed boot id causes the layer to be rebuilt.
             meta.boot = boot::id().map(str::to_owned);
         }
         let meta_path = temporary.path().join("meta.json");
@@ -259,7 +266,8 @@ impl Store {
         if meta.boot.is_none() {
             make_durable(temporary.path(), &meta)?;
         }
-        // Replace an existing directory, whose metadata is outdated or missing.
+        // If the layer's directory already exists, its metadata must be outdated or missing, so
+        // move it out of the way.
         if path.exists() {
             let old = self.temporary_dir("old")?;
             std::fs::rename(path, old.path().join("layer")).map_err(StoreError::io("replace", path))?;
@@ -272,7 +280,8 @@ impl Store {
         Ok(LayerOnDisk { diff_id: *id, path: path.to_owned(), meta })
     }
 
-    /// Returns `true` if the layer was left unsynced by an earlier boot and must be rebuilt.
+    /// Returns `true` if the host rebooted before this layer was synced to disk. Such a layer may
+    /// be corrupt and must be rebuilt.
     pub(crate) fn is_of_another_boot(&self, diff_id: &Digest, form: Form) -> bool {
         let Ok(raw) = std::fs::read(self.layer_path(diff_id, form).join("meta.json")) else { return false };
         // A crash can leave `meta.json` empty or filled with zeros.
@@ -282,7 +291,7 @@ impl Store {
         }
     }
 
-    /// Unpacks a layer that cannot be indexed, using [`Form::Directory`].
+    /// Unpacks a layer into a directory because EROFS cannot represent it.
     fn make_fallback(
         &self,
         blob: &Descriptor,
@@ -333,8 +342,8 @@ impl Store {
         Ok(tree)
     }
 
-    /// Passes the uncompressed layer to `work`, which must read all of it, and then verifies
-    /// `diff_id`. Returns the uncompressed size.
+    /// Calls `work` with a reader of the decompressed layer, then checks the data against the
+    /// digest `diff_id`. `work` must read to the end. Returns the uncompressed size.
     pub(crate) fn read_layer(
         &self,
         blob: &Descriptor,
@@ -385,8 +394,9 @@ impl Store {
     }
 }
 
-/// Returns `None` if the layer may be corrupt because it was not synced before a reboot. Syncs a
-/// layer of the current boot once it is older than [`SETTLE_AFTER`].
+/// Checks that a layer's files can be trusted, and returns `None` if the host rebooted before they
+/// were synced to disk. If the layer is still unsynced and older than [`SETTLE_AFTER`], it is
+/// synced now.
 fn settled(layer: LayerOnDisk) -> Option<LayerOnDisk> {
     let Some(boot) = &layer.meta.boot else { return Some(layer) };
     if boot::id() != Some(boot) {
@@ -402,7 +412,8 @@ fn settled(layer: LayerOnDisk) -> Option<LayerOnDisk> {
         // The sync failed, so the data on disk cannot be trusted.
         return None;
     }
-    // If this write fails, the layer is still usable until the next reboot.
+    // Record in `meta.json` that the layer is now synced. Ignore a failure, because the worst
+    // outcome is an unnecessary rebuild after the next reboot.
     let raw = serde_json::to_vec(&settled).expect("layer metadata has only string keys");
     let _ = file::replace(&meta_path, &raw, Durable::Yes);
     Some(LayerOnDisk { meta: settled, ..layer })
@@ -412,7 +423,7 @@ fn settled(layer: LayerOnDisk) -> Option<LayerOnDisk> {
 fn make_durable(dir: &Path, meta: &LayerMeta) -> Result<(), StoreError> {
     let files: &[&str] = match meta.form {
         _ if meta.below.needs.is_some() => &["meta.json"],
-        // Sync only these files, to avoid waiting for unrelated writes.
+        // Sync the three files individually, because `syncfs` would also wait for unrelated writes.
         Form::Index => &["tar", "index", "meta.json"],
         // One `syncfs` is faster than syncing thousands of files individually.
         Form::Directory | Form::Merged => {
@@ -453,7 +464,8 @@ impl Read for Packed<'_> {
 /// A reader of an uncompressed layer that hashes the data and enforces a size limit.
 pub(crate) struct Plain<'a> {
     stream: Box<dyn Read + Send + 'a>,
-    /// `None` if the blob is the uncompressed layer itself, which the store verified on arrival.
+    /// Hashes the decompressed data. `None` if the blob is not compressed, because its digest was
+    /// already verified when it entered the store.
     hasher: Option<Hasher>,
     read: u64,
     max: u64,
@@ -461,7 +473,8 @@ pub(crate) struct Plain<'a> {
 }
 
 impl Plain<'_> {
-    /// Returns `true` if the stream yields the bytes of the verified blob unchanged.
+    /// Returns `true` if the layer is not compressed, so that this reader returns exactly the
+    /// stored blob.
     pub(crate) fn is_blob(&self) -> bool {
         self.hasher.is_none()
     }

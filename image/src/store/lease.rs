@@ -1,8 +1,11 @@
 //! Leases protect the content that a running process uses from garbage collection.
 //!
-//! A lease is a file `leases/NAME` with one digest per line, locked by its owner. An unlocked lease
-//! belongs to a dead process and is removed. Digests are appended under a shared lock on `gc.lock`,
-//! so a collection either sees the digest or finishes before the owner checks for the blob.
+//! A lease is a file `leases/NAME` with one digest per line. The owning process keeps it locked, so
+//! an unlocked lease belongs to a dead process and is removed.
+//!
+//! A process adds a digest to its lease before checking that the blob exists, and holds a shared
+//! lock on `gc.lock` while adding it. The collector therefore either sees the digest and keeps the
+//! blob, or has already deleted the blob before the check.
 
 use crate::store::layout::open_lock;
 use crate::store::{Inner, StoreError};
@@ -31,7 +34,8 @@ impl Lease {
         let path = dir.join(file::unique_name("lease"));
         let step = "start the lease";
         let lock = open_lock(&store.path().join("gc.lock"))?;
-        // Block garbage collection until the new file is locked, or it would look abandoned.
+        // Block garbage collection until the new lease file is locked. The collector deletes
+        // unlocked lease files as abandoned.
         lock.lock_shared().map_err(StoreError::io("lock", store.path().join("gc.lock")))?;
         let mut file = File::create_new(&path).map_err(StoreError::io(step, &path))?;
         file.lock().map_err(StoreError::io(step, &path))?;

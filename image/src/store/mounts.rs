@@ -1,8 +1,9 @@
-//! Reference-counted, read-only EROFS mounts of indexed layers.
+//! Reference-counted, read-only EROFS mounts of image layers.
 //!
-//! Each layer is mounted once at `run/layers/ALG-HEX`, so containers share its page cache. Each
-//! container that uses it has a file `run/layers/.held/ALG-HEX/ID`, and the last one to leave
-//! unmounts it. `run/layers/.lock` serializes these short updates.
+//! Each layer is mounted once at `run/layers/ALG-HEX`, so containers share its page cache. Every
+//! container that uses the layer has a marker file `run/layers/.held/ALG-HEX/ID`. The layer is
+//! unmounted when the last marker is removed. All changes are made under a lock on
+//! `run/layers/.lock`.
 
 use crate::store::layers::LayerOnDisk;
 use crate::store::rootfs::RootfsRequest;
@@ -16,8 +17,8 @@ use std::path::{Path, PathBuf};
 /// The subdirectory that records which containers use each mounted layer.
 const HELD: &str = ".held";
 
-/// Mounts a layer under `layers` if needed and returns the mount point. It stays mounted at least
-/// until [`release`] is called for container `id`.
+/// Mounts a layer if it is not mounted yet, and returns the mount point. Records the requesting
+/// container as a user, so the layer stays mounted until that container calls [`release`].
 pub(crate) fn hold(request: &RootfsRequest, layer: &LayerOnDisk) -> Result<PathBuf, StoreError> {
     let RootfsRequest { layers, id, ephemeral, .. } = request;
     let name = name(&layer.diff_id);
@@ -30,8 +31,9 @@ pub(crate) fn hold(request: &RootfsRequest, layer: &LayerOnDisk) -> Result<PathB
     std::fs::File::create(&hold).map_err(StoreError::io("create", &hold))?;
     sys::create_dirs(&target).map_err(StoreError::io("create", &target))?;
     if !rootfs::is_mount_point(&target)? {
-        // Unmounting drops the layer's cached pages. A one-off command therefore reads through the
-        // tar's page cache, where its next run finds the data again.
+        // Do not use direct I/O for a short-lived container. The EROFS mount's page cache is
+        // dropped on unmount, but the backing tar file's page cache survives and speeds up the next
+        // run.
         let direct = !ephemeral && supports_direct_io(&layer.tar());
         mount_index(&layer.index(), &layer.tar(), &target, direct)?;
     }
@@ -45,28 +47,30 @@ pub(crate) fn mount_index(index: &Path, tar: &Path, target: &Path, direct: bool)
         .map_err(StoreError::errno("mount the layer on", target))
 }
 
-/// Creates a detached mount of an EROFS index.
+/// Mounts a layer's EROFS image without attaching it to a path, and returns the mount descriptor.
 ///
-/// With `direct`, reads bypass the tar's page cache, so file data is cached once instead of twice.
+/// If `direct` is set, the kernel reads the backing tar file with direct I/O. This avoids caching
+/// file data twice, once for the tar and once for the mount.
 pub(crate) fn open_index(index: &Path, tar: &Path, direct: bool) -> Result<std::os::fd::OwnedFd, rustix::io::Errno> {
     let fs = rustix::mount::fsopen("erofs", FsOpenFlags::FSOPEN_CLOEXEC)?;
     rustix::mount::fsconfig_set_string(fs.as_fd(), "source", index)?;
     rustix::mount::fsconfig_set_string(fs.as_fd(), "device", tar)?;
     rustix::mount::fsconfig_set_flag(fs.as_fd(), "ro")?;
     if direct {
-        // A kernel that rejects the option still mounts the layer.
+        // Ignore an error from kernels that lack the `directio` option, because it is only an
+        // optimization.
         let _ = rustix::mount::fsconfig_set_flag(fs.as_fd(), "directio");
     }
     if let Some(contexts) = label::Contexts::host() {
-        // The index has no SELinux labels, so set one for the whole mount.
+        // Files in the EROFS image have no SELinux labels, so set one label for the whole mount.
         rustix::mount::fsconfig_set_string(fs.as_fd(), "context", &contexts.read_only)?;
     }
     rustix::mount::fsconfig_create(fs.as_fd())?;
     rustix::mount::fsmount(fs.as_fd(), FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_RDONLY)
 }
 
-/// Returns `true` if `tar` allows direct I/O at the 512-byte offsets where its files begin. Disks
-/// with 4 KiB sectors do not.
+/// Returns `true` if the file `tar` supports direct I/O with 512-byte alignment, the alignment of
+/// file data in a tar. Disks with 4 KiB sectors do not support it.
 fn supports_direct_io(tar: &Path) -> bool {
     use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
     statx(CWD, tar, AtFlags::empty(), StatxFlags::DIOALIGN).is_ok_and(|stat| {
@@ -96,10 +100,12 @@ pub(crate) fn release(layers: &Path, diff_ids: &[Digest], id: &str) -> Result<()
         if rootfs::is_mount_point(&target)? {
             rootfs::unmount(&target)?;
         }
-        // This fails if the directory contains foreign files, which should stay.
+        // Remove the empty mount point. If something else has put files there, ignore the error and
+        // leave them alone.
         let _ = std::fs::remove_dir(&target);
     }
-    // This succeeds only once no layer is in use.
+    // Remove the directory of usage markers if it is empty. The error is expected while other
+    // layers are in use.
     let _ = std::fs::remove_dir(layers.join(HELD));
     Ok(())
 }
@@ -132,7 +138,8 @@ mod tests {
         let layers = dir.path().join("run/layers");
         let layer = oci::Digest::sha256(b"layer");
         let (held, place) = (layers.join(HELD).join(name(&layer)), layers.join(name(&layer)));
-        // Create the same files as `hold`, but skip the mount, which needs root.
+        // Create the mount point and the usage markers by hand, because a real mount would need
+        // root.
         for folder in [&held, &place] {
             std::fs::create_dir_all(folder).unwrap();
         }

@@ -22,7 +22,8 @@ pub struct ImageRecord {
     pub id: Digest,
     /// The manifest or index that the names refer to.
     pub target: Descriptor,
-    /// The selected platform's manifest. This is `target` unless that is an index.
+    /// The manifest for the selected platform. For a single-platform image it is the same as
+    /// `target`.
     pub manifest: Descriptor,
     pub config: Descriptor,
     /// The layers' blobs, base first.
@@ -165,8 +166,8 @@ impl Store {
 
     /// Tags `target` as `name`, moving the tag if it already exists.
     ///
-    /// The target and its blobs must be in the store. For an index, one child is enough. If `name`
-    /// includes a digest, it must be that of `target`.
+    /// `target` and its blobs must be in the store. For a multi-platform index, only one platform
+    /// has to be present. If `name` includes a digest, it must be the digest of `target`.
     pub fn tag(&self, name: &Reference, target: &Descriptor) -> Result<(), StoreError> {
         pinned(name, &target.digest)?;
         self.require(target, 0, &mut HashSet::new())?;
@@ -229,8 +230,9 @@ impl Store {
         })
     }
 
-    /// Removes `image` with the names listed in the record. The image stays if it has been given
-    /// another name since the record was read.
+    /// Removes the names listed in `image` from the store, and with them the image itself. If
+    /// another process has given the image a new name in the meantime, the image is kept under that
+    /// name.
     pub fn forget_seen(&self, image: &ImageRecord) -> Result<(), StoreError> {
         let seen: Vec<String> = image.names.iter().chain(&image.digests).map(ToString::to_string).collect();
         self.layout().update_index(|index| {
@@ -277,7 +279,8 @@ impl Store {
         Ok(record)
     }
 
-    /// Follows indexes to the best manifest that is in the store.
+    /// Resolves `target` to an image manifest. For a multi-platform index, picks the best match for
+    /// `platform` among the manifests that are in the store.
     fn choose(
         &self,
         target: &Descriptor,
@@ -302,7 +305,8 @@ impl Store {
             .cloned()
             .collect();
         let here = ImageIndex::new(here);
-        // If only another platform was pulled, for example with `--platform`, use that one.
+        // If the host's platform is wanted but only another one was pulled (with `--platform`),
+        // fall back to the pulled one.
         let unasked = || here.manifests.iter().find(|child| !is_attestation(child));
         let fits = crate::platform::select(&here, platform)
             .or_else(|| if *platform == Platform::host() { unasked() } else { None });
@@ -377,7 +381,8 @@ fn tidy_names(record: &mut ImageRecord) {
 /// Finds the index entry for `name`.
 fn lookup<'a>(index: &'a ImageIndex, name: &Reference) -> Option<&'a Descriptor> {
     let text = name.to_string();
-    // Compare the digest too, since another tool may have written an inconsistent entry.
+    // For a `name@digest` reference, also check that the entry really points to that digest.
+    // Another tool may have written a mismatched entry to `index.json`.
     let fits = |entry: &&Descriptor| {
         entry.ref_name() == Some(text.as_str()) && name.digest().is_none_or(|digest| entry.digest == *digest)
     };
@@ -406,7 +411,8 @@ pub(crate) fn pinned(name: &Reference, target: &Digest) -> Result<(), StoreError
     }
 }
 
-/// Removes the entry at index `place`. If it was the image's last, adds an unnamed entry instead.
+/// Removes the entry at position `place` from `index.json`. If no other entry refers to the same
+/// image, adds an unnamed entry so that the image stays in the store.
 fn forget(index: &mut ImageIndex, place: usize) {
     let entry = index.manifests.remove(place);
     if !index.manifests.iter().any(|other| other.digest == entry.digest) {

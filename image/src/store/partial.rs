@@ -17,8 +17,8 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Number of contiguous bytes after which a range is journaled. A crash loses at most this much per
-/// stream.
+/// A received range is recorded in the resume journal once it reaches this many bytes. After a
+/// crash, at most this much has to be downloaded again per connection.
 const RECORD_BYTES: u64 = 1024 * 1024;
 /// Buffer size for verifying and hashing ranges.
 const READ_BYTES: usize = 256 * 1024;
@@ -53,7 +53,8 @@ struct State {
     journal: File,
     /// Received ranges as start → end. Adjacent ranges are merged.
     ranges: BTreeMap<u64, u64>,
-    /// Ranges that arrived and are not in the journal yet: start → (end, CRC so far).
+    /// Received ranges that are not yet recorded in the resume journal. Maps each start offset to
+    /// the end offset and the running CRC-32.
     open: BTreeMap<u64, (u64, flate2::Crc)>,
     /// The digest over the first `hashed` bytes.
     hasher: Hasher,
@@ -61,8 +62,8 @@ struct State {
 }
 
 impl Store {
-    /// Claims a blob for downloading and protects it from garbage collection. Does not wait for
-    /// another process's download.
+    /// Tries to become the only downloader of a blob, and protects the blob from garbage
+    /// collection. Returns [`Claim::Busy`] instead of waiting if another process is downloading it.
     pub fn claim(&self, digest: &Digest, size: u64) -> Result<Claim, StoreError> {
         self.hold(digest)?;
         if let Some(found) = self.present(digest, size)? {
@@ -76,7 +77,8 @@ impl Store {
                 Err(std::fs::TryLockError::WouldBlock) => return Ok(Claim::Busy),
                 Err(std::fs::TryLockError::Error(error)) => return Err(StoreError::io("lock", &path)(error)),
             }
-            // The previous holder may have removed the file between our open and our lock.
+            // Retry unless the path still refers to the file that we locked. The previous lock
+            // holder may have deleted it after we opened it.
             if crate::store::layout::same_file(&file, &path) {
                 break file;
             }
@@ -186,7 +188,8 @@ impl Partial {
         Ok(())
     }
 
-    /// Appends `range` to the adjacent pending record, and journals it once it is large enough.
+    /// Tracks a newly written byte range for the resume journal. Consecutive writes are combined
+    /// into one record, and the record is written once it covers `RECORD_BYTES`.
     fn note(&self, state: &mut State, range: &Range<u64>, bytes: &[u8]) -> Result<(), StoreError> {
         let run = state.open.iter().find(|(_, (end, _))| *end == range.start).map(|(start, _)| *start);
         let start = run.unwrap_or(range.start);
@@ -226,7 +229,7 @@ impl Partial {
         publish(&self.store, &self.file, &self.path, &self.digest)?;
         self.lock().open.clear();
         let _ = std::fs::remove_file(self.path.with_extension("journal"));
-        // The file remains only if another writer stored the blob first.
+        // If another process stored the blob first, our file was not moved, so delete it.
         let _ = std::fs::remove_file(&self.path);
         Ok(())
     }
@@ -255,7 +258,8 @@ impl Partial {
 
 impl Drop for Partial {
     fn drop(&mut self) {
-        // Journal the pending ranges. If that fails, they are just downloaded again.
+        // Write the remaining received ranges to the resume journal. Ignore errors, because an
+        // unrecorded range is simply downloaded again.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         for start in state.open.keys().copied().collect::<Vec<_>>() {
             let _ = self.record(&mut state, start);
@@ -380,7 +384,7 @@ mod tests {
         File::options().write(true).open(&path).unwrap().write_all_at(b"x", 10).unwrap();
         let journal = path.with_extension("journal");
         let mut text = std::fs::read_to_string(&journal).unwrap();
-        text.push_str("0 99"); // a torn last line
+        text.push_str("0 99"); // Simulate a half-written journal line.
         std::fs::write(&journal, text).unwrap();
         let partial = mine(&store, &digest, data.len() as u64);
         assert_eq!(partial.missing(), [0..1_200_000]);

@@ -15,7 +15,7 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, U
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-/// The version of a `uses/ID` file.
+/// Format version of the `uses/ID` files, which record the image layers that each container uses.
 const USE_VERSION: u32 = 1;
 
 /// Parameters for mounting a container's rootfs.
@@ -88,7 +88,8 @@ pub fn prepare(
     make(store, image, request, None, progress)
 }
 
-/// Records that a container uses `image`, without mounting. For containers not yet started.
+/// Records that a container uses `image`, so that garbage collection keeps its layers. Nothing is
+/// mounted. Used for containers that are created but not yet started.
 pub fn claim(store: &Store, image: &ImageRecord, request: &RootfsRequest) -> Result<(), StoreError> {
     let diff_ids = store.diff_ids(image)?;
     sys::create_dirs(&request.dir).map_err(StoreError::io("create", &request.dir))?;
@@ -97,8 +98,9 @@ pub fn claim(store: &Store, image: &ImageRecord, request: &RootfsRequest) -> Res
 
 /// Like [`prepare`], for a container with its own user namespace.
 ///
-/// File owners are translated through `mapping` and are stored unmapped on disk. Requires idmapped
-/// mounts for overlayfs and the layers' file systems (Linux 5.19 and 6.5).
+/// The rootfs uses idmapped mounts, so files on disk keep the owners from the image and need no
+/// chown. This requires idmapped mount support in overlayfs and in the layers' file system (Linux
+/// 5.19 and 6.5).
 pub fn prepare_mapped(
     store: &Store,
     image: &ImageRecord,
@@ -122,7 +124,9 @@ fn make(
     }
     let form = store.layer_form();
     if let Some(contexts) = label::Contexts::host() {
-        // SELinux checks mmap against the underlying file's label, not only the overlay's.
+        // Make sure the layer files in the store have an SELinux label that containers may read.
+        // Labelling the overlay mount is not enough, because SELinux also checks the underlying
+        // file on mmap.
         label::settle(store.path(), &contexts.read_only).map_err(StoreError::io("label", store.path()))?;
     }
     sys::create_dirs(&request.dir).map_err(StoreError::io("create", &request.dir))?;
@@ -139,7 +143,8 @@ fn make(
         if let Some(label) = label {
             label::settle(&upper, label).map_err(StoreError::io("label", &upper))?;
         }
-        // A volatile mount leaves a marker that makes overlayfs reject the next mount.
+        // Remove the marker left by an earlier mount with the `volatile` option. Overlayfs refuses
+        // to mount while that marker exists.
         let marker = work.join("work/incompat");
         crate::tree::remove_tree(&marker).map_err(StoreError::io("remove", &marker))?;
         match mapping {
@@ -150,12 +155,13 @@ fn make(
     Ok(Rootfs { path: request.mount.clone(), upper, lower })
 }
 
-/// Unmounts a stopped container's rootfs. Keeps its changes and its `uses/ID` record.
+/// Unmounts a stopped container's rootfs. The container's changes are kept, and its image layers
+/// stay protected from garbage collection.
 pub fn release(store: &Store, request: &RootfsRequest) -> Result<(), StoreError> {
     if request.mount.exists() && is_mount_point(&request.mount)? {
         unmount(&request.mount)?;
     }
-    // The mount point may not exist.
+    // Ignore errors, because the mount point may never have been created.
     let _ = std::fs::remove_dir(&request.mount);
     match read_use(&use_path(store, &request.id))? {
         Some(used) => mounts::release(&used.layers, &used.diff_ids, &request.id),
@@ -163,12 +169,14 @@ pub fn release(store: &Store, request: &RootfsRequest) -> Result<(), StoreError>
     }
 }
 
-/// Unmounts a container's rootfs and deletes its changes and its `uses/ID` record.
+/// Unmounts a container's rootfs and deletes its changes. The container then no longer protects its
+/// image layers from garbage collection.
 pub fn remove(store: &Store, request: &RootfsRequest) -> Result<(), StoreError> {
     release(store, request)?;
     for name in ["upper", "work"] {
         let path = request.dir.join(name);
-        // The container may have nested directories beyond PATH_MAX, which `remove_tree` handles.
+        // Use `remove_tree`, because the container may have created directories nested deeper than
+        // PATH_MAX.
         crate::tree::remove_tree(&path).map_err(StoreError::io("remove", &path))?;
     }
     let path = use_path(store, &request.id);
@@ -178,7 +186,8 @@ pub fn remove(store: &Store, request: &RootfsRequest) -> Result<(), StoreError> 
     }
 }
 
-/// Returns the `uses/ID` records of existing containers. With `sweep`, also removes stale records.
+/// Returns each container's id with the record of which image layers it uses. If `sweep` is set,
+/// also deletes the records of containers that no longer exist.
 pub(crate) fn uses(store: &Store, sweep: bool) -> Result<Vec<(String, Use)>, StoreError> {
     let dir = store.path().join("uses");
     let mut uses = Vec::new();
@@ -190,13 +199,15 @@ pub(crate) fn uses(store: &Store, sweep: bool) -> Result<Vec<(String, Use)>, Sto
         }
         // The container may have been removed since the directory was listed.
         let Some(used) = read_use(&entry.path())? else { continue };
-        // Propagate errors: an inaccessible directory must not count as deleted.
+        // Fail if the container's directory cannot be checked. Treating it as deleted would let
+        // garbage collection remove layers that are still in use.
         if used.dir.try_exists().map_err(StoreError::io("stat", &used.dir))? {
             uses.push((id, used));
         } else if sweep {
             match mounts::release(&used.layers, &used.diff_ids, &id) {
                 Ok(()) => drop(std::fs::remove_file(entry.path())),
-                // The layers may still be mounted, so keep them. The next collection retries.
+                // Releasing the layers failed, so they may still be mounted. Report them as in use;
+                // the next garbage collection will try again.
                 Err(_) => uses.push((id, used)),
             }
         }
@@ -204,7 +215,7 @@ pub(crate) fn uses(store: &Store, sweep: bool) -> Result<Vec<(String, Use)>, Sto
     Ok(uses)
 }
 
-/// Reads a `uses/ID` record. Returns `None` if it does not exist.
+/// Reads the record of which image layers a container uses. Returns `None` if it does not exist.
 fn read_use(path: &Path) -> Result<Option<Use>, StoreError> {
     let raw = match std::fs::read(path) {
         Ok(raw) => raw,
@@ -257,8 +268,9 @@ fn write_use(
     let lock_path = store.path().join("gc.lock");
     let lock = layout::open_lock(&lock_path)?;
     lock.lock_shared().map_err(StoreError::io("lock", &lock_path))?;
-    // Sync to disk. After a power loss, a corrupt record would block garbage collection and a
-    // missing one would let it delete the layers.
+    // Sync the container's layer usage record to disk. Otherwise a power loss could corrupt the
+    // record and make garbage collection fail, or lose it and let the container's layers be
+    // deleted.
     file::replace(&path, &raw, Durable::Named).map_err(StoreError::io("write", &path))
 }
 
@@ -274,8 +286,8 @@ fn lower_dirs(request: &RootfsRequest, dirs: &[PathBuf]) -> Result<Vec<PathBuf>,
     Ok(lower)
 }
 
-/// Creates the upper directory with the attributes of the image's `/`, which overlayfs shows as
-/// those of the container's root.
+/// Creates the overlay's upper directory with the owner, mode and mtime of the image's `/`.
+/// Overlayfs takes the attributes of the container's root directory from the upper directory.
 fn make_upper(upper: &Path, root: Option<RootEntry>) -> Result<(), StoreError> {
     if upper.exists() {
         return Ok(());
@@ -311,8 +323,8 @@ fn mount_overlay(lower: &[PathBuf], (upper, work): (&Path, &Path), request: &Roo
         }
         rustix::mount::fsconfig_set_string(fs.as_fd(), "upperdir", upper)?;
         rustix::mount::fsconfig_set_string(fs.as_fd(), "workdir", work)?;
-        // Override the host's default: with `index=on`, mounting these directories again fails
-        // while the previous mount is still in use.
+        // Turn off the overlayfs `index` feature even if the host enables it by default. With it, a
+        // container could not be mounted again while its previous mount is still in use.
         rustix::mount::fsconfig_set_string(fs.as_fd(), "index", "off")?;
         if request.ephemeral {
             // Without this option, unmounting flushes the whole file system that holds `upper`.
@@ -365,8 +377,9 @@ fn mount_overlay(lower: &[PathBuf], (upper, work): (&Path, &Path), request: &Roo
 
 /// Mounts overlayfs on idmapped clones of the layer mounts and the container's directory.
 ///
-/// The clones are attached in a temporary thread's private mount namespace. Overlayfs keeps its own
-/// references, so they can disappear with the thread.
+/// The idmapped clones are mounted in the private mount namespace of a short-lived thread, so they
+/// are cleaned up when it exits. The overlay keeps working because it holds its own references to
+/// them.
 fn mount_mapped(
     lower: &[PathBuf],
     dir: &Path,
@@ -400,7 +413,8 @@ fn mapped_overlay(
         mapped.push(tree);
     }
     rustix::mount::mount("shoal", target, "tmpfs", MountFlags::empty(), None)?;
-    // Overlayfs creates its files as the mounting user, who must be covered by the id mapping.
+    // Switch this thread's file system uid and gid to the container's root. Overlayfs creates its
+    // internal files as the user who mounted it, and that user must exist in the id mapping.
     kernel::user::make_files_as(mapping.user, mapping.group)?;
     let fs = rustix::mount::fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
     rustix::mount::fsconfig_set_string(fs.as_fd(), "source", "shoal")?;

@@ -1,8 +1,9 @@
 //! Saves the URLs of running uploads so that an interrupted push can resume.
 //!
-//! `sending/HEX` is named by the SHA-256 of repository and digest. It holds `shoal-sending 1`, the
-//! repository and digest, and one line per upload URL, written before the URL is used. The
-//! uploading process locks the file and removes it on success. The offset comes from the registry.
+//! Each upload has a file `sending/HEX`, where `HEX` is the SHA-256 of the repository name and blob
+//! digest. The file contains a version line, a line with the repository and digest, and then one
+//! line per upload URL. The uploading process locks the file and removes it on success. The upload
+//! offset is not saved, because the registry reports it on request.
 
 use crate::store::layout::{open_lock, same_file};
 use crate::store::{Store, StoreError};
@@ -13,12 +14,13 @@ use std::path::PathBuf;
 
 /// The first line of the file, with the format version.
 const HEADER: &str = "shoal-sending 1";
-/// File size at which old URLs are dropped. Some registries issue a new 1 KiB URL for each chunk.
+/// Size at which the resume file is rewritten with only the latest upload URL. The file grows
+/// because some registries issue a new URL for every chunk.
 const BYTES_MAX: u64 = 1 << 20;
 /// Maximum length of an upload URL. Longer ones are not saved.
 const PLACE_BYTES_MAX: usize = 16 << 10;
 
-/// The locked resume file of one upload.
+/// A locked file that saves the URL of a blob upload, so that an interrupted push can resume.
 #[derive(Debug)]
 pub(crate) struct Sending {
     path: PathBuf,
@@ -28,8 +30,8 @@ pub(crate) struct Sending {
 }
 
 impl Store {
-    /// Opens the resume file for pushing `digest` to `repository`, which includes the registry.
-    /// Returns `None` if another process has it locked.
+    /// Opens the file that saves the upload URL for pushing the blob `digest` to `repository`
+    /// (given as `registry/name`). Returns `None` if another process is doing the same upload.
     pub(crate) fn sending(&self, repository: &str, digest: &Digest) -> Result<Option<Sending>, StoreError> {
         let dir = self.path().join("sending");
         crate::sys::create_dirs(&dir).map_err(StoreError::io("create the directory", &dir))?;
@@ -42,7 +44,8 @@ impl Store {
                 Err(std::fs::TryLockError::WouldBlock) => return Ok(None),
                 Err(std::fs::TryLockError::Error(error)) => return Err(StoreError::io("lock", &path)(error)),
             }
-            // The previous holder may have removed the file between our open and our lock.
+            // Retry unless the path still refers to the file that we locked. The previous lock
+            // holder may have deleted it after we opened it.
             if same_file(&file, &path) {
                 break file;
             }
@@ -85,7 +88,8 @@ impl Sending {
     }
 
     fn append(&mut self, text: &str) -> Result<(), StoreError> {
-        // A crash can leave only the last line incomplete, and readers ignore such a line.
+        // The append need not be atomic. A crash can only truncate the last line, and a line
+        // without a newline is ignored when the file is read.
         self.file
             .seek(SeekFrom::End(0))
             .and_then(|_| self.file.write_all(text.as_bytes()))

@@ -1,8 +1,9 @@
 //! Turns an image's layers into the lower directories of an overlay mount.
 //!
-//! Normally each layer is one directory. A layer may depend on lower layers through a hard link, or
-//! by omitting a parent directory that has non-default attributes there. It is then unpacked with
-//! all lower layers into one directory, named by chain id. Higher layers are still shared.
+//! Normally each layer becomes one lower directory. That does not work if a layer has a hard link
+//! to a file in a lower layer, or if its tar omits a parent directory whose owner or mode is set by
+//! a lower layer. Such a layer is unpacked into a single directory together with all layers below
+//! it. The layers above it still get their own directories.
 
 use crate::layer::RootEntry;
 use crate::layer::extract::{Extractor, Options, Whiteouts};
@@ -28,7 +29,8 @@ pub(crate) struct Stack {
     pub(crate) root: Option<RootEntry>,
 }
 
-/// Builds and mounts the layers of `image` for container `id`, reusing existing ones.
+/// Makes each layer of `image` available as a directory for a container's overlay mount. Layers
+/// that are already built or mounted are reused.
 pub(crate) fn make(
     store: &Store,
     image: &ImageRecord,
@@ -43,7 +45,8 @@ pub(crate) fn make(
     }
     let alone = layers.iter().all(|layer| layer.meta.below == Below::default());
     let mut merged = if alone { None } else { merged_already(store, diff_ids)? };
-    // The loop terminates because each iteration returns or merges more layers.
+    // Try to mount the layers separately. If one depends on the layers below it, unpack them
+    // together into one directory and try again. Each retry merges more layers, so the loop ends.
     loop {
         let first = merged.as_ref().map_or(0, |(last, _)| last + 1);
         let rest = &layers[first..];
@@ -65,7 +68,7 @@ pub(crate) fn make(
     }
 }
 
-/// The result of trying to stack layers.
+/// The result of trying to use each layer as a separate overlayfs lower directory.
 enum Found {
     /// All layers are available in these directories, base first.
     Mounted(Vec<PathBuf>),
@@ -79,7 +82,8 @@ pub(crate) fn top_first(dirs: &[PathBuf]) -> Vec<PathBuf> {
     dirs.iter().rev().filter(|dir| seen.insert(dir.as_path())).cloned().collect()
 }
 
-/// Returns the longest already merged prefix of the layers, with the index of its last layer.
+/// Looks for an existing directory in which the image's lowest layers were unpacked together.
+/// Returns the one that covers the most layers, and the index of its top layer.
 fn merged_already(store: &Store, diff_ids: &[Digest]) -> Result<Option<(usize, LayerOnDisk)>, StoreError> {
     for (place, chain_id) in oci::config::chain_ids(diff_ids).iter().enumerate().rev() {
         if let Some(layer) = store.layer(chain_id, Form::Merged)? {
@@ -105,14 +109,17 @@ fn mount(request: &RootfsRequest, merged: Option<&LayerOnDisk>, layers: &[LayerO
     Ok(Found::Mounted(dirs))
 }
 
-/// Returns `true` if no parent directory that a layer omits has non-default attributes in `lower`.
+/// Returns `true` if a layer can be overlaid on the directories `lower` as it is. Parent
+/// directories that the layer's tar omits get a default owner and mode. The result is `false` if
+/// those defaults would override different attributes from a lower layer.
 fn stands_alone(lower: &[PathBuf], below: &Below) -> Result<bool, StoreError> {
     let Some(view) = view(lower)? else { return Ok(false) };
     for path in below.implied_paths() {
         let opened = sys::open_no_links(&view, path.as_slice(), OFlags::RDONLY | OFlags::DIRECTORY);
         match opened {
             Ok(directory) if is_plain(&directory).map_err(StoreError::errno("stat a directory of", &lower[0]))? => {}
-            // The lower path is missing, or is a symlink or file that the directory hides.
+            // The lower layers have no directory at this path, so there are no directory attributes
+            // to preserve.
             Err(Errno::NOENT | Errno::LOOP | Errno::NOTDIR) => {}
             Ok(_) => return Ok(false),
             Err(errno) => return Err(StoreError::errno("stat a directory of", &lower[0])(errno)),
@@ -139,7 +146,8 @@ fn is_plain(directory: &OwnedFd) -> Result<bool, Errno> {
     Ok(stat.st_mode & 0o7777 == 0o755 && owned && bare)
 }
 
-/// Opens a merged read-only view of `lower`. Returns `None` if a detached overlay is unsupported.
+/// Opens a read-only overlay of the directories `lower`, without attaching it to a mount point.
+/// Returns `None` if the kernel does not support or permit that.
 fn view(lower: &[PathBuf]) -> Result<Option<OwnedFd>, StoreError> {
     if let [only] = lower {
         return sys::open_dir(only).map(Some).map_err(StoreError::io("open", only));
@@ -174,7 +182,8 @@ fn ensure_merged(
     progress: &dyn Progress,
 ) -> Result<LayerOnDisk, StoreError> {
     let chain_id = oci::config::chain_ids(diff_ids)[last];
-    // No lease is needed: the container's `uses/ID` record protects this chain id.
+    // The merged directory needs no extra protection from garbage collection, because the
+    // container's layer usage record already covers it.
     if let Some(layer) = store.layer(&chain_id, Form::Merged)? {
         return Ok(layer);
     }

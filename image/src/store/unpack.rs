@@ -10,9 +10,9 @@ use crate::sys;
 use std::path::Path;
 
 impl Store {
-    /// Unpacks every layer of `image` into the directory `root`, base first. As root, owners,
-    /// devices and all xattrs are kept; otherwise everything belongs to the caller and devices are
-    /// left out.
+    /// Unpacks every layer of `image` into the directory `root`, starting with the base layer. When
+    /// running as root, file owners, device nodes and xattrs are preserved. Otherwise all files
+    /// belong to the current user and device nodes are skipped.
     pub fn unpack(&self, image: &ImageRecord, root: &Path, progress: &dyn Progress) -> Result<(), StoreError> {
         let diff_ids = self.diff_ids(image)?;
         let there = root.exists();
@@ -54,7 +54,8 @@ impl Store {
         Ok(())
     }
 
-    /// Returns the config's `diff_id`s. Fails if their number differs from the manifest's layers.
+    /// Returns the digests of the image's uncompressed layers, as listed in its config. Fails if
+    /// the config and the manifest disagree on the number of layers.
     pub(crate) fn diff_ids(&self, image: &ImageRecord) -> Result<Vec<oci::Digest>, StoreError> {
         let diff_ids = self.config(image)?.rootfs.diff_ids;
         if diff_ids.len() == image.layers.len() {

@@ -61,7 +61,8 @@ impl FakeRegistry {
         Self::behind_proxy(u64::MAX, act)
     }
 
-    /// Starts a server that rejects bodies over `body_max` right after the headers, as nginx does.
+    /// Starts a server that imitates nginx's request size limit. It responds with 413 before
+    /// reading any body that is larger than `body_max` bytes.
     pub(crate) fn behind_proxy(body_max: u64, act: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> Self {
         Self::serve(TcpListener::bind("127.0.0.1:0").unwrap(), body_max, act)
     }

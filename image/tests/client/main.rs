@@ -362,7 +362,7 @@ async fn pulls_of_one_image_at_the_same_time_share_one_download() {
         move |seen| image.answer(seen)
     });
     let (folder, store) = store();
-    // A second handle simulates another process.
+    // Open the store a second time to simulate another process.
     let other = Store::open(&folder.path().join("images")).unwrap();
     let (reference, options) = (fake.reference("a:1"), options());
     let (one, two) =
@@ -436,7 +436,8 @@ async fn an_unsigned_image_is_refused_where_the_policy_wants_a_signature() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credentials_are_not_restored_after_a_cross_origin_redirect() {
     let image = Image::new(50_000);
-    // The registry redirects to another host, which redirects back to a path that it chooses.
+    // The registry redirects to a second host. That host redirects back to the registry, to a path
+    // of its own choosing.
     let home = Arc::new(Mutex::new(String::new()));
     let away = FakeRegistry::start({
         let home = Arc::clone(&home);

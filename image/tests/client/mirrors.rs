@@ -18,7 +18,7 @@ fn mirrored(registry: SocketAddr, mirror: SocketAddr, tell: fn(&str)) -> PullOpt
     std::fs::write(&path, rule).unwrap();
     let mut options = options();
     options.config.read(&path).unwrap();
-    // Long enough that working servers do not time out on a busy machine.
+    // Use a timeout long enough that working servers do not hit it on a busy machine.
     let patience = Duration::from_secs(2);
     options.limits = Limits { mirror_answer: patience, stall: patience, tell: Some(tell), ..options.limits };
     options

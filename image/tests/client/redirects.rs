@@ -7,7 +7,8 @@ use image::remote::auth::Credentials;
 use image::remote::transport::Identity;
 use std::sync::{Arc, Mutex};
 
-/// Starts the redirect target. It issues anonymous tokens and accepts them only if `generous`.
+/// Starts the registry that requests are redirected to. It issues anonymous tokens. If `generous`
+/// is `false`, it then rejects those tokens, like a registry that forbids anonymous pulls.
 fn second(image: &Image, generous: bool) -> FakeRegistry {
     let (image, own) = (image.clone(), Arc::new(Mutex::new(String::new())));
     let registry = FakeRegistry::start({

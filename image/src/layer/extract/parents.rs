@@ -1,8 +1,8 @@
 //! Opens or creates the parent directory of a layer entry.
 //!
-//! Symlinks created by the current layer are followed. A symlink or file from a lower layer is
-//! replaced by a directory, because overlayfs would hide it too. This matches docker, podman and
-//! containerd.
+//! Symlinks in the parent path are followed only if the current layer created them. If a path
+//! component is a symlink or file from a lower layer, it is replaced by a directory. This gives the
+//! same result as stacking the layers with overlayfs, and matches docker, podman and containerd.
 
 use super::{ExtractError, Extractor, Whiteouts, failed, inode, is_whiteout, open_directory, refused, split};
 use crate::layer::tar::Entry;
@@ -13,7 +13,8 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 /// Maximum number of symlinks followed in one path, as in the kernel.
 const LINKS_MAX: usize = 40;
-/// Maximum number of path components resolved individually per layer. Each takes microseconds.
+/// Maximum number of path components resolved one by one per layer. This bounds the CPU time that a
+/// malicious layer with very deep paths can use.
 const STEPS_MAX: u64 = 10_000_000;
 
 impl Extractor {
@@ -142,7 +143,9 @@ impl Extractor {
             at = match sys::open_in_root(&self.root, path, flags) {
                 Ok(fd) => fd,
                 Err(Errno::NOENT) => self.make_parent(&at, component, false, entry)?,
-                // This layer has a whiteout here. Replace it with an opaque directory.
+                // The current layer has already created a whiteout at this path. Replace the
+                // whiteout with an opaque directory, so that the deleted lower-layer contents stay
+                // hidden.
                 Err(Errno::NOTDIR) if !self.options.whiteouts.apply() && is_whiteout(&at, component) => {
                     rustix::fs::unlinkat(&at, component, AtFlags::empty())
                         .map_err(|errno| failed(step, &entry.path)(errno.into()))?;
@@ -154,7 +157,8 @@ impl Extractor {
         Ok(at)
     }
 
-    /// Creates one missing parent directory. With `opaque`, it hides the lower layers' directory.
+    /// Creates one missing parent directory. If `opaque` is set, the directory is marked opaque so
+    /// that overlayfs hides the lower layers' contents at this path.
     fn make_parent(
         &mut self,
         at: &OwnedFd,

@@ -124,7 +124,8 @@ fn links_never_lead_outside() {
                 &[link("x", Symlink, &absolute), entry("x/.wh.canary", File), entry("x/.wh..wh..opq", File)],
             ];
             for entries in attempts {
-                // Unpacking may fail or succeed, as long as the canary is untouched.
+                // Ignore the result. The only requirement is that no file outside the root changes,
+                // and the fixture asserts that itself.
                 let _ = fixture.unpack(&[entries], Whiteouts::Apply);
                 let _ = fixture.unpack(&[entries], Whiteouts::OverlayUser);
             }
@@ -203,7 +204,8 @@ fn many_opaque_markers_cost_no_more_than_one() {
     lower.extend((0..50).map(|n| entry(&format!("d/{n}"), File)));
     let mut upper: Vec<Entry> = (0..50).map(|n| entry(&format!("d/new{n}"), File)).collect();
     upper.extend((0..500).map(|_| entry("d/.wh..wh..opq", File)));
-    // Whiteouts of the directory itself clear it in the same way.
+    // A whiteout of a directory that the same layer recreates acts like an opaque marker, so add
+    // many of those too.
     upper.extend((0..500).flat_map(|_| [entry("d", Directory), entry(".wh.d", File)]));
     let mut extractor =
         Extractor::new(sys::open_dir(&fixture.root()).unwrap(), Options { whiteouts: Whiteouts::Apply, owners: false });
@@ -234,7 +236,8 @@ fn a_layer_reports_its_dependencies_on_lower_layers() {
     assert!(matches!(alone(&through), Err(ExtractError::Below { .. })));
     for needs in [vec![link("hard", HardLink, "file")], vec![link("hard", HardLink, "a/b/file")]] {
         assert!(matches!(alone(&needs), Err(ExtractError::Below { .. })), "{needs:?}");
-        // In a merged tree no lower layer can provide the target, so the entry is invalid.
+        // When all layers are unpacked into one directory, a missing hard link target cannot come
+        // from a lower layer, so the entry is rejected as invalid.
         let merged = Fixture::new().unpack(&[&needs], Whiteouts::Merge);
         assert!(matches!(merged, Err(ExtractError::Refused { .. })), "{merged:?}");
     }
@@ -339,8 +342,9 @@ fn the_pax_size_overrides_the_header_size() {
     inner.plain_file("smuggled", 0, &mut &b""[..]).unwrap();
     let smuggled = inner.finish().unwrap();
     let mut raw = tar(&[Entry { mtime: (1, 5), ..entry("outer", File) }]);
-    // The blocks are: PAX header, PAX data, header of "outer", its data. Patch the sizes and
-    // replace the data with the smuggled header.
+    // The archive starts with four 512-byte blocks: the PAX header, the PAX records, the header of
+    // the file "outer", and that file's data. Patch the size fields, then overwrite the file's data
+    // with the header of the file "smuggled".
     let pax = b"12 size=512\n";
     raw[512..1024].fill(0);
     raw[512..512 + pax.len()].copy_from_slice(pax);

@@ -25,7 +25,8 @@ pub(super) struct PaxSparse {
     pub(super) real_size: Option<u64>,
     pub(super) map: Vec<Extent>,
     pub(super) seen: bool,
-    /// An offset in sparse format 0.0 whose length record has not been read yet.
+    /// The last `GNU.sparse.offset` value, kept until the matching `GNU.sparse.numbytes` record is
+    /// read.
     pub(super) pending: Option<u64>,
 }
 
@@ -128,7 +129,8 @@ fn records(data: &[u8], at: u64) -> impl Iterator<Item = Result<(&[u8], &[u8]), 
     })
 }
 
-/// Rejects a global header that would alter later entries, because tar readers disagree on those.
+/// Rejects a global PAX header that sets a path, size, owner or similar field for later entries.
+/// Some tar readers apply such headers and others ignore them, so the archive would be ambiguous.
 pub(super) fn refuse_meaningful_globals(data: &[u8], at: u64) -> Result<(), TarError> {
     for record in records(data, at) {
         let (key, _) = record?;

@@ -23,7 +23,9 @@ const READ_BYTES: usize = 256 << 10;
 
 impl Registry {
     pub(super) fn blob(&self, repository: &str, digest: &Digest, headers: &HeaderMap, head: bool) -> Reply {
-        // Clients send HEAD before pushing a manifest that uses the blob, so protect it from GC.
+        // A pushing client sends HEAD and skips the upload if the blob exists. Refresh the blob's
+        // timestamp on HEAD, so that garbage collection does not delete it before the manifest
+        // arrives.
         let size = if head && !self.read_only {
             self.storage.renew_blob(repository, digest)?
         } else {

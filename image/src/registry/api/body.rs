@@ -13,7 +13,8 @@ use std::time::Duration;
 
 /// Default idle timeout for a request body. An upload that times out can be resumed.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// Minimum body rate in bytes per second, averaged over [`SILENCE_MAX`]. Any usable link is faster.
+/// Minimum transfer rate of a request body in bytes per second, averaged over the idle timeout. It
+/// stops clients from holding a connection open by trickling data.
 const RATE_MIN: u64 = 256;
 
 /// A body's transfer rate, measured only over the time spent waiting for the client.

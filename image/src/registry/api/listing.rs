@@ -63,13 +63,15 @@ impl Registry {
     }
 }
 
-/// Returns the sort key of a name. Distribution-spec "Listing Tags" requires case-insensitive
-/// order. Ties are broken by byte order so that the `last` parameter is unambiguous.
+/// Returns the sort key for a tag or repository name. Distribution-spec "Listing Tags" requires
+/// case-insensitive order. Names that differ only in case are ordered by their bytes, so that
+/// pagination has a total order.
 fn lexical(name: &str) -> (String, &str) {
     (name.to_ascii_lowercase(), name)
 }
 
-/// Returns the sorted page selected by the `n` and `last` parameters, and the next page's URL.
+/// Sorts the names and returns one page of them, plus the URL of the next page if there is one. The
+/// query parameter `n` is the page size, and `last` is the last name of the previous page.
 fn page(
     mut all: Vec<String>,
     query: &[(String, String)],

@@ -95,7 +95,8 @@ impl Registry {
         Ok(answer)
     }
 
-    /// Checks that a manifest's children exist, then stores the manifest and its tags.
+    /// Stores a pushed manifest and its tags, after checking that the repository has the blobs and
+    /// manifests it refers to.
     pub(super) fn store_manifest(
         &self,
         repository: &str,
@@ -119,7 +120,8 @@ impl Registry {
         }
     }
 
-    /// Checks that the repository has every child of `manifest`. Its `subject` may be missing.
+    /// Checks that the repository has every blob and manifest that `manifest` refers to. The OCI
+    /// `subject` field is exempt, because a signature may be pushed before the image it signs.
     fn check_children(&self, repository: &str, manifest: &Manifest) -> Result<(), Refusal> {
         for child in manifest.children() {
             // Layers with external URLs do not have to be uploaded.

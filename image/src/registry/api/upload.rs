@@ -29,7 +29,9 @@ impl Registry {
             let mount = || {
                 let there = match value(query, "from") {
                     Some(from) => route::name(from).is_ok() && self.storage.blob(from, &digest)?.is_some(),
-                    // Without `from`, mount from any repository. All users may read all of them.
+                    // If the client names no source repository, mount the blob from any repository
+                    // that has it. This leaks nothing, because every user may read every
+                    // repository.
                     None => self.storage.any_holds(&digest)?,
                 };
                 Ok(there && self.storage.link_blob(repository, &digest)?)
@@ -45,7 +47,8 @@ impl Registry {
             Some(digest) => {
                 let outcome = self.receive(&mut upload, headers, body).await;
                 if outcome.is_err() {
-                    // The client never received the upload id, so it cannot resume.
+                    // Discard a failed single-request upload. The client cannot resume it, because
+                    // it never received the upload id.
                     upload.cancel();
                     self.uploads.forget(&upload.id);
                 }
@@ -125,8 +128,8 @@ impl Registry {
     }
 }
 
-/// Checks that a chunk starts at the upload's offset (distribution-spec "Pushing a blob in
-/// chunks").
+/// Checks that a chunk starts exactly where the data received so far ends, as distribution-spec
+/// "Pushing a blob in chunks" requires.
 fn check_order(repository: &str, upload: &Upload, headers: &HeaderMap) -> Result<(), Refusal> {
     let Some(declared) = text(headers, &CONTENT_RANGE) else { return Ok(()) };
     let wrong = |message: String| {

@@ -15,13 +15,15 @@ use std::time::{Duration, Instant};
 
 /// Maximum chunk size in bytes. It limits the data resent after a broken connection.
 const PIECE_MAX: u64 = 32 << 20;
-/// Minimum chunk size in bytes. It fits nginx's default limit of 1 MiB and some gateways' 1 MB.
+/// Minimum chunk size in bytes. It is below the request size limit of about 1 MB that nginx and
+/// some gateways apply by default.
 const PIECE_MIN: u64 = 512 << 10;
 
 /// Maximum size of the response to a PUT, in bytes.
 const ANSWER_MAX: u64 = 1 << 20;
 
-/// The adaptive chunk size, shared by all uploads to one repository.
+/// The chunk size for uploads to one repository. It is reduced when the server rejects large
+/// chunks.
 #[derive(Debug)]
 pub(super) struct Pieces {
     /// Current upper limit in bytes. It shrinks when chunks are rejected.
@@ -76,7 +78,7 @@ pub enum Uploaded {
 enum Mount {
     /// The blob was mounted.
     Done,
-    /// The registry started an upload at this URL instead.
+    /// The registry did not mount the blob, and started a normal upload at this URL instead.
     Upload(String),
     /// The registry rejected the request.
     No,
@@ -91,7 +93,8 @@ pub trait Watch: Send + Sync {
     fn moves_to(&self, place: &str);
 }
 
-/// Lets a closure receive byte counts and ignore upload URLs.
+/// Allows a plain closure to be used as a progress callback. It is called with the bytes sent so
+/// far.
 impl<F: Fn(u64) + Send + Sync> Watch for F {
     fn sent(&self, bytes: u64) {
         self(bytes);
@@ -103,8 +106,9 @@ impl<F: Fn(u64) + Send + Sync> Watch for F {
 impl Repository {
     /// Pushes a blob unless the repository already has it, reporting progress to `watch`.
     ///
-    /// First tries to resume the upload at the URL `begun`, then to mount the blob from a
-    /// repository in `mount_from`, and finally starts a new upload.
+    /// If `begun` holds the URL of an interrupted upload, that upload is resumed. Otherwise a
+    /// cross-repository mount is tried from each repository in `mount_from`. If none succeeds, a
+    /// new upload is started.
     pub async fn push_blob(
         &self,
         blob: &Descriptor,
@@ -128,7 +132,8 @@ impl Repository {
         }
         let mut begun = None;
         for from in mount_from.iter().filter(|from| **from != self.name) {
-            // The token server may deny access to `from`. Ignore that and fall back to uploading.
+            // Ignore a failed mount request, because we may lack read access to the source
+            // repository. The blob is uploaded if no mount succeeds.
             let Ok(answer) = self.ask_mount(&blob.digest, from).await else { continue };
             let before = match answer {
                 Mount::Done => begun.take(),
@@ -150,7 +155,8 @@ impl Repository {
         Ok(Uploaded::Sent)
     }
 
-    /// Mounts a blob from another repository of the same registry. Returns `false` if it declines.
+    /// Asks the registry to mount a blob from its repository `from`. Returns `false` if the
+    /// registry declines.
     pub async fn mount(&self, digest: &Digest, from: &str) -> Result<bool> {
         match self.ask_mount(digest, from).await? {
             Mount::Done => Ok(true),
@@ -201,8 +207,9 @@ impl Repository {
         watch: &dyn Watch,
     ) -> Result<()> {
         let (mut place, mut offset) = (first, from);
-        // Reset the failure count only at a new highest offset. Otherwise a registry that keeps
-        // losing the upload would cause endless retries.
+        // Track the highest offset reached, and reset the failure count only when the upload gets
+        // past it. Otherwise a registry that repeatedly discards the upload would cause endless
+        // retries.
         let (mut furthest, mut failures) = (from, 0);
         loop {
             watch.moves_to(&place);
@@ -252,7 +259,8 @@ impl Repository {
                     watch.sent(blob.size);
                     return Ok(());
                 }
-                // The status request failed too. Retry the same chunk.
+                // The request for the upload's current offset also failed temporarily, so resend
+                // the same chunk.
                 Err(error) if error.is_transient() => {}
                 Err(error) => return Err(error),
             }
@@ -272,7 +280,9 @@ impl Repository {
         if !matches!(error, Error::TooLarge { .. }) && self.blob_size(&blob.digest).await?.is_some() {
             return Ok(None);
         }
-        // `Range: 0-0` means zero bytes or one. If offset 0 was just rejected, start a new upload.
+        // The registry reports `Range: 0-0` both for an empty upload and for one with a single
+        // byte, and we assume empty. If a chunk at offset 0 was just rejected, that assumption was
+        // wrong, so start a new upload.
         let refused = offset == 0 && is_out_of_order(error);
         Ok(Some(match self.upload_status(&place).await? {
             Some((place, at)) if at <= blob.size && !(refused && at == 0) => (place, at),
@@ -319,8 +329,8 @@ impl Repository {
         self.pieces.learn(&response);
         let range = header(&response, &RANGE).unwrap_or_default();
         let last = range.trim_start_matches("bytes=").split_once('-').and_then(|(_, last)| last.parse::<u64>().ok());
-        // Registries report `0-0` for an empty upload. `resume` handles the case that it meant one
-        // byte.
+        // Treat `Range: 0-0` as an empty upload, although it can also mean that one byte was
+        // received. In that rare case the next chunk is rejected and the upload starts again.
         let offset = last.filter(|last| *last > 0).map_or(0, |last| last + 1);
         Ok(Some((location(&response).unwrap_or_else(|_| place.to_owned()), offset)))
     }

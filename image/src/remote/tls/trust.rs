@@ -1,8 +1,9 @@
 //! Verifies server certificates against the system's CAs and user-supplied `ca.crt` files.
 //!
-//! webpki validates certificate chains, but rejects a server certificate that is marked as a CA, as
-//! those from `openssl req -x509` are. Like docker, curl and podman, this verifier accepts one if
-//! it is identical to a supplied certificate and its name, validity period and key usage match.
+//! Certificate chains are validated by webpki. However, webpki rejects server certificates that
+//! have the CA flag set, and `openssl req -x509` sets that flag on self-signed certificates. Like
+//! docker, curl and podman, this verifier accepts such a certificate if the user supplied exactly
+//! that certificate. Its host name, validity period and key usage are still checked.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
@@ -21,10 +22,12 @@ pub(super) struct Verifier {
 impl Verifier {
     /// Creates a verifier that trusts `given` in addition to the system's CAs.
     pub(super) fn new(given: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Result<Self, Error> {
-        // webpki does not check the CA flag of trust anchors, so filter by it here.
+        // Use only CA certificates as trust anchors. webpki does not check an anchor's CA flag, so
+        // a trusted server certificate could otherwise sign certificates for any host.
         let authorities: Vec<_> = given.iter().filter(|one| is_authority(one)).cloned().collect();
         let judge = rustls_platform_verifier::Verifier::new_with_extra_roots;
-        // webpki needs at least one root. If the system has none, fall back to all of `given`.
+        // The verifier cannot be built without at least one root certificate. If neither the system
+        // nor the user provides a CA, use all user-supplied certificates as roots.
         let chains = judge(authorities, Arc::clone(&provider)).or_else(|_| judge(given.clone(), provider))?;
         Ok(Self { chains, given })
     }

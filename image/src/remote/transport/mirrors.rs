@@ -31,15 +31,15 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    /// Returns the remaining time to skip the mirror. `None` if the failure is old or in the
-    /// future.
+    /// Returns how much longer the mirror should be skipped. Returns `None` if the skip period is
+    /// over, or if the failure's timestamp is in the future because the clock was set back.
     pub(super) fn left(&self, now: u64) -> Option<Duration> {
         let past = Duration::from_secs(now.checked_sub(self.at)?);
         SKIPPED_FOR.checked_sub(past).filter(|left| !left.is_zero())
     }
 }
 
-/// The state of the mirrors that one transport uses.
+/// Tracks which registry mirrors have recently failed or responded.
 #[derive(Debug, Default)]
 pub(super) struct Mirrors {
     folder: Option<PathBuf>,
@@ -93,12 +93,13 @@ impl Mirrors {
         }
     }
 
-    /// Returns `true` if a mirror has answered this transport before.
+    /// Returns `true` if this client has already received a response from the mirror at URL `base`.
     pub(super) fn has_answered(&self, base: &str) -> bool {
         self.state().answered.contains(base)
     }
 
-    /// Returns `true` only on the first call for each mirror, to avoid repeated messages.
+    /// Returns `true` if the user should be told that this mirror is being skipped. Only the first
+    /// call for each mirror returns `true`, so the message is not repeated.
     pub(super) fn tells(&self, base: &str) -> bool {
         self.state().told.insert(base.to_owned())
     }

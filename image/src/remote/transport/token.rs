@@ -22,7 +22,8 @@ const TOKEN_MARGIN: Duration = Duration::from_secs(10);
 /// Maximum number of cached tokens, to bound memory when mirroring many repositories.
 const TOKENS_MAX: usize = 1024;
 
-/// Maximum number of challenges answered for other registries that a request is redirected to.
+/// A registry may redirect a request to another registry that demands its own token. This is the
+/// maximum number of such token challenges answered for one request.
 const REDIRECT_CHALLENGES_MAX: usize = 3;
 
 /// Key of the token cache: an endpoint's base URL and the scopes.
@@ -80,10 +81,11 @@ impl Transport {
         Err(self.unauthorized(endpoint, reason))
     }
 
-    /// Retries with an anonymous token after a redirect to another registry returned 401.
+    /// Handles a 401 response from a second registry that the request was redirected to, by
+    /// retrying with an anonymous token.
     ///
-    /// No credentials are used, not even the second registry's, because the first one chose the
-    /// URL.
+    /// Stored credentials for the second registry are not used. Otherwise the first registry could
+    /// make us send authenticated requests to any URL there.
     pub(super) async fn retry_anonymously(
         &self,
         endpoint: &Endpoint,
@@ -149,7 +151,8 @@ impl Transport {
 
     fn credentials(&self, endpoint: &Endpoint) -> Result<Credentials> {
         match &self.identity.explicit {
-            // Explicit credentials are for the registry itself and must not reach a mirror.
+            // Credentials from the command line are meant for the registry itself, so never send
+            // them to a mirror.
             Some(explicit) if !endpoint.mirror => Ok(explicit.clone()),
             _ => Ok(auth::find(&self.identity.files, &endpoint.registry, &endpoint.repository)?),
         }
@@ -176,7 +179,7 @@ impl Transport {
         })?;
         let trusted = realm_belongs(base, &realm);
         if !trusted && *credentials != Credentials::Anonymous {
-            // Only anonymous token requests may go to another domain.
+            // Refuse to send credentials to a token server outside the registry's domain.
             let reason = format!(
                 "its token realm {} belongs to another domain, so the credentials are not sent there",
                 realm.host_str().unwrap_or_default()
@@ -240,9 +243,9 @@ impl Transport {
     }
 }
 
-/// Returns `true` if a token realm may see the credentials of a registry: it is the same host, or
-/// one of the same registered domain (auth.docker.io for registry-1.docker.io), and not plain http
-/// for an https registry.
+/// Returns `true` if the credentials for the registry at `base` may be sent to the token server at
+/// `realm`. Both must have the same host or registered domain, as `auth.docker.io` and
+/// `registry-1.docker.io` do. If the registry uses https, the token server must too.
 fn realm_belongs(base: &Url, realm: &Url) -> bool {
     if base.scheme() == "https" && realm.scheme() != "https" {
         return false;

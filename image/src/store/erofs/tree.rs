@@ -15,12 +15,14 @@ const NODES_MAX: usize = 8 << 20;
 /// Maximum number of symlinks followed in one path (the kernel's MAXSYMLINKS).
 const LINKS_MAX: usize = 40;
 
-/// Maximum number of path components resolved per layer, about 30 times [`NODES_MAX`].
+/// Maximum number of path components resolved per layer. This bounds the CPU time that a malicious
+/// layer with very deep paths can use.
 const STEPS_MAX: u64 = 1 << 28;
-/// Maximum total path length of implicitly created directories. Real layers have only a few.
+/// Limit on the total path length, in bytes, of parent directories that have no tar entry of their
+/// own. It bounds the memory used to list them.
 const IMPLIED_BYTES_MAX: usize = 64 << 20;
 
-/// An inode of the tree.
+/// A file, directory or other inode in a layer's in-memory file tree.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) content: Content,
@@ -29,7 +31,7 @@ pub(crate) struct Node {
     pub(crate) gid: u32,
     pub(crate) mtime: (i64, u32),
     pub(crate) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-    /// The link count. 0 means that the node was replaced.
+    /// The hard link count. It is 0 if a later tar entry replaced this node.
     pub(crate) links: u32,
     /// Node id of the parent. Used only for directories.
     pub(crate) parent: usize,
@@ -75,7 +77,7 @@ impl Node {
     }
 }
 
-/// The tree; node 0 is the root.
+/// The in-memory file tree of one layer. `nodes[0]` is the root directory.
 #[derive(Debug)]
 pub(crate) struct Tree {
     pub(crate) nodes: Vec<Node>,
@@ -88,12 +90,12 @@ pub(crate) struct Tree {
     implied_bytes: usize,
 }
 
-/// An error from adding an entry to the tree.
+/// An error from adding a tar entry to a layer's in-memory file tree.
 #[derive(Debug)]
 pub(crate) enum TreeError {
     /// The entry is invalid or unsafe.
     Extract(ExtractError),
-    /// The entry depends on a lower layer.
+    /// The entry links to a path that this layer does not contain, so it needs the lower layers.
     Below(String),
 }
 
@@ -200,7 +202,9 @@ impl Tree {
     fn white_out(&mut self, parent: usize, target: &[u8]) {
         match self.child(parent, target) {
             Some(there) => {
-                // Keep this layer's own entry. If it is a directory, make it opaque.
+                // The whiteout names a path that this same layer provides. Whiteouts apply only to
+                // lower layers, so keep the entry. If it is a directory, mark it opaque to hide the
+                // lower layers' contents.
                 if matches!(self.nodes[there].content, Content::Directory(_)) {
                     self.nodes[there].opaque = true;
                 }
@@ -213,8 +217,8 @@ impl Tree {
         }
     }
 
-    /// Returns the node of the directory `path`, creating missing components as root with
-    /// mode 0755. Each component is resolved only once.
+    /// Returns the node id of the directory `path`. Missing directories along the path are created
+    /// with owner root and mode 0755.
     fn directory(&mut self, path: &[u8], entry: &Entry) -> Result<usize, TreeError> {
         let mut end = 0;
         let mut at = 0;
@@ -250,8 +254,9 @@ impl Tree {
         Ok(at)
     }
 
-    /// Resolves the directory `path` from node `at`, following symlinks and counting them in
-    /// `followed`. Returns `None` if a component is missing or not a directory.
+    /// Resolves `path` relative to the directory node `at` and returns the resulting directory's
+    /// node id. Each symlink that is followed increments `followed`. Returns `None` if a component
+    /// is missing or is not a directory.
     fn resolve(&self, at: usize, path: &[u8], followed: &mut usize, entry: &Entry) -> Result<Option<usize>, TreeError> {
         let mut todo: Vec<&[u8]> = path.split(|b| *b == b'/').rev().collect();
         let mut at = at;
@@ -324,14 +329,16 @@ impl Tree {
         for (name, child) in children {
             self.unlink(id, &name, child);
         }
-        // Clear the count last, because unlinking a subdirectory decrements it.
+        // Zero this directory's link count only after unlinking its children. Each subdirectory
+        // decrements the count, so zeroing it earlier would underflow.
         self.nodes[id].links = 0;
     }
 
     /// Returns the paths of directories that have no tar entry of their own.
     pub(crate) fn implied(&self) -> Vec<Vec<u8>> {
         let mut implied = Vec::new();
-        // Each item is (node, length of the parent's path, name), so one path buffer can be reused.
+        // The stack of directories to visit, as (node id, length of the parent's path, name).
+        // Storing the length lets the loop truncate and reuse a single path buffer.
         let mut todo: Vec<(usize, usize, &[u8])> = vec![(0, 0, b"")];
         let mut path: Vec<u8> = Vec::new();
         while let Some((id, before, name)) = todo.pop() {
@@ -382,8 +389,8 @@ mod tests {
     use crate::layer::tar::Reader;
     use crate::layer::write::Writer;
 
-    /// Builds a tree in which `name/` is a directory, `name -> target` a symlink, and the rest
-    /// files.
+    /// Builds a file tree from a list of entries. `name/` creates a directory, `name -> target`
+    /// creates a symlink, and any other string creates a regular file.
     fn tree(names: impl IntoIterator<Item = String>) -> Result<Tree, TreeError> {
         let mut tree = Tree::new();
         for name in names {
