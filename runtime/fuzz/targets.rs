@@ -1,8 +1,9 @@
 //! Fuzz targets for the code that parses an untrusted bundle without touching the host.
 //!
-//! Each target takes arbitrary bytes and returns an outcome class, such as the error message
-//! without numbers and names. A driver without coverage data uses the class to recognize new
-//! behaviour. A target panics only if an invariant is violated.
+//! Each target takes arbitrary bytes and returns a short summary of the outcome, such as the error
+//! message with numbers and names removed. The fuzz driver for stable Rust has no coverage data, so
+//! it treats a new summary as a sign of new behaviour. A target panics only if an invariant is
+//! violated.
 
 use std::path::Path;
 
@@ -18,8 +19,8 @@ pub(crate) type Target = fn(&[u8]) -> String;
 /// All targets by name. The name is also that of the target's corpus directory.
 pub(crate) const TARGETS: [(&str, Target); 3] = [("config", config), ("mount_options", options), ("seccomp", seccomp)];
 
-/// Parses and plans a `config.json`. A resulting plan must serialize, and its mount destinations
-/// must stay inside the rootfs.
+/// Parses `bytes` as a `config.json` and computes the container's setup plan. If that succeeds,
+/// asserts that the plan can be serialized and that no mount destination contains `..`.
 pub(crate) fn config(bytes: &[u8]) -> String {
     let spec = match Spec::parse(bytes) {
         Ok(spec) => spec,
@@ -122,7 +123,8 @@ fn check_program(program: &[libc::sock_filter]) {
     assert_eq!(program.last().map(|last| last.code & CLASS), Some(RETURN), "the last instruction is not a return");
 }
 
-/// Returns the outcome class of a message by stripping digits and quoted text.
+/// Strips digits and quoted text from a message, so that the fuzzer counts similar messages as the
+/// same outcome.
 fn class(stage: &str, words: &str) -> String {
     let mut class = format!("{stage}: ");
     let mut quoted = false;

@@ -77,7 +77,8 @@ fn is_interface_name(name: &str) -> bool {
         && !name.bytes().any(|byte| byte == b'/' || byte == b':' || byte == 0 || byte.is_ascii_whitespace())
 }
 
-/// Accepts 1.x, with or without a pre-release part.
+/// Checks that `ociVersion` is a semantic version with major version 1. A suffix such as `-dev` is
+/// allowed.
 fn check_version(version: &str) -> Result<()> {
     let numbers = version.split(['-', '+']).next().unwrap_or_default();
     let parts: Vec<&str> = numbers.split('.').collect();

@@ -1,8 +1,8 @@
 //! The runtime's error type.
 //!
-//! Messages follow runc's `operation object: cause` form, because container engines match on parts
-//! of them. Errors are serializable, so a child process can send one to the command that waits for
-//! it.
+//! Messages follow runc's format, as in `mount proc on /proc: operation not permitted`, because
+//! container engines search them for known substrings. Errors are serializable so that a child
+//! process can send one to its parent.
 
 use serde::{Deserialize, Serialize};
 
@@ -107,12 +107,13 @@ impl Error {
     }
 }
 
-/// Returns the description of `errno` in Go's lower-case style, which callers of runc match on.
+/// Returns the description of `errno` with a lower-case first letter, as runc prints it. Container
+/// engines search error messages for that exact text.
 pub fn describe(errno: i32) -> String {
     let text = nix::errno::Errno::from_raw(errno).desc();
     let mut letters = text.chars();
     match (letters.next(), letters.next()) {
-        // "I/O error" and the like keep their capitals.
+        // Lower-case the first letter unless the text starts with an acronym, as in "I/O error".
         (Some(first), Some(second)) if second.is_lowercase() => {
             format!("{}{}", first.to_lowercase(), &text[first.len_utf8()..])
         }
@@ -131,7 +132,8 @@ pub trait During<T> {
     fn during<S: Into<String>>(self, operation: impl FnOnce() -> S) -> Result<T>;
 }
 
-/// Builds the error for a failed system call. `ENOSYS` becomes [`Error::HostLack`].
+/// Builds the error for a failed system call. `ENOSYS` is reported as a missing host feature
+/// ([`Error::HostLack`]).
 fn failed(operation: String, errno: i32) -> Error {
     if errno != nix::libc::ENOSYS {
         return Error::Failed { operation, errno };
@@ -166,18 +168,20 @@ mod tests {
     /// 127 by searching the runtime's error for these texts.
     #[test]
     fn errno_texts_keep_runcs_wording() {
-        // Read by podman and docker.
+        // Both podman and docker search for these two texts.
         insta::assert_snapshot!(describe(libc::ENOENT), @"no such file or directory");
         insta::assert_snapshot!(describe(libc::EACCES), @"permission denied");
-        // Read by podman.
+        // podman searches runtime errors for this text.
         insta::assert_snapshot!(describe(libc::EPERM), @"operation not permitted");
-        // Read by docker.
+        // docker searches runtime errors for this text.
         insta::assert_snapshot!(describe(libc::EISDIR), @"is a directory");
-        // Read by containerd (`checkKillError`), which treats the process as already finished.
+        // When containerd (`checkKillError`) finds this text, it assumes that the process has
+        // already exited.
         insta::assert_snapshot!(describe(libc::ESRCH), @"no such process");
     }
 
-    /// podman and docker search for "no such file or directory".
+    /// The wording must not change, because podman and docker search the error for "no such file or
+    /// directory".
     #[test]
     fn execve_errors_keep_runcs_wording() {
         let error = Error::Execve { program: "/bin/script".into(), errno: libc::ENOENT };

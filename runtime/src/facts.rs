@@ -1,4 +1,5 @@
-//! Host properties that planning depends on. [`crate::host::probe`] collects them.
+//! Properties of the host that affect a container's setup steps. [`crate::host::probe`] collects
+//! them.
 
 use serde::Serialize;
 
@@ -9,8 +10,8 @@ pub struct HostFacts {
     pub euid: u32,
     /// True if this process runs outside the initial user namespace.
     pub in_user_namespace: bool,
-    /// True without real root privileges: cgroup permission errors are tolerated, and id maps need
-    /// helper programs.
+    /// True if the runtime lacks root privileges on the host. It then ignores cgroup permission
+    /// errors and needs `newuidmap` and `newgidmap` to map additional ids.
     pub rootless: bool,
     /// The directory of the container's sd_notify socket, if the caller wants readiness
     /// notifications.

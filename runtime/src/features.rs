@@ -1,5 +1,5 @@
-//! The list of supported features (runtime-spec features.md), built from the tables that the
-//! runtime itself uses.
+//! Builds the output of the `features` command, as specified in the runtime-spec's features.md.
+//! Most lists come from the lookup tables that the runtime uses to parse `config.json`.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,10 @@
 //! An OCI runtime library: runs a bundle as a process with namespaces, cgroups, mounts, seccomp and
 //! capabilities.
 //!
-//! A validated [`container::Container`] and [`facts::HostFacts`] are turned into a [`plan::Plan`]
-//! without any I/O. The [`host`] module then applies the plan in a new process. The code is
-//! synchronous and assumes a single thread, so only `shoal-runtime` applies plans.
+//! The library first computes a list of setup steps ([`plan::Plan`]) from a validated configuration
+//! ([`container::Container`]) and properties of the host ([`facts::HostFacts`]), without any I/O.
+//! The [`host`] module then performs those steps in a new process. That module is safe only in a
+//! single-threaded program, such as the `shoal-runtime` binary.
 
 pub mod container;
 pub mod error;

@@ -20,9 +20,9 @@ pub enum Kind {
     Ipc,
     /// Host and domain name.
     Uts,
-    /// The root of the cgroup tree.
+    /// Isolates the view of the cgroup hierarchy.
     Cgroup,
-    /// Offsets of clocks.
+    /// Gives the monotonic and boot-time clocks their own offsets.
     Time,
 }
 
@@ -75,18 +75,18 @@ pub struct Namespaces {
     pub create: Vec<Kind>,
     /// The namespaces to join, with their paths, in join order.
     pub join: Vec<(Kind, String)>,
-    /// User ids of a new user namespace.
+    /// The uid mappings for a new user namespace.
     pub uid_mappings: Vec<Range>,
-    /// Group ids of a new user namespace.
+    /// The gid mappings for a new user namespace.
     pub gid_mappings: Vec<Range>,
     /// Lines for `/proc/self/timens_offsets` of a new time namespace.
     pub time_offsets: Vec<String>,
-    /// The entries of `join` whose path refers to the runtime's own namespace. Filled in when the
-    /// host is probed.
+    /// The namespace types for which the path in `join` refers to the host's namespace, meaning the
+    /// one that the runtime itself is in. Empty until `launch::prepare` has inspected the paths.
     pub hosts: Vec<Kind>,
 }
 
-/// One line of an id map.
+/// A contiguous range of mapped ids: one line of `uid_map` or `gid_map`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, serde::Deserialize)]
 pub struct Range {
     /// The first id inside the namespace.
@@ -96,7 +96,8 @@ pub struct Range {
     pub count: u32,
 }
 
-/// The kernel takes at most this many lines in an id map. user_namespaces(7)
+/// Maximum number of lines that the kernel accepts in `uid_map` or `gid_map`. See
+/// user_namespaces(7).
 pub const MAP_LINES_MAX: usize = 340;
 
 impl Namespaces {
@@ -152,9 +153,9 @@ impl Namespaces {
         self.join.iter().any(|(other, _)| *other == kind)
     }
 
-    /// Returns `true` if an intermediate process is needed, which is the case when joining a user
-    /// namespace. The other namespaces must be created from inside it, and only a child can become
-    /// pid 1.
+    /// Returns `true` if init must be forked from an intermediate process. This is the case when
+    /// the container joins an existing user namespace. The intermediate process joins it first, so
+    /// that the container's new namespaces are owned by that user namespace.
     pub fn intermediate(&self) -> bool {
         self.joins(Kind::User)
     }
@@ -193,7 +194,8 @@ fn needs_mounts(spec: &Spec, linux: &Linux) -> bool {
     !spec.mounts.is_empty() || propagates || readonly || terminal
 }
 
-/// Checks the lines of one id map.
+/// Validates a list of uid or gid mappings and converts it to [`Range`]s. `field` names the list in
+/// error messages.
 pub fn ranges(field: &str, mappings: &[LinuxIdMapping]) -> Result<Vec<Range>> {
     if mappings.len() > MAP_LINES_MAX {
         let reason = format!("{} mappings, the kernel takes at most {MAP_LINES_MAX}", mappings.len());

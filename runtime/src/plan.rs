@@ -64,7 +64,8 @@ pub enum Step {
         key: String,
         value: String,
     },
-    /// Lets the parent run prestart and createRuntime hooks, then runs createContainer hooks here.
+    /// Waits while the parent runs the prestart and createRuntime hooks, then runs the
+    /// createContainer hooks in the container's namespaces.
     Hooks,
     /// Allocates the terminal and mounts it on `/dev/console`.
     Console,
@@ -110,11 +111,12 @@ impl Step {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Entry {
-    /// pivot_root(2): the host's tree is gone afterwards.
+    /// Uses pivot_root(2) and then unmounts the host's root.
     Pivot,
-    /// `--no-pivot`: the mount is moved over `/`; for roots on a ramdisk.
+    /// Moves the rootfs mount over `/` and calls chroot(2). Selected by `--no-pivot` for hosts that
+    /// run from a ramdisk, where pivot_root(2) fails.
     Move,
-    /// No mount namespace: chroot(2) alone.
+    /// Uses only chroot(2), because the container has no mount namespace of its own.
     Chroot,
 }
 
@@ -136,12 +138,12 @@ pub const NOTIFY_FOLDER: &str = "/run/notify";
 
 const NOTIFY_ATTR: u64 = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
 
-/// Options of the command line that change a plan.
+/// Command-line options that affect a container's setup steps.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Options {
-    /// Use [`Entry::Move`].
+    /// Set by `--no-pivot`: switch to the rootfs without pivot_root(2). See [`Entry::Move`].
     pub no_pivot: bool,
-    /// Leave the session keyring as it is.
+    /// Set by `--no-new-keyring`: the container inherits the caller's session keyring.
     pub no_new_keyring: bool,
 }
 
@@ -165,7 +167,8 @@ pub fn plan(container: &Container, facts: &HostFacts, options: Options) -> Resul
     Ok(Plan { namespaces, steps, process, warnings })
 }
 
-/// Rejects settings that would modify a host namespace joined by path.
+/// Rejects settings that would modify the host because a configured namespace path refers to the
+/// host's own namespace. An example is setting `hostname` while joining the host's UTS namespace.
 fn check_own(container: &Container) -> Result<()> {
     let spec = &container.spec;
     let namespaces = &container.namespaces;
@@ -207,7 +210,8 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
         let default = mounts::Propagation { flag: mounts::PropagationFlag::Slave, recursive: true };
         let mut host = root_propagation.unwrap_or(default);
         if host.flag == mounts::PropagationFlag::Unbindable {
-            // The rootfs must be bind-mounted first, so a later step makes it unbindable.
+            // Use private propagation during setup, because the rootfs still has to be
+            // bind-mounted. The last step makes the container's root unbindable.
             host.flag = mounts::PropagationFlag::Private;
         }
         steps.push(Step::HostPropagation(mounts::Propagation { recursive: true, ..host }));
@@ -220,8 +224,8 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
     for (index, mount) in spec.mounts.iter().enumerate() {
         let mut mount = mounts::compile(index, mount, container)?;
         if facts.rootless && matches!(mount.source, mounts::Source::Cgroup { namespace: false, .. }) {
-            // The container may share a cgroup that the caller can write to, so mount it read-only
-            // (CVE-2023-25809).
+            // Mount the cgroup file system read-only. Without a cgroup namespace, a rootless
+            // container could otherwise write to the user's cgroups on the host (CVE-2023-25809).
             mount.attr.set |= libc::MOUNT_ATTR_RDONLY;
         }
         if mounts::clean(&mount.destination) == "/dev"
@@ -241,7 +245,8 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
     if let Some(path) = facts.notify_socket.as_ref().filter(|_| private) {
         let source = mounts::Source::Bind { path: path.clone(), recursive: false };
         let mut mount = mounts::Mount::plain(spec.mounts.len(), NOTIFY_FOLDER, source);
-        // A read-only mount still allows sending to the socket.
+        // Mount the sd_notify directory read-only. The container can still send to the socket, but
+        // cannot create or replace files there.
         mount.attr.set |= libc::MOUNT_ATTR_RDONLY | NOTIFY_ATTR;
         steps.push(Step::Mount(Box::new(mount)));
     }

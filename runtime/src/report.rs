@@ -10,8 +10,8 @@ use crate::error::Error;
 /// Machine-readable details of an error.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Report {
-    /// `command-line`, `config`, `host`, `setup`, `cgroup`, `state`, `exec`, `hook`, `checkpoint`
-    /// or `bug`.
+    /// The stage at which the error occurred: `command-line`, `config`, `host`, `setup`, `cgroup`,
+    /// `state`, `exec`, `hook`, `checkpoint` or `bug`.
     pub phase: &'static str,
     /// The operation that failed.
     #[serde(skip_serializing_if = "String::is_empty")]

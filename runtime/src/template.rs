@@ -7,8 +7,9 @@ use oci::spec::{
 
 /// Returns the default configuration, or its rootless variant for the given uid and gid.
 ///
-/// Like runc's, it has a cgroup namespace only on pure v2 hosts, because scripts add one themselves
-/// on other hosts.
+/// Like `runc spec`, this includes a cgroup namespace only on hosts that use just cgroup v2. On
+/// other hosts, scripts written for runc add that namespace themselves, and a duplicate entry would
+/// be an error.
 pub fn spec(rootless: Option<(u32, u32)>, is_v2: bool) -> Spec {
     let mut spec = rootful();
     if let Some((uid, gid)) = rootless {
@@ -106,8 +107,9 @@ fn mounts() -> Vec<Mount> {
     ]
 }
 
-/// Adapts `spec` for an unprivileged user: maps only that user's ids, shares the host's network and
-/// therefore binds the host's sysfs.
+/// Converts `spec` to a rootless configuration. It maps the given uid and gid to root and uses the
+/// host's network. `/sys` becomes a bind mount, because mounting a new sysfs requires a private
+/// network namespace.
 fn make_rootless(spec: &mut Spec, uid: u32, gid: u32) {
     let linux = spec.linux.get_or_insert_default();
     linux.resources = None;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 type Write = dyn Fn(&str);
 
-/// A sink for phase messages. The default discards them.
+/// A destination for debug messages about container setup. `Trace::default()` discards them.
 #[derive(Clone, Default)]
 pub struct Trace(Option<Rc<Write>>);
 

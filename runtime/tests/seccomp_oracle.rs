@@ -83,8 +83,9 @@ fn random_profile(rng: &mut Rng, names: &[String]) -> LinuxSeccomp {
         let action = rng.pick(&ACTION_NAMES);
         let errno_ret = (action == "SCMP_ACT_ERRNO" && rng.below(2) == 0).then_some(13);
         let one = |args| LinuxSyscall { names: vec![name.clone()], action: action.to_owned(), errno_ret, args };
-        // Multiple rules for one call only test the same argument for equality. With other shapes,
-        // libseccomp's merging makes some rules stop matching.
+        // When generating several rules for one system call, use only equality tests on the same
+        // argument. libseccomp merges more complex combinations in a way that makes some rules stop
+        // matching, so the results would differ from ours.
         if rng.below(4) == 0 {
             for value in &VALUES[..=rng.below(3)] {
                 let arg = LinuxSeccompArg { index: 1, value: *value, value_two: 0, op: "SCMP_CMP_EQ".to_owned() };
@@ -148,8 +149,9 @@ fn ask_libseccomp(oracle: &PathBuf, profile: &LinuxSeccomp) -> Vec<sock_filter> 
     output.stdout.chunks_exact(8).map(step).collect()
 }
 
-/// Returns `true` if runc would return ENOSYS for `call` because it is newer than the profile. runc
-/// prepends that check to libseccomp's program.
+/// Returns `true` if runc would return ENOSYS for `call` because its number is higher than any in
+/// the profile. runc adds that check in front of libseccomp's program, so this test has to emulate
+/// it.
 fn too_new(profile: &LinuxSeccomp, call: &Call) -> bool {
     if profile.default_action == "SCMP_ACT_ALLOW" || profile.default_action == "SCMP_ACT_LOG" {
         return false;

@@ -1,8 +1,8 @@
 //! Management of a container's cgroup: creation, limits, freezing, statistics and removal.
 //!
-//! A [`Cgroup`] holds one [`Location`] per hierarchy in the host's [`Layout`], so v1, hybrid and v2
-//! hosts share the same code. Under systemd it also holds the owning unit. [`CgroupState`] is the
-//! part stored in `state.json`.
+//! A [`Cgroup`] holds one directory ([`Location`]) for each mounted hierarchy, so v1, hybrid and v2
+//! hosts share the same code. With the systemd cgroup manager, it also holds the container's
+//! systemd unit. [`CgroupState`] is the part stored in `state.json`.
 //!
 //! This module never adopts a cgroup that contains processes, never removes a cgroup it did not
 //! create, and never waits without a deadline.
@@ -34,7 +34,8 @@ pub use make::{Entry, TaskFiles};
 pub use place::Location;
 pub use systemd::{BusError, Unit};
 
-/// Timeout for removing a cgroup while the kernel frees the resources of its dead processes.
+/// Maximum time to keep retrying the removal of a cgroup. Removal fails until the kernel has
+/// finished cleaning up the cgroup's exited processes.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The current format version of [`CgroupState`].
@@ -59,10 +60,12 @@ pub struct Request<'a> {
     pub cgroups_path: Option<&'a str>,
     pub id: &'a str,
     pub manager: Manager,
-    /// Tolerate permission errors, provided that no path and no limit was requested.
+    /// If true, lack of permission to create the cgroup is not an error, unless the configuration
+    /// sets `cgroupsPath` or a resource limit.
     pub rootless: bool,
     pub resources: Option<&'a LinuxResources>,
-    /// Annotations of the bundle; `org.systemd.property.…` become properties of the unit.
+    /// The annotations from `config.json`. Those named `org.systemd.property.NAME` set properties
+    /// of the container's systemd unit.
     pub annotations: &'a [(String, String)],
     /// The host uid that owns a delegated v2 cgroup. `None` leaves the owner unchanged.
     pub owner: Option<u32>,
@@ -95,22 +98,23 @@ pub struct CgroupState {
 }
 
 impl CgroupState {
-    /// Returns true if both containers have a directory in common.
+    /// Returns `true` if `self` and `other` use the same cgroup directory in at least one
+    /// hierarchy.
     pub fn overlaps(&self, other: &Self) -> bool {
         self.locations.iter().any(|location| other.locations.iter().any(|theirs| theirs.dir == location.dir))
     }
 }
 
-/// Returns true if the host has the unified hierarchy and no other at `/sys/fs/cgroup`, as systemd
-/// mounts it.
+/// Returns `true` if `/sys/fs/cgroup` is itself a cgroup2 mount, as it is on hosts that use only
+/// cgroup v2.
 pub fn is_v2_alone() -> bool {
     let found = nix::sys::statfs::statfs("/sys/fs/cgroup");
     found.is_ok_and(|found| found.filesystem_type() == nix::sys::statfs::CGROUP2_SUPER_MAGIC)
 }
 
 impl Cgroup {
-    /// Computes the cgroup's paths without creating anything. In rootless systemd mode, this
-    /// queries the user's systemd for its own cgroup.
+    /// Computes the cgroup's paths without creating anything. For a rootless container under
+    /// systemd, this makes a D-Bus call to find the cgroup of the user's systemd instance.
     pub fn plan(request: &Request<'_>, layout: &Layout) -> Result<Self, CgroupError> {
         let path_given = request.cgroups_path.is_some_and(|path| !path.is_empty());
         let (locations, unit) = match request.manager {
@@ -166,8 +170,8 @@ impl Cgroup {
 
     /// Returns the state to store before calling [`Self::create`].
     ///
-    /// Directories that do not exist yet are marked as ours, so they are cleaned up even if the
-    /// runtime crashes right after creating them.
+    /// Directories that do not exist yet are recorded in advance as created by the runtime. A later
+    /// `delete` then removes them even if the runtime crashes right after creating them.
     pub fn planned_state(&mut self) -> CgroupState {
         for location in &mut self.locations {
             location.made = nix::sys::stat::stat(&location.dir).is_err();

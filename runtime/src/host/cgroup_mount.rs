@@ -3,9 +3,10 @@
 //! A v2 host gets one cgroup2 mount. v1 and hybrid hosts get a tmpfs with one directory per
 //! hierarchy.
 //!
-//! Each mount is rooted at the container's cgroup. Bind mounts of the host's hierarchies are
-//! preferred because they are cheaper. A container with its own cgroup namespace gets new mounts if
-//! the host's are unsuitable, for example read-only.
+//! Each mount shows only the container's own cgroup subtree. The runtime normally bind-mounts that
+//! subtree from the host, because this is faster than mounting a new cgroup file system. It mounts
+//! a new one only if the container has a cgroup namespace and the host's mount is unsuitable, for
+//! example read-only.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Component, Path};
@@ -20,7 +21,7 @@ use super::sys::mount::{self, Attr};
 use crate::error::{During, Error, Result};
 use crate::plan::mounts::Mount;
 
-/// One hierarchy this process is in.
+/// A line of `/proc/self/cgroup`: a hierarchy and this process's cgroup in it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Hierarchy {
     /// The controllers (`cpu,cpuacct`) or the name (`name=systemd`). Empty for the unified
@@ -30,10 +31,12 @@ struct Hierarchy {
     path: String,
 }
 
-/// Cgroup information captured before mounting starts. Missing values are read on demand.
+/// Cached procfs contents that are needed to mount `/sys/fs/cgroup`. If a field is `None`, the file
+/// is read when it is needed.
 #[derive(Debug, Default)]
 pub struct Known {
-    /// The parent's `/proc/self/mountinfo`, which also describes the copied mount namespace.
+    /// The parent process's `/proc/self/mountinfo`. It is also valid for the child, whose mount
+    /// namespace starts as a copy of the parent's.
     pub mounts: Option<String>,
     /// `/proc/self/cgroup` from before the process got a cgroup namespace of its own.
     pub places: Option<String>,
@@ -41,15 +44,17 @@ pub struct Known {
     pub usable: bool,
 }
 
-/// Creates the cgroup mount `wanted`.
+/// Mounts the cgroup file systems in the container, as described by the mount entry `wanted`.
 ///
-/// `namespace` means that the container has its own cgroup namespace, which permits new mounts
-/// instead of bind mounts. With `unified`, only the v2 hierarchy is mounted.
+/// `namespace` is true if the container has its own cgroup namespace. Only then can a new cgroup
+/// file system be mounted instead of a bind mount from the host. If `unified` is true, only the v2
+/// hierarchy is mounted.
 pub fn mount(tree: &mut Tree, wanted: &Mount, namespace: bool, unified: bool) -> Result<()> {
     let only_unified = unified;
     let known = std::mem::take(tree.cgroups());
     let places = known.places.as_deref().filter(|_| namespace && known.usable).map(hierarchies);
-    // Prefer paths as seen from the host, because the bind mounts need them.
+    // Prefer the cgroup paths saved before entering the cgroup namespace. Bind mounts need the
+    // host's paths, and inside the namespace every path reads as `/`.
     let hierarchies = match &places {
         Some(places) => places.clone(),
         None => hierarchies(&read_file("/proc/self/cgroup")?),
@@ -103,11 +108,12 @@ pub fn mount(tree: &mut Tree, wanted: &Mount, namespace: bool, unified: bool) ->
 /// symlinks.
 const CGROUP_ROOT_FLAGS: u64 = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
 
-/// Returns a detached mount of the container's part of one hierarchy, with the attributes of
-/// `wanted`. `outside` means that `hierarchy.path` is as seen from the host.
+/// Returns a detached mount that shows the container's cgroup in one hierarchy, with the mount
+/// attributes of `wanted`. `outside` is true if `hierarchy.path` was read before entering the
+/// container's cgroup namespace.
 fn view(hierarchy: &Hierarchy, mounts: &str, wanted: &Mount, namespace: bool, outside: bool) -> Result<OwnedFd> {
-    // A new mount is only safe in a cgroup namespace. Without one it would expose all of the host's
-    // cgroups.
+    // Mount a new cgroup file system only if the container has a cgroup namespace. Without one, the
+    // mount would expose all of the host's cgroups.
     if namespace {
         if let Some(bound) = outside.then(|| bound(hierarchy, mounts, wanted)).flatten() {
             return Ok(bound);
@@ -145,7 +151,8 @@ fn view(hierarchy: &Hierarchy, mounts: &str, wanted: &Mount, namespace: bool, ou
     Ok(view)
 }
 
-/// Attributes that a bind mount can inherit from the host but a new mount would not have.
+/// Mount attributes that a bind mount inherits from the host's cgroup mount. They are cleared
+/// unless the configuration requests them.
 const INHERITED: u64 = libc::MOUNT_ATTR_RDONLY
     | libc::MOUNT_ATTR_NOSUID
     | libc::MOUNT_ATTR_NODEV
@@ -153,8 +160,9 @@ const INHERITED: u64 = libc::MOUNT_ATTR_RDONLY
     | libc::MOUNT_ATTR_NODIRATIME
     | libc::MOUNT_ATTR_NOSYMFOLLOW;
 
-/// Binds this process's cgroup from the host's mount, with the attributes of a new mount. Returns
-/// `None` if the host's mount is read-only or otherwise unsuitable.
+/// Returns a detached bind mount of this process's cgroup directory. It has the attributes in
+/// `wanted` instead of those of the host's mount. Returns `None` if the host's mount is read-only
+/// or cannot be bind-mounted.
 fn bound(hierarchy: &Hierarchy, mounts: &str, wanted: &Mount) -> Option<OwnedFd> {
     let found = mount_point(mounts, &hierarchy.controllers).filter(|found| found.writable)?;
     let own = Path::new(&hierarchy.path).strip_prefix(&found.root).ok()?;

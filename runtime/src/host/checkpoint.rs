@@ -70,7 +70,8 @@ const LOG_LEVEL: i64 = 4;
 const DUMP_LOG: &str = "dump.log";
 const RESTORE_LOG: &str = "restore.log";
 
-/// Joined namespaces that CRIU can treat as external, with their keys in the images.
+/// The namespace types that CRIU can leave out of a checkpoint when the container joined an
+/// existing namespace. Each is paired with the name that identifies it in the checkpoint images.
 const EXTERNAL: [(Namespace, &str); 2] = [(Namespace::Network, "extRootNetNS"), (Namespace::Pid, "extRootPidNS")];
 
 fn directory(path: &Path, make: bool) -> Result<OwnedFd> {
@@ -121,8 +122,9 @@ impl Options {
         options
     }
 
-    /// Returns the directory to watch for CRIU's progress. Returns `None` with lazy pages, where
-    /// CRIU may idle indefinitely waiting for page requests.
+    /// Returns the directory whose growth shows that CRIU is making progress. Returns `None` with
+    /// `--lazy-pages` to disable stall detection, because CRIU may then wait indefinitely for page
+    /// requests.
     fn watched(&self) -> Option<&Path> {
         (!self.lazy_pages).then_some(&*self.image_path)
     }
@@ -227,8 +229,9 @@ pub fn restore(
 ) -> Result<Restored> {
     let console = launch::console_for(prepared.plan.process.terminal, request.console_socket.as_deref(), terminal)?;
     let mut record = launch::record_of(prepared);
-    // Unshare the mount namespace before opening the directories. CRIU mounts inside one of them,
-    // which only works within its own mount namespace.
+    // Call `bind_rootfs` before opening the image and work directories, because it enters a new
+    // mount namespace. CRIU creates a mount in one of these directories, and that fails if the
+    // descriptor was opened in another mount namespace.
     bind_rootfs(Path::new(&record.rootfs))?;
     let images = directory(&options.image_path, false)?;
     let work = directory(options.work_path(), true)?;
@@ -321,7 +324,8 @@ fn external_sources(prepared: &Prepared, spec: &Spec, message: &mut Message) {
             external_mount(message, &mounts::clean(&mount.destination), path);
         }
     }
-    // The checkpoint refers to masked files by the key `/dev/null`.
+    // Masked files were saved in the checkpoint as external mounts named `/dev/null`. Tell CRIU to
+    // restore them from the host's `/dev/null`.
     if spec.linux.iter().any(|linux| !linux.masked_paths.is_empty()) {
         external_mount(message, "/dev/null", "/dev/null");
     }

@@ -16,7 +16,7 @@ use super::sys::open::{adopt, openat2};
 use super::sys::{mount, terminal};
 use crate::error::{During, Error, Result};
 
-/// devpts' `f_type`.
+/// The file system type that statfs(2) reports for devpts.
 const DEVPTS_SUPER_MAGIC: i64 = 0x1cd1;
 
 /// Connects to a unix socket that will receive a descriptor. `what` names the socket in errors.
@@ -40,7 +40,7 @@ pub fn open(root_dir: &RootDir) -> Result<(OwnedFd, OwnedFd)> {
     Ok((master, other))
 }
 
-/// Bind-mounts the terminal slave `other` on `/dev/console`.
+/// Bind-mounts the slave end of the pseudoterminal on `/dev/console`.
 pub fn cover_dev_console(root_dir: &RootDir, other: BorrowedFd<'_>) -> Result<()> {
     let operation = || "mount the terminal on /dev/console";
     // Reject symlinks: an image could use one to mount the terminal over any file in procfs.
@@ -55,13 +55,13 @@ pub fn cover_dev_console(root_dir: &RootDir, other: BorrowedFd<'_>) -> Result<()
     mount::attach(detached.as_fd(), target.as_fd()).during(operation)
 }
 
-/// Sends the master over the console socket in runc's format: the name as data and the descriptor
-/// as `SCM_RIGHTS`.
+/// Sends the pseudoterminal master over the console socket as runc does: the payload is the file
+/// name `/dev/ptmx`, and the descriptor is attached with `SCM_RIGHTS`.
 pub fn send(socket: BorrowedFd<'_>, master: &OwnedFd) -> Result<()> {
     send_named(socket, b"/dev/ptmx", master)
 }
 
-/// Sends one descriptor with its name.
+/// Sends `fd` over a unix socket with `SCM_RIGHTS`, using `name` as the message payload.
 pub fn send_named(socket: BorrowedFd<'_>, name: &[u8], fd: &OwnedFd) -> Result<()> {
     let fds = [fd.as_raw_fd()];
     let control = [ControlMessage::ScmRights(&fds)];
@@ -83,8 +83,8 @@ pub fn receive(socket: BorrowedFd<'_>) -> nix::Result<OwnedFd> {
     fds.map(adopt).next().ok_or(nix::Error::ENOMSG)?
 }
 
-/// Makes `other` the controlling terminal and stdio of this process, which must be a session
-/// leader.
+/// Makes the pseudoterminal slave (`other`) the controlling terminal and the stdio of this process.
+/// The process must be a session leader.
 pub fn take(other: BorrowedFd<'_>, size: Option<(u16, u16)>) -> Result<()> {
     terminal::take_control(other).during(|| "set the controlling terminal")?;
     if let Some((rows, columns)) = size {

@@ -1,8 +1,8 @@
 //! A client for CRIU's RPC: protobuf messages over a socket pair to a `criu swrk` process. See
 //! criu.org/RPC.
 //!
-//! Unknown response fields are ignored. If CRIU neither uses CPU time nor writes output for too
-//! long, it is killed, which resumes the processes it had stopped.
+//! Unknown response fields are ignored. If CRIU uses no CPU time and writes no output for a minute,
+//! the runtime kills it. The container processes that CRIU had stopped then resume.
 
 use std::io::IoSliceMut;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
@@ -50,24 +50,25 @@ impl Message {
         self.0.push((value & 0x7f) as u8);
     }
 
-    /// Adds a number; negative ones take ten bytes, as protobuf's int32 does.
+    /// Appends an integer field as a varint. A negative value takes ten bytes, as protobuf
+    /// specifies for `int32`.
     pub fn number(&mut self, field: u32, value: i64) -> &mut Self {
         self.varint(u64::from(field) << 3);
         self.varint(value.cast_unsigned());
         self
     }
 
-    /// Adds a flag, if it is set.
+    /// Appends a boolean field if `value` is true. A false value is omitted.
     pub fn flag(&mut self, field: u32, value: bool) -> &mut Self {
         if value { self.number(field, 1) } else { self }
     }
 
-    /// Adds text.
+    /// Appends a string field.
     pub fn text(&mut self, field: u32, value: &str) -> &mut Self {
         self.bytes(field, value.as_bytes())
     }
 
-    /// Adds a message inside this one.
+    /// Appends a nested message field.
     pub fn message(&mut self, field: u32, value: &Self) -> &mut Self {
         self.bytes(field, &value.0)
     }
@@ -130,7 +131,7 @@ pub struct Answer {
     pub success: bool,
     /// The pid of the restored container's init process.
     pub pid: i32,
-    /// The action name, if this is a notification.
+    /// For a notification, the name of the event that CRIU reports, such as `orphan-pts-master`.
     pub notification: String,
     /// The errno reported by CRIU, or 0.
     pub errno: i32,
@@ -193,7 +194,8 @@ pub fn ask(
     let mut watch = images.map(|images| Watch::begin(child.id(), images, log));
     let answer = converse(kind, options, &socket, watch.as_mut(), &mut notified);
     if matches!(answer, Ok(RequestOutcome::Nothing)) {
-        // Killing CRIU releases the processes it traces. An error means that it already exited.
+        // CRIU has stalled. Kill it so that the container processes it stopped can resume. Ignore
+        // errors, because they only mean that CRIU has already exited.
         let _ = child.kill();
     }
     drop(socket);
@@ -287,8 +289,8 @@ impl<'a> Watch<'a> {
 /// Returns the CPU ticks in a `/proc/PID/stat` line, including those of reaped children. See
 /// proc_pid_stat(5).
 fn ticks(stat: &str) -> u64 {
-    // Skip the name, which may contain spaces. The rest starts at field 3, and the times are fields
-    // 14 to 17.
+    // Skip past the process name in parentheses, because it may contain spaces. The remaining text
+    // starts at field 3, and the CPU times are fields 14 to 17.
     let rest = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
     rest.split_whitespace().skip(11).take(4).filter_map(|word| word.parse::<u64>().ok()).sum()
 }

@@ -21,12 +21,14 @@ const EXIT_TIMEOUT_MS: u16 = 10_000;
 /// With `force`, a running container is killed and a missing one is not an error.
 pub fn delete(root: &Root, id: &ContainerId, force: bool) -> Result<Vec<Error>> {
     let directory = match root.open(id) {
-        // A busy lock is also a state error, so check that the directory is really missing.
+        // With `force`, a missing container counts as deleted. `open` also returns `Error::State`
+        // when the container is locked, so confirm that its directory does not exist.
         Err(Error::State { .. }) if force && root.owner(id).is_none() => return Ok(Vec::new()),
         opened => opened?,
     };
     let record = match directory.record() {
-        // The creating command died before it wrote the record.
+        // `state.json` is missing if `create` crashed early. With `force`, continue with an empty
+        // record so that the directory is still removed.
         Err(_) if force => Record { id: id.to_string(), ..Record::default() },
         record => record?,
     };
@@ -59,8 +61,9 @@ pub(super) fn roll_back(directory: Directory, record: &Record) -> Result<Vec<Err
 fn tear_down(directory: Directory, record: &Record, owns_processes: bool) -> Result<Vec<Error>> {
     let cgroup = record.cgroup.as_ref().map(Cgroup::open).transpose()?;
     if is_alive(record) {
-        // Kill the whole cgroup first if init might not exit otherwise. On v1 a frozen process must
-        // be thawed to die, and a traced process only exits after its tracer.
+        // Kill the whole cgroup first if SIGKILL to init alone might not be enough. In a frozen v1
+        // cgroup, init cannot exit until it is thawed. In a shared pid namespace, a surviving
+        // process that ptraces init could delay its exit.
         let all_first = |cgroup: &&Cgroup| {
             owns_processes && cgroup.exists() && (!record.own_pids || cgroup.is_frozen().unwrap_or(false))
         };
@@ -70,8 +73,9 @@ fn tear_down(directory: Directory, record: &Record, owns_processes: bool) -> Res
         kill_and_wait(record)?;
     }
     if let Some(cgroup) = &cgroup {
-        // If no pid was recorded, any process in the cgroup belongs to someone else. An init
-        // process cloned directly into the cgroup exits together with the creating command.
+        // Without a private pid namespace, processes can outlive init, so kill them. Skip this if
+        // no init pid was recorded: the container never ran, so any process in the cgroup belongs
+        // to someone else.
         if owns_processes && !record.own_pids && record.pid != 0 && cgroup.exists() {
             cgroup.kill_all()?;
         }

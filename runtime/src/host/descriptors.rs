@@ -1,7 +1,8 @@
 //! Reads and writes `descriptors.json`, which records the stdio streams of a checkpointed process.
 //!
-//! The image directory may belong to another user. Writing therefore replaces an existing entry
-//! without following it, and reading accepts only a regular file of bounded size.
+//! The checkpoint directory may belong to another user, who could put a symlink or FIFO in place of
+//! the file. Writing therefore never follows a symlink, and reading accepts only a regular file of
+//! bounded size.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -15,12 +16,14 @@ use crate::error::{During, Error, Result};
 
 const NAME: &str = "descriptors.json";
 
-/// Maximum number of bytes read. The file holds only three names.
+/// Maximum number of bytes read from `descriptors.json`. A valid file is far smaller, because it
+/// only names stdin, stdout and stderr.
 const FILE_LEN_MAX: u64 = 1 << 20;
 
 const RULES: u64 = libc::RESOLVE_BENEATH | libc::RESOLVE_NO_SYMLINKS;
 
-/// Writes the stream names to the directory `images`, replacing any previous file.
+/// Writes `descriptors.json` in the checkpoint directory `images`, replacing any previous file.
+/// `streams` holds the link targets of the process's stdio descriptors, such as `pipe:[123]`.
 pub(super) fn save(images: BorrowedFd<'_>, streams: &[String]) -> Result<()> {
     let operation = || format!("write {NAME} into the image directory");
     let text = serde_json::to_vec(streams).map_err(|cause| Error::Bug { what: cause.to_string() })?;
@@ -28,14 +31,15 @@ pub(super) fn save(images: BorrowedFd<'_>, streams: &[String]) -> Result<()> {
         Ok(()) | Err(Errno::ENOENT) => {}
         Err(errno) => return Err(errno).during(operation),
     }
-    // With O_EXCL, an entry planted after the unlink only makes the open fail.
+    // Use O_EXCL so that the open fails if an attacker creates a file or symlink here after the
+    // unlink.
     let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL | libc::O_NOFOLLOW;
     let file = openat2(images, NAME.as_bytes(), flags, 0o600, RULES).during(operation)?;
     File::from(file).write_all(&text).during(operation)
 }
 
-/// Reads the stream names from the directory `images`. Returns an empty list if the file is missing
-/// or invalid.
+/// Reads the names of the stdio streams from `descriptors.json` in the checkpoint directory
+/// `images`. Returns an empty list if the file is missing or invalid.
 pub(super) fn load(images: BorrowedFd<'_>) -> Vec<String> {
     let flags = libc::O_RDONLY | libc::O_NOFOLLOW | libc::O_NONBLOCK | libc::O_NOCTTY;
     let Ok(file) = openat2(images, NAME.as_bytes(), flags, 0, RULES).map(File::from) else { return Vec::new() };

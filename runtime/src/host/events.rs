@@ -31,7 +31,7 @@ pub enum EventsError {
     Write(#[from] io::Error),
 }
 
-/// The container that is watched.
+/// The container whose statistics and events are reported.
 #[derive(Debug, Clone, Copy)]
 pub struct Subject<'a> {
     pub id: &'a str,

@@ -74,8 +74,9 @@ pub struct Prepared {
     namespaces: Namespaces,
     record: Record,
     first: OwnedFd,
-    /// Namespace descriptors received from a created container. A non-root user cannot open them
-    /// through procfs.
+    /// Namespace descriptors sent by the init process of a container that is created but not yet
+    /// started. Until it starts, init is non-dumpable, so a non-root user cannot open its
+    /// namespaces through procfs.
     lent: Vec<(Kind, OwnedFd)>,
     procfs: Procfs,
 }
@@ -92,9 +93,9 @@ pub struct Launched {
 impl Launched {
     /// Tells the process to execute its program and waits until it has.
     ///
-    /// On failure the process is reaped here to avoid a deadlock: an exiting pid namespace waits
-    /// for its zombies, and the process that would adopt this one may be waiting for that
-    /// namespace.
+    /// On failure, this function reaps the process to avoid a deadlock. The container's pid
+    /// namespace cannot finish exiting while it contains a zombie. The engine that would inherit
+    /// the zombie may itself be waiting for the container to exit.
     pub fn start(&self) -> Result<()> {
         let executed = self.channel.send(&ToChild::Start).and_then(|()| parent::until_executed(&self.channel));
         executed.inspect_err(|_| parent::discard(&self.spawned))
@@ -150,8 +151,9 @@ pub fn launch(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) ->
     // `LISTEN_FDS` and `NOTIFY_SOCKET` apply only to the init process, so they are ignored here.
     launch::inherits(request.preserve_fds)?;
     let mut ends = Some((theirs, console));
-    // Write to procfs before becoming non-dumpable, which makes host root the owner of our procfs
-    // files. The process that executes the program inherits the settings.
+    // Apply the settings that are written to `/proc/self` first, then become non-dumpable. After
+    // that, the files in `/proc/self` belong to the host's root and may not be writable. Child
+    // processes inherit the settings.
     let conceal = || {
         become_process::describe(&prepared.process, &prepared.procfs)?;
         parent::hide()
@@ -163,7 +165,8 @@ pub fn launch(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) ->
         let mut joiner =
             Joiner { prepared, channel, console, preserved: request.preserve_fds, id: request.id.as_str() };
         let code = joiner.run(left);
-        // Skip the destructor: its descriptors may already have been closed by number.
+        // Do not drop `joiner`. `close_host_fds` may already have closed descriptors that it owns,
+        // and dropping it would close them a second time.
         std::mem::forget(joiner);
         code
     })?;
@@ -232,14 +235,15 @@ impl Joiner<'_> {
         if let Some(mask) = &process.affinity.0 {
             schedule::set_affinity(mask).during(|| "set the CPU affinity (initial)")?;
         }
-        // No step below may run outside of the container's cgroup.
+        // Wait until the parent has moved this process into the container's cgroup, so that the
+        // container's limits apply to all following steps.
         self.channel.expect(|message| matches!(message, ToChild::Placed(_)).then_some(()))?;
         match &process.affinity.1 {
             Some(mask) => schedule::set_affinity(mask).during(|| "set the CPU affinity (final)")?,
             None => schedule::reset_affinity(),
         }
-        // Do this before joining, while we have host privileges and the container cannot inspect
-        // us.
+        // Set rlimits and other process attributes before joining the remaining namespaces. At this
+        // point the process still has its host privileges.
         become_process::set_limits(process, &self.channel)?;
         become_process::prepare(process)?;
         become_process::reset_signals(procfs)?;
@@ -249,7 +253,8 @@ impl Joiner<'_> {
         if self.prepared.namespaces.has(Kind::User) {
             sys::setresgid(0).during(|| "become group 0 of the user namespace")?;
             sys::setresuid(0).during(|| "become user 0 of the user namespace")?;
-            // Depending on fs.suid_dumpable, changing the uid makes the process dumpable again.
+            // Become non-dumpable again, because changing the uid resets the dumpable flag to the
+            // value of `fs.suid_dumpable`.
             parent::hide()?;
         }
         if !self.prepared.namespaces.has(Kind::Mount) {

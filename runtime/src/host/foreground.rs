@@ -87,9 +87,11 @@ impl Raw {
         if let Some(before) = &before {
             let mut raw = before.clone();
             termios::cfmakeraw(&mut raw);
-            // The container's terminal does not translate `\n` to `\r\n`, so this one must.
+            // Keep output processing enabled on the caller's terminal. It has to translate `\n` to
+            // `\r\n`, because that translation is disabled on the container's terminal.
             raw.output_flags.insert(OutputFlags::OPOST);
-            // A terminal that cannot be made raw still works, line by line.
+            // Ignore a failure to enter raw mode. The terminal remains usable, with line-buffered
+            // input.
             let _ = termios::tcsetattr(&stdin, SetArg::TCSANOW, &raw);
         }
         Self { before }
@@ -107,8 +109,8 @@ impl Drop for Raw {
 /// A terminal relayed between the caller and the container.
 struct Session {
     master: OwnedFd,
-    /// The slave end, held open to prevent a hang-up while the container has it closed. Otherwise
-    /// poll would keep returning POLLHUP until the container reopens it.
+    /// The slave end of the pseudoterminal, kept open but never used. Without it, `poll` on the
+    /// master would spin on POLLHUP whenever the container closes its own copies of the slave.
     _other: OwnedFd,
     stdin_open: bool,
     /// Input from the caller that has not been written to the terminal yet.
@@ -134,8 +136,9 @@ impl Session {
     }
 }
 
-/// Maximum number of bytes drained from the terminal after the process exits. This exceeds the
-/// terminal's buffer, so any more must come from other processes.
+/// Maximum number of bytes read from the terminal after the main process exits. The limit is larger
+/// than the terminal's buffer, so none of that process's output is lost. It keeps background
+/// processes from delaying the runtime's exit forever.
 const DRAIN_BYTES_MAX: usize = 256 * 1024;
 
 /// Calls `start`, then forwards signals and terminal I/O until the process exits. Returns its exit
@@ -176,7 +179,8 @@ pub fn supervise(
         let (ended, signalled) = (ready(0), ready(1));
         let (output, input) = (ready(2) && !is_notify(2), ready(3) && !is_notify(3));
         if let Some(notify) = notify.filter(|_| ended || ready(notified)) {
-            // A service manager that is gone does not stop the container.
+            // Ignore errors from forwarding sd_notify messages, so that the container keeps running
+            // even if systemd is unreachable.
             let _ = notify.pass_on();
         }
         if signalled {
@@ -260,8 +264,9 @@ fn forward(descriptor: &SignalFd, spawned: &Spawned, session: Option<&Session>) 
     }
 }
 
-/// Reaps all exited children except the main process `but`. Orphans are reparented to this process
-/// if the container has no pid namespace of its own.
+/// Reaps all exited children, except the container's main process, whose pid is passed as `but`.
+/// The other children are orphans that the runtime adopted because the container has no pid
+/// namespace of its own.
 fn reap_others(but: i32) {
     let dead = || waitid(Id::All, WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT);
     while let Some(pid) = dead().ok().and_then(|status| status.pid()).filter(|pid| pid.as_raw() != but) {
@@ -271,7 +276,7 @@ fn reap_others(but: i32) {
     }
 }
 
-/// Gives the container's terminal the size of the caller's.
+/// Resizes the container's terminal to match the terminal on the runtime's stdin.
 fn resize(master: BorrowedFd<'_>) {
     if let Ok((rows, columns)) = terminal::size(std::io::stdin().as_fd()) {
         let _ = terminal::set_size(master, rows, columns);

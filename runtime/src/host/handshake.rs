@@ -25,9 +25,11 @@ static PACKET: Mutex<[u8; PACKET_LEN_MAX]> = Mutex::new([0; PACKET_LEN_MAX]);
 /// A message from the child to the parent.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum FromChild {
-    /// Sent by the intermediate process: the new process's pid in the parent's pid namespace.
+    /// The pid of the new container process, as seen from the runtime. Sent by the intermediate
+    /// process that forked it.
     Born(i32),
-    /// The user namespace exists and waits for its id maps.
+    /// The child is in its new user namespace and waits for the parent to write `uid_map` and
+    /// `gid_map`.
     Unmapped,
     /// The mounts are set up, so the prestart and createRuntime hooks may run.
     Mounted,
@@ -48,15 +50,19 @@ pub enum FromChild {
 pub enum ToChild {
     /// The id maps are written.
     Mapped,
-    /// The child is in its cgroup; this is its pid seen from the parent.
+    /// The child has been placed in its cgroup. The value is the child's pid in the parent's pid
+    /// namespace.
     Placed(i32),
-    /// Like `Placed`, but the child executes its program without waiting for `Start`.
+    /// The child has been placed in its cgroup and may execute its program right after setup,
+    /// without waiting for a `Start` message. The value is the child's pid in the parent's pid
+    /// namespace.
     PlacedToStart(i32),
-    /// The hooks have run.
+    /// The parent has run the prestart and createRuntime hooks.
     Hooked,
     /// The resource limits are set.
     Limited,
-    /// The seccomp listener was passed to the agent.
+    /// The parent has sent the seccomp notification descriptor to the seccomp agent at
+    /// `listenerPath`.
     Listened,
     /// Execute the program.
     Start,
@@ -105,8 +111,9 @@ impl Channel {
             let mut parts = [IoSliceMut::new(&mut *packet)];
             let flags = MsgFlags::MSG_CMSG_CLOEXEC;
             match recvmsg::<()>(self.socket.as_raw_fd(), &mut parts, Some(&mut control), flags) {
-                // ECONNRESET is reported once, ahead of queued messages. Retry to read the peer's
-                // last message, which explains why it closed.
+                // Retry on ECONNRESET too. The kernel returns that error once, before any messages
+                // that are still queued, and the peer's last message may explain why it closed the
+                // socket.
                 Err(Errno::EINTR | Errno::ECONNRESET) => {}
                 Err(errno) => return Err(errno).during(|| "receive a container setup message"),
                 Ok(answer) => {

@@ -28,8 +28,8 @@ pub enum Environment<'a> {
     Runtime,
     /// Use exactly these variables.
     Given(&'a [String]),
-    /// Use the container process's variables and seccomp filter. The filter applies even if the
-    /// hook sets `env`.
+    /// Run the hook with the environment variables and seccomp filter of the container's process.
+    /// If the hook has its own `env`, only the filter is used.
     Process(&'a [String], Option<&'a Filter>),
 }
 
@@ -91,9 +91,9 @@ fn run_one(hook: &Hook, state: &State, environment: Environment<'_>) -> Result<(
 
 /// The pipes to a running hook.
 struct Streams<'a> {
-    /// The hook's stdin, closed once the whole state is written.
+    /// The hook's stdin. It is closed once the container state JSON has been written completely.
     input: Option<PipeWriter>,
-    /// The part of the state that is not written yet.
+    /// The part of the container state JSON that has not been written to the hook yet.
     rest: &'a [u8],
     /// The hook's stderr, or `None` after EOF.
     errors: Option<ChildStderr>,
@@ -186,8 +186,8 @@ fn supervise(child: &mut Child, deadline: Option<Instant>, streams: &mut Streams
 mod tests {
     use super::*;
 
-    /// Runs `script` as a hook with a five-second timeout. The state carries an annotation of
-    /// `annotation` bytes.
+    /// Runs `script` as a hook with a five-second timeout. `annotation` is the length in bytes of a
+    /// dummy annotation that pads the state JSON on the hook's stdin.
     fn shell(script: &str, annotation: usize) -> Result<(), String> {
         let hook = Hook {
             path: "/bin/sh".into(),

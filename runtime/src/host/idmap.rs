@@ -8,7 +8,7 @@ use crate::error::{During, Error, Result};
 use crate::facts::HostFacts;
 use crate::namespaces::{Namespaces, Range};
 
-/// Writes both maps of the process `pid`.
+/// Writes the `uid_map` and `gid_map` of process `pid`.
 pub fn write(procfs: &Procfs, pid: i32, namespaces: &Namespaces, facts: &HostFacts) -> Result<()> {
     let (uids, gids) = (&namespaces.uid_mappings, &namespaces.gid_mappings);
     if facts.euid == 0 {

@@ -33,7 +33,8 @@ fn left_over(root: &Root, record: &Record) -> Result<Option<Cgroup>> {
     if !cgroup.is_ours() || cgroup.pids(true).is_ok_and(|pids| pids.is_empty()) {
         return Ok(None);
     }
-    // Another container may have reused the cgroup while it was empty.
+    // Return `None` if another container uses the same cgroup. It may have taken over the cgroup
+    // while it was empty, and its processes must not be killed.
     let shares =
         |other: &Record| other.id != record.id && other.cgroup.as_ref().is_some_and(|theirs| theirs.overlaps(state));
     let is_shared = root.ids()?.iter().filter_map(|id| root.record(id).ok()).any(|other| shares(&other));
@@ -57,8 +58,9 @@ pub(super) fn signal_first(record: &Record, signal: i32) -> Result<()> {
     if signal == libc::SIGKILL { finish_off(record) } else { Ok(()) }
 }
 
-/// Completes a SIGKILL. Without a private pid namespace, the other processes must be killed too. A
-/// frozen v1 cgroup must be thawed before its processes can exit.
+/// Finishes killing a container after init was sent SIGKILL. If the container has no private pid
+/// namespace, kills its other processes. Also thaws a frozen cgroup, because on v1 frozen processes
+/// cannot exit.
 fn finish_off(record: &Record) -> Result<()> {
     let Some(cgroup) = record.cgroup.as_ref().map(Cgroup::open).transpose()? else { return Ok(()) };
     if !record.own_pids {
@@ -84,7 +86,7 @@ pub fn signal_number(text: &str) -> Option<i32> {
     }
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
-    // The C library keeps the first two real-time signals for itself.
+    // SIGRTMIN is 34 instead of 32, because glibc reserves the first two real-time signals.
     const RTMIN: i32 = 34;
     const RTMAX: i32 = 64;
     let real_time = match (name.strip_prefix("RTMIN"), name.strip_prefix("RTMAX")) {
@@ -131,7 +133,8 @@ mod tests {
         insta::assert_snapshot!(error.to_string(), @"container not running");
     }
 
-    /// containerd (after `kill`) and podman (after `state`) search for "does not exist".
+    /// The wording must not change: containerd and podman detect a missing container by searching
+    /// the error for "does not exist".
     #[test]
     fn a_missing_container_is_reported_in_runcs_wording() {
         let root = Root::new("/shoal-missing".into());

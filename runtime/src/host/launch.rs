@@ -51,7 +51,7 @@ pub struct Request {
     pub trace: Trace,
 }
 
-/// A bundle that was read, checked and planned.
+/// A validated bundle together with its computed setup steps, ready for [`launch()`].
 #[derive(Debug)]
 pub struct Prepared {
     pub container: Container,
@@ -84,7 +84,8 @@ pub struct Launched {
 /// Maximum size of `config.json`, to bound memory use on hostile input.
 const CONFIG_LEN_MAX: u64 = 16 << 20;
 
-/// Reads, validates and plans a bundle without changing the host.
+/// Reads and validates a bundle and computes its setup steps, without changing anything on the
+/// host.
 pub fn prepare(request: &Request) -> Result<Prepared> {
     let path = request.bundle.join("config.json");
     request.trace.say(|| format!("read {}", path.display()));
@@ -170,8 +171,9 @@ pub fn launch(
     }
 }
 
-/// Returns the socket to send the terminal master to: the caller's console socket or the foreground
-/// relay. Returns `None` without a terminal.
+/// Returns the socket over which the container sends its pseudoterminal master. This is a
+/// connection to `--console-socket` if given. Otherwise it is `relay`, the runtime's own socket in
+/// foreground mode. Returns `None` if the process has no terminal.
 pub fn console_for(terminal: bool, socket: Option<&Path>, relay: Option<OwnedFd>) -> Result<Option<OwnedFd>> {
     match (terminal, socket, relay) {
         (true, Some(path), _) => console::connect(path, "the console socket").map(Some),
@@ -237,7 +239,9 @@ fn build(
     directory.save(record)?;
     trace.say(|| format!("create the cgroup {}", cgroup_path(&cgroup)));
     if let Err(refused) = cgroup.create() {
-        // `create` already removed its own directories. Any that remain belong to someone else.
+        // Clear the cgroup from the record so that rollback does not touch it. `cgroup.create()`
+        // has already removed the directories that it created, and any others belong to someone
+        // else.
         record.cgroup = None;
         return Err(refused.into());
     }
@@ -366,16 +370,17 @@ fn cgroup_path(cgroup: &Cgroup) -> String {
 enum Start {
     /// A separate `start` command.
     ByCommand,
-    /// The current command (`run`).
+    /// The current runtime process starts the container itself, as in `run`.
     ByUs {
-        /// Send the permission in advance, so that init does not wait after setup.
+        /// If true, init executes its program right after setup instead of waiting for a `Start`
+        /// message.
         at_once: bool,
     },
 }
 
-/// Returns `true` if init can execute its program right after setup. That requires that it needs no
-/// help from the parent, and that the parent has nothing to do first, such as running hooks or
-/// writing a pid file.
+/// Returns `true` if init can execute its program right after setup, without waiting for the
+/// parent. This is possible only if the parent has no work to do in between, such as running hooks,
+/// setting rlimits or writing a pid file.
 fn can_exec_immediately(request: &Request, prepared: &Prepared) -> bool {
     let (plan, facts) = (&prepared.plan, &prepared.facts);
     let files = request.pid_file.is_none() && request.pidfd_socket.is_none() && request.notify.is_none();
@@ -398,10 +403,11 @@ fn serve(
 ) -> Result<Vec<String>> {
     service.map_ids(channel, spawned.pid, plan.process.oom_score_adj)?;
     let mut warnings = enter(record)?;
-    // If we die before saving the pid, the child sees EOF on its channel and exits too.
+    // Save init's pid. A crash before this point does not leak the process, because init exits when
+    // it sees EOF on its channel to the runtime.
     directory.save(record)?;
-    // With a user namespace, the adjustment was written earlier, while the process was still
-    // dumpable.
+    // Set `oom_score_adj`, unless the container has a user namespace. In that case it was already
+    // set, because the file is writable only while the process is still dumpable.
     if let Some(adjustment) = plan.process.oom_score_adj.filter(|_| !plan.namespaces.has(Kind::User)) {
         service.procfs.write(&format!("{}/oom_score_adj", spawned.pid), &adjustment.to_string())?;
     }
@@ -411,8 +417,8 @@ fn serve(
     Ok(warnings)
 }
 
-/// Handles a failed send by returning the error that the child reported before exiting, or else
-/// `error`.
+/// Picks the most useful error after sending to the child failed. Returns the setup error that the
+/// child reported before it exited, if there is one. Otherwise returns the send error.
 pub(super) fn explain(channel: &Channel, error: Error) -> Result<()> {
     match channel.receive() {
         Ok(Some(FromChild::Failed(reason))) => Err(reason),
@@ -457,8 +463,8 @@ pub fn write_pid_file(path: &Path, pid: i32) -> Result<()> {
 }
 
 impl Launched {
-    /// Lets the init process of `run` execute its program, and runs poststart hooks, see
-    /// [`poststart`].
+    /// Lets the init process execute its program, then runs the [`poststart`] hooks. Used by the
+    /// `run` command.
     pub fn start(&self) -> Result<Vec<Error>> {
         if !self.told {
             self.channel.send(&ToChild::Start)?;

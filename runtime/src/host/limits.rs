@@ -1,4 +1,5 @@
-//! Implements `update` and `events` on top of a container's stored record.
+//! Implements the `update` command, which changes resource limits, and the `events` command, which
+//! reports resource usage.
 
 use std::io::Write;
 use std::time::Duration;
@@ -51,8 +52,8 @@ pub fn update(root: &Root, id: &ContainerId, change: &Change) -> Result<Vec<Stri
     Ok(warnings)
 }
 
-/// Writes statistics once (without an interval), or statistics and OOM events until the container
-/// is gone.
+/// Writes the container's resource statistics to `out`. If `interval` is `None`, writes them once.
+/// Otherwise writes them periodically, along with OOM events, until the container exits.
 pub fn watch(root: &Root, id: &ContainerId, interval: Option<Duration>, out: &mut impl Write) -> Result<()> {
     let record: Record = root.record(id)?;
     if state::status(root, &record) == Status::Stopped {
@@ -66,7 +67,8 @@ pub fn watch(root: &Root, id: &ContainerId, interval: Option<Duration>, out: &mu
     };
     match answer {
         Err(EventsError::Cgroup(error)) => Err(error.into()),
-        // A write error means that the reader went away, which ends the stream normally.
+        // Treat a write error as success, because it usually means that the consumer closed the
+        // output pipe.
         Err(EventsError::Write(_)) | Ok(()) => Ok(()),
     }
 }

@@ -1,5 +1,5 @@
-//! Moving network interfaces of the host into the container's network namespace. runtime-spec
-//! config-linux.md "Network Devices"
+//! Moves host network interfaces into the container's network namespace. See "Network Devices" in
+//! the runtime-spec's config-linux.md.
 //!
 //! One rtnetlink request moves and renames an interface. The kernel drops its addresses during the
 //! move, so global addresses are read beforehand and restored inside the container. The interface
@@ -20,12 +20,13 @@ const RTM_NEWADDR: u16 = 20;
 const RTM_GETADDR: u16 = 22;
 const IFA_CACHEINFO: u16 = 6;
 const IFA_FLAGS: u16 = 8;
-/// `RT_SCOPE_UNIVERSE`. Only these addresses are restored; the kernel regenerates link-local ones.
+/// `RT_SCOPE_UNIVERSE`, the scope of global IP addresses. Only global addresses are restored after
+/// an interface is moved, because the kernel regenerates link-local ones.
 const SCOPE_GLOBAL: u8 = 0;
 /// `IFA_F_PERMANENT`, set on addresses that do not expire.
 const FLAG_PERMANENT: u8 = 0x80;
 const IFA_F_NODAD: u8 = 0x02;
-/// An interface with more addresses than this is not moved.
+/// Maximum number of IP addresses on an interface. Moving an interface that has more fails.
 const ADDRESSES_MAX: usize = 4096;
 
 /// Moves the interface `name` into the network namespace `target`, renames it to `inside`, restores
@@ -46,8 +47,8 @@ pub fn move_to(name: &str, inside: &str, target: &OwnedFd, procfs: &Procfs) -> R
     link::up(&mut there, index).during(|| format!("bring {inside} up"))
 }
 
-/// Opens the container's network namespace. A namespace to be joined is opened by path, because
-/// `pid` may not have entered it yet.
+/// Opens the container's network namespace. If the container joins an existing namespace, opens the
+/// configured path, because process `pid` may not have joined it yet.
 pub fn target(namespaces: &Namespaces, procfs: &Procfs, pid: i32) -> Result<OwnedFd> {
     match namespaces.join.iter().find(|(kind, _)| *kind == Kind::Network) {
         None => procfs.namespace(&pid.to_string(), Kind::Network.proc_name()),
@@ -70,7 +71,7 @@ fn open_in(procfs: &Procfs, theirs: &OwnedFd) -> Result<Socket> {
     socket.during(|| "open a netlink socket in the container")
 }
 
-/// An address that an interface has.
+/// An IP address of a network interface, as reported by rtnetlink.
 #[derive(Debug)]
 struct Address {
     /// `struct ifaddrmsg` without the interface: family, prefix length, flags and scope.
@@ -86,13 +87,14 @@ impl Address {
         if ne32(head, 4) != index || head[3] != SCOPE_GLOBAL || head[2] & FLAG_PERMANENT == 0 {
             return None;
         }
-        // Drop the lifetimes, which are infinite, and IFA_FLAGS, which repeats the header's flags.
+        // Omit two attributes that are not needed to add the address again: IFA_CACHEINFO
+        // (lifetimes, always infinite here) and IFA_FLAGS (the header also has a flags field).
         let kept = Attributes(attributes).filter(|(kind, _)| ![IFA_CACHEINFO, IFA_FLAGS].contains(kind));
         let attributes = kept.map(|(kind, value)| (kind, value.to_vec())).collect();
         Some(Self { head: [head[0], head[1], IFA_F_NODAD, head[3]], attributes })
     }
 
-    /// Returns the request that gives the address to the interface `index`.
+    /// Builds the RTM_NEWADDR request that adds this address to the interface `index`.
     fn request(&self, index: u32) -> Buffer {
         let head = [self.head, index.to_ne_bytes()].concat();
         let mut request = Buffer::message(RTM_NEWADDR, ACK | CREATE | EXCL, &head);

@@ -23,7 +23,8 @@ use super::state::{Directory, Record, is_alive};
 use super::sys::clone::pidfd_open;
 use crate::error::{During, Result};
 
-/// The subdirectory of the state directory that is mounted at [`crate::plan::NOTIFY_FOLDER`].
+/// Name of the directory that holds the sd_notify socket. It is created in the container's state
+/// directory and mounted in the container at [`crate::plan::NOTIFY_FOLDER`].
 pub const FOLDER: &str = "notify";
 
 /// The name of the socket inside [`FOLDER`].
@@ -103,8 +104,9 @@ impl Relay {
     pub fn pass_on(&self) -> Result<bool> {
         let mut bytes = [0; DATAGRAM_LEN_MAX];
         let mut ready = false;
-        // A plain recv makes the kernel close attached descriptors, which also completes a
-        // `BARRIER=1`.
+        // Receive without a control buffer, so that the kernel closes any attached descriptors. A
+        // sender of `BARRIER=1` waits for its descriptor to be closed, so this also unblocks that
+        // sender.
         while let Ok(length) = self.socket.recv(&mut bytes) {
             let (text, said) = passed(&bytes[..length], self.main);
             ready |= said;
@@ -151,8 +153,8 @@ impl Relay {
         format!("send to the host's notification socket {}", self.host)
     }
 
-    /// Waits until the host has processed all notifications. systemd ignores messages whose sender
-    /// has already exited.
+    /// Waits until systemd has processed all forwarded notifications. The runtime must not exit
+    /// earlier, because systemd ignores messages from a sender that has exited.
     fn barrier(&self) -> Result<()> {
         let (read, write) = std::io::pipe().during(|| self.operation())?;
         let address = match self.host.strip_prefix('@') {
@@ -165,7 +167,8 @@ impl Relay {
         let rights = [ControlMessage::ScmRights(&descriptors)];
         let sent = sendmsg(self.sender.as_raw_fd(), &parts, &rights, MsgFlags::MSG_NOSIGNAL, Some(&address));
         drop(write);
-        // A host without barrier support closes the pipe too, after reading the earlier messages.
+        // Wait until systemd closes the pipe. This also works with versions that do not know
+        // `BARRIER=1`, because they close unexpected descriptors when they read the message.
         if sent.is_ok() {
             wait_for_end(&read);
         }
@@ -184,7 +187,8 @@ fn wait_for_end(read: &PipeReader) {
     while poll(&mut [PollFd::new(read.as_fd(), PollFlags::POLLIN)], timeout) == Err(nix::Error::EINTR) {}
 }
 
-/// Filters a datagram. Returns the text to forward, and `true` if it contains `READY=1`.
+/// Removes the sd_notify variables that must not reach the host. Returns the text to forward, and
+/// `true` if it contains `READY=1`. In that case `MAINPID` is appended.
 fn passed(datagram: &[u8], main: u32) -> (String, bool) {
     let text = String::from_utf8_lossy(datagram);
     let mut lines: Vec<&str> = Vec::new();

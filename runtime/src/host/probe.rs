@@ -1,4 +1,5 @@
-//! Collects the facts about the host that planning needs.
+//! Collects the properties of the host that affect container setup, such as the effective uid and
+//! rootless mode.
 
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
@@ -30,8 +31,9 @@ pub fn facts(procfs: &Procfs, rootless: Rootless) -> Result<HostFacts> {
     Ok(HostFacts { euid, in_user_namespace, rootless, has_kcore, notify_socket: None })
 }
 
-/// Returns the namespaces whose configured path refers to the runtime's own namespace. Inaccessible
-/// paths are skipped; opening them reports the error later.
+/// Returns the namespace types for which the container would join the namespace that the runtime
+/// itself is in. Inaccessible namespace paths are skipped here, because they cause an error later
+/// when they are opened.
 pub fn hosts(procfs: &Procfs, namespaces: &Namespaces) -> Result<Vec<Kind>> {
     let mut found = Vec::new();
     for (kind, path) in &namespaces.join {

@@ -1,9 +1,10 @@
 //! Access to the host's procfs that a container cannot redirect.
 //!
-//! A container may mount things over `/proc/self/attr` or `/proc/sys` (CVE-2019-19921,
-//! CVE-2025-52881). The descriptor here is opened before any container is joined, is checked to be
-//! procfs, and no lookup below it crosses a mount or follows a magic link. `self` is resolved by
-//! the kernel for the process that asks, also after a fork.
+//! A malicious container can mount over `/proc/self/attr` or `/proc/sys` to redirect the runtime's
+//! writes (CVE-2019-19921, CVE-2025-52881). To prevent that, [`Procfs`] opens the host's `/proc`
+//! before entering the container and verifies that it is procfs. Reads and writes through this
+//! handle never cross a mount or follow a magic link. The handle also works after a fork, because
+//! `self` always refers to the calling process.
 
 use std::fs::File;
 use std::io::Read;
@@ -28,8 +29,8 @@ fn read_all(file: OwnedFd) -> std::io::Result<String> {
     String::from_utf8(text).map_err(|_| nix::Error::EILSEQ.into())
 }
 
-/// Reads a procfs file that has short lines. The kernel fills the page with whole lines, so a read
-/// of at most half a page is the whole file and no second read is needed.
+/// Reads a procfs file that has short lines, usually with a single `read`. The kernel returns as
+/// many whole lines as fit, so a result of at most half the buffer is already the complete file.
 fn read_lines(file: OwnedFd) -> std::io::Result<String> {
     let (mut file, mut text) = (File::from(file), vec![0; FIRST]);
     let length = file.read(&mut text)?;
@@ -92,12 +93,14 @@ impl Procfs {
         Ok(())
     }
 
-    /// Opens `path`, relative to `/proc`, for a later write. File permissions are checked now.
+    /// Opens `path`, relative to `/proc`, for writing. Permissions are checked at open time, so the
+    /// caller can drop privileges before it writes.
     pub fn to_write(&self, path: &str) -> nix::Result<OwnedFd> {
         openat2(self.root.as_fd(), path.as_bytes(), libc::O_WRONLY, 0, RESOLVE)
     }
 
-    /// Reads `path`, relative to `/proc`. The file must have short lines.
+    /// Reads `path`, relative to `/proc`. Each line must be shorter than 2 KiB, or the result may
+    /// be truncated.
     pub fn read(&self, path: &str) -> Result<String> {
         let operation = || format!("read /proc/{path}");
         let file = openat2(self.root.as_fd(), path.as_bytes(), libc::O_RDONLY, 0, RESOLVE).during(operation)?;
@@ -106,13 +109,15 @@ impl Procfs {
 
     /// Reopens an `O_PATH` descriptor with the given flags.
     pub fn reopen(&self, fd: BorrowedFd<'_>, flags: i32) -> nix::Result<OwnedFd> {
-        // The magic link refers to the same file even if its path has been replaced since.
+        // Open `/proc/self/fd/N`, because that link refers to the original file even if its path
+        // has since been replaced.
         openat2(self.root.as_fd(), format!("self/fd/{}", fd.as_raw_fd()).as_bytes(), flags, 0, 0)
     }
 
     /// Opens the namespace file `name` of process `pid`.
     pub fn namespace(&self, pid: &str, name: &str) -> Result<OwnedFd> {
-        // Skip the usual resolve flags, because the namespace file is a magic link.
+        // Pass no `RESOLVE_*` restrictions here. `/proc/PID/ns/*` files are magic links, so
+        // `RESOLVE_NO_MAGICLINKS` would reject them.
         let path = format!("{pid}/ns/{name}");
         openat2(self.root.as_fd(), path.as_bytes(), libc::O_RDONLY, 0, 0).during(|| format!("open /proc/{path}"))
     }

@@ -67,7 +67,8 @@ impl RootDir {
         }
     }
 
-    /// Creates only the last component of `path`. This is the common case.
+    /// Creates and opens the directory `path` if its parent already exists. This is a fast path for
+    /// the common case.
     fn make_last(&self, path: &str, mode: u32) -> nix::Result<OwnedFd> {
         let (parent, name) = path.trim_end_matches('/').rsplit_once('/').ok_or(Errno::ENOENT)?;
         let parent = self.open(parent, libc::O_PATH | libc::O_DIRECTORY)?;
@@ -150,8 +151,8 @@ impl RootDir {
                 Ok(found) => here = found,
                 Err(Errno::ENOENT) => match mkdirat(&here, part.as_str(), Mode::from_bits_truncate(mode)) {
                     Ok(()) => here = next(&done)?,
-                    // ENOENT followed by EEXIST means a dangling symlink. Create its target
-                    // instead.
+                    // The open failed with ENOENT but mkdir failed with EEXIST, so this component
+                    // is a dangling symlink. Create the symlink's target instead.
                     Err(Errno::EEXIST) if links < LINKS_MAX => {
                         links += 1;
                         let target = readlinkat(&here, part.as_str())?;

@@ -5,9 +5,10 @@
 //! A read-only host mount does not help either: the container could keep the file open until the
 //! host remounts it writable.
 //!
-//! The runtime therefore switches to a detached read-only mount of its executable, which cannot be
-//! remounted and needs no copy. It remaps its memory from that mount and updates the link, or
-//! re-executes itself if it lacks the privilege for that.
+//! The runtime therefore runs from a detached, read-only bind mount of its executable. A detached
+//! mount cannot be remounted writable. To switch to it, the runtime maps its code again from that
+//! mount and points `/proc/self/exe` there. If it lacks the privilege for that, it falls back to
+//! re-executing itself.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{Seek, Write};
@@ -41,7 +42,8 @@ pub fn ensure(args: &[OsString]) -> Result<()> {
             Ok(()) => return Ok(()),
             Err(detached) => detached,
         },
-        // An unprivileged user's container cannot write to a file that another user owns.
+        // No protection is needed if we are not root and another user owns the executable, because
+        // the container cannot write to it anyway.
         Err(_) if belongs_to_another().during(operation)? => return Ok(()),
         Err(_) => match sealed_copy()? {
             Some(copy) => copy,
@@ -56,8 +58,9 @@ pub fn ensure(args: &[OsString]) -> Result<()> {
     match execve_fd(file.as_fd(), &args, &env).during(operation)? {}
 }
 
-/// Returns `true` if the runtime already runs from a detached read-only mount. Only then is the
-/// executable's path `/`, because the file is the root of an unattached mount.
+/// Returns `true` if the runtime already runs from a detached read-only bind mount of its
+/// executable. In that case `/proc/self/exe` reads as `/`, because the file is the root of that
+/// mount.
 fn is_detached() -> nix::Result<bool> {
     Ok(nix::fcntl::readlink(SELF)?.as_bytes() == b"/" && statvfs(SELF)?.flags().contains(FsFlags::ST_RDONLY))
 }
@@ -68,8 +71,8 @@ fn belongs_to_another() -> std::io::Result<bool> {
     Ok(user != 0 && std::fs::metadata(SELF)?.uid() != user)
 }
 
-/// Switches to the executable on the detached mount without re-executing. This needs privileges; on
-/// failure the descriptor is handed back.
+/// Makes the file on the `detached` mount this process's executable, without calling `execve`. This
+/// needs privileges. On failure, returns `detached` so that the caller can re-execute from it.
 fn go_on(detached: OwnedFd) -> std::result::Result<(), OwnedFd> {
     let path = format!("/proc/self/fd/{}", detached.as_raw_fd());
     match nix::fcntl::open(path.as_str(), OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty()) {

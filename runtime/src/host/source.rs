@@ -20,8 +20,9 @@ use crate::namespaces::{Kind, Namespaces, Range};
 use crate::plan::mounts::{IdMap, Mount, PropagationFlag, Source, clean};
 use crate::plan::{Plan, Step};
 
-/// Opens the sources that the init process cannot open, indexed like `mounts`. Sources that lie
-/// under an earlier mount of the container are left to the init process.
+/// Opens the bind mount sources that the init process cannot open itself. Entry `i` of the result
+/// belongs to `mounts[i]` in `config.json`. A source inside one of the container's earlier mounts
+/// is skipped, because it exists only after init has created that mount.
 pub fn open(plan: &Plan, facts: &HostFacts, rootfs: &Path, procfs: &Procfs) -> Result<Vec<Option<OwnedFd>>> {
     let mut sources = Vec::new();
     let mut covered: Vec<PathBuf> = Vec::new();
@@ -35,8 +36,9 @@ pub fn open(plan: &Plan, facts: &HostFacts, rootfs: &Path, procfs: &Procfs) -> R
             continue;
         }
         let tree = match clone(wanted) {
-            // We have no privileges over this mount namespace. The child opens the source in its
-            // own.
+            // EPERM means that the runtime may not clone mounts in its current mount namespace.
+            // Skip this source, and let the init process open it in the container's mount
+            // namespace.
             Err(refused) if refused.errno() == libc::EPERM && facts.in_user_namespace && wanted.idmap.is_none() => None,
             tree => tree?,
         };
@@ -52,21 +54,24 @@ pub fn open(plan: &Plan, facts: &HostFacts, rootfs: &Path, procfs: &Procfs) -> R
     Ok(sources)
 }
 
-/// Returns `true` if the container's root may have less access to host paths than the caller.
+/// Returns `true` if the container has a user namespace whose root user may be denied access to
+/// host paths that the runtime can open.
 fn is_foreign(plan: &Plan, facts: &HostFacts) -> bool {
     let root_here = facts.euid == 0 && facts.in_user_namespace;
     plan.namespaces.has(Kind::User) && (!facts.rootless || root_here)
 }
 
-/// Returns a detached clone of the rootfs mount if the container's root may be unable to reach it
-/// by path.
+/// Opens the rootfs as a detached bind mount on behalf of the init process. This is needed when
+/// init runs in a user namespace and may lack permission to traverse the host path. Returns `None`
+/// if init should open the rootfs itself.
 pub fn root(plan: &Plan, facts: &HostFacts, rootfs: &Path) -> Result<Option<OwnedFd>> {
     if !is_foreign(plan, facts) {
         return Ok(None);
     }
     let operation = || format!("open the root file system {}", rootfs.display());
     let tree = match mount::clone_tree(AT_FDCWD, rootfs.as_os_str().as_encoded_bytes(), true) {
-        // We have no privileges over this mount namespace. The child opens the rootfs in its own.
+        // EPERM means that the runtime may not clone mounts in its current mount namespace. Let the
+        // init process open the rootfs in the container's mount namespace instead.
         Err(nix::Error::EPERM) if facts.in_user_namespace => return Ok(None),
         tree => tree.during(operation)?,
     };

@@ -18,14 +18,16 @@ use super::state::{self, Directory, Record, Root, START_SOCKET};
 use crate::error::{During, Error, Result};
 use crate::namespaces::{Kind, Namespaces};
 
-/// The request to start. A connection that sends nothing only probes the status.
+/// The byte that the `start` command sends to make init execute its program. A client that only
+/// checks whether init is still waiting connects without sending anything.
 const GO: u8 = b'g';
 
-/// The request for the waiting process's namespace descriptors.
+/// The byte that the `exec` command sends to ask the waiting init process for its namespace
+/// descriptors.
 const LEND: u8 = b'n';
 
-/// The acknowledgement sent right before `execve`. Without it, EOF could also mean that the process
-/// died.
+/// The byte that init sends to the `start` command right before `execve`. It lets `start`
+/// distinguish a successful `execve` from an earlier crash, because both close the socket.
 const GONE_AHEAD: u8 = b'x';
 
 /// Creates the start socket of a new container.
@@ -81,7 +83,8 @@ pub fn borrow_namespaces(directory: &Directory, wanted: &Namespaces) -> Result<V
     kinds.map(|kind| Ok((kind, console::receive(stream.as_fd()).during(operation)?))).collect()
 }
 
-/// Tells the `start` command that `execve` is next. An error report may still follow.
+/// Notifies the `start` command that init is about to call `execve`. If `execve` fails, init sends
+/// the error on the same connection afterwards.
 pub fn go_ahead(stream: &mut UnixStream) {
     say(stream, &[GONE_AHEAD]);
 }
@@ -93,8 +96,9 @@ pub fn report(stream: &mut UnixStream, error: &Error) {
     }
 }
 
-/// Sends `text`, ignoring errors so that the container starts even if the `start` command is gone.
-/// Uses `MSG_NOSIGNAL`, because SIGPIPE is fatal again at this point.
+/// Sends `text` to the `start` command. Errors are ignored so that the container starts even if
+/// that command has exited. `MSG_NOSIGNAL` is needed because init has already reset SIGPIPE to its
+/// default action.
 fn say(stream: &UnixStream, mut text: &[u8]) {
     while let Ok(length @ 1..) = send(stream.as_raw_fd(), text, MsgFlags::MSG_NOSIGNAL) {
         text = &text[length.min(text.len())..];
@@ -119,8 +123,8 @@ pub fn start(root: &Root, id: &ContainerId) -> Result<Vec<Error>> {
     let mut odd = match super::launch::poststart(&directory, &record) {
         Ok(odd) => odd,
         Err(error) => {
-            // Kill the container, unless it was deleted meanwhile. Report the hook's error in any
-            // case.
+            // A poststart hook failed, so kill the container, unless another command deleted it
+            // while the hook ran. Return the hook's error even if the kill fails.
             if directory.lock_again().unwrap_or(false) {
                 let _ = super::kill::signal_first(&record, libc::SIGKILL);
             }
@@ -131,8 +135,9 @@ pub fn start(root: &Root, id: &ContainerId) -> Result<Vec<Error>> {
     Ok(odd)
 }
 
-/// Waits for the container's readiness notification, if there is a relay. Releases the lock first,
-/// so that other commands can run.
+/// Waits until the container sends `READY=1` through sd_notify. Returns immediately if sd_notify is
+/// not in use (`relay` is `None`). Unlocks the state directory first, so that other commands can
+/// run during the wait.
 pub fn until_ready(relay: Option<&Relay>, directory: &Directory, record: &Record) -> Result<()> {
     let Some(relay) = relay else { return Ok(()) };
     directory.unlock()?;

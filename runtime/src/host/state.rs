@@ -134,8 +134,8 @@ impl Root {
         }
     }
 
-    /// Opens and locks the directory of an existing container, waiting for another command to
-    /// finish.
+    /// Opens and locks the state directory of an existing container. If another command holds the
+    /// lock, waits up to ten seconds for it.
     pub fn open(&self, id: &ContainerId) -> Result<Directory> {
         let path = self.path.join(id.as_str());
         let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_RDONLY | OFlag::O_CLOEXEC;
@@ -172,7 +172,7 @@ impl Root {
         Ok(ids)
     }
 
-    /// Reads the record of a container without waiting for its lock.
+    /// Reads a container's `state.json` without locking its state directory.
     pub fn record(&self, id: &ContainerId) -> Result<Record> {
         let path = self.path.join(id.as_str());
         match std::fs::symlink_metadata(&path) {
@@ -219,17 +219,18 @@ impl Directory {
         Ok(nix::unistd::faccessat(&*self.fd, RECORD, AccessFlags::F_OK, AtFlags::empty()).is_ok())
     }
 
-    /// Returns a path to `name` in this directory that always fits in a socket address.
+    /// Returns a short path to `name` in this directory, through `/proc/self/fd`. The real path
+    /// could exceed the 108-byte limit of a unix socket address.
     pub fn socket_path(&self, name: &str) -> String {
         format!("/proc/self/fd/{}/{name}", self.fd.as_raw_fd())
     }
 
-    /// Reads the record.
+    /// Reads the container's `state.json`.
     pub fn record(&self) -> Result<Record> {
         read_record(&self.read(RECORD)?)
     }
 
-    /// Replaces the record.
+    /// Atomically replaces the container's `state.json`.
     pub fn save(&self, record: &Record) -> Result<()> {
         let text = serde_json::to_vec(record).map_err(|cause| Error::Bug { what: cause.to_string() })?;
         self.replace(RECORD, &text)
@@ -276,7 +277,8 @@ impl Directory {
         let operation = || format!("remove {}", self.path.display());
         for name in [CONFIG, RECORD, START_SOCKET, "state.json.new", "config.json.new"] {
             if name == START_SOCKET && std::fs::remove_dir(&self.path).is_ok() {
-                // Fast path: there was no start socket and no temporary file.
+                // The directory was already empty after removing `config.json` and `state.json`, so
+                // skip the remaining unlink calls.
                 return Ok(());
             }
             match nix::unistd::unlinkat(&*self.fd, name, UnlinkatFlags::NoRemoveDir) {
@@ -341,14 +343,15 @@ pub fn is_alive(record: &Record) -> bool {
     record.pid > 0 && stat(record.pid).is_some_and(|(runs, start)| runs && start == record.start_time)
 }
 
-/// Returns (is running, start time in clock ticks since boot) for a process, from fields 3, 20 and
-/// 22 of `/proc/PID/stat`.
+/// Reads `/proc/PID/stat` and returns whether the process is running, and its start time in clock
+/// ticks since boot.
 ///
-/// A zombie with several threads counts as running, because the kernel reports that state as soon
-/// as the main thread exits.
+/// A zombie that still has other threads counts as running. The kernel marks a process as a zombie
+/// as soon as its main thread exits.
 pub fn stat(pid: i32) -> Option<(bool, u64)> {
     let text = super::procfs::stat_line(pid).ok()?;
-    // The name in parentheses may hold anything, also spaces and parentheses.
+    // Start parsing after the last `)`, because the process name before it may contain spaces and
+    // parentheses.
     let mut fields = text[text.rfind(')')? + 1..].split_ascii_whitespace();
     let has_ended = matches!(fields.next()?, "Z" | "X");
     let threads: u64 = fields.nth(16)?.parse().ok()?;

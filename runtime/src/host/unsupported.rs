@@ -8,7 +8,8 @@ use nix::errno::Errno;
 use crate::error::{During, Error};
 use crate::namespaces::Kind;
 
-/// Explains a failure to create the namespaces in the clone flags `kinds`.
+/// Converts the errno from a failed namespace creation into an error with a hint for the user.
+/// `kinds` holds the `CLONE_NEW*` flags that were requested.
 pub fn namespaces(errno: Errno, kinds: u64, operation: &str) -> Error {
     let wanted: Vec<Kind> = Kind::all().filter(|kind| kinds & kind.flag() != 0).collect();
     let words = |list: &[Kind]| list.iter().map(|kind| kind.word()).collect::<Vec<_>>().join(", ");
@@ -39,7 +40,8 @@ pub fn namespaces(errno: Errno, kinds: u64, operation: &str) -> Error {
     }
 }
 
-/// Explains why ids of a mount could not be mapped.
+/// Converts the errno from a failed id-mapped mount into an error, with a hint if the kernel or
+/// file system lacks support.
 pub fn id_mapping(errno: Errno, operation: &str) -> Error {
     match errno {
         Errno::EINVAL | Errno::ENOSYS => {
@@ -51,7 +53,8 @@ pub fn id_mapping(errno: Errno, operation: &str) -> Error {
     }
 }
 
-/// Explains why a file system of type `kind` could not be opened.
+/// Converts the errno from a failed `fsopen` into an error, with a hint if the kernel lacks the
+/// file system type `kind`.
 pub fn filesystem(errno: Errno, kind: &str) -> Error {
     match errno {
         Errno::ENODEV => {
@@ -78,7 +81,8 @@ mod tests {
         assert!(said(Errno::EPERM, Kind::User.flag()).contains("unprivileged_userns_clone"));
         assert!(said(Errno::EPERM, Kind::Mount.flag()).contains("run as root"));
         assert_eq!(said(Errno::ENOMEM, Kind::User.flag()), "create the process: out of memory");
-        // Every kernel has mount namespaces, so this EINVAL has another cause.
+        // Every kernel supports mount namespaces, so this EINVAL must be reported as a plain error
+        // and not as a missing kernel feature.
         assert_eq!(said(Errno::EINVAL, Kind::Mount.flag()), "create the process: invalid argument");
     }
 }

@@ -24,14 +24,14 @@ pub enum UpdateError {
     /// The `--resources` file could not be read.
     #[error("read resources from {from}: {}", crate::error::words(.cause))]
     Read {
-        /// The file, or `-`.
+        /// The path given to `--resources`, or `-` for stdin.
         from: String,
         cause: std::io::Error,
     },
     /// The `--resources` file could not be parsed.
     #[error("parse resources from {from}: {cause}")]
     Parse {
-        /// The file, or `-`.
+        /// The path given to `--resources`, or `-` for stdin.
         from: String,
         cause: oci::spec::ParseError,
     },
@@ -41,12 +41,12 @@ pub enum UpdateError {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Change {
     pub resources: LinuxResources,
-    /// `--l3-cache-schema` and `--mem-bw-schema`.
+    /// The Intel RDT settings from `--l3-cache-schema` and `--mem-bw-schema`.
     pub rdt: Option<LinuxIntelRdt>,
     pub warnings: Vec<String>,
 }
 
-/// The flags that take a value, as runc names them.
+/// The flags of the `update` command, with the same names as in runc. Each takes a value.
 pub const FLAGS: [&str; 19] = [
     "blkio-weight",
     "cpu-period",
@@ -70,7 +70,8 @@ pub const FLAGS: [&str; 19] = [
 ];
 
 impl Change {
-    /// Applies one of [`FLAGS`], except `resources`. An empty value is ignored.
+    /// Parses one `update` flag, such as `memory`, and stores its value. An empty value is ignored.
+    /// For `--resources`, use [`Self::document`] instead.
     pub fn flag(&mut self, flag: &str, value: &str) -> Result<(), UpdateError> {
         if value.is_empty() {
             return Ok(());
@@ -105,8 +106,8 @@ impl Change {
         Ok(())
     }
 
-    /// Applies a `--resources` file. As in runc, it replaces all flags except the Intel RDT
-    /// schemata.
+    /// Parses the contents of a `--resources` file. As in runc, the file discards any limits given
+    /// as flags, except `--l3-cache-schema` and `--mem-bw-schema`.
     pub fn document(&mut self, from: &str, text: &[u8]) -> Result<(), UpdateError> {
         let parsed = oci::spec::parse(text);
         self.resources = parsed.map_err(|cause| UpdateError::Parse { from: from.to_owned(), cause })?;
@@ -131,8 +132,8 @@ pub fn read(from: &str) -> Result<Vec<u8>, UpdateError> {
 
 /// Returns `current` with `change` applied on top. Device rules stay unchanged.
 ///
-/// The full set is needed because some limits depend on each other, such as memory and swap, or
-/// quota and period.
+/// The result also contains the unchanged limits, because some must be written together, such as
+/// memory and swap, or CPU quota and period.
 pub fn merge(current: &LinuxResources, change: &LinuxResources) -> LinuxResources {
     let mut merged = current.clone();
     if let Some(change) = &change.memory {
@@ -185,8 +186,8 @@ pub fn merge(current: &LinuxResources, change: &LinuxResources) -> LinuxResource
     merged
 }
 
-/// Returns the limits that restore `current` after `change` was partly applied. Limits set only by
-/// `change` are reset to their defaults.
+/// Returns the limits to apply in order to roll back a failed update. These are the previous limits
+/// (`current`), plus default values for limits that only the failed update (`change`) had set.
 pub fn former(current: &LinuxResources, change: &LinuxResources) -> LinuxResources {
     let lifted = |changed: Option<i64>| changed.map(|_| -1);
     let mut neutral = LinuxResources::default();

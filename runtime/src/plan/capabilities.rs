@@ -27,7 +27,8 @@ fn name(bit: u8) -> Option<String> {
     caps::all().into_iter().find(|capability| capability.index() == bit).map(|capability| capability.to_string())
 }
 
-/// Reads the five sets; unknown names are reported in `warnings` and left out.
+/// Converts the five configured capability sets to bit masks. Unknown capability names are skipped
+/// and reported in `warnings`.
 pub fn compile(sets: &LinuxCapabilities, warnings: &mut Vec<String>) -> Capabilities {
     let mut unknown = Vec::new();
     let mut read = |names: &[String]| names.iter().fold(0, |mask, name| mask | bit(name, &mut unknown));
@@ -46,7 +47,8 @@ pub fn compile(sets: &LinuxCapabilities, warnings: &mut Vec<String>) -> Capabili
     capabilities
 }
 
-/// Returns the mask for a capability name. As in runc, case and the `CAP_` prefix are optional.
+/// Returns the bit mask for a capability name. As in runc, the name is case-insensitive and the
+/// `CAP_` prefix is optional.
 fn bit(name: &str, unknown: &mut Vec<String>) -> u64 {
     let upper = name.to_ascii_uppercase();
     let full = if upper.starts_with("CAP_") { upper } else { format!("CAP_{upper}") };

@@ -39,7 +39,8 @@ impl Access {
             b'm' => Some(Self(access.0 | 1)),
             b'r' => Some(Self(access.0 | 2)),
             b'w' => Some(Self(access.0 | 4)),
-            // Some engines also put the type letter `a` here. runc ignores it.
+            // Ignore `a`, as runc does. It is a device type ("all") and not a permission, but some
+            // container engines include it in the access string.
             b'a' => Some(access),
             _ => None,
         })
@@ -134,13 +135,14 @@ pub enum DeviceError {
         value: String,
         reason: &'static str,
     },
-    /// A rule excludes part of a wildcard rule, which cgroup v1 cannot express.
+    /// A rule makes an exception to part of a wildcard rule, for example by denying `c 10:5` after
+    /// allowing `c 10:*`. cgroup v1 cannot express this.
     #[error(
         "device rule {rule} cannot be expressed in cgroup v1: it makes a hole in the rule {wide}; list what is to be \
          allowed instead, or use a host with cgroup v2"
     )]
     Hole {
-        /// The excluding rule.
+        /// The narrower rule that makes the exception, such as `c 10:5 w`.
         rule: String,
         /// The wildcard rule.
         wide: String,
@@ -156,9 +158,9 @@ const fn allow(kind: Kind, major: Option<u32>, minor: Option<u32>, access: Acces
 
 /// The rules appended for every container.
 ///
-/// They allow mknod of any device, and use of the runtime-spec "Default Devices", including all of
-/// `/dev/pts`. They also allow `/dev/net/tun`, which VPN images rely on: runc removed it in 1.2 and
-/// restored it in 1.2.4.
+/// They allow creating any device node, and full access to `/dev/pts/*` and the runtime-spec's
+/// "Default Devices". They also allow `/dev/net/tun`, because VPN images rely on it. runc dropped
+/// that rule in 1.2 and restored it in 1.2.4.
 pub const DEFAULTS: [Rule; 11] = [
     allow(Kind::Char, None, None, Access::MKNOD),
     allow(Kind::Block, None, None, Access::MKNOD),

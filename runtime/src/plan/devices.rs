@@ -1,5 +1,5 @@
-//! Device nodes and links in `/dev`. runtime-spec config-linux.md "Devices", "Default Devices",
-//! "Dev symbolic links"
+//! Plans the device nodes and symlinks to create in the container's `/dev`. See "Devices", "Default
+//! Devices" and "Dev symbolic links" in the runtime-spec.
 
 use oci::spec::LinuxDevice;
 use serde::Serialize;
@@ -25,11 +25,12 @@ pub struct Node {
     pub uid: u32,
     /// The group, as a container gid.
     pub gid: u32,
-    /// Bind-mount the host's node instead of calling mknod, which user namespaces forbid.
+    /// If true, the host's device node is bind-mounted instead of creating a new one. This is
+    /// needed in a user namespace, where mknod is not permitted.
     pub bind: bool,
 }
 
-/// Path, major and minor of the nodes every container has.
+/// The device nodes created in every container, as (path, major, minor).
 const DEFAULT: [(&str, u64, u64); 6] = [
     ("/dev/null", 1, 3),
     ("/dev/zero", 1, 5),
@@ -39,7 +40,7 @@ const DEFAULT: [(&str, u64, u64); 6] = [
     ("/dev/tty", 5, 0),
 ];
 
-/// Target and path of the links every container has.
+/// The symlinks created in every container's `/dev`, as (target, link path).
 const LINKS: [(&str, &str); 4] = [
     ("/proc/self/fd", "/dev/fd"),
     ("/proc/self/fd/0", "/dev/stdin"),
@@ -103,7 +104,8 @@ fn node(index: usize, device: &LinuxDevice, bind: bool) -> Result<Node> {
         //# major, minor (int64, REQUIRED unless type is p) - major, minor numbers for the device.
         None if kind == libc::S_IFIFO => Ok(0),
         None => Err(Error::refusal(format!("{field}.{name}"), "is required for this type of device")),
-        // The kernel's dev_t has 12 bits of major and 20 of minor.
+        // Reject numbers that need more than 20 bits. The kernel's `dev_t` has 20 bits for the
+        // minor number and 12 for the major.
         Some(value) => u64::try_from(value)
             .ok()
             .filter(|value| *value < 1 << 20)

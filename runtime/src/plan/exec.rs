@@ -45,12 +45,14 @@ impl Changes {
         process.user.additional_gids.extend(self.additional_gids);
         if !self.capabilities.is_empty() {
             let sets = process.capabilities.get_or_insert_default();
-            // Do not add to the inheritable set, where they could combine with file capabilities
-            // (CVE-2022-29162).
+            // Add the `--cap` capabilities to these three sets but not to the inheritable set.
+            // Otherwise an unprivileged process could gain them by executing a file with
+            // inheritable file capabilities (CVE-2022-29162).
             for set in [&mut sets.bounding, &mut sets.effective, &mut sets.permitted] {
                 set.extend(self.capabilities.iter().cloned());
             }
-            // Make already inheritable capabilities ambient, so that a non-root user keeps them.
+            // If a `--cap` capability is already in the inheritable set, also add it to the ambient
+            // set, so that a non-root user keeps it across `execve`.
             let inherited = self.capabilities.iter().filter(|name| sets.inheritable.contains(name));
             sets.ambient.extend(inherited.cloned());
         }
@@ -63,11 +65,12 @@ impl Changes {
     }
 }
 
-/// Fills the security settings that an `exec --process` file omits from the container's `base`, so
-/// that omitting one never grants more privileges.
+/// Completes the process configuration from an `exec --process` file. Security settings that the
+/// file omits are copied from the container's own process (`base`), so that an omission never
+/// grants more privileges.
 ///
-/// `said` is the file's `noNewPrivileges` value. It is passed separately because `Process` cannot
-/// distinguish false from absent.
+/// `said` is the file's `noNewPrivileges` value, or `None` if the field is absent. It is passed
+/// separately because `Process` stores an absent value as `false`.
 pub fn complete(mut file: Process, said: Option<bool>, base: &Process) -> Process {
     file.capabilities = file.capabilities.or_else(|| base.capabilities.clone());
     let text =
@@ -87,7 +90,8 @@ fn parse_user(text: &str) -> Result<(u32, Option<u32>)> {
     let wrong = || Error::refusal("--user", format!("{text:?} is neither UID nor UID:GID in decimal numbers"));
     let number = |digits: &str| {
         let plain = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
-        // The kernel treats `u32::MAX` as "leave the id unchanged".
+        // Reject `u32::MAX`. The kernel treats it as "leave the id unchanged", so the process would
+        // remain root.
         digits.parse::<u32>().ok().filter(|id| plain && *id != u32::MAX).ok_or_else(wrong)
     };
     match text.split_once(':') {

@@ -32,7 +32,7 @@ pub const FILE_RIGHTS: [(&str, u32); 16] = [
     ("ioctl_dev", 5),
 ];
 
-/// Rights on TCP ports by name, in bit order.
+/// TCP access rights in bit order, each with the Landlock ABI version that introduced it.
 pub const NETWORK_RIGHTS: [(&str, u32); 2] = [("bind_tcp", 4), ("connect_tcp", 4)];
 
 /// The rights that apply to files other than directories.
@@ -134,8 +134,8 @@ fn mask(known: &[(&str, u32)], names: &[String]) -> Result<u64> {
     })
 }
 
-/// Returns a rule's rights as a mask. Like the kernel, rejects an empty set and rights that the
-/// ruleset does not handle.
+/// Converts the access right names of one Landlock rule to a bit mask. Like the kernel, rejects an
+/// empty list and any right outside `handled`, the set of rights that the ruleset restricts.
 fn allowed(known: &[(&str, u32)], names: &[String], handled: u64) -> Result<u64> {
     match mask(known, names)? {
         0 => Err(refusal("a rule allows nothing")),

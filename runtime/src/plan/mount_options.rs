@@ -1,5 +1,5 @@
-//! Parses `mounts[].options`, using tables that also supply the list for `features`. See
-//! runtime-spec config.md, "Linux mount options".
+//! Parses `mounts[].options`. The option tables here also provide the list that the `features`
+//! command prints. See "Linux mount options" in the runtime-spec's config.md.
 
 use libc::{
     MOUNT_ATTR__ATIME, MOUNT_ATTR_NOATIME, MOUNT_ATTR_NODEV, MOUNT_ATTR_NODIRATIME, MOUNT_ATTR_NOEXEC,
@@ -8,20 +8,21 @@ use libc::{
 
 use super::mounts::{Propagation, PropagationFlag};
 
-/// `MOUNT_ATTR_*` bits to set and to clear, and a propagation (`MS_*`), as mount_setattr(2) takes
-/// them.
+/// The arguments for mount_setattr(2): the `MOUNT_ATTR_*` bits to set and to clear, and a
+/// propagation type.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Attr {
     /// Bits to set.
     pub set: u64,
     /// Bits to clear.
     pub clear: u64,
-    /// `MS_SHARED`, `MS_SLAVE`, `MS_PRIVATE`, `MS_UNBINDABLE`, or 0 to leave it.
+    /// The new propagation type: `MS_SHARED`, `MS_SLAVE`, `MS_PRIVATE` or `MS_UNBINDABLE`. 0 leaves
+    /// the propagation unchanged.
     pub propagation: u64,
 }
 
 impl Attr {
-    /// Returns `true` if it changes nothing.
+    /// Returns `true` if applying these attributes would leave a mount unchanged.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
@@ -35,7 +36,8 @@ pub enum OptionEffect {
     /// A mount(2) flag with no equivalent in the new mount API. Accepted for compatibility, but
     /// ignored and not listed by `features`.
     Obsolete,
-    /// Attribute bits to set after clearing others.
+    /// Changes mount attributes: first clears the `MOUNT_ATTR_*` bits in `clear`, then sets those
+    /// in `set`.
     Attribute {
         /// Bits to set.
         set: u64,
@@ -49,7 +51,7 @@ pub enum OptionEffect {
     },
     /// Set the mount propagation.
     Propagate(PropagationFlag),
-    /// A flag of the file system itself, passed on under the same name.
+    /// A superblock flag such as `sync`. It is passed unchanged to fsconfig(2).
     Filesystem,
     /// Fill a new tmpfs with the contents of the directory it covers.
     CopyUp,
@@ -94,9 +96,11 @@ const ATTRIBUTES: [(&str, OptionEffect); 18] = [
     ("nostrictatime", atime(MOUNT_ATTR_RELATIME)),
 ];
 
-/// Options that cancel an atime setting without choosing another. As with mount(2) and runc 1.4, a
-/// bind mount keeps its source's setting and a new file system gets `relatime`. Their recursive
-/// variants follow [`ATTRIBUTES`].
+/// Options that cancel any earlier atime option in the list without selecting a new mode. As with
+/// mount(2) and runc 1.4, a bind mount then keeps its source's atime mode, and a new file system
+/// gets `relatime`.
+///
+/// Recursive variants such as `rnorelatime` do not get this special treatment.
 const ATIME_RESETS: [&str; 4] = ["atime", "norelatime", "nostrictatime", "diratime"];
 
 /// The known options that are not mount attributes.
@@ -133,14 +137,14 @@ const WORDS: [(&str, OptionEffect); 27] = [
 /// A parsed list of mount options.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Options {
-    /// `Some(recursive)` for a bind mount.
+    /// `Some(false)` for `bind`, `Some(true)` for `rbind`, and `None` if neither option is given.
     pub bind: Option<bool>,
     /// Attributes of the mount.
     pub attr: Attr,
-    /// True if any attribute option was given. A bind mount then does not inherit its source's
-    /// flags.
+    /// True if any option such as `ro` or `nosuid` was given. A bind mount then gets the listed
+    /// flags instead of inheriting those of its source.
     pub replaces_source_flags: bool,
-    /// Attributes of the mount and all below it.
+    /// Attributes that apply to the mount and all its submounts, from options such as `rro`.
     pub recursive_attr: Attr,
     /// Propagation changes, in order.
     pub propagation: Vec<Propagation>,
@@ -148,7 +152,8 @@ pub struct Options {
     pub filesystem: Vec<(String, Option<String>)>,
     /// Fill the tmpfs with the contents of the directory it covers.
     pub copy_up: bool,
-    /// `Some(recursive)` for an id-mapped mount.
+    /// `Some(false)` for `idmap`, `Some(true)` for the recursive `ridmap`, and `None` if neither
+    /// option is given.
     pub idmap: Option<bool>,
 }
 
@@ -201,7 +206,8 @@ impl Options {
     fn apply(&mut self, word: &str, meaning: OptionEffect) {
         match meaning {
             OptionEffect::Nothing | OptionEffect::Obsolete | OptionEffect::Attribute { .. } => {}
-            // `bind` plus `rbind` is recursive in either order, because mount(2) flags accumulate.
+            // If both `bind` and `rbind` are given, the mount is recursive regardless of their
+            // order. This matches mount(2), where the flags are ORed together.
             OptionEffect::Bind { recursive } => self.bind = Some(recursive || self.bind == Some(true)),
             OptionEffect::Propagate(flag) => {
                 self.propagation.push(Propagation { flag, recursive: word.starts_with('r') });

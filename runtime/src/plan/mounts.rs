@@ -99,10 +99,10 @@ pub struct Mount {
     pub source: Source,
     /// Attributes of the mount.
     pub attr: Attr,
-    /// True if any attribute option was given. A bind mount then does not inherit its source's
-    /// flags.
+    /// True if any option such as `ro` or `nosuid` was given. A bind mount then gets the listed
+    /// flags instead of inheriting those of its source.
     pub replaces_source_flags: bool,
-    /// Attributes of the mount and all below it.
+    /// Attributes that apply to the mount and all its submounts, from options such as `rro`.
     pub recursive_attr: Attr,
     /// Propagation changes, in order.
     pub propagation: Vec<Propagation>,
@@ -154,7 +154,8 @@ const WITHOUT_DEVICE: [&str; 10] =
 /// File systems that take no SELinux `context` option.
 const WITHOUT_LABEL: [&str; 4] = ["proc", "sysfs", "mqueue", "bpf"];
 
-/// Compiles `mounts[index]`.
+/// Validates one entry of `mounts` in `config.json` and converts it to a [`Mount`]. `index` is the
+/// entry's position in the list.
 pub fn compile(index: usize, mount: &spec::Mount, container: &Container) -> Result<Mount> {
     let field = format!("mounts[{index}]");
     let options = mount_options::read(mount.options.iter().map(String::as_str));
@@ -183,8 +184,8 @@ pub fn compile(index: usize, mount: &spec::Mount, container: &Container) -> Resu
         (None, "") => {
             return Err(Error::refusal(format!("{field}.type"), "must not be empty unless it is a bind mount"));
         }
-        // Treated as ordinary file systems, these would be mounted before the cgroup namespace
-        // exists and expose the host's cgroups.
+        // Give cgroup mounts their own source type, so that they are mounted only after the cgroup
+        // namespace exists. If mounted earlier, they would expose the host's cgroups.
         (None, "cgroup" | "cgroup2") => {
             Source::Cgroup { namespace: container.namespaces.is_own(Kind::Cgroup), unified: kind == "cgroup2" }
         }
@@ -250,8 +251,9 @@ const PROC_MAY_BE_COVERED: [&str; 12] = [
     "/proc/version",
 ];
 
-/// Rejects a mount that would replace parts of procfs with something else: writes to
-/// `/proc/self/attr` or `/proc/sys` would land there (CVE-2019-16884, CVE-2019-19921).
+/// Rejects mounts on or inside `/proc`, except procfs itself and a few harmless files. Such a mount
+/// could capture the runtime's writes to `/proc/self/attr` or `/proc/sys` (CVE-2019-16884,
+/// CVE-2019-19921).
 fn forbid_inside_proc(field: &str, destination: &str, mount: &spec::Mount) -> Result<()> {
     let clean = clean(destination);
     let is_bind =

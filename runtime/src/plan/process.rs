@@ -41,11 +41,12 @@ pub struct Process {
     pub scheduler: Option<Attr>,
     /// I/O class and priority.
     pub io_priority: Option<(u32, u32)>,
-    /// Execution domain.
+    /// The execution domain to set with personality(2).
     pub personality: Option<u64>,
     /// NUMA policy.
     pub memory_policy: Option<MemoryPolicy>,
-    /// The CPU masks before and after joining the cgroup. Used only by `exec`.
+    /// The CPU affinity masks from `execCPUAffinity`. The first applies before the process joins
+    /// the container's cgroup, and the second applies afterwards. Used only by `exec`.
     pub affinity: (Option<Vec<u64>>, Option<Vec<u64>>),
     /// Allocate a terminal.
     pub terminal: bool,
@@ -64,13 +65,15 @@ pub struct Process {
 pub struct Seccomp {
     /// The compiled profile.
     pub filter: Filter,
-    /// The socket of the agent.
+    /// Path of the unix socket of the seccomp agent, the external program that handles
+    /// `SCMP_ACT_NOTIFY` events.
     pub listener_path: String,
-    /// Opaque text for the agent.
+    /// The `listenerMetadata` string, passed unchanged to the seccomp agent.
     pub listener_metadata: Option<String>,
 }
 
-/// Serializes the instruction count instead of the whole program.
+/// Serializes a summary of the seccomp filter for `--plan` output, with the instruction count in
+/// place of the BPF program.
 impl Serialize for Seccomp {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         use serde::ser::SerializeStruct;

@@ -1,4 +1,5 @@
-//! Names of resource limits. runtime-spec config.md "rlimits", setrlimit(2)
+//! Validates `process.rlimits` and converts names such as `RLIMIT_NOFILE` to setrlimit(2)
+//! constants. See "rlimits" in the runtime-spec's config.md.
 
 use oci::spec::PosixRlimit;
 use serde::Serialize;

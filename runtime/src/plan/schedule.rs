@@ -1,5 +1,5 @@
-//! CPU, I/O and memory placement of a process. runtime-spec config.md "scheduler", "ioPriority",
-//! "execCPUAffinity"; config-linux.md "Memory policy"
+//! Validates a process's CPU scheduler, I/O priority, CPU affinity and NUMA memory policy, and
+//! converts them to the kernel's formats. See the runtime-spec's config.md and config-linux.md.
 
 use oci::spec::{IoPriority, LinuxMemoryPolicy, Scheduler};
 use serde::Serialize;
@@ -41,16 +41,16 @@ const MEMORY_MODES: [(&str, i32); 7] = [
 const MEMORY_FLAGS: [(&str, i32); 3] =
     [("MPOL_F_STATIC_NODES", 1 << 15), ("MPOL_F_RELATIVE_NODES", 1 << 14), ("MPOL_F_NUMA_BALANCING", 1 << 13)];
 
-/// The kernel's `struct sched_attr`, first version.
+/// The kernel's `struct sched_attr` for sched_setattr(2), in its original 48-byte layout.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Attr {
     /// The size of this structure; filled in before the system call.
     #[serde(skip)]
     pub size: u32,
-    /// `SCHED_*`.
+    /// The scheduling policy, as a `SCHED_*` constant.
     pub policy: u32,
-    /// `SCHED_FLAG_*`.
+    /// A bit mask of `SCHED_FLAG_*` constants.
     pub flags: u64,
     /// Nice value.
     pub nice: i32,
@@ -140,8 +140,8 @@ pub fn memory_policy(policy: &LinuxMemoryPolicy) -> Result<MemoryPolicy> {
     Ok(MemoryPolicy { mode, nodes: list("linux.memoryPolicy.nodes", &policy.nodes)? })
 }
 
-/// The greatest CPU or node number a list may name: the kernel's own bound is 8,192 CPUs and 1,024
-/// nodes.
+/// The highest CPU or NUMA node number accepted in a list such as `0-3,7`. The kernel supports at
+/// most 8,192 CPUs and 1,024 nodes.
 const NUMBER_MAX: usize = 8191;
 
 /// Parses a range list such as `0-3,7` into a bit mask. An empty string yields an empty mask.

@@ -28,7 +28,7 @@ use oci::spec::{LinuxSeccomp, LinuxSeccompArg};
 pub use arch::Arch;
 use emit::{Section, Verdict};
 
-/// The most instructions the kernel takes (`BPF_MAXINSNS`).
+/// Maximum number of instructions that the kernel accepts in a seccomp filter (`BPF_MAXINSNS`).
 const INSTRUCTIONS_MAX: usize = 4096;
 
 /// Action names and their filter return values, without the errno part. See seccomp(2).
@@ -51,7 +51,7 @@ const ALLOW: u32 = 0x7fff_0000;
 const NOTIFY: u32 = 0x7fc0_0000;
 const KILL_THREAD: u32 = 0;
 
-/// Operators by name.
+/// Maps the `SCMP_CMP_*` names used in a seccomp profile to comparison operators.
 pub const OPERATORS: [(&str, Operator); 7] = [
     ("SCMP_CMP_NE", Operator::NotEqual),
     ("SCMP_CMP_LT", Operator::Less),
@@ -62,7 +62,7 @@ pub const OPERATORS: [(&str, Operator); 7] = [
     ("SCMP_CMP_MASKED_EQ", Operator::MaskedEqual),
 ];
 
-/// Flags by name, with their bit. seccomp(2)
+/// Maps the filter flag names used in a seccomp profile to their bit values. See seccomp(2).
 pub const FLAGS: [(&str, u32); 4] = [
     ("SECCOMP_FILTER_FLAG_TSYNC", 1),
     ("SECCOMP_FILTER_FLAG_LOG", 2),
@@ -76,11 +76,14 @@ const NEW_LISTENER: u32 = 8;
 const TSYNC_ESRCH: u32 = 16;
 const WAIT_KILLABLE: u32 = 32;
 
-/// System calls that cannot use `SCMP_ACT_NOTIFY`.
+/// System calls for which a profile may not use `SCMP_ACT_NOTIFY`.
 ///
-/// The child calls `sendmsg` to pass the listener on, so notifying on it would deadlock. runc
-/// rejects `write` for the same reason, and it is rejected here for compatibility. pidfd_getfd(2)
-/// would avoid `sendmsg`, but a rootless parent may not use it on a non-dumpable child.
+/// After installing the filter, the container process uses `sendmsg` to pass on the notification
+/// descriptor. If that call triggered a notification, it would block forever, because the seccomp
+/// agent does not have the descriptor yet. `write` is rejected only for compatibility with runc.
+///
+/// The parent cannot fetch the descriptor with pidfd_getfd(2) instead, because a rootless parent
+/// may not use that call on a non-dumpable child.
 const BEFORE_HAND_OVER: [&str; 2] = ["sendmsg", "write"];
 
 /// A comparison operator for a system call argument.
@@ -92,11 +95,12 @@ pub enum Operator {
     Equal,
     GreaterOrEqual,
     Greater,
-    /// `(argument & value) == valueTwo`
+    /// Matches if `(argument & value) == valueTwo`, where `value` and `valueTwo` come from the
+    /// seccomp rule.
     MaskedEqual,
 }
 
-/// One condition on one argument.
+/// A comparison of one system call argument with a constant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Condition {
     index: u8,
@@ -148,7 +152,8 @@ pub enum SeccompError {
     TooLong { found: usize },
 }
 
-/// Compiles a profile for a host.
+/// Compiles a seccomp profile to a BPF filter. The filter covers the `host` architecture and any
+/// others that the profile lists.
 pub fn compile(profile: &LinuxSeccomp, host: Arch) -> Result<Filter, SeccompError> {
     let default = action("defaultAction", &profile.default_action, profile.default_errno_ret)?;
     if default == NOTIFY {
@@ -173,8 +178,9 @@ pub fn compile(profile: &LinuxSeccomp, host: Arch) -> Result<Filter, SeccompErro
     Ok(Filter { program, flags: flags(profile, rules.notify)?, notify: rules.notify, unknown: rules.unknown })
 }
 
-/// Returns `true` if calls newer than the profile need a rule that returns ENOSYS. As in runc, they
-/// do not if the default action allows them or already returns ENOSYS.
+/// Returns `true` if the filter needs an extra rule that returns ENOSYS for system calls numbered
+/// above all those in the profile. As in runc, the rule is omitted if the default action lets calls
+/// through or already returns ENOSYS.
 fn needs_enosys_rule(profile: &LinuxSeccomp, default: u32) -> bool {
     let passes = matches!(default & 0xffff_0000, ALLOW | LOG | TRACE);
     !passes && profile.default_errno_ret != Some(enosys())
@@ -221,8 +227,9 @@ fn flags(profile: &LinuxSeccomp, notify: bool) -> Result<u32, SeccompError> {
         // The kernel rejects WAIT_KILLABLE_RECV without a listener.
         return Ok(bits & !WAIT_KILLABLE);
     }
-    // A listener with TSYNC requires TSYNC_ESRCH, so that the returned descriptor cannot be
-    // confused with a thread id.
+    // Add TSYNC_ESRCH if TSYNC is set, because the kernel otherwise rejects TSYNC together with
+    // NEW_LISTENER. Without it, a positive return value could be either the listener descriptor or
+    // the id of a thread that failed to synchronize.
     let esrch = if bits & TSYNC != 0 { TSYNC_ESRCH } else { 0 };
     Ok(bits | NEW_LISTENER | esrch)
 }
@@ -256,10 +263,12 @@ struct Rule<'a> {
     /// Each call's name and its per-architecture numbers.
     calls: Vec<(&'a str, &'static [i32; table::COLUMNS])>,
     value: u32,
-    /// Alternative sets of conditions. Empty if the rule is unconditional.
+    /// The argument conditions. The rule matches if all conditions in any one inner list hold.
+    /// Empty if the rule is unconditional.
     conditions: Vec<Vec<Condition>>,
-    /// True if the action equals the default. No code is emitted, but the calls still count towards
-    /// the ENOSYS threshold.
+    /// True if the rule's action equals the profile's default action, so the rule needs no code.
+    /// Its system calls still count when finding the profile's highest call number, above which the
+    /// filter returns ENOSYS.
     redundant: bool,
 }
 
@@ -300,8 +309,9 @@ impl<'a> Rules<'a> {
 
     fn section(&self, arch: Arch, default: u32, enosys_rule: bool) -> Section {
         let (column, multiplexes) = (arch.column(), arch.multiplexes());
-        // (call number, rule index, multiplexer selector). The stable sort below keeps profile
-        // order per call.
+        // Collect one entry for each system call that a rule names: (call number, rule index,
+        // sub-call number for `socketcall` or `ipc`). The sort below is stable, so the rules for
+        // each call stay in profile order.
         let mut mentions: Vec<(u32, usize, Option<u32>)> = Vec::with_capacity(512);
         let mut newest = 0;
         for (index, rule) in self.rules.iter().enumerate() {
@@ -325,7 +335,7 @@ impl<'a> Rules<'a> {
         Section { arch, calls, default, newest }
     }
 
-    /// Combines all rules for one call into its verdict.
+    /// Combines all rules that name one system call into the filter's decision for that call.
     fn verdict(&self, mentions: &[(u32, usize, Option<u32>)]) -> Verdict {
         let mut all = Vec::new();
         for (_, index, selector) in mentions {
@@ -345,9 +355,11 @@ impl<'a> Rules<'a> {
     }
 }
 
-/// Rewrites conditions for a call multiplexed through `socketcall` or `ipc`, where argument 0 must
-/// equal `selector`. Like libseccomp, keeps the other conditions unchanged, although the arguments
-/// differ there.
+/// Rewrites a rule's conditions for a system call that is made through `socketcall` or `ipc`.
+/// There, argument 0 identifies the real call and must equal `selector`.
+///
+/// Conditions on the other arguments are kept unchanged to match libseccomp, even though
+/// `socketcall` and `ipc` pass their arguments differently.
 fn selected(conditions: &[Vec<Condition>], selector: u32) -> Vec<Vec<Condition>> {
     let first = Condition { index: 0, operator: Operator::Equal, value: u64::from(selector), mask: u64::MAX };
     if conditions.is_empty() {

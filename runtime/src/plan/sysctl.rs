@@ -46,8 +46,8 @@ pub fn check(key: &str, namespaces: &Namespaces) -> Result<()> {
     }
 }
 
-/// Converts a key to dotted form. In slash form, a dot is part of a name, as in
-/// `net/ipv4/conf/eth0.1/…`.
+/// Converts a sysctl key from slash-separated to dot-separated form. As in sysctl(8), dots and
+/// slashes are swapped, so `net/ipv4/conf/eth0.1` becomes `net.ipv4.conf.eth0/1`.
 fn dotted(key: &str) -> String {
     if key.find('/') < key.find('.') && key.contains('/') || !key.contains('.') {
         key.replace('.', "\u{1}").replace('/', ".").replace('\u{1}', "/")

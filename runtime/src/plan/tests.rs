@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 use crate::facts::HostFacts;
 use crate::namespaces::Kind;
 
-/// A bundle in `/bundle` with the usual namespaces and nothing else.
+/// Returns a minimal `config.json` with mount, pid, UTS, IPC and network namespaces.
 pub(super) fn config() -> Value {
     json!({
         "ociVersion": "1.3.0",

@@ -1,6 +1,7 @@
 //! Translates `linux.resources` into writes to cgroup v1 and v2 files, one module per controller.
 //!
-//! Zero means "not set" wherever it does in runc, because engines send zeros for absent values.
+//! For most fields, a value of 0 is treated as "not set", as in runc, because container engines
+//! send 0 for options that the user did not give.
 
 pub(super) mod blkio;
 pub(super) mod cpu;

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use super::error::CgroupError;
 
-/// Maximum number of bytes read from one file. Real cgroup files are far smaller; the limit keeps a
-/// file mounted over one from exhausting memory.
+/// Maximum number of bytes read from a cgroup file. Real cgroup files are far smaller. The limit
+/// prevents memory exhaustion if someone mounts a huge file in place of a cgroup file.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Size of the first read: one page. Most cgroup files are less than half that size.
@@ -50,7 +50,7 @@ impl<'a> Dir<'a> {
         put(&path, value).map_err(|cause| CgroupError::Write { path, value: value.to_owned(), cause })
     }
 
-    /// Opens a file for several writes, each its own `write(2)`.
+    /// Opens a cgroup file for writing several values. Each value is sent in a separate `write(2)`.
     pub(super) fn writer(self, name: &str) -> Result<Writer, CgroupError> {
         let path = self.file(name);
         match OpenOptions::new().append(true).open(&path) {
@@ -155,8 +155,9 @@ fn get(path: &Path) -> io::Result<String> {
     let mut text = vec![0; FIRST_READ];
     let length = file.read(&mut text)?;
     text.truncate(length);
-    // The kernel fills the page with whole lines, so a read of at most half a page is the whole
-    // file. Skip the extra read that would return EOF.
+    // Read more only if the first read filled over half the buffer. The kernel returns as many
+    // whole lines as fit, so a shorter result is already the complete file. This saves one system
+    // call.
     if length > FIRST_READ / 2 {
         file.take(FILE_BYTES_MAX).read_to_end(&mut text)?;
     }

@@ -11,7 +11,7 @@ pub enum CgroupError {
     /// A file could not be read.
     #[error("read {path}: {}", crate::error::words(.cause))]
     Read { path: PathBuf, cause: io::Error },
-    /// A file did not accept a value.
+    /// Writing a value to a cgroup file failed.
     #[error("write {value:?} to {path}: {}", crate::error::words(.cause))]
     Write { path: PathBuf, value: String, cause: io::Error },
     /// A file's contents do not have the documented format.
@@ -41,7 +41,8 @@ pub enum CgroupError {
     /// The cgroup already exists and contains processes.
     #[error("container's cgroup is not empty: {count} process(es) found in {path}")]
     NotEmpty { path: PathBuf, count: usize },
-    /// Another process created the cgroup between planning and creation.
+    /// Another process created the cgroup directory after the runtime had checked that it did not
+    /// exist.
     #[error("cgroup {path} was created concurrently by another command; choose another cgroupsPath or try again")]
     Taken { path: PathBuf },
     /// The cgroup exists and is frozen.

@@ -11,8 +11,9 @@ use std::path::{Component, Path, PathBuf};
 use super::dir::Dir;
 use super::error::CgroupError;
 
-/// The v1 controllers that a container joins, in order. `cpuset` is first because it needs CPUs and
-/// memory nodes before a process can join, so its setup should finish before the others start.
+/// The v1 controllers whose hierarchies a container joins, in the order of joining. `cpuset` comes
+/// first because it needs extra setup: a new cpuset accepts no process until it has CPUs and memory
+/// nodes.
 const V1_CONTROLLERS: [&str; 15] = [
     "cpuset",
     "devices",
@@ -72,17 +73,19 @@ pub struct Hierarchy {
 /// All hierarchies a container can be put into.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Layout {
-    /// The hierarchies, v1 in joining order, the unified one last.
+    /// The mounted hierarchies in the order that a process joins them: the v1 hierarchies first,
+    /// then the unified (v2) hierarchy.
     pub hierarchies: Vec<Hierarchy>,
 }
 
 impl Layout {
-    /// Reads the layout of this process.
+    /// Detects the mounted cgroup hierarchies and this process's cgroup in each of them.
     pub fn probe() -> Result<Self, CgroupError> {
         Self::read().map(|(layout, _)| layout)
     }
 
-    /// Reads the layout of this process and also returns the mountinfo text.
+    /// Detects the mounted cgroup hierarchies. Also returns the contents of `/proc/self/mountinfo`,
+    /// so that the caller does not have to read that file again.
     pub fn read() -> Result<(Self, String), CgroupError> {
         Self::read_under(Path::new("/"))
     }
@@ -191,11 +194,11 @@ fn best<'m, 'a>(mounts: &'m [CgroupMount<'a>], fits: impl Fn(&CgroupMount<'a>) -
     usual.or_else(|| mounts.iter().find(|mount| fits(mount)))
 }
 
-/// Returns the cgroup path `own` relative to the mount's `root`, or an empty path if it lies
-/// outside.
+/// Returns this process's cgroup path (`own`) relative to the cgroup at the top of the mount
+/// (`root`). Returns an empty path if `own` is not under `root`.
 ///
-/// In a container without a cgroup namespace, `/proc/self/cgroup` shows the host's path, while the
-/// mount starts at the container's cgroup.
+/// This matters in a container without a cgroup namespace. There, `/proc/self/cgroup` shows the
+/// full host path, but only the container's own subtree is mounted.
 fn inside<'a>(root: &str, own: &'a str) -> &'a Path {
     let relative = Path::new(own).strip_prefix(root).unwrap_or_else(|_| Path::new(""));
     let climbs = relative.components().any(|component| component == Component::ParentDir);
@@ -234,8 +237,8 @@ fn read(path: &Path) -> Result<String, CgroupError> {
     fs::File::open(path).and_then(whole).map_err(|cause| CgroupError::Read { path: path.to_owned(), cause })
 }
 
-/// Reads until EOF. A short read does not imply EOF, because procfs stops before any line that does
-/// not fit.
+/// Reads a procfs file until EOF. A short read does not imply EOF, because procfs ends a read early
+/// when the next line does not fit in its buffer.
 fn whole(file: impl io::Read) -> io::Result<String> {
     // Preallocate instead of querying the size, which procfs does not report.
     let mut bytes = Vec::with_capacity(8 * 1024);

@@ -14,10 +14,11 @@ use super::place::{self, Location};
 use super::{Cgroup, CgroupError, Manager, tree};
 use crate::host::sys::open::close_all;
 
-/// The open files through which a new process enters its cgroup.
+/// Open cgroup files that let a new process enter its cgroup quickly.
 ///
-/// Moving a process through `cgroup.procs` takes a global lock and waits about 10 ms for an RCU
-/// grace period. Neither `CLONE_INTO_CGROUP` nor a thread that moves itself has to wait.
+/// Writing a pid to `cgroup.procs` takes a global lock and waits about 10 ms for an RCU grace
+/// period. To avoid that delay, the process is created with `CLONE_INTO_CGROUP` on v2, and moves
+/// itself through the `tasks` files on v1.
 #[derive(Debug, Default)]
 pub struct Entry {
     /// The v2 directory, for `CLONE_INTO_CGROUP`.
@@ -30,7 +31,8 @@ pub struct Entry {
 pub struct TaskFiles(Vec<Writer>);
 
 impl TaskFiles {
-    /// Moves the calling thread, which must be the only one of its process, and closes the files.
+    /// Moves the calling thread into the v1 cgroups and closes the `tasks` files. The process must
+    /// be single-threaded, because other threads would not be moved.
     pub fn join(self) -> Result<(), CgroupError> {
         self.0.into_iter().try_for_each(|mut file| file.write("0"))
     }
@@ -75,8 +77,8 @@ impl Cgroup {
         let planned = location.made;
         location.made = tree::make(&location.dir, &location.mount)?;
         if planned && !location.made {
-            // The directory appeared after planning. It may belong to another container that has
-            // not attached its process yet.
+            // Fail, because someone else created the directory after we saw that it did not exist.
+            // Even if it is empty, another container may be about to use it.
             return Err(CgroupError::Taken { path: location.dir });
         }
         match self.initialize(&location) {
@@ -103,8 +105,8 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Returns `true` for a permission error in a rootless container without `cgroupsPath`. Such a
-    /// container stays in the caller's cgroup.
+    /// Returns `true` if `error` can be ignored: it is a permission error, and the container is
+    /// rootless and has no `cgroupsPath`. The container then stays in the caller's cgroup.
     fn tolerates(&self, error: &CgroupError) -> bool {
         self.rootless && !self.path_given && error.is_permission()
     }
@@ -118,10 +120,11 @@ impl Cgroup {
         File::open(&self.locations.first()?.dir).ok().map(OwnedFd::from)
     }
 
-    /// Opens the files through which a new process can enter the cgroup without being moved.
+    /// Opens the v2 directory and the v1 `tasks` files, so that a new process can enter the cgroup
+    /// without a slow write to `cgroup.procs`.
     ///
-    /// Returns `None` if [`Cgroup::attach`] has to move it: under systemd, and on v1 in rootless
-    /// mode, where some hierarchies may be off limits.
+    /// Returns `None` if the caller must use [`Cgroup::attach`] instead. That is the case under
+    /// systemd, and in rootless mode on v1, where some hierarchies may not be writable.
     pub fn entry(&self) -> Option<Entry> {
         if self.manager != Manager::Cgroupfs || (self.rootless && !self.is_pure_v2()) {
             return None;
@@ -171,7 +174,8 @@ impl Cgroup {
         let mut rest = std::mem::take(&mut self.locations).into_iter();
         while let Some(location) = rest.next() {
             let systemds = location.version == Version::V2 || location.has("name=systemd");
-            // Clear `made`, so that a directory created by systemd is not reported as a conflict.
+            // Pass `made: false` so that `make` accepts an existing directory. systemd may already
+            // have created it.
             let entered = self.make(Location { made: false, ..location.clone() }).and_then(|made| {
                 let attached = if systemds { Ok(()) } else { tree::attach(Dir::new(&made.dir), pid) };
                 self.locations.push(made);
@@ -224,8 +228,9 @@ impl Cgroup {
 
     /// Adds a process to a v2 cgroup.
     ///
-    /// If the container has enabled controllers for sub-cgroups, its own cgroup rejects processes
-    /// with EBUSY. The process then joins the sub-cgroup of the container's lowest pid.
+    /// If the container has enabled controllers for its sub-cgroups, the kernel rejects new
+    /// processes in the container's top cgroup with EBUSY. The new process is then placed in the
+    /// same sub-cgroup as the container process with the lowest pid.
     fn add_to_v2(&self, location: &Location, pid: i32) -> Result<(), CgroupError> {
         match tree::attach(Dir::new(&location.dir), pid) {
             Err(error) if matches!(error.errno(), Some(libc::EBUSY | libc::EOPNOTSUPP)) => {
@@ -259,8 +264,8 @@ fn ensure_unused(location: &Location) -> Result<(), CgroupError> {
     if frozen { Err(CgroupError::Frozen { path: location.dir.clone() }) } else { Ok(()) }
 }
 
-/// Enables all controllers for the children of `parent`. Write failures are ignored here; setting a
-/// limit that needs the controller reports it later.
+/// Enables all controllers for the children of `parent`. Write failures are ignored, because the
+/// container may not need the controller. If it does, setting the limit fails later.
 fn enable_controllers(location: &Location, parent: &Path) -> Result<(), CgroupError> {
     let missing = |dir: Dir<'_>| -> Result<Vec<&str>, CgroupError> {
         let enabled = dir.read_if("cgroup.subtree_control")?.unwrap_or_default();
@@ -288,8 +293,8 @@ fn enable_controllers(location: &Location, parent: &Path) -> Result<(), CgroupEr
     Ok(())
 }
 
-/// Makes a "domain invalid" cgroup threaded. A child of a threaded cgroup starts in that unusable
-/// state.
+/// Changes `cgroup.type` to "threaded" if it is "domain invalid". A new child of a threaded cgroup
+/// starts as "domain invalid" and cannot hold processes until it is changed.
 fn settle_type(location: &Location) -> Result<(), CgroupError> {
     let dir = Dir::new(&location.dir);
     match dir.read_if("cgroup.type")?.as_deref() {

@@ -104,7 +104,8 @@ impl Cgroup {
         result
     }
 
-    /// Signals each process through a pidfd, because that wrapper also accepts real-time signals.
+    /// Sends `signal` to each process in the cgroup. Uses `pidfd_send_signal` because the `kill`
+    /// function of the `nix` crate does not accept real-time signals.
     fn signal_each(&self, signal: i32) -> Result<(), CgroupError> {
         for pid in self.pids(true)?.into_iter().filter(|pid| *pid > 0) {
             match pidfd_open(pid).and_then(|process| pidfd_send_signal(process.as_fd(), signal)) {

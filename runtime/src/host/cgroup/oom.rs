@@ -16,8 +16,8 @@ use super::dir::Dir;
 use super::layout::Version;
 use super::{Cgroup, CgroupError};
 
-/// Maximum duration of one poll. Limits the delay if the wake-up for an emptied v2 cgroup is
-/// missed.
+/// Maximum duration of one `poll` call on cgroup v2. If the notification that the cgroup became
+/// empty is missed, the watcher still notices within this time.
 const SLICE: Duration = Duration::from_secs(1);
 
 /// The result of [`OomWatch::wait`].
@@ -86,14 +86,16 @@ impl OomWatch {
                 if woken {
                     let _ = event.read();
                 }
-                // The kernel also signals the eventfd when the cgroup is removed.
+                // Check that the cgroup still exists, because the kernel signals the eventfd on
+                // cgroup removal as well as on OOM.
                 if !dir.has("cgroup.event_control") {
                     return Ok(Seen::Gone);
                 }
                 Ok(if woken { Seen::Oom } else { Seen::Nothing })
             }
             Source::V2 { memory, cgroup, kills: before } => {
-                // Read both files to re-arm the poll.
+                // Read both event files first. Otherwise `poll` would return immediately for
+                // changes that were already handled.
                 drain(memory);
                 drain(cgroup);
                 let mut fds =

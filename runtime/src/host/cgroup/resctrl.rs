@@ -124,18 +124,18 @@ impl Group {
     }
 }
 
-/// Returns the schemata lines to write. Lines from `schemata` come last, so they override
-/// `l3CacheSchema` and `memBwSchema`.
+/// Returns the lines to write to resctrl's `schemata` file. Lines from the `schemata` field of the
+/// configuration come last, so they override the older `l3CacheSchema` and `memBwSchema` fields.
 fn schemata(rdt: &LinuxIntelRdt) -> Vec<String> {
     let old = [rdt.l3_cache_schema.as_deref(), rdt.mem_bw_schema.as_deref()];
     let old = old.into_iter().flatten().flat_map(str::lines);
-    // Unlike runc, this does not drop bandwidth lines found in `l3CacheSchema`.
+    // Keep memory bandwidth (`MB:`) lines even if they appear in `l3CacheSchema`. runc drops them.
     let lines = old.chain(rdt.schemata.iter().flat_map(|lines| lines.lines()));
     lines.map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect()
 }
 
-/// Checks that an existing class already has the requested schemata. Changing them would affect its
-/// other members.
+/// Checks that an existing RDT class of service already has the requested limits (schemata). The
+/// runtime does not change them, because other containers may share the class.
 fn agree(dir: Dir<'_>, lines: &[String]) -> Result<(), CgroupError> {
     let text = dir.read("schemata")?;
     let has: Vec<&str> = text.lines().map(str::trim).collect();
@@ -183,22 +183,23 @@ pub struct RdtStats {
     /// Capabilities of L3 cache allocation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub l3_cache_info: Option<L3CacheInfo>,
-    /// The L3 line of the root class.
+    /// The L3 cache allocation of the default resctrl group: the `L3` line of its `schemata` file.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub l3_cache_schema_root: String,
-    /// The L3 line of the container's class.
+    /// The container's L3 cache allocation: the `L3` line of its `schemata` file.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub l3_cache_schema: String,
     /// Capabilities of memory bandwidth allocation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mem_bw_info: Option<MemBwInfo>,
-    /// The bandwidth line of the root class.
+    /// The memory bandwidth allocation of the default resctrl group: the `MB` line of its
+    /// `schemata` file.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub mem_bw_schema_root: String,
-    /// The bandwidth line of the container's class.
+    /// The container's memory bandwidth allocation: the `MB` line of its `schemata` file.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub mem_bw_schema: String,
-    /// Bandwidth by NUMA node.
+    /// Memory bandwidth monitoring (MBM) counters, one entry per NUMA node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mbm_stats: Option<Vec<MbmStats>>,
     /// Cache occupancy by NUMA node.
@@ -213,7 +214,7 @@ pub struct L3CacheInfo {
     pub cbm_mask: String,
     /// Minimum number of bits that a mask must set.
     pub min_cbm_bits: u64,
-    /// Maximum number of classes.
+    /// Maximum number of RDT classes of service that the CPU supports.
     pub num_closids: u64,
 }
 
@@ -222,11 +223,11 @@ pub struct L3CacheInfo {
 pub struct MemBwInfo {
     /// Allocation granularity, in percent.
     pub bandwidth_gran: u64,
-    /// 1 if the delay scale is linear.
+    /// 1 if the CPU's memory bandwidth throttling values are on a linear scale, otherwise 0.
     pub delay_linear: u64,
     /// Minimum bandwidth, in percent.
     pub min_bandwidth: u64,
-    /// Maximum number of classes.
+    /// Maximum number of RDT classes of service that the CPU supports.
     pub num_closids: u64,
 }
 
@@ -337,7 +338,8 @@ mod tests {
     #[test]
     fn a_class_that_cannot_be_filled_is_not_left_behind() {
         let tree = Tree::new(&[]);
-        // A plain directory has no schemata file to write.
+        // Creation fails because the fixture is not a real resctrl mount, so the new directory has
+        // no `schemata` file.
         assert!(Group::create(Some(tree.root()), "c1", &rdt(None, "L3:0=1")).is_err());
         assert!(!tree.path("c1").exists());
     }

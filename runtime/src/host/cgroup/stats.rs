@@ -30,8 +30,7 @@ pub struct Stats {
     /// Huge pages by size.
     pub hugetlb: BTreeMap<String, Hugetlb>,
     pub intel_rdt: RdtStats,
-    /// Present for compatibility. runc fills this only for networks that it creates, which no
-    /// engine requests.
+    /// Always `None`. The field exists only so that the JSON output has the same keys as runc's.
     pub network_interfaces: Option<Vec<NetworkInterface>>,
     /// RDMA usage. Omitted when empty, because runc has no such field.
     #[serde(skip_serializing_if = "Rdma::is_empty")]
@@ -84,7 +83,7 @@ pub struct Throttling {
     pub throttled_time: u64,
 }
 
-/// Pressure stall information. Documentation/accounting/psi.rst
+/// Pressure stall information (PSI). See the kernel's Documentation/accounting/psi.rst.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Psi {
     /// Time during which at least one task was stalled.
@@ -137,7 +136,7 @@ pub struct Memory {
     pub swap: MemoryEntry,
     /// Kernel memory (v1).
     pub kernel: MemoryEntry,
-    /// Kernel memory of TCP (v1).
+    /// Kernel memory used for TCP buffers (cgroup v1 only).
     #[serde(rename = "kernelTCP")]
     pub kernel_tcp: MemoryEntry,
     /// All entries of `memory.stat`.
@@ -192,7 +191,7 @@ pub struct Blkio {
     /// Time in queues, in nanoseconds.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub io_wait_time_recursive: Vec<BlkioEntry>,
-    /// Merged operations.
+    /// Number of I/O requests that were merged into other requests.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub io_merged_recursive: Vec<BlkioEntry>,
     /// Device time allocated to the cgroup, in milliseconds.
@@ -205,7 +204,7 @@ pub struct Blkio {
     pub psi: Option<Psi>,
 }
 
-/// One counter of one device.
+/// A single I/O counter for one block device.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct BlkioEntry {
     #[serde(skip_serializing_if = "zero")]
@@ -219,7 +218,7 @@ pub struct BlkioEntry {
     pub value: u64,
 }
 
-/// Huge pages of one size, in bytes.
+/// Huge page usage for one page size, in bytes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Hugetlb {
     /// Bytes in use, including reservations if the kernel tracks them.
@@ -247,7 +246,7 @@ impl Rdma {
     }
 }
 
-/// RDMA objects of one device.
+/// The number of RDMA handles and objects for one device, either as a limit or as current usage.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct RdmaEntry {
     pub device: String,
@@ -255,7 +254,7 @@ pub struct RdmaEntry {
     pub hca_objects: u64,
 }
 
-/// Counters of one interface, under runc's names.
+/// Traffic counters of one network interface, serialized with runc's field names.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct NetworkInterface {

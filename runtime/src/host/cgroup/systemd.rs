@@ -48,7 +48,8 @@ pub struct Unit {
     /// stopped, because an unrelated unit may have the same name.
     #[serde(default = "default_started")]
     started: bool,
-    /// The initial limits. They are not stored, so only the creating process has them.
+    /// The resource limits to set when the unit is started. They are not saved in `state.json`, so
+    /// this field is empty in later runtime invocations.
     #[serde(skip)]
     resources: LinuxResources,
     #[serde(skip)]
@@ -127,7 +128,8 @@ impl Unit {
         body.string(&self.name);
         body.string("replace");
         body.properties(all);
-        // The `aux` argument, of type a(sa(sv)): no auxiliary units.
+        // Pass an empty list of auxiliary units as the last argument of `StartTransientUnit`. 8 is
+        // the D-Bus alignment of the list's elements.
         body.empty_array(8);
         bus.job("StartTransientUnit", "ssa(sv)a(sa(sv))", body, &self.name, deadline)
     }
@@ -142,7 +144,8 @@ impl Unit {
         }
         let mut body = Writer::default();
         body.string(&self.name);
-        // `runtime = true`: like the unit itself, the change does not survive a reboot.
+        // Set the `runtime` argument of `SetUnitProperties`, so that systemd does not persist the
+        // change across reboots.
         body.boolean(true);
         body.properties(&limits);
         bus.call(SYSTEMD, "/org/freedesktop/systemd1", MANAGER, "SetUnitProperties", "sba(sv)", body)?;

@@ -74,7 +74,8 @@ pub(super) fn pids(dir: &Path, recursive: bool) -> Result<Vec<i32>, CgroupError>
 fn collect(path: &Path, recursive: bool, depth: usize, found: &mut Vec<i32>) -> Result<(), CgroupError> {
     let dir = Dir::new(path);
     let text = match dir.read_if("cgroup.procs") {
-        // A threaded cgroup lists threads only.
+        // Fall back to `cgroup.threads`, because `cgroup.procs` cannot be read in a threaded
+        // cgroup.
         Err(error) if error.errno() == Some(libc::EOPNOTSUPP) => dir.read_if("cgroup.threads")?,
         result => result?,
     };
@@ -142,7 +143,8 @@ pub(super) fn remove(dir: &Path, deadline: Instant) -> Result<(), CgroupError> {
 fn remove_once(dir: &Path, depth: usize) -> io::Result<()> {
     match fs::remove_dir(dir) {
         Err(error) if gone(&error) => return Ok(()),
-        // cgroupfs reports both remaining processes and child cgroups as EBUSY, never ENOTEMPTY.
+        // On EBUSY, go on to remove the child cgroups. cgroupfs returns EBUSY instead of ENOTEMPTY
+        // when a cgroup has children.
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) && depth < DEPTH_MAX => {}
         result => return result,
     }

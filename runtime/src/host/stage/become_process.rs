@@ -1,7 +1,7 @@
-//! The last steps before execve: session, limits, labels, user, capabilities, working directory.
-//! Shared by the first process and by `exec`.
+//! Configures a container process right before `execve`: rlimits, AppArmor and SELinux labels,
+//! user, capabilities and working directory. Used for both the init process and `exec` processes.
 //!
-//! The order matters and each step says why it stands where it does.
+//! The order of the steps matters, because many of them need a privilege that a later step drops.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -60,8 +60,9 @@ pub fn prepare(process: &Process) -> Result<()> {
     Ok(())
 }
 
-/// Writes the OOM score adjustment and security labels to procfs. Children inherit both. Must run
-/// before the process becomes non-dumpable.
+/// Writes the OOM score adjustment and the AppArmor or SELinux label to `/proc/self`. Child
+/// processes inherit both. Call this before the process becomes non-dumpable, because those files
+/// then belong to the host's root.
 pub fn describe(process: &Process, procfs: &Procfs) -> Result<()> {
     if let Some(adjustment) = process.oom_score_adj {
         procfs.write("self/oom_score_adj", &adjustment.to_string())?;
@@ -69,11 +70,11 @@ pub fn describe(process: &Process, procfs: &Procfs) -> Result<()> {
     Labels::open(process, procfs)?.apply()
 }
 
-/// Security labels for `execve` and new keys, with the open `/proc/self/attr` files to write them
-/// to.
+/// The AppArmor and SELinux labels to apply, each with its open `/proc/self/attr` file.
 ///
-/// The files are opened early, because they belong to host root once the process is non-dumpable.
-/// The labels are written after the hooks have run, so that the hooks do not inherit them.
+/// Opening and writing are separate steps. The files must be opened before the process becomes
+/// non-dumpable, because they then belong to the host's root. The labels are written only after the
+/// OCI hooks have run, so that the hooks do not inherit them.
 #[derive(Debug)]
 pub struct Labels<'a>(Vec<Label<'a>>);
 
@@ -82,12 +83,14 @@ struct Label<'a> {
     file: OwnedFd,
     name: &'static str,
     text: Cow<'a, str>,
-    /// The (feature, config field, label) to report if the kernel rejects the label.
+    /// Parts of the error message to use if the kernel rejects the label: the missing host feature,
+    /// the `config.json` field and its value.
     lack: (&'static str, &'static str, &'a str),
 }
 
 impl<'a> Labels<'a> {
-    /// Opens the procfs files needed to set the labels of `process`.
+    /// Opens the `/proc/self/attr` files needed to set the AppArmor profile or SELinux label of
+    /// `process`.
     pub fn open(process: &'a Process, procfs: &Procfs) -> Result<Self> {
         let mut labels = Vec::new();
         let mut open = |name: &'static str, text: Cow<'a, str>, lack| match procfs.to_write(name) {
@@ -119,7 +122,7 @@ impl<'a> Labels<'a> {
         Ok(Self(labels))
     }
 
-    /// Writes the labels.
+    /// Writes each AppArmor or SELinux label to its `/proc/self/attr` file.
     pub fn apply(self) -> Result<()> {
         self.0.iter().try_for_each(|Label { file, name, text, lack }| match nix::unistd::write(file, text.as_bytes()) {
             Err(Errno::ENOENT | Errno::EINVAL) => Err(lacking(*lack)),
@@ -128,7 +131,8 @@ impl<'a> Labels<'a> {
     }
 }
 
-/// Returns the error for a label in `field` that cannot be applied because the host lacks `what`.
+/// Builds the error for an AppArmor profile or SELinux label that the host cannot apply. `what`
+/// names the missing feature, and `field` is the `config.json` field that holds `label`.
 pub fn lacking((what, field, label): (&str, &str, &str)) -> Error {
     Error::HostLack { what: what.into(), hint: format!("{field} {label:?} cannot be applied; leave it empty") }
 }
@@ -158,13 +162,14 @@ pub fn join_keyring(process: &Process, id: &str) -> Result<()> {
     sys::set_key_permissions(key, permissions | USER_SEARCH).during(|| "set the permissions of the session keyring")
 }
 
-/// Closes all descriptors except stdio, the `preserved` ones that follow it, and `kept`.
+/// Closes all descriptors except stdio, the `preserved` descriptors starting at 3, and those listed
+/// in `kept`.
 ///
 /// The next steps resolve paths that the container controls. Close-on-exec is not enough, because
 /// such a path could reach a host descriptor through `/proc/self/fd` (CVE-2024-21626).
 ///
-/// The owners of the closed descriptors must not be used or dropped afterwards. The process may
-/// only execute its program or exit.
+/// Rust values that own a closed descriptor must not be used or dropped afterwards. The process
+/// must end in `execve` or exit without running their destructors.
 pub fn close_host_fds(preserved: u32, kept: &[RawFd]) -> Result<()> {
     sys::close_all_but(3u32.saturating_add(preserved), kept).during(|| "close descriptors")
 }
@@ -172,12 +177,14 @@ pub fn close_host_fds(preserved: u32, kept: &[RawFd]) -> Result<()> {
 /// Switches to the user and working directory of `process`. Returns the path of the program to
 /// execute.
 pub fn become_user_in(process: &Process, channel: &Channel, streams: &Streams) -> Result<CString> {
-    // Do this first, while we have CAP_CHOWN and no seccomp filter.
+    // Change the owner of the stdio streams first, while we still have CAP_CHOWN and no seccomp
+    // filter is installed.
     give_streams(process, streams)?;
     sys::set_umask(process.umask);
     // Like runc, try to enter the directory as root, and retry later as the target user.
     let entered = nix::unistd::chdir(process.cwd.as_str());
-    // Without no_new_privs, installing a filter needs CAP_SYS_ADMIN, which the next step drops.
+    // If no_new_privs will not be set, install the seccomp filter now. In that case installing it
+    // needs CAP_SYS_ADMIN, and `become_user` below may drop that capability.
     if let Some(seccomp) = process.seccomp.as_ref().filter(|_| !process.no_new_privileges) {
         install(seccomp, channel)?;
     }
@@ -200,19 +207,22 @@ fn give_streams(process: &Process, streams: &Streams) -> Result<()> {
         let found = (*found).during(|| "examine a standard stream")?;
         let device = matches!(found.st_mode & libc::S_IFMT, libc::S_IFCHR | libc::S_IFBLK);
         if found.st_uid != process.uid && (process.terminal || !device) {
-            // If this fails, the program can still use the stream but cannot reopen it.
+            // Ignore a failed chown. The program can still use the inherited descriptor, and only
+            // reopening it through a path such as `/dev/stdout` may fail.
             let _ = nix::unistd::fchown(stream, Some(process.uid.into()), None);
         }
     }
     Ok(())
 }
 
-/// Sets no_new_privs if requested, then installs the seccomp filter if it has a listener.
+/// Sets no_new_privs if the configuration requests it. In that case, also installs the seccomp
+/// filter if the filter uses `SCMP_ACT_NOTIFY`.
 pub fn finish(process: &Process, channel: &Channel) -> Result<()> {
     if process.no_new_privileges {
         sys::no_new_privileges().during(|| "set no_new_privs")?;
-        // Install it now, because the parent must still be running to pass the listener to the
-        // agent.
+        // Install a filter that uses `SCMP_ACT_NOTIFY` now instead of right before `execve`. The
+        // parent has to send the notification descriptor to the seccomp agent, and by then the
+        // parent may have exited.
         if let Some(seccomp) = process.seccomp.as_ref().filter(|seccomp| seccomp.filter.notify) {
             install(seccomp, channel)?;
         }
@@ -232,11 +242,12 @@ fn install(seccomp: &Seccomp, channel: &Channel) -> Result<()> {
 /// not be raised.
 fn become_user(process: &Process) -> Result<Vec<u32>> {
     let capabilities = process.capabilities;
-    // Do this first, while we still have CAP_SETPCAP.
+    // Reduce the bounding set first, because that needs CAP_SETPCAP and the steps below may drop
+    // it.
     drop_bounding(capabilities.bounding)?;
     if process.uid != 0 {
-        // Keep the permitted set across the uid change, so that it can be reduced afterwards.
-        // execve resets this flag.
+        // Set PR_SET_KEEPCAPS, because switching to a non-root uid would otherwise clear the
+        // capabilities that the container is meant to keep. `execve` resets this flag.
         sys::keep_capabilities(true).during(|| "keep capabilities")?;
     }
     match sys::setgroups(&process.groups) {
@@ -270,25 +281,28 @@ fn set_capabilities(sets: Capabilities) -> Result<Vec<u32>> {
     let wanted = CapSets { effective: sets.effective, permitted: sets.permitted, inheritable: sets.inheritable };
     sys::capset(wanted).during(|| "set the capabilities")?;
     if sets.permitted & sets.inheritable != 0 {
-        // Clear ambient capabilities inherited from the caller. If the two sets are disjoint, the
-        // kernel has already done so.
+        // Clear any ambient capabilities inherited from the caller. This is needed only if the
+        // permitted and inheritable sets overlap. Otherwise `capset` has already emptied the
+        // ambient set.
         sys::ambient_clear().during(|| "empty the ambient capabilities")?;
     }
-    // Only what is permitted and inheritable can be ambient.
+    // Raise the requested ambient capabilities and return those that fail. The kernel rejects any
+    // capability that is not both permitted and inheritable.
     let wanted = (0..u64::BITS).filter(|capability| sets.ambient & 1 << capability != 0);
     Ok(wanted.filter(|capability| sys::ambient_raise(*capability).is_err()).collect())
 }
 
-/// Verifies that the working directory is inside the container's root. `entered` is the result of
-/// the earlier `chdir` as root, which is retried if it was denied.
+/// Finishes changing to the working directory and verifies that it is inside the container's root.
+/// `entered` is the result of an earlier `chdir` made as root. If that was denied, this function
+/// retries as the container's user.
 fn enter_directory(path: &str, entered: nix::Result<()>) -> Result<()> {
     let entered = match entered {
         Err(Errno::EACCES | Errno::EPERM) => nix::unistd::chdir(path),
         entered => entered,
     };
     entered.during(|| format!("chdir to cwd ({path:?}) set in config.json failed"))?;
-    // A directory outside the root, reached through a leaked descriptor (CVE-2024-21626), has no
-    // absolute path.
+    // Reject a working directory outside the container's root, such as one reached through a leaked
+    // host descriptor (CVE-2024-21626). `getcwd` returns no absolute path for such a directory.
     match nix::unistd::getcwd() {
         Ok(here) if here.is_absolute() => Ok(()),
         _ => {
@@ -352,8 +366,8 @@ pub fn environment(process: &Process, extra: &[String]) -> Vec<String> {
     env
 }
 
-/// Removes duplicate variables, keeping the last value like runc. `getenv(3)` would return the
-/// first.
+/// Removes duplicate environment variables and keeps the last value of each, like runc. If the
+/// duplicates stayed, `getenv(3)` would return the first value instead.
 fn last_of_each<'a>(pairs: impl DoubleEndedIterator<Item = &'a String>) -> Vec<String> {
     let mut seen = HashSet::new();
     let name = |pair: &'a String| pair.split_once('=').map_or(pair.as_str(), |(name, _)| name);
@@ -399,8 +413,8 @@ pub fn reset_signals(procfs: &Procfs) -> Result<()> {
     Ok(())
 }
 
-/// Returns the seccomp filter if it can be installed right before `execve`. That requires
-/// no_new_privs and a filter without a listener.
+/// Returns the seccomp filter if its installation can be delayed until right before `execve`. That
+/// is possible when no_new_privs is set and the filter does not use `SCMP_ACT_NOTIFY`.
 pub fn late_filter(process: &Process) -> Option<&Filter> {
     let filter = &process.seccomp.as_ref()?.filter;
     (process.no_new_privileges && !filter.notify).then_some(filter)
@@ -411,11 +425,13 @@ pub fn execute(process: &Process, program: &CString, env: &[String]) -> Result<I
     let exec = |errno: Errno| Error::Execve { program: process.args[0].clone(), errno: errno as i32 };
     let args = Vector::new(&process.args).map_err(exec)?;
     let env = Vector::new(env).map_err(exec)?;
-    // No path but the program's is looked up after this.
+    // Apply Landlock only now, so that its rules cannot block the runtime's own file accesses
+    // during setup.
     if let Some(wanted) = &process.landlock {
         super::confine::confine(wanted)?;
     }
-    // Install the filter last, so that execve is the only runtime call it has to allow.
+    // Install the seccomp filter last, so that the profile does not have to allow the system calls
+    // that the runtime makes during setup.
     if let Some(filter) = late_filter(process) {
         install_filter(&filter.program, filter.flags).during(|| "install the seccomp filter")?;
     }
@@ -456,7 +472,7 @@ mod tests {
             lookup("passwd"),
             @r#"unable to start container process: exec: "passwd": permission denied"#
         );
-        // Only docker reads this one.
+        // docker searches for "is a directory" in this error. podman does not.
         insta::assert_snapshot!(
             lookup("/etc"),
             @r#"unable to start container process: exec: "/etc": is a directory"#

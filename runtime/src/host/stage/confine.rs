@@ -14,7 +14,7 @@ use super::super::sys::landlock as sys;
 use crate::error::{During, Error, Result};
 use crate::plan::landlock::{FILE_RIGHTS, Landlock, NETWORK_RIGHTS, OF_A_FILE, known_to};
 
-/// Applies `wanted` to this process.
+/// Restricts this process with the given Landlock rules.
 pub(super) fn confine(wanted: &Landlock) -> Result<()> {
     let lack = |hint: &str| Error::HostLack { what: "landlock".into(), hint: hint.to_owned() };
     let version = match sys::version() {

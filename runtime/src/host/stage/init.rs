@@ -37,20 +37,22 @@ pub struct Init<'a> {
     pub procfs: &'a Procfs,
     /// True if the process starts dumpable and must become non-dumpable right away.
     pub hide: bool,
-    /// Send namespace descriptors to `exec` on request while waiting for `start`. A non-root user
-    /// cannot open them through procfs, because the process is non-dumpable.
+    /// If true, init sends its namespace descriptors to any `exec` command that asks while the
+    /// container is created but not started. A non-root `exec` cannot open them through procfs,
+    /// because init is non-dumpable.
     pub lends: bool,
     /// The parent's mountinfo, if this process has a copy of its mount namespace.
     pub mounts: Option<&'a String>,
     /// The socket that receives the terminal master.
     pub console: Option<OwnedFd>,
-    /// The start socket, if the container waits for the `start` command.
+    /// The listening socket on which init waits for the `start` command. `None` for `run`.
     pub listener: Option<OwnedFd>,
     /// Namespaces this process joins itself, in order.
     pub joins: Vec<(Kind, OwnedFd)>,
-    /// The v1 cgroups that this process joins itself.
+    /// The open `tasks` files through which init moves itself into its v1 cgroups.
     pub tasks: TaskFiles,
-    /// The rootfs mount opened by the parent, in case the container's root cannot reach it by path.
+    /// A detached mount of the rootfs, opened by the parent. It is used if init runs in a user
+    /// namespace and lacks permission to open the rootfs by path.
     pub root: Option<OwnedFd>,
     /// Bind mount sources the parent has opened.
     pub sources: Vec<Option<OwnedFd>>,
@@ -69,7 +71,8 @@ pub struct Init<'a> {
 /// Runs the init process. Returns an exit code only on failure, after reporting the error to the
 /// parent or to `start`.
 pub fn run(init: Init<'_>) -> i32 {
-    // Skip the destructor: setup closes these descriptors by number, so it would close them twice.
+    // Never drop `init`. During setup, `close_host_fds` closes descriptors that `init` owns, so
+    // dropping it would close them a second time.
     let mut init = ManuallyDrop::new(init);
     match set_up(&mut init).and_then(|labels| finish(&mut init, labels)) {
         Ok(never) => match never {},
@@ -105,9 +108,11 @@ fn set_up<'a>(init: &mut Init<'a>) -> Result<Option<Labels<'a>>> {
     Ok(labels)
 }
 
-/// Joins or creates the namespaces that `clone` could not set up, and becomes root in the user
-/// namespace. In a new user namespace, also opens and returns the label files, which are
-/// inaccessible later.
+/// Joins or creates the namespaces that `clone` could not set up. If the container has a user
+/// namespace, also becomes root in it.
+///
+/// For a new user namespace, returns the open `/proc/self/attr` files for the AppArmor and SELinux
+/// labels, because they cannot be opened later.
 fn namespaces<'a>(init: &mut Init<'a>) -> Result<Option<Labels<'a>>> {
     let (plan, wanted) = (init.plan, &init.plan.namespaces);
     for (kind, fd) in std::mem::take(&mut init.joins) {
@@ -124,14 +129,15 @@ fn namespaces<'a>(init: &mut Init<'a>) -> Result<Option<Labels<'a>>> {
         loopback(wanted, &init.channel)?;
         return Ok(None);
     }
-    // Open the label files now, before our procfs files become owned by host root. When joining an
-    // existing user namespace, the labels were already written.
+    // Open the `/proc/self/attr` files for the security labels now, because they belong to the
+    // host's root once this process is non-dumpable. This is needed only for a new user namespace.
+    // If an existing one was joined, the labels are already set.
     let labels = wanted.creates(Kind::User).then(|| Labels::open(&plan.process, init.procfs)).transpose()?;
     sys::setresgid(0).during(|| "become group 0 of the user namespace")?;
     sys::setresuid(0).during(|| "become user 0 of the user namespace")?;
-    // Become non-dumpable. The namespace's owner needs no capability to inspect this process, and
-    // can see it from any ancestor pid namespace. That would expose the host's root, which is still
-    // our `/`.
+    // Become non-dumpable, because our `/` is still the host's root directory. Otherwise any
+    // process of the user who owns this user namespace could reach the host's files through
+    // `/proc/PID/root`.
     parent::hide()?;
     loopback(wanted, &init.channel)?;
     Ok(labels)
@@ -143,7 +149,8 @@ fn loopback(namespaces: &Namespaces, channel: &Channel) -> Result<()> {
         return Ok(());
     }
     match network::loopback_up() {
-        // When nested in a container, the runtime may have CAP_SYS_ADMIN but not CAP_NET_ADMIN.
+        // Only warn on EPERM. A runtime that itself runs in a container may be able to create a
+        // network namespace but lack the CAP_NET_ADMIN needed to configure it.
         Err(nix::Error::EPERM) => channel.send(&FromChild::Warning(
             "the container has no 127.0.0.1: without CAP_NET_ADMIN its loopback interface stays down".into(),
         )),
@@ -221,7 +228,8 @@ fn apply(
 /// Reads `/proc/self/cgroup` if the plan has a cgroup mount.
 fn places(plan: &Plan, procfs: &Procfs) -> Option<String> {
     let wanted = plan.steps.iter().any(|step| matches!(step, Step::Mount(mount) if mount.is_cgroup()));
-    // If this fails, the cgroup mount falls back to new mounts instead of bind mounts.
+    // Ignore a read error. The paths are needed only to bind-mount the host's cgroup directories,
+    // and without them new cgroup file systems are mounted instead.
     wanted.then(|| procfs.read("self/cgroup").ok()).flatten()
 }
 
@@ -245,7 +253,8 @@ fn run_hooks(init: &mut Init<'_>, tree: &Tree) -> Result<()> {
     hooks::run("createContainer", &lists.create_container, &init.state, hooks::Environment::Given(&[]))
 }
 
-/// Opens the namespaces to send to `exec`, in join order.
+/// Opens init's own namespaces, so that it can send the descriptors to a non-root `exec` command.
+/// They are returned in the order in which they must be joined.
 fn own_namespaces(init: &Init<'_>) -> Result<Vec<OwnedFd>> {
     let kinds = Kind::all().filter(|kind| init.lends && init.plan.namespaces.has(*kind));
     kinds.map(|kind| init.procfs.namespace("self", kind.proc_name())).collect()

@@ -43,8 +43,9 @@ pub fn open_joins(namespaces: &Namespaces) -> Result<Vec<(Kind, OwnedFd)>> {
 /// If running as root, makes this process non-dumpable, so that its children start that way. The
 /// container then cannot inspect them or their host descriptors before `execve` (CVE-2016-9962).
 ///
-/// Other users cannot do this yet: the child's procfs files would belong to host root, so the id
-/// maps could not be written. Their children call [`hide`] themselves as early as possible.
+/// For a non-root user this function does nothing. The procfs files of a non-dumpable child belong
+/// to the host's root, so the user could not write the child's id maps. Instead, the child calls
+/// [`hide`] itself as early as possible.
 pub fn hide_children(euid: u32) -> Result<()> {
     if euid == 0 { hide() } else { Ok(()) }
 }
@@ -55,16 +56,17 @@ pub fn hide() -> Result<()> {
     super::super::sys::process::set_dumpable(false).during(|| "clear the dumpable flag")
 }
 
-/// Spawns a process that runs `child`. The returned flag is `true` if it was cloned directly into
-/// `cgroup`.
+/// Spawns the container's init process and runs the closure `child` in it. Also returns `true` if
+/// the process was created directly in `cgroup`.
 ///
-/// `child` receives the namespaces that it still has to join. It cannot join a pid namespace
-/// itself, nor outside namespaces from within a new user namespace. The parent enters those before
-/// the clone and leaves them afterwards.
+/// `child` receives the existing namespaces that it still has to join. A process cannot move itself
+/// into a pid namespace, and in a new user namespace it lacks the privilege to join outside
+/// namespaces. The parent therefore enters such namespaces before the clone and leaves them
+/// afterwards.
 ///
-/// If an intermediate process is needed, it calls `conceal` before joining the user namespace.
-/// `conceal` must finish all procfs writes and make the process non-dumpable. Otherwise root in
-/// that namespace could reach the host's file system through it.
+/// Some configurations need an intermediate process. It calls `conceal` before it joins a user
+/// namespace. That callback must finish all procfs writes and make the process non-dumpable, so
+/// that root in the namespace cannot reach the host's files through `/proc/PID/root`.
 pub fn spawn(
     namespaces: &Namespaces,
     joins: Vec<(Kind, OwnedFd)>,
@@ -80,8 +82,8 @@ pub fn spawn(
         .filter(|(kind, _)| around(*kind))
         .map(|(kind, _)| Ok((*kind, procfs.namespace("self", kind.proc_name())?)))
         .collect::<Result<_>>()?;
-    // Check that we could return afterwards. An unprivileged user cannot re-enter the host's
-    // namespaces.
+    // Check that this process could return to its own namespaces after entering the container's. An
+    // unprivileged user cannot, and then an intermediate process has to enter them instead.
     let returns = own.iter().all(|(kind, fd)| setns(fd.as_fd(), kind.flag()) != Err(Errno::EPERM));
     if namespaces.intermediate() || !returns {
         let spawn_child = || {
@@ -118,8 +120,9 @@ fn enter((kind, fd): &(Kind, OwnedFd)) -> Result<()> {
     setns(fd.as_fd(), kind.flag()).during(|| format!("join the {} namespace", kind.word()))
 }
 
-/// Joins namespaces, including the user namespace. The others are tried first with the caller's
-/// capabilities, and retried after entering the user namespace, which may own them.
+/// Joins all given namespaces. The non-user namespaces are tried first, while this process still
+/// has its original capabilities. Any that fail are retried after joining the user namespace,
+/// because that may grant the missing capabilities.
 fn join(joins: &[(Kind, OwnedFd)]) -> Result<()> {
     let (user, mut left): (Vec<_>, Vec<_>) = joins.iter().partition(|(kind, _)| *kind == Kind::User);
     left.retain(|one| enter(one).is_err());
@@ -134,8 +137,8 @@ pub fn time_offsets(procfs: &Procfs) -> Result<OwnedFd> {
     })
 }
 
-/// Creates a time namespace for this process's children and writes its offsets, which is only
-/// possible before a process enters it.
+/// Creates a time namespace for this process's children and sets its clock offsets. The kernel
+/// accepts offsets only until the first process enters the namespace.
 pub fn make_time(offsets: &OwnedFd, namespaces: &Namespaces) -> Result<()> {
     unshare(Kind::Time.flag())
         .map_err(|errno| unsupported::namespaces(errno, Kind::Time.flag(), "create a time namespace"))?;
@@ -147,7 +150,8 @@ pub fn make_time(offsets: &OwnedFd, namespaces: &Namespaces) -> Result<()> {
     Ok(())
 }
 
-/// Clones a process, directly into `cgroup` if possible. The returned flag is `true` in that case.
+/// Clones a process, using `CLONE_INTO_CGROUP` if possible. The second return value is `true` if
+/// the process was created in `cgroup`, and `false` if the caller still has to move it there.
 fn clone_child(flags: u64, cgroup: Option<BorrowedFd<'_>>) -> (Result<Side>, bool) {
     let plain = || {
         let lacking = |errno| unsupported::namespaces(errno, flags, "create the container's process");
@@ -239,9 +243,10 @@ pub struct Join<'a> {
 /// Spawns a process for an existing container. `child` receives the flags of the namespaces that it
 /// still has to join.
 ///
-/// Joining a pid namespace only affects children. Without a user namespace, the current process
-/// joins it and must not spawn anything else afterwards. With one, an intermediate process joins
-/// all namespaces first.
+/// Joining a pid namespace only affects later children. If the container has no user namespace, the
+/// calling process joins the pid namespace itself, so it must not spawn anything else afterwards.
+/// If the container has a user namespace, an intermediate process joins all namespaces and then
+/// forks the new process.
 ///
 /// `conceal` must make the new process non-dumpable. It runs before any namespace other than the
 /// pid namespace is joined, so that the container cannot reach host descriptors (CVE-2016-9962).
@@ -277,10 +282,10 @@ pub fn spawn_into(
     }
 }
 
-/// Closes the parent's descriptors in the child.
+/// Closes the child's inherited copies of descriptors that only the parent needs.
 ///
-/// They are closed by number, and the child must never drop their owners: that would also release a
-/// lock shared with the parent.
+/// The child must never drop the Rust values that own these descriptors. That would close them
+/// twice, and would release the state directory lock that the parent still relies on.
 pub fn close_parent_fds(fds: &[BorrowedFd<'_>]) {
     for fd in fds {
         // Closing cannot fail, because the descriptor was open at the time of the clone.
@@ -310,8 +315,9 @@ pub struct Service<'a> {
 }
 
 impl Service<'_> {
-    /// Waits for the child to request its id maps and writes them. Also writes the OOM score
-    /// adjustment, because the child's procfs files belong to root once it is non-dumpable.
+    /// If the container has a new user namespace, waits for the child to request its uid and gid
+    /// maps and writes them. Also writes `oom_score_adj` now, because only root can write that file
+    /// once the child is non-dumpable.
     pub fn map_ids(&self, channel: &Channel, pid: i32, oom_score_adj: Option<i32>) -> Result<()> {
         if !self.namespaces.creates(Kind::User) {
             return Ok(());
@@ -328,8 +334,8 @@ impl Service<'_> {
         channel.send(&ToChild::Mapped)
     }
 
-    /// Gives the notify descriptor of a filter to its agent. runtime-spec config-linux.md
-    /// "Seccomp", "listenerPath"
+    /// Sends the seccomp notification descriptor and the container's state to the agent that
+    /// listens on `listenerPath`. See "Seccomp" in the runtime-spec's config-linux.md.
     fn hand_over(&self, listener: &OwnedFd, pid: i32) -> Result<()> {
         let Some(seccomp) = self.seccomp else { return Err(Error::Bug { what: "a listener without a filter".into() }) };
         let state = ContainerProcessState {
@@ -373,7 +379,8 @@ impl Service<'_> {
     }
 }
 
-/// Waits until the program was executed, which closes the channel.
+/// Waits until the child has executed its program. The channel is close-on-exec, so EOF indicates
+/// success.
 pub fn until_executed(channel: &Channel) -> Result<()> {
     match channel.receive()? {
         None => Ok(()),

@@ -12,14 +12,14 @@ use super::super::sys::open::openat2;
 use super::super::sys::process::dup_to;
 use crate::error::{During, Result};
 
-/// The number of the null device, kernel Documentation/admin-guide/devices.txt.
+/// The device number of `/dev/null`. See the kernel's Documentation/admin-guide/devices.txt.
 const NULL: libc::dev_t = libc::makedev(1, 3);
 
 /// The `stat` results for stdin, stdout and stderr.
 pub type Streams = [nix::Result<FileStat>; 3];
 
-/// Reopens each stdio stream that is the null device from the current root. Returns the resulting
-/// status of all three.
+/// Replaces each stdio stream that refers to the host's `/dev/null` with the container's
+/// `/dev/null`. Returns the `stat` results of stdin, stdout and stderr after the replacement.
 ///
 /// If the container has no `/dev/null`, the streams stay unchanged.
 pub fn own_null(procfs: &Procfs) -> Result<Streams> {

@@ -35,8 +35,8 @@ pub struct Tree {
     root_dir: RootDir,
     /// Bind mount sources opened by the parent, indexed like `mounts`.
     sources: Vec<Option<OwnedFd>>,
-    /// The path and root of the new `/dev` tmpfs, used to create mount points in it without a
-    /// lookup.
+    /// The path and an open descriptor of the newly mounted `/dev` tmpfs. The descriptor saves a
+    /// path lookup when creating mount points such as `/dev/pts`.
     fresh: Option<(String, OwnedFd)>,
     /// The cached parent directory of the last device node or symlink.
     parent: Option<(String, OwnedFd)>,
@@ -44,7 +44,8 @@ pub struct Tree {
     null: Option<OwnedFd>,
     /// An empty read-only tmpfs, shared by all masked directories.
     empty: Option<OwnedFd>,
-    /// The procfs and sysfs that were mounted.
+    /// The container's procfs and sysfs mounts, kept open so that paths inside them can be masked
+    /// safely.
     views: Views,
     /// True if mounts still propagate between the host and this tree.
     shared: bool,
@@ -52,19 +53,22 @@ pub struct Tree {
     spent: Vec<OwnedFd>,
     /// Cached information about the host's cgroup mounts.
     cgroups: Known,
-    /// True if mounting may change the current directory. False in an existing container.
+    /// True if the fast mount(2) path may be used, which changes the current directory. False when
+    /// adding mounts to an existing container.
     may_chdir: bool,
-    /// The SELinux label for file systems that the runtime adds itself. Entries of `mounts` carry
-    /// it in their options.
+    /// The SELinux mount label for file systems that the runtime creates on its own, such as the
+    /// tmpfs over masked directories. Mounts from `config.json` already have the label in their
+    /// options.
     label: Option<String>,
     /// The path of the root file system on the host.
     rootfs: PathBuf,
-    /// True if a bind mount keeps the flags of its source (`ro`, `nosuid`, …), as in a user
-    /// namespace.
+    /// True if the container has a user namespace. Bind mounts must then keep the restrictive flags
+    /// of their source, such as `ro` and `nosuid`.
     keeps_flags: bool,
 }
 
-/// Maximum number of descriptors waiting to be closed, well below any reasonable `RLIMIT_NOFILE`.
+/// Maximum number of unused descriptors to collect before closing them in one batch. The value is
+/// well below any reasonable `RLIMIT_NOFILE`.
 const SPENT_MAX: usize = 128;
 
 const RDONLY: Attr = Attr { set: libc::MOUNT_ATTR_RDONLY, clear: 0, propagation: 0 };
@@ -107,8 +111,9 @@ pub fn begin(
     Ok(Tree { shared, may_chdir: true, ..Tree::of(RootDir::new(root), sources, cgroups) })
 }
 
-/// Like [`begin`], for a rootfs whose path is inaccessible. The rootfs is attached on top of `/`.
-/// Host paths still resolve, because this process's root remains the mount underneath.
+/// Like [`begin`], but for a rootfs that this process may not open by path. Attaches the detached
+/// rootfs mount `tree` on top of `/`. Host paths still resolve afterwards, because mounting over
+/// `/` does not change this process's root directory.
 fn begin_opened(
     propagation: Propagation,
     tree: OwnedFd,
@@ -170,7 +175,8 @@ impl Tree {
         }
     }
 
-    /// Adapts the tree to the container's namespaces and the place of its root file system.
+    /// Records the host path of the rootfs and whether the container has a user namespace. Both
+    /// affect how bind mounts are created.
     pub fn for_container(self, namespaces: &Namespaces, rootfs: &Path) -> Self {
         Self { keeps_flags: namespaces.has(Kind::User), rootfs: rootfs.to_owned(), ..self }
     }
@@ -183,8 +189,8 @@ impl Tree {
         }
     }
 
-    /// Returns the mount options `own` plus the SELinux label, for a file system that the runtime
-    /// adds itself.
+    /// Returns the given mount options, plus a `context` option with the container's SELinux mount
+    /// label if it has one.
     pub fn options(&self, own: &[(&str, &str)]) -> Vec<(String, Option<String>)> {
         let label = self.label.as_deref().map(|label| ("context", label));
         own.iter().copied().chain(label).map(|(key, value)| (key.to_owned(), Some(value.to_owned()))).collect()
@@ -241,9 +247,11 @@ impl Tree {
         Ok(())
     }
 
-    /// Returns a detached clone of the host path `path`. In a user namespace, paths inside the
-    /// rootfs are resolved from its descriptor, because the container's root may not have access to
-    /// its parents.
+    /// Returns a detached bind mount of the host path `path`.
+    ///
+    /// In a user namespace, a path inside the rootfs is resolved relative to the open rootfs
+    /// descriptor. The container's root user may lack permission to traverse the host directories
+    /// above the rootfs.
     fn source(&self, path: &str, recursive: bool) -> nix::Result<OwnedFd> {
         match Path::new(&clean(path)).strip_prefix(&self.rootfs).ok().and_then(Path::to_str) {
             Some(inside) if self.keeps_flags => {
@@ -257,8 +265,8 @@ impl Tree {
     /// Fast path: mounts a simple virtual file system with one mount(2) call on the already opened
     /// target directory.
     ///
-    /// Returns `false`, with nothing mounted, if this does not apply or fails. The regular path
-    /// then reports any error.
+    /// Returns `false`, with nothing mounted, if the mount is not eligible or the call fails. The
+    /// caller then tries again with fsopen(2) and fsmount(2) and reports any error from those.
     fn mount_at_once(&mut self, wanted: &Mount) -> bool {
         let Source::Filesystem { kind, source, options } = &wanted.source else { return false };
         let plain = self.may_chdir && (kind != "mqueue" || self.label.is_none());
@@ -282,7 +290,8 @@ impl Tree {
         let below =
             self.fresh.as_ref().and_then(|(base, root)| Some((path.strip_prefix(base)?.strip_prefix('/')?, root)));
         if let Some((name, root)) = below.filter(|(name, _)| !name.is_empty() && !name.contains('/')) {
-            // This is only a shortcut. The lookup below handles any failure.
+            // Create the directory directly in the new `/dev` to save path lookups. Ignore errors,
+            // because the general code below tries again and reports them.
             let _ = mkdirat(root, name, Mode::from_bits_truncate(0o755));
         }
         self.root_dir.directory(path, 0o755)
@@ -291,7 +300,8 @@ impl Tree {
     /// Sets the attributes of a detached mount and attaches it at its destination.
     pub fn place(&mut self, wanted: &Mount, detached: &OwnedFd) -> Result<()> {
         let operation = || wanted.describe();
-        // New file systems already got their attributes from fsmount, except with `tmpcopyup`.
+        // Only bind mounts and `tmpcopyup` mounts need their attributes set here. Other mounts
+        // already received them from fsmount(2).
         if (wanted.is_bind() || wanted.copy_up) && (wanted.replaces_source_flags || !wanted.attr.is_empty()) {
             self.set_attributes(detached, wanted)?;
         }
@@ -312,8 +322,9 @@ impl Tree {
         set_propagation(detached, wanted)
     }
 
-    /// Sets the attributes of a bind mount. As in runc, they replace the source's flags, including
-    /// `noexec`. If the kernel has locked those flags, only the explicitly requested ones change.
+    /// Sets the flags of a bind mount. As in runc, the source's `ro`, `nosuid`, `nodev` and
+    /// `noexec` flags are cleared unless the mount options repeat them. If the kernel forbids
+    /// clearing them, as in a user namespace, only the flags named in the options are changed.
     fn set_attributes(&self, detached: &OwnedFd, wanted: &Mount) -> Result<()> {
         const REPLACED: u64 =
             libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
@@ -323,8 +334,9 @@ impl Tree {
             asked.clear |= libc::MOUNT_ATTR_NODIRATIME & !asked.set;
         }
         let set = |attr| mount::setattr(detached.as_fd(), attr, false);
-        // A user namespace must not clear locked flags. Check that here, because the kernel would
-        // allow it for a source that host root opened.
+        // A container in a user namespace must not clear flags such as `ro` or `nosuid` of the
+        // source mount. Enforce that here, because the kernel does not lock these flags when the
+        // privileged parent opened the source.
         if self.keeps_flags {
             refuse_lifting_locked_flags(detached, asked, wanted)?;
             return set(asked).during(|| wanted.describe());
@@ -337,7 +349,8 @@ impl Tree {
         .during(|| wanted.describe())
     }
 
-    /// Puts a bind mount over the whole root file system, which it replaces.
+    /// Handles a bind mount whose destination is `/`. The mount covers the rootfs and becomes the
+    /// root for all later setup steps.
     fn cover(&mut self, wanted: &Mount, detached: &OwnedFd) -> Result<()> {
         let operation = || wanted.describe();
         if !is_directory(detached.as_fd()).during(operation)? {
@@ -347,7 +360,8 @@ impl Tree {
             ));
         }
         if self.shared {
-            // The host must not see what is mounted in the new root, nor the new root itself.
+            // Stop propagation first, so that neither this mount nor later mounts below it appear
+            // on the host.
             let private = Attr { propagation: libc::MS_PRIVATE, ..Attr::default() };
             mount::setattr(self.root_dir.root(), private, false).during(operation)?;
             let slave = Attr { propagation: libc::MS_SLAVE, ..Attr::default() };
@@ -376,12 +390,13 @@ impl Tree {
         let made = filesystem(kind, source, with_mode.as_deref().unwrap_or(options), attr, &mut spent);
         self.spend(spent);
         match made {
-            // Mounting sysfs or mqueue requires owning the network or IPC namespace. Bind the
-            // host's instead.
+            // Fall back to a bind mount from the host. The kernel refuses a new sysfs or mqueue
+            // mount if the container's user namespace does not own its network or IPC namespace.
             Err(Error::Failed { errno: libc::EPERM, .. }) if kind == "sysfs" => self.instead("/sys", wanted),
             Err(Error::Failed { errno: libc::EPERM, .. }) if kind == "mqueue" => self.instead("/dev/mqueue", wanted),
-            // The mqueue superblock already exists, so the label cannot be passed as a mount
-            // option.
+            // Set the SELinux label of mqueue through an xattr. The `context` mount option does not
+            // work, because the kernel already created the superblock together with the IPC
+            // namespace.
             Ok(detached) if kind == "mqueue" => {
                 self.label_root(&detached).during(|| format!("label {}", wanted.destination))?;
                 Ok(detached)
@@ -436,8 +451,8 @@ impl Tree {
         if let Source::Filesystem { kind, .. } = &wanted.source
             && is_kernel_view(kind)
         {
-            // An image that turns /proc into a link would make later writes to it go elsewhere
-            // (CVE-2019-18837).
+            // Refuse to mount procfs or sysfs through a symlink. A malicious image could make
+            // `/proc` a symlink to redirect later writes to it (CVE-2019-18837).
             return match self.root_dir.plain_directory(&clean(path), 0o755) {
                 Err(Errno::ELOOP) => Err(Error::refusal(
                     format!("mounts[{}].destination", wanted.index),
@@ -474,7 +489,8 @@ impl Tree {
     /// Creates a device node.
     pub fn device(&mut self, node: &Node) -> Result<()> {
         let operation = || format!("create the device {}", node.path);
-        // Never bind a fifo from the host. Creating one needs no privileges.
+        // Always create a FIFO with mknod, even if devices are bind-mounted from the host, because
+        // creating a FIFO needs no privileges.
         if node.bind && node.kind != libc::S_IFIFO {
             return self.bind_device(node).during(operation);
         }
@@ -596,7 +612,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Returns the host's verified `/dev/null`. The one in the rootfs cannot be trusted
+    /// Opens the host's `/dev/null` for masking files and verifies that it is the null device. The
+    /// container's `/dev/null` is not used, because an attacker could replace it with a symlink
     /// (CVE-2025-31133).
     fn null(&mut self) -> nix::Result<&OwnedFd> {
         if self.null.is_none() {
@@ -631,7 +648,8 @@ impl Tree {
                 fchdir(self.root_dir.root()).during(|| "enter the root file system")?;
                 mount::pivot_root_here().during(|| "pivot_root")?;
                 if let Some(old) = old {
-                    // Unmounting a shared tree would unmount the host's.
+                    // Make the old root a slave before unmounting it. Otherwise the unmount would
+                    // propagate to the host and remove the host's own mounts.
                     let slave = Attr { propagation: libc::MS_SLAVE, ..Attr::default() };
                     mount::setattr(old.as_fd(), slave, true).during(|| "stop propagation to the host's mounts")?;
                 }
@@ -649,11 +667,11 @@ impl Tree {
         }
     }
 
-    /// Unmounts all procfs and sysfs mounts of the host.
+    /// Removes the host's procfs and sysfs mounts from the container's mount namespace.
     ///
-    /// Without pivot_root, they would stay in the mount namespace. The kernel would then let a
-    /// nested user namespace mount a new instance, bypassing the container's masked and read-only
-    /// paths.
+    /// This is needed with `--no-pivot`, where the host's mounts stay in the namespace. As long as
+    /// an unmasked procfs or sysfs is present, the kernel lets a nested user namespace mount a new
+    /// one. That would bypass the container's masked and read-only paths.
     fn unmount_host_views(&self) -> Result<()> {
         let mounts = super::super::procfs::read_file("/proc/self/mountinfo")?;
         let rootfs = std::fs::read_link(format!("/proc/self/fd/{}", self.root_dir.root().as_raw_fd()));
@@ -663,14 +681,15 @@ impl Tree {
             let bytes = path.as_os_str().as_encoded_bytes();
             let private = Attr { propagation: libc::MS_PRIVATE, ..Attr::default() };
             match mount::setattr_path(bytes, private, false) {
-                // The mount is covered by another one, or was detached with its parent.
+                // Skip a mount that is no longer reachable, because another mount covers it or its
+                // parent was already unmounted.
                 Err(Errno::EINVAL | Errno::ENOENT) => continue,
                 answer => answer.during(operation)?,
             }
             let flags = nix::mount::MntFlags::MNT_DETACH | nix::mount::MntFlags::UMOUNT_NOFOLLOW;
             match nix::mount::umount2(path, flags) {
-                // Mounts inherited into a user namespace are locked. Cover it with an empty tmpfs
-                // instead.
+                // The kernel does not let a user namespace unmount a mount that it inherited. Hide
+                // the mount under an empty tmpfs instead.
                 Err(Errno::EINVAL | Errno::EPERM) => {
                     let empty = filesystem("tmpfs", "tmpfs", &[], libc::MOUNT_ATTR_RDONLY, &mut Vec::new())?;
                     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
@@ -690,8 +709,8 @@ impl Tree {
     }
 }
 
-/// Rejects attributes that would change a locked flag of the bind mount's source, which is not
-/// allowed in a user namespace.
+/// Fails if `asked` would clear `ro`, `nosuid`, `nodev` or `noexec` on the bind mount's source, or
+/// would change its atime mode. A container in a user namespace must not change these flags.
 fn refuse_lifting_locked_flags(source: &OwnedFd, asked: Attr, wanted: &Mount) -> Result<()> {
     use nix::sys::statvfs::{FsFlags, fstatvfs};
     const LOCKED: [(u64, FsFlags, &str); 4] = [
@@ -753,12 +772,13 @@ fn unescaped(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// File systems eligible for the mount(2) fast path. procfs is excluded because [`Views`] needs a
-/// descriptor for its mount.
+/// File system types that may be mounted with a single mount(2) call, which is faster than
+/// fsopen(2) and fsmount(2). procfs is excluded because masking paths needs the mount descriptor
+/// that fsmount returns.
 const AT_ONCE: [&str; 3] = ["tmpfs", "devpts", "mqueue"];
 
-/// Mount attributes and their mount(2) flags. Read-only is excluded, because mount(2) would apply
-/// it to the superblock and so to all its mounts.
+/// Maps `MOUNT_ATTR_*` bits to the equivalent mount(2) flags. The read-only bit is left out,
+/// because `MS_RDONLY` would make the whole file system read-only instead of only this mount.
 const FLAGS: [(u64, libc::c_ulong); 7] = [
     (libc::MOUNT_ATTR_NOSUID, libc::MS_NOSUID),
     (libc::MOUNT_ATTR_NODEV, libc::MS_NODEV),
@@ -774,7 +794,8 @@ const FLAGS: [(u64, libc::c_ulong); 7] = [
 fn at_once(wanted: &Mount, kind: &str, options: &[(String, Option<String>)]) -> Option<(libc::c_ulong, String)> {
     let plain = !wanted.copy_up && wanted.recursive_attr.is_empty() && wanted.propagation.is_empty();
     let in_proc = clean(&wanted.destination) == "/proc";
-    // A tmpfs without a mode of its own gets that of the directory it covers.
+    // A tmpfs without a `mode` option must inherit the mode of the directory it covers. Only the
+    // fsopen(2) code path implements that, so exclude such a mount here.
     let modeless = kind == "tmpfs" && !options.iter().any(|(key, _)| key == "mode");
     if !plain || in_proc || modeless || !AT_ONCE.contains(&kind) {
         return None;
@@ -788,7 +809,8 @@ fn at_once(wanted: &Mount, kind: &str, options: &[(String, Option<String>)]) -> 
     let mut text = String::new();
     for (key, value) in options {
         let words = [Some(key), value.as_ref()];
-        // Commas and quotes would break the option string, and mount(2) expects superblock options
+        // Return `None` for options that do not fit in mount(2)'s option string. Commas, quotes and
+        // backslashes would break its syntax, and generic options such as `sync` have to be passed
         // as flags.
         if words.into_iter().flatten().any(|word| word.contains([',', '"', '\\'])) || SUPERBLOCK.contains(&key.as_str())
         {
@@ -807,8 +829,8 @@ fn at_once(wanted: &Mount, kind: &str, options: &[(String, Option<String>)]) -> 
 /// Generic options that apply to every file system type.
 const SUPERBLOCK: [&str; 9] = ["ro", "rw", "sync", "async", "dirsync", "lazytime", "nolazytime", "mand", "source"];
 
-/// Creates a file system and returns it as a detached mount. Pushes the fsopen descriptor to
-/// `spent`.
+/// Creates a file system and returns it as a detached mount. The fsopen(2) descriptor is added to
+/// `spent`, a list of descriptors that the caller closes later in one batch.
 pub fn filesystem(
     kind: &str,
     source: &str,

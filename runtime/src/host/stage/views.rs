@@ -24,7 +24,8 @@ struct View {
     point: String,
     /// The root of the mount.
     root: OwnedFd,
-    /// True if a path was resolved through this mount.
+    /// True if a masked or read-only path was resolved through this mount. Only such mounts are
+    /// verified by `check`.
     used: bool,
 }
 
@@ -34,7 +35,8 @@ impl Views {
         self.0.push(View { point: clean(destination), root, used: false });
     }
 
-    /// Removes and returns the mounts that a new mount on `destination` covers.
+    /// Stops tracking the procfs and sysfs mounts that a new mount at `destination` hides, and
+    /// returns their descriptors.
     pub(super) fn covered(&mut self, destination: &str) -> Vec<OwnedFd> {
         if self.0.is_empty() {
             return Vec::new();
@@ -57,12 +59,14 @@ impl Views {
         Some(openat2(view.root.as_fd(), rest.as_bytes(), libc::O_PATH, 0, rules))
     }
 
-    /// Checks that each used mount is still at its path. Another mount of the same file system
-    /// counts as a mismatch.
+    /// Verifies that each procfs or sysfs mount in which paths were masked or made read-only is
+    /// still at its mount point. Fails if anything else is there, even another mount of the same
+    /// file system.
     pub(super) fn check(&self, root_dir: &RootDir) -> Result<()> {
         for view in self.0.iter().filter(|view| view.used) {
             let operation = || format!("examine {}", view.point);
-            // Following symlinks is safe here, because the result is only compared.
+            // This lookup may follow symlinks out of the rootfs. That is harmless, because the file
+            // is never opened and only its identity is compared.
             let there = match file_id(root_dir.root(), view.point.trim_start_matches('/')) {
                 Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => None,
                 found => Some(found.during(operation)?),

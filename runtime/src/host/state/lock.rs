@@ -89,8 +89,8 @@ fn holder(inode: u64) -> Option<i32> {
     let suffix = format!(":{inode}");
     read_file("/proc/locks").ok()?.lines().find_map(|line| {
         let mut fields = line.split_ascii_whitespace();
-        // Holders look like `1: FLOCK ADVISORY WRITE 1234 00:1a:5678 0 EOF`. Waiters have `->`
-        // after the number.
+        // A line for a held lock looks like `1: FLOCK ADVISORY WRITE 1234 00:1a:5678 0 EOF`. Lines
+        // for waiting processes have `->` as their second field and are skipped.
         (fields.nth(1)? == "FLOCK").then_some(())?;
         let pid = fields.nth(2)?.parse::<i32>().ok()?;
         fields.next()?.ends_with(&suffix).then_some(pid)

@@ -1,5 +1,5 @@
-//! bpf(2): loads a device program and attaches it to a cgroup. `libc` has neither the constants nor
-//! the union.
+//! Wrappers for bpf(2) that load a device filter program and attach it to a cgroup. The constants
+//! and `bpf_attr` layouts are defined here because the `libc` crate lacks them.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
@@ -99,7 +99,8 @@ fn new_fd(result: libc::c_long) -> OwnedFd {
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
-/// Loads a program of type `BPF_PROG_TYPE_CGROUP_DEVICE`; each word is one `struct bpf_insn`.
+/// Loads an eBPF program of type `BPF_PROG_TYPE_CGROUP_DEVICE`. Each `u64` in `instructions`
+/// encodes one `struct bpf_insn`.
 pub fn load_device_program(instructions: &[u64], name: &str) -> io::Result<OwnedFd> {
     let mut attributes = Load {
         program_type: BPF_PROG_TYPE_CGROUP_DEVICE,

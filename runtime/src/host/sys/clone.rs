@@ -11,9 +11,10 @@ const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
 /// The result of [`clone3`] in the parent or in the child.
 #[derive(Debug)]
 pub enum Side {
-    /// The caller, with the child's pid (in the caller's pid namespace) and its pidfd.
+    /// Returned in the parent. Holds the child's pid, as seen by the parent, and a pidfd for the
+    /// child.
     Parent { pid: i32, pidfd: OwnedFd },
-    /// The new process.
+    /// Returned in the new process.
     Child,
 }
 
@@ -43,9 +44,9 @@ pub fn clone3(flags: u64, cgroup: Option<BorrowedFd<'_>>, sibling: bool) -> nix:
         set_tid_size: 0,
         cgroup: cgroup.map_or(0, |fd| fd.as_raw_fd() as u64),
     };
-    // SAFETY: no memory is shared (no CLONE_VM) and no stack is given, so this behaves as fork(2);
-    // the program is single-threaded (I3), so no lock is held by a thread that does not exist in
-    // the child. `args` and `pidfd` outlive the call.
+    // SAFETY: without CLONE_VM or a new stack, this call behaves like fork(2). The program is
+    // single-threaded, so the child cannot inherit a lock held by another thread. `args` and
+    // `pidfd` outlive the call.
     let pid = check(unsafe { libc::syscall(libc::SYS_clone3, &raw const args, size_of::<libc::clone_args>()) })?;
     if pid == 0 {
         return Ok(Side::Child);
@@ -81,14 +82,15 @@ pub fn unshare(kinds: u64) -> nix::Result<()> {
 
 /// Exits immediately, without unwinding or running exit handlers inherited from the parent.
 ///
-/// Aborts if a seccomp filter denies the exit calls, where libc's `_exit` would loop forever.
+/// If a seccomp filter denies the exit system calls, this function aborts. libc's `_exit` would
+/// loop forever in that case.
 pub fn exit_now(code: i32) -> ! {
     // SAFETY: neither call takes a pointer.
     unsafe {
         libc::syscall(libc::SYS_exit_group, code);
         libc::syscall(libc::SYS_exit, code);
     }
-    // SAFETY: `abort` has no preconditions. If signals are blocked too, it crashes on an illegal
-    // instruction.
+    // SAFETY: `abort` has no preconditions. It terminates the process even if seccomp also prevents
+    // it from raising SIGABRT.
     unsafe { libc::abort() }
 }

@@ -95,8 +95,9 @@ pub fn continue_from(file: BorrowedFd<'_>) -> nix::Result<()> {
         // SAFETY: RELRO pages are never written after relocation.
         check(unsafe { libc::syscall(libc::SYS_mprotect, start, end - start, libc::PROT_READ) })?;
     }
-    // PR_SET_MM_MAP needs CAP_SYS_ADMIN or CAP_CHECKPOINT_RESTORE. The fallback needs
-    // CAP_SYS_RESOURCE in the initial user namespace.
+    // Point `/proc/self/exe` at `file`. Try PR_SET_MM_MAP first, which needs CAP_SYS_ADMIN or
+    // CAP_CHECKPOINT_RESTORE. Fall back to PR_SET_MM_EXE_FILE, which needs CAP_SYS_RESOURCE in the
+    // initial user namespace.
     set_layout(file, &parts).or_else(|_| {
         let (option, fd) = (libc::PR_SET_MM_EXE_FILE, file.as_raw_fd());
         // SAFETY: the descriptor is open, and the call takes no pointers.
@@ -124,8 +125,8 @@ struct MemoryMap {
     exe_fd: u32,
 }
 
-/// Sets the executable with `PR_SET_MM_MAP`. That call also requires the memory layout, so the
-/// current one is passed.
+/// Points `/proc/self/exe` at `file` with `PR_SET_MM_MAP`. That call also overwrites the kernel's
+/// record of the process's memory layout, so this function passes the current addresses.
 fn set_layout(file: BorrowedFd<'_>, parts: &[Part]) -> nix::Result<()> {
     let words = WORDS.load(Ordering::Relaxed);
     if words.is_null() {
@@ -152,7 +153,8 @@ fn set_layout(file: BorrowedFd<'_>, parts: &[Part]) -> nix::Result<()> {
         end_code: end(code),
         start_data: data.start as u64,
         end_data: end(data),
-        // The heap never shrinks, so its current end can serve as its start.
+        // Use the current end of the heap in place of its real start. That is harmless, because
+        // this process never shrinks its heap.
         start_brk: brk,
         brk,
         start_stack: words as u64,
@@ -177,9 +179,9 @@ fn replace_data(part: &Part) -> nix::Result<()> {
     let copy = check(unsafe { libc::syscall(libc::SYS_mmap, 0usize, part.length, protection, flags, -1, 0usize) })?;
     let copy = usize::try_from(copy).map_err(|_| Errno::EOVERFLOW)?;
     // SAFETY: both regions are `length` bytes long, readable and writable. The program is
-    // single-threaded (I3), so nothing writes to the segment between the copy and the mremap.
-    // `errno` may live there, but is only set on failure, when the old pages stay in place. The
-    // mremap atomically replaces the pages with identical ones.
+    // single-threaded, so nothing writes to the segment between the copy and `mremap`. `mremap`
+    // therefore atomically replaces the pages with identical ones. The segment may contain `errno`,
+    // but that is written only if `mremap` fails, and then the old pages stay in place.
     check(unsafe {
         std::ptr::copy_nonoverlapping(part.start as *const u8, copy as *mut u8, part.length);
         libc::syscall(

@@ -1,4 +1,4 @@
-//! landlock_create_ruleset(2), landlock_add_rule(2), landlock_restrict_self(2).
+//! Wrappers for the Landlock system calls that create a ruleset, add rules to it and enforce it.
 
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
@@ -31,7 +31,8 @@ struct NetPort {
 
 /// Returns the kernel's Landlock ABI version.
 pub fn version() -> nix::Result<u32> {
-    // SAFETY: no structure is passed when the version is asked for.
+    // SAFETY: with the `CREATE_RULESET_VERSION` flag, the kernel expects a null pointer and reads
+    // no memory.
     let answer = check(unsafe {
         libc::syscall(libc::SYS_landlock_create_ruleset, std::ptr::null::<Ruleset>(), 0usize, CREATE_RULESET_VERSION)
     })?;
@@ -52,7 +53,8 @@ pub fn ruleset(files: u64, network: u64) -> nix::Result<OwnedFd> {
 /// Allows the given rights on `path` and everything below it.
 pub fn allow_path(rules: BorrowedFd<'_>, allowed: u64, path: BorrowedFd<'_>) -> nix::Result<()> {
     let attr = PathBeneath { allowed, parent: path.as_raw_fd() };
-    // SAFETY: two live descriptors and a structure of the rule's type that outlives the call.
+    // SAFETY: both descriptors are open. `attr` has the layout that `RULE_PATH_BENEATH` requires
+    // and outlives the call.
     check(unsafe {
         libc::syscall(libc::SYS_landlock_add_rule, rules.as_raw_fd(), RULE_PATH_BENEATH, &raw const attr, 0u32)
     })
@@ -62,7 +64,8 @@ pub fn allow_path(rules: BorrowedFd<'_>, allowed: u64, path: BorrowedFd<'_>) -> 
 /// Allows rights on a TCP port.
 pub fn allow_port(rules: BorrowedFd<'_>, allowed: u64, port: u16) -> nix::Result<()> {
     let attr = NetPort { allowed, port: port.into() };
-    // SAFETY: a live descriptor and a structure of the rule's type that outlives the call.
+    // SAFETY: the descriptor is open. `attr` has the layout that `RULE_NET_PORT` requires and
+    // outlives the call.
     check(unsafe {
         libc::syscall(libc::SYS_landlock_add_rule, rules.as_raw_fd(), RULE_NET_PORT, &raw const attr, 0u32)
     })

@@ -18,7 +18,8 @@ const PIECE_LEN: usize = 1 << 20;
 /// Alignment and size granularity of small blocks.
 const GRAIN: usize = 16;
 
-/// Up to this size, each multiple of [`GRAIN`] is a size class. Above it, each power of two is.
+/// Allocations up to this size are rounded up to a multiple of [`GRAIN`] (16 bytes). Larger ones
+/// are rounded up to a power of two.
 const FINE_MAX: usize = 1024;
 const FINE: usize = FINE_MAX / GRAIN;
 
@@ -29,7 +30,7 @@ const CLASSES: usize = FINE + 7;
 #[repr(C, align(4096))]
 struct First(UnsafeCell<[u8; FIRST_LEN]>);
 
-// SAFETY: only the allocator accesses the arena, and the program is single-threaded (I3).
+// SAFETY: only the allocator accesses the arena, and the program is single-threaded.
 unsafe impl Sync for First {}
 
 static FIRST: First = First(UnsafeCell::new([0; FIRST_LEN]));
@@ -55,10 +56,11 @@ impl std::fmt::Debug for State {
     }
 }
 
-// SAFETY: the program is single-threaded (I3), and forked children get their own copy.
+// SAFETY: the program is single-threaded, and forked children get their own copy of the allocator.
 unsafe impl Sync for OneThread {}
 
-/// Returns the class index and block size for `size`, or `None` if it needs its own mapping.
+/// Returns the size class index and the rounded-up block size for an allocation of `size` bytes.
+/// Returns `None` for a large allocation, which gets its own mmap region.
 fn class(size: usize) -> Option<(usize, usize)> {
     if size <= FINE_MAX {
         let grains = size.div_ceil(GRAIN).max(1);
@@ -204,7 +206,8 @@ mod tests {
     fn blocks_are_reused_zeroed_and_resized_correctly() {
         let memory = OneThread::new();
         let layout = |size| Layout::from_size_align(size, 8).unwrap();
-        // SAFETY: every block is used within its size and given back once, with its layout.
+        // SAFETY: each block is accessed only within its bounds and is freed at most once, with the
+        // layout it was allocated with.
         unsafe {
             let one = memory.alloc(layout(100));
             one.write_bytes(7, 100);

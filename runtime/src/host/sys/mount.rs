@@ -27,7 +27,7 @@ pub fn clone_tree(dir: BorrowedFd<'_>, path: &[u8], recursive: bool) -> nix::Res
     if path.is_empty() {
         flags |= libc::AT_EMPTY_PATH as libc::c_uint;
     }
-    // SAFETY: a live descriptor and a NUL-terminated path that outlives the call.
+    // SAFETY: `dir` is open, and `path` is a C string that outlives the call.
     owned(check(unsafe { libc::syscall(libc::SYS_open_tree, dir.as_raw_fd(), path.as_ptr(), flags) })?)
 }
 
@@ -38,7 +38,7 @@ pub fn clone_with(path: &[u8], attr: Attr) -> nix::Result<OwnedFd> {
     const SYS_OPEN_TREE_ATTR: libc::c_long = 467;
     let (text, how) = (c_path(path)?, raw(attr));
     let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
-    // SAFETY: a NUL-terminated path and a structure of the given size, all valid during the call.
+    // SAFETY: `text` is a C string and `how` has the size that is passed. Both outlive the call.
     let answer = check(unsafe {
         libc::syscall(
             SYS_OPEN_TREE_ATTR,
@@ -52,7 +52,8 @@ pub fn clone_with(path: &[u8], attr: Attr) -> nix::Result<OwnedFd> {
     if let Ok(fd) = answer {
         return owned(fd);
     }
-    // The call may be unsupported or blocked by seccomp. The fallback reports any other error.
+    // On any error, fall back to two separate calls, because `open_tree_attr` may be unsupported or
+    // blocked by seccomp. If the error had another cause, these calls report it.
     let tree = clone_tree(nix::fcntl::AT_FDCWD, path, false)?;
     setattr(tree.as_fd(), attr, false)?;
     Ok(tree)
@@ -74,18 +75,19 @@ pub fn mount_here(kind: &str, source: &str, flags: libc::c_ulong, options: &str)
 /// Opens a configuration context for a file system of type `kind`.
 pub fn fsopen(kind: &str) -> nix::Result<OwnedFd> {
     let kind = c_path(kind.as_bytes())?;
-    // SAFETY: a NUL-terminated name that outlives the call.
+    // SAFETY: `kind` is a C string that outlives the call.
     owned(check(unsafe { libc::syscall(libc::SYS_fsopen, kind.as_ptr(), libc::FSOPEN_CLOEXEC) })?)
 }
 
 fn fsconfig(context: BorrowedFd<'_>, command: u32, key: Option<&CString>, value: Option<&CString>) -> nix::Result<()> {
     let pointer = |text: Option<&CString>| text.map_or(std::ptr::null(), |text| text.as_ptr());
-    // SAFETY: a live descriptor; both strings are absent or NUL-terminated and outlive the call.
+    // SAFETY: `context` is open, and each pointer is null or a C string that outlives the call.
     check(unsafe { libc::syscall(libc::SYS_fsconfig, context.as_raw_fd(), command, pointer(key), pointer(value), 0) })
         .map(drop)
 }
 
-/// Sets the option `key`, with a value or as a mere flag.
+/// Sets the option `key` on a file system context. If `value` is `None`, the option is set as a
+/// flag.
 pub fn fsconfig_set(context: BorrowedFd<'_>, key: &str, value: Option<&str>) -> nix::Result<()> {
     let key = c_path(key.as_bytes())?;
     match value {
@@ -104,7 +106,7 @@ pub fn fsmount(context: BorrowedFd<'_>, attr: u64) -> nix::Result<OwnedFd> {
     owned(check(unsafe { libc::syscall(libc::SYS_fsmount, context.as_raw_fd(), libc::FSMOUNT_CLOEXEC, attr) })?)
 }
 
-/// Gives an open file an SELinux label. `fsetxattr(2)`
+/// Sets the SELinux label of an open file by writing its `security.selinux` xattr.
 pub fn set_label(file: BorrowedFd<'_>, label: &str) -> nix::Result<()> {
     let label = CString::new(label).map_err(|_| Errno::EINVAL)?;
     let bytes = label.as_bytes_with_nul();
@@ -121,10 +123,10 @@ pub fn fs_message(context: BorrowedFd<'_>) -> Option<String> {
     Some(String::from_utf8_lossy(&text[..length]).trim().to_owned())
 }
 
-/// Attaches the detached `mount` on the directory or file behind `target`.
+/// Attaches the detached `mount` on the directory or file that `target` refers to.
 pub fn attach(mount: BorrowedFd<'_>, target: BorrowedFd<'_>) -> nix::Result<()> {
     let flags = libc::MOVE_MOUNT_F_EMPTY_PATH | libc::MOVE_MOUNT_T_EMPTY_PATH;
-    // SAFETY: two live descriptors and two empty NUL-terminated paths.
+    // SAFETY: both descriptors are open, and both paths are static C strings.
     check(unsafe {
         libc::syscall(libc::SYS_move_mount, mount.as_raw_fd(), c"".as_ptr(), target.as_raw_fd(), c"".as_ptr(), flags)
     })
@@ -136,7 +138,7 @@ pub fn attach(mount: BorrowedFd<'_>, target: BorrowedFd<'_>) -> nix::Result<()> 
 pub fn attach_at(mount: BorrowedFd<'_>, dir: BorrowedFd<'_>, name: &str) -> nix::Result<()> {
     let name = c_path(name.as_bytes())?;
     let flags = libc::MOVE_MOUNT_F_EMPTY_PATH;
-    // SAFETY: two live descriptors and two NUL-terminated texts that outlive the call.
+    // SAFETY: both descriptors are open, and both paths are C strings that outlive the call.
     check(unsafe {
         libc::syscall(libc::SYS_move_mount, mount.as_raw_fd(), c"".as_ptr(), dir.as_raw_fd(), name.as_ptr(), flags)
     })
@@ -145,8 +147,7 @@ pub fn attach_at(mount: BorrowedFd<'_>, dir: BorrowedFd<'_>, name: &str) -> nix:
 
 fn setattr_at(dir: RawFd, path: &[u8], flags: i32, attr: &libc::mount_attr) -> nix::Result<()> {
     let path = c_path(path)?;
-    // SAFETY: a live descriptor, a NUL-terminated path and a structure of the given size, all valid
-    // during the call.
+    // SAFETY: `path` is a C string and `attr` has the size that is passed. Both outlive the call.
     check(unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
@@ -180,9 +181,10 @@ pub fn set_idmap(mount: BorrowedFd<'_>, userns: BorrowedFd<'_>, recursive: bool)
     kernel::mount::set_idmap(mount, userns, recursive).map_err(errno)
 }
 
-/// Makes the current directory the root; the old root is left mounted over it.
+/// Calls `pivot_root(".", ".")` to make the current directory the root. The old root ends up
+/// mounted on top of the new one, and the caller must unmount it.
 pub fn pivot_root_here() -> nix::Result<()> {
-    // SAFETY: two NUL-terminated paths.
+    // SAFETY: both arguments are static C strings.
     check(unsafe { libc::syscall(libc::SYS_pivot_root, c".".as_ptr(), c".".as_ptr()) }).map(drop)
 }
 
@@ -202,7 +204,8 @@ pub fn file_id(dir: BorrowedFd<'_>, path: &str) -> nix::Result<FileId> {
     let flags = libc::AT_SYMLINK_NOFOLLOW | libc::AT_NO_AUTOMOUNT | libc::AT_EMPTY_PATH;
     let wanted = libc::STATX_INO | libc::STATX_MNT_ID;
     let mut found = std::mem::MaybeUninit::<libc::statx>::zeroed();
-    // SAFETY: a live descriptor, a NUL-terminated path and a structure of the size the call writes.
+    // SAFETY: `dir` is open, `path` is a C string, and `found` is large enough for the `statx`
+    // struct that the kernel writes.
     check(unsafe {
         libc::syscall(libc::SYS_statx, dir.as_raw_fd(), path.as_ptr(), flags, wanted, found.as_mut_ptr())
     })?;

@@ -6,21 +6,22 @@
 
 use std::ffi::{c_char, c_int, c_uint, c_void};
 
-/// Reports glibc 2.24. std then relies on posix_spawn(3) to report exec failures, which musl's
-/// does.
+/// Pretends to be glibc 2.24. Rust's std checks this version to decide whether posix_spawn(3)
+/// reports exec failures. musl's implementation does report them.
 #[unsafe(no_mangle)]
 extern "C" fn gnu_get_libc_version() -> *const c_char {
     c"2.24".as_ptr()
 }
 
-/// Reports that no unwind tables exist. None are needed, because a panic exits the process.
+/// Stands in for the glibc function that the unwinder uses to find unwind tables, and always
+/// returns "not found". The runtime never unwinds, because a panic exits the process.
 #[unsafe(no_mangle)]
 extern "C" fn _dl_find_object(_address: *const c_void, _found: *mut c_void) -> c_int {
     -1
 }
 
-/// Replaces musl's open(2), which makes a second system call to set close-on-exec for kernels
-/// before 2.6.23.
+/// Replaces musl's `open` to save a system call. musl follows every `O_CLOEXEC` open with an
+/// `fcntl` that is needed only on kernels before 2.6.23.
 #[unsafe(no_mangle)]
 extern "C" fn open64(path: *const c_char, flags: c_int, mode: c_uint) -> c_int {
     // SAFETY: the caller guarantees valid open(2) arguments.

@@ -11,7 +11,7 @@ use super::check;
 pub fn loopback_up() -> nix::Result<()> {
     // Any socket accepts this ioctl, and a unix socket works even without IPv4 support.
     let socket = socket(AddressFamily::Unix, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
-    // SAFETY: a structure of plain numbers, for which zeros are valid.
+    // SAFETY: `ifreq` is a plain C struct for which all-zero bytes are a valid value.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (to, from) in request.ifr_name.iter_mut().zip(b"lo") {
         *to = from.cast_signed();

@@ -1,4 +1,5 @@
-//! openat2(2): opening a path while the kernel keeps it inside a directory.
+//! Wrappers for openat2(2), which can confine a path lookup to a directory, and for other
+//! descriptor operations.
 
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd, RawFd};
 
@@ -9,7 +10,7 @@ use super::{c_path, check};
 /// Maximum number of retries when a lookup races with a rename (`EAGAIN`).
 const RACE_RETRIES_MAX: u32 = 1024;
 
-/// Opens `path` below `dir` under the rules `resolve` (`RESOLVE_*`).
+/// Opens `path` relative to `dir`. `resolve` holds the `RESOLVE_*` flags that restrict the lookup.
 pub fn openat2(dir: BorrowedFd<'_>, path: &[u8], flags: i32, mode: u32, resolve: u64) -> nix::Result<OwnedFd> {
     let path = c_path(path)?;
     // SAFETY: all-zero is valid for this struct of integers. The kernel requires unused fields to
@@ -19,8 +20,8 @@ pub fn openat2(dir: BorrowedFd<'_>, path: &[u8], flags: i32, mode: u32, resolve:
     how.mode = u64::from(mode);
     how.resolve = resolve;
     for _ in 0..RACE_RETRIES_MAX {
-        // SAFETY: a live descriptor, a NUL-terminated path and a structure of the given size, all
-        // valid during the call.
+        // SAFETY: `dir` is open, `path` is a C string, and `how` has the size that is passed. All
+        // of them outlive the call.
         let answer = check(unsafe {
             libc::syscall(
                 libc::SYS_openat2,
@@ -67,6 +68,6 @@ pub fn unlock(fd: BorrowedFd<'_>) -> nix::Result<()> {
 
 /// Clears the close-on-exec flag of `fd`.
 pub fn keep_on_exec(fd: RawFd) -> nix::Result<()> {
-    // SAFETY: changes a flag of a descriptor number.
+    // SAFETY: F_SETFD only changes a descriptor flag and takes no pointers.
     check(unsafe { libc::fcntl(fd, libc::F_SETFD, 0) }.into()).map(drop)
 }

@@ -52,7 +52,8 @@ pub fn capset(sets: CapSets) -> nix::Result<()> {
         permitted: permitted[half],
         inheritable: inheritable[half],
     });
-    // SAFETY: version 3 reads one header and two data structures, which outlive the call.
+    // SAFETY: with `LINUX_CAPABILITY_VERSION_3`, the kernel reads one `CapHeader` and two `CapData`
+    // structs. `header` and `data` provide them and outlive the call.
     check(unsafe { libc::syscall(libc::SYS_capset, &raw const header, data.as_ptr()) }).map(drop)
 }
 
@@ -60,7 +61,8 @@ pub fn capset(sets: CapSets) -> nix::Result<()> {
 pub fn capget() -> nix::Result<CapSets> {
     let header = CapHeader { version: LINUX_CAPABILITY_VERSION_3, pid: 0 };
     let mut data = [CapData::default(), CapData::default()];
-    // SAFETY: version 3 reads one header and writes two data structures, which outlive the call.
+    // SAFETY: with `LINUX_CAPABILITY_VERSION_3`, the kernel reads one `CapHeader` and writes two
+    // `CapData` structs. `header` and `data` provide them and outlive the call.
     check(unsafe { libc::syscall(libc::SYS_capget, &raw const header, data.as_mut_ptr()) })?;
     let join = |low: u32, high: u32| u64::from(low) | u64::from(high) << 32;
     Ok(CapSets {
@@ -70,10 +72,11 @@ pub fn capget() -> nix::Result<CapSets> {
     })
 }
 
-/// Performs the necessary part of Rust's start-up: ensures that descriptors 0, 1 and 2 are open,
-/// and ignores SIGPIPE.
+/// Replaces Rust's standard start-up code, which the runtime bypasses. Ensures that descriptors 0,
+/// 1 and 2 are open, and ignores SIGPIPE.
 ///
-/// Stack overflow handling is skipped, because it needs more system calls than many commands do.
+/// Unlike the standard code, this installs no stack overflow handler, in order to save system
+/// calls.
 pub fn begin() {
     let mut standard = [0, 1, 2].map(|fd| libc::pollfd { fd, events: 0, revents: 0 });
     // SAFETY: `standard` holds three entries and outlives the call.
@@ -87,7 +90,7 @@ pub fn begin() {
             super::clone::exit_now(1);
         }
     }
-    // SAFETY: no handler is installed.
+    // SAFETY: SIG_IGN installs no handler function, so no code runs in signal context.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
 }
 
@@ -100,7 +103,8 @@ pub(super) static WORDS: AtomicPtr<*const libc::c_char> = AtomicPtr::new(std::pt
 pub struct RawArgv(*const *const libc::c_char);
 
 impl RawArgv {
-    /// Copies the `count` arguments.
+    /// Copies the command-line arguments into owned strings. `count` must be the `argc` passed to
+    /// `main`.
     pub fn read(&self, count: libc::c_int) -> Vec<OsString> {
         WORDS.store(self.0.cast_mut(), Ordering::Relaxed);
         // SAFETY: this value can only be the argv of `main`, which holds `count` C strings that
@@ -111,8 +115,8 @@ impl RawArgv {
 }
 
 fn prctl(option: i32, arg2: u64, arg3: u64) -> nix::Result<i32> {
-    // SAFETY: only options that take plain numbers are passed here; the unused arguments are zero
-    // as the kernel wants.
+    // SAFETY: all callers pass prctl options whose arguments are integers, not pointers. The unused
+    // arguments are zero, as the kernel requires.
     Errno::result(unsafe { libc::prctl(option, arg2, arg3, 0u64, 0u64) })
 }
 
@@ -174,12 +178,12 @@ pub fn setresgid(gid: u32) -> nix::Result<()> {
 
 /// Replaces the supplementary groups.
 pub fn setgroups(gids: &[u32]) -> nix::Result<()> {
-    // SAFETY: a pointer to as many gids as stated, which outlive the call.
+    // SAFETY: the pointer is valid for `gids.len()` elements during the call.
     check(unsafe { libc::syscall(libc::SYS_setgroups, gids.len(), gids.as_ptr()) }).map(drop)
 }
 
-/// Closes all descriptors from `first` upward, except `kept`. Their owners must not be used or
-/// dropped afterwards.
+/// Closes all descriptors from `first` upward, except those in `kept`. Rust values that own a
+/// closed descriptor must not be used or dropped afterwards.
 pub fn close_all_but(first: u32, kept: &[RawFd]) -> nix::Result<()> {
     let mut kept: Vec<u32> = kept.iter().filter_map(|fd| u32::try_from(*fd).ok()).filter(|fd| *fd >= first).collect();
     kept.sort_unstable();
@@ -206,7 +210,7 @@ pub fn is_inherited(fd: RawFd) -> bool {
 /// Joins a new session keyring named `name` and returns its id.
 pub fn join_session_keyring(name: &CStr) -> nix::Result<libc::c_long> {
     const KEYCTL_JOIN_SESSION_KEYRING: libc::c_int = 1;
-    // SAFETY: a NUL-terminated name that outlives the call.
+    // SAFETY: `name` is a C string that outlives the call.
     check(unsafe { libc::syscall(libc::SYS_keyctl, KEYCTL_JOIN_SESSION_KEYRING, name.as_ptr()) })
 }
 
@@ -234,12 +238,12 @@ pub fn personality(domain: u64) -> nix::Result<()> {
     check(unsafe { libc::personality(domain) }.into()).map(drop)
 }
 
-/// Puts the actions of the signals in `ignored` (bit N for signal N + 1) back to the default and
-/// unblocks all signals.
+/// Resets ignored signals to their default action and unblocks all signals. `ignored` is a bit mask
+/// in which bit 0 stands for signal 1.
 ///
-/// `execve` resets signal handlers, but ignored signals would stay ignored.
+/// This is needed because `execve` resets signal handlers but leaves ignored signals ignored.
 pub fn reset_signals(ignored: u64) {
-    /// The kernel's structure: handler, flags, restorer, mask.
+    /// The kernel's `struct sigaction`. Its four fields are the handler, flags, restorer and mask.
     #[repr(C)]
     struct KernelAction([u64; 4]);
     for signal in 1..=64 {
@@ -247,11 +251,12 @@ pub fn reset_signals(ignored: u64) {
             continue;
         }
         let default = KernelAction([0; 4]);
-        // SAFETY: sets SIG_DFL for one signal; the structure is the kernel's and outlives the call.
+        // SAFETY: `default` has the layout of the kernel's `struct sigaction` and outlives the
+        // call. All zeros means SIG_DFL.
         unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, &raw const default, 0usize, 8usize) };
     }
     let none = 0u64;
-    // SAFETY: an empty mask of the kernel's size.
+    // SAFETY: `none` is an 8-byte signal set, matching the size argument, and outlives the call.
     unsafe { libc::syscall(libc::SYS_rt_sigprocmask, libc::SIG_SETMASK, &raw const none, 0usize, 8usize) };
 }
 
@@ -265,7 +270,7 @@ pub fn end_on(signals: &[libc::c_int]) {
     }
     let handler: extern "C" fn(libc::c_int) = end;
     for &signal in signals {
-        // SAFETY: the handler does nothing but end the process.
+        // SAFETY: the handler only calls `_exit`, which is async-signal-safe.
         unsafe { libc::signal(signal, handler as libc::sighandler_t) };
     }
 }
@@ -291,17 +296,17 @@ impl Vector {
 /// Executes `program`; returns only when that failed.
 pub fn execve(program: &CStr, args: &Vector, env: &Vector) -> nix::Result<Infallible> {
     let (args, env) = (args.pointers(), env.pointers());
-    // SAFETY: a NUL-terminated path and two NULL-terminated vectors of such strings, alive until
-    // the call replaces us.
+    // SAFETY: `program` is a C string, and `args` and `env` are null-terminated arrays of C
+    // strings. All of them stay valid during the call.
     check(unsafe { libc::execve(program.as_ptr(), args.as_ptr(), env.as_ptr()) }.into())?;
     Err(Errno::EINVAL)
 }
 
-/// Executes the file behind `file`; returns only when that failed.
+/// Executes the program that the descriptor `file` refers to. Returns only on failure.
 pub fn execve_fd(file: BorrowedFd<'_>, args: &Vector, env: &Vector) -> nix::Result<Infallible> {
     let (args, env) = (args.pointers(), env.pointers());
-    // SAFETY: a live descriptor, an empty path and two NULL-terminated vectors, alive until the
-    // call replaces us.
+    // SAFETY: `file` is open, the path is a static C string, and `args` and `env` are
+    // null-terminated arrays of C strings that stay valid during the call.
     check(unsafe {
         libc::syscall(
             libc::SYS_execveat,
@@ -335,6 +340,7 @@ pub fn set_domainname(name: &str) -> nix::Result<()> {
 /// Sets one resource limit of the process `pid`.
 pub fn set_limit(pid: i32, resource: u32, soft: u64, hard: u64) -> nix::Result<()> {
     let limit = libc::rlimit64 { rlim_cur: soft, rlim_max: hard };
-    // SAFETY: one structure that outlives the call; the old value is not wanted.
+    // SAFETY: `limit` outlives the call. The pointer for the old limit is null, so the kernel
+    // writes nothing.
     check(unsafe { libc::syscall(libc::SYS_prlimit64, pid, resource, &raw const limit, 0usize) }).map(drop)
 }

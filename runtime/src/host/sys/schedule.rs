@@ -28,7 +28,8 @@ pub fn set_affinity(mask: &[u64]) -> nix::Result<()> {
 
 /// Lets this process run on every CPU of its cpuset, whatever its parent was restricted to.
 pub fn reset_affinity() {
-    // The kernel intersects the mask with the cpuset. On failure, the current affinity stays.
+    // Request all CPUs, and the kernel limits the mask to the cgroup's cpuset. Ignore errors,
+    // because the process can still run with its inherited affinity.
     let _ = set_affinity(&[u64::MAX; 128]);
 }
 

@@ -26,7 +26,7 @@ pub fn number(master: BorrowedFd<'_>) -> nix::Result<u32> {
 
 /// Makes `terminal` the controlling terminal of this session.
 pub fn take_control(terminal: BorrowedFd<'_>) -> nix::Result<()> {
-    // SAFETY: TIOCSCTTY takes a number by value.
+    // SAFETY: the argument of TIOCSCTTY is an integer, not a pointer.
     check(unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSCTTY, 0) }.into()).map(drop)
 }
 

@@ -39,7 +39,8 @@ impl Emulated {
         Ok(state)
     }
 
-    /// Parses `devices.list`. The file omits the exceptions if the default is allow.
+    /// Parses the contents of `devices.list`. If the cgroup allows devices by default, the kernel
+    /// does not list the denied ones, so the result has no exceptions.
     pub fn from_list(text: &str) -> Result<Self, DeviceError> {
         let mut state = Self { allow: false, exceptions: BTreeMap::new() };
         for line in text.lines().filter(|line| !line.is_empty()) {
@@ -57,8 +58,9 @@ impl Emulated {
         *entry = entry.or(access);
     }
 
-    /// Removes `access` from all exceptions that `devices` covers. Fails if it would split a wider
-    /// exception, which v1 cannot express.
+    /// Removes the permissions in `access` from every exception that lies within `devices`. Fails
+    /// if `devices` matches only part of a wildcard exception, because cgroup v1 cannot express the
+    /// remainder.
     fn remove(&mut self, devices: Devices, access: Access) -> Result<(), DeviceError> {
         for (wide, has) in &self.exceptions {
             if wide.overlaps(&devices) && !devices.covers(wide) && !has.and(access).is_empty() {
@@ -77,7 +79,9 @@ impl Emulated {
     /// Returns the writes that change this state into `target`.
     pub fn transition(&self, target: &Self) -> Vec<Line> {
         let mut lines = Vec::new();
-        // The exceptions of a default-allow cgroup cannot be read back, so reset it first.
+        // Reset the cgroup by writing `a` if its default policy changes. Also reset it if it
+        // currently allows by default, because `devices.list` then does not show the existing deny
+        // rules.
         let start_over = self.allow || self.allow != target.allow;
         if start_over {
             lines.push(Line { allow: target.allow, text: "a".to_owned() });

@@ -1,15 +1,16 @@
-//! Device rules as an eBPF program of type `BPF_PROG_TYPE_CGROUP_DEVICE`. bpf(2), kernel
-//! `include/uapi/linux/bpf.h`
+//! Compiles device rules to an eBPF program of type `BPF_PROG_TYPE_CGROUP_DEVICE`. See bpf(2) and
+//! the kernel's `include/uapi/linux/bpf.h`.
 //!
 //! The program checks the rules from last to first and exits at the first one that decides the
 //! request. It has no loops or helper calls.
 //!
-//! Adjacent full-access rules with the same device type and verdict share their comparisons. Fewer
-//! branches load faster, because the kernel's verifier walks every one.
+//! Adjacent `rwm` rules with the same device type and verdict are compiled as one group that shares
+//! its comparisons. This makes the program faster to load, because the kernel's verifier has fewer
+//! branches to check.
 
 use super::{Access, Devices, Kind, Rule};
 
-// Operation codes, kernel Documentation/bpf/standardization/instruction-set.rst.
+// eBPF opcodes. See the kernel's Documentation/bpf/standardization/instruction-set.rst.
 const LOAD_WORD: u8 = 0x61;
 const MOVE_REG: u8 = 0xbf;
 const MOVE_IMM: u8 = 0xb7;
@@ -41,7 +42,8 @@ fn instruction(code: u8, target: u8, source: u8, offset: i16, immediate: i32) ->
 
 /// Compiles `rules` to eBPF instructions.
 pub fn program(rules: &[Rule]) -> Vec<u64> {
-    // struct bpf_cgroup_dev_ctx { u32 access_type /* access << 16 | type */, major, minor }
+    // Load the request from `struct bpf_cgroup_dev_ctx` into registers. The struct has three `u32`
+    // fields: `access << 16 | type`, the major number and the minor number.
     let mut code = vec![
         instruction(LOAD_WORD, TYPE, CONTEXT, 0, 0),
         instruction(MOVE_REG, ACCESS, TYPE, 0, 0),
@@ -75,11 +77,13 @@ pub fn program(rules: &[Rule]) -> Vec<u64> {
     code
 }
 
-/// Maximum number of rules per group, which keeps jumps well within the 32,767-instruction limit.
+/// Maximum number of adjacent device rules that are compiled as one group. This keeps jump offsets
+/// within eBPF's limit of 32,767 instructions.
 const GROUP_MAX: usize = 1024;
 
-/// Returns the major and minor of `rule` if it can join a group: it needs full access, a fixed
-/// major, and the same `kind` and `allow`.
+/// Returns the major and minor number of `rule` if it can be compiled in one group with its
+/// neighbours. To qualify, the rule must cover `rwm`, name a specific major number, and match
+/// `kind` and `allow`.
 fn alike(rule: &Rule, allow: bool, kind: Kind) -> Option<(u32, Option<u32>)> {
     match *rule {
         Rule::Some { allow: also, devices, access: Access::ALL } if also == allow && devices.kind == kind => {
@@ -89,12 +93,14 @@ fn alike(rule: &Rule, allow: bool, kind: Kind) -> Option<(u32, Option<u32>)> {
     }
 }
 
-/// BPF_DEVCG_DEV_BLOCK is 1, BPF_DEVCG_DEV_CHAR is 2.
+/// Returns the kernel's code for a device type: `BPF_DEVCG_DEV_BLOCK` (1) or `BPF_DEVCG_DEV_CHAR`
+/// (2).
 fn type_of(kind: Kind) -> i32 {
     if kind == Kind::Block { 1 } else { 2 }
 }
 
-/// Emits code for a group of rules with one verdict. Unmatched devices jump past the group.
+/// Emits eBPF code that returns `allow` if the device has type `kind` and matches one of the
+/// (major, minor) pairs in `numbers`. For other devices, execution continues after this code.
 fn group(allow: bool, kind: Kind, numbers: &[(u32, Option<u32>)]) -> Vec<u64> {
     /// The jump target of a comparison.
     #[derive(Clone, Copy)]
@@ -121,7 +127,8 @@ fn group(allow: bool, kind: Kind, numbers: &[(u32, Option<u32>)]) -> Vec<u64> {
         let minors = run.iter().filter_map(|(_, minor)| *minor).map(u32::cast_signed);
         tests.extend(minors.map(|minor| (JUMP32_EQUAL_IMM, MINOR, minor, To::Answer)));
         if let Some(settled) = tests.last_mut().filter(|_| is_last) {
-            // Invert the last test, so that a match falls through to the verdict.
+            // Invert the last comparison, so that a match falls through to the return instructions
+            // and a mismatch jumps over them.
             (settled.0, settled.3) = (JUMP32_NOT_EQUAL_IMM, To::Behind);
         }
     }
@@ -144,7 +151,8 @@ fn answer(allow: bool) -> [u64; 2] {
     [instruction(MOVE_IMM, RESULT, 0, 0, i32::from(allow)), instruction(EXIT, 0, 0, 0, 0)]
 }
 
-/// Emits code for one rule. A failed comparison jumps past it.
+/// Emits eBPF code for one device rule. If the rule does not decide the request, execution
+/// continues after this code.
 fn block(allow: bool, devices: Devices, access: Access) -> Vec<u64> {
     let mut tests = vec![(JUMP32_NOT_EQUAL_IMM, TYPE, type_of(devices.kind))];
     for (register, number) in [(MAJOR, devices.major), (MINOR, devices.minor)] {
@@ -156,7 +164,9 @@ fn block(allow: bool, devices: Devices, access: Access) -> Vec<u64> {
     let mut between = Vec::new();
     let settle = match (access == Access::ALL, allow) {
         (true, _) => None,
-        // Clear the allowed bits. Earlier rules decide on any that remain.
+        // This rule allows only some of read, write and mknod. Remove those from the requested
+        // access, and allow the request if nothing is left. Otherwise go on to check the remaining
+        // rules.
         (false, true) => {
             between.push(instruction(AND_IMM, ACCESS, 0, 0, !bits & 7));
             Some((JUMP32_NOT_EQUAL_IMM, ACCESS, 0))

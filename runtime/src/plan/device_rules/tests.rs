@@ -40,8 +40,8 @@ fn run(program: &[u64], device: &Devices, access: Access) -> bool {
     panic!("the program does not end");
 }
 
-/// A simulation of the v1 devices controller. Each line adds or removes an exception by exact
-/// match.
+/// A simulation of the kernel's cgroup v1 devices controller. As in the kernel, a write removes an
+/// exception only if the device type and numbers match exactly.
 #[derive(Default)]
 struct KernelV1 {
     allow: bool,
@@ -68,7 +68,8 @@ impl KernelV1 {
         }
     }
 
-    /// Checks a single access bit. The kernel does not combine bits from different exceptions.
+    /// Returns `true` if the device may be accessed. `access` must be exactly one of read, write or
+    /// mknod, because the kernel does not combine permissions from different rules.
     fn allows(&self, device: &Devices, access: Access) -> bool {
         let hit = self.exceptions.iter().any(|(devices, has)| devices.covers(device) && !has.and(access).is_empty());
         hit != self.allow
@@ -166,7 +167,8 @@ fn devices_list_is_read_back_and_compared() {
     }
 }
 
-/// A small deterministic generator: the seed is printed by the failing assertion.
+/// A xorshift random number generator. Failing assertions print the seed, so that a failure can be
+/// reproduced.
 struct Rng(u64);
 
 impl Rng {

@@ -1,5 +1,5 @@
-//! The architectures a profile can name: their audit number, byte order, width and column of the
-//! table.
+//! The CPU architectures that a seccomp profile can name. Each has an `AUDIT_ARCH_*` value and a
+//! column in the system call number table in `table.rs`.
 
 use super::table::{COLUMNS, SYSCALLS};
 
@@ -23,7 +23,8 @@ const fn row(name: &'static str, audit: u32, column: usize) -> Row {
     Row { name, audit, column }
 }
 
-/// `AUDIT_ARCH_*` of `include/uapi/linux/audit.h`: the ELF machine, the width, the byte order.
+/// All supported architectures. The second argument of each row is the `AUDIT_ARCH_*` value from
+/// `include/uapi/linux/audit.h`: the ELF machine number plus flags for 64-bit and little-endian.
 static ARCHES: [Row; 19] = [
     row("SCMP_ARCH_X86", 3 | LITTLE, 1),
     row("SCMP_ARCH_X86_64", 62 | WIDE | LITTLE, 0),
@@ -46,7 +47,8 @@ static ARCHES: [Row; 19] = [
     row("SCMP_ARCH_RISCV64", 243 | WIDE | LITTLE, 5),
 ];
 
-/// Returns the `socketcall` selector of a socket call, from `include/uapi/linux/net.h`.
+/// Returns the number that identifies the socket call `name` in the first argument of
+/// socketcall(2). See `include/uapi/linux/net.h`.
 fn socketcall(name: &str) -> Option<u32> {
     Some(match name {
         "socket" => 1,
@@ -73,7 +75,8 @@ fn socketcall(name: &str) -> Option<u32> {
     })
 }
 
-/// Returns the `ipc` selector of a System V IPC call, from `include/uapi/linux/ipc.h`.
+/// Returns the number that identifies the System V IPC call `name` in the first argument of ipc(2).
+/// See `include/uapi/linux/ipc.h`.
 fn ipc(name: &str) -> Option<u32> {
     Some(match name {
         "semop" => 1,
@@ -141,8 +144,8 @@ impl Arch {
         self.0.column
     }
 
-    /// Returns `true` for x32, which shares x86_64's audit value and sets a bit in its call
-    /// numbers.
+    /// Returns `true` for the x32 ABI. It has the same `AUDIT_ARCH_*` value as x86_64 and is
+    /// recognized by bit 30 of the system call number.
     pub fn is_x32(self) -> bool {
         self.0.name == "SCMP_ARCH_X32"
     }
@@ -171,8 +174,8 @@ impl Arch {
         )
     }
 
-    /// Returns the number of `socketcall` or `ipc` and the selector for `name`, if it is
-    /// multiplexed.
+    /// If the call `name` can be made through socketcall(2) or ipc(2), returns the number of that
+    /// system call and the first argument that selects `name`.
     pub(super) fn multiplexed(self, name: &str) -> Option<(u32, u32)> {
         let (through, selector) = match (socketcall(name), ipc(name)) {
             (Some(selector), _) => ("socketcall", selector),

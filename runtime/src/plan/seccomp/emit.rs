@@ -10,7 +10,7 @@ use libc::sock_filter;
 
 use super::{Arch, Condition, ERRNO, KILL_THREAD, Operator, enosys};
 
-// Classes and modes of `include/uapi/linux/bpf_common.h`, combined.
+// Classic BPF opcodes, composed from the constants in `include/uapi/linux/bpf_common.h`.
 const LOAD: u16 = 0x20;
 const JUMP: u16 = 0x05;
 const JUMP_EQUAL: u16 = 0x15;
@@ -19,34 +19,38 @@ const JUMP_NOT_LESS: u16 = 0x35;
 const AND: u16 = 0x54;
 const RETURN: u16 = 0x06;
 
-// struct seccomp_data: nr, arch, instruction pointer, six arguments of 64 bits.
+// Byte offsets of the system call number, the architecture and the first argument in
+// `struct seccomp_data`.
 const NUMBER_AT: u32 = 0;
 const ARCH_AT: u32 = 4;
 const ARGUMENTS_AT: u32 = 16;
 
-/// The bit that marks the calls of x32.
+/// The bit that is set in every system call number of the x32 ABI (`__X32_SYSCALL_BIT`).
 const X32_BIT: u32 = 0x4000_0000;
 
 /// The filter's decision for one system call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Verdict {
     Always(u32),
-    /// The first rule whose conditions all hold decides.
+    /// A list of (argument conditions, action) pairs. The filter returns the action of the first
+    /// pair whose conditions all hold.
     Conditional(Vec<(Vec<Condition>, u32)>),
 }
 
-/// The calls of one architecture.
+/// The part of a seccomp filter that handles the system calls of one architecture.
 #[derive(Debug)]
 pub(super) struct Section {
     pub(super) arch: Arch,
     /// The verdicts, sorted by call number.
     pub(super) calls: Vec<(u32, Verdict)>,
     pub(super) default: u32,
-    /// The highest call number in the profile. Higher ones return ENOSYS. `None` disables this.
+    /// The highest system call number in the profile. The filter returns ENOSYS for higher numbers.
+    /// If `None`, they get the default action instead.
     pub(super) newest: Option<u32>,
 }
 
-/// Emits the whole program. `sections` is keyed by audit value, which only x86_64 and x32 share.
+/// Emits the complete BPF program. `sections` groups the per-architecture rules by `AUDIT_ARCH_*`
+/// value. Only x86_64 and x32 share a value.
 pub(super) fn program(sections: &BTreeMap<u32, Vec<Section>>, default: u32, host: Arch) -> Vec<sock_filter> {
     let mut code = vec![load(ARCH_AT)];
     // Test the host's architecture first, since it is the common case.
@@ -54,7 +58,8 @@ pub(super) fn program(sections: &BTreeMap<u32, Vec<Section>>, default: u32, host
     ordered.sort_by_key(|(audit, _)| **audit != host.audit());
     for (audit, sections) in ordered {
         let body = body(sections, default);
-        // `ja` reaches any distance, a conditional jump only 255.
+        // If the architecture does not match, skip its code with a separate unconditional jump. A
+        // conditional jump can skip at most 255 instructions.
         code.push(instruction(JUMP_EQUAL, 1, 0, *audit));
         code.push(jump(body.len()));
         code.extend(body);
@@ -87,8 +92,11 @@ fn body(sections: &[Section], default: u32) -> Vec<sock_filter> {
     code
 }
 
-/// Returns (first call number, verdict) intervals, merging neighbours with equal verdicts. Numbers
-/// from `foreign` upward belong to another ABI.
+/// Splits the system call numbers into ranges that share a verdict, and returns each range as
+/// (first number, verdict).
+///
+/// `base` is added to every call number. `foreign` is the first number of an ABI that the profile
+/// does not allow, such as x32 on x86_64.
 fn intervals(section: &Section, base: u32, foreign: Option<u32>) -> Vec<(u32, Verdict)> {
     let mut found: Vec<(u32, Verdict)> = Vec::new();
     let mut push = |start: u32, verdict: Verdict| match found.last_mut() {
@@ -107,7 +115,8 @@ fn intervals(section: &Section, base: u32, foreign: Option<u32>) -> Vec<(u32, Ve
     }
     match section.newest {
         Some(newest) => {
-            // The remaining numbers up to `newest` get the default action.
+            // Numbers after the last rule, up to the highest number in the profile (`newest`), get
+            // the default action. Higher numbers get ENOSYS.
             if newest + base >= next {
                 push(next, Verdict::Always(section.default));
             }
@@ -117,7 +126,8 @@ fn intervals(section: &Section, base: u32, foreign: Option<u32>) -> Vec<(u32, Ve
             push(next, Verdict::Always(section.default));
             if let Some(foreign) = foreign {
                 push(foreign, Verdict::Always(KILL_THREAD));
-                // Number -1 has the x32 bit set, but means that a tracer cancelled the call.
+                // Apply the default action to system call number -1 instead of killing the thread.
+                // It looks like an x32 number, but a ptrace tracer uses it to skip a call.
                 push(u32::MAX, Verdict::Always(section.default));
             }
         }
@@ -142,7 +152,8 @@ const REACH: usize = 255;
 /// exists. Positions count from the end of the program.
 struct ReverseEmitter {
     code: Vec<sock_filter>,
-    /// The position of the latest return instruction for each value, reused by nearby comparisons.
+    /// Pairs of (return value, position of the most recent instruction that returns it). Nearby
+    /// comparisons jump to that instruction instead of emitting a duplicate.
     answers: Vec<(u32, usize)>,
     arch: Arch,
     default: u32,
@@ -154,7 +165,8 @@ impl ReverseEmitter {
         self.code.len() - 1
     }
 
-    /// Returns the jump distance from the next emitted instruction to `place`.
+    /// Returns the jump offset from the next instruction to be emitted to the instruction at index
+    /// `place`.
     fn distance(&self, place: usize) -> usize {
         self.code.len() - place - 1
     }
@@ -165,8 +177,8 @@ impl ReverseEmitter {
 
     fn answer(&mut self, value: u32) -> usize {
         match self.answers.iter_mut().find(|(known, _)| *known == value) {
-            // Reuse it only within half the jump range, since more code may be emitted before the
-            // comparison.
+            // Reuse an existing return instruction only if it is within half the maximum jump
+            // distance. The margin allows for code emitted before the jump that targets it.
             Some((_, place)) if self.code.len() - *place < REACH / 2 => *place,
             Some((_, place)) => {
                 *place = self.code.len();
@@ -193,8 +205,9 @@ impl ReverseEmitter {
             _ => {
                 let (low, high) = intervals.split_at(intervals.len() / 2);
                 let (mut right, mut left) = (self.tree(high), self.tree(low));
-                // Use `>=`, because `left` may need a trampoline jump that adds one to the
-                // distance.
+                // Reach a distant target through an extra unconditional jump. The check for `right`
+                // uses `>=` because an extra jump for `left` would move `right` one instruction
+                // further away.
                 if self.distance(right) >= REACH {
                     right = self.leap(right);
                 }

@@ -1,4 +1,4 @@
-//! A classic BPF machine over `struct seccomp_data`, for tests.
+//! A classic BPF interpreter that lets tests run seccomp filters without installing them.
 
 use libc::sock_filter;
 

@@ -1,17 +1,17 @@
 //! System call numbers by architecture, sorted by name; -1 where an architecture does not have the
 //! call.
 //!
-//! Data. Source: the resolver of libseccomp 2.5.4 (Debian 2.5.4-1+deb12u1), asked for every number
-//! of every architecture and compared with the kernel's own headers for x86; the calls after Linux
-//! 5.16 come from the kernel's `include/uapi/asm-generic/unistd.h` and `scripts/syscall.tbl` up to
-//! Linux 6.17, where every architecture uses the same number. x32 numbers are without the bit
-//! 0x40000000.
+//! The numbers were exported from libseccomp 2.5.4 (Debian 2.5.4-1+deb12u1), and those for x86 were
+//! checked against the kernel's headers. Calls added after Linux 5.16 come from
+//! `include/uapi/asm-generic/unistd.h` and `scripts/syscall.tbl` in Linux 6.17. The x32 numbers are
+//! stored without the x32 marker bit (0x40000000).
 
 /// Number of architecture columns in [`SYSCALLS`].
 pub(super) const COLUMNS: usize = 14;
 
-/// Returns the table row of a call. Scans forward from `near` first, because profiles are usually
-/// sorted.
+/// Returns the index of the system call `name` in [`SYSCALLS`]. `near` is the index of the previous
+/// match. The entries after it are checked first, because profiles usually list calls
+/// alphabetically.
 pub(super) fn find(name: &str, near: usize) -> Option<usize> {
     /// Number of rows to scan before falling back to binary search.
     const STEPS: usize = 8;
@@ -25,8 +25,8 @@ pub(super) fn find(name: &str, near: usize) -> Option<usize> {
     SYSCALLS.binary_search_by(|(known, _)| (*known).cmp(name)).ok()
 }
 
-/// Columns: x86_64, x86, x32, aarch64, arm, riscv64, ppc64, ppc, s390x, s390, mips, mips64,
-/// mips64n32, parisc.
+/// Each system call's name and its number on these architectures, in order: x86_64, x86, x32,
+/// aarch64, arm, riscv64, ppc64, ppc, s390x, s390, mips, mips64, mips64n32, parisc.
 #[rustfmt::skip]
 pub(super) static SYSCALLS: [(&str, [i32; COLUMNS]); 502] = [
     ("_llseek", [-1, 140, -1, -1, 140, -1, 140, 140, -1, 140, 4140, -1, -1, 140]),

@@ -230,7 +230,8 @@ fn nearby_comparisons_share_return_instructions() {
     let names: Vec<&str> = table::SYSCALLS.iter().filter(|row| row.1[0] >= 0).map(|row| row.0).collect();
     let mut numbers: Vec<u32> = names.iter().filter_map(|name| Arch::X86_64.number(name)).collect();
     numbers.sort_unstable();
-    // Allow every second call, to get the maximum number of intervals.
+    // Allow only even-numbered system calls. Neighbouring numbers then never share a verdict, so
+    // the filter needs as many comparisons as possible.
     let allowed: Vec<&str> =
         names.iter().copied().filter(|name| Arch::X86_64.number(name).is_some_and(|number| number % 2 == 0)).collect();
     let filter = native(&profile("SCMP_ACT_ERRNO", &[rule(&allowed, "SCMP_ACT_ALLOW", &[])]));
@@ -242,7 +243,7 @@ fn nearby_comparisons_share_return_instructions() {
     }
 }
 
-/// The highest number among `names`.
+/// Returns the highest x86_64 system call number among the calls in `names`.
 fn numbers_end(names: &[&str]) -> u32 {
     names.iter().filter_map(|name| Arch::X86_64.number(name)).max().unwrap()
 }

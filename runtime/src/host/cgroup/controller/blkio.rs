@@ -1,5 +1,5 @@
-//! The blkio (v1) and io (v2) controllers: weights and throttles. runtime-spec config-linux.md
-//! "Block IO"
+//! Sets I/O weights and rate limits through the blkio (v1) and io (v2) controllers. See "Block IO"
+//! in the runtime-spec's config-linux.md.
 
 use oci::spec::{LinuxBlockIo, LinuxThrottleDevice};
 
@@ -41,7 +41,8 @@ pub(in super::super) fn apply_v1(dir: Dir<'_>, io: &LinuxBlockIo) -> Result<(), 
     Ok(())
 }
 
-/// Writes a weight. A missing file is reported as a missing I/O scheduler with weight support.
+/// Writes an I/O weight to the cgroup file `name`. If the file does not exist, the error explains
+/// that the kernel has no I/O scheduler that supports weights.
 fn write_weight(dir: Dir<'_>, name: &str, value: &str) -> Result<(), CgroupError> {
     match dir.write(name, value) {
         Err(error) if error.is_missing() => Err(CgroupError::Unavailable {
@@ -95,7 +96,7 @@ fn throttles_v2(io: &LinuxBlockIo) -> Vec<String> {
     let mut lines = Vec::new();
     for (key, devices) in kinds {
         for device in devices {
-            // v1 removes a throttle with 0. v2 rejects 0 and uses "max" instead.
+            // A rate of 0 means "no limit" in cgroup v1. Write "max" instead, because v2 rejects 0.
             let rate = if device.rate == 0 { "max".to_owned() } else { device.rate.to_string() };
             lines.push(format!("{}:{} {key}={rate}", device.major, device.minor));
         }

@@ -1,4 +1,5 @@
-//! The cpu controller: weight, quota, burst, idle, real-time. runtime-spec config-linux.md "CPU"
+//! Sets the CPU weight, quota, burst, idle flag and real-time limits of a cgroup. See "CPU" in the
+//! runtime-spec's config-linux.md.
 
 use oci::spec::LinuxCpu;
 
@@ -73,8 +74,8 @@ fn try_early(
     }
 }
 
-/// Sets the real-time bandwidth. Also called at creation, because a real-time process cannot join a
-/// cgroup that has none.
+/// Sets the real-time CPU period and runtime of a v1 cgroup. A process with a real-time scheduling
+/// policy cannot join a cgroup whose real-time runtime is zero.
 pub(in super::super) fn real_time(dir: Dir<'_>, cpu: &LinuxCpu) -> Result<(), CgroupError> {
     let runtime = some(cpu.realtime_runtime);
     let period = some(cpu.realtime_period).map(|value| ("cpu.rt_period_us", value.to_string()));
@@ -100,7 +101,8 @@ pub(in super::super) fn apply_v2(dir: Dir<'_>, cpu: &LinuxCpu) -> Result<(), Cgr
     }
     if let Some(shares) = some(cpu.shares) {
         match dir.write("cpu.weight", &weight(shares).to_string()) {
-            // An idle cgroup has a fixed weight; the kernel refuses another one.
+            // Ignore EINVAL if `cpu.idle` is set, because the kernel does not allow changing the
+            // weight of an idle cgroup.
             Err(error) if error.errno() == Some(libc::EINVAL) && is_idle(dir) => {}
             result => result?,
         }

@@ -42,8 +42,8 @@ pub(in super::super) fn apply_v1(dir: Dir<'_>, rules: &[Rule]) -> Result<(), Cgr
 
 /// Compiles the rules to eBPF and attaches the program to a v2 cgroup.
 ///
-/// Our previous program is replaced without leaving the cgroup unfiltered. Programs attached by
-/// others, such as systemd, are kept.
+/// If the runtime attached a program earlier, it is replaced in such a way that a device filter is
+/// active at all times. Programs attached by other software, such as systemd, are kept.
 pub(in super::super) fn apply_v2(dir: Dir<'_>, rules: &[Rule]) -> Result<(), CgroupError> {
     let failed = |step| move |cause| CgroupError::DeviceFilter { step, path: dir.path().to_owned(), cause };
     let cgroup = File::open(dir.path()).map_err(|cause| CgroupError::Read { path: dir.path().to_owned(), cause })?;

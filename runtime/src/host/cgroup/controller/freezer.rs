@@ -20,7 +20,7 @@ const POLLS_BEFORE_THAW: u32 = 50;
 
 const V1_PAUSE: Duration = Duration::from_micros(200);
 
-/// Freezes a v1 cgroup. Documentation/admin-guide/cgroup-v1/freezer-subsystem.rst
+/// Freezes a v1 cgroup. See the kernel's Documentation/admin-guide/cgroup-v1/freezer-subsystem.rst.
 pub(in super::super) fn freeze_v1(dir: Dir<'_>) -> Result<(), CgroupError> {
     let result = freeze_v1_until(dir, Instant::now() + Duration::from_millis(FREEZE_TIMEOUT_MS));
     if result.is_err() {
@@ -67,7 +67,8 @@ pub(in super::super) fn is_frozen_v1(dir: Dir<'_>) -> Result<bool, CgroupError> 
     }
 }
 
-/// Freezes a v2 cgroup. Documentation/admin-guide/cgroup-v2.rst "cgroup.freeze"
+/// Freezes a v2 cgroup. See `cgroup.freeze` in the kernel's
+/// Documentation/admin-guide/cgroup-v2.rst.
 pub(in super::super) fn freeze_v2(dir: Dir<'_>) -> Result<(), CgroupError> {
     dir.write("cgroup.freeze", "1")?;
     let result = wait_frozen_v2(dir);
@@ -86,7 +87,8 @@ pub(in super::super) fn wait_event(dir: Dir<'_>, key: &str, value: u64, timeout_
     let path = dir.file("cgroup.events");
     let deadline = Instant::now() + Duration::from_millis(timeout_ms);
     loop {
-        // Open the file to poll before checking the state, so that a later change wakes the poll.
+        // Open `cgroup.events` before checking the value, so that `poll` below also reports a
+        // change that happens right after the check.
         let file = File::open(&path).map_err(|cause| CgroupError::Read { path: path.clone(), cause })?;
         if dir.value_of("cgroup.events", key)? == Some(value) {
             return Ok(());

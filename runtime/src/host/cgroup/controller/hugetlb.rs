@@ -1,5 +1,5 @@
-//! The hugetlb controller: pages in use and pages reserved, by size. runtime-spec config-linux.md
-//! "Huge page limits"
+//! Limits the used and reserved huge pages of a cgroup, separately for each page size. See "Huge
+//! page limits" in the runtime-spec's config-linux.md.
 
 use oci::spec::LinuxHugepageLimit;
 
@@ -29,8 +29,8 @@ pub(in super::super) fn apply(
             }
             result => result?,
         }
-        // A reservation limit (Linux 5.7+) makes mmap(2) fail, instead of a later page fault
-        // killing the process.
+        // Also limit reservations if the kernel supports that (Linux 5.7+). A process that exceeds
+        // the limit then gets an error from mmap(2) instead of SIGBUS on a later page fault.
         match dir.write(&format!("hugetlb.{size}.rsvd.{suffix}"), &value) {
             Err(error) if error.is_missing() => {}
             result => result?,

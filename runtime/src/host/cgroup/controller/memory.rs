@@ -1,4 +1,4 @@
-//! The memory controller. runtime-spec config-linux.md "Memory"
+//! Sets the memory and swap limits of a cgroup. See "Memory" in the runtime-spec's config-linux.md.
 
 use oci::spec::LinuxMemory;
 
@@ -67,8 +67,8 @@ fn limits_v1(dir: Dir<'_>, memory: &LinuxMemory) -> Result<(), CgroupError> {
     if swap_first { Ok(()) } else { write_swap() }
 }
 
-/// Adds the current and peak usage to an EBUSY error, which means that the kernel cannot reclaim
-/// enough memory to meet the limit.
+/// Adds the current and peak memory usage to an EBUSY error. The kernel returns EBUSY when it
+/// cannot reclaim enough memory to meet a new limit.
 fn explain_busy(dir: Dir<'_>, limit: i64, error: CgroupError) -> CgroupError {
     if error.errno() != Some(libc::EBUSY) {
         return error;
@@ -103,8 +103,8 @@ pub(in super::super) fn apply_v2(
     if let Some(value) = swap_max(memory.limit.unwrap_or(0), memory.swap.unwrap_or(0))? {
         let text = max_or(value);
         match dir.write("memory.swap.max", &text) {
-            // Without swap accounting the file is missing. Tolerate that for "no swap" and
-            // "unlimited".
+            // `memory.swap.max` does not exist if swap accounting is off. Ignore that error if the
+            // requested value is 0 (no swap) or -1 (unlimited).
             Err(error) if error.is_missing() && (value == -1 || value == 0) => {}
             result => result?,
         }
@@ -137,8 +137,8 @@ pub(in super::super) fn swap_max(limit: i64, memsw: i64) -> Result<Option<i64>, 
     }
 }
 
-/// Implements `checkBeforeUpdate`: rejects a limit at or below the current usage, which could get
-/// the container OOM-killed.
+/// If `checkBeforeUpdate` is set, rejects a memory limit that is at or below the current usage.
+/// Such a limit could get the container OOM-killed.
 pub(in super::super) fn below_usage(
     dir: Dir<'_>,
     memory: &LinuxMemory,
@@ -195,7 +195,8 @@ mod tests {
         let memory = LinuxMemory { limit: Some(300), swap: Some(400), ..LinuxMemory::default() };
         apply_v1(tree.dir(), &memory, &mut Vec::new()).unwrap();
         assert_eq!((tree.text(LIMIT), tree.text(MEMSW)), ("300".to_owned(), "400".to_owned()));
-        // Omit the swap file so that its write fails, which reveals the order of the writes.
+        // Omit the swap limit file so that writing it fails. The memory limit then changes only if
+        // it is written before the swap limit.
         let tree = Tree::new(&[(LIMIT, "100\n")]);
         assert!(apply_v1(tree.dir(), &memory, &mut Vec::new()).is_err());
         assert_eq!(tree.text(LIMIT), "100\n");

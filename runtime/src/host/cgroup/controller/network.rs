@@ -1,4 +1,5 @@
-//! net_cls and net_prio; v1 only. runtime-spec config-linux.md "Network"
+//! Configures the net_cls and net_prio controllers, which exist only in cgroup v1. See "Network" in
+//! the runtime-spec's config-linux.md.
 
 use oci::spec::LinuxNetwork;
 

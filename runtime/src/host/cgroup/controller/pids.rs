@@ -12,8 +12,8 @@ pub(in super::super) fn apply(dir: Dir<'_>, pids: &LinuxPids) -> Result<(), Cgro
     }
 }
 
-/// Returns the content for `pids.max`, `None` without a limit. Since runtime-spec 1.3, 0 allows no
-/// further process.
+/// Returns the value to write to `pids.max`, or `None` if no limit is configured. Since
+/// runtime-spec 1.3, 0 is a real limit that forbids new processes.
 pub(in super::super) fn limit(pids: &LinuxPids) -> Option<String> {
     match pids.limit {
         None => None,

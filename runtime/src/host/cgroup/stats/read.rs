@@ -10,7 +10,8 @@ use super::{Blkio, BlkioEntry, Hugetlb, MemoryEntry, Psi, PsiData, RdmaEntry, St
 
 type Answer = Result<(), CgroupError>;
 
-/// `cpuacct.stat` counts in ticks of 1/100 s, whatever the kernel's own tick is.
+/// Nanoseconds per tick in `cpuacct.stat`. That file always uses ticks of 1/100 s (`USER_HZ`),
+/// regardless of the kernel's timer frequency.
 const NANOSECONDS_A_TICK: u64 = 10_000_000;
 
 pub(super) fn location(location: &Location, stats: &mut Stats) -> Answer {
@@ -73,7 +74,7 @@ fn cpuacct(dir: Dir<'_>, stats: &mut Stats) -> Answer {
     }
     let text = dir.read_if("cpuacct.usage_percpu")?.unwrap_or_default();
     usage.percpu = text.split_ascii_whitespace().filter_map(number).collect();
-    // "cpu user system" and a line for each CPU.
+    // Skip the header line ("cpu user system"). Each following line holds the times of one CPU.
     for line in dir.read_if("cpuacct.usage_all")?.unwrap_or_default().lines().skip(1) {
         let words: Vec<u64> = line.split_ascii_whitespace().filter_map(number).collect();
         if let [_, user, system] = words.as_slice() {
@@ -163,7 +164,8 @@ fn memory_v2(dir: Dir<'_>, stats: &mut Stats) -> Answer {
     memory.cache = memory.raw.get("file").copied().unwrap_or(0);
     memory.usage = entry_v2(dir, "memory")?;
     let swap = entry_v2(dir, "memory.swap")?;
-    // Consumers expect v1 semantics, where the swap counters include memory.
+    // Add the memory values to the swap values. cgroup v2 counts swap alone, but consumers of these
+    // statistics expect memory plus swap, as in v1.
     let together = |swap: u64, memory: u64| if swap == u64::MAX { swap } else { swap.saturating_add(memory) };
     memory.swap = MemoryEntry {
         limit: together(swap.limit, memory.usage.limit),

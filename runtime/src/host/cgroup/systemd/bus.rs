@@ -70,8 +70,8 @@ pub(super) struct Bus {
     stream: UnixStream,
     serial: u32,
     signals: VecDeque<Message>,
-    /// True if connected through a bus daemon, which requires a `Hello` call and a destination in
-    /// each message.
+    /// True if the connection goes through a D-Bus daemon instead of directly to systemd. A daemon
+    /// requires an initial `Hello` call and a destination field in each message.
     brokered: bool,
 }
 
@@ -111,8 +111,8 @@ impl Bus {
         Err(BusError::Unreachable { address: tried.join(" or "), cause: last })
     }
 
-    /// Authenticates with SASL EXTERNAL, which relies on the socket's peer credentials. On a bus,
-    /// also registers for `JobRemoved` signals.
+    /// Authenticates with SASL EXTERNAL, which relies on the socket's peer credentials. If the peer
+    /// is a D-Bus daemon (`brokered`), also asks it to forward systemd's `JobRemoved` signals.
     pub(super) fn greet(stream: UnixStream, brokered: bool) -> Result<Self, BusError> {
         let mut bus = Self { stream, serial: 0, signals: VecDeque::new(), brokered };
         let uid: String = nix::unistd::geteuid().to_string().bytes().map(|byte| format!("{byte:02x}")).collect();
@@ -259,7 +259,8 @@ impl Bus {
             if signal.member != "JobRemoved" {
                 continue;
             }
-            // The signal's body is (id: u, job: o, unit: s, result: s).
+            // The body of `JobRemoved` holds the job id, the job's object path, the unit name and
+            // the result.
             let mut reader = Reader::new(&signal.body);
             let parsed = (reader.u32(), reader.string(), reader.string(), reader.string());
             let (Some(_), Some(ended), Some(_), Some(result)) = parsed else { continue };

@@ -11,7 +11,8 @@ type Property = (String, Value);
 
 const NO_LIMIT: u64 = u64::MAX;
 
-/// systemd rounds a quota down to whole percents: 10 ms of each second.
+/// Granularity of systemd's CPU quota: 1 %, or 10,000 µs per second. Quotas are rounded up to a
+/// multiple of this value, because systemd would round them down.
 const QUOTA_STEP_US: u64 = 10_000;
 
 fn property(name: &str, value: Value) -> Property {
@@ -37,7 +38,8 @@ pub(super) fn scope(name: &str, slice: &str, pid: i32, v2: bool) -> Vec<Property
     all
 }
 
-/// Returns the limits that have a systemd property. The others are only written to cgroup files.
+/// Converts resource limits to systemd unit properties. Limits that have no equivalent property are
+/// skipped here and only written to the cgroup files.
 pub(super) fn limits(resources: &LinuxResources, v2: bool, version: u32) -> Result<Vec<Property>, CgroupError> {
     let mut all = Vec::new();
     if let Some(requested) = &resources.memory {
@@ -59,7 +61,7 @@ pub(super) fn limits(resources: &LinuxResources, v2: bool, version: u32) -> Resu
         let idle = v2 && requested.idle == Some(1) && version >= 252;
         let shares = requested.shares.filter(|shares| *shares != 0);
         match (v2, idle, shares) {
-            // Weight 0 means idle.
+            // systemd interprets `CPUWeight=0` as a request for idle scheduling (`cpu.idle`).
             (true, true, _) => all.push(property("CPUWeight", Value::U64(0))),
             (true, false, Some(shares)) => all.push(property("CPUWeight", Value::U64(cpu::weight(shares)))),
             (false, _, Some(shares)) => all.push(property("CPUShares", Value::U64(shares))),
@@ -77,7 +79,8 @@ pub(super) fn limits(resources: &LinuxResources, v2: bool, version: u32) -> Resu
         }
     }
     if let Some(limit) = resources.pids.as_ref().and_then(|pids| pids.limit) {
-        // systemd rejects 0. A limit of 1 has the same effect: the init process cannot fork.
+        // Raise a limit of 0 to 1, because systemd rejects `TasksMax=0`. Both values prevent the
+        // init process from forking.
         let limit = if limit < 0 { NO_LIMIT } else { limit.unsigned_abs().max(1) };
         all.push(property("TasksMax", Value::U64(limit)));
     }
@@ -177,7 +180,9 @@ fn device_properties(rules: &[Rule], majors: &str) -> Vec<Property> {
     let open =
         rules.iter().rev().find_map(|rule| if let Rule::Everything { allow } = rule { Some(*allow) } else { None });
     if open == Some(true) {
-        // systemd cannot express a deny list. Our own device filter enforces it.
+        // The rules allow all devices by default and may deny some. systemd supports only allow
+        // lists, so let it allow everything. The runtime's own device filter enforces the deny
+        // rules.
         return vec![
             property("DevicePolicy", Value::Text("auto".to_owned())),
             property("DeviceAllow", Value::Pairs(Vec::new())),
@@ -206,8 +211,8 @@ fn device_properties(rules: &[Rule], majors: &str) -> Vec<Property> {
     ]
 }
 
-/// Returns systemd's name for a set of devices, such as `/dev/char/1:3`, `char-pts` or `block-*`. A
-/// wildcard major with a fixed minor cannot be expressed.
+/// Returns systemd's name for a set of devices, such as `/dev/char/1:3`, `char-pts` or `block-*`.
+/// Returns `None` if systemd has no syntax for the set, as with `*:3`.
 fn device_name(devices: &Devices, majors: &str) -> Option<String> {
     let (word, heading) =
         if devices.kind == Kind::Char { ("char", "Character devices:") } else { ("block", "Block devices:") };
@@ -226,8 +231,9 @@ fn device_name(devices: &Devices, majors: &str) -> Option<String> {
 
 /// Converts `org.systemd.property.NAME` annotations to properties.
 ///
-/// Values use GVariant text syntax, such as `uint64 5`, `true`, `'text'` or `['a', 'b']`. A numeric
-/// `NAMESec` is converted to `NAMEUSec`.
+/// Values use GVariant text syntax, such as `uint64 5`, `true`, `'text'` or `['a', 'b']`. A
+/// property in seconds, such as `TimeoutStopSec`, is converted to its microsecond form,
+/// `TimeoutStopUSec`.
 pub(super) fn from_annotations(annotations: &[(String, String)]) -> Result<Vec<Property>, CgroupError> {
     let mut all = Vec::new();
     for (key, text) in annotations {

@@ -124,7 +124,8 @@ fn a_refusal_carries_its_name_and_text() {
 fn a_property_is_read_from_its_variant() {
     let mut bus = bus(|call| {
         match call.member.as_str() {
-            // A variant: the signature "s", then the string.
+            // Reply with a hand-encoded D-Bus variant: the type signature "s", followed by the
+            // version string.
             "Get" => {
                 let mut bytes = vec![1, b's', 0, 0];
                 bytes.extend(8u32.to_le_bytes());

@@ -1,10 +1,11 @@
 //! The subset of the little-endian D-Bus wire format that a systemd client needs. The decoder
 //! checks every length. See the D-Bus specification, "Message Protocol".
 
-/// The longest message accepted; the bus allows 128 MiB, systemd's answers are a few hundred bytes.
+/// Maximum size of a received message. D-Bus allows 128 MiB, but systemd's replies are only a few
+/// hundred bytes.
 pub(super) const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
-/// A value of a property.
+/// The value of a systemd unit property, sent as a D-Bus variant.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Value {
     Bool(bool),
@@ -126,7 +127,8 @@ pub(super) fn call(serial: u32, fields: &[(u8, &str)], signature: &str, body: Wr
     message(1, serial, fields, None, signature, body)
 }
 
-/// Encodes a message of any kind. `reply` is the serial being replied to (header field 5).
+/// Encodes a D-Bus message of any type. For a reply, `reply` is the serial number of the original
+/// method call.
 pub(super) fn message(
     kind: u8,
     serial: u32,
