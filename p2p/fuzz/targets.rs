@@ -52,8 +52,8 @@ fn chain(key: u8, role: Role) -> Vec<Vec<u8>> {
     vec![certificate.to_bytes()]
 }
 
-/// Returns a cached node linked to a peer with `role`. The node accepts every signature, so that
-/// the fuzzer reaches the code after the signature checks.
+/// Returns a cached test node and the id of a connected peer that has `role`. The node accepts
+/// every signature, so that fuzzed input reaches the code behind the signature checks.
 fn linked(role: Role) -> &'static (Node, NodeId) {
     static NODES: [OnceLock<(Node, NodeId)>; 2] = [OnceLock::new(), OnceLock::new()];
     NODES[usize::from(role == Role::Reader)].get_or_init(|| {
@@ -112,12 +112,14 @@ pub(crate) fn message(bytes: &[u8]) -> String {
     }
 }
 
-/// Feeds a node a sequence of frames from a linked member and checks the node's outputs.
+/// Fuzzes message handling: passes `bytes` to a node as frames sent by a connected cluster member,
+/// and checks the node's outputs.
 pub(crate) fn peer(bytes: &[u8]) -> String {
     converse(Role::Member, bytes)
 }
 
-/// Feeds a node a sequence of frames from an untrusted peer with the reader role.
+/// Fuzzes message handling: passes `bytes` to a node as frames sent by an untrusted peer that has
+/// the read-only role.
 pub(crate) fn reader(bytes: &[u8]) -> String {
     converse(Role::Reader, bytes)
 }
@@ -168,7 +170,8 @@ fn converse(role: Role, bytes: &[u8]) -> String {
     heard
 }
 
-/// Fuzzes row decoding and merging: rows must round-trip, and merging must be idempotent.
+/// Fuzzes the decoding and merging of rows of the replicated table. A row must survive an
+/// encode/decode round trip, and merging it a second time must change nothing.
 pub(crate) fn row(bytes: &[u8]) -> String {
     let row = match codec::decode(bytes) {
         Ok(row) => row,
@@ -240,7 +243,8 @@ pub(crate) fn token(bytes: &[u8]) -> String {
     }
 }
 
-/// Fuzzes the row bodies of the internal tables: verdicts, facts, tokens and tombstone summaries.
+/// Fuzzes the parsers of the mesh's internal records: failure reports, node descriptions, join
+/// tokens and tombstone summaries.
 pub(crate) fn body(bytes: &[u8]) -> String {
     let mut outcome = String::new();
     if let Some((verdict, of)) = read_watch(bytes) {

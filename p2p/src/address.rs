@@ -106,8 +106,8 @@ pub async fn resolve(texts: &[String]) -> Vec<Multiaddr> {
     found
 }
 
-/// The IPv4 subnets of this host's bridge interfaces. Hosts tend to reuse these subnets, so peers
-/// usually cannot reach this node at an address in them.
+/// The IPv4 subnets of this host's bridge interfaces, such as `docker0`. Other hosts often use the
+/// same subnets for their own bridges, so peers usually cannot reach this node at such an address.
 #[derive(Debug, Clone, Default)]
 pub struct Bridges(Vec<(u32, u32)>);
 

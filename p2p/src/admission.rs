@@ -1,10 +1,11 @@
-//! Cluster admission: certificate chains, revocations, join tokens and token proofs.
+//! Decides which nodes may join the cluster, using certificate chains, revocations and join tokens.
 //!
 //! Callers pass in the time and any random values, so this module is deterministic.
 //!
-//! A joining node never sends the token's secret. It derives a key from the secret and signs both
-//! nonces and **both public keys authenticated by the Noise handshake**. A man in the middle cannot
-//! reuse this proof, because its own connection has a different key.
+//! A joining node never sends the token's secret. To prove that it knows the secret, it derives a
+//! signing key from it. It then signs a nonce from each side and **both public keys authenticated
+//! by the Noise handshake**. A man in the middle cannot reuse this signature, because the
+//! attacker's own connection has a different key.
 
 use libp2p::identity::ed25519;
 use schemars::JsonSchema;
@@ -14,7 +15,8 @@ use crate::id::{ClusterId, NodeId};
 use crate::membership::Role;
 use crate::table::codec::Reader;
 
-/// Maximum length of a certificate chain. A node's chain is one longer than its admitter's.
+/// Maximum number of certificates in a chain. A node's chain consists of its own certificate plus
+/// the chain of the node that admitted it.
 pub const CHAIN_MAX: usize = 64;
 /// Size of an encoded certificate in bytes (format `certificate/1`).
 pub const CERTIFICATE_LEN: usize = 1 + 16 + 32 + 32 + 1 + 8 + 8 + 64;
@@ -25,8 +27,8 @@ pub const TOKEN_ADDRESSES_MAX: usize = 8;
 const FORMAT: u8 = 1;
 const TOKEN_HEAD: &str = "shoal1";
 
-/// A function that verifies an Ed25519 signature, given public key, message and signature. Large
-/// simulations substitute a cheap one.
+/// A function that verifies an Ed25519 signature, given public key, message and signature.
+/// Simulations of large clusters pass a fake verifier to save CPU time.
 pub type Verify = fn(&[u8; 32], &[u8], &[u8; 64]) -> bool;
 
 /// Verifies an Ed25519 signature. This is the [`Verify`] used in production.
@@ -53,7 +55,8 @@ pub enum AdmissionError {
     /// The node was evicted or left.
     #[error("node {0} was evicted or left; it needs a new identity and a new token")]
     Revoked(NodeId),
-    /// The certificate's issuer was evicted or left, and no existing member holds this certificate.
+    /// The certificate was signed by a node that is no longer a member, and the cluster has no
+    /// record of the certificate. It may therefore have been signed after the issuer was removed.
     #[error(
         "the certificate of {subject} was issued by {issuer}, which was evicted or left; join again through another node"
     )]
@@ -77,7 +80,8 @@ pub enum AdmissionError {
     /// The contacted node's role does not allow it to admit nodes.
     #[error("node {0} may not admit others")]
     MayNotAdmit(NodeId),
-    /// The token grants a higher role than the contacted node has.
+    /// The join token grants a higher role than the admitting node has. A node cannot grant more
+    /// permissions than its own.
     #[error("node {0} may not admit others as {1}; retry when an operator node is reachable")]
     RoleAbove(NodeId, Role),
     /// The node that created the token has since been evicted.
@@ -193,8 +197,9 @@ impl Certificate {
         verify(&self.issuer, &self.signed_part(), &self.signature)
     }
 
-    /// Returns `true` if this certificate's subject is the issuer of `other`, is allowed to admit
-    /// nodes, and has at least the role that `other` grants.
+    /// Returns `true` if the holder of this certificate was entitled to issue `other`. The holder
+    /// must be named as the issuer of `other`, must be allowed to admit nodes, and must have at
+    /// least the role that `other` grants.
     #[must_use]
     pub fn may_issue(&self, other: &Self) -> bool {
         self.subject == other.issuer && self.role >= Role::Member && self.role >= other.role
@@ -203,8 +208,8 @@ impl Certificate {
 
 /// Verifies a certificate chain (leaf first) and returns the leaf.
 ///
-/// Each certificate must be signed by the subject of the next one, which must be allowed to issue
-/// it. The last must be signed by the cluster's root key.
+/// Each certificate must be signed by the holder of the next certificate, and that holder must have
+/// a sufficient role. The last certificate must be signed by the cluster's root key.
 ///
 /// # Errors
 /// See [`AdmissionError`].
@@ -240,10 +245,11 @@ pub struct Revocation {
     pub cluster: ClusterId,
     /// The removed node.
     pub subject: NodeId,
-    /// The signer's public key: that of a member allowed to admit nodes, or the subject's own.
+    /// The signer's public key. The signer is either a member that may evict nodes or the removed
+    /// node itself.
     pub issuer: [u8; 32],
-    /// `true` if the node left voluntarily or was absent too long, as opposed to being evicted. The
-    /// tokens it created then remain valid.
+    /// `true` if the node left voluntarily or was removed after a long downtime; `false` if a user
+    /// evicted it. Join tokens created by the node stay valid only if this is `true`.
     pub left: bool,
     /// Revocation time in Unix milliseconds, by the issuer's clock.
     pub at_ms: u64,
@@ -383,8 +389,8 @@ impl Token {
     }
 }
 
-/// Derives a key pair from a token's secret. Members store only the public key, which can verify a
-/// proof but not create one.
+/// Derives a signing key pair from a join token's secret. Cluster members store only the public
+/// key, so they can verify a joining node's signature but cannot forge it.
 #[must_use]
 pub fn token_key(secret: &[u8; 16]) -> ed25519::Keypair {
     let seed = blake3::derive_key("shoal 2026 admission token key", secret);
@@ -422,18 +428,20 @@ impl Challenge {
         key.sign(&self.signed())
     }
 
-    /// Verifies `proof` against the public key stored in the token's row.
+    /// Returns `true` if `proof` is a valid signature of this challenge. `public` is the public key
+    /// that the cluster stores for the join token.
     #[must_use]
     pub fn is_proof(&self, public: &[u8; 32], proof: &[u8]) -> bool {
         proof.try_into().is_ok_and(|proof: &[u8; 64]| verify_ed25519(public, &self.signed(), proof))
     }
 }
 
-/// Returns `true` if a rejection is specific to the member that sent it, so that trying another
-/// member may succeed.
+/// Returns `true` if a join request that was rejected with the message `refusal` might succeed at
+/// another cluster member.
 ///
-/// That member may be a reader, be evicted, or not have received the token yet. A spent, expired or
-/// revoked token is final. The matched phrases travel between nodes and must not change.
+/// For example, the contacted member may be read-only, may have been evicted, or may not know the
+/// token yet. In contrast, every member rejects a used-up, expired or revoked token. Do not change
+/// the matched phrases, because nodes that run other versions send them.
 #[must_use]
 pub fn is_of_one_member(refusal: &str) -> bool {
     ["may not admit others", "admits nobody any more", "is not known or was", "is too long; join through"]
@@ -441,8 +449,8 @@ pub fn is_of_one_member(refusal: &str) -> bool {
         .any(|words| refusal.contains(words))
 }
 
-/// Suffix appended to a token's id to form the key of its revocation row. That row's body is also a
-/// [`TokenRow`].
+/// A join token is revoked by writing a second [`TokenRow`] to the `token` table. The key of that
+/// row is the token's id followed by this suffix.
 pub const REVOKED_SUFFIX: &str = ".revoked";
 
 /// A join token as stored in the `token` table.
@@ -548,7 +556,8 @@ mod tests {
         assert!(!challenge.is_proof(&token_key(&[8; 16]).public().to_bytes(), &proof));
         assert!(!Challenge { admitter: [9; 32], ..challenge }.is_proof(&public, &proof), "relayed by another key");
         assert!(!Challenge { admitter_nonce: [0; 16], ..challenge }.is_proof(&public, &proof), "replayed");
-        // The public key stored in the row must not be enough to forge a proof.
+        // Every member knows the token's public key. That key must not be enough to forge the
+        // signature of a joining node.
         let seed = ed25519::SecretKey::try_from_bytes(public).unwrap();
         let forged = challenge.proof(&ed25519::Keypair::from(seed));
         assert!(!challenge.is_proof(&public, &forged) && !challenge.is_proof(&public, &public));

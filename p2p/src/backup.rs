@@ -1,4 +1,5 @@
-//! Encodes and parses backups. A backup is a JSON document with the live shared rows.
+//! Encodes and parses backups of the replicated table. A backup is a JSON document that contains
+//! the cluster-wide rows. It omits deleted rows and rows owned by individual nodes.
 
 use crate::error::Error;
 use crate::id::ClusterId;

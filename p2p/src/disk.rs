@@ -1,4 +1,5 @@
-//! The mesh's state directory, which holds the node's key, its membership file and the table.
+//! The mesh's state directory. It holds the node's private key, its cluster membership file and its
+//! copy of the replicated table.
 
 pub mod store;
 
@@ -24,14 +25,14 @@ pub struct ClusterFile {
     /// Format version; see [`CLUSTER_FORMAT`].
     pub format: u32,
     pub cluster: ClusterId,
-    /// BLAKE3 hash of the root's public key, as hex.
+    /// BLAKE3 hash of the cluster's root public key, as hex.
     pub root_hash: String,
-    /// This node's certificates, its own first, as hex.
+    /// This node's certificate chain, hex-encoded, starting with the node's own certificate.
     pub chain: Vec<String>,
-    /// Addresses to try when no member can be reached.
+    /// Addresses that this node dials to find the cluster while it has no connection to any member.
     pub bootstrap: Vec<String>,
-    /// Downtime of each absent member as of this node's last shutdown, in milliseconds. Only time
-    /// during which this node was running counts.
+    /// For each member that was down when this file was saved, the length of its downtime in
+    /// milliseconds. Periods in which this node itself was stopped are not counted.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub away: BTreeMap<NodeId, u64>,
     /// Unknown fields written by newer versions, preserved on rewrite.
@@ -145,7 +146,8 @@ impl Folder {
         table.is_ok_and(|table| matches!(table.try_lock(), Err(std::fs::TryLockError::WouldBlock)))
     }
 
-    /// Deletes the membership file, the table and the key. The next start creates a new node.
+    /// Deletes the membership file, the database and the private key. The node gets a new identity
+    /// at its next start.
     ///
     /// # Errors
     /// [`Error::Disk`].

@@ -8,10 +8,10 @@ pub enum Error {
     /// The mesh task has exited because the node is shutting down.
     #[error("the mesh of this node has stopped")]
     Stopped,
-    /// The key, the body or the table is not acceptable.
+    /// A write to the replicated table was rejected because its key, value or table is not allowed.
     #[error("write {key}: {reason}")]
     Refused { key: String, reason: String },
-    /// The row changed after the caller had read it.
+    /// A conditional write failed because the table row changed after the caller had read it.
     #[error("write {key}: it was changed concurrently; read it again and retry")]
     Changed { key: String },
     /// The node is not known or not a member.
@@ -47,7 +47,7 @@ pub enum Error {
     /// The node could not start or join.
     #[error("{0}")]
     Start(String),
-    /// No conflict has this id.
+    /// There is no recorded write conflict with this id.
     #[error("conflict {0}: no such conflict; see `shoal mesh conflicts ls`")]
     NoConflict(String),
 }

@@ -10,7 +10,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// A node id: the first eight bytes of the BLAKE3 hash of the node's Ed25519 public key, shown as
 /// 16 hex digits.
 ///
-/// The full key is in the node's certificate; admission refuses a second key with the same id.
+/// The full key is in the node's certificate. If two keys hash to the same id, the second node is
+/// not allowed to join.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct NodeId(pub u64);
 

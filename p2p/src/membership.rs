@@ -1,5 +1,5 @@
-//! Cluster membership and failure detection. A member's liveness is derived from the verdicts of
-//! the nodes that monitor its heartbeats (its observers).
+//! Cluster membership and failure detection. A few nodes, called observers, monitor each member's
+//! heartbeats. Their reports determine whether the member counts as alive, suspect or down.
 
 pub mod ring;
 pub mod view;
@@ -15,10 +15,12 @@ use crate::id::NodeId;
 pub enum Liveness {
     /// The member responds to the nodes that monitor it (its observers).
     Alive,
-    /// At least one observer cannot reach the member. It should get no new traffic.
+    /// At least one of the nodes that monitor the member cannot reach it. No new traffic should be
+    /// routed to the member.
     Suspect,
-    /// Three of the member's four observers, or all live ones, cannot reach it. Its instances are
-    /// replaced after `lost_after`.
+    /// The member is considered failed. Of the four nodes that monitor it, either three or all that
+    /// are still alive cannot reach it. Its service containers are replaced after the `lost_after`
+    /// delay.
     Down,
     /// The member left or was evicted and cannot rejoin with the same key.
     Left,
@@ -39,12 +41,13 @@ impl std::fmt::Display for Liveness {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// May read the table, but not write shared rows or admit nodes.
+    /// May read the replicated table, but may not change cluster-wide data or admit nodes.
     Reader,
-    /// May write rows, place replicas, admit and evict nodes, and revoke tokens.
+    /// May write to the replicated table, schedule service replicas, admit and evict nodes, and
+    /// revoke join tokens.
     #[default]
     Member,
-    /// A member that may also admit operators.
+    /// Has all permissions of `Member`, and may also admit new nodes with the operator role.
     Operator,
 }
 
@@ -68,7 +71,7 @@ pub struct Member {
     /// True if the member started using this name recently.
     #[serde(default)]
     pub name_is_new: bool,
-    /// The site that the member belongs to.
+    /// The member's site: a named group of nearby nodes, such as a datacenter.
     pub site: String,
     /// The member's permissions.
     pub role: Role,

@@ -42,9 +42,9 @@ pub enum Intent {
     ResumeOrCreate,
     /// Resume from the state on disk, or fail if there is none.
     Resume,
-    /// Join with this token (`shoal1…`, optionally `@HOST:PORT`). A node that is already a member
-    /// of the token's cluster keeps its membership, and also looks for the others at the token's
-    /// addresses.
+    /// Join a cluster with this token (`shoal1…`, optionally followed by `@HOST:PORT`). A node that
+    /// already belongs to that cluster does not join again. It only uses the token's addresses to
+    /// find the other members.
     Join(String),
 }
 
@@ -62,11 +62,14 @@ impl std::fmt::Debug for Intent {
 /// Settings for starting the mesh.
 #[derive(Debug, Clone, Default)]
 pub struct Config {
-    /// The directory for this node's key, membership file and table. It must not be shared.
+    /// The directory for this node's private key, membership file and database. Each node needs its
+    /// own directory.
     pub dir: PathBuf,
-    /// The node name. Defaulting to the host name is up to the caller.
+    /// The node name. This crate applies no default, so the caller must pass the host name if it
+    /// wants that.
     pub name: String,
-    /// The node's site; `default` if empty.
+    /// The node's site: a named group of nearby nodes, such as a datacenter. An empty string
+    /// selects the site `default`.
     pub site: String,
     /// The node's initial labels.
     pub labels: BTreeMap<String, String>,
@@ -78,7 +81,7 @@ pub struct Config {
     /// Evict members that have been down continuously for this long. `None` disables this.
     pub forget_after: Option<std::time::Duration>,
     pub intent: Intent,
-    /// The program's version, shown to others.
+    /// The shoal version that this node advertises to other members.
     pub version: String,
 }
 
@@ -95,8 +98,8 @@ pub struct Written {
 pub enum Change {
     /// A row was written or replaced; deleted rows come as tombstones.
     Row(Row),
-    /// A row was removed without a tombstone: its owner was evicted, or it was an expired
-    /// tombstone.
+    /// A row was purged from the table without leaving a tombstone. This happens when the node that
+    /// owns the row is evicted, or when the row is itself a tombstone that has expired.
     Gone(Key),
     /// The watcher fell behind and missed changes. It must read the table again.
     Lagged,
@@ -144,7 +147,7 @@ pub struct Status {
     pub peer: String,
     /// This node's name.
     pub name: String,
-    /// This node's site.
+    /// This node's site: a named group of nearby nodes, such as a datacenter.
     pub site: String,
     /// The cluster id.
     pub cluster: ClusterId,
@@ -162,13 +165,14 @@ pub struct Status {
     pub down: usize,
     /// Number of open connections to members.
     pub connections: usize,
-    /// Number of rows, including tombstones.
+    /// Number of rows in the replicated table, including tombstones of deleted rows.
     pub rows: usize,
     /// Number of tombstones.
     pub tombstones: usize,
-    /// Digest of every row that takes part in repair: equal on converged nodes.
+    /// Digest of this node's copy of the replicated table. Nodes that are in sync have the same
+    /// digest.
     pub root: String,
-    /// The lowest feature level of the members.
+    /// The highest protocol feature level that all members support.
     pub feature_level: u16,
     /// Keys of rows that could not be parsed, each with the reason. Limited to a few hundred.
     pub quarantined: Vec<(String, String)>,
@@ -188,13 +192,13 @@ pub struct Conflict {
     pub id: String,
     /// The key of the affected row.
     pub key: Key,
-    /// The losing row.
+    /// The version of the row that the concurrent write overwrote.
     pub lost: Row,
-    /// The current row, if the key still has one.
+    /// The row that is currently stored under `key`, if any.
     pub stands: Option<Row>,
 }
 
-/// A way to resolve a conflict.
+/// A way to resolve a conflict between two concurrent writes to the same row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resolve {
     /// Keep the current row and discard the losing one.
@@ -223,7 +227,8 @@ pub struct Mesh {
 pub(crate) enum Command {
     Put(Key, Option<Body>, Option<Actor>, oneshot::Sender<Result<Written, Error>>),
     PutIf(Key, Body, Option<Actor>, Check, oneshot::Sender<Result<Written, Error>>),
-    /// The `u64` is the timestamp, in Unix milliseconds, to put in the row's version.
+    /// A conditional write with an explicit timestamp. The `u64` is that timestamp in Unix
+    /// milliseconds; it decides which of two concurrent writes wins.
     DatedIf(Key, Body, u64, Check, oneshot::Sender<Result<Written, Error>>),
     Settle(Key, Body, Option<String>, Check, oneshot::Sender<Result<Written, Error>>),
     Get(Key, oneshot::Sender<Option<Row>>),
@@ -306,16 +311,17 @@ impl Mesh {
         wait.await.map_err(|_| Error::Stopped)
     }
 
-    /// Writes or replaces a row. In owned tables, the key must belong to this node.
+    /// Writes or replaces a row of the replicated table. In tables where each row is owned by one
+    /// node, a node may write only its own rows.
     ///
-    /// Returns once the row is stored on the local disk and by two peers. If peers do not confirm
-    /// in time, the result is [`Durability::Local`]. Writes to hot (memory-only) tables return
+    /// Returns once the row is stored on the local disk and by two peers. If the peers do not
+    /// confirm in time, the result is [`Durability::Local`]. Writes to memory-only tables return
     /// immediately.
     ///
     /// # Errors
     /// Returns [`Error::Refused`] if another node owns the key, the key or body is too large, or
-    /// the cluster's feature level does not allow the table. Returns [`Error::Disk`] if the local
-    /// disk fails.
+    /// some member is too old to support the table. Returns [`Error::Disk`] if the local disk
+    /// fails.
     pub async fn put(&self, key: Key, body: impl Into<Body>) -> Result<Written, Error> {
         let body = body.into();
         self.ask(|answer| Command::Put(key, Some(body), None, answer)).await?
@@ -379,9 +385,9 @@ impl Mesh {
         self.ask(|answer| Command::DatedIf(key, body, 0, Box::new(check), answer)).await?
     }
 
-    /// Writes a row as [`Mesh::put_if`] does, but the first claim wins: of two nodes that write
-    /// without knowing of each other, the one with the earlier `unix_ms` keeps the row. A
-    /// concurrent write of an operator wins over both.
+    /// Like [`Mesh::put_if`], but the earliest write wins instead of the latest. If two nodes call
+    /// this concurrently for the same key, the write with the smaller timestamp `unix_ms` is kept.
+    /// A concurrent ordinary write overrides both.
     ///
     /// # Errors
     /// As [`Mesh::put_if`].
@@ -396,13 +402,19 @@ impl Mesh {
         self.ask(|answer| Command::DatedIf(key, body, claimed, Box::new(check), answer)).await?
     }
 
-    /// Resolves a conflict between concurrent writes, unless `check` returns false. With `lost`,
-    /// the new row succeeds the losing row that this conflict keeps, and the current row becomes
-    /// the conflict instead. Without `lost`, the new row succeeds the current row. Nodes that
-    /// resolve a conflict with the same body write identical rows.
+    /// Resolves a conflict between concurrent writes to `key` by writing `body`, provided that
+    /// `check` returns `true`.
+    ///
+    /// If `lost` is `None`, the new row is recorded as an update of the current row. If `lost` is
+    /// the id of a conflict, the new row is recorded as an update of the write that lost that
+    /// conflict, and the current row is saved as a conflict in turn.
+    ///
+    /// The result is deterministic, so several nodes can apply the same resolution without causing
+    /// a new conflict.
     ///
     /// # Errors
-    /// As [`Mesh::put_if`]; [`Error::Refused`] also when the conflict is gone or settled already.
+    /// Fails like [`Mesh::put_if`]. Also returns [`Error::Refused`] if the conflict no longer
+    /// exists or is already resolved.
     pub async fn settle(
         &self,
         key: Key,
@@ -414,7 +426,8 @@ impl Mesh {
         self.ask(|answer| Command::Settle(key, body, lost, Box::new(check), answer)).await?
     }
 
-    /// Deletes a row, which leaves a tombstone. Deleting what is not there is [`Error::Refused`].
+    /// Deletes a row by replacing it with a tombstone. Returns [`Error::Refused`] if the row does
+    /// not exist.
     ///
     /// # Errors
     /// As [`Mesh::put`].
@@ -430,7 +443,8 @@ impl Mesh {
         self.ask(|answer| Command::Get(key, answer)).await
     }
 
-    /// Returns a table's live rows in key order, except those owned by nodes that are down.
+    /// Returns a table's rows in key order. Omits deleted rows and rows owned by nodes that are
+    /// down.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -481,7 +495,8 @@ impl Mesh {
         self.ask(Command::Remotes).await
     }
 
-    /// Returns a node's role, or [`Role::Reader`] if its certificate is not known yet.
+    /// Returns a node's role. Falls back to the least privileged role, [`Role::Reader`], if the
+    /// node's certificate has not arrived yet.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -537,7 +552,7 @@ impl Mesh {
         self.ask(|answer| Command::TokenCreate(options, actor, answer)).await?
     }
 
-    /// Revokes a token by its id (rows of [`Table::TOKEN`] list them).
+    /// Revokes the join token with this id. The ids of all tokens are listed in [`Table::TOKEN`].
     ///
     /// # Errors
     /// [`Error::Token`] when there is no such token.
@@ -578,7 +593,8 @@ impl Mesh {
         self.ask(Command::Conflicts).await
     }
 
-    /// Resolves a conflict by keeping either the current or the losing row.
+    /// Resolves a conflict between concurrent writes, either by keeping the current value or by
+    /// restoring the overwritten one.
     ///
     /// # Errors
     /// [`Error::NoConflict`].
@@ -594,7 +610,8 @@ impl Mesh {
         self.commands.send(Command::Quarantine(key, reason.into())).await.map_err(|_| Error::Stopped)
     }
 
-    /// Renames this node until its next start and raises an alarm with the text `why`.
+    /// Changes this node's name until its next restart. The explanation `why` is shown to the
+    /// operator as an alarm.
     ///
     /// # Errors
     /// [`Error::Stopped`].
@@ -602,7 +619,8 @@ impl Mesh {
         self.commands.send(Command::Rename(name.into(), why.into())).await.map_err(|_| Error::Stopped)
     }
 
-    /// Returns a backup document of the live shared rows, for `mesh backup`.
+    /// Returns a JSON backup of the cluster-wide rows of the replicated table, for
+    /// `shoal mesh backup`.
     ///
     /// # Errors
     /// [`Error::Stopped`].

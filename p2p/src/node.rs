@@ -1,4 +1,5 @@
-//! The node state machine, which combines the table, membership, broadcast and repair.
+//! The state machine of a mesh node. It maintains the replicated table and the member list,
+//! broadcasts writes, and syncs with peers to recover missed writes (called "repair").
 //!
 //! [`Node`] consumes [`Input`]s and emits [`Output`]s. It is deterministic and does no I/O, so the
 //! real network task and the simulator drive the same code.
@@ -28,43 +29,52 @@ pub use event::{Input, Now, Output, Setup};
 pub use rng::Rng;
 pub use write::{ACK_MS, AUDIT_MAX, OWED_MAX};
 
-/// Average interval at which a node compares its table digest with one linked peer.
+/// Average interval between anti-entropy rounds. In each round, a node compares the digest of its
+/// replicated table with that of one connected peer.
 pub const REPAIR_MS: u64 = 2_000;
 /// Time for which outgoing rows are collected into one batch.
 pub const BATCH_MS: u64 = 10;
-/// Delay before comparing with further peers after repair delivered new rows (a "ripple").
+/// Initial delay before a node that received new rows in a table sync starts syncing with further
+/// peers to pass the rows on.
 ///
-/// It doubles up to [`REPAIR_MS`] while repair keeps finding rows, because in a large partition
-/// thousands of rows are already in transit by broadcast.
+/// The delay doubles up to [`REPAIR_MS`] while syncs keep finding new rows. This avoids redundant
+/// transfers during a large failure, when thousands of rows are already being broadcast.
 pub const RIPPLE_MS: u64 = 50;
-/// Rate limit for table comparisons: one per this interval, in bursts of up to [`COMPARES`]. More
-/// would only fetch the same rows. A skipped comparison schedules another repair round.
+/// A node starts at most one table sync with a peer per this interval, with bursts of up to
+/// [`COMPARES`]. More parallel syncs would only download the same rows repeatedly. A sync that
+/// exceeds the limit is postponed.
 pub const COMPARE_MS: u64 = 200;
-/// Burst size of the [`COMPARE_MS`] rate limit.
+/// Number of table syncs that may start back to back before the [`COMPARE_MS`] rate limit applies.
 pub const COMPARES: u64 = 2;
-/// Interval at which a node rebroadcasts its hot (memory-only) rows for peers that missed them.
+/// Interval at which a node rebroadcasts its own rows of the memory-only tables, in case a peer
+/// missed them.
 pub const HOT_REPUBLISH_MS: u64 = 30_000;
 /// Interval between tombstone garbage collection runs.
 pub const TOMBSTONES_MS: u64 = 10_000;
-/// Delay before disconnecting an evicted peer, so that it can receive its revocation.
+/// Delay before disconnecting an evicted peer, so that the eviction notice has time to reach it.
 pub const PARTING_MS: u64 = 500;
-/// Maximum amount by which a peer's record of this node's epoch may exceed the local one. A small
-/// gap is normal after restoring a disk.
+/// Limit on how far a peer can make this node advance its epoch (restart counter). A peer may
+/// legitimately remember a slightly higher epoch if this node's disk was restored from a backup. A
+/// gap above this limit is rejected as invalid.
 pub const EPOCH_STEP_MAX: u64 = 1 << 20;
-/// Maximum number of stored alarms. The oldest alarm of the most frequent kind is dropped first.
+/// Maximum number of alarms that a node keeps. At the limit, the node finds the kind of alarm with
+/// the most entries and drops the oldest of them.
 pub const ALARMS_MAX: usize = 64;
 /// Clock skew to a peer above which an alarm is raised.
 pub const CLOCK_ALARM_MS: i64 = 10_000;
-/// Number of forced epoch increases within [`CLONE_WINDOW_MS`] after which a node concludes that
-/// another machine uses its key. A restored disk causes only one.
+/// Threshold for detecting that another machine runs with this node's key.
+///
+/// A node raises its epoch (restart counter) when it sees that another process has published data
+/// under its id. Restoring a disk from a backup causes this once. If it happens this many times
+/// within [`CLONE_WINDOW_MS`], the other process must still be running.
 pub const CLONE_BUMPS: usize = 3;
-/// Time window in which [`CLONE_BUMPS`] is counted.
+/// Time window for detecting that another machine runs with this node's key; see [`CLONE_BUMPS`].
 pub const CLONE_WINDOW_MS: u64 = 60_000;
-/// Time without any link before a node raises the `alone` alarm. It is long enough to ignore
-/// startup and short outages.
+/// Time that a node must be disconnected from all peers before it raises the `alone` alarm. The
+/// delay avoids false alarms at startup and during short outages.
 pub const ALONE_MS: u64 = 10_000;
-/// Time for which a node's name counts as new. It suffices to discover an existing node of that
-/// name and pick another.
+/// Time for which a node's name is marked as newly chosen. This is long enough for the node to
+/// notice that another member already has the name, and to rename itself.
 pub const NAME_NEW_MS: u64 = 12_000;
 
 /// The state machine of one mesh node.
@@ -79,13 +89,17 @@ pub struct Node {
     recent: VecDeque<(u64, Position)>,
     changes: u64,
     roles: BTreeMap<NodeId, Role>,
-    /// Maps the hash of a name to the first node seen using it.
+    /// Maps the hash of each node name to the first member seen with that name, to detect duplicate
+    /// names.
     names: BTreeMap<u64, NodeId>,
-    /// The time at which this node took its name or, if later, last had no links.
+    /// Start of the period ([`NAME_NEW_MS`]) in which this node's name counts as newly chosen. The
+    /// period restarts while the node has no connections, because it cannot detect duplicate names
+    /// then.
     named_ms: u64,
     published: BTreeMap<NodeId, Vec<ClosedDay>>,
     dropped: BTreeMap<u32, (u64, u64)>,
-    /// The members named in the last alarm about blocked tombstone collection.
+    /// The offline members that were last reported as blocking the garbage collection of
+    /// tombstones. Used to avoid raising the same alarm twice.
     blockers: String,
     rng: Rng,
     out: VecDeque<Output>,
@@ -97,31 +111,37 @@ pub struct Node {
     next_ack: u64,
     owed: VecDeque<(u64, NodeId, u64)>,
     early: BTreeMap<NodeId, Vec<(NodeId, Vec<u8>)>>,
-    /// Total number of rows in `early`.
+    /// Total number of rows buffered in `early`, where signed rows wait for their signer's
+    /// certificate.
     early_rows: usize,
     certified: Vec<NodeId>,
     closing: Option<(u64, Vec<(u32, rows::Sum)>)>,
     beat_at: u64,
     repair_at: u64,
     ripple_at: Option<u64>,
-    /// Current delay before a follow-up repair round; see [`RIPPLE_MS`].
+    /// Current delay between receiving new rows in a table sync and syncing with further peers; see
+    /// [`RIPPLE_MS`].
     ripple_wait: u64,
-    /// The time at which the [`COMPARE_MS`] rate limit is fully replenished.
+    /// State of the rate limiter for table syncs: the time from which a full burst is allowed
+    /// again. See [`COMPARE_MS`].
     compare_at: u64,
     hot_at: u64,
     tombstones_at: u64,
     refute: bool,
-    /// Evicted peers that were sent their revocation, with the time to disconnect them.
+    /// Peers that have been notified of their eviction, each with the time at which to disconnect
+    /// it.
     parting: BTreeMap<NodeId, u64>,
     bumps: VecDeque<u64>,
     /// Temporarily banned peers, with the ban's expiry time and reason.
     barred: BTreeMap<NodeId, (u64, &'static str)>,
     expelled: bool,
-    /// Set while there are no links: the start time, and whether the alarm was raised.
+    /// Set while this node is connected to no peer: (time at which the isolation began, whether the
+    /// `alone` alarm has been raised).
     alone: Option<(u64, bool)>,
     /// Time of the most recent new connection.
     met_ms: u64,
-    /// This node's verdict rows that were obsolete at the previous cleanup.
+    /// Failure reports by this node that the previous cleanup found obsolete. The next cleanup
+    /// deletes them if they are unchanged.
     over: Vec<Row>,
     alarms: VecDeque<Alarm>,
     counters: BTreeMap<&'static str, u64>,
@@ -129,7 +149,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Creates a node from the rows stored on its disk. Unreadable rows only raise an alarm.
+    /// Creates a node from the table rows stored on its disk. Rows that cannot be decoded are
+    /// skipped and reported in an alarm.
     pub fn new(setup: Setup, disk: impl IntoIterator<Item = Vec<u8>>, now: Now) -> Self {
         let mut replica = Replica::new(setup.id, setup.facts.site.clone(), setup.epoch);
         let view = View::new(setup.id, setup.facts.site.clone());
@@ -213,16 +234,17 @@ impl Node {
         node
     }
 
-    /// Writes this node's certificates and its node row.
+    /// Publishes this node's certificate chain and self-description in the replicated table.
     fn introduce(&mut self, now: Now) {
         let chain = self.setup.chain.clone();
-        // Start at the root, so that peers receive each issuer before the certificates it signed.
+        // Publish the chain from the root downwards, because peers need an issuer's certificate to
+        // verify the certificates that it signed.
         for bytes in chain.into_iter().rev() {
             let Ok(certificate) = crate::admission::Certificate::from_bytes(&bytes) else { continue };
             let key = Key::global(Table::CERTIFICATE, certificate.node().to_string());
             let held = self.replica.rows().get(&key);
-            // A reader must not replace an existing certificate row, because peers would reject
-            // that.
+            // A node with the read-only role publishes a certificate only if the table does not
+            // have it yet. Peers would reject an overwrite from such a node.
             let may = held.is_none() || self.role(self.setup.id) > Role::Reader;
             if may && held.is_none_or(|row| row.body.0 != bytes) {
                 let _ = self.put(now, key, Some(Body(bytes)));
@@ -231,7 +253,8 @@ impl Node {
         self.write_facts(now);
     }
 
-    /// Writes this node's row again, which also refutes verdicts about it.
+    /// Publishes a new version of this node's self-description. The new version proves that the
+    /// node is alive, so it also invalidates earlier failure reports about the node.
     fn write_facts(&mut self, now: Now) {
         let body = Body::json(&self.setup.facts).expect("facts are plain data with text keys");
         let key = Key::owned(Table::NODE, self.setup.id, "");
@@ -240,7 +263,7 @@ impl Node {
         }
     }
 
-    /// Renames this node and raises an alarm with the text `why`.
+    /// Renames this node. The explanation `why` is shown to the operator as an alarm.
     pub fn rename(&mut self, now: Now, name: &str, why: &str) {
         name.clone_into(&mut self.setup.facts.name);
         (self.setup.facts.name_is_new, self.named_ms) = (true, now.ms);
@@ -249,7 +272,8 @@ impl Node {
         self.flush_store();
     }
 
-    /// Clears `name_is_new` once this node has been connected under its name for [`NAME_NEW_MS`].
+    /// Marks this node's name as established once the node has used it for [`NAME_NEW_MS`] while
+    /// connected to the cluster.
     fn settle_name(&mut self, now: Now) {
         if self.alone.is_some() {
             self.named_ms = now.ms;
@@ -260,13 +284,15 @@ impl Node {
         }
     }
 
-    /// Raises the `alone` alarm after [`ALONE_MS`] without links, and clears it when one is back.
+    /// Raises the `alone` alarm when this node has had no peer connection for [`ALONE_MS`], and
+    /// clears the alarm when a peer connects.
     fn check_isolation(&mut self, now: Now) {
         let others = self.view.peers().len().saturating_sub(1);
         if others == 0 || self.links.values().any(|link| link.admitted) {
             if let Some((_, said)) = self.alone.take() {
-                // This node was isolated, so its failed dials are no evidence about individual
-                // peers.
+                // Restart the timers that track how long each peer has been unreachable. This node
+                // was cut off from all peers, so its failed dials say nothing about any one of
+                // them.
                 self.tries.values_mut().for_each(|tried| tried.begin_anew(now.ms));
                 if said {
                     self.alarms.retain(|alarm| alarm.kind != "alone");
@@ -289,7 +315,8 @@ impl Node {
         }
     }
 
-    /// Returns the slot after the newest entry in this node's ring buffer of audit rows.
+    /// Returns the index at which to write the next audit log entry. This node's entries form a
+    /// ring buffer, so this is the index after the newest entry.
     fn next_audit(&self) -> u64 {
         let order = |row: &Row| match row.version {
             Version::Owned { epoch, seq, .. } => (epoch, seq),
@@ -309,7 +336,7 @@ impl Node {
         self.replica.quarantine(key, reason);
     }
 
-    /// Returns the next action for the driver to perform.
+    /// Returns the next I/O action that the caller must perform for this state machine, if any.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.out.pop_front()
     }
@@ -318,7 +345,8 @@ impl Node {
     #[must_use]
     pub fn poll_timeout(&self) -> u64 {
         let flush = self.links.values().filter_map(|link| link.flush_at).min();
-        // A write cannot time out until it is stored on the local disk.
+        // Ignore the deadlines of writes that are not on the local disk yet. Such writes cannot
+        // time out, so waking up for them would cause a busy loop.
         let write = self.writes.values().filter(|pending| pending.stored).map(|pending| pending.until_ms).min();
         let parting = self.parting.values().min().copied();
         [
@@ -365,7 +393,8 @@ impl Node {
                 }
             }
         }
-        // Update the rings now, so that the next broadcast includes a member that just joined.
+        // Update the ring topology immediately, so that the next broadcast also reaches a member
+        // that has just joined.
         if self.view.refresh(now.ms) {
             if !self.view.is_crowded() {
                 self.reconsider(now);
@@ -428,15 +457,16 @@ impl Node {
         }
     }
 
-    /// Returns the time of the next repair round, with jitter.
+    /// Returns the time of the next periodic table sync with a peer, with random jitter.
     fn next_repair(&mut self, now: Now) -> u64 {
         now.ms + REPAIR_MS * 3 / 4 + self.rng.below(REPAIR_MS / 2)
     }
 
-    /// Writes a verdict about a subject.
+    /// Publishes this node's report on the liveness of the monitored peer `subject`.
     fn say(&mut self, now: Now, subject: NodeId, verdict: Verdict, of: (u64, u64)) {
         let key = Key::owned(Table::WATCH, self.setup.id, &subject.to_string());
-        // Withdraw a verdict by deleting its row, so that no later cleanup write is needed.
+        // If the peer is fine again, delete the report (`body` is `None`). Storing a `Fine` report
+        // would leave a row that has to be cleaned up later.
         let body = (verdict > Verdict::Fine).then(|| crate::membership::view::watch_body(verdict, of));
         let _ = self.put(now, key, body);
         self.count("verdicts", 1);
@@ -455,8 +485,9 @@ impl Node {
             return;
         }
         if self.alarms.len() >= ALARMS_MAX {
-            // Drop the oldest alarm of the most frequent kind. Otherwise outsiders could push out
-            // all other alarms by triggering admission failures.
+            // Drop the oldest alarm of the kind that has the most entries. If the oldest alarm
+            // overall were dropped, an attacker could flush out all other alarms with rejected
+            // connection attempts.
             let alike = |alarm: &Alarm| self.alarms.iter().filter(|other| other.kind == alarm.kind).count();
             let most = self.alarms.iter().map(alike).max();
             let oldest = self.alarms.iter().position(|alarm| Some(alike(alarm)) == most);

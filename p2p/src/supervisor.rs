@@ -14,10 +14,11 @@ use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tracing::error;
 
-/// Maximum wait for an aborted task to exit. A task that blocks its thread must not hang shutdown.
+/// Maximum time to wait for an aborted task to exit. Without a limit, a task that blocks its thread
+/// would hang the shutdown.
 const ABORT_WITHIN: Duration = Duration::from_secs(2);
 
-/// The exit of a task that should have lived as long as its process.
+/// Describes the unexpected exit of a task that was meant to run until shutdown.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exit {
     /// Name of the task.
@@ -62,7 +63,7 @@ struct Task {
 #[derive(Debug, Default)]
 pub struct Supervisor {
     running: JoinSet<()>,
-    /// In the order in which they were spawned.
+    /// The supervised tasks, in the order in which they were spawned.
     tasks: Vec<Task>,
     spawner: Spawner,
 }
@@ -73,7 +74,8 @@ impl Supervisor {
         self.own(name, false, task);
     }
 
-    /// Spawns a task that may return, but must not panic.
+    /// Spawns a task that is allowed to finish. A normal return is not reported as a failure, but a
+    /// panic is.
     pub fn spawn_finite(&mut self, name: &str, task: impl Future<Output = ()> + Send + 'static) {
         self.own(name, true, task);
     }
@@ -146,8 +148,8 @@ struct OnDemand {
 }
 
 impl Spawner {
-    /// Spawns a task, and logs its panic. The task is aborted at once if the supervisor has
-    /// stopped.
+    /// Spawns a task. If the task panics, the panic is logged. If the supervisor has already
+    /// stopped, the task is aborted immediately.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
         let mut tasks = self.lock();
         while tasks.running.try_join_next().is_some() {}
@@ -162,8 +164,8 @@ impl Spawner {
         handle
     }
 
-    /// Spawns a task whose result the caller may wait for. The task goes on if the caller does not.
-    /// The result is an error if the task panicked or was aborted.
+    /// Spawns a task and returns a receiver for its result. Dropping the receiver does not cancel
+    /// the task. The receiver yields an error if the task panicked or was aborted.
     pub fn run<T: Send + 'static>(
         &self,
         name: &'static str,

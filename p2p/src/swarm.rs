@@ -42,13 +42,14 @@ use crate::wire::Message;
 use behaviour::{Behaviour, BehaviourEvent};
 use stream_limits::{Admitted, StreamLimiter};
 
-/// Capacity of the mesh task's event and message queues. Stream readers wait while one is full.
+/// Capacity of the mesh task's event and message queues. While a queue is full, the tasks that read
+/// from peer streams wait.
 pub const EVENTS_MAX: usize = 2_048;
-/// Capacity of the high-priority queue for heartbeats and hellos.
+/// Capacity of the high-priority queue for incoming heartbeats and handshake messages.
 pub const BEATS_MAX: usize = 1_024;
-/// Interval between attempts to reopen a failed store.
+/// Interval between attempts to reopen the database after a disk error.
 const STORE_AGAIN: Duration = Duration::from_secs(2);
-/// Interval at which a node without links dials its bootstrap addresses.
+/// Interval at which a node that has no peer connections dials its bootstrap addresses.
 const BOOTSTRAP_EVERY: Duration = Duration::from_secs(2);
 /// When a peer reconnects, its old connection is dropped if it has been silent this long.
 const STALE_MS: u64 = 2_000;
@@ -68,7 +69,8 @@ pub(crate) enum Event {
     Dial(DialOpts),
 }
 
-/// The store's latest progress. It is sent over a watch channel, so the store thread never blocks.
+/// The database thread's report of what has reached the disk. It is sent over a watch channel, so
+/// that the thread never blocks.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Progress {
     durable: u64,
@@ -111,7 +113,8 @@ pub fn peer_of(key: &[u8; 32]) -> Option<PeerId> {
     Some(PeerId::from_public_key(&PublicKey::from(key)))
 }
 
-/// Rows waiting to be stored, keeping only the latest per position. `None` deletes the row.
+/// Table rows waiting to be written to disk, by database key. Only the latest change per key is
+/// kept. `None` deletes the row.
 type Backlog = BTreeMap<crate::table::Position, Option<Vec<u8>>>;
 
 /// The state of the mesh task.
@@ -123,9 +126,11 @@ pub(crate) struct Task {
     pub(crate) progress: latest::Sender<Progress>,
     /// Set while the store is failing: the error, and the time of the next attempt to reopen it.
     pub(crate) broken: Option<(String, Option<Instant>)>,
-    /// Rows that did not fit into the store's queue, with their highest batch number.
+    /// Write batches that did not fit into the database thread's queue, merged into one: (number of
+    /// the newest batch, rows).
     pub(crate) backlog: Option<(u64, Backlog)>,
-    /// An epoch that must be durable before anything more is sent, as (queued in the store, epoch).
+    /// Set while a new epoch (restart counter) is being saved to disk. No messages are sent during
+    /// that time. The flag is `true` once the write has been queued for the database thread.
     pub(crate) epoch_awaited: Option<(bool, u64)>,
     pub(crate) folder: Folder,
     pub(crate) cluster: ClusterFile,
@@ -133,14 +138,17 @@ pub(crate) struct Task {
     pub(crate) clock: Clock,
     pub(crate) peers: BTreeMap<NodeId, PeerId>,
     pub(crate) lanes: lanes::Lanes,
-    /// The stream limiter of each lane, used to stop stream readers when a peer disconnects.
+    /// One limiter of incoming streams per message protocol ("lane"). They are kept here to abort
+    /// the tasks that read a peer's streams when the peer disconnects.
     pub(crate) limiters: Vec<Arc<StreamLimiter>>,
-    /// Connections of each peer that this node has not hung up, with the peer's remote address;
-    /// `None` behind a relay. A peer may reconnect before its old connection has closed.
+    /// The open connections of each peer, each with its remote IP address (`None` if relayed). A
+    /// peer can have several, because it may reconnect before its old connection has closed. A
+    /// connection is removed as soon as this node starts closing it.
     pub(crate) connections: BTreeMap<NodeId, BTreeMap<ConnectionId, Option<IpAddr>>>,
     pub(crate) events: mpsc::Sender<Event>,
     pub(crate) admitted: Admitted,
-    /// The digest of the certificate table when `admitted` was last updated.
+    /// The digest of the certificate table when the `admitted` peer list was last rebuilt. A
+    /// different digest means that the list is out of date.
     pub(crate) certified: Sum,
     pub(crate) writes: BTreeMap<u64, (Row, oneshot::Sender<Result<Written, Error>>)>,
     pub(crate) watchers: watch::Watchers,
@@ -155,7 +163,7 @@ pub(crate) struct Task {
     pub(crate) restores: backup::Restores,
     /// Counts of successful and failed hole-punching attempts.
     pub(crate) holes: [u64; 2],
-    /// The tasks that accept streams of peers.
+    /// The tasks that accept incoming streams from peers.
     pub(crate) acceptors: Supervisor,
 }
 
@@ -173,7 +181,7 @@ impl Clock {
     pub(crate) fn now(&self) -> Now {
         let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        // Starts above zero, so that "never" can be zero.
+        // Add one second, so that the monotonic time is never 0. Other code uses 0 to mean "never".
         Now { ms: ms(self.start.elapsed()) + 1_000, unix_ms: ms(since_epoch) }
     }
 
@@ -188,7 +196,9 @@ impl Task {
         loop {
             self.act();
             let now = self.clock.now().ms;
-            // An expelled node no longer advances its timers, so using them would busy-loop.
+            // Once this node has been expelled from the mesh, wake up only once per second. The
+            // state machine's deadlines then stay in the past, so waiting for them would cause a
+            // busy loop.
             let due = if self.expelled.is_some() { now + 1_000 } else { self.node.poll_timeout().max(now) };
             let wake = self.clock.at(due);
             // Timers, disk progress and heartbeats take priority over bulk traffic.
@@ -285,7 +295,8 @@ impl Task {
         let away = self.absent.away(self.remembered_at);
         if known != self.cluster.bootstrap || away != self.cluster.away {
             (self.cluster.bootstrap, self.cluster.away) = (known, away);
-            // Best effort: the next start also finds addresses in the node rows.
+            // Ignore a write error, because the next start can also find member addresses in the
+            // stored `node` table.
             let _ = self.folder.keep_cluster(&self.cluster);
         }
     }
@@ -301,7 +312,7 @@ impl Task {
         match store.put(number, rows) {
             Ok(None) => {}
             Ok(Some(rows)) => self.backlog = Some((number, rows.into_iter().collect())),
-            // The store thread has already reported the cause.
+            // Raise no alarm here, because the store thread reported its error before it stopped.
             Err(StoreError::Stopped) => {}
             Err(error) => self.watchers.alarm(&error.to_string()),
         }
@@ -329,7 +340,8 @@ impl Task {
 
     fn keep_epoch(&mut self, epoch: u64) {
         let handed = self.store.as_ref().and_then(|store| store.try_keep_epoch(epoch).ok());
-        // If the store has failed, do not wait for it. That failure has its own alarm.
+        // If the database has failed, `handed` is `None` and the node continues without waiting for
+        // the write. The database failure is reported separately.
         self.epoch_awaited = handed.map(|handed| (handed, epoch));
     }
 
@@ -384,8 +396,8 @@ impl Task {
 
     /// Performs the pending outputs of the node state machine.
     pub(crate) fn act(&mut self) {
-        // Pause until a new epoch is durable, so that no message uses an epoch that a crash could
-        // lose.
+        // Process no outputs while a new epoch (restart counter) is being saved. If peers saw the
+        // epoch and a crash then lost it, this node could use the same epoch twice.
         while self.epoch_awaited.is_none()
             && let Some(output) = self.node.poll_output()
         {
@@ -422,7 +434,8 @@ impl Task {
                     for peer in peers {
                         let _ = self.swarm.disconnect_peer_id(peer);
                     }
-                    // No peer will acknowledge the pending writes now.
+                    // Complete the pending writes as stored only locally, because the disconnected
+                    // peers can no longer acknowledge them.
                     for (_, (row, done)) in std::mem::take(&mut self.writes) {
                         let _ = done.send(Ok(Written { row, durability: Durability::Local }));
                     }
@@ -454,8 +467,8 @@ impl Task {
         let Some(peer) = self.peer_id(node) else { return };
         let addresses: Vec<String> = addresses.to_vec();
         let events = self.events.clone();
-        // libp2p still counts a closing connection as connected, so rely on our own connection
-        // list.
+        // If our own list has no connection to the peer, dial even if libp2p considers the peer
+        // connected. libp2p also counts connections that are being closed.
         let condition = match self.connections.contains_key(&node) {
             true => PeerCondition::DisconnectedAndNotDialing,
             false => PeerCondition::NotDialing,
@@ -476,7 +489,8 @@ impl Task {
         self.bootstrap_at = now + BOOTSTRAP_EVERY;
         self.look_for_relays();
         for circuit in self.circuits.waiting() {
-            // If the relay is unavailable, the next round retries.
+            // Ignore a failure to listen through the relay, because this function runs periodically
+            // and tries again.
             circuit.listener = self.swarm.listen_on(circuit.address.clone()).ok();
         }
         if self.node.linked().next().is_some() {
@@ -494,7 +508,8 @@ impl Task {
         });
     }
 
-    /// Picks members to use as relays while some member cannot connect directly.
+    /// Selects members to act as relays for this node if it cannot reach some live member directly.
+    /// Releases the relays when they are no longer needed.
     fn look_for_relays(&mut self) {
         let (node, peers) = (&self.node, &self.peers);
         for listener in self.circuits.need(node.is_unreached(self.clock.now()), Instant::now()) {
@@ -509,7 +524,8 @@ impl Task {
     fn forget_absent(&mut self) {
         for node in self.absent.due(Instant::now(), self.node.view().peers().len()) {
             let actor = Actor { who: "forget-after".to_owned(), from: "this node".to_owned() };
-            // This fails on a node with the reader role; another member will do the eviction.
+            // Ignore the error that occurs if this node has the read-only role. Another member will
+            // then do the eviction.
             let _ = self.evict(node, true, &actor);
         }
     }
@@ -573,7 +589,8 @@ impl Task {
             }
             SwarmEvent::ConnectionClosed { peer_id, connection_id, .. } => {
                 let Some((node, _)) = node_of(&peer_id) else { return };
-                // Connections that this node closed itself were already removed.
+                // The entry may be missing, because a connection that this node closes itself is
+                // removed from the map at that time.
                 let Some(connections) = self.connections.get_mut(&node) else { return };
                 if connections.remove(&connection_id).is_some() && connections.is_empty() {
                     self.connections.remove(&node);
@@ -622,7 +639,8 @@ impl Task {
             self.holes[usize::from(!done)] += 1;
             return;
         }
-        // Addresses from identify help hole punching. Regular dials use the members' node rows.
+        // Pass the addresses from libp2p's identify protocol to the swarm, for NAT hole punching.
+        // Ordinary dials use the addresses in the replicated `node` table instead.
         if let BehaviourEvent::Identify(event) = event
             && let libp2p::identify::Event::Received { peer_id, info, .. } = *event
             && node_of(&peer_id).is_some_and(|(node, _)| self.node.is_linked(node))
@@ -633,7 +651,8 @@ impl Task {
         }
     }
 
-    /// Registers an external address, which the relay server passes on to its clients.
+    /// Registers `address` with libp2p as an external address of this node, unless it is local or
+    /// relayed. When this node acts as a relay, it sends these addresses to its clients.
     pub(crate) fn tell_relayed(&mut self, address: &Multiaddr) {
         if !address::is_circuit(address) && !address::is_local(address) {
             self.swarm.add_external_address(address.clone());
@@ -660,7 +679,7 @@ enum TaskEvent {
     Message(NodeId, Message),
     Event(Event),
     Command(Command),
-    /// The next rows of a restore are due.
+    /// A backup is being restored, and it is time to write its next batch of rows.
     Restore,
     /// All `Mesh` handles were dropped.
     Alone,

@@ -1,8 +1,9 @@
-//! Repair: range-based set reconciliation between two nodes.
+//! Syncs two nodes' copies of the replicated table by range-based set reconciliation. The code
+//! calls this "repair".
 //!
 //! The nodes compare a digest ("sum") of all rows, then of each table, then of ever smaller key
-//! ranges ("spans"), and finally exchange the rows that differ. No state is kept between messages,
-//! so a lost connection does no harm.
+//! ranges ("spans"). Finally they exchange the rows that differ. No state is kept between messages,
+//! so a sync can safely be interrupted at any point.
 
 use std::collections::BTreeMap;
 
@@ -10,23 +11,30 @@ use crate::table::codec;
 use crate::table::rows::{Class, Position, Rows, Sum};
 use crate::wire::{BATCH_MAX, Claim, FRAME_MAX, Message, Span, WireSum};
 
-/// A span with at most this many rows is listed instead of split. At 12 bytes per row, the list
-/// costs about as much as another round of sixteen digests.
+/// If a differing key range has at most this many rows, a node sends the hash of each row instead
+/// of subdividing the range. At 12 bytes per row, this costs about as much as sending digests of
+/// sixteen subranges.
 const LIST_MAX: usize = 24;
-/// Target number of rows per part when splitting a span.
+/// Target number of rows per subrange when a key range that differs between two nodes is
+/// subdivided.
 const PART_ROWS: u32 = 8;
-/// Maximum number of rows listed for a span in which the peer has almost none. Above this, digests
-/// are cheaper.
+/// Maximum number of row hashes sent for one key range. Lists this long are used when the peer has
+/// almost no rows in the range. A larger range is subdivided instead.
 const LISTED_MAX: usize = 512;
-/// Limit on claims sent in reply to one message (about 400 KiB). The next round covers the rest.
+/// Maximum number of key range summaries ([`Claim`]s) sent in reply to one message, about 400 KiB
+/// in total. Remaining differences are found in the next sync.
 pub const CLAIMS_MAX: usize = 16_384;
-/// Maximum number of classes read from a peer's message: every possible table in both scopes.
+/// Maximum number of per-table digests read from a peer's message. Each table can have two: one for
+/// its cluster-wide rows and one for its site-local rows.
 const CLASSES_MAX: usize = 2 * codec::TABLES_MAX as usize;
-/// Limit on rows scanned for one message (a few milliseconds). Honest peers stay far below it.
+/// Maximum number of rows scanned to answer one message. This limits a malicious request to a few
+/// milliseconds of CPU time; normal requests stay far below it.
 pub const WALK_MAX: usize = 500_000;
-/// Base-2 logarithm of the maximum number of parts per split: 1,024 parts of about 25 bytes.
+/// A key range is split into at most 2^10 = 1,024 subranges at once. The digest of each takes about
+/// 25 bytes to send.
 const SPLIT_BITS_MAX: u8 = 10;
-/// Limit on row bytes sent in reply to one message. The next round sends the rest.
+/// Maximum bytes of row data sent in reply to one message. The remaining rows are sent in the next
+/// sync.
 pub const ANSWER_MAX: usize = 4 * 1024 * 1024;
 
 impl From<Sum> for WireSum {
@@ -35,15 +43,17 @@ impl From<Sum> for WireSum {
     }
 }
 
-/// Returns the first message of a repair round, which holds the digests of all rows.
+/// Returns the message that starts a table sync with a peer. It contains digests that summarise all
+/// of this node's replicated rows.
 #[must_use]
 pub fn root(rows: &Rows) -> Message {
     let (global, site) = rows.root();
     Message::Root(global.into(), site.into())
 }
 
-/// Handles a peer's root digests. Returns `None` if they match ours, and the per-class digests
-/// otherwise. Site-scoped rows count only if `same_site` is set.
+/// Compares a peer's overall digests with ours. Returns `None` if they match, and otherwise a reply
+/// with one digest per table. Rows that are replicated only within a site are compared only if the
+/// peer is in the same site.
 #[must_use]
 pub fn on_root(rows: &Rows, global: WireSum, site: WireSum, same_site: bool) -> Option<Message> {
     let (my_global, my_site) = rows.root();
@@ -57,7 +67,8 @@ fn classes(rows: &Rows, same_site: bool) -> impl Iterator<Item = (Class, Sum)> +
     rows.sums().filter(move |(class, _)| same_site || !class.sited())
 }
 
-/// Handles a peer's per-class digests and returns claims for the classes that differ.
+/// Compares a peer's per-table digests with ours. For each table that differs, the returned
+/// messages describe our rows in more detail.
 #[must_use]
 pub fn on_sums(rows: &Rows, theirs: &[(u16, WireSum)], same_site: bool) -> Vec<Message> {
     let theirs: BTreeMap<u16, WireSum> = theirs.iter().take(CLASSES_MAX).copied().collect();
@@ -79,7 +90,8 @@ pub fn on_sums(rows: &Rows, theirs: &[(u16, WireSum)], same_site: bool) -> Vec<M
     spans(claims)
 }
 
-/// Returns the inclusive position range of a span, or `None` if the span is malformed.
+/// Returns the first and last row position (sort key) of the key range `span`, or `None` if `span`
+/// is malformed.
 fn bounds(span: Span) -> Option<(Position, Position)> {
     if span.bits > 64 {
         return None;
@@ -94,18 +106,20 @@ fn short(position: Position) -> u64 {
     u64::try_from((position >> 48) & u128::from(u64::MAX)).expect("64 bits are left")
 }
 
-/// Truncates a fingerprint to the 32 bits used in row lists.
+/// Truncates a row's 64-bit hash to the 32 bits that are sent to peers in [`Claim::Items`].
 fn half(print: u64) -> u32 {
     u32::try_from(print & u64::from(u32::MAX)).expect("32 bits are left")
 }
 
-/// Describes our rows in a span: as a list if either side has few, else as digests of its parts.
+/// Appends a summary of our rows in the key range `span` to `out`. If this node or the peer has few
+/// rows in the range, the summary lists each row's hash. Otherwise it has one digest per subrange.
 fn claim(rows: &Rows, span: Span, their_count: u32, out: &mut Vec<(Span, Claim)>) {
     let Some((first, last)) = bounds(span) else { return };
     let mut items: Vec<(Position, u64)> = rows.range(first, last).collect();
     let few = their_count as usize <= LIST_MAX / 4 && items.len() <= LISTED_MAX;
     if items.len() <= LIST_MAX || few || span.bits > 52 {
-        // A span that cannot be split further may still have too many rows, so cap the list.
+        // Cap the list, because a key range that is too narrow to split further can still contain
+        // too many rows for one message.
         items.truncate(LISTED_MAX);
         let list = items.iter().map(|(at, print)| (short(*at), half(*print))).collect();
         out.push((span, Claim::Items(list)));
@@ -131,7 +145,7 @@ fn claim(rows: &Rows, span: Span, their_count: u32, out: &mut Vec<(Span, Claim)>
     }
 }
 
-/// Packs claims into messages of bounded size.
+/// Groups key range summaries into `Spans` messages that stay below the frame size limit.
 fn spans(claims: Vec<(Span, Claim)>) -> Vec<Message> {
     let mut messages = Vec::new();
     let (mut batch, mut size) = (Vec::new(), 0);
@@ -149,8 +163,9 @@ fn spans(claims: Vec<(Span, Claim)>) -> Vec<Message> {
     messages
 }
 
-/// Handles a peer's claims. A differing digest yields finer claims; a differing list yields rows
-/// and row requests.
+/// Compares a peer's key range summaries with our rows, and returns the replies. Where a range's
+/// digest differs, we describe that range in more detail. Where the peer has listed individual
+/// rows, we send and request the rows that differ.
 #[must_use]
 pub fn on_spans(rows: &Rows, theirs: &[(Span, Claim)], same_site: bool) -> Vec<Message> {
     let (mut claims, mut send, mut want) = (Vec::new(), Vec::new(), Vec::new());
@@ -211,7 +226,8 @@ pub fn on_want(rows: &Rows, wants: &[(u16, u64)], same_site: bool) -> Vec<Messag
     pack(rows, found)
 }
 
-/// Packs rows into messages of about [`BATCH_MAX`], up to [`ANSWER_MAX`] in all.
+/// Groups the rows at `positions` into messages of about [`BATCH_MAX`] bytes each. Stops once the
+/// total exceeds [`ANSWER_MAX`] bytes.
 pub fn pack(rows: &Rows, positions: impl Iterator<Item = Position>) -> Vec<Message> {
     let mut messages = Vec::new();
     let (mut batch, mut size, mut total) = (Vec::new(), 0, 0);
@@ -240,7 +256,8 @@ mod tests {
     use crate::id::NodeId;
     use crate::table::{Body, Key, Replica, Table, codec};
 
-    /// Runs one repair round to completion. Returns (bytes sent, half round trips).
+    /// Runs one complete table sync between two replicas. Returns the number of bytes sent and the
+    /// number of one-way trips.
     fn run(a: &mut Replica, b: &mut Replica) -> (usize, usize) {
         let (mut bytes, mut hops) = (0, 0);
         let mut to_b = vec![root(a.rows())];
@@ -317,8 +334,8 @@ mod tests {
         let (bytes, hops) = run(&mut a, &mut b);
         assert_eq!(a.rows().root(), b.rows().root());
         assert!(hops <= 8, "{hops} half round trips");
-        // Scattered changes are the worst case for range reconciliation. Real nodes avoid it by
-        // first sending their recent changes (see `node`).
+        // Allow a high overhead, because scattered changes are the worst case for range
+        // reconciliation. Real nodes avoid this case by sending their recently changed rows first.
         assert!(bytes < changed * 8, "{bytes} bytes for {changed} changed");
     }
 

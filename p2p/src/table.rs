@@ -1,7 +1,7 @@
-//! The replicated table.
+//! The replicated table: the key-value store that all nodes of a mesh share.
 //!
-//! An owned row has a single writer; a shared row may be written by any member. Rows are always
-//! replaced whole. This module does no I/O.
+//! Each entry is called a row. An "owned" row may be written by only one node, while a "shared" row
+//! may be written by any member. A write always replaces the whole row. This module does no I/O.
 
 pub mod codec;
 pub mod replica;
@@ -14,8 +14,9 @@ pub use replica::{Refusal, Replica};
 pub use row::{Body, Key, Row, Scope, Table, Version};
 pub use rows::{Class, Position, Rows, Sum};
 
-/// The end of 2080 in milliseconds since 1970. More than half of that time has passed, so
-/// `COUNTDOWN_MS - now` is always in the past.
+/// The Unix time in milliseconds (late 2080) from which [`earlier_first`] subtracts a timestamp to
+/// invert it. The value is less than twice the current time, so an inverted timestamp lies in the
+/// past and loses against ordinary writes.
 const COUNTDOWN_MS: u64 = 3_500_000_000_000;
 
 /// Inverts a Unix timestamp in milliseconds, so that the earlier of two concurrent writes wins

@@ -1,7 +1,8 @@
 //! The wire format and protocol names of the messages between nodes.
 //!
-//! A frame is `length (LEB128) · kind · body`. Bodies use postcard and rows use `row/1`. Unknown
-//! kinds and trailing bytes are ignored, so that newer builds can extend the protocol.
+//! A frame consists of a LEB128 length, one byte for the message kind, and a body encoded with
+//! postcard. Table rows within a body are encoded by [`crate::table::codec`]. Unknown kinds and
+//! trailing bytes are ignored, so that newer builds can extend the protocol.
 
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -10,9 +11,9 @@ use crate::id::{ClusterId, NodeId};
 use crate::table::codec::{Reader, put_varint};
 use crate::table::row::BODY_MAX;
 
-/// The protocol for hellos and heartbeats.
+/// The protocol for handshake messages and heartbeats.
 pub const MEMBER: &str = "/shoal/member/1";
-/// The protocol for broadcasting rows.
+/// The protocol for broadcasting changed rows of the replicated table.
 pub const GOSSIP: &str = "/shoal/gossip/1";
 /// The protocol for reconciling two nodes' tables.
 pub const REPAIR: &str = "/shoal/repair/1";
@@ -21,14 +22,17 @@ pub const ADMIT: &str = "/shoal/admit/2";
 
 /// Maximum frame size in bytes. It fits one row of maximum size, or a full batch.
 pub const FRAME_MAX: usize = BODY_MAX + 4096;
-/// Rows are batched up to this many bytes; a single larger row travels alone.
+/// Maximum bytes of table rows batched into one message. A row that is larger than this is sent in
+/// a message of its own.
 pub const BATCH_MAX: usize = 16 * 1024;
 
-/// Minimum size in bytes of an encoded row or certificate. Without it, a frame full of empty
-/// entries would decode to many times its size in memory.
+/// Minimum size in bytes of an encoded row or certificate. Shorter list entries are rejected,
+/// because a malicious frame full of empty entries would otherwise take many times its size in
+/// memory.
 const PACKED_MIN: usize = 12;
 
-/// A list of encoded rows that enforces [`PACKED_MIN`] during deserialisation.
+/// A list of encoded table rows. Deserialisation fails if an entry is shorter than [`PACKED_MIN`]
+/// bytes.
 #[derive(Deserialize)]
 struct Packed(#[serde(deserialize_with = "packed")] Vec<Vec<u8>>);
 
@@ -54,18 +58,19 @@ fn packed<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Vec<u8>>, D::Error> 
     from.deserialize_seq(List)
 }
 
-/// A traffic class. Each has its own stream, so that heartbeats never queue behind rows.
+/// A class of traffic between nodes. Each class has its own stream, so that heartbeats never queue
+/// behind replication data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// Hellos and heartbeats, on [`MEMBER`].
+    /// Handshake messages and heartbeats, sent with the [`MEMBER`] protocol.
     Member,
-    /// Row broadcasts, on [`GOSSIP`].
+    /// Broadcasts of changed table rows, sent with the [`GOSSIP`] protocol.
     Gossip,
-    /// Table reconciliation, on [`REPAIR`].
+    /// Anti-entropy sync of the replicated table, sent with the [`REPAIR`] protocol.
     Repair,
 }
 
-/// All lanes.
+/// All traffic classes.
 pub const LANES: [Lane; 3] = [Lane::Member, Lane::Gossip, Lane::Repair];
 
 impl Lane {
@@ -89,11 +94,12 @@ pub struct Hello {
     pub chain: Vec<Vec<u8>>,
     /// A random id generated at each start of the sender's process.
     pub instance: u64,
-    /// The sender's epoch.
+    /// A counter that increases each time the sender starts.
     pub epoch: u64,
-    /// The greatest epoch of the receiver that the sender has seen.
+    /// The highest epoch (restart counter) that the sender has seen for the receiver. It lets a
+    /// receiver that was restored from a backup notice that its own counter is behind.
     pub your_epoch: u64,
-    /// The sender's site.
+    /// The sender's site: a named group of nearby nodes, such as a datacenter.
     pub site: String,
     /// The feature level that the sender supports.
     pub level: u16,
@@ -103,15 +109,16 @@ pub struct Hello {
 /// the smaller [`Message::Alive`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Beat {
-    /// The low 32 bits of the sender's instance id.
+    /// The low 32 bits of the random id that the sender's process generated at startup.
     pub instance: u32,
-    /// The sender's epoch.
+    /// A counter that increases each time the sender starts.
     pub epoch: u64,
-    /// The sequence number of the sender's node row.
+    /// The sequence number of the sender's latest self-description in the replicated `node` table.
     pub seq: u64,
     /// The sender's system time in Unix milliseconds, or 0 if it is not measuring.
     pub sent_ms: u64,
-    /// The receiver's last `sent_ms`; 0 for none.
+    /// The `sent_ms` of the last heartbeat from the receiver, echoed back so that the receiver can
+    /// measure the round-trip time. 0 if there was none.
     pub echo_ms: u64,
     /// Milliseconds between receiving the echoed timestamp and sending this heartbeat.
     pub held_ms: u64,
@@ -128,7 +135,8 @@ pub struct WireSum {
 /// A key range within one table: all keys whose hash starts with the top `bits` bits of `prefix`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
-    /// Scope bit and table.
+    /// The table number. The top bit is set to select the table's site-local rows instead of its
+    /// cluster-wide rows.
     pub class: u16,
     /// The prefix length in bits, at most 64.
     pub bits: u8,
@@ -136,16 +144,18 @@ pub struct Span {
     pub prefix: u64,
 }
 
-/// A description of the rows that the sender has in a [`Span`].
+/// A summary of the table rows that the sender has in one key range ([`Span`]). The receiver
+/// compares it with its own rows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Claim {
     /// A digest of the rows.
     Sum(WireSum),
-    /// One entry per row: (top 64 bits of the key's hash, low 32 bits of the fingerprint).
+    /// One entry per row: (top 64 bits of the hash of its key, low 32 bits of the hash of the whole
+    /// row).
     Items(Vec<(u64, u32)>),
 }
 
-/// A message between linked nodes.
+/// A message between two connected cluster members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
     /// See [`Hello`].
@@ -154,29 +164,35 @@ pub enum Message {
     Beat(Beat),
     /// A request for an immediate heartbeat.
     Ask,
-    /// A broadcast of rows. The receiver forwards them to the nodes between itself and `until` on
-    /// its ring.
+    /// A broadcast of changed table rows. Nodes are arranged in a ring by id, and the receiver
+    /// forwards the rows to the nodes that lie between itself and `until`.
     Push {
-        /// The exclusive end of the ring segment that the receiver must cover.
+        /// The receiver must forward the rows to the nodes that follow it on the ring, up to but
+        /// excluding this node.
         until: NodeId,
         /// If nonzero, the receiver replies with `Stored(ack)` once the rows are on its disk.
         ack: u64,
         /// Encoded rows.
         rows: Vec<Vec<u8>>,
     },
-    /// The rows pushed with this `ack` are on the sender's disk.
+    /// Acknowledges that the rows of the `Push` message with this `ack` number have been written to
+    /// disk.
     Stored(u64),
-    /// Starts a repair round with the digests of all global rows and all site-scoped rows.
+    /// Starts a table sync. Carries a digest of all the sender's cluster-wide rows and a digest of
+    /// all its site-local rows.
     Root(WireSum, WireSum),
-    /// One digest per class (table and scope).
+    /// The sender's digest for each table and replication scope. Sent in reply to a `Root` message
+    /// whose digests do not match.
     Sums(Vec<(u16, WireSum)>),
     /// Descriptions of the sender's rows in key ranges that may differ.
     Spans(Vec<(Span, Claim)>),
     /// Rows that the receiver lacks or has in a different version.
     Rows(Vec<Vec<u8>>),
-    /// A request for rows, each given by its class and the top 64 bits of its key's hash.
+    /// A request for table rows. Each is identified by its table (encoded as in [`Span::class`])
+    /// and the top 64 bits of its key's hash.
     Want(Vec<(u16, u64)>),
-    /// A heartbeat without timestamps. Older builds treat it as unknown, which also counts as one.
+    /// A heartbeat without timestamps. It also works with older builds that do not know this
+    /// message kind, because they count any message as a heartbeat.
     Alive,
     /// A message kind that this build does not know.
     Unknown(u8),
@@ -199,7 +215,8 @@ pub enum Admission {
         /// The requested node name; empty if none was sent.
         name: String,
     },
-    /// The member identifies itself and sends its nonce.
+    /// The admitting member replies with its certificate chain and a nonce that the joining node
+    /// must sign.
     Offer {
         /// The member's certificate chain, leaf first.
         chain: Vec<Vec<u8>>,
@@ -229,8 +246,9 @@ impl Admission {
         if frame.len() > ADMIT_MAX {
             return Err(WireError::Oversize(frame.len() as u64));
         }
-        // Older builds send `Ask` without a name. The appended zero byte then decodes as an empty
-        // name.
+        // Append a zero byte for compatibility with older builds, whose `Ask` message lacks the
+        // final `name` field. The byte decodes as an empty name, and is ignored after a complete
+        // message.
         postcard::from_bytes(&[frame, &[0]].concat()).map_err(|_| WireError::Malformed(0))
     }
 }
@@ -267,7 +285,7 @@ impl Message {
         }
     }
 
-    /// Returns the lane on which this message is sent.
+    /// Returns this message's traffic class, which selects the stream that it is sent on.
     #[must_use]
     pub fn lane(&self) -> Lane {
         match self {

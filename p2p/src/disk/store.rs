@@ -1,4 +1,4 @@
-//! Persists the table in redb (format `table.redb/1`).
+//! Stores this node's copy of the replicated table in a redb database (format `table.redb/1`).
 //!
 //! One thread groups queued batches of rows into fsynced commits and reports the last durable
 //! batch. After a power failure, the database holds the last complete commit.
@@ -16,12 +16,13 @@ use crate::table::Position;
 const ROWS: TableDefinition<'_, u128, &[u8]> = TableDefinition::new("rows");
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 const FORMAT: u64 = 1;
-/// Maximum number of queued batches. When the queue is full, [`Store::put`] returns the batch.
+/// Maximum number of write batches queued for the store thread. When the queue is full,
+/// [`Store::put`] hands the batch back to the caller.
 pub const BATCHES_MAX: usize = 1_024;
 /// Size of redb's page cache. It is small because the node already holds the table in memory.
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Encoded rows to write, keyed by position. `None` deletes the row.
+/// A list of database changes as (database key, encoded row). `None` deletes the row.
 pub type Batch = Vec<(Position, Option<Vec<u8>>)>;
 
 /// An error from the on-disk store.
@@ -43,11 +44,11 @@ pub enum StoreError {
 /// A notification from the store thread. Notifications arrive in order.
 #[derive(Debug)]
 pub enum StoreEvent {
-    /// Everything up to this batch is durable.
+    /// All write batches up to and including this number have been synced to disk.
     Batch(u64),
-    /// This epoch is durable.
+    /// This value of the node's epoch (its restart counter) has been synced to disk.
     Epoch(u64),
-    /// The store has stopped: nothing more becomes durable.
+    /// The store thread has exited with an error and will write nothing more.
     Failed(StoreError),
 }
 
@@ -75,11 +76,11 @@ impl std::fmt::Debug for Job {
 /// The contents of the database when it was opened.
 #[derive(Debug, Default)]
 pub struct Found {
-    /// The greatest epoch persisted.
+    /// The stored value of the node's epoch (its restart counter).
     pub epoch: u64,
     /// Encoded rows.
     pub rows: Vec<Vec<u8>>,
-    /// The position of each entry of `rows`.
+    /// The database key of each entry of `rows`, in the same order.
     pub positions: Vec<Position>,
 }
 
@@ -111,7 +112,8 @@ fn load(db: &Database) -> Result<Found, StoreError> {
     Ok(Found { epoch, rows, positions })
 }
 
-/// Writes the batches and the optional epoch in one durable transaction.
+/// Writes the batches in one fsynced transaction, together with the node's epoch (restart counter)
+/// if one is given.
 fn commit(db: &Database, batches: &[Batch], epoch: Option<u64>) -> Result<(), StoreError> {
     let mut write = db.begin_write().map_err(any)?;
     write.set_durability(Durability::Immediate).map_err(|error| StoreError::Redb(redb::Error::from(error)))?;
@@ -160,8 +162,10 @@ fn run(db: &Database, jobs: &Receiver<Job>, tell: &dyn Fn(StoreEvent)) {
 }
 
 impl Store {
-    /// Opens the database at `path` and loads its contents. `tell` runs on the store thread and
-    /// must not block on the task that submits batches.
+    /// Opens the database at `path` and loads its contents.
+    ///
+    /// The callback `tell` receives progress notifications on the store thread. It must not wait
+    /// for the task that submits batches, because that could deadlock.
     ///
     /// # Errors
     /// See [`StoreError`].
@@ -188,7 +192,8 @@ impl Store {
         let thread = std::thread::Builder::new()
             .name("mesh-store".into())
             .spawn(move || {
-                // Report a panic, or pending writes would wait forever.
+                // Catch a panic and report it as a store failure. Otherwise callers would wait
+                // forever for their pending writes.
                 if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&db, &inbox, &tell))) {
                     tell(StoreEvent::Failed(StoreError::Panicked(message(&*panic).to_owned())));
                 }
@@ -210,8 +215,11 @@ impl Store {
         }
     }
 
-    /// Queues an epoch to be persisted after all earlier batches; [`StoreEvent::Epoch`] confirms it.
-    /// Blocks while the queue is full, so call it only at startup or on a thread that may block.
+    /// Queues a write of the node's epoch (its restart counter). The store sends [`Told::Epoch`]
+    /// once the epoch and all earlier batches are on disk.
+    ///
+    /// This blocks while the queue is full, so call it only at startup or on a thread that may
+    /// block.
     ///
     /// # Errors
     /// [`StoreError::Stopped`].

@@ -1,7 +1,8 @@
-//! The ring topology. Each node is on two sorted rings: its site's and the global ("world") ring.
+//! Arranges the cluster's nodes in sorted rings. Each node is on two rings: one for its site (such
+//! as a datacenter) and a global one, called `world` in the code.
 //!
-//! Ring positions determine which nodes monitor a node (its observers), which links it keeps, and
-//! how a broadcast is split among peers.
+//! A node's ring positions determine which nodes monitor its heartbeats, which peers it stays
+//! connected to, and which peers it forwards broadcasts to.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +10,16 @@ use crate::id::NodeId;
 
 /// Number of nodes that monitor each node's heartbeats. Three of them suffice to declare it down.
 pub const OBSERVERS: usize = 4;
-/// Clusters up to this size link every pair of nodes. A connection costs only about 23 KB.
+/// In clusters of up to this many nodes, every node connects to every other. This is affordable
+/// because a connection needs only about 23 KB of memory.
 pub const FULL_MESH_MAX: usize = 12;
 
-/// Largest cluster in which nodes link to ring distances 1, 2, 4, 8…
+/// Cluster size above which nodes keep fewer connections.
 ///
-/// Larger clusters use 1, 4, 16, 64… to halve the number of links, because each idle connection
-/// costs 12 bytes per second in Yamux pings. A broadcast to 1,000 nodes then takes up to 13 hops of
-/// about 10 ms.
+/// Up to this size, a node connects to the peers 1, 2, 4, 8… positions ahead of it on the ring. In
+/// larger clusters it uses the distances 1, 4, 16, 64… This halves the number of connections, each
+/// of which costs 12 bytes per second in keep-alive pings. A broadcast to 1,000 nodes then takes up
+/// to 13 hops of about 10 ms.
 pub const NARROW_MAX: usize = 64;
 
 /// The members in ring order, excluding nodes that are down or have left.
@@ -26,8 +29,9 @@ pub struct Rings {
     world: Vec<(u64, NodeId)>,
 }
 
-/// Two ranges of ring positions around a node, one per ring, that contain every node it may have to
-/// observe. `None` stands for the whole ring.
+/// A node's neighbourhood, as one range of positions on its site's ring and one on the global ring.
+/// The node only ever monitors the heartbeats of peers in these ranges. `None` means the whole
+/// ring.
 #[derive(Debug, Clone, Copy)]
 pub struct Reach {
     site: Option<(u64, u64)>,
@@ -35,7 +39,9 @@ pub struct Reach {
 }
 
 impl Reach {
-    /// Returns `true` if `node` lies in either range. `same_site` is evaluated only if needed.
+    /// Returns `true` if `node` lies in the covered range of the global ring or of the site ring.
+    /// The site range applies only if the callback `same_site` confirms that `node` is in that
+    /// site.
     #[must_use]
     pub fn covers(&self, node: NodeId, same_site: impl FnOnce() -> bool) -> bool {
         let within = |arc: Option<(u64, u64)>, at: u64| {
@@ -45,8 +51,8 @@ impl Reach {
     }
 }
 
-/// Returns a node's position on the world ring. The id is hashed so that the node has different
-/// neighbours than on its site ring.
+/// Returns a node's position on the global ring. The per-site rings are sorted by plain node id, so
+/// hashing the id here gives the node different neighbours on the two rings.
 fn scatter(node: NodeId) -> u64 {
     let mut x = node.0 ^ 0x9e37_79b9_7f4a_7c15;
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -67,7 +73,8 @@ fn around<T: Ord + Copy>(ring: &[T], at: T, step: isize) -> Option<T> {
     }
     let length = isize::try_from(ring.len()).ok()?;
     let place = isize::try_from(place).ok()?;
-    // An absent element sits between place-1 and place: its first successor is at `place` itself.
+    // If `at` is not in the ring, its insertion index `place` already points at the next element,
+    // so go forward one step less.
     let offset = if present || step < 0 { step } else { step - 1 };
     let index = (place + offset).rem_euclid(length);
     Some(ring[usize::try_from(index).ok()?])
@@ -107,13 +114,14 @@ impl Rings {
         self.world.is_empty()
     }
 
-    /// Returns the factor by which the ring distance grows from one link to the next.
+    /// Returns the growth factor of the ring distances at which a node keeps connections. For
+    /// example, 2 means that it connects to the peers 1, 2, 4, 8… positions ahead.
     #[must_use]
     pub fn fan(&self) -> usize {
         if self.len() <= NARROW_MAX { 2 } else { 4 }
     }
 
-    /// Returns a site's nodes in ring order.
+    /// Returns the nodes of `site` (a group of nearby nodes, such as a datacenter), in ring order.
     #[must_use]
     pub fn site(&self, site: &str) -> &[NodeId] {
         self.sites.get(site).map_or(&[], Vec::as_slice)
@@ -124,7 +132,8 @@ impl Rings {
         self.sites.keys().map(String::as_str)
     }
 
-    /// Returns a node's observers: up to [`OBSERVERS`] neighbours on both rings, nearest first.
+    /// Returns the nodes that monitor the heartbeats of `node`. These are its nearest neighbours on
+    /// its site's ring and on the global ring, nearest first and at most [`OBSERVERS`] in total.
     #[must_use]
     pub fn observers(&self, node: NodeId, site: &str) -> Vec<NodeId> {
         let mut found = Vec::with_capacity(OBSERVERS);
@@ -173,7 +182,8 @@ impl Rings {
         }
     }
 
-    /// Returns the ring ranges that contain all nodes that `me` may have to observe.
+    /// Returns the ranges of ring positions around node `me` that contain every peer whose
+    /// heartbeats `me` may have to monitor.
     #[must_use]
     pub fn reach(&self, me: NodeId, site: &str) -> Reach {
         let steps = isize::try_from(OBSERVERS).expect("four") + 2;
@@ -213,10 +223,12 @@ impl Rings {
         ring.iter().cycle().skip(start).take(ring.len()).copied()
     }
 
-    /// Returns the peers that a node keeps a link to.
+    /// Returns the peers that node `me` should stay connected to.
     ///
-    /// In a small cluster these are all other nodes. Otherwise they are its observers, nodes at
-    /// growing distances on its site's ring (see [`NARROW_MAX`]), and one node of each other site.
+    /// In a small cluster these are all other nodes. In a larger one they are:
+    /// - the nodes that monitor its heartbeats,
+    /// - nodes at exponentially growing distances on its site's ring (see [`NARROW_MAX`]),
+    /// - one node of each other site.
     #[must_use]
     pub fn links(&self, me: NodeId, my_site: &str) -> Vec<NodeId> {
         let mut links: Vec<NodeId> = if self.len() <= FULL_MESH_MAX {
@@ -239,10 +251,11 @@ impl Rings {
     }
 }
 
-/// Splits a ring segment among the children of a broadcast and returns (child, end of its range).
+/// Chooses the peers that will forward a broadcast to the ring segment `arc`. Returns each chosen
+/// peer together with the node at which its share of the segment ends.
 ///
-/// Each child is `usable` and about `fan` times as far away as the previous one. Nodes that no
-/// child covers get the rows later through repair.
+/// Only peers for which `usable` returns `true` are chosen. Each is about `fan` times as far along
+/// the ring as the previous one. A node that misses the broadcast catches up in a later table sync.
 #[must_use]
 pub fn split(arc: &[NodeId], until: NodeId, fan: usize, usable: impl Fn(NodeId) -> bool) -> Vec<(NodeId, NodeId)> {
     let mut children: Vec<NodeId> = Vec::new();
@@ -280,7 +293,8 @@ mod tests {
                 let observers = rings.observers(*node, site);
                 assert_eq!(observers.len(), OBSERVERS.min(members.len() - 1), "{sites:?}");
                 assert!(!observers.contains(node));
-                // Removing a node from the rings does not change its observers.
+                // A node that is down is removed from the rings, but the same peers must keep
+                // monitoring it.
                 let without = Rings::new(members.iter().filter(|(other, _)| other != node).map(|(n, s)| (*n, *s)));
                 assert_eq!(without.observers(*node, site), observers);
             }

@@ -1,8 +1,9 @@
-//! The failure detector.
+//! The failure detector. This module does no I/O.
 //!
-//! Each node (the subject) sends heartbeats to a few observers. An observer that stops receiving
-//! them writes a verdict to the `watch` table, and every node derives liveness from these verdicts.
-//! A subject refutes a verdict by writing a newer node row. This module does no I/O.
+//! Each node sends heartbeats to a few peers, called its observers. An observer that stops
+//! receiving them writes a failure report, called a verdict, to the replicated `watch` table. Every
+//! node derives the members' liveness from these verdicts. A node that is wrongly reported proves
+//! that it is alive by writing a newer version of its row in the `node` table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,40 +18,48 @@ use crate::table::row::Body;
 
 /// Maximum interval between two checks of the failure detector.
 pub const TICK_MS: u64 = 500;
-/// Heartbeat interval with four observers, which gives four messages per second. With fewer
-/// observers the interval shrinks proportionally, down to [`BEAT_MS_MIN`].
+/// Heartbeat interval of a node that is monitored by four peers. A node with fewer monitoring peers
+/// uses a proportionally shorter interval, down to [`BEAT_MS_MIN`].
 pub const BEAT_MS: u64 = 1_000;
-/// Shortest heartbeat interval, used with one or two observers.
+/// Shortest heartbeat interval. A node uses it when only one or two peers monitor it.
 pub const BEAT_MS_MIN: u64 = 500;
-/// An observer requests a heartbeat once one is this much overdue. It may have been lost, or the
-/// two nodes may briefly disagree about the rings.
+/// When a peer's heartbeat is overdue by this long, the monitoring node explicitly requests one.
+/// The heartbeat may have been lost, or the peer may not know yet that this node monitors it.
 pub const ASK_AFTER_MS: u64 = 900;
-/// An observer reports `Suspect` once a heartbeat is this much overdue.
+/// When a peer's heartbeat is overdue by this long, the monitoring node reports the peer as
+/// `Suspect`.
 pub const SUSPECT_AFTER_MS: u64 = 1_500;
-/// An observer reports `Missing` once a heartbeat is this much overdue. This tolerates a
-/// three-second stall.
+/// When a peer's heartbeat is overdue by this long, the monitoring node reports the peer as
+/// `Missing`. The value is chosen so that a peer can freeze for three seconds without triggering
+/// this.
 pub const MISSING_AFTER_MS: u64 = 3_300;
-/// Silence after which an observer reports `Missing` if the peer's host refuses connections. In
-/// that case the process has exited and is not merely slow.
+/// Shorter timeout for reporting a silent peer as `Missing`, used when its host refuses
+/// connections. A refused connection shows that the peer's process has exited and is not merely
+/// slow.
 pub const REFUSED_AFTER_MS: u64 = 2_000;
-/// Initial delay before an observer repeats a refuted verdict about a node it still cannot reach.
+/// Initial delay before a node reports an unreachable peer again, after the peer has answered the
+/// previous report by announcing that it is alive.
 ///
-/// Without it, two nodes that cannot reach each other would accuse and refute endlessly. The delay
-/// doubles up to [`REPEAT_MAX_MS`] and is skipped if another observer also reports the node.
+/// Without the delay, one broken connection between two healthy nodes would cause a constant stream
+/// of reports and denials. The delay doubles up to [`REPEAT_MAX_MS`]. It is skipped if another node
+/// also reports the peer.
 pub const REPEAT_MS: u64 = 2_000;
 /// Upper limit of the backoff that starts at [`REPEAT_MS`].
 pub const REPEAT_MAX_MS: u64 = 120_000;
-/// A tick later than this means that this process stalled, so peers are not blamed for silence.
+/// If the failure detector's timer fires more than this late, the local process is assumed to have
+/// been frozen. Heartbeats missed during that time do not count as peer failures.
 pub const STALL_MS: u64 = 2 * TICK_MS;
 
-/// Number of accused members above which [`View::is_crowded`] reports a mass failure.
+/// If more than this many members are reported as unresponsive at once, [`View::is_crowded`] treats
+/// the situation as a mass failure.
 const ACCUSED_FEW: usize = 32;
 
 /// A node's self-description, published as its row in the `node` table.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Facts {
     pub name: String,
-    /// `true` if the node took this name recently. In a name collision, such a node renames itself.
+    /// `true` if the node adopted its name only recently. When two nodes have the same name, the
+    /// one with this flag picks another name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub name_is_new: bool,
     pub site: String,
@@ -77,10 +86,12 @@ pub struct Facts {
     pub other: serde_json::Map<String, serde_json::Value>,
 }
 
-/// The version (epoch, sequence) of a node row. A verdict does not apply to newer incarnations.
+/// The version of a member's row in the `node` table, as (restart counter, sequence number). A
+/// failure report names the version that it refers to, so the member can invalidate the report by
+/// writing a newer version.
 pub type Incarnation = (u64, u64);
 
-/// An observer's report on a node that it monitors.
+/// The status that a node reports for a peer whose heartbeats it monitors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     /// The node responds.
@@ -91,7 +102,8 @@ pub enum Verdict {
     Missing,
 }
 
-/// Encodes a verdict as the body of a `watch` row.
+/// Encodes a report on a peer's liveness for storage in the replicated `watch` table. `of` is the
+/// version of the peer's `node` row that the report refers to.
 #[must_use]
 pub fn watch_body(verdict: Verdict, of: Incarnation) -> Body {
     let mut out = vec![verdict as u8];
@@ -100,7 +112,7 @@ pub fn watch_body(verdict: Verdict, of: Incarnation) -> Body {
     Body(out)
 }
 
-/// Decodes the body of a `watch` row.
+/// Decodes a liveness report encoded by [`watch_body`]. Returns `None` if it is malformed.
 #[must_use]
 pub fn read_watch(body: &[u8]) -> Option<(Verdict, Incarnation)> {
     let mut reader = Reader::new(body);
@@ -116,22 +128,24 @@ pub fn read_watch(body: &[u8]) -> Option<(Verdict, Incarnation)> {
 /// The locally known state of one member.
 #[derive(Debug, Clone)]
 pub struct Peer {
-    /// The contents of the member's node row.
+    /// The member's published self-description: name, site, addresses and so on.
     pub facts: Arc<Facts>,
-    /// The version of the member's latest node row.
+    /// The latest known version of the member's row in the `node` table.
     pub incarnation: Incarnation,
     pub role: Role,
     pub liveness: Liveness,
     /// Time of the last liveness change in Unix milliseconds, by this node's clock.
     pub since_ms: u64,
     votes: BTreeMap<NodeId, (Verdict, Incarnation)>,
-    /// The site whose ring currently contains the member, if any.
+    /// The name of the site under which the member is currently entered in [`Rings`], or `None` if
+    /// it is not entered there.
     placed: Option<String>,
 }
 
 impl Peer {
-    /// Returns `true` if the member belongs in the rings. Readers do not, because they neither
-    /// forward rows nor observe other nodes.
+    /// Returns `true` if the member should be part of the ring topology. Peers that are down are
+    /// left out. So are read-only nodes, because they neither forward broadcasts nor monitor
+    /// heartbeats.
     fn belongs(&self, is_self: bool) -> bool {
         (self.liveness < Liveness::Down || is_self) && self.role != Role::Reader
     }
@@ -140,7 +154,8 @@ impl Peer {
         vote.0 > Verdict::Fine && vote.1 >= self.incarnation
     }
 
-    /// Returns the observers that currently report this member as suspect or missing.
+    /// Returns the nodes that currently report this member as suspect or missing, each with its
+    /// report.
     pub fn accusers(&self) -> impl Iterator<Item = (NodeId, Verdict)> + '_ {
         self.votes.iter().filter(|(_, vote)| self.valid(vote)).map(|(who, vote)| (*who, vote.0))
     }
@@ -149,18 +164,20 @@ impl Peer {
 #[derive(Debug, Clone, Copy)]
 struct Watched {
     heard_ms: u64,
-    /// The subject's heartbeat interval.
+    /// The interval at which the monitored peer sends heartbeats.
     beat_ms: u64,
     refused: bool,
-    /// The verdict that this node has published.
+    /// The status of the monitored peer that this node last published to the cluster.
     said: Verdict,
-    /// The locally determined verdict, which may not be published yet.
+    /// The status of the monitored peer according to the latest local check. It may not be
+    /// published yet.
     found: Verdict,
-    /// The subject has refuted the published verdict.
+    /// The monitored peer has answered this node's failure report by announcing that it is alive.
     refuted: bool,
-    /// The subject restarted, so the next tick resets its timeouts.
+    /// The monitored peer has restarted, so the next check resets its heartbeat timeouts.
     renewed: bool,
-    /// The earliest time to repeat a refuted verdict, and the current backoff (both in ms).
+    /// Backoff for reporting the peer as failed again after it denied a report: (earliest time of
+    /// the next report, current delay), both in milliseconds.
     repeat: (u64, u64),
 }
 
@@ -170,12 +187,14 @@ impl Watched {
         Self { heard_ms, beat_ms, refused: false, said, found, refuted: false, renewed: false, repeat: (0, 0) }
     }
 
-    /// Records a message from the subject, which resets everything but the published verdict.
+    /// Records that a message arrived from the monitored peer, and resets its timeouts and failure
+    /// state. The last published status (`said`) is kept.
     fn hears(&mut self, now_ms: u64) {
         *self = Self { said: self.said, ..Self::new(now_ms, self.beat_ms) };
     }
 
-    /// Returns the silence thresholds in ms for requesting a heartbeat, `Suspect` and `Missing`.
+    /// Returns three timeouts, in milliseconds since the peer's last message: when to request a
+    /// heartbeat, when to report the peer as `Suspect`, and when to report it as `Missing`.
     fn limits(&self) -> [u64; 3] {
         let missing = self.beat_ms + MISSING_AFTER_MS;
         let missing = if self.refused { missing.min(REFUSED_AFTER_MS) } else { missing };
@@ -183,7 +202,8 @@ impl Watched {
     }
 }
 
-/// Returns the heartbeat interval of a node with this many observers.
+/// Returns the heartbeat interval in milliseconds for a node that is monitored by `observers`
+/// peers.
 #[must_use]
 pub fn beat_ms(observers: usize) -> u64 {
     (BEAT_MS * observers as u64 / OBSERVERS as u64).clamp(BEAT_MS_MIN, BEAT_MS)
@@ -192,11 +212,12 @@ pub fn beat_ms(observers: usize) -> u64 {
 /// The actions that the caller must take after [`View::tick`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct TickActions {
-    /// Verdicts to publish, as (subject, verdict, subject's incarnation).
+    /// Failure reports to publish, as (peer, its status, version of its row in the `node` table).
     pub write: Vec<(NodeId, Verdict, Incarnation)>,
-    /// Subjects to ask for a heartbeat.
+    /// Peers whose heartbeat is overdue and should be requested explicitly.
     pub ask: Vec<NodeId>,
-    /// This node's own timer was late, so the tick produced no verdicts.
+    /// This node's own timer fired late, so it may have missed heartbeats and reports no peer as
+    /// failed in this check.
     pub stalled: bool,
 }
 
@@ -215,16 +236,17 @@ pub struct View {
     my_site: String,
     peers: BTreeMap<NodeId, Peer>,
     rings: Rings,
-    /// Members whose place in the rings may have changed.
+    /// Members that may have to be added to or removed from `rings` by the next [`View::refresh`].
     moved: BTreeSet<NodeId>,
     observers: Vec<NodeId>,
     leaves: Vec<NodeId>,
     watched: BTreeMap<NodeId, Watched>,
     due_ms: Option<u64>,
-    /// A dial was refused, which shortens a timeout, so the next tick is due immediately.
+    /// Makes the next heartbeat check due immediately. It is set when a peer refuses a connection,
+    /// because a shorter failure timeout then applies to that peer.
     hurry: bool,
-    /// Members reported as silent but not yet down. Their liveness depends on that of their
-    /// observers and must be re-evaluated.
+    /// Members that are reported as unresponsive but not yet declared down. They are re-evaluated
+    /// regularly, because fewer reports are needed if the nodes that monitor them fail too.
     accused: BTreeSet<NodeId>,
 }
 
@@ -253,7 +275,8 @@ impl View {
         &self.peers
     }
 
-    /// Returns the rings, which exclude readers and nodes that are down.
+    /// Returns the ring topology of the cluster. It excludes read-only nodes and nodes that are
+    /// down.
     #[must_use]
     pub fn rings(&self) -> &Rings {
         &self.rings
@@ -265,14 +288,14 @@ impl View {
         &self.observers
     }
 
-    /// Returns the readers to which this node forwards rows. Readers are in no ring, so each gets
-    /// broadcasts from its nearest observer.
+    /// Returns the read-only nodes to which this node must forward broadcasts. Read-only nodes are
+    /// outside the ring topology, so each of them is served by the nearest node that monitors it.
     #[must_use]
     pub fn leaves(&self) -> &[NodeId] {
         &self.leaves
     }
 
-    /// Returns the nodes that this node observes.
+    /// Returns the peers whose heartbeats this node monitors.
     pub fn subjects(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.watched.keys().copied()
     }
@@ -289,13 +312,15 @@ impl View {
         self.liveness(node).is_some_and(|liveness| liveness < Liveness::Down)
     }
 
-    /// Returns the lowest feature level among the members.
+    /// Returns the highest protocol feature level that all members support.
     #[must_use]
     pub fn level(&self) -> u16 {
         self.peers.values().map(|peer| peer.facts.level).min().unwrap_or(1)
     }
 
-    /// Applies a node row and returns any liveness change. A newer row refutes earlier verdicts.
+    /// Adds or updates a member from its published self-description, and returns any change in its
+    /// liveness. A newer version (`incarnation`) proves that the member is alive and invalidates
+    /// earlier failure reports.
     pub fn set_facts(
         &mut self,
         node: NodeId,
@@ -335,7 +360,8 @@ impl View {
         self.evaluate(node, unix_ms)
     }
 
-    /// Updates a member's role when its certificate changes or arrives after its node row.
+    /// Updates a member's role. This is needed when the member's certificate changes, or arrives
+    /// after the member was added to this view.
     pub fn set_role(&mut self, node: NodeId, role: Role) {
         if let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.role != role) {
             peer.role = role;
@@ -343,8 +369,10 @@ impl View {
         }
     }
 
-    /// Applies a verdict. Returns any liveness change, and `true` if the verdict accuses this node
-    /// and must be refuted.
+    /// Records what node `observer` reports about the liveness of node `subject`.
+    ///
+    /// Returns any resulting liveness change and a flag. The flag is `true` if the local node
+    /// itself is reported as unresponsive and must announce that it is alive.
     pub fn set_watch(
         &mut self,
         observer: NodeId,
@@ -378,8 +406,8 @@ impl View {
         Some(LivenessChange { node, from: peer.liveness, to: Liveness::Left })
     }
 
-    /// Records a message from `node`. Returns a `Fine` verdict to publish if this node had accused
-    /// it.
+    /// Records that a message arrived from `node`. If the local node had reported that peer as
+    /// unresponsive, returns a `Fine` status that the caller must publish to withdraw the report.
     pub fn heard(&mut self, node: NodeId, now_ms: u64) -> Option<(NodeId, Verdict, Incarnation)> {
         let watched = self.watched.get_mut(&node)?;
         if watched.found > Verdict::Fine {
@@ -421,8 +449,8 @@ impl View {
         self.refresh(now_ms);
         let mut judgement = TickActions { stalled: late > STALL_MS, ..TickActions::default() };
         if judgement.stalled {
-            // This process stalled and may have missed heartbeats. Reset all timeouts and request
-            // new ones.
+            // This process was frozen and may have missed heartbeats. Restart every peer's timeout
+            // and ask each peer for a new heartbeat.
             for (node, watched) in &mut self.watched {
                 watched.hears(now_ms);
                 judgement.ask.push(*node);
@@ -454,7 +482,8 @@ impl View {
                 let wait = (watched.repeat.1 * 2).clamp(REPEAT_MS, REPEAT_MAX_MS);
                 watched.repeat = (now_ms + wait, wait);
             }
-            // During a mass failure, skip `Suspect` verdicts and publish only `Missing`.
+            // Publish the peer's status if it got worse. When many nodes fail at once, skip
+            // `Suspect` and publish only `Missing`, to reduce traffic.
             if verdict > watched.said
                 && !(is_crowded && verdict == Verdict::Suspect)
                 && let Some(peer) = self.peers.get(node)
@@ -463,7 +492,8 @@ impl View {
                 watched.said = verdict;
                 judgement.write.push((*node, verdict, peer.incarnation));
             }
-            // Schedule the next tick for the exact time at which the next threshold expires.
+            // Schedule the next check for the moment at which this peer would become `Suspect` or
+            // `Missing`.
             let next = [suspect, missing].into_iter().find(|limit| *limit > silent);
             due_ms = due_ms.min(next.map_or(u64::MAX, |limit| watched.heard_ms + limit));
         }
@@ -471,7 +501,8 @@ impl View {
         judgement
     }
 
-    /// Marks this node's verdict as refuted by a newer node row, so that it can be published again.
+    /// Records that `node` has invalidated our failure report by announcing that it is alive. This
+    /// allows us to report it again if it stays silent.
     fn mark_refuted(&mut self, node: NodeId) {
         if let Some(watched) = self.watched.get_mut(&node).filter(|watched| watched.said > Verdict::Fine) {
             (watched.said, watched.refuted) = (Verdict::Fine, true);
@@ -484,7 +515,8 @@ impl View {
         self.watched.get(&node).is_some_and(|watched| watched.found > Verdict::Fine)
     }
 
-    /// Updates the rings after membership or liveness changes. Returns `false` if there were none.
+    /// Applies pending membership and liveness changes to the ring topology, and recomputes which
+    /// nodes monitor each other. Returns `false` if no changes were pending.
     pub fn refresh(&mut self, now_ms: u64) -> bool {
         if self.moved.is_empty() {
             return false;
@@ -524,7 +556,8 @@ impl View {
         true
     }
 
-    /// Recomputes a node's liveness from the verdicts about it.
+    /// Recomputes a member's liveness from the failure reports about it, and returns the change, if
+    /// any.
     fn evaluate(&mut self, node: NodeId, unix_ms: u64) -> Option<LivenessChange> {
         let peer = self.peers.get(&node)?;
         let before = peer.liveness;
@@ -566,7 +599,8 @@ impl View {
         Some(LivenessChange { node, from: before, to: after })
     }
 
-    /// Returns `true` if three observers, or all live ones, report `Missing`.
+    /// Returns `true` if a member should be declared down. Of the nodes that monitor it
+    /// (`observers`), either three or all that are still alive must report it as `Missing`.
     fn is_lost(&self, observers: &[NodeId], accusers: &[(NodeId, Verdict)]) -> bool {
         let says =
             |observer: &NodeId| accusers.iter().any(|(who, verdict)| who == observer && *verdict == Verdict::Missing);
@@ -574,14 +608,16 @@ impl View {
         votes >= 3 || (votes > 0 && observers.iter().filter(|observer| self.counts(**observer)).all(says))
     }
 
-    /// Returns `true` if an observer counts as a voter. Observers that are themselves accused do
-    /// not, so one side of a partition never waits for votes from the other.
+    /// Returns `true` if the vote of the monitoring node `observer` is expected when deciding
+    /// whether a peer has failed. Nodes that are themselves reported as unresponsive are excluded,
+    /// because during a network partition their votes would never arrive.
     fn counts(&self, observer: NodeId) -> bool {
         observer == self.me || (self.liveness(observer) == Some(Liveness::Alive) && !self.accused.contains(&observer))
     }
 
-    /// Returns `true` if this node or a majority of the live observers accuses the member. A single
-    /// broken link therefore affects routing only on the observer that has it.
+    /// Returns `true` if a member is reported as unresponsive by the local node, or by a majority
+    /// of the live nodes that monitor it. The majority rule prevents one broken connection from
+    /// making the whole cluster avoid the member.
     fn is_suspect(&self, observers: &[NodeId], accusers: &[(NodeId, Verdict)]) -> bool {
         let says = |observer: &NodeId| accusers.iter().any(|(who, _)| who == observer);
         if says(&self.me) {
@@ -592,15 +628,17 @@ impl View {
         say > do_not
     }
 
-    /// Returns `true` if so many members are accused that re-evaluation should wait for the next
-    /// tick. Re-evaluating all of them after each change would take quadratic time in a mass
-    /// failure.
+    /// Returns `true` if many members are reported as unresponsive at once. The caller should then
+    /// re-evaluate their liveness only once per timer tick, because doing so after every change
+    /// would take quadratic time.
     #[must_use]
     pub fn is_crowded(&self) -> bool {
         self.accused.len() > ACCUSED_FEW
     }
 
-    /// Re-evaluates all accused members, because their observers may have failed or changed.
+    /// Recomputes the liveness of all members that are reported as unresponsive, and returns the
+    /// changes. The result can change without a new report if the nodes that monitor a member fail
+    /// or are replaced.
     pub fn reconsider(&mut self, unix_ms: u64) -> Vec<LivenessChange> {
         let accused: Vec<NodeId> = self.accused.iter().copied().collect();
         accused.into_iter().filter_map(|node| self.evaluate(node, unix_ms)).collect()
@@ -637,8 +675,8 @@ mod tests {
 
     #[test]
     fn silence_leads_to_suspect_then_missing_and_a_heartbeat_clears_it() {
-        // The timeouts depend on the heartbeat interval: 500 ms with up to two observers, 1 s with
-        // four.
+        // The timeouts depend on the heartbeat interval, which is 500 ms in a cluster of two or
+        // three nodes and 1 s in a cluster of five.
         for (nodes, verdicts) in [
             (2, [(2_000, Verdict::Suspect), (3_800, Verdict::Missing)]),
             (3, [(2_000, Verdict::Suspect), (3_800, Verdict::Missing)]),
@@ -692,8 +730,8 @@ mod tests {
         let observers = view.rings().observers(subject, "a");
         let mut turned = None;
         for (n, observer) in observers.iter().take(3).enumerate() {
-            // Two of four is not a majority, so the subject stays alive unless this node accuses
-            // it.
+            // At most two of the four monitoring nodes have reported so far, which is no majority.
+            // The peer therefore stays alive, unless one report came from the local node (node 0).
             let own = observers[..n].contains(&NodeId(0));
             assert_eq!(view.liveness(subject), Some(if own { Liveness::Suspect } else { Liveness::Alive }));
             turned = view.set_watch(*observer, subject, Verdict::Missing, (1, 1), 9).0.or(turned);
@@ -725,7 +763,8 @@ mod tests {
             (view.liveness(NodeId(2)), view.liveness(NodeId(3))),
             (Some(Liveness::Alive), Some(Liveness::Alive))
         );
-        // This node's own verdict is enough to make a member suspect locally.
+        // A single report from the local node (node 0) is enough to mark a member as suspect in the
+        // local view.
         view.set_watch(NodeId(0), NodeId(2), Verdict::Suspect, (1, 1), 7);
         assert_eq!(view.liveness(NodeId(2)), Some(Liveness::Suspect));
     }
@@ -741,7 +780,8 @@ mod tests {
             for (node, verdict, of) in view.tick(now).write {
                 assert_eq!(node, subject);
                 view.set_watch(NodeId(0), node, verdict, of, now);
-                // The subject learns of the verdict through the third node and refutes it.
+                // The reported peer learns of the report through the third node, and proves that it
+                // is alive by publishing a newer self-description.
                 seq += 1;
                 view.set_facts(subject, facts("a"), Role::Member, (1, seq), now);
                 said.push(now);
@@ -755,13 +795,15 @@ mod tests {
             );
         }
         assert!((5..=14).contains(&said.len()), "{said:?}");
-        // Once another observer also reports the subject, the backoff is skipped.
+        // Once a second node also reports the peer as missing, the local node repeats its own
+        // report without waiting for the backoff.
         view.set_watch(third, subject, Verdict::Missing, (1, seq), now);
         let now = view.due_ms().unwrap();
         let write = view.tick(now).write;
         assert_eq!(write, [(subject, Verdict::Missing, (1, seq))]);
         assert_eq!(view.set_watch(NodeId(0), subject, Verdict::Missing, (1, seq), now).0.unwrap().to, Liveness::Down);
-        // After a restart the subject is alive immediately and its timeouts are reset.
+        // When the peer restarts, it counts as alive immediately and its heartbeat timeouts are
+        // reset.
         assert_eq!(view.set_facts(subject, facts("a"), Role::Member, (2, 1), now).unwrap().to, Liveness::Alive);
         view.heard(third, now);
         assert!(view.tick(now + 10).write.is_empty());
@@ -774,7 +816,8 @@ mod tests {
         let mut view = view(9);
         let subject = NodeId(5);
         let observers = view.rings().observers(subject, "a");
-        // Two observers are on this side of the partition; the others are reported missing too.
+        // Simulate a partition: two of the nodes that monitor `subject` stay reachable, and the
+        // rest are themselves reported as missing.
         let here: Vec<NodeId> = observers.iter().copied().filter(|node| *node != NodeId(0)).take(2).collect();
         for node in observers.iter().filter(|node| !here.contains(node) && **node != NodeId(0)) {
             view.set_watch(NodeId(0), *node, Verdict::Missing, (1, 1), 5);

@@ -57,7 +57,7 @@ pub struct Setup {
     pub seed: u64,
 }
 
-/// An event that the driver passes to a node.
+/// An event that the network task or the simulator passes to the node state machine.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Input {
     /// Time has passed.
@@ -72,7 +72,7 @@ pub enum Input {
     Message(NodeId, Message),
     /// A peer sent data that could not be decoded. The string is the error.
     Bad(NodeId, String),
-    /// Everything up to this batch is on disk.
+    /// All [`Output::Store`] batches up to and including this number are on disk.
     Durable(u64),
     /// The disk failed, so pending writes will never be confirmed.
     StoreFailed,
@@ -80,11 +80,12 @@ pub enum Input {
     Addresses(Vec<String>),
 }
 
-/// An action that a node asks its driver to perform.
+/// An action that the node state machine asks its caller (the network task or the simulator) to
+/// perform.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Output {
-    /// Send a message. Order is kept per lane. The message may be dropped if the peer does not
-    /// read.
+    /// Send a message to a peer. Only messages that use the same stream ("lane") stay in order. The
+    /// message may be dropped if the peer reads too slowly.
     Send(NodeId, Message),
     /// Connect to this peer at one of these addresses.
     Dial(NodeId, Vec<String>),
@@ -92,7 +93,8 @@ pub enum Output {
     Hangup(NodeId, String),
     /// Store this batch of rows (`None` deletes), then reply with [`Input::Durable`].
     Store(u64, Vec<(Position, Option<Vec<u8>>)>),
-    /// Persist this epoch before anything else is sent.
+    /// Write this new epoch (the node's restart counter) to disk before sending any further
+    /// message.
     Epoch(u64),
     /// A row was inserted or replaced.
     Changed(Row),

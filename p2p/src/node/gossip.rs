@@ -1,5 +1,5 @@
-//! Handles messages from admitted peers: broadcasts, repair and acknowledgements. Every received
-//! row passes through [`Node::absorb`].
+//! Handles replication messages from authenticated peers: broadcasts of table rows, anti-entropy
+//! syncs and write acknowledgements. Every received row passes through [`Node::absorb`].
 
 use super::links::{ASKED_MAX, EARLY_MAX, MARKS_MAX, Part};
 use super::rules::{Fit, signed_version};
@@ -11,16 +11,18 @@ use crate::table::rows::{Class, position};
 use crate::table::{Position, Refusal, Table, codec};
 use crate::wire::{BATCH_MAX, Message, WireSum};
 
-/// Number of peers to compare with after repair delivered new rows. It is enough to spread the rows
-/// through the cluster without causing a message storm.
+/// After a node receives new rows in a table sync, it syncs with this many random peers to pass
+/// them on. This spreads the rows through the cluster without causing a message storm.
 pub const RIPPLE_LINKS: usize = 6;
 /// Maximum number of recently changed rows sent proactively to a peer that reconnects.
 pub const CATCH_UP_MAX: usize = 4_096;
-/// Maximum number of hot rows sent to a new peer, meaning one with fewer than half our rows.
+/// Maximum number of rows from memory-only tables that are sent to a newly started peer. A peer
+/// counts as new if it has fewer than half as many rows as this node.
 pub const HOT_WELCOME_MAX: usize = 4_096;
-/// Maximum body size in bytes of a row owned by a node with the reader role.
+/// Maximum body size in bytes of a table row written by a node with the read-only role.
 const READER_BODY_MAX: usize = 16 << 10;
-/// Number of nodes per remote site that are tried as the entry point of a broadcast.
+/// A broadcast reaches another site (such as a datacenter) through one node of that site. The
+/// sender checks up to this many candidates and uses the first that it is connected to.
 const GATES: usize = 4;
 
 /// The outcome of receiving a row from a peer.
@@ -30,7 +32,8 @@ pub(super) enum ReceiveOutcome {
     New,
     /// The table already has this row or a newer one.
     Known,
-    /// The row is buffered until its issuer's certificate arrives.
+    /// The row is signed by a node whose certificate has not arrived yet, so it is buffered until
+    /// it can be verified.
     Early,
     /// The peer is not allowed to send this row. It is neither stored nor forwarded.
     Ignored,
@@ -47,8 +50,8 @@ impl Node {
         }
         let Some(link) = self.links.get_mut(&peer) else { return };
         if !link.admitted {
-            // Buffer only small messages, to bound the memory an unauthenticated peer can use.
-            // Repair recovers anything dropped here.
+            // The peer has not authenticated yet, so buffer its messages for later. Keep only small
+            // ones, to bound memory use. The periodic table sync recovers any data dropped here.
             let small = matches!(
                 message,
                 Message::Beat(_) | Message::Ask | Message::Alive | Message::Stored(_) | Message::Root(..)
@@ -69,8 +72,8 @@ impl Node {
             Message::Ask => self.send_beat(now, peer, true),
             Message::Push { until, ack, rows } => self.pushed(now, peer, until, ack, &rows),
             Message::Stored(ack) => {
-                // Acknowledgements are not cumulative, because an earlier push may have been
-                // dropped.
+                // Confirm only the writes in the acknowledged `Push` message. The acknowledgement
+                // says nothing about earlier messages, because they may have been dropped.
                 let writes = self.links.get_mut(&peer).and_then(|link| link.asked.remove(&ack)).unwrap_or_default();
                 for write in writes {
                     if let Some(pending) = self.writes.get_mut(&write) {
@@ -112,14 +115,16 @@ impl Node {
         }
     }
 
-    /// Merges an encoded row from a peer, then any buffered rows that were waiting for it.
+    /// Merges an encoded row from a peer into the replicated table. If the row is a certificate,
+    /// also merges the buffered rows that could not be verified without it.
     pub(super) fn absorb(&mut self, now: Now, peer: NodeId, packed: &[u8]) -> Result<ReceiveOutcome, Refusal> {
         let taken = self.absorb_one(now, peer, packed);
         while let Some(node) = self.certified.pop() {
             let early = self.early.remove(&node).unwrap_or_default();
             self.early_rows -= early.len();
             for (peer, packed) in early {
-                // A rejected buffered row raises its own alarm and must not fail the current row.
+                // Ignore errors here, because the result must describe only the row that the caller
+                // passed in. `absorb_one` reports rejected rows itself.
                 let _ = self.absorb_one(now, peer, &packed);
             }
         }
@@ -131,7 +136,8 @@ impl Node {
             self.count("rows_of_readers_ignored", 1);
             return Ok(ReceiveOutcome::Ignored);
         }
-        // An identical row was already validated when it first arrived.
+        // Skip validation if the table already holds exactly this row, because it was validated
+        // when it first arrived.
         if self.replica.rows().holds(packed) {
             return Ok(ReceiveOutcome::Known);
         }
@@ -154,7 +160,8 @@ impl Node {
             }
             Err(refusal) => {
                 self.count("rows_refused", 1);
-                // Rows of an evicted node keep arriving for a while, so they raise no alarm.
+                // Raise no alarm if the row was rejected because of who wrote it. It is normal for
+                // rows of an evicted node to keep arriving for a while.
                 if !matches!(refusal, Refusal::Writer { .. }) {
                     self.alarm(now, "refused-row", format!("node {peer} sent a row that was refused: {refusal}"));
                 }
@@ -167,7 +174,8 @@ impl Node {
         let me = self.setup.id;
         let arc = self.view.rings().arc(&self.setup.facts.site, me, until);
         let mut parts = match self.role(me) {
-            // Peers ignore rows forwarded by a reader.
+            // A node with the read-only role forwards nothing, because its peers would ignore the
+            // forwarded rows.
             Role::Reader => Vec::new(),
             _ => ring::split(&arc, until, self.view.rings().fan(), |node| self.is_linked(node)),
         };
@@ -177,8 +185,9 @@ impl Node {
         for packed in rows {
             let taken = self.absorb(now, peer, packed);
             whole &= matches!(taken, Ok(ReceiveOutcome::New | ReceiveOutcome::Known));
-            // Peers trust the rows that this node forwards, so forward a reader's row only if it
-            // was accepted as new.
+            // If the sender has the read-only role, forward its row only if it was validated and
+            // stored as new. Peers trust what this node forwards, so the sender could otherwise
+            // bypass its restrictions.
             let goes_on = match taken {
                 Ok(ReceiveOutcome::New) => true,
                 Ok(ReceiveOutcome::Known | ReceiveOutcome::Early) => !only_reads,
@@ -201,11 +210,12 @@ impl Node {
         }
     }
 
-    /// Returns `true` if `peer` is allowed to send this row.
+    /// Returns `true` if `peer` is allowed to send this table row.
     ///
-    /// Readers are untrusted and may send only their own rows, certificates and revocations. A
-    /// signed row that already exists must carry the version derived from its content. Otherwise a
-    /// reader could force endless rewrites by inventing new versions.
+    /// Only peers with the read-only role are restricted. They may send rows that they own, and
+    /// signed rows (certificates and revocations). If a signed row is already stored, the new copy
+    /// must have the version that is derived from its content. Otherwise the peer could force
+    /// endless rewrites by resending the row with invented versions.
     fn may_send(&self, peer: NodeId, packed: &[u8]) -> bool {
         if self.roles.get(&peer) != Some(&Role::Reader) {
             return true;
@@ -221,8 +231,8 @@ impl Node {
             codec::VersionHead::Shared(..) => {
                 let row = head.to_row();
                 let signed = signed_version(head.table, head.body);
-                // An evicted node could use a reader to inject rows that it signed after its
-                // eviction.
+                // Reject rows signed by an evicted node. That node still has its key, so it could
+                // sign new rows and inject them through a read-only peer.
                 let is_late = signed.as_ref().is_some_and(|signed| self.replica.is_evicted(signed.writer()));
                 head.table.is_signed()
                     && !is_late
@@ -231,8 +241,9 @@ impl Node {
         })
     }
 
-    /// Returns `true` if a reader may write a row with this id. Readers get one row per table, plus
-    /// a bounded set of audit and verdict rows, so that they cannot fill the table.
+    /// Returns `true` if a node with the read-only role may write a row with this id. To keep such
+    /// a node from filling the database, it is limited to one row per table, plus a bounded number
+    /// of audit entries and failure reports.
     fn is_named_by_readers(&self, table: Table, id: &str) -> bool {
         match (table, id.split_once('/')) {
             (_, None) => true,
@@ -246,7 +257,8 @@ impl Node {
         }
     }
 
-    /// Returns the linked readers to which this node forwards broadcasts, except `but`.
+    /// Returns the connected read-only nodes to which this node forwards broadcasts. The node given
+    /// as `but` is excluded.
     fn leaves(&self, but: NodeId) -> Vec<(NodeId, NodeId)> {
         let leaves = self.view.leaves().iter().copied();
         leaves.filter(|leaf| *leaf != but && self.is_linked(*leaf)).map(|leaf| (leaf, leaf)).collect()
@@ -267,8 +279,8 @@ impl Node {
             }
         }
         parts.extend(self.leaves(me));
-        // Two confirmations are needed; a few more peers are asked, because one of them may be slow
-        // or gone.
+        // Number of peers asked to acknowledge the write. Only two acknowledgements are needed, but
+        // some peers may be slow or down.
         const ASKED: usize = 4;
         for (at, (child, until)) in parts.iter().enumerate() {
             self.queue_push(now, *child, *until, packed.to_vec(), if at < ASKED { ack } else { 0 });
@@ -385,8 +397,9 @@ impl Node {
         self.out.push_back(Output::Send(peer, sums));
     }
 
-    /// Returns the distinct positions modified after change number `since`, or `None` if the
-    /// history is too short or there are too many.
+    /// Returns the table positions of the rows that changed after the local change counter had the
+    /// value `since`. Returns `None` if the change history does not go back that far, or if more
+    /// than [`CATCH_UP_MAX`] rows changed.
     fn changed_since(&self, since: u64) -> Option<Vec<Position>> {
         let oldest = self.recent.front().map_or(self.changes + 1, |(change, _)| *change);
         if since + 1 < oldest {
@@ -399,7 +412,8 @@ impl Node {
         (positions.len() <= CATCH_UP_MAX).then_some(positions)
     }
 
-    /// Sends the hot (memory-only) rows to a new peer.
+    /// Sends the rows of the memory-only tables to a newly started peer, because the regular table
+    /// sync does not cover them.
     fn welcome(&mut self, peer: NodeId) {
         let hot = [Table::HEALTH, Table::SITE_SUMMARY];
         let rows = self.replica.rows();

@@ -15,42 +15,53 @@ use crate::wire::{Beat, Hello, Message};
 pub const DIAL_MIN_MS: u64 = 500;
 /// Maximum delay between dials. It bounds the time to notice that a partition has healed.
 pub const DIAL_MAX_MS: u64 = 1_600;
-/// Delay before the node with the higher id dials, so that both do not dial at once.
+/// When two nodes need a connection, the one with the higher id waits this long before dialling.
+/// This keeps them from dialling each other simultaneously.
 pub const DIAL_COURTESY_MS: u64 = 1_500;
-/// Delay before dialling a distant ring peer, because these targets shift with every membership
-/// change. It does not apply to observer links or in fully meshed clusters.
+/// Delay before dialling a peer that is needed only for forwarding broadcasts in a large cluster.
+/// The choice of these peers changes whenever a node joins or leaves, so waiting avoids short-lived
+/// connections.
 pub const SETTLE_MS: u64 = 1_000;
-/// Time of failed dials after which a live peer counts as unreachable from this node.
+/// If dials to a peer keep failing for this long although the cluster considers it alive, this node
+/// concludes that it cannot reach the peer directly.
 pub const UNREACHED_MS: u64 = 12_000;
-/// A link without a hello for this long is closed.
+/// A new connection is closed if the peer does not send its `Hello` handshake message within this
+/// time.
 pub const HELLO_MS: u64 = 3_000;
 /// Number of malformed messages after which a peer is disconnected.
 pub const BAD_MAX: u32 = 8;
 /// Messages per second above which a peer is disconnected. A thousand nodes writing at full rate
 /// stay far below this.
 pub const FLOOD_MAX: u32 = 20_000;
-/// Weight of a hello towards [`FLOOD_MAX`]. Hellos are costly because of signature checks.
+/// One `Hello` handshake message counts as this many messages towards the rate limit [`FLOOD_MAX`],
+/// because verifying its signatures is expensive.
 const HELLO_WEIGHT: u32 = 1_000;
 /// Number of heartbeats between measurements of round-trip time and clock offset.
 pub const MEASURE_EVERY: u64 = 16;
-/// Number of recent changes remembered for peers that reconnect.
+/// Number of recent table changes that a node remembers, so that it can send a reconnecting peer
+/// just the rows that the peer missed.
 pub const RECENT_MAX: usize = 8_192;
-/// Maximum number of peers for which this node remembers when both tables last matched.
+/// Maximum number of peers for which this node remembers the last point at which the peer's copy of
+/// the table was in sync with its own.
 pub const MARKS_MAX: usize = 256;
 
-/// Silence after which the link to a peer reported as missing is closed.
+/// The connection to a peer that is reported as failed is closed if nothing has arrived on it for
+/// this long.
 pub const SILENT_MS: u64 = 3_000;
-/// Maximum number of messages buffered per link before the peer's hello arrives.
+/// Maximum number of messages buffered per connection until the peer has authenticated with its
+/// `Hello` message.
 pub const EARLY_MAX: usize = 32;
 
-/// Maximum number of repeated hellos answered on one link. This prevents an endless exchange.
+/// Maximum number of times that a node answers a repeated `Hello` on one connection. The answer is
+/// itself a `Hello`, so without a limit two nodes would answer each other forever.
 pub const GREETED_MAX: u8 = 3;
 
-/// Maximum number of unacknowledged pushes per link. The oldest is then abandoned, and its writes
-/// may complete with `local` durability.
+/// Maximum number of unacknowledged `Push` messages tracked per connection. Above this limit the
+/// oldest is forgotten, so the writes in it may be reported as stored only locally.
 pub const ASKED_MAX: usize = 4_096;
 
-/// Rows queued for one subtree of a broadcast, and the writes that await their acknowledgement.
+/// The contents of one outgoing `Push` message: the encoded table rows, and the ids of the local
+/// writes that wait for the peer to acknowledge the message.
 #[derive(Debug, Clone, Default)]
 pub struct Part {
     pub(super) rows: Vec<Vec<u8>>,
@@ -66,24 +77,29 @@ pub struct Link {
     pub(super) since_ms: u64,
     pub(super) heard_ms: u64,
     pub(super) instance: u64,
-    /// The peer's epoch from its hello, which arrives before its node row.
+    /// The peer's epoch (restart counter) as sent in the handshake. It can be newer than the value
+    /// in the replicated table.
     pub(super) epoch: u64,
-    /// The instance id of the previous process with this key, and the local system time at which a
-    /// new process sent its hello.
+    /// Set when a second process connects with this peer's key: (instance id of the first process,
+    /// Unix time in ms of the second one's handshake). Used to tell a restart from a copied key.
     pub(super) former: Option<(u64, u64)>,
     pub(super) their_ms: Option<(u64, u64)>,
     pub(super) rtt_ms: Option<u64>,
     pub(super) offset_ms: Option<i64>,
     pub(super) pushes: BTreeMap<NodeId, Part>,
     pub(super) push_bytes: usize,
-    /// The ids of the writes in each unacknowledged push, by acknowledgement number.
+    /// Maps the acknowledgement number of each unacknowledged `Push` message to the ids of the
+    /// local writes that it carries.
     pub(super) asked: BTreeMap<u64, Vec<u64>>,
     pub(super) flush_at: Option<u64>,
-    /// After a reconnect, the change number at which both tables last matched. It is used once.
+    /// The value of the local change counter when this peer was last in sync with this node. After
+    /// a reconnect, the rows changed since then are sent to the peer and this field is cleared.
     pub(super) catch_up: Option<u64>,
-    /// Messages that arrived before the peer's hello, which uses a different stream.
+    /// Messages buffered until the peer's `Hello` handshake arrives. They can overtake the `Hello`
+    /// because they travel on other streams.
     pub(super) early: Vec<Message>,
-    /// Number of repeated hellos answered on this link.
+    /// Number of times that this node has answered a repeated `Hello` message on this connection;
+    /// see [`GREETED_MAX`].
     greeted: u8,
     bad: u32,
     window_ms: u64,
@@ -120,7 +136,7 @@ impl DialBackoff {
     }
 }
 
-/// Truncates an instance id to the 32 bits that heartbeats carry.
+/// Truncates the random id of a node process to the 32 bits that are sent in heartbeats.
 fn short(instance: u64) -> u32 {
     u32::try_from(instance & u64::from(u32::MAX)).expect("32 bits are left")
 }
@@ -129,8 +145,8 @@ impl Node {
     pub(super) fn connected(&mut self, now: Now, peer: NodeId) {
         self.met_ms = now.ms;
         if self.replica.is_evicted(peer) {
-            // The peer may not know that it was evicted. Send a hello first, so that it accepts the
-            // revocation.
+            // Notify the peer of its eviction, because it may not know yet. Send the `Hello`
+            // handshake first, because the peer ignores unauthenticated senders.
             self.say_hello(peer);
             self.tell_evicted(now, peer);
             return;
@@ -156,7 +172,8 @@ impl Node {
         self.out.push_back(Output::Send(peer, Message::Hello(hello)));
     }
 
-    /// Sends an evicted peer its revocation and schedules the disconnect.
+    /// Sends an evicted peer the signed record of its eviction, and schedules the connection to be
+    /// closed shortly afterwards.
     pub(super) fn tell_evicted(&mut self, now: Now, peer: NodeId) {
         let key = Key::global(Table::REVOKED, peer.to_string());
         if let Some(packed) = self.replica.rows().packed(rows::position(&key)).map(<[u8]>::to_vec) {
@@ -165,7 +182,8 @@ impl Node {
         self.parting.insert(peer, now.ms + PARTING_MS);
     }
 
-    /// Disconnects evicted peers whose [`PARTING_MS`] delay has expired.
+    /// Disconnects the evicted peers that were sent their eviction notice at least [`PARTING_MS`]
+    /// ago.
     pub(super) fn part(&mut self, now: Now) {
         let due: Vec<NodeId> = self.parting.iter().filter(|(_, at)| now.ms >= **at).map(|(peer, _)| *peer).collect();
         for peer in due {
@@ -211,7 +229,8 @@ impl Node {
             if leaf.node() != peer {
                 return Err(crate::admission::AdmissionError::NotYours { subject: leaf.node(), peer });
             }
-            // Accept a certificate from an evicted issuer only if it is already in the table.
+            // An evicted node still has its key and could sign new certificates. Accept a
+            // certificate signed by such a node only if the replicated table already contains it.
             for certificate in &chain {
                 let issuer = NodeId::of_key(&certificate.issuer);
                 if self.replica.is_evicted(certificate.node()) && certificate.node() == peer {
@@ -246,7 +265,8 @@ impl Node {
         };
         let Some(link) = self.links.get_mut(&peer) else { return };
         let anew = link.admitted && link.instance != hello.instance;
-        // The peer reconnected and may have missed our hello on the old connection: answer again.
+        // A second `Hello` from the same process means that the peer has reconnected. Send our
+        // `Hello` again, because the first may have been lost with the old connection.
         let again = link.admitted && link.instance == hello.instance && link.greeted < GREETED_MAX;
         link.greeted += u8::from(again);
         if anew {
@@ -259,7 +279,9 @@ impl Node {
         link.catch_up = self.marks.get(&peer).copied();
         self.tries.remove(&peer);
         self.roles.insert(peer, leaf.role);
-        // Raising the epoch costs a disk write and a broadcast, so readers may not trigger it.
+        // If the peer remembers a higher epoch (restart counter) for this node, move past that
+        // value. Ignore such a claim from an untrusted read-only peer, because each increase costs
+        // a disk write and a broadcast.
         if hello.your_epoch > self.replica.epoch() && leaf.role > Role::Reader {
             self.bump(now, hello.your_epoch, false);
         }
@@ -273,7 +295,8 @@ impl Node {
         self.send_root(peer);
         self.send_beat(now, peer, true);
         if anew {
-            // If the previous process still replies, two machines are using this key.
+            // A new process has connected with this peer's key, so request a heartbeat. If the old
+            // process replies, this was no restart: two machines are using the same key.
             self.send_linked(peer, Message::Ask);
         }
         for message in early {
@@ -281,8 +304,9 @@ impl Node {
         }
     }
 
-    /// Raises this node's epoch above one seen by a peer. This happens after a disk restore, or
-    /// when another machine uses the same key.
+    /// Sets this node's epoch (restart counter) above `seen`, a value that a peer has already
+    /// recorded for this node. This is needed after the disk was restored from a backup, or when
+    /// another machine uses the same key.
     pub(super) fn bump(&mut self, now: Now, seen: u64, elsewhere: bool) {
         while self.bumps.front().is_some_and(|at| at + CLONE_WINDOW_MS < now.ms) {
             self.bumps.pop_front();
@@ -303,8 +327,9 @@ impl Node {
 
     pub(super) fn beat_arrived(&mut self, now: Now, peer: NodeId, beat: Beat) {
         let Some(link) = self.links.get_mut(&peer) else { return };
-        // A heartbeat from the previous process may just be delayed. It proves that process alive
-        // only if it echoes a timestamp that we sent after the new one connected.
+        // Detect two processes running with the same peer key. A heartbeat from the older process
+        // may just have been delayed in transit. It proves that this process still runs only if it
+        // echoes a timestamp that we sent after the newer process connected.
         let lives = |(former, since): (u64, u64)| beat.instance == short(former) && beat.echo_ms >= since;
         if beat.echo_ms > 0 && link.former.is_some_and(lives) {
             let why = format!(
@@ -319,7 +344,8 @@ impl Node {
         }
         if beat.echo_ms > 0 && beat.sent_ms > 0 {
             let rtt = now.unix_ms.saturating_sub(beat.echo_ms).saturating_sub(beat.held_ms);
-            // Track the minimum of recent samples, because queueing only adds delay.
+            // Estimate the round-trip time as the minimum of recent samples, because queueing can
+            // only make a sample too high.
             link.rtt_ms = Some(link.rtt_ms.map_or(rtt, |old| rtt.min(old + old / 16 + 1)));
             let offset = i64::try_from(beat.sent_ms + rtt / 2).unwrap_or(i64::MAX)
                 - i64::try_from(now.unix_ms).unwrap_or(i64::MAX);
@@ -337,8 +363,9 @@ impl Node {
         *beats += 1;
         let measure = *beats % MEASURE_EVERY < 2;
         let observers = self.view.observers().to_vec();
-        // Any message counts as a heartbeat, so most repair rounds replace one to save traffic. The
-        // remaining rounds pick a random link, so that distant peers are compared too.
+        // If a table sync is due soon, usually send its first message in place of one heartbeat.
+        // This saves traffic, because any message counts as a heartbeat. One time in four, leave
+        // the sync to the regular timer, which picks among all connected peers.
         let due = !measure && now.ms + self.view.beat_ms() / 2 >= self.repair_at && self.rng.below(4) > 0;
         let checked = due.then(|| self.rng.index(observers.len().max(1)));
         let checked = checked.and_then(|at| observers.get(at).copied()).filter(|peer| self.is_linked(*peer));
@@ -462,8 +489,9 @@ impl Node {
         }
     }
 
-    /// Closes a link that has been silent too long. After a partition, TCP's retransmission backoff
-    /// could take minutes to recover it.
+    /// Closes the connection to `peer` if it has been silent for too long, so that a new one is
+    /// dialled. After a network partition, the old connection could take minutes to recover because
+    /// of TCP's retransmission backoff.
     pub(super) fn drop_silent(&mut self, now: Now, peer: NodeId) {
         let silent = self.links.get(&peer).is_some_and(|link| now.ms > link.heard_ms + SILENT_MS);
         if silent {
@@ -486,7 +514,8 @@ impl Node {
         if turned.from == Liveness::Down
             && let Some(tried) = self.tries.get_mut(&turned.node)
         {
-            // The peer was down, so earlier failed dials do not indicate a reachability problem.
+            // Restart the timer that tracks how long the peer has been unreachable. The earlier
+            // dials failed because the peer was down, not because of the network path.
             tried.begin_anew(now.ms);
         }
     }

@@ -1,4 +1,5 @@
-//! Persists accepted rows, notifies watchers, and garbage-collects tombstones and old verdicts.
+//! Saves accepted rows of the replicated table to disk and notifies watchers. Also garbage-collects
+//! tombstones and obsolete failure reports.
 
 use super::{Node, Now, Output, links};
 use crate::id::NodeId;
@@ -8,11 +9,14 @@ use crate::table::row::Version;
 use crate::table::tombstone::{self, ClosedDay};
 use crate::table::{Key, Position, Row, Table, codec, rows};
 
-/// Days that a down member may block tombstone collection before an alarm is raised.
+/// Tombstones are garbage-collected only after every member has confirmed them. An alarm is raised
+/// if an offline member delays this for this many days.
 const BLOCKED_DAYS: u32 = 7;
-/// Maximum number of members listed in the alarm about blocked tombstones.
+/// Maximum number of member names in the alarm that reports offline members as blocking the garbage
+/// collection of tombstones.
 const BLOCKERS_NAMED: usize = 3;
-/// Maximum number of obsolete verdicts deleted per cleanup. A mass failure leaves many.
+/// Maximum number of obsolete failure reports deleted in one cleanup. The limit avoids a burst of
+/// writes after many nodes have failed at once.
 const VERDICTS_AT_ONCE: usize = 16;
 
 impl Node {
@@ -37,8 +41,11 @@ impl Node {
         self.out.push_back(Output::Changed(row.clone()));
     }
 
-    /// Returns `true` if such a row is persisted: shared rows, this node's rows, and other nodes'
-    /// `node` and `audit` rows. An evicted node could never resend its audit rows.
+    /// Returns `true` if a row of `table` that belongs to node `owner` is saved to the local disk.
+    ///
+    /// Rows without an owner and this node's own rows are saved, except in a few memory-only
+    /// tables. Of other nodes' rows, only the `node` and `audit` tables are saved. Audit rows are
+    /// included because they could not be fetched again from a node that has been evicted.
     pub(super) fn is_kept(&self, table: Table, owner: Option<NodeId>) -> bool {
         if table.is_hot() || matches!(table, Table::BLOB_HOLDER | Table::CAPACITY) {
             return false;
@@ -46,8 +53,9 @@ impl Node {
         owner.is_none_or(|owner| owner == self.setup.id || matches!(table, Table::NODE | Table::AUDIT))
     }
 
-    /// Rewrites all persistent rows after the disk recovered from a failure. `found` lists the
-    /// positions still on disk, so that stale ones can be deleted.
+    /// Writes all persistent rows to disk again after the disk has recovered from a failure.
+    /// `found` lists the database keys that are on disk; those that no longer exist in memory are
+    /// deleted.
     pub fn store_again(&mut self, found: &[Position]) {
         let rows = self.replica.rows();
         let gone: Vec<Position> = found.iter().copied().filter(|at| rows.packed(*at).is_none()).collect();
@@ -77,7 +85,8 @@ impl Node {
     }
 
     pub(super) fn flush_store(&mut self) {
-        // Emit a batch even if it is empty when a pending write waits for its number.
+        // Skip an empty batch only if no pending write is waiting for the next batch number. Such a
+        // write would never complete without that batch.
         if self.unsaved.is_empty() && self.writes.values().all(|pending| pending.durable_at <= self.batch) {
             return;
         }
@@ -86,12 +95,14 @@ impl Node {
         self.out.push_back(Output::Store(self.batch, rows));
     }
 
-    /// Publishes a digest of the tombstones of each closed (past) day, and drops a day's tombstones
-    /// once all members publish the same digest.
+    /// Garbage-collects tombstones, grouped by the day of the deletion. This node publishes a
+    /// digest of its tombstones for each past day. It drops a day's tombstones once all members
+    /// have published the same digest.
     pub(super) fn forget_tombstones(&mut self, now: Now) {
         let held: Vec<(u32, rows::Sum)> =
             self.replica.rows().tombstone_days().filter(|(day, _)| tombstone::is_closed(*day, now.unix_ms)).collect();
-        // Publish only digests of durable tombstones, because peers drop theirs in response.
+        // Publish a digest only once its tombstones are on the local disk. Peers take the digest as
+        // permission to drop their copies, so a crash here could otherwise bring deleted rows back.
         let batch = self.batch + u64::from(!self.unsaved.is_empty());
         let safe = self.closing.take().filter(|(batch, _)| *batch <= self.durable).map(|(_, days)| days);
         let closed: Vec<(u32, rows::Sum)> =
@@ -129,8 +140,9 @@ impl Node {
         }
     }
 
-    /// Deletes this node's verdict rows that were obsolete in two consecutive cleanups. Otherwise
-    /// one row would remain for every pair of nodes that ever lost contact.
+    /// Deletes this node's failure reports about peers that have recovered or left. A report is
+    /// deleted once two consecutive calls find it obsolete. Without this cleanup, a row would
+    /// remain for every pair of nodes that ever lost contact.
     pub(super) fn forget_verdicts(&mut self, now: Now) {
         let is_over = |row: &Row| {
             let subject = row.key.rest().parse().ok();
@@ -146,8 +158,9 @@ impl Node {
         }
     }
 
-    /// Raises one alarm naming the down members that block tombstone collection. Only an operator
-    /// can decide whether to evict them.
+    /// Raises an alarm if old tombstones cannot be garbage-collected because offline members have
+    /// not confirmed them. The alarm names those members, so that an operator can decide whether to
+    /// evict them.
     fn name_blockers(&mut self, now: Now, held: &[(u32, rows::Sum)]) {
         let today = u32::try_from(now.unix_ms / tombstone::DAY_MS).unwrap_or(u32::MAX);
         let old: Vec<(u32, rows::Sum)> =

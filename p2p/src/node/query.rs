@@ -24,7 +24,7 @@ impl Node {
         &self.setup
     }
 
-    /// Returns this node's copy of the table.
+    /// Returns this node's copy of the replicated table.
     #[must_use]
     pub fn replica(&self) -> &Replica {
         &self.replica
@@ -61,7 +61,8 @@ impl Node {
         self.links.get(&peer).map_or(0, |link| now.ms.saturating_sub(link.heard_ms))
     }
 
-    /// Returns a member's highest known epoch, from its node row or its hello.
+    /// Returns a member's epoch (restart counter). This is the higher of the value in the
+    /// replicated table and the value that the member sent in its handshake.
     #[must_use]
     pub fn epoch_of_member(&self, node: NodeId) -> u64 {
         let row = self.view.peers().get(&node).map_or(0, |peer| peer.incarnation.0);
@@ -85,7 +86,8 @@ impl Node {
         self.certificate(node).map(|certificate| certificate.subject)
     }
 
-    /// Returns a member's role, or [`Role::Reader`] if its certificate is not known yet.
+    /// Returns a member's role. Falls back to the least privileged role, [`Role::Reader`], if the
+    /// member's certificate has not arrived yet.
     #[must_use]
     pub fn role(&self, node: NodeId) -> Role {
         self.roles.get(&node).copied().unwrap_or(Role::Reader)
@@ -98,14 +100,16 @@ impl Node {
         row.and_then(|row| Revocation::from_bytes(&row.body.0).ok()).is_some_and(|revocation| !revocation.left)
     }
 
-    /// Returns `true` if a live member other than `but` has this name.
+    /// Returns `true` if a live member is named `name`. The member whose id is given as `but` is
+    /// ignored.
     #[must_use]
     pub fn is_called(&self, name: &str, but: NodeId) -> bool {
         let alive = self.view.peers().iter().filter(|(_, peer)| peer.liveness == Liveness::Alive);
         !name.is_empty() && alive.into_iter().any(|(node, peer)| *node != but && peer.facts.name == name)
     }
 
-    /// Returns `true` if this node stopped participating because of an eviction or a duplicate key.
+    /// Returns `true` if this node has stopped participating in the mesh, because it was evicted or
+    /// another machine uses its key.
     #[must_use]
     pub fn is_expelled(&self) -> bool {
         self.expelled
@@ -116,14 +120,16 @@ impl Node {
         self.roles.keys().copied().filter(|node| !self.replica.is_evicted(*node))
     }
 
-    /// Returns the live row for `key`, even if its owner is down.
+    /// Returns the table row for `key` unless it is missing or deleted. Unlike [`Node::rows`], this
+    /// never hides rows owned by a node that is down.
     #[must_use]
     pub fn get(&self, key: &Key) -> Option<Row> {
         self.replica.rows().get(key).filter(|row| !row.deleted)
     }
 
-    /// Returns a table's live rows whose id starts with `prefix`, in key order. Rows owned by nodes
-    /// that are down are included only with `include_down`, or for the `node` table.
+    /// Returns a table's non-deleted rows whose id starts with `prefix`, in key order. Rows owned
+    /// by nodes that are down are omitted, unless `include_down` is set or the table is
+    /// `Table::NODE`.
     #[must_use]
     pub fn rows(&self, table: Table, prefix: &str, include_down: bool) -> Vec<Row> {
         let mut rows: Vec<Row> = self
@@ -180,7 +186,7 @@ impl Node {
             .collect()
     }
 
-    /// Returns the contents of a member's node row.
+    /// Returns a member's published self-description: name, site, addresses and so on.
     #[must_use]
     pub fn facts(&self, node: NodeId) -> Option<Arc<Facts>> {
         self.view.peers().get(&node).map(|peer| Arc::clone(&peer.facts))

@@ -1,5 +1,5 @@
-//! Validates and applies rows of the mesh's internal tables: certificates, revocations, node facts,
-//! verdicts and tombstone digests.
+//! Validates and applies rows of the mesh's internal tables: certificates, revocations, node
+//! descriptions, failure reports and tombstone digests.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
@@ -13,11 +13,13 @@ use crate::table::row::Version;
 use crate::table::{Key, Refusal, Row, Table, codec, rows, tombstone};
 use crate::wire::Message;
 
-/// After dropping a day's tombstones, a node ignores copies from slower peers for this long.
+/// After garbage-collecting tombstones, a node ignores incoming copies of them for this long.
+/// Otherwise peers that have not collected them yet would replicate them back.
 const DROPPED_IGNORE_MS: u64 = 3_600_000;
 
-/// Maximum number of signed rows (about 300 bytes each) buffered until their issuer's certificate
-/// arrives. Further rows are dropped and later recovered by repair.
+/// Maximum number of certificates and revocations (about 300 bytes each) that are buffered because
+/// their signer's certificate has not arrived yet. Any more are dropped and fetched again in a
+/// later table sync.
 pub const EARLY_SIGNED_MAX: usize = 1_024;
 
 /// The result of validating a received row.
@@ -58,8 +60,9 @@ impl Node {
 
     /// Checks that a certificate's issuer was allowed to issue it.
     ///
-    /// Evicted issuers are accepted here, because members replicate certificates signed before the
-    /// eviction. The hello handshake rejects unknown certificates from such issuers.
+    /// This check accepts an issuer that has been evicted, because certificates that it signed
+    /// before the eviction must still replicate. Certificates that it signs afterwards are rejected
+    /// in the connection handshake.
     fn may_certify(&self, certificate: &Certificate) -> Result<Fit, Refusal> {
         if crate::id::ClusterId::of_root(&certificate.issuer) == self.setup.cluster {
             return Ok(Fit::Yes);
@@ -75,8 +78,8 @@ impl Node {
     /// Buffers a signed row until its issuer's certificate arrives.
     pub(super) fn keep_early(&mut self, issuer: NodeId, peer: NodeId, packed: &[u8]) {
         self.count("rows_early", 1);
-        // Check the limit before creating a map entry, because a peer can invent any number of
-        // issuers.
+        // Check the limit before creating the map entry. Otherwise a malicious peer could grow the
+        // map without bound by inventing issuers.
         if self.early_rows >= EARLY_SIGNED_MAX {
             return;
         }
@@ -110,7 +113,8 @@ impl Node {
                 if head.deleted || !named || !ours || !certificate.is_signed(self.setup.verify) {
                     return forged("certificate");
                 }
-                // A different key with the same short id must never replace the first.
+                // Node ids are only 64-bit hashes of public keys. Reject a certificate whose key
+                // collides with a known node's id, so that it cannot take over that identity.
                 let held = self.replica.rows().get(&head.to_row().key);
                 let held = held.and_then(|row| Certificate::from_bytes(&row.body.0).ok());
                 if held.is_some_and(|held| held.subject != certificate.subject) {
@@ -126,8 +130,9 @@ impl Node {
                     return forged("revocation");
                 }
                 let issuer = NodeId::of_key(&revocation.issuer);
-                // Any member may revoke itself. Require a certificate, or outsiders could add
-                // permanent rows.
+                // A node of any role may leave by revoking itself, but it must have a certificate.
+                // Otherwise non-members could fill the table with revocations, which are never
+                // deleted.
                 let leaves = issuer == revocation.subject;
                 return match self.certificate(issuer) {
                     None => Ok(Fit::Early(issuer)),
@@ -187,12 +192,13 @@ impl Node {
             Table::WATCH => {
                 let Version::Owned { owner, .. } = row.version else { return };
                 if self.roles.get(&owner) == Some(&Role::Reader) {
-                    // Ignore verdicts from readers.
+                    // Ignore failure reports from nodes with the read-only role, because they are
+                    // untrusted.
                     return;
                 }
                 let said = if row.deleted { Some((Verdict::Fine, (0, 0))) } else { read_watch(&row.body.0) };
                 let (Ok(subject), Some((verdict, of))) = (row.key.rest().parse(), said) else {
-                    // A deleted row needs no quarantine.
+                    // Report the malformed row to the operator, unless it has already been deleted.
                     if !row.deleted {
                         self.quarantine(now, row.key.clone(), "a verdict that cannot be read".into());
                     }
@@ -213,7 +219,8 @@ impl Node {
         }
     }
 
-    /// Returns `true` if the row's version is one that this node has issued in its current epoch.
+    /// Returns `true` if the running process could have written this row: the row has the current
+    /// epoch (restart counter) and a sequence number that was already used.
     fn is_mine(&self, row: &Row) -> bool {
         match row.version {
             Version::Owned { epoch, seq, .. } => epoch == self.replica.epoch() && seq <= self.replica.seq(),
@@ -234,8 +241,9 @@ impl Node {
             return;
         }
         let Ok(facts) = row.body.parse::<Facts>() else { return };
-        // The peer restarted, but our link still leads to its old process (after a power loss
-        // nothing closes it). Probe the link now, so that it fails before a push is lost on it.
+        // If the peer has restarted, our connection may still lead to its old process, because a
+        // power loss does not close TCP connections. Send a probe now, so that the dead connection
+        // is detected before real data is lost on it.
         let is_former = |link: &Link| *epoch > link.epoch && facts.instance != link.instance;
         if self.links.get(&node).is_some_and(is_former) {
             self.send_linked(node, Message::Ask);
@@ -250,8 +258,9 @@ impl Node {
         }
     }
 
-    /// Records a member's name and raises an alarm on duplicates. The mesh itself uses ids, but
-    /// commands that take a name become ambiguous.
+    /// Records a member's name, and raises an alarm if another member has the same name. Duplicates
+    /// do not affect replication, which uses node ids, but they make CLI commands that take a node
+    /// name ambiguous.
     fn named(&mut self, now: Now, node: NodeId, name: &str) {
         if self.facts(node).is_some_and(|facts| facts.name != name) {
             self.forget_names(node);
@@ -273,7 +282,8 @@ impl Node {
         }
     }
 
-    /// Removes a node's name entry and name alarms after it was renamed or removed.
+    /// Removes a renamed or departed node from the index of node names, and clears the
+    /// duplicate-name alarms that mention it.
     fn forget_names(&mut self, node: NodeId) {
         if let Some(name) = self.facts(node).map(|facts| facts.name.clone())
             && self.names.get(&hash_of(&name)) == Some(&node)

@@ -25,7 +25,8 @@ fn cluster() -> ClusterId {
     ClusterId::of_root(&key(200).public().to_bytes())
 }
 
-/// Returns a certificate for `subject` signed by `issuer`. Key 200 is the root.
+/// Returns a certificate for test key number `subject`, signed by test key number `issuer`. Key
+/// number 200 is the cluster's root key.
 fn certificate(subject: u8, role: Role, issuer: u8) -> Vec<u8> {
     Certificate::issue(cluster(), key(subject).public().to_bytes(), role, 0, UNIX_MS, &key(issuer)).to_bytes()
 }
@@ -73,7 +74,7 @@ fn revocation_row(subject: u8, issuer: u8) -> Vec<u8> {
 struct Lab {
     nodes: BTreeMap<NodeId, Node>,
     now: Now,
-    /// If `false`, batches are never reported as durable.
+    /// If `false`, the simulated disks hang: they never confirm a write.
     disks: bool,
     /// Node outputs that the harness does not handle itself.
     rest: Vec<(NodeId, Output)>,
@@ -162,7 +163,8 @@ fn unknown_nodes_and_readers_cannot_revoke_others() {
     assert!(node.replica().is_evicted(id(3)), "a member may evict");
     let _ = node.absorb(now, id(9), &revocation_row(2, 2)).unwrap();
     assert!(node.replica().is_evicted(id(2)), "everybody may leave");
-    // A revocation that arrives before its issuer's certificate applies once that arrives.
+    // A revocation that arrives before its signer's certificate is buffered, and takes effect when
+    // the certificate arrives.
     let _ = node.absorb(now, id(9), &revocation_row(5, 4)).unwrap();
     assert!(!node.replica().is_evicted(id(5)));
     let _ = node.absorb(now, id(9), &certificate_row(certificate(4, Role::Member, 200))).unwrap();
@@ -181,7 +183,8 @@ fn a_certificate_counts_only_when_its_issuer_may_admit() {
     assert_eq!(take(3, Role::Reader, 2), (false, true));
     assert_eq!(take(4, Role::Member, 3), (true, false), "a reader admits nobody");
     assert_eq!(take(5, Role::Operator, 2), (true, false), "a member cannot admit an operator");
-    // Deliver a chain leaf first, so that each certificate must wait for its issuer's.
+    // Deliver a certificate chain starting with the leaf, so that each certificate is buffered
+    // until its issuer's certificate arrives.
     assert_eq!(take(8, Role::Member, 7), (false, false));
     assert_eq!(take(7, Role::Member, 6), (false, false));
     assert_eq!(take(6, Role::Member, 2), (false, true));
@@ -230,12 +233,13 @@ fn certificates_issued_after_eviction_are_rejected_and_earlier_ones_stay_valid()
 fn a_later_ack_does_not_confirm_a_dropped_push() {
     let mut lab = Lab::new(&[1, 2, 3]);
     let first = lab.put(1, "a", vec![1]);
-    // Every push of the first write is lost; the second arrives and is confirmed.
+    // Drop all `Push` messages that carry the first write. The second write is delivered and
+    // acknowledged normally.
     lab.pass(BATCH_MS, |from, _, message| !(from == id(1) && matches!(message, Message::Push { .. })));
     let second = lab.put(1, "b", vec![2]);
     lab.pass(BATCH_MS, |_, _, _| true);
     assert_eq!(lab.acked(1), [(second, Durability::Replicated)]);
-    // Block repair, so that the first write can only time out.
+    // Drop the table sync messages too, so that the first write never reaches a peer and times out.
     for _ in 0..10 {
         lab.pass(100, |_, _, message| !matches!(message, Message::Root(..) | Message::Rows(_)));
     }
@@ -273,7 +277,8 @@ fn a_write_waits_for_the_local_disk_without_busy_looping() {
 #[test]
 fn rows_of_every_size_travel_in_frames_that_fit() {
     let mut lab = Lab::new(&[1, 2, 3]);
-    // `Lab` asserts the frame limit. Queue small rows before each large one to provoke an overflow.
+    // Queue a small row before each maximum-size row. If the node put both into one frame, the
+    // frame size assertion in `Lab::pass` would fail.
     for n in 0..8u8 {
         let _ = lab.put(1, &format!("small-{n}"), vec![n; 15_000]);
         let _ = lab.put(1, &format!("large-{n}"), vec![n; BODY_MAX]);
@@ -410,7 +415,8 @@ fn malformed_rows_raise_alarms_and_do_not_stop_replication() {
 #[test]
 fn a_key_in_use_twice_is_refused_on_both_and_a_restart_is_not_mistaken_for_it() {
     let mut lab = Lab::new(&[1, 2, 3]);
-    // Restart: a new process sends a hello, and the old one no longer replies.
+    // Simulate a restart of node 3: a new process sends a handshake, and the old process no longer
+    // replies.
     let chain = vec![certificate(3, Role::Operator, 200)];
     let now = lab.now;
     lab.of(2).handle(now, Input::Message(id(3), hello(chain.clone())));
@@ -418,7 +424,8 @@ fn a_key_in_use_twice_is_refused_on_both_and_a_restart_is_not_mistaken_for_it() 
         lab.pass(100, |_, to, message| !(to == id(3) && matches!(message, Message::Ask | Message::Beat(_))));
     }
     assert!(lab.of(2).alarms().all(|alarm| alarm.kind != "cloned-key"));
-    // Copied key: a new process sends a hello while the old one keeps replying.
+    // Simulate a copy of node 3's key on a second machine: a new process sends a handshake while
+    // the old process keeps replying.
     let now = lab.now;
     lab.of(1).handle(now, Input::Message(id(3), hello(chain)));
     lab.pass(100, |_, _, _| true);
@@ -451,8 +458,8 @@ fn a_stale_link_is_probed_when_its_peer_restarts() {
 fn older_nodes_forward_rows_of_a_newer_version_unchanged() {
     let mut lab = Lab::new(&[1, 2, 3]);
     let now = lab.now;
-    // Imitate a newer version: an unknown message kind, trailing bytes, extra facts and a new
-    // table.
+    // Simulate a peer that runs a newer shoal version. It sends an unknown message kind, extra
+    // bytes after a message, unknown JSON fields and a row of an unknown table.
     let facts = serde_json::json!({
         "name": "new", "site": "s", "instance": 4, "level": 7, "orbit": {"height": [1, 2]}, "version": "9.9",
     });
@@ -582,7 +589,8 @@ fn a_reader_cannot_write_other_nodes_rows() {
             body: Body(vec![1]),
         })
     };
-    // The reader forges a member's shared row and rows owned by other nodes.
+    // Node 3 has the read-only role. Rows that it forges in the name of other nodes must be
+    // ignored.
     for row in
         [shared(Table::SERVICE, "web", 2, vec![1]), owned(Table::INSTANCE, 2, "i"), owned(Table::INSTANCE, 1, "i")]
     {
@@ -598,15 +606,16 @@ fn a_reader_cannot_write_other_nodes_rows() {
     // A self-revocation by a non-member has no effect.
     assert_eq!(node.absorb(now, id(3), &revocation_row(77, 77)).unwrap(), super::gossip::ReceiveOutcome::Early);
     assert!(!node.replica().is_evicted(id(77)));
-    // A reader may leave: its self-signed revocation is accepted.
+    // A read-only node may leave the cluster, so its self-signed revocation is accepted.
     assert_eq!(node.absorb(now, id(2), &revocation_row(5, 5)).unwrap(), super::gossip::ReceiveOutcome::New);
     assert!(node.replica().is_evicted(id(5)));
-    // An instance row would attract traffic, so a reader's is rejected even if a member forwards
-    // it.
+    // A read-only node must not announce a service instance, because traffic would be routed to it.
+    // The row is rejected even if a trusted member forwards it.
     let instance = owned(Table::INSTANCE, 3, "i");
     assert_eq!(node.absorb(now, id(3), &instance).unwrap(), super::gossip::ReceiveOutcome::Ignored);
     assert!(node.absorb(now, id(2), &instance).is_err());
-    // A row accepted before the reader's certificate arrived is removed when it does.
+    // Node 4's row is accepted while its role is unknown. The row must be removed once a
+    // certificate shows that node 4 is read-only.
     let early = owned(Table::INSTANCE, 4, "i");
     let _ = node.absorb(now, id(2), &early).unwrap();
     let key = Key::owned(Table::INSTANCE, id(4), "i");
@@ -656,7 +665,7 @@ fn buffering_for_an_unauthenticated_peer_is_bounded() {
     assert!(kept.len() <= 32 && kept.iter().all(|message| *message == Message::Ask), "{}", kept.len());
 }
 
-/// Returns three linked nodes, of which node 2 has the reader role.
+/// Returns three connected nodes. Node 2 has the read-only role.
 fn with_a_reader() -> Lab {
     let mut lab = Lab::new(&[1, 3]);
     lab.nodes.insert(id(2), node(2, Role::Reader));
@@ -679,7 +688,8 @@ fn rows_rejected_from_a_reader_are_not_forwarded() {
     let forged = shared(Table::SERVICE, "web", 3, vec![1]);
     let early = certificate_row(certificate(9, Role::Member, 77));
     let rows = vec![forged.clone(), early.clone()];
-    // `until: id(1)` asks node 1 to forward the rows around the whole ring.
+    // `until` marks the end of the ring segment to forward to. Setting it to the receiver's own id
+    // asks node 1 to forward the rows to all other nodes.
     lab.of(1).handle(now, Input::Message(id(2), Message::Push { until: id(1), ack: 0, rows }));
     let mut carried = 0;
     for _ in 0..10 {

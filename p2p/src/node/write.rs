@@ -10,12 +10,14 @@ use crate::node::event::Durability;
 use crate::table::{Body, Key, Refusal, Row, Table, codec};
 use crate::wire::Message;
 
-/// Time that a write waits for two peers before it completes with `local` durability.
+/// Time that a write waits for acknowledgements from two peers. After that, it is reported as
+/// stored only locally.
 pub const ACK_MS: u64 = 800;
-/// Maximum number of acknowledgements waiting for a slow local disk. The oldest is then dropped,
-/// and its write may complete with `local` durability.
+/// Maximum number of acknowledgements to peers that are held back until their rows reach the local
+/// disk. Above this limit the oldest is dropped, so that peer may report its write as not
+/// replicated.
 pub const OWED_MAX: usize = 65_536;
-/// Number of audit rows per node. A new row overwrites the oldest.
+/// Number of audit log entries kept per node. At the limit, a new entry overwrites the oldest.
 pub const AUDIT_MAX: u64 = 1_000;
 
 /// A write that is waiting for the local disk or for acknowledgements from peers.
@@ -30,8 +32,9 @@ pub(super) struct Pending {
 }
 
 impl Node {
-    /// Writes (`Some`) or deletes (`None`) a row. Returns the row and the write id that
-    /// [`Output::Acked`] will carry. Writes to hot tables have no id.
+    /// Writes a table row, or deletes it if `body` is `None`. Returns the row and an id that
+    /// identifies this write in the later [`Output::Acked`]. Writes to memory-only tables are not
+    /// acknowledged and have no id.
     ///
     /// # Errors
     /// See [`Refusal`].
@@ -86,8 +89,9 @@ impl Node {
         self.spread(now, &stand, hot)
     }
 
-    /// Broadcasts the first row of `stand`, which this node has written, then stores and applies
-    /// all rows of `stand`.
+    /// Replicates a local write. `stand` lists the table rows that the write changed, starting with
+    /// the written row itself. That first row is broadcast, and all of the rows are stored and
+    /// applied locally.
     fn spread(&mut self, now: Now, stand: &[Row], hot: bool) -> Result<(Row, Option<u64>), Refusal> {
         let Some(row) = stand.first().cloned() else {
             return Err(Refusal::Missing { key: "a row superseded by a newer write of this node".into() });
@@ -111,8 +115,9 @@ impl Node {
         Ok((row, write))
     }
 
-    /// Broadcasts this node's own revocation. It is not applied locally, because that would close
-    /// the links before peers receive it.
+    /// Tells the peers that this node is leaving, by broadcasting its self-signed revocation. The
+    /// revocation is not applied locally, because that would close the connections before the peers
+    /// receive it.
     pub fn announce_leave(&mut self, now: Now, revocation: Body) {
         let Some(version) = signed_version(Table::REVOKED, &revocation.0) else { return };
         let key = Key::global(Table::REVOKED, self.setup.id.to_string());
@@ -132,7 +137,8 @@ impl Node {
         }
     }
 
-    /// Acknowledges the local writes and peer pushes that have become durable.
+    /// Sends acknowledgements for peers' rows that have reached the local disk, and completes the
+    /// local writes that have been replicated or have timed out.
     pub(super) fn settle(&mut self, now: Now) {
         while let Some((batch, peer, ack)) = self.owed.front().copied() {
             if batch > self.durable {
@@ -145,7 +151,8 @@ impl Node {
             return;
         }
         let members = self.view.peers().len();
-        // Require at least one confirmation, so that a single-node mesh reports `local` durability.
+        // A write counts as replicated once two peers confirm it, or one in a two-node cluster.
+        // Never require zero, or a single node would report its writes as replicated.
         let need = 2.min(members.saturating_sub(1)).max(1);
         let reachable = self.linked().count();
         let durable = self.durable;

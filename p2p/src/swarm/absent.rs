@@ -1,6 +1,8 @@
-//! Tracks how long members have been down, to implement `forget_after`.
+//! Tracks how long members have been down, so that they can be evicted once the configured
+//! `forget_after` time has passed.
 //!
-//! Only this node's monotonic running time counts, so a clock jump cannot cause an eviction.
+//! Downtime is measured on the monotonic clock and only while this node runs, so a jump of the
+//! system clock cannot cause an eviction.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,7 +10,8 @@ use std::time::{Duration, Instant};
 use crate::id::NodeId;
 use crate::membership::Liveness;
 
-/// A saved downtime is carried over only if the member is found down this soon after startup.
+/// If a member is detected as down within this time after this node starts, its downtime continues
+/// from the value saved before the restart. Otherwise its downtime starts from zero.
 const FOUND_WITHIN: Duration = Duration::from_secs(300);
 
 /// Downtime per member, in milliseconds.
@@ -22,7 +25,8 @@ pub(crate) struct Absent {
     began: Instant,
     /// The downtimes saved by this node's previous run.
     before: Away,
-    /// For each down member: when this run saw it go down, and its carried-over downtime.
+    /// For each member that is down: the time at which this process noticed it, and the downtime
+    /// accumulated before this process started.
     since: BTreeMap<NodeId, (Instant, Duration)>,
 }
 

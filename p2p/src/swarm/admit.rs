@@ -1,8 +1,8 @@
-//! Both sides of the admission protocol `/shoal/admit/2`, which exchanges a token for a
-//! certificate.
+//! Client and server of the protocol `/shoal/admit/2`, with which a new node trades a join token
+//! for a membership certificate.
 //!
-//! One stream carries four messages: ask, offer, proof and grant. This is the only shoal protocol
-//! that serves non-members.
+//! The new node asks to join, a member replies with a challenge, the new node signs the challenge,
+//! and the member returns the certificate. This is the only shoal protocol open to non-members.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,9 +24,10 @@ use crate::wire::{self, ADMIT, ADMIT_MAX, Admission as AdmissionMessage};
 
 /// Timeout for the whole admission exchange.
 const ADMIT_TIME: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent admissions. Each peer may have only one.
+/// Maximum number of join requests handled concurrently. Each peer is limited to one of them.
 const STRANGERS_MAX: usize = 32;
-/// Timeout for the first message on a stream, so that idle peers cannot occupy admission slots.
+/// Timeout for the first message of a join request. It keeps peers that send nothing from using up
+/// the limit on concurrent requests.
 const ASK_TIME: Duration = Duration::from_secs(1);
 
 /// A request to join the cluster.
@@ -39,7 +40,8 @@ pub(crate) struct Ask {
     pub(crate) name: String,
 }
 
-/// The data that the admitting node needs to send its offer and verify the proof.
+/// The data that a member needs to challenge a joining node and verify its reply: the member's
+/// certificate chain, the join token's public key, and the member's own public key.
 #[derive(Debug, Clone)]
 pub(crate) struct Offer {
     pub(crate) chain: Vec<Vec<u8>>,
@@ -57,8 +59,11 @@ async fn hear(stream: &mut Stream) -> Result<AdmissionMessage, String> {
     AdmissionMessage::decode(&frame).map_err(|_| "a malformed admission message".to_owned())
 }
 
-/// Proves knowledge of a token's secret to a member and returns the granted chain, leaf first. The
-/// error's flag is `true` if the member rejected the request, so that retrying there is pointless.
+/// Asks the member `peer` to admit this node with `token`. Returns this node's new certificate
+/// chain, leaf first.
+///
+/// The `bool` in the error is `true` if the member explicitly rejected the request. Asking the same
+/// member again is then pointless.
 pub(crate) async fn join(
     mut control: libp2p_stream::Control,
     peer: PeerId,
@@ -109,7 +114,7 @@ fn check(chain: &[Vec<u8>], cluster: ClusterId, key: &[u8; 32]) -> Result<(), St
     if leaf.subject == *key { Ok(()) } else { Err("the certificate belongs to another node".into()) }
 }
 
-/// Starts serving admission requests. `nonce` generates a fresh random value for each.
+/// Starts serving join requests. `nonce` is called to generate a random challenge for each request.
 pub(crate) fn listen(
     control: &mut libp2p_stream::Control,
     events: mpsc::Sender<Event>,
@@ -189,8 +194,9 @@ impl Task {
         Key::global(Table::TOKEN, format!("{id:016x}"))
     }
 
-    /// Returns the key of a token's revocation row. The row is separate from the token's own, so
-    /// that a concurrent admission updating the use count cannot overwrite the revocation.
+    /// Returns the table key under which the revocation of join token `id` is stored. The
+    /// revocation has its own row, because a flag in the token's row could be overwritten by a
+    /// concurrent update of the use count.
     pub(crate) fn revoked_key(id: u64) -> Key {
         Key::global(Table::TOKEN, format!("{id:016x}{REVOKED_SUFFIX}"))
     }
@@ -219,8 +225,8 @@ impl Task {
         if self.node.is_thrown_out(row.issuer) {
             return Err(admission::AdmissionError::TokenOfEvicted(row.issuer).to_string());
         }
-        // Reject instead of using up the token on a lower role; another member may be able to grant
-        // it.
+        // Reject a token that grants a higher role than this node has. The token stays unused, so
+        // the joining node can try a more privileged member.
         if row.role > own {
             return Err(admission::AdmissionError::RoleAbove(me, row.role).to_string());
         }
@@ -229,8 +235,8 @@ impl Task {
         if self.node.is_called(&ask.name, subject) {
             return Err(admission::AdmissionError::NameTaken(ask.name.clone()).to_string());
         }
-        // A node that was admitted but lost the response may retry even though the token is now
-        // spent.
+        // Accept a used-up token if we have already admitted this same node with it. The node is
+        // retrying because our response was lost.
         let again = self.held_certificate(ask).is_some();
         match row.check(self.clock.now().unix_ms) {
             Err(admission::AdmissionError::Spent) if again => Ok(row),
@@ -257,10 +263,12 @@ impl Task {
 
     pub(crate) fn grant(&mut self, ask: &Ask) -> Result<Vec<Vec<u8>>, String> {
         if let Some((why, _)) = &self.broken {
-            // Without a disk, a restart could lose the admission and make the token usable again.
+            // Admit no nodes while the database cannot be written. Otherwise a restart could lose
+            // the record of this admission, and a single-use token would be valid again.
             return Err(format!("it admits nobody any more until its disk takes writes: {why}"));
         }
-        // Check again, because another node may have used up the token since the offer.
+        // Validate the token again, because another node may have used it up while we waited for
+        // the reply to our challenge.
         let mut row = self.token_row(ask)?;
         let subject = crate::id::NodeId::of_key(&ask.key);
         if self.node.public_key(subject).is_some_and(|held| held != ask.key) {

@@ -10,7 +10,8 @@ use crate::backup::{NOT_BACKED_UP, refused};
 use crate::mesh::{Actor, Error};
 use crate::table::{Row, Table, codec};
 
-/// Length of one time slice of a restore. It is far below the heartbeat interval.
+/// Maximum time that the mesh task spends restoring backup rows before it handles other events. It
+/// is short enough not to delay heartbeats.
 const PIECE: Duration = Duration::from_millis(5);
 /// Pause between two time slices of a restore.
 const PAUSE: Duration = Duration::from_millis(1);
@@ -66,7 +67,7 @@ impl Task {
         self.restores.due.get_or_insert_with(Instant::now);
     }
 
-    /// Writes the next rows of the oldest restore.
+    /// Continues the oldest unfinished backup restore by writing its rows for one time slice.
     pub(crate) fn restore_piece(&mut self) {
         let Some(mut restoring) = self.restores.waiting.pop_front() else {
             self.restores.due = None;
@@ -75,8 +76,9 @@ impl Task {
         let until = Instant::now() + PIECE;
         let done = loop {
             let Some(row) = restoring.rows.next() else { break Some(Ok(())) };
-            // A backup holds no volume data. Restoring an outdated volume location would start
-            // services with empty volumes.
+            // Skip the rows that record which node holds each volume. The backup does not contain
+            // the volume data, so an outdated location would make services start with empty
+            // volumes.
             if row.key.table == Table::VOLUME_HOME {
                 continue;
             }

@@ -13,7 +13,8 @@ use super::unknown_peers::UnknownPeerLimits;
 #[derive(libp2p::swarm::NetworkBehaviour)]
 #[behaviour(to_swarm = "BehaviourEvent")]
 pub struct Behaviour {
-    /// Listed first, so that it can deny a connection before the other behaviours see it.
+    /// Limits connections from non-members. This field must come first, so that it can deny a
+    /// connection before the other behaviours see it.
     strangers: UnknownPeerLimits,
     /// Raw streams for shoal's own protocols.
     pub streams: libp2p_stream::Behaviour,
@@ -78,7 +79,7 @@ impl std::fmt::Debug for Behaviour {
 
 /// An idle timeout long enough that libp2p never closes a connection for inactivity.
 const NEVER_IDLE: Duration = Duration::from_secs(10 * 365 * 86_400);
-/// Interval at which identify repeats the address exchange that it performs on connect.
+/// Interval at which libp2p's identify protocol exchanges addresses again with a connected peer.
 const IDENTIFY_EVERY: Duration = Duration::from_secs(3_600);
 
 /// Maximum lifetime of a relayed connection, after which the peers reconnect.
@@ -87,8 +88,8 @@ const CIRCUIT_TIME: Duration = Duration::from_secs(86_400);
 const CIRCUITS_MAX: usize = 1_024;
 const CIRCUITS_EACH_MAX: usize = 256;
 
-/// Returns the relay server's settings. The limits are generous because non-members are soon
-/// disconnected.
+/// Returns the settings of this node's libp2p relay server. The high limits are safe because
+/// non-members are disconnected within seconds, so only members can keep using the relay.
 fn relaying() -> relay::Config {
     relay::Config {
         max_circuit_duration: CIRCUIT_TIME,
@@ -100,7 +101,8 @@ fn relaying() -> relay::Config {
     }
 }
 
-/// Builds a swarm with this key. `admitted` tells members apart from unknown peers.
+/// Builds the libp2p swarm with the identity `key`. `admitted` is the shared list of cluster
+/// members, which are exempt from the connection limits.
 ///
 /// # Errors
 /// Returns an error message if the transport cannot be set up.

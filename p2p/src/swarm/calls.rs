@@ -22,14 +22,16 @@ use crate::wire;
 pub const CALL_TIME: Duration = Duration::from_secs(10);
 /// Maximum number of requests handled concurrently per protocol. Further requests wait.
 pub const CALLS_MAX: usize = 64;
-/// Separate concurrency limit for nodes with the reader role, so that their incomplete requests
-/// cannot starve other members.
+/// Maximum number of concurrent requests from nodes with the read-only role. These untrusted nodes
+/// have their own limit, so that they cannot block other members by leaving requests unfinished.
 const READERS_CALLS_MAX: usize = 16;
-/// Maximum number of queued or running requests per member, so that one cannot take all slots.
+/// Maximum number of queued or running requests from one member, so that a single member cannot use
+/// up all of [`CALLS_MAX`].
 const CALLS_EACH_MAX: usize = 48;
 /// Delays between retries of a call whose link broke. They allow time to reconnect.
 const AGAIN_AFTER: [Duration; 3] = [Duration::from_millis(100), Duration::from_millis(300), Duration::from_millis(900)];
-/// Time that a call on a new connection waits for the peer's hello, which uses another stream.
+/// Maximum time that a call waits for a newly connected peer to authenticate. A call can overtake
+/// the peer's `Hello` handshake message, because they use different streams.
 const HELLO_TIME: Duration = Duration::from_secs(3);
 
 /// Calls a peer and retries if the link breaks, so a handler may see a request twice.
@@ -96,7 +98,8 @@ async fn once(
     }
 }
 
-/// Returns a peer's role, waiting briefly for its hello. Returns `None` if it does not get linked.
+/// Returns a peer's role, waiting up to [`HELLO_TIME`] for the peer to connect and authenticate.
+/// Returns `None` on timeout.
 pub(crate) async fn role_of(admitted: &Admitted, node: NodeId) -> Option<Role> {
     let until = tokio::time::Instant::now() + HELLO_TIME;
     loop {
@@ -123,7 +126,8 @@ pub(crate) fn serve(
     let mut streams = control.accept(protocol).map_err(|_| format!("protocol {name} is served already"))?;
     let limiter = StreamLimiter::new(admitted.clone(), CALLS_EACH_MAX);
     let serve = Arc::new(serve);
-    // The acceptor of a raw-stream protocol returns once its receiver is dropped.
+    // Use `spawn_finite`, because this task may exit normally: it returns when the channel to which
+    // it hands the streams has been closed.
     acceptors.spawn_finite(&name, async move {
         let (slots, readers) = (Arc::new(Semaphore::new(CALLS_MAX)), Arc::new(Semaphore::new(READERS_CALLS_MAX)));
         while let Some((peer, stream)) = streams.next().await {
@@ -133,13 +137,14 @@ pub(crate) fn serve(
             {
                 return;
             }
-            // Drop streams over the limit, so that the accept loop never blocks.
+            // Drop the stream if the peer already has too many open. Waiting for a permit here
+            // would block the accept loop for all peers.
             let Some(permit) = limiter.try_acquire(node) else { continue };
             let (admitted, serve) = (admitted.clone(), Arc::clone(&serve));
             let (slots, readers) = (Arc::clone(&slots), Arc::clone(&readers));
             tokio::spawn(async move {
-                // Take a slot only after the peer is authenticated, so that non-members cannot use
-                // them up.
+                // Acquire the concurrency semaphore only after the peer has authenticated, so that
+                // non-members cannot exhaust it.
                 if let Some(role) = role_of(&admitted, node).await
                     && let Ok(slot) = if role == Role::Reader { readers } else { slots }.acquire_owned().await
                 {

@@ -77,7 +77,8 @@ impl Task {
             Command::Rename(name, why) => self.node.rename(self.clock.now(), &name, &why),
             Command::Backup(answer) => drop(answer.send(self.backup())),
             Command::Restore(rows, actor, answer) => self.restore(rows, actor, answer),
-            // Not reached: `Task::run` handles these two commands, because they exit its loop.
+            // These two arms are never reached. `Task::run` intercepts `Leave` and `Stop`, because
+            // it has to exit its event loop for them.
             Command::Leave(_, answer) => drop(answer.send(Err(Error::Stopped))),
             Command::Stop(answer) => drop(answer.send(())),
         }
@@ -94,14 +95,15 @@ impl Task {
         self.write_dated(key, body, self.clock.now().unix_ms)
     }
 
-    /// Writes a row with an explicit timestamp, which decides between concurrent writes.
+    /// Writes a table row with the timestamp `unix_ms` instead of the current time. The timestamp
+    /// is used to pick the winner among concurrent writes.
     fn write_dated(&mut self, key: &Key, body: Option<Body>, unix_ms: u64) -> Result<(Row, Option<u64>), Error> {
         self.writable(key)?;
         self.node.put_dated(self.clock.now(), unix_ms, key.clone(), body).map_err(|refusal| refused(key, refusal))
     }
 
-    /// Fails if only the mesh itself writes the key's table, if this node was expelled, or if it
-    /// cannot store rows.
+    /// Checks that a caller may write `key`. Fails if this node has been expelled from the mesh, if
+    /// its disk has failed, or if the table is reserved for the mesh's internal use.
     fn writable(&self, key: &Key) -> Result<(), Error> {
         if let Some(why) = &self.expelled {
             return Err(refused(key, why));
@@ -134,7 +136,8 @@ impl Task {
         }
     }
 
-    /// Replies to a write, immediately or once it is durable. Returns `true` if it was accepted.
+    /// Sends the result of a write to `answer`. If the write is waiting to become durable, the
+    /// reply is deferred until then. Returns `false` if the write was rejected.
     fn written(
         &mut self,
         written: Result<(Row, Option<u64>), Error>,
@@ -293,7 +296,8 @@ impl Task {
         Ok(())
     }
 
-    /// Evicts a member. With `is_away`, it counts as having left, so its tokens remain valid.
+    /// Evicts a member. Set `is_away` if the only reason is a long downtime. The eviction is then
+    /// recorded like a voluntary departure, so the join tokens that the member created stay valid.
     pub(crate) fn evict(&mut self, node: NodeId, is_away: bool, actor: &Actor) -> Result<(), Error> {
         let failed = |reason: &str| Error::Node { node: node.to_string(), reason: reason.to_owned() };
         if node == self.node.id() {

@@ -1,8 +1,8 @@
-//! Long-lived streams to each peer, one per traffic class ("lane"), so that heartbeats never queue
-//! behind rows.
+//! Long-lived streams to each peer. Each traffic class ("lane") has its own stream, so that
+//! heartbeats never queue behind replication data.
 //!
-//! Sending never blocks. If a peer does not read, messages are dropped and repair recovers the
-//! rows.
+//! Sending never blocks. If a peer reads too slowly, messages to it are dropped, and the periodic
+//! table sync later recovers the lost data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,22 +19,28 @@ use crate::id::NodeId;
 use crate::supervisor::Supervisor;
 use crate::wire::{self, FRAME_MAX, Lane, Message};
 
-/// Maximum frames queued per peer and lane: a full repair response (4 MiB in 16 KiB frames) plus
-/// some slack.
+/// Maximum number of frames queued for one outgoing stream. This fits the largest table sync
+/// response (4 MiB in 16 KiB frames) with some margin.
 pub const QUEUE_MAX: usize = 320;
-/// Maximum bytes queued per peer and lane: a full repair response plus a few frames.
+/// Maximum number of bytes queued for one outgoing stream. This fits the largest table sync
+/// response plus a few more frames.
 pub const QUEUE_BYTES_MAX: usize = crate::sync::ANSWER_MAX + 8 * FRAME_MAX;
-/// Maximum incoming streams per member and lane: the active one plus those of closing connections.
+/// Maximum number of incoming streams per member and protocol. A member needs only one, but streams
+/// of its earlier connections may not have closed yet.
 const INBOUND_MAX: usize = 4;
 
-/// Delays between attempts to open a lane's stream. Giving up early would lose the queued hello.
+/// Delays between attempts to open a stream to a peer. Without retries, a transient failure would
+/// discard the queued messages, including the handshake.
 const OPEN_AGAIN: [Duration; 4] = [Duration::from_millis(10); 4];
-/// A stream that closes this soon after opening is assumed to have been dropped unread. The peer
-/// queues only one unaccepted stream per protocol.
+/// If the peer closes a new stream within this time, we assume that it never read the data, and
+/// send the data again. A busy peer drops new streams, because libp2p queues only one unaccepted
+/// stream per protocol.
 const TAKEN_WITHIN: Duration = Duration::from_secs(1);
-/// Delay before reopening a dropped stream and resending its first data.
+/// Delay before opening a new stream and resending, after the peer closed a stream without reading
+/// it.
 const TAKEN_AGAIN: Duration = Duration::from_millis(50);
-/// Maximum number of attempts to get a stream accepted. They fit within the hello timeout.
+/// Maximum number of times that a stream is opened while the peer keeps closing it unread. The
+/// retry delays add up to less than the peer's handshake timeout.
 const TAKEN_TRIES: usize = 20;
 /// Time allowed for sending queued frames after a peer is disconnected.
 const LINGER: Duration = Duration::from_secs(2);
@@ -45,25 +51,27 @@ struct Outlet {
     queue: mpsc::Sender<Vec<u8>>,
     /// Number of bytes in `queue`.
     waiting: Arc<AtomicUsize>,
-    /// Dropping this stops the writer task, which may be blocked on a peer that never reads again.
+    /// Dropping this sender cancels the stream's writer task. Closing the queue is not enough,
+    /// because the task may be blocked writing to a peer that has stopped reading.
     _gone: oneshot::Sender<()>,
 }
 
-/// The outgoing streams.
+/// The outgoing message streams, one per peer and traffic class ("lane").
 #[derive(Debug, Default)]
 pub(crate) struct Lanes {
     outlets: BTreeMap<(NodeId, Lane), Outlet>,
     next: u64,
-    /// Bytes sent, by lane, for metrics.
+    /// Total bytes sent per protocol name, for metrics.
     pub(crate) bytes: BTreeMap<&'static str, u64>,
     /// Frames sent.
     pub(crate) frames: u64,
-    /// Messages dropped because a peer does not read.
+    /// Number of messages dropped because a peer's send queue was full or closed.
     pub(crate) dropped: u64,
 }
 
 impl Lanes {
-    /// Queues a message; opens the lane's stream when there is none.
+    /// Queues a message on the stream for its traffic class, and opens that stream to the peer if
+    /// necessary.
     pub(crate) fn send(
         &mut self,
         to: NodeId,
@@ -94,7 +102,8 @@ impl Lanes {
             outlet
         });
         let length = frame.len();
-        // Add the length before queueing, because the writer may subtract it immediately.
+        // Increase the count of queued bytes before queueing the frame. Otherwise the writer task
+        // could subtract the frame's length first, and the counter would underflow.
         let fits = outlet.waiting.fetch_add(length, Ordering::Relaxed) + length <= QUEUE_BYTES_MAX;
         if fits && outlet.queue.try_send(frame).is_ok() {
             self.frames += 1;
@@ -104,14 +113,14 @@ impl Lanes {
         }
     }
 
-    /// Removes a lane's closed stream. The next message opens a new one.
+    /// Forgets an outgoing stream that has closed, so that the next message opens a new one.
     pub(crate) fn closed(&mut self, peer: NodeId, lane: Lane, number: u64) {
         if self.outlets.get(&(peer, lane)).is_some_and(|outlet| outlet.number == number) {
             self.outlets.remove(&(peer, lane));
         }
     }
 
-    /// Closes all lanes to a disconnected peer.
+    /// Closes all outgoing streams to a disconnected peer.
     pub(crate) fn close(&mut self, peer: NodeId) {
         for lane in wire::LANES {
             self.outlets.remove(&(peer, lane));
@@ -119,7 +128,8 @@ impl Lanes {
     }
 }
 
-/// Completes [`LINGER`] after the outlet is dropped, leaving time to send queued frames.
+/// Waits until the sender of `gone` is dropped, and then for [`LINGER`] more. The extra delay lets
+/// the stream's writer send its queued frames before it is cancelled.
 async fn linger(gone: oneshot::Receiver<()>) {
     let _ = gone.await;
     tokio::time::sleep(LINGER).await;
@@ -131,7 +141,8 @@ async fn write(
     lane: Lane,
     (mut frames, waiting): (mpsc::Receiver<Vec<u8>>, Arc<AtomicUsize>),
 ) {
-    // Keep the first write for resending, because a busy peer may close the stream without reading.
+    // Keep a copy of the first data written. A busy peer may close a new stream without reading it,
+    // and the data must then be resent on another stream.
     let mut first: Option<Vec<u8>> = None;
     for _ in 0..TAKEN_TRIES {
         let Some(stream) = open(&mut control, peer, lane, &frames).await else { return };
@@ -149,7 +160,8 @@ async fn write(
                     Some(frame) => frame,
                     None => return,
                 },
-                // Lanes are one-way, so a completed read means that the stream was closed.
+                // The peer never writes to this stream, so the read completes only when the stream
+                // is closed.
                 _ = reader.read(&mut nothing) => break,
             };
             // Coalesce queued frames to save Noise records and TCP segments.
@@ -175,7 +187,8 @@ async fn write(
     }
 }
 
-/// Opens a lane's stream. Returns `None` if all attempts fail or the lane was closed.
+/// Opens a stream to `peer` for the traffic class `lane`, with retries. Returns `None` if all
+/// attempts fail or the `frames` queue has been closed.
 async fn open(
     control: &mut libp2p_stream::Control,
     peer: PeerId,
@@ -193,8 +206,9 @@ async fn open(
     }
 }
 
-/// Starts accepting a lane's incoming streams and reading their messages. Returns the lane's
-/// limiter, through which the caller stops the readers of a disconnected peer.
+/// Starts accepting incoming streams of the traffic class `lane` and reading messages from them.
+/// The caller can use the returned limiter to stop reading a peer's streams when the peer
+/// disconnects.
 pub(crate) fn listen(
     control: &mut libp2p_stream::Control,
     lane: Lane,

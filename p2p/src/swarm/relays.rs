@@ -1,8 +1,8 @@
 //! Selects the relays through which peers can reach this node.
 //!
-//! Configured relays are always used. In addition, a node that cannot connect to a live member
-//! assumes it may be behind NAT and picks relays automatically. Any member that it has dialled
-//! directly is a candidate.
+//! Relays from the configuration are always used. In addition, if this node cannot connect to a
+//! live member, it assumes that it is behind NAT and picks relays automatically. It chooses among
+//! the members that it has dialled directly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -16,12 +16,13 @@ use libp2p::{Multiaddr, PeerId};
 use super::address;
 use crate::id::NodeId;
 
-/// Number of automatically selected relays. Two tolerate the loss of one.
+/// Maximum number of automatically selected relays. With two, this node stays reachable if one
+/// fails.
 const FOUND_MAX: usize = 2;
 /// Time for which automatic relays are kept after they were last needed.
 const KEPT: Duration = Duration::from_secs(600);
-/// Time after which an automatic relay is replaced if it brought no connection and a member is
-/// still unreachable.
+/// Trial period of an automatically selected relay. After this time, the relay is replaced if no
+/// peer has connected through a relay and some member is still unreachable.
 const TRIED: Duration = Duration::from_secs(120);
 
 /// A relay through which this node listens.
@@ -62,7 +63,8 @@ impl Circuits {
             self.led.insert(node);
             return;
         }
-        // A hole-punched connection does not show that either side is reachable by others.
+        // Ignore a direct connection to a peer that first connected through a relay. It comes from
+        // NAT hole punching, so it does not show that either side accepts ordinary connections.
         if self.led.contains(&node) {
             return;
         }
@@ -83,12 +85,13 @@ impl Circuits {
         self.dialled.remove(&node);
         self.led.remove(&node);
         self.callers.remove(&node);
-        // The member may be better connected when it returns, so allow it as a relay again.
+        // Make the member a relay candidate again, because its network situation may have changed
+        // by the time it reconnects.
         self.useless.remove(&node);
     }
 
-    /// Handles a closed relay listener. A configured relay is retried; an automatic one is
-    /// reselected.
+    /// Handles the loss of a relay listener. A relay from the configuration is kept and retried
+    /// later. An automatically selected relay is removed, so that a new one can be chosen.
     pub(crate) fn closed(&mut self, listener: ListenerId) {
         for circuit in self.all.iter_mut().filter(|circuit| circuit.listener == Some(listener)) {
             circuit.listener = None;
@@ -101,11 +104,15 @@ impl Circuits {
         self.all.iter_mut().filter(|circuit| circuit.listener.is_none())
     }
 
-    /// Records whether some member is unreachable, and returns the listeners to close: all
-    /// automatic ones if they were not needed for [`KEPT`], or one that proved useless.
+    /// Decides whether the automatically selected relays are still needed, and returns the
+    /// listeners to close. `unreached` is `true` if this node cannot connect to some live member.
+    ///
+    /// All such relays are closed after being unneeded for [`KEPT`]. If they are needed but no peer
+    /// connects through them, one is closed so that another can be tried.
     pub(crate) fn need(&mut self, unreached: bool, now: Instant) -> Vec<ListenerId> {
-        // Keep the relays until some peer has dialled this node directly. In a large mesh few
-        // members try to connect, so the absence of failures proves little.
+        // Relays count as needed while a peer uses one, and until a direct incoming connection
+        // proves that this node is reachable. A lack of failures is no such proof, because in a
+        // large mesh few members ever dial this node.
         if unreached || (self.needed.is_some() && (!self.led.is_empty() || self.callers.is_empty())) {
             self.needed = Some(now);
         }
@@ -116,7 +123,8 @@ impl Circuits {
         self.all.extract_if(.., |circuit| circuit.found.is_some()).filter_map(|circuit| circuit.listener).collect()
     }
 
-    /// Drops the oldest automatic relay once all of them have been tried for [`TRIED`].
+    /// Closes the oldest automatically selected relay, so that another can be tried. Does nothing
+    /// until every such relay has completed its trial period, [`TRIED`].
     fn give_up_one(&mut self, now: Instant) -> Vec<ListenerId> {
         let tried: Vec<(usize, NodeId, Instant)> = self
             .all
@@ -132,7 +140,8 @@ impl Circuits {
         self.all.remove(place).listener.into_iter().collect()
     }
 
-    /// Selects one more relay if needed. `relay` returns a member's peer id if it is eligible.
+    /// Selects one more member as a relay, if one is needed. The callback `relay` returns a
+    /// member's libp2p peer id, or `None` if that member may not act as a relay.
     pub(crate) fn look(
         &mut self,
         me: NodeId,
@@ -152,8 +161,9 @@ impl Circuits {
             .iter()
             .filter(|(node, _)| !used(node))
             .filter_map(|(node, socket)| Some((node, socket, relay(*node)?)))
-            // Avoid members in our subnet, which are behind the same NAT. The hash spreads the
-            // load.
+            // Prefer members that have not failed as relays. Next, prefer those outside our subnet,
+            // because the others are probably behind the same NAT. Break ties with a hash of both
+            // node ids, so that nodes pick different relays.
             .min_by_key(|(node, socket, _)| {
                 (
                     self.useless.contains(node),

@@ -29,7 +29,8 @@ use crate::wire;
 
 /// The default listen address.
 pub const DEFAULT_LISTEN: &str = "0.0.0.0:4700";
-/// The default site name.
+/// The site of a node that has none configured. A site is a named group of nearby nodes, such as a
+/// datacenter.
 pub const DEFAULT_SITE: &str = "default";
 /// Timeout for setting up the listeners.
 const LISTEN_TIME: Duration = Duration::from_secs(5);
@@ -74,8 +75,8 @@ pub(super) fn launch(task: Task, inbox: Inbox, joined: bool) -> Mesh {
     Mesh { commands, id, cluster, joined, ended }
 }
 
-/// Resumes, creates or joins a cluster. Returns the mesh's task before it runs, and whether this
-/// node has just joined.
+/// Resumes, creates or joins a cluster. Returns the state and input channels of the mesh task,
+/// without starting the task. The `bool` is `true` if this node has newly joined.
 pub(super) async fn prepare(config: Config) -> Result<(Task, Inbox, bool), Error> {
     let folder = Folder::open(&config.dir)?;
     let known = folder.cluster()?;
@@ -136,16 +137,18 @@ pub(super) async fn prepare(config: Config) -> Result<(Task, Inbox, bool), Error
     Ok((task, inbox, joined))
 }
 
-/// Returns `true` if this node is a reader that joined with a different token, so that rejoining
-/// may upgrade its role. Other roles keep their certificate, because other nodes' chains contain
-/// it.
+/// Returns `true` if this node has the read-only role and `token` is not the token that it joined
+/// with. The node should then join again, because the new token may grant a higher role.
+///
+/// Nodes with other roles never replace their certificate, because it is part of the certificate
+/// chain of every node that they admitted.
 fn is_reader_by_another(known: &ClusterFile, token: &Token) -> bool {
     let own = known.chain.first().and_then(|text| Certificate::from_bytes(&hex::decode(text).ok()?).ok());
     own.is_some_and(|own| own.role == Role::Reader && own.token != token.id)
 }
 
-/// Puts a token's addresses before the known bootstrap addresses of a member, which may all be
-/// outdated.
+/// Prepends the join token's addresses to this node's saved bootstrap addresses. This lets an
+/// existing member find the cluster again when all saved addresses are outdated.
 fn found_again(known: ClusterFile, token: &Token) -> ClusterFile {
     let mut bootstrap = token.addresses.clone();
     bootstrap.extend(known.bootstrap.iter().filter(|address| !token.addresses.contains(address)).cloned());
@@ -184,7 +187,8 @@ fn circuits_apart(wanted: &[String]) -> Result<(Vec<String>, Vec<Multiaddr>), Er
     Ok((plain, circuits))
 }
 
-/// Formats an error with its source chain, because outer transport errors are often empty.
+/// Formats an error together with all its sources, because libp2p's outer transport errors often
+/// have an empty message.
 fn causes(error: &dyn std::error::Error) -> String {
     let mut texts: Vec<String> = Vec::new();
     let mut next = Some(error);
@@ -215,8 +219,9 @@ async fn listen(swarm: &mut Swarm<Behaviour>, wanted: &[String]) -> Result<BTree
     let default = [DEFAULT_LISTEN.to_owned()];
     let wanted = if wanted.is_empty() { &default[..] } else { wanted };
     for text in wanted {
-        // libp2p sets `SO_REUSEPORT` and would silently share a port with another node, so test
-        // with a plain bind first. Skip `[::]`, where a plain bind would claim IPv4 too.
+        // Check that the port is free by binding it briefly. libp2p sets `SO_REUSEPORT`, so it
+        // would silently share the port with another node. Skip the check for `[::]`, because this
+        // bind would cover IPv4 too and could report a false conflict.
         let tried =
             |socket: &std::net::SocketAddr| socket.port() != 0 && (socket.is_ipv4() || !socket.ip().is_unspecified());
         if let Some(socket) = address::socket(&address::parse(text).map_err(wrong)?).filter(tried) {
@@ -261,11 +266,13 @@ async fn listen(swarm: &mut Swarm<Behaviour>, wanted: &[String]) -> Result<BTree
 
 /// The result of trying each of a token's addresses once.
 enum JoinOutcome {
-    /// A member granted certificates.
+    /// A member admitted this node and issued its certificate.
     Granted(ClusterFile),
-    /// A member rejected the token for good, or every member that replied declined.
+    /// The join was rejected: either the token is invalid, or none of the members that replied can
+    /// admit this node.
     Refused(Error),
-    /// No exchange completed. Holds whether any address accepted a connection, and each failure.
+    /// No member gave an answer. The `bool` is `true` if at least one address accepted a
+    /// connection. The list holds the error for each address.
     Nobody(bool, Vec<Tried>),
 }
 
@@ -282,8 +289,9 @@ fn named(tried: &[Tried]) -> String {
     text.join(", ")
 }
 
-/// Dials the token's addresses until a member grants a certificate or rejects the token. Retries
-/// for up to [`JOIN_TIME`] if members are busy, but not if none is reachable.
+/// Joins a cluster by dialling the token's addresses until a member grants a certificate or rejects
+/// the token. If members accept connections but do not answer, this retries for up to
+/// [`JOIN_TIME`]. If no address is reachable, it fails immediately.
 async fn join(swarm: &mut Swarm<Behaviour>, token: &Token, public: [u8; 32], name: &str) -> Result<ClusterFile, Error> {
     let until = tokio::time::Instant::now() + JOIN_TIME;
     if token.addresses.is_empty() {
@@ -380,7 +388,8 @@ async fn ask_round(
         let peer = match peer {
             Ok(peer) => peer,
             Err(why) => {
-                // Tokens include loopback addresses, so this node may have dialled itself.
+                // `why` is `None` if this node dialled itself. That can happen because a join token
+                // may contain loopback addresses.
                 tried.push((address, why.unwrap_or_else(|| "that is this host".to_owned())));
                 continue;
             }
@@ -444,7 +453,8 @@ async fn task(
         .map_err(|error| disk(error.to_string()))?
         .map_err(|error| disk(error.to_string()))?;
     let epoch = found.epoch + 1;
-    // The new epoch must be durable before any message uses it.
+    // Wait until the incremented epoch (restart counter) is on disk before contacting peers.
+    // Otherwise a crash could make this node use the same epoch twice.
     let mut epoch_kept = stored.clone();
     let kept = epoch_kept.wait_for(|progress| progress.epoch >= epoch || progress.failed.is_some()).await;
     if let Some(why) = kept.map_err(|error| disk(error.to_string()))?.failed.clone() {
@@ -463,13 +473,14 @@ async fn task(
     if site.len() > crate::table::row::SITE_MAX || config.name.len() > 256 {
         return Err(wrong("the name or the site is too long (256 and 64 bytes)"));
     }
-    // The join loop may have consumed events for new listen addresses, so query the swarm for them.
+    // Also ask the swarm for its current listen addresses, because `NewListenAddr` events were
+    // discarded while this node was joining.
     let listening: BTreeSet<Multiaddr> = swarm.listeners().cloned().chain(listening).collect();
     let clock = Clock::new();
     let facts = Facts {
         name: config.name,
-        // Treat the name as new on every start: another node may have taken it while this one was
-        // down.
+        // Mark the node name as newly chosen on every start. If another node took the name while
+        // this one was down, this node is then the one that renames itself.
         name_is_new: true,
         site,
         key: hex::encode(public),
@@ -502,7 +513,8 @@ async fn task(
         limiters.push(lanes::listen(&mut control, lane, admitted.clone(), told, &mut acceptors).map_err(wrong)?);
     }
     admit::listen(&mut control, events.clone(), rand::random, &mut acceptors).map_err(wrong)?;
-    // Existing connections are closed below, so that peers reconnect and send a hello.
+    // Connections opened during startup have skipped the `Hello` handshake. They are closed after
+    // the task is built, so that those peers reconnect and perform it.
     let mut task = Task {
         control,
         node,

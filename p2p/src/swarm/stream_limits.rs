@@ -1,8 +1,10 @@
 //! Limits the number of incoming streams.
 //!
 //! Members and unknown peers ("strangers") have separate limits, so strangers cannot lock members
-//! out. Acquiring a permit never waits. Permits can also be revoked, because Yamux does not wake a
-//! stream's reader when this node closes the connection itself.
+//! out. Each stream needs a permit, which is granted or denied without waiting.
+//!
+//! Revoking a permit stops the task that reads the stream. This is needed because Yamux does not
+//! wake that task when the local side closes the connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, RwLock};
@@ -12,23 +14,26 @@ use tokio::sync::Notify;
 use crate::id::NodeId;
 use crate::membership::Role;
 
-/// Maximum number of streams per lane or protocol from all peers without a known certificate. It
-/// allows a burst of joins and bounds the cost of a flood.
+/// Maximum number of incoming streams per protocol from all non-members together. It is high enough
+/// for many nodes to join at once, but bounds the resources that an attacker can use.
 pub(crate) const STRANGERS_MAX: usize = 64;
 
-/// The admission state of peers. The mesh task updates it and its helper tasks read it.
+/// The peers that are known cluster members. The mesh task updates this, and the tasks that handle
+/// incoming streams read it.
 #[derive(Debug, Default)]
 pub(crate) struct AdmittedPeers {
     /// Nodes whose certificate is known.
     pub(crate) certified: BTreeSet<NodeId>,
-    /// Currently linked nodes and their roles. Only their calls and streams are served.
+    /// Peers that are connected and authenticated, with their roles. Requests from other peers are
+    /// not served.
     pub(crate) linked: BTreeMap<NodeId, Role>,
 }
 
-/// The admission state, shared between the mesh task and its helper tasks.
+/// The list of known cluster members, shared between the mesh task and the tasks that handle
+/// incoming streams.
 pub(crate) type Admitted = Arc<RwLock<AdmittedPeers>>;
 
-/// Limits the incoming streams of one lane or protocol.
+/// Limits the number of incoming streams of one protocol.
 #[derive(Debug)]
 pub(crate) struct StreamLimiter {
     standing: Admitted,
@@ -56,7 +61,8 @@ impl State {
         let Some(slots) = self.slots.get_mut(&node) else { return };
         for slot in slots.extract_if(.., |slot| gone(slot)) {
             self.strangers -= usize::from(slot.stranger);
-            // `notify_one` stores the wake-up if the holder is not waiting yet.
+            // Notify the permit's holder of the revocation. `notify_one` stores the notification,
+            // so it is not lost if the holder is not waiting yet.
             slot.revoke.notify_one();
         }
         if slots.is_empty() {
@@ -91,8 +97,8 @@ impl StreamLimiter {
         self.acquire(node, false)
     }
 
-    /// Returns a permit for one stream. If a member is at its limit, revokes its oldest permit,
-    /// which probably belongs to a dead connection.
+    /// Returns a permit for one stream. If the member already has its maximum number of streams,
+    /// its oldest permit is revoked, because that stream probably belongs to a dead connection.
     pub(crate) fn acquire_replacing_oldest(self: &Arc<Self>, node: NodeId) -> Option<Permit> {
         self.acquire(node, true)
     }
@@ -119,14 +125,16 @@ impl StreamLimiter {
         Some(Permit { limiter: Arc::clone(self), node, number, stranger, revoke })
     }
 
-    /// Revokes all permits of a disconnected node, because its stream readers may never see EOF.
+    /// Revokes all permits of a disconnected node. This stops the tasks that read its streams,
+    /// which might otherwise wait for EOF forever.
     pub(crate) fn clear(&self, node: NodeId) {
         self.state.lock().expect("the lock is not poisoned").remove(node, |_| true);
     }
 }
 
 impl Permit {
-    /// Stops counting this permit against the strangers' limit if the peer has become a member.
+    /// If the peer has become a known member since it got this permit, stops counting the permit
+    /// towards the limit for non-members.
     pub(crate) fn refresh(&mut self) {
         if self.stranger && self.limiter.knows(self.node) {
             let mut state = self.limiter.state.lock().expect("the lock is not poisoned");
@@ -168,7 +176,8 @@ mod tests {
         assert!(limiter.try_acquire(NodeId(9)).is_none(), "the strangers' limit is reached");
         let held = [limiter.try_acquire(NodeId(1)), limiter.try_acquire(NodeId(1))];
         assert!(held.iter().all(Option::is_some) && limiter.try_acquire(NodeId(1)).is_none(), "two each");
-        // One stranger becomes a member, which frees a slot for another.
+        // Once an unknown peer becomes a member, its stream no longer counts towards the limit for
+        // non-members.
         standing.write().unwrap().linked.insert(NodeId(10), Role::Member);
         strangers[0].refresh();
         assert!(limiter.try_acquire(NodeId(9)).is_some());
@@ -190,7 +199,7 @@ mod tests {
         held[0].revoked().await;
         drop(held);
         assert_eq!(limiter.state.lock().unwrap().slots[&NodeId(1)].len(), 1);
-        // Disconnecting a stranger frees its slot.
+        // When a non-member disconnects, its permit becomes available to another non-member.
         let strangers: Vec<Permit> =
             (10..10 + STRANGERS_MAX as u64).filter_map(|n| limiter.try_acquire(NodeId(n))).collect();
         assert!(limiter.try_acquire(NodeId(9)).is_none());

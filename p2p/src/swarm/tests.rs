@@ -75,7 +75,8 @@ async fn three(dir: &Path) -> [Mesh; 3] {
 async fn three_nodes_join_converge_and_any_one_of_them_goes_on_alone() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b, c] = three(dir.path()).await;
-    // Writes report `Local` until the links are up, so retry.
+    // Retry until a write is replicated. Early writes may be stored only locally, because the nodes
+    // are still connecting.
     until("a write that two peers hold", || async {
         a.put(kv("x"), Body(b"1".to_vec())).await.unwrap().durability == Durability::Replicated
     })
@@ -91,7 +92,7 @@ async fn three_nodes_join_converge_and_any_one_of_them_goes_on_alone() {
     let token = b.token_create(token_options(), actor()).await.unwrap();
     let d = Mesh::start(config(dir.path(), "d", Intent::Join(token))).await.unwrap();
     until("the row at the newcomer", || async { value(&d, "x").await.is_some() }).await;
-    // The last running node still accepts writes and reports them as local.
+    // The last running node still accepts writes, and reports them as stored only on its own disk.
     for node in [b, d] {
         node.stop().await.unwrap();
     }
@@ -164,8 +165,8 @@ async fn a_dead_node_is_noticed_and_its_return_too() {
     }
 }
 
-/// Runs a node on its own thread and returns two senders. The first freezes the node with its
-/// connections open; the second kills it.
+/// Runs a node on its own thread and returns two control channels. A message on the first freezes
+/// the node but leaves its connections open. A message on the second kills it.
 fn mute(config: Config) -> [std::sync::mpsc::Sender<()>; 2] {
     let (fall, silent) = std::sync::mpsc::channel();
     let (end, ended) = std::sync::mpsc::channel();
@@ -195,7 +196,8 @@ async fn a_peer_that_falls_silent_again_and_again_is_taken_back_each_time() {
     let dir = tempfile::tempdir().unwrap();
     let a = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await.unwrap();
     let token = a.token_create(token_options(), actor()).await.unwrap();
-    // Use more rounds than the per-lane stream limit, to detect leaked permits.
+    // Reconnect more often than the limit of four incoming streams per peer and protocol. If dead
+    // streams still counted towards that limit, a later round would fail.
     for round in 0..6 {
         let intent = if round == 0 { Intent::Join(token.clone()) } else { Intent::Resume };
         let [fall, end] = mute(config(dir.path(), "b", intent));
@@ -239,7 +241,7 @@ async fn calls_and_watches_work_between_nodes() {
     assert_eq!(row.key, kv("w"));
 }
 
-/// Members are still served while two readers hold many incomplete requests open.
+/// Ordinary members are still served while two read-only nodes hold many unfinished requests open.
 #[tokio::test]
 async fn readers_cannot_exhaust_the_call_slots_of_members() {
     use futures::AsyncWriteExt as _;
@@ -252,7 +254,8 @@ async fn readers_cannot_exhaust_the_call_slots_of_members() {
     let (mut begun, mut readers) = (Vec::new(), Vec::new());
     for name in ["c", "d"] {
         let reader = Mesh::start(config(dir.path(), name, Intent::Join(reads.clone()))).await.unwrap();
-        // The two readers together exceed `CALLS_MAX`.
+        // Together, the two read-only nodes open more requests than the concurrency limit
+        // `CALLS_MAX`.
         for _ in 0..super::calls::CALLS_MAX * 5 / 8 {
             let mut stream = reader.open(a.id(), "/shoal/echo/1").await.unwrap();
             // Send a length prefix but never the request.
@@ -305,7 +308,8 @@ async fn invalid_tokens_are_rejected_with_specific_errors() {
     a.token_revoke(&id, actor()).await.unwrap();
     let revoked = refusal(Mesh::start(config(dir.path(), "g", Intent::Join(text.clone()))).await.unwrap_err());
     assert!(revoked.contains("revoked"), "{revoked}");
-    // Simulate a concurrent admission that overwrites the token row. The token must stay revoked.
+    // Overwrite the token's record with an unrevoked copy, as a node would that concurrently
+    // counted a use of the token. The token must stay revoked.
     let key = Key::global(Table::TOKEN, &id);
     let row = a.get(key.clone()).await.unwrap().unwrap();
     let mut again: crate::admission::TokenRow = row.body.parse().unwrap();
@@ -393,7 +397,8 @@ async fn leaving_is_announced_and_backups_restore() {
     assert!(audit.iter().any(|row| String::from_utf8_lossy(&row.body.0).contains("delete kv/keep")));
 }
 
-/// An unknown peer opens several idle admission streams. Only the first is served.
+/// A non-member opens several streams of the join protocol without completing a request. Only its
+/// first stream gets a reply.
 #[tokio::test]
 async fn a_stranger_gets_only_one_admission_slot() {
     use futures::{AsyncReadExt as _, StreamExt as _};
@@ -415,8 +420,8 @@ async fn a_stranger_gets_only_one_admission_slot() {
     let mut streams = Vec::new();
     for _ in 0..3 {
         let mut stream = control.open_stream(peer, protocol()).await.unwrap();
-        // Send a length prefix to complete protocol negotiation. This fails on already closed
-        // streams.
+        // Write one byte to complete libp2p's protocol negotiation. Ignore errors, because the
+        // server may already have closed the stream.
         let _ = futures::AsyncWriteExt::write_all(&mut stream, &[2]).await;
         let _ = futures::AsyncWriteExt::flush(&mut stream).await;
         streams.push(stream);

@@ -19,15 +19,17 @@ use libp2p::{Multiaddr, PeerId};
 use super::node_of;
 use super::stream_limits::Admitted;
 
-/// Maximum number of incoming connections in their handshake. Each holds a file descriptor and a
-/// few KB for up to ten seconds. This is a quarter of the usual limit of 1,024 open files.
+/// Maximum number of incoming connections that have not completed the transport handshake. Each
+/// holds a file descriptor and a few KB for up to ten seconds. The value is a quarter of the usual
+/// limit of 1,024 open files.
 pub const HANDSHAKES_MAX: usize = 256;
-/// Per-IP share of [`HANDSHAKES_MAX`]. It is large enough for a rack joining from behind one NAT.
+/// Maximum number of unfinished handshakes from one IP address. The value allows a whole rack of
+/// machines behind one NAT to join at once.
 pub const HANDSHAKES_PER_HOST_MAX: usize = 64;
-/// Maximum number of established connections from peers without a known certificate. Each is closed
-/// after three seconds without a hello.
+/// Maximum number of established connections from peers that are not known cluster members. Such a
+/// connection is closed if the peer does not authenticate within three seconds.
 pub const STRANGERS_MAX: usize = 128;
-/// Per-IP share of [`STRANGERS_MAX`].
+/// Maximum number of established connections from non-members at one IP address.
 pub const STRANGERS_OF_ONE_MAX: usize = STRANGERS_MAX / 2;
 
 /// The error for a connection that exceeds a limit.
@@ -97,7 +99,8 @@ impl NetworkBehaviour for UnknownPeerLimits {
         self.handshakes.remove(&connection);
         if !self.is_member(&peer) {
             if self.strangers.len() >= STRANGERS_MAX {
-                // Stop counting peers whose certificate has arrived since they connected.
+                // Before denying the connection, stop counting peers that have become known members
+                // since they connected.
                 let known: Vec<ConnectionId> =
                     self.strangers.iter().filter(|(_, (peer, _))| self.is_member(peer)).map(|(it, _)| *it).collect();
                 for connection in known {
@@ -184,7 +187,8 @@ mod tests {
         }
         assert_eq!(HANDSHAKES_PER_HOST_MAX + others, HANDSHAKES_MAX);
 
-        // Complete the handshakes. Strangers are limited after that too, but members are not.
+        // Complete the handshakes. Established connections have a separate limit that applies only
+        // to non-members.
         let enter_from = |strangers: &mut UnknownPeerLimits, connection: ConnectionId, peer: PeerId, host: usize| {
             strangers.handle_established_inbound_connection(connection, peer, &here, &from(host)).is_ok()
         };

@@ -17,12 +17,12 @@ struct Watcher {
     lagged: bool,
 }
 
-/// All subscribed watchers, and the alarms about the store.
+/// The subscribers to table and membership changes. Also holds the alarms about database failures.
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {
     tables: BTreeMap<Table, Vec<Watcher>>,
-    /// Set while some watcher is owed a `Lagged`, which must be sent even if no further change
-    /// occurs.
+    /// `true` if some watcher has missed changes but has not been sent [`Change::Lagged`] yet. A
+    /// timer then retries the notification, because there may be no further change to trigger it.
     lag: bool,
     members: Vec<mpsc::Sender<MemberChange>>,
     pub(crate) alarms: VecDeque<Alarm>,
@@ -101,8 +101,8 @@ impl Watchers {
     }
 
     pub(crate) fn turned(&mut self, id: NodeId, liveness: Liveness, epoch: u64, at_ms: u64) {
-        // A watcher thousands of changes behind is not reading; it is dropped and sees its stream
-        // end.
+        // Unsubscribe any watcher whose channel is closed or full. A full channel holds thousands
+        // of changes, so that watcher has evidently stopped reading.
         self.members.retain(|sender| sender.try_send(MemberChange { id, liveness, epoch, at_ms }).is_ok());
     }
 
@@ -111,7 +111,7 @@ impl Watchers {
         self.alarms.retain(|alarm| alarm.kind != "store");
     }
 
-    /// Raises a store alarm, unless an identical one exists.
+    /// Raises an alarm about a database failure, unless an identical alarm exists.
     pub(crate) fn alarm(&mut self, text: &str) {
         if self.alarms.iter().any(|alarm| alarm.text == text) {
             return;

@@ -13,12 +13,14 @@ const SHARED: u8 = 2;
 const SITED: u8 = 4;
 const KNOWN_FLAGS: u8 = DELETED | SHARED | SITED;
 
-/// Exclusive upper bound of table numbers. It ensures that all per-table digests fit in one
-/// message.
+/// Table numbers must be below this value. The limit ensures that the digests of all tables fit
+/// into one sync message.
 pub const TABLES_MAX: u16 = 1 << 10;
-/// Maximum epoch. It is unreachable in practice and can be incremented without overflow.
+/// Largest epoch (node restart counter) accepted in a row. No real node reaches it; the limit keeps
+/// a malicious peer from causing an integer overflow.
 pub const EPOCH_MAX: u64 = 1 << 48;
-/// Maximum sequence number and generation. It can be incremented without overflow.
+/// Largest write counter (`seq` or `generation`) accepted in a row's version. The limit keeps a
+/// malicious peer from causing an integer overflow.
 pub const COUNT_MAX: u64 = 1 << 56;
 
 /// An error from decoding a row.
@@ -182,25 +184,29 @@ pub fn encode(row: &Row) -> Vec<u8> {
 pub struct Head<'a> {
     pub deleted: bool,
     pub table: Table,
-    /// The site, for site-scoped rows.
+    /// The site (group of nearby nodes) within which the row is replicated, or `None` for a
+    /// cluster-wide row.
     pub site: Option<&'a str>,
-    /// The key's id.
+    /// The row's name within its table.
     pub id: &'a str,
     pub version: VersionHead<'a>,
     pub body: &'a [u8],
 }
 
-/// A parsed row version whose ancestor list stays encoded.
+/// A borrowed form of [`Version`]. The list of preceding write ids is left as raw bytes, to avoid
+/// an allocation.
 #[derive(Debug, Clone, Copy)]
 pub enum VersionHead<'a> {
-    /// See [`Version::Owned`].
+    /// The fields of [`Version::Owned`]: `owner`, `epoch` and `seq`.
     Owned(NodeId, u64, u64),
-    /// Generation, time, writer, id, and the ancestors' bytes (eight each).
+    /// The fields of [`Version::Shared`]: `generation`, `time_ms`, `writer`, `id` and `ancestors`.
+    /// The ancestors are still encoded, as eight bytes each.
     Shared(u64, u64, NodeId, u64, &'a [u8]),
 }
 
 impl VersionHead<'_> {
-    /// Returns `true` if `id` is one of this version's ancestors.
+    /// Returns `true` if this version lists the write `id` among the earlier writes that it
+    /// supersedes.
     #[must_use]
     pub fn descends_from(&self, id: u64) -> bool {
         match self {

@@ -21,13 +21,14 @@ pub enum Refusal {
     /// The owner in the row's version differs from the node named in its key.
     #[error("write {key}: only the node its id starts with may write it")]
     WrongOwner { key: String },
-    /// A shared version in an owned table or the reverse.
+    /// The row has the wrong kind of version for its table: a multi-writer (`Shared`) version in a
+    /// single-writer table, or the reverse.
     #[error("write {key}: the table {table} does not take this kind of version")]
     WrongKind { key: String, table: String },
-    /// The row is scoped to another site.
+    /// The row is meant only for the nodes of another site (such as another datacenter).
     #[error("write {key}: it belongs to another site")]
     WrongSite { key: String },
-    /// The writer was evicted or may only read.
+    /// The node that wrote the row has been evicted or has the read-only role.
     #[error("write {key}: node {writer} may not write")]
     Writer { key: String, writer: NodeId },
     /// The key, site or body has an invalid length.
@@ -40,13 +41,14 @@ pub enum Refusal {
         /// The maximum length.
         most: usize,
     },
-    /// The table requires a higher feature level than the cluster has.
+    /// The table cannot be written yet, because some cluster member runs a version that does not
+    /// support it.
     #[error("write {key}: the table needs feature level {needs}, the cluster is at {has}; upgrade every node first")]
     Level {
         key: String,
         /// The table's required feature level.
         needs: u16,
-        /// The cluster's feature level.
+        /// The highest feature level that all cluster members support.
         has: u16,
     },
     /// The row does not exist.
@@ -54,7 +56,7 @@ pub enum Refusal {
     Missing { key: String },
 }
 
-/// One node's copy of the table.
+/// One node's copy of the replicated table.
 #[derive(Debug, Clone)]
 pub struct Replica {
     me: NodeId,
@@ -89,19 +91,21 @@ impl Replica {
         &self.rows
     }
 
-    /// Returns this node's epoch.
+    /// Returns this node's epoch, a counter that increases at each restart.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// Returns the sequence number of this node's last owned write in this epoch.
+    /// Returns the sequence number of this node's latest write to a row that it owns. The numbering
+    /// restarts with each epoch (node restart).
     #[must_use]
     pub fn seq(&self) -> u64 {
         self.seq
     }
 
-    /// Starts a later epoch; an earlier one is ignored.
+    /// Raises this node's epoch (restart counter) to `epoch` and resets the write sequence number.
+    /// Does nothing unless `epoch` is higher than the current value.
     pub fn enter_epoch(&mut self, epoch: u64) {
         if epoch > self.epoch {
             (self.epoch, self.seq) = (epoch, 0);
@@ -114,7 +118,8 @@ impl Replica {
         Version::Owned { owner: self.me, epoch: self.epoch, seq: self.seq }
     }
 
-    /// Loads an encoded row from this node's disk, without checking owner or site.
+    /// Loads an encoded row from this node's own disk. Unlike [`Replica::merge`], this skips the
+    /// permission checks.
     ///
     /// # Errors
     /// Fails if the row cannot be decoded.
@@ -161,15 +166,18 @@ impl Replica {
         self.merge(&codec::encode(&Row { key, version, deleted: false, body }))
     }
 
-    /// Resolves a conflict between concurrent writes.
+    /// Resolves a conflict between concurrent writes to `key` by writing `body`.
     ///
-    /// Without `lost`, the new row succeeds the current row. With `lost` (a conflict id), it
-    /// succeeds that conflict's losing row, and the current row is recorded as a conflict instead.
-    /// The version is derived from both rows, so nodes that choose the same body write identical
-    /// rows.
+    /// If `lost` is `None`, the new row is recorded as an update of the current row. If `lost` is
+    /// the id of a conflict, the new row is recorded as an update of the write that lost that
+    /// conflict, and the current row is saved as a conflict in turn.
+    ///
+    /// The new version is computed deterministically, so several nodes can apply the same
+    /// resolution without causing a new conflict.
     ///
     /// # Errors
-    /// See [`Refusal`]; also when there is no such row or conflict.
+    /// Returns [`Refusal::Missing`] if the row or the conflict does not exist. See [`Refusal`] for
+    /// other errors.
     pub fn settle(&mut self, key: Key, body: Body, lost: Option<&str>, level: u16) -> Result<Vec<Row>, Refusal> {
         let missing = || Refusal::Missing { key: key.to_string() };
         let stands = self.rows.get(&key).filter(|row| !row.deleted).ok_or_else(missing)?;
@@ -224,8 +232,9 @@ impl Replica {
         }
     }
 
-    /// Merges an encoded row. Returns the rows that changed: the row itself if it won, followed by
-    /// any conflict rows.
+    /// Merges an encoded row into the table and returns the rows that changed. The given row comes
+    /// first if it was stored. It is followed by any conflict records that the merge created or
+    /// deleted.
     ///
     /// # Errors
     /// See [`Refusal`]. The table is unchanged on error.
@@ -252,7 +261,8 @@ impl Replica {
         Ok(stand)
     }
 
-    /// Checks a row's site, version kind, owner and write permission.
+    /// Checks that a row is meant for this node's site, has the right kind of version for its
+    /// table, and was written by a node that is allowed to write it.
     fn check(&self, head: &Head<'_>) -> Result<(), Refusal> {
         let key = || head.to_row().key.to_string();
         if head.site.is_some_and(|site| site != self.site) {
@@ -268,19 +278,21 @@ impl Replica {
         if owned && head.key_owner() != Some(writer) {
             return Err(Refusal::WrongOwner { key: key() });
         }
-        // A reader may write only rows that describe itself; an instance row, for example, would
-        // attract traffic. Signed rows are exempt, so that a reader can revoke itself to leave.
+        // A node with the read-only role may write only rows that describe the node itself.
+        // Otherwise it could, for example, announce a service instance and receive its traffic.
+        // Signed rows are exempt, so that the node can leave by revoking its own certificate.
         let beyond =
             self.readers.contains(&writer) && !head.table.is_signed() && !(owned && head.table.is_of_readers());
-        // Reject an evicted node's owned rows, except its audit log, which operators may still
-        // need. Its shared rows stay valid.
+        // Reject rows owned by an evicted node, except for its audit log, which operators may still
+        // need. Rows that any member may write stay valid even if the evicted node wrote them.
         if (owned && head.table != Table::AUDIT && self.evicted.contains(&writer)) || beyond {
             return Err(Refusal::Writer { key: key(), writer });
         }
         Ok(())
     }
 
-    /// Returns the key of the conflict row for the losing write `id` of the row at `at`.
+    /// Returns the key in the `conflict` table for a write that lost against a concurrent write.
+    /// `at` identifies the affected row, and `id` is the id of the losing write.
     fn conflict_key(at: Position, site: Option<&str>, id: u64) -> Key {
         let name = format!("{at:032x}-{id:016x}");
         site.map_or_else(
@@ -289,7 +301,8 @@ impl Replica {
         )
     }
 
-    /// Stores a losing write as a conflict row. Every node derives an identical row from it.
+    /// Saves a write that lost against a concurrent write in the `conflict` table. The record is
+    /// computed deterministically, so all nodes that detect the conflict store the same row.
     fn record_conflict(&mut self, at: Position, loser: &[u8], stand: &mut Vec<Row>) {
         let head = codec::head(loser).expect("it was read before it was merged");
         let VersionHead::Shared(_, time_ms, writer, id, _) = head.version else { return };
@@ -310,14 +323,17 @@ impl Replica {
             body: Body(loser.to_vec()),
         };
         let packed = codec::encode(&row);
-        // This cannot fail, because any encoded row fits in `CONFLICT_BODY_MAX`.
+        // Parsing cannot fail, because the body size limit of conflict records
+        // (`CONFLICT_BODY_MAX`) is large enough to hold any encoded row.
         let Ok(head) = codec::head(&packed) else { return };
         if matches!(self.rows.merge(&head, &packed).1, Merged::Replaced) {
             stand.push(row);
         }
     }
 
-    /// Deletes conflict rows whose losing write turns out to be an ancestor of the current row.
+    /// Deletes conflict records that the new row `head` makes obsolete. If the new row lists a
+    /// losing write among its ancestors, that write was overwritten knowingly and is no longer in
+    /// conflict.
     fn drop_false_conflicts(&mut self, at: Position, head: &Head<'_>, stand: &mut Vec<Row>) {
         let class = super::rows::Class::of(Table::CONFLICT, head.site.is_some());
         let VersionHead::Shared(_, time_ms, writer, _, ancestors) = head.version else { return };
@@ -360,8 +376,8 @@ impl Replica {
         &self.evicted
     }
 
-    /// Records whether a node has the reader role. If so, removes any of its owned rows that a
-    /// reader may not write, and returns their keys.
+    /// Records whether a node has the read-only role. If it does, removes the node's rows from the
+    /// tables that this role may not write, and returns their keys.
     pub fn mark_reader(&mut self, node: NodeId, only_reads: bool) -> Vec<Key> {
         if !only_reads {
             self.readers.remove(&node);
@@ -392,7 +408,8 @@ impl Replica {
         self.rows.remove(position(key)).map(|row| row.key)
     }
 
-    /// Drops one day's tombstones. Returns their keys.
+    /// Garbage-collects the tombstones written on `day` (in days since 1970), and returns their
+    /// keys.
     pub fn drop_tombstones(&mut self, day: u32) -> Vec<Key> {
         self.rows.tombstones_of(day).into_iter().filter_map(|at| self.rows.remove(at)).map(|row| row.key).collect()
     }
@@ -411,14 +428,17 @@ impl Replica {
     }
 }
 
-/// Returns the version for a shared write that replaces `held`.
+/// Returns the version for a new write to a multi-writer row. `held` is the row's current version,
+/// if the row exists.
 fn shared_after(held: Option<&Version>, unix_ms: u64, writer: NodeId, id: u64) -> Version {
     match held {
         Some(Version::Shared { generation, time_ms, id: parent, ancestors, .. }) => Version::Shared {
-            // Once the generation saturates, only the ancestor list orders the writes.
+            // Cap the counter at the largest value that the decoder accepts. Later writes still
+            // win, because they list this write in `ancestors`.
             generation: generation.saturating_add(1).min(codec::COUNT_MAX),
-            // Keep timestamps monotonic, but do not inherit one that is more than a day in the
-            // future.
+            // Use the later of the current time and the replaced row's timestamp, so that
+            // timestamps do not go backwards. Ignore the old timestamp if it is more than a day
+            // ahead, because it then came from a wrong clock.
             time_ms: unix_ms.max(if *time_ms <= unix_ms.saturating_add(tombstone::DAY_MS) { *time_ms } else { 0 }),
             writer,
             id,

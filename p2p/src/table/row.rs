@@ -13,10 +13,12 @@ pub const KEY_ID_MAX: usize = 512;
 pub const SITE_MAX: usize = 64;
 /// Maximum body size in bytes. It fits a large service definition; bulk data belongs in blobs.
 pub const BODY_MAX: usize = 256 * 1024;
-/// Maximum body size of a conflict row, which must hold a complete encoded row of maximum size.
+/// Maximum body size in bytes in the `conflict` table. It exceeds [`BODY_MAX`] because such a body
+/// holds a complete encoded row, including its key and version.
 pub const CONFLICT_BODY_MAX: usize = BODY_MAX + 1_024;
-/// Maximum number of ancestors in a shared version. A longer gap causes a spurious conflict, but
-/// never data loss.
+/// Maximum number of preceding writes that a row's version lists. A node that has missed more
+/// writes than this mistakes its old copy for a concurrent write. It then records a spurious
+/// conflict, but loses no data.
 pub const ANCESTORS_MAX: usize = 16;
 
 /// The set of nodes to which a row is replicated.
@@ -38,8 +40,8 @@ pub struct Table(pub u16);
 pub struct Key {
     pub scope: Scope,
     pub table: Table,
-    /// The row's name within the table. In owned tables it is `NODE` or `NODE/…`, where `NODE` is
-    /// the owner's id.
+    /// The row's name within the table. In tables where each row is owned by one node, it has the
+    /// form `NODE` or `NODE/…`, where `NODE` is the owner's id.
     pub id: String,
 }
 
@@ -50,16 +52,19 @@ pub enum Version {
     Owned {
         /// The only node that may write the row.
         owner: NodeId,
-        /// Counts the owner's starts.
+        /// A counter that increases each time the owning node starts.
         epoch: u64,
-        /// Counts the owner's writes within the epoch.
+        /// A counter that increases with each write by the owning node. It is reset when `epoch`
+        /// changes.
         seq: u64,
     },
-    /// The version of a row that any member may write. Concurrent versions produce a conflict row.
+    /// The version of a row that any member may write. Of two concurrent writes, one wins and the
+    /// other is recorded as a conflict.
     Shared {
-        /// The generation of the replaced version plus one.
+        /// A counter that starts at 1 and increases each time the row is overwritten.
         generation: u64,
-        /// The writer's system time in Unix milliseconds. It is used only to break ties.
+        /// The writer's system time in Unix milliseconds. It decides between concurrent writes that
+        /// have the same `generation`.
         time_ms: u64,
         /// The node that wrote this version.
         writer: NodeId,
@@ -70,7 +75,8 @@ pub enum Version {
     },
 }
 
-/// The content of a row: opaque to the table, kept verbatim by every node that relays it.
+/// The content of a table row. The replication layer treats it as opaque bytes and forwards it
+/// unchanged.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Body(pub Vec<u8>);
 
@@ -106,14 +112,16 @@ impl Key {
         Self { scope: Scope::Site(site.into()), table, id: id.into() }
     }
 
-    /// Creates a global key for an owned table: `OWNER/rest`, or `OWNER` if `rest` is empty.
+    /// Creates the key of a cluster-wide row that only node `owner` may write. The key's id is
+    /// `OWNER/rest`, or just `OWNER` if `rest` is empty.
     #[must_use]
     pub fn owned(table: Table, owner: NodeId, rest: &str) -> Self {
         let id = if rest.is_empty() { owner.to_string() } else { format!("{owner}/{rest}") };
         Self { scope: Scope::Global, table, id }
     }
 
-    /// Returns the node id that the key's id starts with, if any.
+    /// Returns the node that owns the row, parsed from a key id of the form `NODE` or `NODE/…`.
+    /// Returns `None` for other ids.
     #[must_use]
     pub fn owner(&self) -> Option<NodeId> {
         let head = self.id.split('/').next().unwrap_or_default();
@@ -147,8 +155,8 @@ impl Body {
         serde_json::to_vec(value).map(Self)
     }
 
-    /// Parses the body as JSON. Types that are written back should preserve unknown fields with
-    /// `#[serde(flatten)]`.
+    /// Parses the body as JSON. If the value will be modified and written back, `T` should keep
+    /// unknown fields with `#[serde(flatten)]`, so that data from newer versions is not lost.
     ///
     /// # Errors
     /// Fails if the body is not a valid `T`. Call [`crate::Mesh::quarantine`] to list the row in

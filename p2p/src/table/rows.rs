@@ -1,9 +1,12 @@
-//! In-memory row storage with incrementally updated digests. Permission checks and conflict rows
-//! are handled in [`super::replica`].
+//! In-memory storage for the rows of the replicated table. Permission checks and conflict handling
+//! are in [`super::replica`].
 //!
-//! Rows are sorted by position: `scope bit · table (15 bits) · 112 bits of BLAKE3(scope, id)`. This
-//! keeps a table's rows together, in hash order. The digest of a set of rows is the wrapping sum of
-//! their 64-bit fingerprints.
+//! Rows are sorted by a 128-bit "position". It consists of one bit that marks site-local rows, the
+//! 15-bit table number, and 112 bits of a BLAKE3 hash of the key. This keeps a table's rows
+//! together.
+//!
+//! The digest of a set of rows is the wrapping sum of their 64-bit hashes ("fingerprints"), so it
+//! can be updated incrementally.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,42 +17,45 @@ use super::tombstone;
 /// The sort key of a row, made of its scope, its table and a hash of its id.
 pub type Position = u128;
 
-/// Scope bit and table: the upper sixteen bits of a position.
+/// Identifies either the cluster-wide rows or the site-local rows of one table. The top bit is set
+/// for site-local rows, and the other bits hold the table number. This value forms the upper 16
+/// bits of a row's [`Position`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Class(pub u16);
 
 impl Class {
-    /// Returns the class of `table`'s global rows, or of its site-scoped rows if `sited` is set.
+    /// Returns the identifier for the cluster-wide rows of `table`, or for its site-local rows if
+    /// `sited` is `true`.
     #[must_use]
     pub fn of(table: Table, sited: bool) -> Self {
         Self(table.0 & 0x7fff | if sited { 0x8000 } else { 0 })
     }
 
-    /// Returns the class that a position belongs to.
+    /// Extracts the table number and replication scope from a row's sort key.
     #[must_use]
     pub fn at(position: Position) -> Self {
         Self(u16::try_from(position >> 112).expect("sixteen bits are left"))
     }
 
-    /// Returns the class's table.
+    /// Returns the table that this group of rows belongs to.
     #[must_use]
     pub fn table(self) -> Table {
         Table(self.0 & 0x7fff)
     }
 
-    /// Returns `true` if the class holds site-scoped rows.
+    /// Returns `true` if these rows are replicated only within one site instead of cluster-wide.
     #[must_use]
     pub fn sited(self) -> bool {
         self.0 & 0x8000 != 0
     }
 
-    /// Returns the first position of the class.
+    /// Returns the lowest sort key that a row of this table and scope can have.
     #[must_use]
     pub fn first(self) -> Position {
         u128::from(self.0) << 112
     }
 
-    /// Returns the last position of the class.
+    /// Returns the highest sort key that a row of this table and scope can have.
     #[must_use]
     pub fn last(self) -> Position {
         self.first() | ((1 << 112) - 1)
@@ -95,7 +101,8 @@ pub enum Merged {
     Unchanged,
     /// The incoming row was stored without a conflict.
     Replaced,
-    /// The incoming row replaced a concurrent row, whose encoding is returned.
+    /// The incoming row won against a concurrently written row and replaced it. Holds the replaced
+    /// row in encoded form.
     Won(Box<[u8]>),
     /// The incoming row lost against the concurrent stored row.
     Lost,
@@ -109,7 +116,7 @@ pub struct Rows {
     tombstones: BTreeMap<u32, BTreeSet<Position>>,
 }
 
-/// Returns the position of a key.
+/// Returns the 128-bit sort key under which the row for `key` is stored.
 #[must_use]
 pub fn position(key: &Key) -> Position {
     position_of(key.table, if let Scope::Site(site) = &key.scope { Some(site) } else { None }, &key.id)
@@ -133,12 +140,13 @@ fn fingerprint(packed: &[u8]) -> u64 {
     u64::from_be_bytes(blake3::hash(packed).as_bytes()[..8].try_into().expect("eight of 32 bytes"))
 }
 
-/// Compares two versions and returns (incoming wins, versions are concurrent).
+/// Compares the stored version of a row with an incoming one. Returns two flags: whether the
+/// incoming version wins, and whether the two were written concurrently.
 fn judge(held: &VersionHead<'_>, incoming: &VersionHead<'_>, bytes: impl Fn() -> std::cmp::Ordering) -> (bool, bool) {
     match (*held, *incoming) {
         (VersionHead::Owned(_, e1, s1), VersionHead::Owned(_, e2, s2)) => match (e2, s2).cmp(&(e1, s1)) {
-            // Equal versions should have equal content. If not, compare bytes so that all nodes
-            // agree.
+            // Rows with equal versions should be identical. If they differ anyway, compare their
+            // bytes, so that every node picks the same winner.
             std::cmp::Ordering::Equal => (bytes().is_gt(), false),
             order => (order.is_gt(), false),
         },
@@ -154,7 +162,8 @@ fn judge(held: &VersionHead<'_>, incoming: &VersionHead<'_>, bytes: impl Fn() ->
             }
             ((g2, t2, w2, i2) > (g1, t1, w1, i1), true)
         }
-        // The table changed its kind between releases. The shared version wins on every node.
+        // The version kinds differ only if a release changed the table between single-writer and
+        // multi-writer. Always let `Shared` win, so that all nodes agree.
         (VersionHead::Owned(..), VersionHead::Shared(..)) => (true, false),
         (VersionHead::Shared(..), VersionHead::Owned(..)) => (false, false),
     }
@@ -223,8 +232,9 @@ impl Rows {
                 (true, true) => loser = Some(entry.packed.clone()),
             }
         }
-        // Daily tombstone digests are compared cluster-wide, so exclude rows that only some nodes
-        // hold.
+        // Track a tombstone for garbage collection only if its row is replicated to every node.
+        // Collection requires all nodes to have the same tombstones, which is not the case for
+        // site-local or memory-only rows.
         let everywhere = incoming.site.is_none() && !incoming.table.is_hot();
         self.insert(at, packed, (incoming.deleted && everywhere).then(|| tombstone::day_of(incoming.body)));
         (at, loser.map_or(Merged::Replaced, Merged::Won))
@@ -265,7 +275,8 @@ impl Rows {
         }
     }
 
-    /// Returns the digest of each non-empty class in order, excluding hot tables.
+    /// Returns a digest for each combination of table and replication scope that has rows, in
+    /// order. Memory-only tables are left out.
     pub fn sums(&self) -> impl Iterator<Item = (Class, Sum)> + '_ {
         self.sums
             .iter()
@@ -273,13 +284,15 @@ impl Rows {
             .map(|(class, sum)| (*class, *sum))
     }
 
-    /// Returns the digest of one class, even that of a hot table.
+    /// Returns the digest of the rows in one table and replication scope. Unlike [`Rows::sums`],
+    /// this also works for memory-only tables.
     #[must_use]
     pub fn sum(&self, class: Class) -> Sum {
         self.sums.get(&class).copied().unwrap_or_default()
     }
 
-    /// Returns the digests of all rows covered by repair, as (global, site-scoped).
+    /// Returns the two digests that nodes compare to check whether they are in sync: one of all
+    /// cluster-wide rows and one of all site-local rows. Memory-only tables are left out.
     #[must_use]
     pub fn root(&self) -> (Sum, Sum) {
         self.sums().fold((Sum::default(), Sum::default()), |(global, site), (class, sum)| {
@@ -292,7 +305,7 @@ impl Rows {
         self.map.range(first..=last).map(|(at, entry)| (*at, entry.print))
     }
 
-    /// Returns views of a table's global and site-scoped rows, in unspecified order.
+    /// Returns borrowed views of all rows of `table`, including tombstones, in unspecified order.
     pub fn table(&self, table: Table) -> impl Iterator<Item = (Position, codec::Head<'_>)> + '_ {
         let class = |sited| Class::of(table, sited);
         self.map
@@ -306,7 +319,8 @@ impl Rows {
         self.map.iter().map(|(at, entry)| (*at, &*entry.packed))
     }
 
-    /// Returns each day that has tombstones, with their digest.
+    /// Groups the tombstones by the day of the deletion, and returns each day with a digest of its
+    /// tombstones.
     pub fn tombstone_days(&self) -> impl Iterator<Item = (u32, Sum)> + '_ {
         self.tombstones.iter().map(|(day, bucket)| {
             let mut sum = Sum::default();

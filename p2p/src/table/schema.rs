@@ -11,7 +11,7 @@ use super::row::Table;
 pub enum Writer {
     /// Only the node whose id the row's key starts with.
     Owner,
-    /// Any member that is not a reader.
+    /// Any member, except those with the read-only role.
     Anyone,
 }
 
@@ -22,9 +22,10 @@ pub struct Schema {
     /// The name used in messages and paths.
     pub name: &'static str,
     pub writer: Writer,
-    /// Hot rows are kept only in memory. They are rebroadcast periodically instead of repaired.
+    /// `true` if the table is kept only in memory. Its rows are left out of the anti-entropy sync;
+    /// instead, their owners rebroadcast them periodically.
     pub hot: bool,
-    /// The lowest feature level of the cluster at which rows of this table may be written.
+    /// The protocol feature level that all members must support before this table may be written.
     pub since_level: u16,
 }
 
@@ -41,16 +42,17 @@ macro_rules! tables {
 }
 
 tables! {
-    /// A node's own facts: name, site, addresses, incarnation, feature level.
+    /// Each node's self-description, including its name, site, addresses and software version.
     NODE = 1 "node" Owner false;
     /// Signed membership certificates, keyed by node id. They never expire.
     CERTIFICATE = 2 "certificate" Anyone false;
     /// Signed revocations, keyed by node id. They are never removed.
     REVOKED = 3 "revoked" Anyone false;
-    /// Failure detector verdicts, keyed by `OBSERVER/SUBJECT`.
+    /// Reports about unresponsive nodes. The key is the id of the reporting node, a slash, and the
+    /// id of the reported node.
     WATCH = 4 "watch" Owner false;
-    /// A node's free and total CPU, memory and disk, and its used ports. Published within the site
-    /// only on significant changes, so it need not be a hot table.
+    /// Each node's free and total CPU, memory and disk, and its used ports. A node publishes these
+    /// to the other nodes of its site when they change significantly.
     CAPACITY = 5 "capacity" Owner false;
     /// The desired state of services.
     SERVICE = 6 "service" Anyone false;
@@ -58,11 +60,11 @@ tables! {
     ROLLOUT = 7 "rollout" Anyone false;
     /// Desired replica counts, stored separately from the service specification.
     SCALE = 8 "scale" Anyone false;
-    /// Replicas on a node: `NODE/INSTANCE`.
+    /// The service replicas that run on each node, keyed by `NODE/INSTANCE`.
     INSTANCE = 9 "instance" Owner false;
     /// Each site's summary of its capacity and health, for other sites.
     SITE_SUMMARY = 10 "site-summary" Owner true;
-    /// Routes: names and ports of the ingress.
+    /// Ingress routes: the names and ports under which services are published.
     ROUTE = 11 "route" Anyone false;
     /// Image names and the digests they point at.
     IMAGE = 12 "image" Anyone false;
@@ -74,37 +76,41 @@ tables! {
     MIRROR_STATE = 15 "mirror-state" Owner false;
     /// Configuration objects.
     CONFIG = 16 "config" Anyone false;
-    /// Secrets, sealed for the nodes that may read them.
+    /// Secrets, encrypted for the nodes that may read them.
     SECRET = 17 "secret" Anyone false;
-    /// The user's own keys and values.
+    /// A general-purpose key-value store for users.
     KV = 18 "kv" Anyone false;
     /// Job definitions.
     JOB = 19 "job" Anyone false;
-    /// Runs of jobs on a node: `NODE/JOB/TICK`.
+    /// The individual runs of jobs on each node, keyed by node, job and scheduled run.
     JOB_RUN = 20 "job-run" Owner false;
-    /// Admission tokens by id; the secret is not in the row.
+    /// Join tokens, keyed by token id. The tokens' secrets are not stored.
     TOKEN = 21 "token" Anyone false;
-    /// The audit log: a ring buffer per node, keyed by `NODE/SLOT`.
+    /// The audit log. Each node has a ring buffer of entries, keyed by node id and buffer index.
     AUDIT = 22 "audit" Owner false;
     /// Writes that lost against a concurrent write.
     CONFLICT = 23 "conflict" Anyone false;
-    /// Claims of subnets, ports and virtual addresses; the oldest wins.
+    /// Reservations of subnets, ports and virtual IP addresses. If two reservations collide, the
+    /// older one wins.
     CLAIM = 24 "claim" Anyone false;
     /// Availability and labels of nodes, set by operators.
     NODE_POLICY = 25 "node-policy" Anyone false;
     /// Each node's digests of past days' tombstones, used for garbage collection.
     TOMBSTONES = 26 "tombstones" Owner false;
-    /// The health of instances, which changes more often than the instance rows.
+    /// The health status of service instances. It is separate from the `instance` table because it
+    /// changes more often.
     HEALTH = 27 "health" Owner true;
     /// A node's resources, architecture and labels, written by its scheduler.
     NODE_FACTS = 28 "node-facts" Owner false;
-    /// API tokens by id; the secret is not in the row.
+    /// API tokens, keyed by token id. The tokens' secrets are not stored.
     API_TOKEN = 29 "api-token" Anyone false;
-    /// The node that holds the data of a slot's local volume: `VOLUME/SLOT`.
+    /// Records which node holds the data of each service replica's local volume. The key is the
+    /// volume name and the replica number.
     VOLUME_HOME = 30 "volume-home" Anyone false;
 }
 
-/// The feature level of this build. A table is writable once all members reach its `since_level`.
+/// The protocol feature level that this build supports. A table may be written only when every
+/// member supports at least the level in [`Schema::since_level`].
 pub const FEATURE_LEVEL: u16 = 1;
 
 impl Table {
@@ -120,31 +126,33 @@ impl Table {
         TABLES.iter().find(|schema| schema.name == name).map(|schema| schema.table)
     }
 
-    /// Returns `true` if the table is memory-only and excluded from repair.
+    /// Returns `true` if the table is kept only in memory and left out of the anti-entropy sync.
     #[must_use]
     pub fn is_hot(self) -> bool {
         self.schema().is_some_and(|schema| schema.hot)
     }
 
-    /// Returns `true` if nodes with the reader role may write their own rows in this table. Unknown
-    /// tables are allowed, because only newer builds know their rules.
+    /// Returns `true` if a node with the read-only role may still write rows about itself to this
+    /// table. Also returns `true` for tables that this build does not know, because a newer version
+    /// may allow such writes.
     #[must_use]
     pub fn is_of_readers(self) -> bool {
         let own = [Self::NODE, Self::NODE_FACTS, Self::WATCH, Self::TOMBSTONES, Self::AUDIT, Self::CAPACITY];
         self.schema().is_none() || own.contains(&self)
     }
 
-    /// Returns `true` if the table's rows are authorised by their signature instead of their
-    /// writer.
+    /// Returns `true` if this table's rows carry a signature. Such a row is accepted based on its
+    /// signature, regardless of which node wrote it to the table.
     #[must_use]
     pub fn is_signed(self) -> bool {
         matches!(self, Self::CERTIFICATE | Self::REVOKED)
     }
 
-    /// Returns `true` if losing concurrent writes are kept as conflict rows.
+    /// Returns `true` if a write to this table that loses against a concurrent write is saved in
+    /// the `conflict` table for review.
     ///
-    /// They are not kept for automatically written tables, where both writes mean the same or the
-    /// next write corrects the result.
+    /// Some tables that shoal maintains automatically need no review, because their concurrent
+    /// writes are equivalent or the next update corrects the result.
     #[must_use]
     pub fn keeps_losers(self) -> bool {
         !self.is_signed() && !matches!(self, Self::CONFLICT | Self::ROLLOUT | Self::TOKEN)

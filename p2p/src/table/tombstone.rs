@@ -1,8 +1,8 @@
 //! Garbage collection of tombstones, grouped by the day of the deletion.
 //!
-//! Once a day is over ("closed"), each node publishes a digest of that day's tombstones. They are
-//! dropped only when all members publish the same digest, never by age. A member that is offline
-//! therefore blocks collection and cannot resurrect deleted rows.
+//! Once a day is over ("closed"), each node publishes a digest of that day's tombstones. The
+//! tombstones are dropped only when all members have published the same digest. They are therefore
+//! kept as long as a member is offline, so that its stale data cannot bring deleted rows back.
 
 use super::codec::{Reader, put_varint};
 use super::row::Body;
@@ -38,7 +38,8 @@ pub struct ClosedDay {
     pub dropped: bool,
 }
 
-/// Encodes a node's row for the `tombstones` table.
+/// Encodes a node's per-day tombstone digests, for publication in the replicated `tombstones`
+/// table.
 #[must_use]
 pub fn publish(days: &[ClosedDay]) -> Body {
     let mut out = Vec::new();
@@ -69,8 +70,8 @@ pub fn is_closed(day: u32, unix_ms: u64) -> bool {
     (u64::from(day) + 2) * DAY_MS <= unix_ms
 }
 
-/// Returns `true` if every other member has published the digest `mine` for `day`, so that its
-/// tombstones can be dropped.
+/// Returns `true` if the tombstones written on `day` can be garbage-collected. This requires that
+/// every other member has published a digest for that day equal to this node's digest, `mine`.
 pub fn may_drop<'a>(day: u32, mine: Sum, mut others: impl Iterator<Item = Option<&'a [ClosedDay]>>) -> bool {
     others.all(|published| {
         published.is_some_and(|days| days.iter().any(|closed| closed.day == day && closed.print == mine.print))

@@ -16,7 +16,8 @@ struct TearingDisk {
     full: Arc<std::sync::atomic::AtomicBool>,
 }
 
-/// Forwards the numbers of durable batches to a channel.
+/// Store callback for tests: sends the number of each synced batch to a channel, and panics if the
+/// store fails.
 fn tell(told: &mpsc::Sender<u64>, it: StoreEvent) {
     match it {
         StoreEvent::Batch(upto) => told.send(upto).unwrap(),

@@ -54,7 +54,8 @@ fn resolving_a_conflict_on_two_nodes_converges_and_swaps_the_loser() {
     let (mut a, mut b, mut late) = (replica(1), replica(2), replica(3));
     let first = put(&mut a, "x", "old", 1);
     b.merge(&first).unwrap();
-    // `a` edits once and `b` twice. The side with more edits wins.
+    // Node `a` edits the row once while node `b` edits it twice. When they merge, the version with
+    // more edits wins.
     let here = put(&mut a, "x", "deploy", 2);
     put(&mut b, "x", "alone", 3);
     let there = put(&mut b, "x", "alone again", 4);
@@ -128,7 +129,8 @@ fn concurrent_maximum_size_writes_are_both_kept() {
     let (mut a, mut b, mut c) = (node(1), node(2), node(3));
     let mut last = Vec::new();
     for (side, at) in [(&mut a, 1u64), (&mut b, 2)] {
-        // Write repeatedly, so that the losing row has the maximum number of ancestors.
+        // Write repeatedly to fill the row's list of preceding writes, so that the encoded row is
+        // as large as possible.
         for n in 0..=ANCESTORS_MAX as u64 {
             let size = if n == ANCESTORS_MAX as u64 { BODY_MAX } else { 1 };
             let body = Body(vec![u8::try_from(at).unwrap(); size]);
@@ -190,7 +192,8 @@ fn a_key_at_the_maximum_generation_stays_writable() {
     let mut a = replica(1);
     let x = codec::decode(&put(&mut a, "x", "1", 1)).unwrap();
     let Version::Shared { id, .. } = x.version else { unreachable!() };
-    // Saturate the generation of both the row and its conflict row.
+    // Set the write counter (`generation`) to its maximum, both for the row and for its record in
+    // the `conflict` table.
     for key in [kv("x"), Replica::conflict_key(position(&x.key), None, id)] {
         let version = Version::Shared {
             generation: codec::COUNT_MAX,
@@ -282,8 +285,9 @@ fn a_deletion_replicates_and_its_tombstone_can_be_dropped() {
 }
 
 proptest::proptest! {
-    /// Three writers converge regardless of delivery order and duplicates. Every write ends up as
-    /// the current row, in a conflict row, or as an ancestor of one of these.
+    /// Three replicas converge regardless of delivery order and duplicates, and no write is lost.
+    /// Each write must be the current value, be saved as a conflict, or have been overwritten by
+    /// one of those.
     #[test]
     fn every_order_of_arrival_ends_in_the_same_rows(
         steps in proptest::collection::vec((0usize..3, 0usize..3, 0u8..4), 1..40),
@@ -331,8 +335,8 @@ proptest::proptest! {
             let inner = if row.key.table == Table::CONFLICT && !row.deleted { codec::decode(&row.body.0).unwrap() } else { row };
             if let Version::Shared { id, ancestors, .. } = inner.version { known.insert(id); known.extend(ancestors); }
         }
-        // Concurrent writes with equal content count as one, so the ancestors of both are accounted
-        // for.
+        // Concurrent writes with equal content are merged without a conflict record. The earlier
+        // writes that either of them overwrote therefore do not count as lost.
         for packed in &written {
             let row = codec::decode(packed).unwrap();
             let held = nodes[0].rows().get(&row.key);
