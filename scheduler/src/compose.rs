@@ -99,8 +99,8 @@ pub fn parse(
             "networks" => reader.read_networks(key, node)?,
             // The Compose specification declares `version` obsolete.
             "version" => {}
-            // Other `x-` extensions are ignored, but `x-mesh` is ours and is only valid inside a
-            // service.
+            // Unknown `x-` extension keys are ignored. shoal's own extension, `x-mesh`, is only
+            // valid inside a service, so reject it at the top level.
             "x-mesh" => return Err(reader.unknown(key, "", &["services"])),
             extension if extension.starts_with("x-") => {}
             _ => return Err(reader.unknown(key, "", &["name", "services", "volumes", "networks"])),
@@ -134,7 +134,8 @@ struct Reader<'a> {
     environment: &'a dyn Fn(&str) -> Option<String>,
     files: &'a dyn Fn(&Path) -> io::Result<String>,
     stack: String,
-    /// Declared volumes and their names on the nodes.
+    /// Maps the key of each volume declared in the file to the volume's real name, by default
+    /// `STACK_KEY`.
     volumes: BTreeMap<String, String>,
     networks: network::Networks,
     warnings: RefCell<BTreeSet<String>>,

@@ -1,47 +1,56 @@
 //! Picks the winner among versions of a service that were written concurrently, for example on two
 //! sides of a network partition.
 //!
-//! The replicated table keeps the version with more edits. This module overrides that choice in
-//! favour of the version whose writer saw more members alive. It does no I/O.
+//! By itself, the replicated table keeps the version that was edited more often. This module
+//! overrides that choice: the version from the node that saw more live mesh members wins, so the
+//! larger side of a partition prevails. The module does no I/O.
 
 use crate::model::{Edit, Ms, NodeId, ServiceRow};
 
-/// Maximum number of settled edits that a service's row remembers. The oldest are dropped first.
+/// Maximum size of `ServiceRow::settled`, the set of edits whose conflicts are already resolved.
+/// The oldest edits are dropped first.
 const SETTLED_MAX: usize = 64;
 
-/// A version of a service that lost to a concurrent one. The table keeps it until somebody
-/// acknowledges it.
+/// A version of a service that lost a conflict with a concurrent edit. The replicated table keeps
+/// it until a user acknowledges the conflict.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LostVersion {
     /// The conflict's id, as `mesh conflicts` shows it.
     pub id: String,
     /// The service's name.
     pub service: String,
-    /// The losing row; `None` for a removal, and for a row that this build cannot read.
+    /// The service definition that lost the conflict. `None` if the losing edit removed the
+    /// service, or if this version of shoal cannot parse the definition.
     pub row: Option<Box<ServiceRow>>,
     /// The node that wrote the losing version.
     pub writer: NodeId,
-    /// Time of the write, in ms since 1970 at the writer; 0 for an automatic rollback, which yields
-    /// to concurrent edits by people.
+    /// Time of the write in Unix milliseconds, by the writing node's clock. An automatic rollback
+    /// uses 0, so that it loses against a concurrent edit by a user.
     pub at_ms: Ms,
 }
 
 impl LostVersion {
-    /// Returns whether people should review this conflict. An automatic rollback counts only if its
-    /// writer saw more members alive than the writer of the current version.
+    /// Returns whether this conflict should be shown to users. `stands` is the service's current
+    /// version.
+    ///
+    /// A user's edit that lost is always shown. An automatic rollback that lost is shown only if
+    /// its node saw more live mesh members than the node that wrote the current version.
     #[must_use]
     pub fn counts(&self, stands: &ServiceRow) -> bool {
         let seen = self.row.as_ref().map_or(0, |row| row.alive());
         self.at_ms != 0 || seen > stands.alive()
     }
 
-    /// Returns the losing row if it has not been compared with the current version yet. Rows of
-    /// older builds do not say how many members their writer saw, so the table's winner stays.
+    /// Returns the losing version if its conflict with the current version, `stands`, still has to
+    /// be resolved.
+    ///
+    /// Returns `None` if an older shoal release wrote either version, because such a release does
+    /// not record the number of live members that is needed to pick a winner.
     fn open(&self, stands: &ServiceRow) -> Option<&ServiceRow> {
         let row = self.row.as_deref()?;
         let edit = row.edit();
-        // A full set has dropped its oldest edits, so an edit older than all of them was settled
-        // before.
+        // When the `settled` set is full, its oldest edits are evicted. Assume that an edit older
+        // than every remaining entry was resolved and then evicted.
         let is_dropped =
             stands.settled.len() >= SETTLED_MAX && stands.settled.first().is_some_and(|first| edit < *first);
         let is_settled = is_dropped || stands.settled.contains(&edit) || edit == stands.edit();
@@ -49,20 +58,25 @@ impl LostVersion {
     }
 }
 
-/// The write that settles a conflict.
+/// The resolution of a conflict between concurrent edits of a service.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Settlement {
-    /// The winning version, as a new edit.
+    /// The winning version of the service, with a new generation number, ready to be written to the
+    /// replicated table.
     pub row: ServiceRow,
-    /// True if all replicas are placed anew, because the versions were written on two sides of a
-    /// network partition.
+    /// True if all replicas must be recreated and rescheduled. This is the case when the
+    /// conflicting versions were written on different sides of a network partition.
     pub anew: bool,
-    /// Id of the conflict whose losing version wins after all; `None` if the current version wins.
+    /// If a previously discarded version of the service is restored, the id of its conflict. `None`
+    /// if the current version is kept.
     pub lost: Option<String>,
 }
 
-/// Compares the current version with the losing ones; returns `None` if no conflict is undecided.
-/// Nodes that know the same versions and the same number of `members` return the same row.
+/// Picks the winner among a service's current version (`stands`) and the concurrent versions that
+/// the replicated table discarded (`lost`). Returns `None` if all conflicts are already resolved.
+///
+/// `members` is the number of nodes in the mesh. The result is deterministic, so nodes with the
+/// same inputs agree.
 pub fn settle<'a>(
     stands: &ServiceRow,
     lost: impl Iterator<Item = &'a LostVersion>,
@@ -73,15 +87,16 @@ pub fn settle<'a>(
     let (best, row) = open.iter().max_by_key(|(version, row)| (row.alive(), row.edit(), &version.id))?;
     let (winner, lost) = if row.alive() > stands.alive() { (*row, Some(best.id.clone())) } else { (stands, None) };
     let all = || open.iter().map(|(_, row)| *row).chain([stands]);
-    // Two sides of a partition cannot both see more than half of the nodes: if all writers did, the
-    // edits were merely close in time.
+    // Recreate the replicas only if the network was partitioned. If every writing node saw a
+    // majority of the mesh alive, there was no partition, because only one side can have a
+    // majority.
     let fewest = all().map(ServiceRow::alive).min().unwrap_or_default();
     let anew = usize::try_from(fewest).is_ok_and(|fewest| fewest * 2 <= members);
     let most = |of: fn(&ServiceRow) -> u64| all().map(of).max().unwrap_or_default();
     let mut next = winner.clone();
     if anew {
-        // If the update to this version fails, roll back to the winning version, not to the one
-        // before it.
+        // Recreating the replicas is a rolling update, which can fail. Make the winning spec the
+        // rollback target too, so that a rollback does not undo the winning edit.
         next.previous = Some(Box::new(winner.spec.clone()));
         next.rolled_back = false;
         next.spec.template.force = most(|row| row.spec.template.force) + 1;
@@ -96,7 +111,8 @@ pub fn settle<'a>(
     Some(Settlement { row: next, anew, lost })
 }
 
-/// Returns the losing edits that a new edit settles, because its writer knew them.
+/// Returns the edits of the `lost` versions, keeping the newest `SETTLED_MAX`. A new edit of the
+/// service stores this set to mark those conflicts as resolved.
 pub fn settled<'a>(lost: impl Iterator<Item = &'a LostVersion>) -> std::collections::BTreeSet<Edit> {
     let mut edits: std::collections::BTreeSet<Edit> =
         lost.filter_map(|version| Some(version.row.as_ref()?.edit())).collect();
@@ -147,8 +163,8 @@ mod tests {
         assert_eq!((next.generation, next.spec.template.force, next.seen_alive), (4, 1, 4));
         assert_eq!(next.previous.as_deref(), Some(&deploy.spec), "a rollback must keep the winning deploy");
         assert_eq!(settle(&next, [lost("a", &alone), lost("d", &deploy)].iter(), MEMBERS), None);
-        // A node that knew neither version needs only the row. A version from a third side is a new
-        // conflict.
+        // The resolved version records which conflicts it resolved, so "alone" is not considered
+        // again. The "third" version is not recorded there, so it is a new conflict.
         let third = version("third", 9, 5);
         assert_eq!(
             settle(&next, [lost("a", &alone), lost("t", &third)].iter(), MEMBERS).unwrap().lost.as_deref(),
@@ -185,7 +201,8 @@ mod tests {
     fn edit_by_an_older_build_has_no_alive_count() {
         let mut edited = version("a", 3, 3);
         assert_eq!(edited.alive(), 3);
-        // An older build copies `seen_alive` and `signed` unchanged.
+        // Simulate an edit by an older shoal release, which increments the generation but copies
+        // `seen_alive` and `signed` unchanged.
         edited.generation += 1;
         assert_eq!(edited.alive(), 0);
     }

@@ -2,8 +2,9 @@
 //!
 //! [`Core::handle`] takes events, [`Core::poll_action`] returns actions to perform, and
 //! [`Core::poll_timeout`] returns the time of the next [`Event::Tick`]. The logic is
-//! level-triggered: an event marks services as dirty, and evaluation depends only on the current
-//! rows. Lost, duplicated or late events therefore do not affect the final state.
+//! level-triggered: an event only marks services for re-evaluation, and decisions depend on the
+//! current contents of the replicated tables. Lost, duplicated or late events therefore do not
+//! affect the final state.
 
 mod absence;
 mod brake;
@@ -31,36 +32,42 @@ use crate::service::{Mode, Service};
 use container::Amount;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Time to wait for the membership to report an unknown node before its instances count as lost.
+/// How long to wait for the membership protocol to report a node that this scheduler does not know
+/// yet. After that, the instances on the unknown node count as lost.
 const LISTEN_FIRST_MS: u64 = 10_000;
-/// Maximum number of reservations in flight from this node. Each times out after
-/// [`RESERVE_MS_MAX`].
+/// Maximum number of outstanding reservations (requests to a node to run an instance) sent by this
+/// node. Each times out after [`RESERVE_MS_MAX`].
 const PENDING_MAX: usize = 256;
-/// Timeout for the answer to a reservation, and then again for the instance's row to arrive.
+/// How long to wait for a node to answer a request to run an instance. If the node accepts, the
+/// same timeout applies again while waiting for the instance to appear in the replicated table.
 pub const RESERVE_MS_MAX: u64 = 5_000;
-/// After a node that was down restarts, its old instance rows are ignored this long, or until it
-/// publishes its facts again.
+/// Maximum time to distrust the recorded instances of a node that was down and has restarted,
+/// because their containers may be gone. The wait ends early when the node publishes its
+/// `NodeFacts` again.
 const UNHEARD_MS_MAX: u64 = 3_000;
-/// Time for which placement of a service skips a node that refused a reservation or did not answer.
+/// When a node refuses or does not answer a request to run an instance, the service is not
+/// scheduled on that node for this long.
 const AVOID_MS: u64 = 3_000;
-/// Number of ended instances per slot whose rows and logs a node keeps.
+/// Number of exited instances whose records and logs a node keeps for each replica slot of a
+/// service.
 const HISTORY_MAX: usize = 4;
 
 /// An input to the scheduler.
 #[derive(Debug, Clone, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "events are short-lived and not stored in bulk")]
 pub enum Event {
-    /// Time passed.
+    /// A timer tick, sent when the deadline from [`Core::poll_timeout`] is reached.
     Tick,
     /// A node's liveness changed in this node's view.
     Member { node: NodeId, liveness: NodeLiveness },
-    /// A node's process restarted. An [`Event::Member`] with its liveness follows.
+    /// The shoal process on a node restarted. An [`Event::Member`] with that node's liveness
+    /// follows.
     Restarted(NodeId),
-    /// A node was evicted or forgotten.
+    /// A node was removed from the mesh's member list.
     MemberGone(NodeId),
-    /// A node's facts arrived.
+    /// A node published its description of itself (name, capacity, volumes and so on).
     Facts(NodeId, NodeFacts),
-    /// Probes over the overlay have determined the state of the path to a node.
+    /// Probes over the overlay network have determined whether a node is reachable.
     Path(NodeId, Path),
     /// An operator changed a node's policy; `None` if the policy was removed.
     Policy(NodeId, Option<NodePolicy>),
@@ -68,33 +75,37 @@ pub enum Event {
     Service(Box<ServiceRow>),
     /// A service was removed.
     ServiceGone(String),
-    /// This build cannot parse a service's row. The service's instances are left untouched.
+    /// This version of shoal cannot parse the stored definition of the named service. The service's
+    /// instances are left untouched.
     ServiceUnclear(String),
-    /// A version of a service lost to a concurrent one. The table keeps the losing version.
+    /// Two nodes edited a service concurrently. The payload is the version that lost the conflict.
     Conflict(Box<LostVersion>),
-    /// A conflict was acknowledged, or turned out not to be a conflict.
+    /// The edit conflict with this id was removed from the conflict table, for example because an
+    /// operator acknowledged it.
     ConflictGone(String),
-    /// An instance row arrived from another node or was loaded from disk.
+    /// An instance's record was replicated from another node or loaded from disk.
     Instance(Box<InstanceRow>),
-    /// An instance's row was dropped.
+    /// An instance's record was deleted from the replicated table.
     InstanceGone {
-        /// The node that owned the row.
+        /// The node that ran the instance.
         node: NodeId,
         id: String,
     },
     /// The rollout state of the named service changed.
     Rollout(String, RolloutRow),
-    /// The rollout row of the named service was deleted.
+    /// The rollout state of the named service was deleted from the replicated table.
     RolloutGone(String),
-    /// The home of a slot's volume was written or changed.
+    /// The record of which node stores a replica's volume was created or changed.
     Home(Box<VolumeHome>),
-    /// The row with this [`VolumeHome::key`] was deleted, because the volume was removed.
+    /// A volume was removed, so the record of its location was deleted. The payload is the record's
+    /// [`VolumeHome::key`].
     HomeGone(String),
     /// A request to run an instance on this node. The number is a call id for [`Action::Answer`].
     Reserve(u64, Box<Reserve>),
     /// A request to stop an instance on this node.
     Release(u64, Release),
-    /// The result of a reservation that this node requested. Errors are reported as refusals.
+    /// The answer to this node's request to run the instance `id`. A request that failed is
+    /// reported as a refusal.
     Reserved { id: String, answer: Answer },
     /// The engine reported the state of a local container.
     Container {
@@ -102,10 +113,11 @@ pub enum Event {
         id: String,
         seen: Observed,
     },
-    /// All existing containers have been reported. An instance without a report has no container.
+    /// The engine has finished listing the local containers at startup. A local instance that has
+    /// had no [`Event::Container`] by now has no container.
     ContainersListed,
-    /// All rows on this node's disk have been loaded. Until then, containers without a row are not
-    /// removed.
+    /// The replicated tables have been loaded from this node's disk. Before this event, the
+    /// scheduler cannot tell which containers are orphans, so it removes none.
     TablesRead,
     /// A container could not be stopped; it still runs.
     StopFailed {
@@ -113,10 +125,11 @@ pub enum Event {
         id: String,
         message: String,
     },
-    /// The current set of read-only nodes. They never place instances and are skipped as stewards.
+    /// The current set of nodes with the read-only role. Such nodes neither run instances nor make
+    /// scheduling decisions.
     Readers(BTreeSet<NodeId>),
-    /// This node is leaving the mesh or was evicted. It stops all its instances, and no longer
-    /// accepts or places any.
+    /// This node is leaving the mesh or was evicted. It stops all its instances, refuses new ones,
+    /// and no longer schedules instances on other nodes.
     Retire,
     /// Cancels [`Event::Retire`]: this node remains a member.
     Stay,
@@ -125,17 +138,17 @@ pub enum Event {
 /// A side effect that the scheduler asks its caller to perform.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Write the row of a local instance. The write must be durable before the container is
-    /// changed.
+    /// Write a local instance's record to the replicated table. The write must be on disk before
+    /// the instance's container is started or stopped.
     PutInstance(Box<InstanceRow>),
-    /// Delete the row of a local instance.
+    /// Delete a local instance's record from the replicated table.
     DropInstance(String),
     /// Write the rollout state of the named service.
     PutRollout(String, RolloutRow),
-    /// Write a service's row, for an automatic rollback.
+    /// Write a service's definition to the replicated table. Used for automatic rollbacks.
     PutService(Box<ServiceRow>),
-    /// Settle a conflict between concurrent edits of a service: write the winning version over the
-    /// one that this node knows.
+    /// Resolve a conflict between concurrent edits of a service, by replacing the current version
+    /// (first field) with the winning version (second field).
     Settle(Box<ServiceRow>, Box<Settlement>),
     /// Ask a node to run an instance; the answer comes as [`Event::Reserved`].
     Reserve(NodeId, Box<Reserve>),
@@ -144,11 +157,14 @@ pub enum Action {
     Release(NodeId, Release),
     /// Answer the [`Event::Reserve`] or [`Event::Release`] with this call id.
     Answer(u64, Answer),
-    /// Fetch the image, claim the volumes that have no home, then create and start the container.
-    /// The container starts only once the rows of its volumes are on this node's disk, and never
-    /// while another node is the home of one of them.
+    /// Pull the image, register this node as the owner of the instance's unowned volumes, then
+    /// create and start the container.
+    ///
+    /// The container must not start before the ownership records are on disk, or while another node
+    /// owns one of its volumes.
     Start(Box<InstanceRow>, Box<Service>),
-    /// Make this node the home of those volumes of a running instance that have no home.
+    /// Register this node as the owner of a running instance's volumes, skipping volumes that
+    /// already have an owner.
     Claim(Box<InstanceRow>, Box<Service>),
     /// Send a container its stop signal, then SIGKILL after the grace period.
     Stop {
@@ -181,14 +197,14 @@ pub struct Config {
     pub seed: u64,
 }
 
-/// A service's row together with its validated spec.
+/// A service's record from the replicated table, together with its validated spec.
 #[derive(Debug, Clone)]
 struct Known {
     row: ServiceRow,
     service: Service,
 }
 
-/// A reservation in flight.
+/// An outstanding request to a node to run an instance.
 #[derive(Debug, Clone)]
 struct Pending {
     service: String,
@@ -199,45 +215,50 @@ struct Pending {
     deadline: Ms,
 }
 
-/// In-memory state of a local instance that is not stored in its row.
+/// State of a local instance that is kept only in memory and is not replicated.
 #[derive(Debug, Clone, Default)]
 struct LocalInstance {
-    /// Time at which to send the stop signal, once other nodes have updated their routes.
+    /// Time at which to send the stop signal. The signal is delayed so that other nodes can first
+    /// stop routing traffic to the instance.
     stop_at: Option<Ms>,
     stop_sent: bool,
     start_sent: bool,
-    /// A failure message, set if the exit counts as a failure even though this node requested it
-    /// (an unhealthy instance).
+    /// Set to a failure message when this node stops the instance for being unhealthy. The exit is
+    /// then recorded as a failure instead of a normal shutdown.
     failing: Option<String>,
-    /// Time at which a working duplicate with higher precedence was first seen.
+    /// Time at which this node first saw a healthy duplicate of this replica that takes precedence.
+    /// This instance is stopped after a grace period.
     beaten_since: Option<Ms>,
-    /// Time at which the instance was first found to be no longer allowed on this node.
+    /// Time at which this node noticed that the instance must move elsewhere, for example because
+    /// the node is being drained.
     leaving_since: Option<Ms>,
     /// Time at which the instance's service was first found missing.
     orphan_since: Option<Ms>,
-    /// The service sent with the reservation. Used until the service's row is replicated here.
+    /// The service definition that came with the request to run this instance. It is used until the
+    /// service appears in this node's copy of the replicated table.
     reserved_with: Option<Box<Known>>,
     running_since: Option<Ms>,
     /// True once the engine has reported a container for the instance.
     seen: bool,
-    /// True once this node has claimed the instance's volumes.
+    /// True once this node has tried to register itself as the owner of the instance's volumes.
     claimed: bool,
 }
 
 /// Per-service timers and placement state. Times are by the local clock.
 #[derive(Debug, Clone, Default)]
 struct Watch {
-    /// For each empty slot, the time at which it was first found empty.
+    /// For each replica slot that needs a new instance, the time at which this was first noticed.
     missing_since: BTreeMap<Slot, Ms>,
     /// Time of the last change to the service or to one of its instances.
     progress_at: Ms,
-    /// Time of the last change to the service's row.
+    /// Time of the last change to the service's definition.
     changed_at: Ms,
-    /// Time of the next evaluation.
+    /// Time at which the scheduler must re-evaluate this service.
     wake: Option<Ms>,
     /// The reason why the last placement failed.
     no_fit: Option<String>,
-    /// Nodes that placement skips, each with an expiry time.
+    /// Nodes that recently refused an instance of this service, each with the time until which the
+    /// scheduler skips it.
     avoid: BTreeMap<NodeId, Ms>,
 }
 
@@ -249,40 +270,44 @@ pub struct Core {
     begun: Ms,
     rng: Rng,
     nodes: BTreeMap<NodeId, Node>,
-    /// Facts and policies of nodes that are not in the membership.
+    /// Descriptions and policies received for nodes that are not in the mesh's member list.
     unnamed: nodes::Unnamed,
     services: BTreeMap<String, Known>,
     instances: BTreeMap<String, InstanceRow>,
     by_service: BTreeMap<String, BTreeSet<String>>,
     rollouts: BTreeMap<String, RolloutRow>,
-    /// The homes of volumes, by volume and slot.
+    /// Records which node stores each volume, keyed by volume name and replica slot number.
     homes: BTreeMap<(String, u32), VolumeHome>,
     own: BTreeMap<String, LocalInstance>,
     watches: BTreeMap<String, Watch>,
     pending: BTreeMap<String, Pending>,
-    /// For each working instance, the local time at which it was first seen working.
+    /// For each running, healthy instance, the local time at which this node first saw it in that
+    /// state.
     works_since: BTreeMap<String, Ms>,
-    /// For each ended instance, the local time at which it was first seen as ended.
+    /// For each exited instance, the local time at which this node learned of the exit.
     ended_seen: BTreeMap<String, Ms>,
     dirty: BTreeSet<String>,
     own_dirty: bool,
     own_wake: Option<Ms>,
     gate: gate::Gate,
-    /// Services whose row this build cannot parse or validate.
+    /// Names of services whose stored definition this version of shoal cannot parse or validate.
     unclear: BTreeSet<String>,
-    /// True after [`Event::Retire`]: this node accepts and places no instances.
+    /// True after [`Event::Retire`]: this node is leaving the mesh, so it neither runs nor
+    /// schedules new instances.
     retired: bool,
     /// Read-only nodes.
     readers: BTreeSet<NodeId>,
-    /// Nodes that published new facts while marked down. They are returning, and their instance
-    /// rows are current.
+    /// Nodes that published new `NodeFacts` while they were still marked down. When such a node is
+    /// marked alive again, its instance records are already up to date and can be trusted
+    /// immediately.
     spoke: BTreeSet<NodeId>,
-    /// Returning nodes whose new facts are awaited, each with a deadline. The deadline is needed
-    /// because the facts may have arrived already.
+    /// Nodes that came back after being down, each with a deadline. Their instances get no traffic
+    /// until the node publishes new `NodeFacts` or the deadline passes.
     unheard_until: BTreeMap<NodeId, Ms>,
-    /// Losing versions of services.
+    /// Versions of services that lost a conflict with a concurrent edit.
     conflicts: conflicts::Conflicts,
-    /// Timers of nodes that stopped as announced.
+    /// Timers for nodes whose shoal process was stopped deliberately while their containers keep
+    /// running.
     absences: absence::Absences,
     brake: brake::Brake,
     actions: VecDeque<Action>,
@@ -358,8 +383,9 @@ impl Core {
             }
             Event::Rollout(name, row) => {
                 if self.services.get(&name).is_some_and(|known| known.service.revision != row.revision) {
-                    // The rollout row arrived ahead of its service row. Restart the timer, so that
-                    // the service row has time to arrive before another rollout starts.
+                    // This rollout refers to a service revision that has not been replicated here
+                    // yet. Reset `changed_at` to give that revision time to arrive. Otherwise this
+                    // node would see the mismatch and start a second rollout.
                     self.watches.entry(name.clone()).or_default().changed_at = self.now;
                 }
                 self.rollouts.insert(name.clone(), row);
@@ -428,7 +454,8 @@ impl Core {
         self.readers.contains(node)
     }
 
-    /// Returns the latest mass failure. Re-placement of slots is slowed until its end.
+    /// Returns the most recent mass failure (many nodes going down at once). Replacement of lost
+    /// instances is rate-limited until its `until_ms`.
     #[must_use]
     pub fn mass_failure(&self) -> Option<MassFailure> {
         self.brake.latest()
@@ -471,8 +498,9 @@ impl Core {
     #[must_use]
     pub fn standing_of(&self, service: &Service, row: &InstanceRow) -> NodeEffect {
         match self.nodes.get(&row.node) {
-            // A node whose process is stopped cannot stop outdated or global instances. Count them
-            // as lost, so that their slots do not wait for that node.
+            // The shoal process on this node is stopped, so nothing there can stop an outdated
+            // instance or an instance of a global service. Count such an instance as lost, so that
+            // the scheduler does not wait for it to exit.
             Some(node) if node.away && (row.revision != service.revision || service.spec.mode == Mode::Global) => {
                 NodeEffect::Lost
             }
@@ -507,11 +535,13 @@ impl Core {
 
     fn instance_changed(&mut self, row: InstanceRow) {
         if row.node == self.me && self.instances.contains_key(&row.id) {
-            // This node writes its own rows, so this is only an echo of an earlier write.
+            // Ignore the update. Only this node writes the records of its own instances, so the
+            // replicated table is just echoing an earlier write.
             return;
         }
         if self.readers.contains(&row.node) {
-            // Read-only nodes run no instances, so their instance rows are not trusted.
+            // Ignore the record: a read-only node may not run instances, so its claim to run one is
+            // not trusted.
             return;
         }
         self.index(row.clone());
@@ -565,7 +595,8 @@ impl Core {
     fn tick(&mut self) {
         let now = self.now;
         for (name, watch) in &mut self.watches {
-            // Clear the timer, or a service that is not evaluated would wake this node in a loop.
+            // Clear the expired timer here. If evaluation later skips this service, the timer would
+            // otherwise stay expired and cause a busy loop.
             if watch.wake.take_if(|at| *at <= now).is_some() {
                 self.dirty.insert(name.clone());
             }

@@ -4,11 +4,12 @@
 use crate::model::{InstanceRow, Ms, Phase};
 use crate::service::{RestartCondition, RestartPolicy};
 
-/// Maximum restart backoff of a crash-looping slot.
+/// Maximum restart backoff of a crash-looping replica.
 pub const BACKOFF_MS_MAX: u64 = 60_000;
 /// Maximum number of backoff doublings when the container could not even be created.
 const UNMADE_DOUBLINGS: u32 = 2;
-/// Default time that an instance must run to reset its slot's failure count.
+/// Default time that an instance must run before its replica's count of consecutive failures is
+/// reset.
 pub const FORGET_AFTER_MS: u64 = 10_000;
 
 /// The restart decision for an ended instance.
@@ -24,8 +25,8 @@ pub enum Next {
     },
 }
 
-/// Decides whether and when to restart a slot. `last` is the slot's latest ended instance of the
-/// current revision.
+/// Decides whether and when to restart a replica. `last` is the replica's most recently exited
+/// instance of the current service revision.
 #[must_use]
 pub fn after_end(policy: &RestartPolicy, last: &InstanceRow) -> Next {
     let failed = match last.phase {
@@ -60,7 +61,8 @@ pub(crate) mod tests {
     use crate::model::Slot;
     use container::HealthStatus;
 
-    /// Returns an instance row for slot 0, for use in this crate's tests.
+    /// Returns an instance record for the first replica of a service `web`, for use in this crate's
+    /// tests.
     pub(crate) fn row(id: &str, node: &str, phase: Phase) -> InstanceRow {
         InstanceRow {
             v: 1,

@@ -1,6 +1,8 @@
-//! Rules for [`VolumeHome`] rows: selects the mounts that tie a slot to one node, and decides
-//! whether a node may claim a volume. Pure; `core/homes.rs` derives from these rows the nodes on
-//! which a slot may run.
+//! Rules for volume ownership. The node that stores a replica's volume is called the volume's home,
+//! and is recorded in a [`VolumeHome`].
+//!
+//! This module selects the mounts that tie a replica to one node, and decides whether a node may
+//! become a volume's home. `core/homes.rs` uses the records for scheduling.
 
 use crate::model::{Ms, NodeId, ServiceChange, Slot, VolumeHome};
 use crate::placeholder::fill_for_slot;
@@ -9,8 +11,9 @@ use container::{Mount, MountKind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// A mount whose data may exist on one node only. Only the node itself can tell: a volume on NFS,
-/// for example, is not tied to a node.
+/// A mount that may tie a replica to one node because its data is stored locally. The node that
+/// mounts it makes the final decision, since only that node can tell whether the storage is shared
+/// (for example NFS).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PersistentMount<'a> {
     /// The volume's name, or the path of the host folder.
@@ -18,8 +21,8 @@ pub struct PersistentMount<'a> {
     pub mount: &'a Mount,
 }
 
-/// Returns the mounts of a slot that may have a home: named volumes and writable host folders. The
-/// slot of a global service has none, since it belongs to its node anyway.
+/// Returns the mounts that may tie a replica to one node: named volumes and writable bind mounts.
+/// Returns none for a global service, because each of its replicas is already tied to a node.
 #[must_use]
 pub fn kept<'a>(spec: &'a ServiceSpec, service_id: &str, slot: &Slot) -> Vec<PersistentMount<'a>> {
     if matches!(slot, Slot::Node(_)) {
@@ -35,7 +38,8 @@ pub fn kept<'a>(spec: &'a ServiceSpec, service_id: &str, slot: &Slot) -> Vec<Per
         .filter_map(|mount| {
             let source = fill_for_slot(&mount.source, spec, service_id, slot)?;
             let volume = match mount.kind {
-                // `/srv//data/` and `/srv/data` share one row.
+                // Normalize the path, so that `/srv//data/` and `/srv/data` are tracked as the same
+                // volume.
                 MountKind::Bind => Path::new(&source).components().collect::<PathBuf>().display().to_string(),
                 _ => source,
             };
@@ -47,17 +51,17 @@ pub fn kept<'a>(spec: &'a ServiceSpec, service_id: &str, slot: &Slot) -> Vec<Per
 /// The result of a node's attempt to claim a volume before starting a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Claim {
-    /// The node is the volume's home.
+    /// This node already owns the volume.
     Held,
-    /// The volume has no home. The node becomes its home by writing this row, which must be on disk
-    /// before the container starts.
+    /// The volume has no owner. The node takes ownership by writing this record, and must persist
+    /// it before starting the container.
     Write(Box<VolumeHome>),
-    /// Another node is the home, or the data is being moved.
+    /// Another node owns the volume, or the volume is being moved between nodes.
     Refused,
 }
 
-/// Decides whether a node is, or may become, the home of a slot's volume. `stands` is the current
-/// row.
+/// Decides whether the node `me` owns, or may take ownership of, a replica's volume. `stands` is
+/// the existing ownership record, if any.
 #[must_use]
 pub fn claim(stands: Option<VolumeHome>, volume: &str, slot: u32, me: &NodeId, now: Ms) -> Claim {
     let Some(row) = stands else {
@@ -79,16 +83,18 @@ pub fn claim(stands: Option<VolumeHome>, volume: &str, slot: u32, me: &NodeId, n
         Some(_) => Claim::Refused,
         None => {
             let mut row = VolumeHome { node: me.clone(), given_up: None, since_ms: now, ..row };
-            // If this node's copy was given up, it has been removed since: otherwise the slot would
-            // not have been placed here.
+            // Remove this node from `left`, the set of nodes with an abandoned copy of the volume.
+            // Any such copy here must have been deleted, or the scheduler would not have chosen
+            // this node.
             row.left.remove(me);
             Claim::Write(Box::new(row))
         }
     }
 }
 
-/// Returns the row after the data on the current home was given up, so that the slot starts with a
-/// new volume on another node. Nodes that do not know `change` yet do not start the slot.
+/// Returns a copy of `row` that marks the current owner's data as abandoned, so that the replica
+/// can start with a new volume on another node. Nodes wait until they have seen the service update
+/// `change` before they start the replica.
 #[must_use]
 pub fn give_up(row: &VolumeHome, change: ServiceChange) -> VolumeHome {
     let mut row = VolumeHome { moving_to: None, given_up: Some(change), ..row.clone() };
@@ -96,8 +102,8 @@ pub fn give_up(row: &VolumeHome, change: ServiceChange) -> VolumeHome {
     row
 }
 
-/// Returns the row after a volume was removed from a node; `None` if nothing in it is needed any
-/// more.
+/// Returns the volume's ownership record as it should be after `node` deleted its copy of the
+/// volume. Returns `None` if no copy is left to track, so the record can be deleted.
 #[must_use]
 pub fn without(row: &VolumeHome, node: &NodeId) -> Option<VolumeHome> {
     let mut row = row.clone();
@@ -106,7 +112,8 @@ pub fn without(row: &VolumeHome, node: &NodeId) -> Option<VolumeHome> {
     if !was_home && row.node != *node {
         return Some(row);
     }
-    // The slot has no home now. `left` still lists the copies on other nodes that were given up.
+    // The volume has no owner now. Keep the record only if other nodes still hold abandoned copies
+    // (`left`). Pointing `row.node` at one of those nodes is how the record says "no owner".
     let given_up = row.left.first()?.clone();
     row.node = given_up;
     Some(row)
@@ -151,7 +158,8 @@ mod tests {
         let mut moving = *row.clone();
         moving.moving_to = Some(b.clone());
         assert_eq!(claim(Some(moving), "data", 0, &a, 6), Claim::Refused);
-        // After `a` gives up its copy, `b` becomes the home, and `left` still lists `a`.
+        // After the copy on node `a` is abandoned, node `b` can claim the volume. The record still
+        // lists `a` as holding an abandoned copy.
         let free = give_up(&row, change());
         assert_eq!(free.home(), None);
         let Claim::Write(next) = claim(Some(free), "data", 0, &b, 7) else { panic!("it has no home") };

@@ -30,7 +30,8 @@ impl InstanceConfig {
         container.name.clone_from(&self.name);
         container.labels.clone_from(&self.labels);
         container.detach = true;
-        // The domain name makes the resolver prefer services of the same stack.
+        // Set the container's domain to its stack's domain, so that a short DNS name resolves to a
+        // service of the same stack first.
         container.domainname = domain(spec);
         for text in container.env.iter_mut().chain([&mut container.hostname]) {
             *text = self.filled(text)?;

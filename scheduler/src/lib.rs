@@ -1,8 +1,8 @@
 //! The service scheduler: desired state, placement, reconciliation and routes.
 //!
-//! The crate is pure: time, randomness and ids are arguments, so one simulator can run a thousand
-//! nodes from one seed. [`core::Core`] holds the decisions of one node. The crate `node` carries
-//! them out.
+//! The crate does no I/O. Time, randomness and ids are passed in, so a simulator can run a thousand
+//! nodes deterministically. [`core::Core`] makes the decisions for one node, and the `node` crate
+//! carries them out.
 
 pub mod compose;
 pub mod conflict;

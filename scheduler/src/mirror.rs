@@ -1,8 +1,8 @@
 //! Schedules mirror policies, which continuously copy a repository's tags to another repository.
 //!
-//! Each node works out when it should run a policy from the policy, the state rows of earlier runs
-//! and node liveness. Concurrent runs are safe, because existing blobs are skipped and each tag is
-//! written last.
+//! Each node decides for itself when to run a policy, based on the replicated results of earlier
+//! runs and on which nodes are alive. It is safe if two nodes run a policy at once, because
+//! existing blobs are skipped and a tag is written only after its content.
 
 use crate::model::{Ms, Node, NodeId, NodeLiveness};
 use crate::random::mix;
@@ -17,10 +17,12 @@ use thiserror::Error;
 pub const EVERY_MS_MIN: u64 = 1_000;
 /// Maximum polling interval (one day).
 pub const EVERY_MS_MAX: u64 = 86_400_000;
-/// Minimum interval between state row writes for runs that found nothing new.
+/// A mirror run that found nothing new is reported to the other nodes at most once per this
+/// interval.
 pub const TELL_MS: u64 = 15_000;
-/// Delay per rank before a node takes over a policy. It must exceed [`TELL_MS`], during which the
-/// active node may not report its runs.
+/// Extra time that each successive fallback node waits before it takes over a mirror policy. It
+/// must exceed the reporting interval [`TELL_MS`], or a healthy node would look stalled between its
+/// reports.
 const TURN_MS: u64 = 3 * TELL_MS;
 /// Minimum retry delay after a failed run.
 const FAILED_MS: u64 = 5_000;
@@ -32,7 +34,8 @@ const GLOBS_MAX: usize = 64;
 /// Maximum number of per-tag error messages in a report.
 pub const FAILED_MAX: usize = 8;
 
-/// A rule that mirrors one repository to another (table `mirror-policy`, shared, keyed by name).
+/// A rule that mirrors one repository to another. Stored by name in the replicated table
+/// `mirror-policy`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "MirrorPolicy")]
 pub struct Policy {
@@ -84,8 +87,8 @@ fn is_zero(ms: &Ms) -> bool {
     *ms == 0
 }
 
-/// The state of one node's runs of a mirror policy (table `mirror-state`, owned, keyed by policy
-/// id).
+/// The status of one node's runs of a mirror policy. Each node writes its own entry, keyed by
+/// policy id, in the replicated table `mirror-state`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "MirrorState")]
 pub struct State {
@@ -108,7 +111,8 @@ pub struct State {
     /// The error that aborted the last run, or empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub error: String,
-    /// Time at which this node last found a change, or first ran the policy.
+    /// Time at which this node last found a change in the source repository, or first ran the
+    /// policy.
     #[serde(default)]
     pub changed_ms: Ms,
     /// Total bytes that this node has copied for the policy.
@@ -141,7 +145,7 @@ pub enum PolicyError {
     /// The name is invalid.
     #[error("name: {0}")]
     Name(#[from] NameError),
-    /// This version does not know a field.
+    /// The policy contains a field that this version of shoal does not know.
     #[error("{field}: this version of shoal does not know the field")]
     Unknown { field: String },
     /// `from` or `to` is not a valid repository reference.
@@ -197,7 +201,7 @@ impl Policy {
     }
 }
 
-/// A state row with the time this node saw it change.
+/// A node's mirror status, together with the local time at which it last changed.
 #[derive(Debug, Clone)]
 pub struct Seen {
     pub state: State,
@@ -233,8 +237,9 @@ fn order<'a>(
     order
 }
 
-/// Returns true if `me` should run the policy after a push notification: it has the highest
-/// priority and no other node is running the policy.
+/// Returns true if the node `me` should run the mirror policy now, in response to a push to the
+/// source repository. That is the case if `me` has the highest priority for the policy and no other
+/// node is running it.
 #[must_use]
 pub fn looks_now<'a>(
     policy: &Policy,
@@ -257,10 +262,10 @@ pub fn pause(policy: &Policy, last: &State) -> Ms {
     (quiet / 10).clamp(policy.every_ms, policy.every_ms_max.max(policy.every_ms))
 }
 
-/// Returns the local time at which `me` should next run a policy, or `None` if another node is
-/// running it or `me` is not eligible.
+/// Returns the local time at which the node `me` should next run a mirror policy. Returns `None` if
+/// another node is running the policy or `me` is not eligible.
 ///
-/// `states` holds the policy's state rows by node. `since` is the time at which this node learned
+/// `states` holds each node's status for the policy. `since` is the time at which this node learned
 /// of the policy.
 #[must_use]
 pub fn turn<'a>(
@@ -272,7 +277,8 @@ pub fn turn<'a>(
 ) -> Option<Ms> {
     let of = |node: &NodeId| states.get(node).filter(|seen| seen.state.policy_id == policy.id);
     let nodes: Vec<&Node> = nodes.collect();
-    // Ignore runs by nodes of other sites, but count runs by nodes that have left.
+    // When looking for the policy's latest run, ignore nodes outside the policy's site. Runs by
+    // nodes that have since left the mesh still count.
     let foreign = |id: &NodeId| {
         let other = |node: &&Node| policy.site.as_ref().is_some_and(|site| node.facts.site != *site);
         nodes.iter().any(|node| node.id == *id && other(node))
@@ -354,7 +360,8 @@ mod tests {
     fn one_node_acts_at_once_and_the_others_wait_for_it() {
         let first = turns(&BTreeMap::new(), &nodes());
         assert_eq!(first.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [100, 100 + TURN_MS, 100 + 2 * TURN_MS]);
-        // After a run, all delays count from that run, and the same node goes first.
+        // After a run, the next run times are measured from that run, and the same node is
+        // scheduled first again.
         let steward = first[0].1.clone();
         let again = turns(&BTreeMap::from([(steward.clone(), seen(500, false, ""))]), &nodes());
         assert_eq!(again[0], (10_500, steward));

@@ -38,16 +38,16 @@ pub struct ServiceRow {
     pub created_ms: Ms,
     /// Time of the last change.
     pub updated_ms: Ms,
-    /// Number of members that the writer of the edit `signed` saw alive, itself included. See
-    /// [`Self::alive`].
+    /// Number of live mesh members, including itself, that the editing node saw when it changed the
+    /// service. Used to pick a winner among concurrent edits; see [`Self::alive`].
     #[serde(default, skip_serializing_if = "is_zero")]
     pub seen_alive: u32,
-    /// The edit that `seen_alive` belongs to. Older builds copy both fields unchanged into their
-    /// own edits, which `signed` then does not match.
+    /// The edit for which `seen_alive` was recorded. Older shoal releases edit a service without
+    /// updating either field, so if this is not the current edit, `seen_alive` is stale.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signed: Option<Edit>,
-    /// Conflicting edits that this version or an earlier one has already superseded. They are not
-    /// compared again.
+    /// Concurrent edits of the service whose conflicts have already been resolved. They are
+    /// remembered so that no conflict is resolved twice.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub settled: BTreeSet<Edit>,
     /// Unknown fields written by a newer version, preserved unchanged.
@@ -61,8 +61,9 @@ fn is_zero(number: &u32) -> bool {
 }
 
 impl ServiceRow {
-    /// Returns the number of members that the writer of this version saw alive, itself included; 0
-    /// if an older build wrote it. Of two concurrent versions the one with the higher number wins.
+    /// Returns how many mesh members the node that wrote this version saw alive, including itself.
+    /// Returns 0 if an older shoal release wrote it. When two edits conflict, the one with the
+    /// higher number wins.
     #[must_use]
     pub fn alive(&self) -> u32 {
         if self.signed == Some(self.edit()) { self.seen_alive } else { 0 }
@@ -75,13 +76,13 @@ impl ServiceRow {
     }
 }
 
-/// Identifies one edit of a service, also among concurrent edits on several sides of a network
-/// partition.
+/// Identifies one edit of a service. The timestamp distinguishes concurrent edits that have the
+/// same generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Edit {
     /// The service's generation.
     pub generation: u64,
-    /// Time of the edit, in ms since 1970 at the writer.
+    /// Time of the edit in Unix milliseconds, by the editing node's clock.
     pub at_ms: Ms,
 }
 
@@ -89,9 +90,9 @@ pub struct Edit {
 /// global.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Slot {
-    /// Slot 0 to n−1.
+    /// The zero-based replica number of a replicated service.
     Number(u32),
-    /// The slot of a global service on this node.
+    /// The replica of a global service that runs on the given node.
     Node(NodeId),
 }
 
@@ -106,7 +107,8 @@ impl Slot {
         }
     }
 
-    /// Returns whether a service of this mode has the slot.
+    /// Returns whether this slot is valid for a service with the given mode: a number below the
+    /// replica count for a replicated service, or a node for a global one.
     #[must_use]
     pub fn belongs_to(&self, mode: Mode) -> bool {
         match (self, mode) {
@@ -220,30 +222,30 @@ pub enum FailureKind {
     RefusedLogin,
     /// The image has no such program, or it is not executable.
     MissingProgram,
-    /// A kind that only a newer version knows.
+    /// A failure kind written by a newer version of shoal that this version does not recognize.
     #[serde(other)]
     Other,
 }
 
-/// One instance of a service on one node, written by that node alone.
+/// The replicated record of one service instance. Only the node that runs the instance writes it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct InstanceRow {
     /// Format version, 1.
     pub v: u32,
-    /// The instance id, taken from its reservation. Older ids sort first.
+    /// The instance id. It starts with a timestamp, so older instances sort first.
     pub id: String,
-    /// The node that runs the instance and owns this row.
+    /// The node that runs the instance.
     pub node: NodeId,
     /// The service's name.
     pub service: String,
     /// The service's random id.
     pub service_id: String,
-    /// The slot that the instance fills.
+    /// The replica of the service that this instance runs as.
     pub slot: Slot,
     /// The hash of the template that the instance was created from.
     pub revision: String,
-    /// The service's generation at reservation time. Distinguishes failures before an update from
-    /// those after it.
+    /// The service's generation when the instance was scheduled. A rolling update uses it to ignore
+    /// failures of instances from before the update.
     #[serde(default)]
     pub generation: u64,
     /// The image reference as written in the template.
@@ -258,7 +260,7 @@ pub struct InstanceRow {
     /// The result of the health check.
     #[serde(default)]
     pub health: HealthStatus,
-    /// Number of consecutive failures in this slot before this instance.
+    /// Number of consecutive times this replica had failed before this instance was created.
     #[serde(default)]
     pub attempt: u32,
     /// The container's id, once there is one.
@@ -298,8 +300,9 @@ impl InstanceRow {
         self.phase == Phase::Running && matches!(self.health, HealthStatus::None | HealthStatus::Healthy)
     }
 
-    /// Returns true if this instance should be kept rather than its duplicate `other`. The
-    /// precedence is working, running, starting, reserved. The older id breaks ties.
+    /// Returns true if this instance should be kept rather than its duplicate `other`. The one that
+    /// is further along wins (healthy, then running, then starting, then reserved). On a tie, the
+    /// older instance wins.
     #[must_use]
     pub fn beats(&self, other: &Self) -> bool {
         let worth = |row: &Self| match row.phase {
@@ -333,8 +336,8 @@ pub struct RolloutRow {
     pub started_ms: Ms,
     /// Time of the last change of `state`.
     pub changed_ms: Ms,
-    /// Slots whose task of this revision has ended and will not be restarted. Recorded here because
-    /// instance rows disappear with their node.
+    /// Replicas that have exited at this revision and must not be restarted. They are stored here
+    /// because an instance's own record is deleted when its node leaves the mesh.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub done: BTreeSet<Slot>,
 }
@@ -343,46 +346,50 @@ pub struct RolloutRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RolloutState {
-    /// Slots are being replaced.
+    /// Replicas are being updated.
     Updating,
-    /// Too many new instances failed; nothing is replaced until the next change.
+    /// The update is paused because too many new instances failed. It stays paused until the
+    /// service is changed again.
     Paused,
-    /// Every slot has the new template.
+    /// All replicas have been updated.
     Completed,
     /// A rollback to the previous template is in progress.
     RollbackStarted,
     /// The rollback failed too and is paused.
     RollbackPaused,
-    /// Every slot has the old template again.
+    /// All replicas have been rolled back to the previous spec.
     RollbackCompleted,
 }
 
-/// The node that holds the data of one slot's local volume. The row outlives the services that use
-/// the volume, and services that name one volume share its rows.
+/// Records which node stores a replica's local volume. The record is kept after the service is
+/// removed, and services that mount the same volume name share it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct VolumeHome {
     /// Format version, 1.
     pub v: u32,
     /// The volume's name, or the absolute path of a writable host folder.
     pub volume: String,
-    /// The slot's number, from 0.
+    /// The zero-based number of the replica that uses the volume.
     pub slot: u32,
-    /// The node with the data.
+    /// The node that stores the volume's data.
     pub node: NodeId,
-    /// The node that the data is being copied to. While this field is set, no replica of the slot
-    /// runs anywhere.
+    /// The node to which the volume is being moved. The replica does not run during the move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving_to: Option<NodeId>,
-    /// Nodes whose copy operators gave up for a new volume (`--force-new-volume`). These copies are
-    /// never used again. While `node` is in this set, the slot has no home, and the next node that
-    /// starts the slot becomes its home.
+    /// Nodes that hold a copy of the volume that an operator abandoned with `--force-new-volume`.
+    /// These copies are never used again.
+    ///
+    /// If `node` is in this set, the volume has no owner, and the next node to start the replica
+    /// becomes the owner.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub left: BTreeSet<NodeId>,
-    /// The latest change of the service when the data was given up. Nodes that do not know this
-    /// change yet do not start the slot, since the change may say where the new data is.
+    /// The service update that was current when the volume's data was abandoned. A node does not
+    /// start the replica until it has seen this update, because the update may constrain where the
+    /// new volume goes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub given_up: Option<ServiceChange>,
-    /// Time at which the node became the home, in ms since 1970 at the writer.
+    /// Time at which `node` became the volume's owner, in Unix milliseconds by the writing node's
+    /// clock.
     pub since_ms: Ms,
     /// Unknown fields written by a newer version, preserved unchanged.
     #[serde(flatten)]
@@ -390,14 +397,15 @@ pub struct VolumeHome {
 }
 
 impl VolumeHome {
-    /// Returns the row's key: `data/0`, or `/srv/data/0` for a host folder. Volume names hold no
-    /// slash.
+    /// Returns the table key `VOLUME/SLOT`, such as `data/0`, or `/srv/data/0` for a bind mount.
+    /// The two forms cannot collide, because volume names contain no slash.
     #[must_use]
     pub fn key(volume: &str, slot: u32) -> String {
         format!("{volume}/{slot}")
     }
 
-    /// Returns the node that the slot has to run on; `None` after its data was given up.
+    /// Returns the node that owns the volume, and on which the replica must therefore run. Returns
+    /// `None` if that node's copy was abandoned.
     #[must_use]
     pub fn home(&self) -> Option<&NodeId> {
         Some(&self.node).filter(|node| !self.left.contains(*node))
@@ -413,19 +421,20 @@ pub struct ServiceChange {
     pub generation: u64,
 }
 
-/// State of the overlay path from this node to another node's kernel, as found by probes.
+/// The reachability of another node over the overlay network, as measured by pings from this node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 #[schemars(rename = "NodePath")]
 pub enum Path {
-    /// No probe has ended yet, or the node has no overlay.
+    /// There is no probe result yet, or the node has no overlay network.
     #[default]
     Unknown,
-    /// Small and full-size packets are answered.
+    /// The node replies to both small and MTU-sized pings.
     Good,
-    /// Small packets are answered, full-size ones are lost: an MTU on the way is too small.
+    /// The node replies to small pings but not to MTU-sized ones, so a link on the path has too
+    /// small an MTU.
     SmallOnly,
-    /// Nothing is answered.
+    /// The node does not reply to any pings.
     Silent,
 }
 
@@ -538,12 +547,13 @@ pub struct NodeFacts {
     /// The names of the node's container networks; absent if not reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub networks: Option<BTreeSet<String>>,
-    /// Non-empty named volumes whose data exists only on this host. A very long list is truncated.
-    /// If absent, the node's build may not support [`VolumeHome`], so it gets no slot with a
-    /// volume.
+    /// The non-empty named volumes stored locally on this host. A very long list is truncated.
+    ///
+    /// Older shoal releases omit this field. They do not track volume locations, so replicas with
+    /// volumes are not scheduled on them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<BTreeMap<String, VolumeFacts>>,
-    /// Set from the moment a node announces that its process stops until the process has started
+    /// The node's announcement of a planned stop or reboot. Cleared when its shoal process starts
     /// again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absence: Option<Absence>,
@@ -556,8 +566,8 @@ pub struct NodeFacts {
     pub extra: BTreeMap<String, serde_json::Value>,
 }
 
-/// A node's measurements of a volume. Both fields are absent until a service cannot start because
-/// several nodes have the volume.
+/// The size and modification time of a node's copy of a volume. They are measured only when several
+/// nodes have a copy, to help the operator choose one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct VolumeFacts {
     /// Bytes on disk.
@@ -568,20 +578,20 @@ pub struct VolumeFacts {
     pub changed: Option<String>,
 }
 
-/// An absence that a node announced before its process stopped.
+/// A planned stop or reboot that a node announced to the mesh in advance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Absence {
-    /// The part of the node that stops.
+    /// Specifies whether only the shoal process stops or the whole host.
     pub kind: AbsenceKind,
-    /// Time of the announcement, in ms since 1970 at the node.
+    /// Time of the announcement in Unix milliseconds, by the announcing node's clock.
     pub since_ms: Ms,
 }
 
-/// The part of a node that stops during an announced absence.
+/// The kind of planned downtime that a node announces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum AbsenceKind {
-    /// Only the node process stops. Containers keep running and receiving connections.
+    /// Only the shoal process stops. Containers keep running and receiving connections.
     Process,
     /// The whole host stops, including its containers.
     Reboot,
@@ -610,8 +620,7 @@ pub struct OverlayFacts {
     pub since_ms: Ms,
 }
 
-/// The liveness of a node in the local view. The node process derives it from the membership
-/// protocol.
+/// The liveness of a node, as reported to this node by the membership protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeLiveness {
@@ -639,7 +648,8 @@ impl NodeLiveness {
     }
 }
 
-/// The local view of a node: its facts, its policy and its liveness.
+/// The scheduler's view of a node: its published properties, its operator settings and its
+/// liveness.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Node {
     pub id: NodeId,
@@ -648,18 +658,19 @@ pub struct Node {
     pub liveness: NodeLiveness,
     /// Local time of the last change of `liveness`.
     pub since_ms: Ms,
-    /// Local time at which the node stopped responding. `lost_after` counts from here.
+    /// Local time at which the node stopped responding. Its instances are replaced once their
+    /// service's `lost_after` delay has passed since then.
     pub silent_since_ms: Ms,
-    /// True if the node restarted after being down and has not published its facts since, so its
-    /// instance rows are stale.
+    /// True if the node restarted after being down and has not yet published new [`NodeFacts`].
+    /// Until it does, its instance records may describe containers that no longer run.
     pub unheard: bool,
     /// True if the node has just returned from being down and may have restarted. Routing avoids
     /// its instances meanwhile.
     pub doubtful: bool,
-    /// State of the path from this node to the kernel of that node.
+    /// The node's reachability from the local node over the overlay network.
     pub path: Path,
-    /// True while the node's process has stopped as announced and its kernel still answers, so that
-    /// its containers run on.
+    /// True while the node's shoal process is stopped as planned and its host still answers pings.
+    /// Its containers are then assumed to be running.
     pub away: bool,
 }
 
@@ -676,27 +687,28 @@ impl Node {
         self.facts.labels.get(key).map(String::as_str)
     }
 
-    /// Returns whether the node's kernel answers over the overlay, so that its containers may run
-    /// on although its process does not answer.
+    /// Returns whether the node's host answers pings over the overlay network. If so, its
+    /// containers may still be running even if its shoal process does not respond.
     #[must_use]
     pub fn answers(&self) -> bool {
         self.away || matches!(self.path, Path::Good | Path::SmallOnly)
     }
 
-    /// Returns whether the node's facts announce an absence of this kind.
+    /// Returns whether the node has announced planned downtime of the given kind.
     #[must_use]
     pub fn announces(&self, kind: AbsenceKind) -> bool {
         self.facts.absence.is_some_and(|absence| absence.kind == kind)
     }
 
-    /// Returns the announced absence that explains why the node does not answer now.
+    /// Returns the node's announced stop or reboot, if that explains why the node is currently not
+    /// responding.
     #[must_use]
     pub fn absence(&self) -> Option<Absence> {
         let missed = matches!(self.liveness, NodeLiveness::Suspect | NodeLiveness::Down);
         self.facts.absence.filter(|absence| self.away || (missed && absence.kind == AbsenceKind::Reboot))
     }
 
-    /// Returns the node's name, or the first digits of its id while its facts have not arrived.
+    /// Returns the node's name, or the first 12 characters of its id if the name is not known yet.
     #[must_use]
     pub fn name(&self) -> &str {
         if self.facts.name.is_empty() { &self.id[..self.id.len().min(12)] } else { &self.facts.name }
@@ -706,13 +718,13 @@ impl Node {
 /// A request to run one instance, sent to the node that shall run it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Reserve {
-    /// The reservation's id, which becomes the instance's.
+    /// The id that the new instance will have.
     pub id: String,
-    /// The slot to fill.
+    /// The replica of the service that the new instance will run as.
     pub slot: Slot,
-    /// Number of consecutive failures in this slot so far.
+    /// Number of consecutive times this replica has failed so far.
     pub attempt: u32,
-    /// The sender's copy of the service row, in case the receiver does not have it yet.
+    /// The service's definition, included in case it has not been replicated to the receiver yet.
     pub service: ServiceRow,
 }
 
@@ -721,7 +733,7 @@ pub struct Reserve {
 pub struct Release {
     /// The instance id.
     pub id: String,
-    /// The reason for the stop, stored in the instance's row.
+    /// The reason for the stop. It becomes the instance's status message.
     pub message: String,
     /// The service generation known to the sender, or 0 if not given.
     #[serde(default)]

@@ -26,7 +26,7 @@ pub struct Used {
 }
 
 impl Used {
-    /// Counts an instance that has not ended.
+    /// Adds an active instance's reserved resources and host ports to the totals.
     pub fn add(&mut self, row: &InstanceRow) {
         self.amount.cpu_nanos = self.amount.cpu_nanos.saturating_add(row.reserved.cpu_nanos);
         self.amount.memory_bytes = self.amount.memory_bytes.saturating_add(row.reserved.memory_bytes);
@@ -35,7 +35,8 @@ impl Used {
     }
 }
 
-/// A node that passed the filter, with its remaining resources. Updated as slots are placed.
+/// A node that can run the service, with its remaining resources. Updated as replicas are assigned
+/// to it.
 #[derive(Debug, Clone)]
 struct Candidate<'a> {
     node: &'a Node,
@@ -45,12 +46,15 @@ struct Candidate<'a> {
     full: bool,
 }
 
-/// Chooses nodes for the slots of one service. Create it once and call it for each empty slot.
+/// Chooses nodes for the replicas of one service. Create it once, then call [`Placer::place`] for
+/// each missing replica.
 #[derive(Debug)]
 pub struct Placer<'a> {
     service: &'a Service,
     candidates: Vec<Candidate<'a>>,
-    /// Instance counts for spreading, indexed by preference and then by attribute value.
+    /// Instance counts for spread preferences. The outer index is the preference (such as
+    /// `node.site`), and the inner index is a group of nodes with the same value (such as one
+    /// site).
     groups: Vec<Vec<u32>>,
     no_fit: NoFit,
     /// Nodes that recently failed to pull the image. They are chosen only if no other node fits.
@@ -118,12 +122,12 @@ impl<'a> Placer<'a> {
         self
     }
 
-    /// Chooses a node for one more instance and counts it there.
+    /// Chooses a node for one more instance, and deducts the instance's resources from that node.
     pub fn place(&mut self, rng: &mut Rng) -> Result<NodeId, NoFit> {
         self.place_but(rng, &BTreeMap::new())
     }
 
-    /// Chooses a node for one more instance, except those in `but`, and counts the instance there.
+    /// Like [`Self::place`], but excludes the nodes listed in `but`.
     pub fn place_but(&mut self, rng: &mut Rng, but: &BTreeMap<NodeId, Obstacle>) -> Result<NodeId, NoFit> {
         let tier = self.best_tier(but);
         if tier.is_empty() {
@@ -141,15 +145,16 @@ impl<'a> Placer<'a> {
         Ok(self.candidates[chosen].node.id.clone())
     }
 
-    /// Counts an instance on a node that the caller chose.
+    /// Accounts for an instance that the caller assigned to `node` itself, so that later choices
+    /// see the added load.
     pub fn count(&mut self, node: &NodeId) {
         if let Some(index) = self.candidates.iter().position(|candidate| candidate.node.id == *node) {
             self.take(index);
         }
     }
 
-    /// Returns the reasons why no node fits now. A node in `but` counts with the obstacle given
-    /// there.
+    /// Explains why no node can take another instance. `but` lists nodes that the caller excluded,
+    /// each with the reason to report.
     #[must_use]
     pub fn why(&self, but: &BTreeMap<NodeId, Obstacle>) -> NoFit {
         let mut no_fit = self.no_fit.clone();
@@ -165,14 +170,16 @@ impl<'a> Placer<'a> {
         no_fit
     }
 
-    /// Returns the number of nodes that could take an instance now, without those in `but`.
+    /// Returns the number of nodes that could take another instance, excluding the nodes listed in
+    /// `but`.
     #[must_use]
     pub fn open(&self, but: &BTreeMap<NodeId, Obstacle>) -> usize {
         self.candidates.iter().filter(|candidate| !candidate.full && !but.contains_key(&candidate.node.id)).count()
     }
 
-    /// Returns the candidates with the fewest instances, compared by each spread preference in turn
-    /// and then per node.
+    /// Returns the indexes of the candidate nodes that spread the service best. For each spread
+    /// preference in turn, keeps the groups (such as sites) with the fewest instances. Then keeps
+    /// the nodes with the fewest instances.
     fn best_tier(&self, but: &BTreeMap<NodeId, Obstacle>) -> Vec<usize> {
         let key = |candidate: &Candidate<'_>, level: usize| match candidate.groups.get(level) {
             Some(group) => self.groups[level][*group],
@@ -223,7 +230,7 @@ fn is_everywhere(network: &str) -> bool {
     matches!(network, "bridge" | "host" | "none" | "mesh" | "default") || network.starts_with("container:")
 }
 
-/// Returns one of these networks that a node does not have.
+/// Returns the first of `networks` that does not exist on `node`, if any.
 #[must_use]
 pub fn lacks_network<'a>(networks: &'a [String], node: &Node) -> Option<&'a str> {
     let has = node.facts.networks.as_ref()?;

@@ -43,15 +43,17 @@ impl Values<'_> {
             Placeholder::NodeArchitecture => self.node.arch.clone(),
             Placeholder::TaskId => row.id.clone(),
             Placeholder::TaskName => self.task_name.to_owned(),
-            // For a global service, this is the node id.
+            // `{{.Task.Slot}}` is the replica number, or the node id for a global service.
             Placeholder::TaskSlot => row.slot.task_name("").trim_start_matches('.').to_owned(),
         }
     }
 }
 
-/// Fills in the placeholders that have one value for all instances of a slot. Placeholders about
-/// the node stay as written. Returns `None` if the text contains a placeholder that differs between
-/// instances, such as `{{.Task.ID}}`.
+/// Expands the template variables that stay the same when a replica is restarted, such as the
+/// service name and replica number. `{{.Node.*}}` variables are left unexpanded.
+///
+/// Returns `None` if `text` uses a variable that changes with every instance, such as
+/// `{{.Task.ID}}`.
 #[must_use]
 pub fn fill_for_slot(text: &str, spec: &ServiceSpec, service_id: &str, slot: &Slot) -> Option<String> {
     let mut out = String::with_capacity(text.len());

@@ -18,8 +18,8 @@ pub const LABEL_SERVICE: &str = "shoal.service";
 /// The label with the id of the node that created the container. A node adopts only its own
 /// containers.
 pub const LABEL_NODE: &str = "shoal.node";
-/// The label with the ports that an instance without a health check must listen on before it counts
-/// as working: `8000/tcp,53/udp`.
+/// The container label that lists the service's ports, such as `8000/tcp,53/udp`. An instance
+/// without a health check counts as ready only once it listens on them.
 pub const LABEL_LISTEN: &str = "shoal.listen";
 
 /// The state of a container as reported by the engine.
@@ -103,13 +103,14 @@ pub struct VolumeSeen {
     /// Name of the service that last used the volume; empty if none did.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub service: String,
-    /// The node that the content moved to, if this is the old copy that stayed behind.
+    /// If the volume was moved to another node and this is the leftover copy, the node to which it
+    /// was moved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<String>,
     /// True while a container runs with the volume.
     #[serde(default)]
     pub running: bool,
-    /// Number of containers that have the volume, including ended ones.
+    /// Number of containers that mount the volume, including stopped ones.
     #[serde(default)]
     pub containers: usize,
     /// Bytes on disk.
@@ -136,8 +137,8 @@ pub struct LogQuery {
     pub since: Option<u64>,
     /// Prefix each line with its timestamp and a space.
     pub times: bool,
-    /// Position from [`LogPart::next`] of an earlier answer. Selects everything after this
-    /// position, oldest first, and overrides `tail`.
+    /// A cursor from [`LogPart::next`] of an earlier response. If set, the lines after the cursor
+    /// are returned, oldest first, and `tail` is ignored.
     pub after: Option<String>,
 }
 
@@ -146,11 +147,11 @@ pub struct LogQuery {
 pub struct LogPart {
     /// The lines, oldest first, without their line ends.
     pub lines: Vec<String>,
-    /// Position after the last line, for [`LogQuery::after`]. Only the node that returned the
-    /// position can interpret it.
+    /// An opaque cursor to pass as [`LogQuery::after`] to read the following lines. It is valid
+    /// only on the node that returned it.
     pub next: String,
-    /// True if older lines are missing, because there were too many or because rotation removed
-    /// them since the previous section.
+    /// True if some lines before these were skipped, either because there were too many or because
+    /// log rotation removed them since the last read.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gap: bool,
 }
@@ -158,7 +159,7 @@ pub struct LogPart {
 /// The route to another node's containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerRoute {
-    /// IPv6 subnet of these containers.
+    /// IPv6 subnet of the other node's containers.
     pub subnet6: Ipv6Net,
     /// Address of the containers' host, where packets are sent.
     pub remote: Ipv4Addr,
@@ -173,25 +174,25 @@ pub struct Traffic {
     pub underlay: Ipv4Addr,
     /// The VXLAN network identifier.
     pub vni: u32,
-    /// Nodes that this node can reach: subnet of their containers → route to them.
+    /// The route to each reachable node, keyed by that node's container subnet.
     pub peers: BTreeMap<Ipv4Net, PeerRoute>,
-    /// Every address of another member's host → subnet of that member's containers. Overlay packets
-    /// are accepted only from these addresses.
+    /// Maps each host address of the other mesh members to that member's container subnet. Overlay
+    /// packets are accepted only from these addresses.
     pub members: BTreeMap<IpAddr, Ipv4Net>,
     /// Published port → address and port of the instances that take new connections.
     pub ports: BTreeMap<(u16, Protocol), BTreeSet<(IpAddr, u16)>>,
-    /// Published port → the service that has it.
+    /// Maps each published port to the name of the service that publishes it.
     pub holders: BTreeMap<(u16, Protocol), String>,
-    /// Addresses of instances that may still serve connections, including stopping ones.
-    /// Connections to all other instances are ended.
+    /// Addresses of the instances whose existing connections are kept, including instances that are
+    /// shutting down. Connections to any other instance are closed.
     pub standing: BTreeSet<IpAddr>,
-    /// Published ports of this node's containers, from a container's start to its end: address,
-    /// protocol and port inside the container. Clients can connect to no other ports.
+    /// The ports of local containers that clients may connect to, as (container address, protocol,
+    /// container port). A port is listed for as long as its container runs.
     pub published: BTreeSet<(IpAddr, Protocol, u16)>,
     /// The networks from which services get their virtual addresses.
     pub virtual_subnets: (Ipv4Net, Ipv6Net),
     /// Virtual address of a service → addresses of its instances that take new connections.
     pub virtual_addresses: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
-    /// Names that containers of the mesh resolve.
+    /// The DNS names of services that containers in the mesh can resolve.
     pub names: Names,
 }

@@ -1,22 +1,23 @@
-//! Derives from a node's state whether its instances get connections and replace others. Routing
-//! and replacement share this decision, so an instance stops only if its replacement gets
-//! connections. Pure.
+//! Decides from a node's state whether its instances receive traffic.
+//!
+//! The same decision determines whether those instances count as replacements for others. This
+//! ensures that an old instance is stopped only when its replacement receives traffic.
 
 use crate::model::{Node, NodeLiveness};
 
-/// The effect of a node's state on its working instances: whether they get connections, and whether
-/// other instances of their slots stop in their favour.
+/// Specifies whether a node's healthy instances receive traffic, and whether they count as
+/// replacements for other instances of the same replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Presence {
-    /// The node's instances get connections, and other instances of their slots stop in their
-    /// favour.
+    /// The node's instances receive traffic, and count as replacements for other instances of the
+    /// same replica.
     Ready,
-    /// The node's process stopped as announced, but its containers still run. Each gets connections
-    /// until another instance of its slot is ready. They never displace another instance, because
-    /// the node could not restart them.
+    /// The node's shoal process was stopped as planned, but its containers still run. Each one
+    /// receives traffic until the same replica is ready on another node. They never count as
+    /// replacements for other instances, because nothing would restart them after a crash.
     Away,
-    /// The node's instances get connections only while their service has no others. No other
-    /// instance stops in their favour.
+    /// The node may have failed. Its instances receive traffic only if their service has no other
+    /// instances, and they do not count as replacements.
     Doubtful,
     /// The node's instances get no connections.
     Gone,
@@ -32,7 +33,8 @@ impl Presence {
             // The node was restarted and has not reported its instances yet.
             _ if node.unheard => Self::Gone,
             NodeLiveness::Suspect => Self::Doubtful,
-            // The node may have restarted without this node knowing yet.
+            // The peer has just come back after being down. It may have restarted and lost its
+            // containers.
             NodeLiveness::Alive if node.doubtful => Self::Doubtful,
             NodeLiveness::Alive => Self::Ready,
         }

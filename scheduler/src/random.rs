@@ -1,5 +1,5 @@
-//! A stable hash and a seeded generator, so that every node and every replay draws the same
-//! numbers. Pure.
+//! A stable hash function and a seeded random number generator. They give the same results on every
+//! node and make simulations reproducible.
 
 /// Returns a 64-bit hash of two strings that is stable across versions: FNV-1a followed by the
 /// splitmix64 finalizer.
@@ -37,8 +37,8 @@ impl Rng {
         usize::try_from(wide >> 64).expect("below bound, which is a usize")
     }
 
-    /// Returns a 25-digit id whose first digits are the time, so that of two ids the smaller is the
-    /// older one.
+    /// Returns an id of 25 hex digits: a timestamp followed by random digits. Ids therefore sort by
+    /// creation time.
     pub fn id(&mut self, now_ms: u64) -> String {
         format!("{:012x}{:013x}", now_ms & 0xffff_ffff_ffff, self.next_u64() >> 12)
     }

@@ -1,5 +1,5 @@
-//! Compares desired and actual state slot by slot, classifying instances as current, outdated or
-//! leaving. The result depends only on the current rows.
+//! Compares the desired and actual state of each replica of a service, and classifies its instances
+//! as current, outdated or due to move to another node. The module keeps no state of its own.
 
 use crate::model::{AbsenceKind, Availability, InstanceRow, Ms, Node, NodeLiveness, Phase, ServiceRow, Slot};
 use crate::place::{allowed, filter::Obstacle};
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 /// The effect of a node's state on the instances that it runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeEffect {
-    /// The instances fill their slots.
+    /// The instances can stay on the node and need no replacement.
     Good,
     /// The instances still run but must move, because of a drain, a reboot or a violated
     /// constraint.
@@ -35,13 +35,14 @@ pub fn standing(service: &Service, node: &Node, now: Ms) -> NodeEffect {
     if moved { NodeEffect::Leaving } else { NodeEffect::Good }
 }
 
-/// The instances of one slot, grouped by state.
+/// The instances of one replica slot of a service, grouped by state.
 #[derive(Debug, Clone, Default)]
 pub struct SlotView<'a> {
-    /// Active instances of the current revision on good nodes. Among duplicates, the one to keep
-    /// comes first.
+    /// Active instances that run the service's current revision and can stay on their node. If
+    /// there are several, the one to keep comes first.
     pub current: Vec<&'a InstanceRow>,
-    /// Active instances with another revision on good nodes.
+    /// Active instances that run an outdated revision of the service, on nodes that are neither
+    /// lost nor draining.
     pub outdated: Vec<&'a InstanceRow>,
     /// Active instances that must move off their node.
     pub leaving: Vec<&'a InstanceRow>,
@@ -49,22 +50,23 @@ pub struct SlotView<'a> {
     pub stopping: Vec<&'a InstanceRow>,
     /// The most recently ended instance of the current revision.
     pub ended: Option<&'a InstanceRow>,
-    /// True if an active instance was lost with its node.
+    /// True if an instance of this replica was running on a node that is now considered dead.
     pub lost: bool,
-    /// True if a lost instance is newer than `ended`, so a node failure rather than an exit emptied
-    /// the slot.
+    /// True if the replica's newest failure was the loss of its node, rather than a container exit.
     pub lost_last: bool,
 }
 
 impl SlotView<'_> {
-    /// Returns true if any instance of the slot works, whatever its revision.
+    /// Returns true if any instance of this replica is running and healthy, regardless of its
+    /// revision.
     #[must_use]
     pub fn works(&self) -> bool {
         self.current.iter().chain(&self.outdated).chain(&self.leaving).any(|row| row.works())
     }
 }
 
-/// Returns the slots that a service should fill.
+/// Returns the replicas that a service should run: one per replica number, or one per eligible node
+/// for a global service.
 #[must_use]
 pub fn wanted<'a>(service: &Service, nodes: impl Iterator<Item = &'a Node>) -> Vec<Slot> {
     match service.spec.mode {
@@ -79,12 +81,13 @@ pub fn wanted<'a>(service: &Service, nodes: impl Iterator<Item = &'a Node>) -> V
     }
 }
 
-/// Groups a service's instances by slot. The result has every slot that is wanted or has an
-/// instance.
+/// Groups a service's instances by replica slot. The result has an entry for every slot that is in
+/// `wanted` or has an instance.
 ///
-/// `stands` classifies an instance by its node's state. `ended_at` returns the local time at which
-/// an instance was seen to end. Ids cannot provide that order, because they come from different
-/// nodes' clocks.
+/// The callback `stands` classifies an instance by its node's state. The callback `ended_at`
+/// returns the local time at which an instance was seen to exit, and is used to find the latest
+/// exit. The timestamps in instance ids are unsuitable for that, because they come from different
+/// clocks.
 pub fn slots<'a>(
     row: &ServiceRow,
     service: &Service,

@@ -7,29 +7,31 @@ use crate::service::Service;
 use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 
-/// A slot that has data on the drained node.
+/// A replica whose volumes are stored on the node being drained.
 #[derive(Debug, Clone)]
 pub struct SlotWithData<'a> {
     pub service: &'a Service,
     /// The service's random id.
     pub service_id: &'a str,
-    /// The volumes of the slot.
+    /// The volumes that the replica mounts.
     pub volumes: BTreeSet<String>,
 }
 
-/// No node can take the volumes of a slot.
+/// The error returned when no node can take over a replica and its volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("volume {volumes} cannot move: {source}; nodes with a volume of this name do not count")]
 pub struct RelocateError {
     /// Names of the volumes, separated by commas.
     pub volumes: String,
-    /// The obstacles on each node.
+    /// The reasons why the nodes were rejected.
     pub source: NoFit,
 }
 
-/// Chooses a target node for each volume. All volumes of one slot, and all slots that share a
-/// volume, go to one node. Nodes that already have a volume of that name are skipped. Host folders
-/// do not move, nor does a volume that a slot uses together with one.
+/// Chooses the node to which each volume of a drained node moves.
+///
+/// Volumes that are mounted by the same replica go to the same node. Nodes that already have a
+/// volume of the same name are skipped. Bind mounts cannot move, so the volumes of a replica with a
+/// writable bind mount stay too.
 ///
 /// # Errors
 /// [`RelocateError`] if no node fits. The caller should then move no volume at all.
@@ -69,7 +71,7 @@ pub fn plan<'a>(
     Ok(plan)
 }
 
-/// Groups slots that have to go to one node, because they share volumes.
+/// Groups the replicas that share volumes and must therefore move to the same node.
 fn groups<'s, 'a>(tied: &'s [SlotWithData<'a>]) -> Vec<Vec<&'s SlotWithData<'a>>> {
     let mut groups: Vec<Vec<&SlotWithData<'_>>> = Vec::new();
     for slot in tied {
@@ -82,8 +84,8 @@ fn groups<'s, 'a>(tied: &'s [SlotWithData<'a>]) -> Vec<Vec<&'s SlotWithData<'a>>
     groups
 }
 
-/// Returns the memory that a node has free after taking all slots of a group, or the obstacle that
-/// prevents this.
+/// Returns the memory that `node` would have left after taking all replicas in `group`, or the
+/// reason why it cannot take them.
 fn free_memory_after(
     group: &[&SlotWithData<'_>],
     node: &Node,

@@ -1,22 +1,22 @@
-//! Computes the next step of a rolling update. It keeps no state of its own, so any node can
-//! continue an update if the steward dies.
+//! Computes the next step of a rolling update. The module keeps no state of its own, so any node
+//! can continue an update if the coordinating node dies.
 
 use crate::model::{Ms, RolloutRow, RolloutState, ServiceRow, Slot};
 use crate::reconcile::SlotView;
 use crate::service::{FailureAction, Service, UpdateConfig, UpdateOrder};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Time that a new instance without a health check must run before the next slot is updated, capped
-/// by the monitor time. This stops a template that crashes immediately from taking down a second
-/// slot.
+/// Time that a new instance without a health check must run before the next replica is updated.
+/// This keeps an update that crashes on startup from taking down a second replica. If the update's
+/// `monitor` setting is shorter, that is used instead.
 pub const SETTLE_MS: Ms = 1_000;
 
 /// The next actions of a rolling update.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Step {
-    /// Slots whose old instance is replaced now.
+    /// The replicas to update in this step.
     pub replace: Vec<Slot>,
-    /// The state to record, with its message.
+    /// The rollout's new state and status message, if the state changes.
     pub state: Option<(RolloutState, String)>,
     /// True if the previous spec should be restored.
     pub roll_back: bool,
@@ -26,24 +26,27 @@ pub struct Step {
 #[derive(Debug)]
 pub struct Facts<'a> {
     pub service: &'a Service,
-    /// The rollout row, or `None` if it has not arrived.
+    /// The stored state of the rollout, or `None` if this node has none.
     pub rollout: Option<&'a RolloutRow>,
     pub slots: &'a BTreeMap<Slot, SlotView<'a>>,
-    /// The slots that the service should fill.
+    /// The replicas that the service should run.
     pub wanted: &'a [Slot],
-    /// Slots for which a reservation is under way.
+    /// Replicas for which a node has been asked to start an instance that has not appeared yet.
     pub pending: &'a BTreeSet<Slot>,
-    /// Instances that have worked long enough for the update to move on to the next slot.
+    /// Ids of new instances that have been healthy long enough for the update to move on to the
+    /// next replica.
     pub settled: &'a BTreeSet<String>,
-    /// Empty slots that cannot be filled at present. The update does not wait for them.
+    /// Replicas that have no instance and cannot get one at present. The update does not wait for
+    /// them.
     pub hopeless: &'a BTreeSet<Slot>,
-    /// Slots in which an instance of this update failed.
+    /// Replicas whose new instance failed during this update.
     pub failed: &'a BTreeSet<Slot>,
-    /// Slots whose old instance still runs while the failed replacement is in restart backoff.
+    /// Replicas whose new instance failed and is waiting out its restart delay, while the old
+    /// instance still runs.
     pub resting: &'a BTreeSet<Slot>,
     /// True once the delay between two batches has passed.
     pub delay_over: bool,
-    /// True once every current instance has worked for the monitor time.
+    /// True once every updated instance has been healthy for the update's `monitor` period.
     pub monitored: bool,
     /// True if there is a previous spec.
     pub can_roll_back: bool,
@@ -61,14 +64,15 @@ pub fn config<'a>(service: &'a Service, rollout: Option<&RolloutRow>) -> &'a Upd
     if back { &service.spec.rollback } else { &service.spec.update }
 }
 
-/// Returns the time that a new instance must work before it replaces the old one. It is 0 if the
-/// service has a health check.
+/// Returns how long a new instance must be running before it may replace the old one. Returns 0 if
+/// the service has a health check, because passing the check already shows that the instance is
+/// ready.
 #[must_use]
 pub fn settle_ms(service: &Service, config: &UpdateConfig) -> Ms {
     if service.spec.template.container.healthcheck.is_some() { 0 } else { config.monitor_ms.min(SETTLE_MS) }
 }
 
-/// Decides the next step.
+/// Decides the next step of a rolling update.
 #[must_use]
 pub fn step(facts: &Facts<'_>) -> Step {
     let rollout = facts.rollout.filter(|row| row.revision == facts.service.revision);
@@ -76,27 +80,31 @@ pub fn step(facts: &Facts<'_>) -> Step {
     let outdated: Vec<&Slot> = facts.wanted.iter().filter(|slot| is_outdated(facts, slot)).collect();
     let running = matches!(state, RolloutState::Updating | RolloutState::RollbackStarted);
     let done = matches!(state, RolloutState::Completed | RolloutState::RollbackCompleted);
-    // A rollout row for another revision may have overwritten ours in a concurrent write. Start a
-    // new rollout even if nothing is outdated, or the stale state would remain forever. The row may
-    // also just be ahead of its service row, so the caller waits before acting on this.
+    // If the stored rollout is for another revision, a concurrent write may have overwritten the
+    // right one. Start a new rollout even if no instance is outdated, because the stale status
+    // would otherwise be shown forever.
+    //
+    // The mismatch can also be mere replication lag, so the caller waits before it acts.
     let lost = facts.rollout.is_some_and(|row| row.revision != facts.service.revision);
     if !running && ((outdated.is_empty() && !lost) || !done) {
         return Step::default();
     }
     if !running {
-        // No rollout is running, but instances are outdated or the rollout row is stale: start one.
+        // No rollout is running, but some instances are outdated or the stored rollout is for
+        // another revision. Start a new rollout.
         let state = if facts.rolled_back { RolloutState::RollbackStarted } else { RolloutState::Updating };
         return Step { state: Some((state, String::new())), ..Step::default() };
     }
     if let Some(step) = failure(facts, state) {
         return step;
     }
-    // Tolerated failures do not block the update. Their slots are retried alongside the others.
+    // Any failures at this point are tolerated by the update's settings. Do not count failed
+    // replicas as busy, or they would use up the parallelism limit and block the update.
     let counts = |slot: &&Slot| !facts.hopeless.contains(slot) && !facts.failed.contains(slot);
     let busy = facts.wanted.iter().filter(counts).filter(|slot| is_busy(facts, slot)).count();
     if outdated.is_empty() && busy == 0 && facts.monitored {
         let state = match state {
-            // Keep the reason for the rollback.
+            // Keep the status message, because it explains why the update was rolled back.
             RolloutState::RollbackStarted => {
                 (RolloutState::RollbackCompleted, rollout.map(|row| row.message.clone()).unwrap_or_default())
             }
@@ -122,7 +130,8 @@ pub fn order(service: &Service, rollout: Option<&RolloutRow>) -> UpdateOrder {
     service.spec.order(config(service, rollout))
 }
 
-/// Returns the row rolled back to the previous spec. The current replica count is kept.
+/// Returns a copy of the service with its previous spec restored. The current replica count is
+/// kept.
 #[must_use]
 pub fn rolled_back(row: &ServiceRow, now: Ms) -> ServiceRow {
     let mut next = row.clone();
@@ -167,14 +176,15 @@ fn is_outdated(facts: &Facts<'_>, slot: &Slot) -> bool {
     view.current.is_empty() && !view.outdated.is_empty() && !facts.pending.contains(slot)
 }
 
-/// Returns true while the slot's replacement is in progress.
+/// Returns true while this replica is in the middle of being updated.
 fn is_busy(facts: &Facts<'_>, slot: &Slot) -> bool {
     let view = &facts.slots[slot];
     let replaced = view.current.iter().any(|row| facts.settled.contains(&row.id));
     if view.current.is_empty() && !view.outdated.is_empty() && !facts.pending.contains(slot) {
         return false;
     }
-    // With `start-first`, the slot stays busy until the old instance is stopping.
+    // The replica is still being updated until its new instance is ready and, with `start-first`,
+    // its old instance has begun to stop.
     !replaced || !view.outdated.is_empty()
 }
 

@@ -1,5 +1,5 @@
-//! Derives routes and DNS names from the replicated rows. After a partition heals, they are correct
-//! as soon as the rows have converged.
+//! Derives routes and DNS names from the replicated tables. After a network partition, routes and
+//! names are therefore correct again as soon as the tables have converged.
 
 pub mod endpoint;
 pub mod names;

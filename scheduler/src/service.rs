@@ -20,8 +20,8 @@ use thiserror::Error;
 
 /// Maximum number of replicas of one service, so that a typo cannot fill the mesh.
 pub const REPLICAS_MAX: u32 = 10_000;
-/// Maximum length of a list in a spec (environment, mounts, ports, labels), to limit the row's
-/// size.
+/// Maximum number of entries in each list of a spec (environment, mounts, ports, labels). This
+/// bounds the size of a spec, which is replicated to every node.
 pub const LIST_MAX: usize = 1_000;
 /// Maximum length of one argument or environment entry, in bytes.
 pub const TEXT_BYTES_MAX: usize = 65_536;
@@ -29,7 +29,8 @@ pub const TEXT_BYTES_MAX: usize = 65_536;
 /// Default time between the stop signal and SIGKILL, as in docker.
 pub const STOP_GRACE_MS: u64 = 10_000;
 
-/// Range of published ports that the mesh assigns if the user names none, as docker's.
+/// The range from which a published port is assigned if the user does not specify one. Docker uses
+/// the same range.
 pub const GIVEN_PORTS: RangeInclusive<u16> = 30_000..=32_767;
 
 /// A service as the user specified it. Unknown fields are preserved, so that an older node can
@@ -49,7 +50,8 @@ pub struct ServiceSpec {
     /// Rules for choosing nodes.
     #[serde(default)]
     pub placement: Placement,
-    /// The addresses that the service's name resolves to in containers of the mesh.
+    /// Selects whether the service's DNS name resolves to a virtual IP or to the instances'
+    /// addresses.
     #[serde(default, skip_serializing_if = "EndpointMode::is_default")]
     pub endpoint_mode: EndpointMode,
     /// Published ports.
@@ -70,15 +72,17 @@ pub struct ServiceSpec {
     pub extra: BTreeMap<String, serde_json::Value>,
 }
 
-/// The addresses that a service's name resolves to in containers of the mesh. `tasks.NAME` always
+/// Selects what a service's DNS name resolves to inside the mesh. In either mode, `tasks.NAME`
 /// resolves to the addresses of all instances.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum EndpointMode {
-    /// One virtual address, behind which each connection goes to a random instance.
+    /// The service's name resolves to a virtual IP, which forwards each connection to a random
+    /// instance.
     #[default]
     Vip,
-    /// The addresses of all instances, in random order.
+    /// DNS round robin: the service's name resolves to the addresses of all instances, in random
+    /// order.
     Dnsrr,
 }
 
@@ -92,7 +96,7 @@ impl EndpointMode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// A fixed number of slots.
+    /// A fixed number of replicas.
     Replicated {
         /// The number of replicas, which may be 0.
         replicas: u32,
@@ -107,16 +111,18 @@ impl Default for Mode {
     }
 }
 
-/// The template from which a service's instances are created. Changing it replaces them.
+/// The template from which a service's instances are created. Any change to the template triggers a
+/// rolling update.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Template {
-    /// The container of each instance.
+    /// The container configuration used for each instance.
     #[serde(flatten)]
     pub container: ContainerConfig,
     /// The policy for restarting instances that exit.
     #[serde(default)]
     pub restart: RestartPolicy,
-    /// Counts forced replacements (`service update --force`).
+    /// A counter that `service update --force` increments. This changes the template, so all
+    /// instances are replaced.
     #[serde(default)]
     pub force: u64,
     /// Unknown fields written by a newer version, preserved unchanged.
@@ -167,7 +173,8 @@ pub struct Placement {
     /// Expressions that must all hold for a node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub constraints: Vec<String>,
-    /// Attributes over whose values instances are spread evenly, most important first.
+    /// Node attributes, such as `node.site`, across which instances are spread evenly. The most
+    /// important comes first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub preferences: Vec<String>,
     /// Maximum number of instances per node; 0 for no limit.
@@ -195,17 +202,17 @@ pub struct Port {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum PortMode {
-    /// Every node of the mesh.
+    /// The port is published on every node of the mesh.
     #[default]
     Ingress,
-    /// Only a node where an instance runs.
+    /// The port is published only on nodes that run an instance.
     Host,
 }
 
 /// Settings for a rolling update or a rollback.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct UpdateConfig {
-    /// Slots replaced at a time; 0 for all at once.
+    /// Number of replicas to update at a time. 0 updates all at once.
     #[serde(default = "one")]
     pub parallelism: u32,
     /// Milliseconds between two batches.
@@ -214,13 +221,15 @@ pub struct UpdateConfig {
     /// The order in which the old instance stops and the new one starts.
     #[serde(default)]
     pub order: UpdateOrder,
-    /// Milliseconds a new instance must work to count as good.
+    /// Milliseconds for which a new instance must stay healthy before its update counts as
+    /// successful.
     #[serde(default = "monitor_default")]
     pub monitor_ms: u64,
     /// The action to take when too many new instances fail.
     #[serde(default)]
     pub failure_action: FailureAction,
-    /// The share of slots that may fail, 0 to 1.
+    /// The fraction of replicas, from 0 to 1, that may fail during an update before
+    /// `failure_action` is taken.
     #[serde(default)]
     pub max_failure_ratio: f32,
 }
@@ -367,8 +376,8 @@ impl ServiceSpec {
         self.accept()
     }
 
-    /// Checks the rules that apply only to new services. Existing services keep names that earlier
-    /// versions allowed.
+    /// Applies the stricter naming rules for newly created services. They are not applied on
+    /// updates, so that a service named under an older shoal release can still be changed.
     pub fn check_creation(&self) -> Result<(), ServiceError> {
         check_new_name(&self.name).map_err(|error| ServiceError {
             service: self.name.clone(),
@@ -377,8 +386,8 @@ impl ServiceSpec {
         })
     }
 
-    /// Rejects unknown template variables. Applies only to user input, because a row from a newer
-    /// node may use newer variables.
+    /// Rejects unknown `{{…}}` template variables. Call this only for user input, because a spec
+    /// replicated from a newer shoal release may use variables that this release does not know.
     pub fn check_placeholders(&self) -> Result<(), ServiceError> {
         placeholder::check(&self.template).map_err(|(field, reason)| ServiceError {
             service: self.name.clone(),
@@ -396,9 +405,11 @@ impl ServiceSpec {
         }
     }
 
-    /// Returns whether two instances of one slot must not run side by side, because both would need
-    /// one host port or write to the slot's volume. A host folder counts only for a service with a
-    /// single replica, since several replicas share the folder anyway.
+    /// Returns whether the old and new instance of a replica must not run at the same time, because
+    /// they would need the same host port or write to the same volume.
+    ///
+    /// A writable bind mount counts only if the service has a single replica. A service with
+    /// several replicas must already cope with concurrent writers.
     #[must_use]
     pub fn excludes_overlap(&self) -> bool {
         let host_port = self.ports.iter().any(|port| port.mode == PortMode::Host && port.published != 0);
@@ -549,9 +560,9 @@ pub enum NameError {
     Localhost { name: String },
 }
 
-/// Checks a name of a node, site, label, mirror or stack, or of a service that exists: letters,
-/// digits, `-`, `_` and `.`, a letter or digit at both ends, at most 63 characters. A service that
-/// is being created needs [`check_new_name`].
+/// Validates the name of a node, site, label, mirror, stack or existing service. A name has at most
+/// 63 letters, digits, `-`, `_` or `.`, and starts and ends with a letter or digit. For a new
+/// service, use [`check_new_name`].
 pub fn check_name(name: &str) -> Result<(), NameError> {
     let inner = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     let bytes = name.as_bytes();
@@ -562,8 +573,9 @@ pub fn check_name(name: &str) -> Result<(), NameError> {
     Ok(())
 }
 
-/// Checks the name of a new service: a name with a dot could hide a name of the public DNS, and
-/// `localhost` means the container itself. Services from before this rule keep their names.
+/// Validates the name of a new service. Service names become DNS names, so in addition to
+/// [`check_name`], this rejects `localhost` and names with a dot, which could shadow a public
+/// domain.
 pub fn check_new_name(name: &str) -> Result<(), NameError> {
     check_name(name)?;
     if name.contains('.') {
@@ -681,7 +693,7 @@ mod tests {
         assert_eq!(spec.accept().unwrap_err().field, "env");
     }
 
-    /// A template as written by builds that predate `ContainerConfig`.
+    /// A service template in the JSON format that older shoal releases wrote.
     const TEMPLATE: &str = r#"{
         "image": "shop/web:1", "entrypoint": ["/run"], "args": ["-v"], "env": ["A=1"], "labels": {"a": "b"},
         "hostname": "web-{{.Task.Slot}}", "user": "7:8", "workdir": "/srv", "networks": ["back"],

@@ -1,17 +1,19 @@
-//! Ranks nodes by rendezvous hash to choose the steward, the node that acts first for a service.
+//! Ranks nodes by rendezvous hashing to choose each service's steward, the node that normally
+//! schedules the service.
 //!
-//! The ranking only avoids duplicate work and is not an election. Nodes may safely disagree about
-//! it, because the node that receives a reservation makes the final decision.
+//! The ranking only avoids duplicate work and is not a leader election. Nodes may safely disagree
+//! about it, because a node that is asked to run an instance checks the request itself.
 
 use crate::model::NodeId;
 use crate::random::mix;
 
-/// Delay per rank before a node takes over the work of the node ahead of it. It covers one row push
-/// over a slow link (300 ms) plus one reservation round trip.
+/// Extra time that each successive fallback node waits before it schedules a missing instance
+/// itself. This gives the node ranked before it time to request the instance and for the result to
+/// be replicated over a slow (300 ms) link.
 pub const PATIENCE_MS: u64 = 1_500;
 
-/// Returns the 0-based rank of `me` among `nodes` for `subject`, or `None` if `me` is not among
-/// them.
+/// Ranks `nodes` by rendezvous hashing on `subject`, such as a service id, and returns the 0-based
+/// position of `me`. Returns `None` if `me` is not in `nodes`.
 pub fn rank<'a>(subject: &str, me: &NodeId, nodes: impl Iterator<Item = &'a NodeId>) -> Option<usize> {
     let mine = (mix(subject, me), me);
     let mut seen = false;

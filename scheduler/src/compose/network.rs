@@ -50,8 +50,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Records a service's networks and returns those to set on its containers: only `host`, if
-    /// used.
+    /// Parses and records a service's `networks` key. Returns `["host"]` if the service uses the
+    /// host network and an empty list otherwise, because no other network affects its containers.
     pub(super) fn service_networks(&mut self, service: &str, node: &Node) -> Result<Vec<String>, ComposeError> {
         let mut named = BTreeSet::new();
         let names: Vec<(String, Place)> = match &node.value {
@@ -84,7 +84,8 @@ impl Reader<'_> {
         Ok(own)
     }
 
-    /// Warns if the file isolates two services from each other, because the mesh does not.
+    /// Warns if two services share no network in the compose file. Docker would isolate them from
+    /// each other, but in the mesh all services can reach each other.
     pub(super) fn warn_of_networks(&self, services: &[&str]) {
         let Some(place) = self.networks.place else { return };
         let default = BTreeSet::from([DEFAULT.to_owned()]);

@@ -56,8 +56,8 @@ impl Reader<'_> {
         let path = format!("services.{}", key.text);
         let mut spec = ServiceSpec::new(&format!("{}_{}", self.stack, key.text), "");
         let name = key.text.as_str();
-        // Parse these two keys first, so that `environment` and `deploy.restart_policy` override
-        // them.
+        // Parse `env_file` and `restart` before all other keys, so that `environment` and
+        // `deploy.restart_policy` can override them.
         for (key, node) in self.map(node)? {
             match key.text.as_str() {
                 "env_file" => spec.template.container.env = self.env_files(node, &path)?,
@@ -66,8 +66,8 @@ impl Reader<'_> {
             }
         }
         for (key, node) in self.map(node)? {
-            // The pattern is exhaustive so that adding a field forces a decision about its compose
-            // key.
+            // List every field of `ContainerConfig`, so that a new field causes a compile error
+            // here until somebody decides which compose key sets it.
             let ContainerConfig {
                 image,
                 args,
@@ -91,7 +91,7 @@ impl Reader<'_> {
                 cap_drop,
                 ulimits,
                 sysctls,
-                // Set by `deploy` and `x-mesh`.
+                // These fields are set when the `deploy` and `x-mesh` keys are parsed.
                 resources: _,
                 umask: _,
                 // No compose key sets these fields.
@@ -101,7 +101,7 @@ impl Reader<'_> {
                 dns_search: _,
                 dns_options: _,
                 shm_size: _,
-                // A service cannot have these; see `unsupported_in_services`.
+                // Services do not support the remaining fields; see `unsupported_in_services`.
                 rootfs: _,
                 name: _,
                 interactive: _,
@@ -401,7 +401,8 @@ impl Reader<'_> {
         Ok(mount)
     }
 
-    /// Makes a bind source absolute, or replaces a volume's key with its name on the nodes.
+    /// Resolves the source of a mount. A bind mount's path is made absolute, and a volume's key in
+    /// the compose file is replaced with the volume's real name.
     fn settle_source(&self, mount: &mut Mount, node: &Node) -> Result<(), ComposeError> {
         match mount.kind {
             MountKind::Bind if mount.source.starts_with('~') => {

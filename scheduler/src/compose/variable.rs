@@ -1,7 +1,7 @@
 //! Expands variables in a compose file: `$NAME`, `${NAME}`, `${NAME:-default}`, `${NAME-default}`,
 //! `${NAME:?message}`, `${NAME:+instead}` and `$$`. Defaults may contain variables.
 
-/// Maximum nesting depth of defaults. Real files use about two levels.
+/// Maximum nesting depth of default values, as in `${A:-${B:-x}}`. Real files use about two levels.
 const DEPTH_MAX: usize = 16;
 
 /// The callbacks passed to [`expand`].
@@ -68,7 +68,8 @@ impl Source<'_> {
         }
         let value = (self.environment)(name);
         let full = value.clone().filter(|value| !value.is_empty());
-        // Expand the text after the operator only if it is used.
+        // The text after an operator such as `:-` may itself contain variables. Expand it lazily,
+        // so that an unused default causes no warning or error.
         let otherwise = |text: &str| self.expand(text, depth + 1);
         for (operator, value) in [(":-", &full), ("-", &value)] {
             if let Some(default) = operation.strip_prefix(operator) {

@@ -1,26 +1,32 @@
-//! Tracks announced absences, in which a node's process stops but its containers keep running.
+//! Tracks nodes that are "away": they announced that their shoal process would stop, but their
+//! containers keep running.
 //!
-//! Computes [`Node::away`](crate::model::Node::away) from node facts, liveness and probe results.
-//! The instances of a node that is away keep their slots and still receive traffic.
+//! This module computes [`Node::away`](crate::model::Node::away) from a node's announcement, its
+//! liveness and network probes. Instances on such a node are not replaced and still receive
+//! traffic.
 
 use super::{Core, Known};
 use crate::model::{AbsenceKind, Ms, NodeId, NodeLiveness, Path};
 use crate::place::eligible;
 use std::collections::BTreeMap;
 
-/// Time for which a node counts as away without a probe result. It starts when the node goes silent
-/// or when this node starts probing, whichever is later. A host without an overlay network is never
-/// probed, but its containers are unreachable anyway.
+/// After a node's shoal process has stopped as announced, its containers are assumed to be running
+/// for this long, even if no network probe has confirmed that the host is up.
+///
+/// The time starts when the node stops responding or when this node starts probing, whichever is
+/// later.
 const UNPROBED_MS: Ms = 3_000;
-/// Maximum time a restarted node still counts as away, from its new facts until the membership
-/// reports it alive.
+/// Grace period for a node whose shoal process has restarted after a planned stop. The membership
+/// protocol may still report the node as down, so its instances are protected from replacement for
+/// this long.
 const RETURN_MS: Ms = 10_000;
 
-/// Timers of nodes that count as away.
+/// Timers for nodes whose shoal process was stopped deliberately while their containers keep
+/// running.
 #[derive(Debug, Default)]
 pub(super) struct Absences {
-    /// Nodes whose facts no longer announce an absence while the membership still has them suspect
-    /// or down, each with the time this was first seen.
+    /// Nodes that have reported their return from a planned stop, but that the membership protocol
+    /// still considers suspect or down. The value is the time at which the report was first seen.
     returned: BTreeMap<NodeId, Ms>,
     /// For each node, the time at which to recompute `Node::away` if no event arrives first.
     due: BTreeMap<NodeId, Ms>,
@@ -34,8 +40,9 @@ impl Absences {
 }
 
 impl Core {
-    /// Recomputes `Node::away`. It is true while the node has announced that its process stops, the
-    /// membership reports it suspect or down, and its kernel answers probes.
+    /// Recomputes `Node::away` for one node. The flag is true if the node announced that its shoal
+    /// process would stop, the node is now suspect or down, and its host still answers network
+    /// probes.
     pub(super) fn review_absence(&mut self, id: &NodeId) {
         let now = self.now;
         let probes_since = self.settled_since().unwrap_or(now);
@@ -52,7 +59,9 @@ impl Core {
         let until = match node.path {
             _ if !missed => 0,
             Path::Silent => 0,
-            // A restarted node's facts may arrive before the membership reports it alive.
+            // The node has reported that it is back, but the membership protocol does not see it
+            // alive yet. Keep it marked as away for a while, so that its instances are not
+            // replaced.
             _ if !announced && node.away => *self.absences.returned.entry(id.clone()).or_insert(now) + RETURN_MS,
             _ if !announced => 0,
             Path::Unknown => node.silent_since_ms.max(probes_since) + UNPROBED_MS,
@@ -67,7 +76,8 @@ impl Core {
         }
         let is_lost = was_away && missed;
         if is_lost {
-            // The instances were serving until now, so the delay before replacing them starts now.
+            // The node's containers were serving traffic until now. Count the delay before
+            // replacing them from now, not from when its shoal process stopped.
             node.silent_since_ms = now;
         }
         let name = node.name().to_owned();
@@ -84,14 +94,15 @@ impl Core {
         }
     }
 
-    /// Returns whether this node is about to reboot and no other node may run the service. Waiting
-    /// for a replacement would then be useless.
+    /// Returns whether this node is about to reboot and no other node is eligible to run the
+    /// service. In that case a local instance can stop immediately, because no replacement will
+    /// come.
     pub(super) fn reboots_alone(&self, known: &Known) -> bool {
         let me = self.nodes.get(&self.me).is_some_and(|node| node.announces(AbsenceKind::Reboot));
         me && !self.placeable().any(|node| node.id != self.me && eligible(&known.service, node).is_ok())
     }
 
-    /// Reviews the nodes whose timer has expired.
+    /// Recomputes `Node::away` for each node whose timer has expired.
     pub(super) fn tick_absences(&mut self) {
         let now = self.now;
         let due: Vec<NodeId> =

@@ -4,7 +4,8 @@
 use crate::model::Ms;
 use std::collections::VecDeque;
 
-/// Minimum mesh size for rate limiting. In a smaller mesh, even a few failures are a large share.
+/// Mass failures are detected only in meshes with at least this many nodes. In a smaller mesh, a
+/// few ordinary node failures would already exceed the threshold.
 const NODES_MIN: usize = 10;
 /// The window in which node failures are counted. After a mass failure, replacement also pauses
 /// this long, because a network partition often heals within seconds.
@@ -12,11 +13,11 @@ const WINDOW_MS: Ms = 30_000;
 /// Interval between two replacements once the initial pause of [`WINDOW_MS`] is over.
 const SLOT_EVERY_MS: Ms = 1_000;
 
-/// Returns `true` if so many of `nodes` nodes went down together that the survivors should not
-/// take over all slots at once: more than a fifth and more than three, or more than a third.
+/// Returns `true` if `downs` failed nodes in a mesh of `nodes` nodes count as a mass failure. That
+/// is the case if more than a third failed, or if more than a fifth and at least four failed.
 ///
-/// The site of the nodes does not count. Re-placement loads all survivors of the mesh, so a rack
-/// that is a small part of the mesh is replaced without delay.
+/// The threshold applies to the whole mesh and not to each site, because the replacement instances
+/// are spread over all surviving nodes.
 fn is_mass_failure(downs: usize, nodes: usize) -> bool {
     nodes >= NODES_MIN && (downs > (nodes / 5).max(3) || downs * 3 > nodes)
 }
@@ -30,7 +31,7 @@ pub struct MassFailure {
     pub until_ms: Ms,
     /// Number of nodes that went down within 30 s.
     pub downs: usize,
-    /// Number of nodes in the mesh at that time.
+    /// Number of nodes in the mesh when the mass failure was detected.
     pub nodes: usize,
 }
 
@@ -41,19 +42,19 @@ impl std::fmt::Display for MassFailure {
     }
 }
 
-/// Slows the re-placement of slots after a mass failure.
+/// Rate-limits the replacement of lost instances after many nodes went down at once.
 #[derive(Debug, Default)]
 pub(super) struct Brake {
     /// Times of the failures within the last [`WINDOW_MS`].
     downs: VecDeque<Ms>,
     latest: Option<MassFailure>,
-    /// Earliest time of the next re-placement.
+    /// Earliest time at which the next lost instance may be replaced.
     next: Ms,
 }
 
 impl Brake {
-    /// Records that a node went down in a mesh of `nodes` nodes. Returns the mass failure if this
-    /// starts one.
+    /// Records that one node went down in a mesh of `nodes` nodes. Returns a [`MassFailure`] only
+    /// if this failure is the one that turns rate limiting on.
     pub(super) fn count_down(&mut self, now: Ms, nodes: usize) -> Option<MassFailure> {
         self.downs.push_back(now);
         while self.downs.front().is_some_and(|&at| at + WINDOW_MS < now) {
@@ -74,7 +75,7 @@ impl Brake {
         self.latest
     }
 
-    /// Returns `true` while re-placement is slowed.
+    /// Returns `true` while the replacement of lost instances is rate-limited.
     fn is_on(&self, now: Ms) -> bool {
         self.latest.is_some_and(|latest| now < latest.until_ms)
     }
@@ -84,8 +85,8 @@ impl Brake {
         self.latest
     }
 
-    /// Acquires permission to refill one slot. If rate-limited, returns the time to retry as the
-    /// error.
+    /// Asks the rate limiter for permission to replace one lost instance. If permission is denied,
+    /// the error is the time at which to retry.
     pub(super) fn take_turn(&mut self, now: Ms) -> Result<(), Ms> {
         let Some(latest) = self.latest.filter(|_| self.is_on(now)) else { return Ok(()) };
         let at = self.next.max(latest.since_ms + WINDOW_MS);

@@ -17,21 +17,23 @@ use std::collections::BTreeMap;
 pub struct Cause {
     /// A description without ids, so that instances with the same cause have the same text.
     pub text: String,
-    /// Number of slots without an instance, or of instances that ended for this reason.
+    /// Number of replicas that could not be scheduled, or of instances that exited, for this
+    /// reason.
     pub count: usize,
-    /// Name of the node with the latest failure; absent if no node fits.
+    /// Name of the node on which the latest failure happened. Absent if the problem is that no node
+    /// can run the service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Milliseconds since the latest failure; 0 while no node fits.
+    /// Milliseconds since the latest failure. 0 if the problem is that no node can run the service.
     pub age_ms: Ms,
-    /// True if no further attempt can help.
+    /// True if the problem is permanent, so retrying cannot fix it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hopeless: bool,
 }
 
 impl Core {
-    /// Returns the reasons why a service does not run as requested: first that no node fits, then
-    /// failures, newest first.
+    /// Returns the reasons why a service does not run as requested. If a replica cannot be
+    /// scheduled on any node, that reason comes first. Instance failures follow, newest first.
     #[must_use]
     pub fn causes(&self, name: &str, now: Ms) -> Vec<Cause> {
         let Some(known) = self.services.get(name) else { return Vec::new() };
@@ -69,7 +71,8 @@ impl Core {
         unplaced.into_iter().chain(failures).collect()
     }
 
-    /// Returns the slot's most recently ended instance of the current template.
+    /// Returns the instance that exited most recently in this replica slot, considering only the
+    /// service's current revision.
     pub(super) fn last_end(&self, known: &Known, slot: &Slot) -> Option<&InstanceRow> {
         let ended =
             |row: &&InstanceRow| row.slot == *slot && row.revision == known.service.revision && row.phase.ended();
@@ -78,8 +81,9 @@ impl Core {
             .max_by_key(|row| (self.ended_seen.get(&row.id).copied(), row.id.clone()))
     }
 
-    /// Returns true if the slot has recovered from this failure: a new instance works and, after
-    /// repeated failures, has done so for at least [`FORGET_AFTER_MS`].
+    /// Returns true if the failed instance `ended` has been replaced by a healthy one. If the
+    /// replacement is a retry after failures, it must have been healthy for at least
+    /// [`FORGET_AFTER_MS`].
     fn is_overcome(&self, known: &Known, ended: &InstanceRow, now: Ms) -> bool {
         let works = |row: &InstanceRow| {
             row.slot == ended.slot
@@ -92,12 +96,14 @@ impl Core {
         self.instances_of(&known.row.id).any(works)
     }
 
-    /// Returns whether every further instance would fail like this one.
+    /// Returns whether the failure of the instance `ended` is permanent: a retry would fail in the
+    /// same way, or the restart policy allows no retry.
     fn is_hopeless(&self, known: &Known, ended: &InstanceRow) -> bool {
         match ended.failure {
             Some(FailureKind::MissingImage | FailureKind::MissingProgram) => true,
-            // Each node has its own registry login, and a node that can pull the image shares it
-            // with the others.
+            // A refused registry login is permanent only if every eligible node was refused. Each
+            // node has its own credentials, and one node that can pull the image shares it with the
+            // others.
             Some(FailureKind::RefusedLogin) => {
                 let refused = |node: &Node| {
                     self.instances_of(&known.row.id)
@@ -112,12 +118,13 @@ impl Core {
         }
     }
 
-    /// Returns whether some node of the mesh could run the slot if that node were reachable and
-    /// empty.
+    /// Returns whether any node could run this replica in principle, that is, if the node were
+    /// reachable and ran nothing else.
     fn can_ever_fit(&self, known: &Known, slot: &Slot) -> bool {
         let unused = Used::default();
         let fits = |node: &Node| {
-            // A node whose facts have not arrived may fit.
+            // Version 0 means that the node has not published its capacity yet. Assume that the
+            // replica fits there.
             node.facts.v == 0
                 || (allowed(&known.service, node).is_ok()
                     && lacks_network(&known.service.spec.template.container.networks, node).is_none()

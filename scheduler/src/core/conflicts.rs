@@ -1,7 +1,8 @@
-//! Settles conflicting versions of services.
+//! Resolves conflicts between concurrent edits of a service.
 //!
-//! Tracks the losing versions from the conflict table until an operator acknowledges them, and
-//! emits [`Action::Settle`] when it is this node's turn to write the winner.
+//! The scheduler remembers each version that lost a conflict until an operator acknowledges it, and
+//! emits [`Action::Settle`] to write the winning version. Nodes wait for different times before
+//! they do so, so that normally only one of them writes.
 
 use super::{Action, Core, Known};
 use crate::conflict::{LostVersion, settle, settled};
@@ -9,17 +10,19 @@ use crate::model::{Ms, NodeLiveness, ServiceRow};
 use crate::steward::PATIENCE_MS;
 use std::collections::BTreeMap;
 
-/// Maximum number of losing versions kept in memory. The table keeps all of them.
+/// Maximum number of discarded service versions that the scheduler keeps in memory. The limit does
+/// not affect the replicated conflict table.
 const LOST_MAX: usize = 1_024;
-/// Time after which a settlement is written again if the service's row still shows the conflict.
+/// Delay before writing a conflict's winning version again, if the first write has not taken
+/// effect.
 const SETTLE_AGAIN_MS: Ms = 2_000;
 
-/// The losing versions that this node knows, by conflict id.
+/// Tracks the versions of services that lost a conflict with a concurrent edit.
 #[derive(Debug, Default)]
 pub(super) struct Conflicts {
     lost: BTreeMap<String, LostVersion>,
-    /// Services with an undecided conflict, each with the time at which this node writes the
-    /// settlement.
+    /// Services with an unresolved edit conflict, each with the time at which this node will write
+    /// the winning version.
     open: BTreeMap<String, Ms>,
 }
 
@@ -53,15 +56,17 @@ impl Core {
         }
     }
 
-    /// Returns the losing versions of a service that nobody has acknowledged.
+    /// Returns the versions of a service that lost an edit conflict and that no operator has
+    /// acknowledged yet.
     pub fn conflicts(&self, name: &str) -> impl Iterator<Item = &LostVersion> {
         let stands = self.services.get(name).map(|known| &known.row);
         let of_it = self.conflicts.lost.values().filter(move |version| version.service == name);
         of_it.filter(move |version| stands.is_none_or(|row| version.counts(row)))
     }
 
-    /// Records in a service's new version how many members this node sees alive, and which losing
-    /// edits the version settles.
+    /// Adds the data needed for conflict resolution to a new version of a service: the number of
+    /// mesh members that this node sees alive, and the earlier conflicting edits that the new
+    /// version supersedes.
     pub fn sign(&self, row: &mut ServiceRow) {
         let alive = self.nodes.values().filter(|node| node.liveness == NodeLiveness::Alive || node.id == self.me);
         row.seen_alive =
@@ -70,9 +75,12 @@ impl Core {
         row.settled = settled(self.conflicts.lost.values().filter(|version| version.service == row.spec.name));
     }
 
-    /// Writes the winning version once it is this node's turn; nodes with a higher `rank` wait
-    /// longer. Returns the time of the next attempt while the conflict is undecided. Until then no
-    /// update of the service proceeds.
+    /// Resolves a conflict between concurrent edits of the service by writing the winning version.
+    /// Each node first waits in proportion to its `rank`, so that normally only the first-ranked
+    /// node writes.
+    ///
+    /// Returns the time of the next attempt, or `None` if there is no conflict. The caller suspends
+    /// rolling updates until that time.
     pub(super) fn settle_conflict(&mut self, known: &Known, rank: u64) -> Option<Ms> {
         let (name, now) = (known.row.spec.name.clone(), self.now);
         let lost = self.conflicts.lost.values().filter(|version| version.service == name);

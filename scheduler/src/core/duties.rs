@@ -1,7 +1,7 @@
 //! Manages the instances that run on this node.
 //!
-//! Only the node that owns an instance admits, starts and stops it and writes its row. The node
-//! works out from the replicated rows which of its instances are no longer needed.
+//! Only the node that runs an instance starts it, stops it and writes its record. Each node decides
+//! from the replicated tables which of its own instances are no longer needed.
 
 use super::homes::Affinity;
 use super::{Action, Core, HISTORY_MAX, Known, LocalInstance};
@@ -15,15 +15,17 @@ use crate::service::{Mode, PortMode, STOP_GRACE_MS};
 use container::HealthStatus;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Time for which the preferred one of two duplicate instances must work before the other stops.
+/// If a replica is running twice, the instance that will be kept must be healthy for this long
+/// before the duplicate is stopped.
 const DUPLICATE_GRACE_MS: u64 = 2_000;
 /// Delay between marking a working instance as stopping and signalling it. This lets every node
 /// remove the instance from its routes and DNS answers first.
 const ROUTES_MS: u64 = 1_000;
 /// Maximum time that an instance on a draining node waits for its replacement before it stops.
 const DRAIN_MS_MAX: u64 = 30_000;
-/// Time after which an instance of an unknown service stops. The row of a new service may arrive
-/// later than the reservation.
+/// Delay before stopping an instance whose service is not in the replicated table. The delay is
+/// needed because a request to run an instance can arrive before its newly created service has been
+/// replicated.
 const ORPHAN_MS: u64 = 10_000;
 /// Exit codes of the engine and of shells for a program that is not executable or not found.
 const NOT_EXECUTABLE: i32 = 126;
@@ -32,7 +34,8 @@ const NOT_FOUND: i32 = 127;
 const STOP_AGAIN_MS: u64 = 2_000;
 
 impl Core {
-    /// Accepts or refuses a reservation, based on this node's own state.
+    /// Accepts or refuses a request to run an instance on this node, based on this node's own
+    /// state.
     pub(super) fn reserve_asked(&mut self, call: u64, reserve: Reserve) {
         let answer = match self.admitted(&reserve) {
             Ok(()) => Answer::Accepted,
@@ -80,8 +83,8 @@ impl Core {
         if self.instances_of(&reserve.service.id).filter(here).any(|row| row.revision == service.revision) {
             return Err("the node already runs an instance of this slot".to_owned());
         }
-        // After `service rm` and `service create` the former service's instance may still be
-        // writing to the volume.
+        // If the service was removed and recreated under the same name, the old service's instance
+        // may still be writing to the volume. Refuse the new instance until the old one has exited.
         let mut former = self.instances.values().filter(here).filter(|row| row.service == service.spec.name);
         if service.spec.excludes_overlap() && former.next().is_some() {
             return Err("the slot's last instance has not ended yet".to_owned());
@@ -125,7 +128,7 @@ impl Core {
         Ok(())
     }
 
-    /// Handles a request from a service's steward to stop an instance.
+    /// Handles a request to stop a local instance, sent by the node that coordinates the service.
     pub(super) fn release_asked(&mut self, call: u64, release: &Release) {
         let answer = match self.instances.get(&release.id) {
             Some(row) if row.node == self.me && self.is_outdated_by(row, release) => {
@@ -152,7 +155,8 @@ impl Core {
             return;
         }
         let Some(mut row) = self.instances.get(id).filter(|row| row.node == self.me).cloned() else {
-            // The container has our label but no row: the row was deleted while this node was down.
+            // The container is labelled as a service instance, but the instance's record was
+            // deleted while this node was down. Remove the orphaned container.
             self.actions.push_back(Action::Remove(id.to_owned()));
             return;
         };
@@ -165,7 +169,8 @@ impl Core {
             }
             return;
         }
-        // Treat a failed pull as an exit, but record the cause in the row.
+        // Treat a failed image pull like a container exit, but note in the instance's record that
+        // the pull was the cause.
         let seen = match seen {
             Observed::NoImage { kind, message } => {
                 row.no_image = true;
@@ -196,7 +201,9 @@ impl Core {
                 }
             }
             Observed::Ended { code, message } => {
-                // The instance may have run under an older build, which claimed no volumes.
+                // Record that the instance's volumes are on this node, so that its replacement
+                // starts here too. That record is missing if an older shoal release started the
+                // instance.
                 self.claim_homes(&row);
                 let own = self.own.entry(id.to_owned()).or_default();
                 row.ran_ms = own.running_since.map_or(row.ran_ms, |since| now - since);
@@ -306,8 +313,9 @@ impl Core {
                     return;
                 }
                 own.stop_sent = true;
-                // If the instance's own template is unknown, use the previous spec, or else the
-                // current one.
+                // Fallback for the stop grace period, in case the spec that this instance was
+                // created from is no longer known: use the service's previous spec, or its current
+                // spec if there is no previous one.
                 let kept = || {
                     let service = &self.services.get(&row.service).filter(|known| known.row.id == row.service_id)?.row;
                     service.previous.as_deref().unwrap_or(&service.spec).template.container.stop_grace_ms
@@ -333,7 +341,8 @@ impl Core {
         }
     }
 
-    /// Returns why an instance is no longer wanted here.
+    /// Returns the reason why a local instance should be stopped, or `None` if it should keep
+    /// running.
     fn superfluous(&mut self, row: &InstanceRow) -> Option<String> {
         let now = self.now;
         if self.unclear.contains(&row.service) {
@@ -344,8 +353,9 @@ impl Core {
             let newer = self.services.contains_key(&row.service);
             let own = self.own.entry(row.id.clone()).or_default();
             let since = *own.orphan_since.get_or_insert(now);
-            // A service with the same name but another id was removed and recreated, so do not
-            // wait.
+            // Give a newly created service time to be replicated here. Do not wait if a service
+            // with the same name but another id exists, because then this instance's service was
+            // removed and recreated.
             let wait = if own.reserved_with.is_some() && !newer { ORPHAN_MS } else { 0 };
             if now >= since + wait {
                 return Some("its service was removed".to_owned());
@@ -377,8 +387,8 @@ impl Core {
         self.leaving(row, &known, replaced).or_else(|| self.duplicate(row, &others))
     }
 
-    /// Returns true if another instance of the slot has the current revision and has worked long
-    /// enough to take over.
+    /// Returns true if a replacement is ready: one of `others` runs the service's current revision
+    /// and has been healthy for long enough.
     fn is_replaced(&mut self, known: &Known, others: &[InstanceRow]) -> bool {
         let rollout = self.rollouts.get(&known.row.spec.name).filter(|row| row.service_id == known.row.id);
         let settle_ms = rollout::settle_ms(&known.service, rollout::config(&known.service, rollout));
@@ -391,8 +401,8 @@ impl Core {
         at <= self.now
     }
 
-    /// Returns the other instances of the slot that can replace this one: those that get
-    /// connections and run where the slot's data is.
+    /// Returns the other instances of the same replica that could take over from `row`. They must
+    /// be on a node that receives traffic and that stores the replica's volumes, if it has any.
     fn others(&self, row: &InstanceRow, known: &Known) -> Vec<InstanceRow> {
         self.instances_of(&row.service_id)
             .filter(|other| other.id != row.id && other.slot == row.slot && !other.phase.ended())
@@ -450,8 +460,9 @@ impl Core {
         if row.phase.ended() || row.phase == Phase::Stopping {
             return;
         }
-        // Assume that any working instance receives traffic, through a published port or by DNS
-        // name.
+        // Delay the stop signal for a healthy instance, so that other nodes can stop sending it
+        // traffic first. This applies even without a published port, because clients can find the
+        // instance by DNS.
         let routed = row.works();
         let own = self.own.entry(id.to_owned()).or_default();
         own.stop_at = Some(if routed { self.now + ROUTES_MS } else { self.now });
@@ -460,7 +471,7 @@ impl Core {
         self.put(row);
     }
 
-    /// Drops the rows and containers of old ended instances.
+    /// Deletes the records and containers of exited instances that are no longer kept as history.
     fn prune(&mut self, mine: &[String]) {
         let mut kept: BTreeMap<(&str, Slot), usize> = BTreeMap::new();
         let mut drop: BTreeSet<String> = BTreeSet::new();
@@ -485,8 +496,8 @@ impl Core {
         }
     }
 
-    /// Returns the service revision that an instance was created from, taken from the table or else
-    /// from the reservation.
+    /// Returns the service definition that an instance was created from. Looks in the replicated
+    /// table first, then falls back to the copy that came with the request to run the instance.
     pub(super) fn known_for(&self, row: &InstanceRow) -> Option<Known> {
         let table = self
             .services
@@ -515,7 +526,7 @@ impl Core {
     }
 }
 
-/// Advances a row to `phase`, unless it is already in a later phase.
+/// Advances an instance to `phase`, unless it is already in a later phase.
 fn advance(row: &mut InstanceRow, phase: Phase) {
     row.phase = row.phase.max(phase);
 }

@@ -9,53 +9,59 @@ use super::{Core, Event};
 use crate::model::{InstanceRow, Ms, Node, NodeLiveness, Phase};
 use crate::port::Observed;
 
-/// Maximum time that a starting node waits for the rows of other live nodes before it places
-/// instances and routes traffic.
+/// Maximum time that a starting node waits to receive the state of the other live nodes. After
+/// that, it schedules instances and routes traffic anyway.
 const SETTLE_MS_MAX: Ms = 3_000;
-/// Extra wait after the last node's facts arrive, so that the rows sent with them arrive too.
+/// Extra wait at startup after every live node's `NodeFacts` have arrived, because those nodes'
+/// instance records may still be in transit.
 const SETTLE_MS: Ms = 250;
 
-/// Time before a container without a row is removed. The row may have been lost from the local
-/// disk, in which case other nodes replicate it back. For a running container, the time counts only
-/// from when another node is reachable.
+/// Grace period before removing a service container that has no instance record. If the record was
+/// lost from the local disk, other nodes can replicate it back in this time. For a running
+/// container, the period starts only once another node is reachable.
 const UNKNOWN_CONTAINER_MS: Ms = 10_000;
 
 /// Startup progress of this node.
 #[derive(Debug, Default)]
 pub(super) struct Gate {
-    /// True once all rows on the local disk are loaded.
+    /// True once the replicated tables have been loaded from the local disk.
     tables_read: bool,
     /// True once the engine has reported all local containers.
     listed: bool,
-    /// Deferred reports of containers that have no row yet.
+    /// Reported states of containers that have no instance record yet. They are processed when the
+    /// record arrives or a grace period expires.
     early: Vec<(String, Observed)>,
-    /// Time since which another node has been reachable. Updated only while `early` is not empty.
+    /// Time since which at least one other node has been reachable. Only tracked while some
+    /// container is waiting for its instance record.
     heard_since: Option<Ms>,
-    /// True once the warning about containers without a row has been published.
+    /// True once this node has warned about running containers that have no instance record.
     told: bool,
-    /// Time at which the facts of all live nodes had arrived.
+    /// Time at which this node had received the `NodeFacts` of all other live nodes.
     told_since: Option<Ms>,
-    /// Time at which this node first knew everything it needs for placing and routing.
+    /// Time at which this node finished waiting for the other nodes' state and began to schedule
+    /// instances and route traffic.
     settled_since: Option<Ms>,
-    /// Time of the next check.
+    /// Time at which to re-check the startup timeouts.
     pub(super) wake: Option<Ms>,
 }
 
 impl Core {
-    /// Returns true once this node has loaded its rows and listed its containers. The scheduler
-    /// makes no decisions before that.
+    /// Returns true once this node has loaded the replicated tables from disk and listed its
+    /// containers. The scheduler makes no decisions before that.
     #[must_use]
     pub fn ready(&self) -> bool {
         self.gate.tables_read && self.gate.listed
     }
 
-    /// Returns true once the other nodes' rows have arrived, or the wait for them has timed out.
+    /// Returns true once this node has received the other nodes' state after startup, or has timed
+    /// out waiting for it.
     #[must_use]
     pub fn settled(&self) -> bool {
         self.gate.settled_since.is_some()
     }
 
-    /// Returns the time at which this node began to place and route.
+    /// Returns the time at which this node finished starting up and began to schedule instances and
+    /// route traffic.
     pub(super) fn settled_since(&self) -> Option<Ms> {
         self.gate.settled_since
     }
@@ -75,14 +81,16 @@ impl Core {
         }
     }
 
-    /// Reprocesses the deferred reports of containers without a row.
+    /// Reprocesses the container states that were deferred because the container had no instance
+    /// record.
     fn judge_early(&mut self) {
         for (id, seen) in std::mem::take(&mut self.gate.early) {
             self.container_seen(&id, seen);
         }
     }
 
-    /// Defers a container report if the container's row may still arrive. Returns true if deferred.
+    /// Defers the handling of a container's state if its instance record is missing but may still
+    /// be loaded or replicated. Returns true if the state was deferred.
     pub(super) fn too_early(&mut self, id: &str, seen: &Observed) -> bool {
         let judged = self.gate.tables_read && self.judged_at(seen).is_some_and(|at| self.now >= at);
         if judged || self.instances.contains_key(id) {
@@ -93,15 +101,16 @@ impl Core {
         true
     }
 
-    /// Returns the time at which a container without a row counts as orphaned. Returns `None` for a
-    /// running container while no other node is reachable.
+    /// Returns the time at which a container without an instance record counts as orphaned. Returns
+    /// `None` for a running container while no other node is reachable, because another node may
+    /// still have the record.
     fn judged_at(&self, seen: &Observed) -> Option<Ms> {
         let runs = !matches!(seen, Observed::Ended { .. } | Observed::NoImage { .. });
         let since = if runs { self.gate.heard_since } else { Some(self.begun) };
         since.map(|since| since + UNKNOWN_CONTAINER_MS)
     }
 
-    /// Removes containers without a row whose grace period has expired.
+    /// Removes the containers that still have no instance record at the end of their grace period.
     fn check_unknown_containers(&mut self) {
         let heard = |node: &Node| node.id != self.me && node.liveness == NodeLiveness::Alive && node.facts.v != 0;
         if !self.nodes.values().any(heard) {
@@ -124,9 +133,9 @@ impl Core {
         }
     }
 
-    /// Handles the row of a local instance that another node sent after startup, for example after
-    /// a disk restore. Adopts the instance's container, or ends the instance if the container is
-    /// gone.
+    /// Handles the case in which this node learns about one of its own instances from another node,
+    /// for example after its disk was restored from a backup. Adopts the instance's container if it
+    /// exists, and otherwise marks the instance as exited.
     pub(super) fn late_row(&mut self, row: &InstanceRow) {
         if row.node == self.me
             && let Some(at) = self.gate.early.iter().position(|(id, _)| *id == row.id)

@@ -1,8 +1,9 @@
-//! Pins a slot with volumes to the node that has its data (its home).
+//! Pins a replica that uses volumes to the node that stores their data. That node is called the
+//! volume's home.
 //!
-//! [`VolumeHome`] rows and the volumes that nodes report determine whether a slot may run on any
-//! node, one node or none. The result is never cached, so changing a row moves or stops instances
-//! that run elsewhere.
+//! [`VolumeHome`] records and the volume lists published by nodes determine whether a replica may
+//! run on any node, on one node or on none. The result is never cached, so when a volume's home
+//! changes, an instance on the wrong node is stopped.
 
 use super::{Action, Core, Known};
 use crate::home::{self, PersistentMount};
@@ -15,31 +16,34 @@ use container::MountKind;
 use oci::quantity::show_memory;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The nodes on which a slot can run, given where its data is.
+/// The nodes on which a replica can run, given where its volumes are stored.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Affinity {
-    /// Any node except these.
+    /// The replica can run on any node except the listed ones, each given with the reason for
+    /// excluding it.
     Free(BTreeMap<NodeId, Obstacle>),
-    /// Only this node, which has the data of this volume.
+    /// The replica can run only on the given node, because that node stores the named volume.
     At(NodeId, String),
-    /// No node, for this reason.
+    /// The replica cannot run on any node. The string explains why.
     Nowhere(String),
 }
 
 impl Core {
-    /// Returns the rows of volume homes, ordered by volume and slot.
+    /// Returns the records of which node stores each volume, ordered by volume name and replica
+    /// slot.
     pub fn homes(&self) -> impl Iterator<Item = &VolumeHome> {
         self.homes.values()
     }
 
-    /// Returns the row of one slot's volume.
+    /// Returns the record of which node stores `volume` for the replica number `slot`.
     #[must_use]
     pub fn home(&self, volume: &str, slot: u32) -> Option<&VolumeHome> {
         self.homes.get(&(volume.to_owned(), slot))
     }
 
-    /// Returns the volume homes of a service's slots whose node is down or has left the mesh. Nodes
-    /// whose kernel answers are not included, since their containers may run on.
+    /// Returns the location records of the service's volumes that are on a node that is down or has
+    /// left the mesh. A host that still answers network probes does not count as down, because its
+    /// containers may still be using the volume.
     pub fn homes_away(&self, service: &str) -> impl Iterator<Item = &VolumeHome> {
         let known = self.services.get(service);
         let slots = 0..known.and_then(|known| known.service.spec.replicas()).unwrap_or(0);
@@ -63,8 +67,8 @@ impl Core {
         self.homes.insert(key, row);
     }
 
-    /// Drops the row of a removed volume. If an instance on this node still uses the volume, this
-    /// node claims it again.
+    /// Forgets the location of a removed volume. If a local instance still uses the volume, this
+    /// node will register itself as the volume's owner again.
     pub(super) fn home_gone(&mut self, key: &str) {
         let Some((volume, slot)) = key.rsplit_once('/') else { return };
         let Ok(slot) = slot.parse() else { return };
@@ -84,7 +88,7 @@ impl Core {
         self.nodes.get(node).map_or_else(|| node.clone(), |node| node.name().to_owned())
     }
 
-    /// Returns the nodes on which a slot may run.
+    /// Returns the nodes on which a replica may run, given where its volumes are stored.
     pub(super) fn affinity(&self, known: &Known, slot: &Slot) -> Affinity {
         let mounts = kept(known, slot);
         let (Slot::Number(number), Some(first)) = (slot, mounts.first()) else {
@@ -135,9 +139,11 @@ impl Core {
         Affinity::Free(but)
     }
 
-    /// Returns the volume move that a slot must wait for: its own, or that of another slot that
-    /// shares the volume. A slot without data also waits, because it could create the volume on the
-    /// move's target node.
+    /// Returns the record of an ongoing move of `volume` between nodes, if the replica `slot` must
+    /// wait for that move.
+    ///
+    /// A replica waits if its data is on the source or target node. A replica that has no data yet
+    /// also waits, because it might otherwise create the volume on the target node.
     fn moving(&self, volume: &str, slot: u32) -> Option<&VolumeHome> {
         let home = self.home(volume, slot).and_then(VolumeHome::home);
         let shares = |row: &VolumeHome, to| row.slot == slot || home.is_none_or(|home| *home == row.node || home == to);
@@ -159,9 +165,11 @@ impl Core {
         )
     }
 
-    /// Returns the nodes that must not run the slot because they hold a stale copy of an abandoned
-    /// volume. Nodes in `left` are always excluded, others only if a node without a copy could run
-    /// the slot.
+    /// Returns the nodes that must not run the replica because they hold a stale copy of a volume
+    /// whose data the operator has abandoned.
+    ///
+    /// The volume's former owners (`row.left`) are always excluded. Other nodes with a copy are
+    /// excluded only if some eligible node has no copy.
     fn old_copies(&self, known: &Known, row: &VolumeHome) -> BTreeMap<NodeId, Obstacle> {
         let has_it = |node: &Node| has(node, &row.volume).is_some();
         let has_new = self.placeable().any(|node| !has_it(node) && eligible(&known.service, node).is_ok());
@@ -169,8 +177,9 @@ impl Core {
         barred.map(|node| (node.id.clone(), Obstacle::GivenUp(row.volume.clone()))).collect()
     }
 
-    /// Returns the slot's latest instance on a node whose build writes no volume homes, running
-    /// ones first. The slot's data is on that node even if the instance has ended.
+    /// Returns the replica's latest instance on a node with an older shoal release, preferring
+    /// running instances. Older releases do not record where volumes are stored, so this instance
+    /// is the only evidence of where the replica's data is.
     fn on_older_node(&self, known: &Known, slot: &Slot) -> Option<&InstanceRow> {
         let ran = |row: &&InstanceRow| row.slot == *slot && (row.phase >= Phase::Running || row.container.is_some());
         let is_there = |row: &&InstanceRow| self.nodes.get(&row.node).is_some_and(is_older);
@@ -178,8 +187,8 @@ impl Core {
         rows.max_by_key(|row| (!row.phase.ended(), row.id.as_str()))
     }
 
-    /// Returns the nodes that have data of a volume without a [`VolumeHome`] row. Such data is
-    /// older than these rows, or was not created by a service.
+    /// Returns the nodes that have a copy of the volume, if no [`VolumeHome`] records its location.
+    /// This happens when the volume was created by an older shoal release or outside of a service.
     fn unclaimed(&self, known: &Known, kept: &PersistentMount<'_>) -> Vec<(&Node, &VolumeFacts)> {
         let of_it = (kept.volume.clone(), 0)..=(kept.volume.clone(), u32::MAX);
         if kept.mount.read_only || kept.mount.kind != MountKind::Volume || self.homes.range(of_it).next().is_some() {
@@ -189,8 +198,8 @@ impl Core {
         may.filter_map(|node| Some((node, has(node, &kept.volume)?))).collect()
     }
 
-    /// Returns the volumes that exist on several nodes and have no home. Their services wait until
-    /// an operator picks a copy, and the nodes report the size of each copy to help with that.
+    /// Returns the volumes that exist on several nodes with no record of which copy to use.
+    /// Services that mount such a volume wait until an operator picks a copy.
     #[must_use]
     pub fn disputed(&self) -> Vec<String> {
         let mut disputed = Vec::new();
@@ -204,8 +213,8 @@ impl Core {
         disputed
     }
 
-    /// Returns a message that explains why a slot does not start on the node with its data, and
-    /// lists the remedies.
+    /// Returns a message that explains why a replica cannot start on the node that stores its
+    /// volume, and what the operator can do about it.
     pub(super) fn waits_for(&self, known: &Known, slot: &Slot, node: &NodeId, volume: &str, why: &Obstacle) -> String {
         let (name, service) = (self.name_of(node), &known.row.spec.name);
         let task = slot.task_name(service);
@@ -248,8 +257,8 @@ impl Core {
         format!("{task} waits for node {name}, which has its volume {volume} and {state}: {choices}")
     }
 
-    /// Returns the reason why an instance on this node must stop: its data is on another node, is
-    /// being moved, or was given up.
+    /// Returns the reason why a local instance must stop because of one of its volumes: the volume
+    /// belongs to another node, is being moved, or was abandoned by the operator.
     pub(super) fn away(&self, known: &Known, row: &InstanceRow) -> Option<String> {
         let Slot::Number(number) = row.slot else { return None };
         let made_from = self.known_for(row).or_else(|| self.former(row));
@@ -268,8 +277,8 @@ impl Core {
         })
     }
 
-    /// Returns whether an instance runs on the node that has its data. Always true if its volumes
-    /// have no home.
+    /// Returns whether an instance runs on the node that stores its volumes. Volumes without a
+    /// recorded location are ignored.
     pub(super) fn is_at_home(&self, known: &Known, row: &InstanceRow) -> bool {
         let Slot::Number(number) = row.slot else { return true };
         let homes = kept(known, &row.slot);
@@ -277,7 +286,8 @@ impl Core {
         homes.all(|home| *home == row.node)
     }
 
-    /// Returns a message if a slot cannot start now because of where its data is.
+    /// Returns an explanation if the location of a replica's volumes currently prevents the replica
+    /// from starting.
     pub(super) fn barred(
         &self,
         known: &Known,
@@ -295,7 +305,8 @@ impl Core {
         }
     }
 
-    /// Returns the obstacle that keeps a slot from starting on the node with its data.
+    /// Returns the reason, if any, why a replica cannot start on `node`, the node that stores its
+    /// volumes.
     pub(super) fn obstacle_at_home(
         &self,
         known: &Known,
@@ -310,8 +321,8 @@ impl Core {
         }
     }
 
-    /// Makes this node the home of a local instance's volumes if they have none, for example
-    /// because an older build started the instance.
+    /// Records that a local instance's volumes are stored on this node, unless their location is
+    /// already recorded. The record can be missing if an older shoal release started the instance.
     pub(super) fn claim_homes(&mut self, row: &InstanceRow) {
         let began = row.phase >= Phase::Running || row.container.is_some();
         if !began || self.own.get(&row.id).is_none_or(|own| own.claimed) {
@@ -348,12 +359,14 @@ fn kept<'a>(known: &'a Known, slot: &Slot) -> Vec<PersistentMount<'a>> {
     home::kept(&known.row.spec, &known.row.id, slot)
 }
 
-/// Returns whether a node's facts list no volumes, which means that its build writes no homes.
+/// Returns whether a node runs an older shoal release that does not record volume locations. Such a
+/// release omits the `volumes` field from its `NodeFacts`.
 fn is_older(node: &Node) -> bool {
     node.facts.v != 0 && node.facts.volumes.is_none()
 }
 
-/// Returns a node's facts about its volume with this name.
+/// Returns the details that `node` has published about its copy of `volume`, or `None` if it
+/// reports no such volume.
 fn has<'a>(node: &'a Node, volume: &str) -> Option<&'a VolumeFacts> {
     node.facts.volumes.as_ref()?.get(volume)
 }

@@ -1,28 +1,29 @@
-//! Maintains the node list used for placement and routing, from membership events, node facts and
-//! operator policies.
+//! Maintains the scheduler's list of nodes from membership events, the nodes' published
+//! descriptions and operator policies.
 //!
-//! A node that appears only in rows and not in the membership is dropped after a short time,
-//! because such rows usually belong to nodes that have left.
+//! A node that appears in the replicated tables but not in the member list is dropped after a short
+//! time, because it has usually left the mesh.
 
 use super::{Core, LISTEN_FIRST_MS, UNHEARD_MS_MAX};
 use crate::model::{Ms, Node, NodeFacts, NodeId, NodeLiveness, NodePolicy, Path};
 use std::collections::BTreeMap;
 
-/// Maximum number of non-members whose facts are kept. The facts are not sent again if such a node
-/// later appears in the membership.
+/// Maximum number of nodes outside the member list whose `NodeFacts` are cached. The cache is
+/// needed because the facts are not delivered again if such a node later becomes a member.
 const UNNAMED_MAX: usize = 1_024;
 
-/// Facts and policies of nodes that are not in the membership.
+/// Descriptions and policies received for nodes that are not in the mesh's member list.
 #[derive(Debug, Default)]
 pub(super) struct Unnamed {
     policies: BTreeMap<NodeId, NodePolicy>,
     facts: BTreeMap<NodeId, NodeFacts>,
-    /// Nodes that are listed provisionally because their facts arrived, each with an expiry time.
+    /// Nodes that published `NodeFacts` but are not yet confirmed as members, each with the time at
+    /// which it is dropped if still unconfirmed.
     until: BTreeMap<NodeId, Ms>,
 }
 
 impl Unnamed {
-    /// Returns the time at which the next provisional node expires.
+    /// Returns the earliest time at which a node that is not confirmed as a member will be dropped.
     pub(super) fn wake(&self) -> Option<Ms> {
         self.until.values().copied().min()
     }
@@ -37,8 +38,9 @@ impl Unnamed {
 }
 
 impl Core {
-    /// Updates a node's policy. The policy of an unknown node is saved for later without adding the
-    /// node, because it has usually left.
+    /// Updates a node's policy. If the node is unknown, the policy is only saved in case the node
+    /// joins later. The node is not added to the node list, because it has most likely left the
+    /// mesh.
     pub(super) fn policy_changed(&mut self, node: NodeId, policy: Option<NodePolicy>) {
         match (self.nodes.get_mut(&node), policy) {
             (Some(known), policy) => {
@@ -64,8 +66,9 @@ impl Core {
             known.since_ms = now;
             let was_away = known.away;
             if before == Some(NodeLiveness::Down) && liveness != NodeLiveness::Left && !spoke && !was_away {
-                // A third node may report this node alive before we learn that it restarted. Route
-                // no traffic to its old instances until its facts arrive or the timeout expires.
+                // The peer was down and is back, but we do not know yet whether it restarted and
+                // lost its containers. Send no traffic to its instances until it publishes new
+                // `NodeFacts` or the timeout expires.
                 known.doubtful = true;
                 self.unheard_until.insert(node.clone(), now + UNHEARD_MS_MAX);
             }
@@ -78,11 +81,14 @@ impl Core {
         self.all_dirty();
     }
 
-    /// Stores a node's facts, which it publishes after loading its rows and listing its containers.
+    /// Stores the description that a node has published of itself. A node publishes it only after
+    /// checking its containers at startup, so the node's instance records can be trusted from now
+    /// on.
     pub(super) fn facts_arrived(&mut self, node: NodeId, mut facts: NodeFacts) {
         if node == self.me && !self.ready() {
-            // These facts come from this node's own disk. The absence announced there ended with
-            // this start.
+            // This node is starting and has loaded its own old `NodeFacts` from disk. They may
+            // still announce a planned stop. Clear that announcement, because the node is running
+            // again.
             facts.absence = None;
         }
         if let Some(known) = self.unnamed.facts.get_mut(&node) {
@@ -90,7 +96,8 @@ impl Core {
             return;
         }
         if node != self.me && !self.nodes.contains_key(&node) {
-            // A new member's rows may arrive before its membership event.
+            // A new node's data may be replicated here before the membership protocol reports the
+            // node. Keep the node provisionally until this deadline.
             self.unnamed.until.insert(node.clone(), self.now + LISTEN_FIRST_MS);
         }
         let known = self.node_mut(&node);
@@ -105,7 +112,7 @@ impl Core {
         self.all_dirty();
     }
 
-    /// Stores the probed state of the path to a node. Ignores unknown nodes.
+    /// Stores the result of probing a node over the overlay network. Ignores unknown nodes.
     pub(super) fn path_changed(&mut self, node: &NodeId, path: Path) {
         if let Some(known) = self.nodes.get_mut(node).filter(|known| known.path != path) {
             known.path = path;
@@ -116,7 +123,9 @@ impl Core {
 
     pub(super) fn restarted(&mut self, node: NodeId) {
         let known = self.node_mut(&node);
-        // If only the node's process was stopped, its containers are still running.
+        // A node that restarts after being down may have lost its containers, so distrust its
+        // instance records for a while. The exception is a planned stop of only the shoal process
+        // (`away`), which leaves the containers running.
         if (known.liveness == NodeLiveness::Down && !known.away) || known.doubtful {
             known.unheard = true;
             self.unheard_until.insert(node, self.now + UNHEARD_MS_MAX);
@@ -134,8 +143,8 @@ impl Core {
         self.all_dirty();
     }
 
-    /// Expires the waits for the facts of returning nodes and for the membership of provisional
-    /// nodes.
+    /// Handles two timeouts: stops waiting for new `NodeFacts` from nodes that came back, and drops
+    /// nodes that were never confirmed as mesh members.
     pub(super) fn tick_nodes(&mut self) {
         let now = self.now;
         while let Some(node) = self.unheard_until.iter().find(|(_, at)| **at <= now).map(|(node, _)| node.clone()) {
@@ -165,7 +174,8 @@ impl Core {
         })
     }
 
-    /// Records that a node went down, and publishes an event if that starts a mass failure.
+    /// Records that a node went down. Notifies operators if so many nodes have now failed that the
+    /// replacement of instances becomes rate-limited.
     pub(super) fn count_down(&mut self) {
         if let Some(failure) = self.brake.count_down(self.now, self.nodes.len()) {
             self.note("brake", "mesh", failure.to_string());

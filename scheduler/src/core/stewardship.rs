@@ -1,7 +1,8 @@
-//! Reconciles services: places missing instances, sends reservations and advances rollouts.
+//! Reconciles services: schedules missing instances onto nodes and advances rolling updates.
 //!
-//! Every node runs this code. The service's steward acts immediately, and each other node waits in
-//! proportion to its rank.
+//! Every node runs this code, and the nodes are ranked for each service. The first-ranked node,
+//! called the steward, acts immediately. The others are fallbacks and wait in proportion to their
+//! rank.
 
 use super::homes::Affinity;
 use super::{AVOID_MS, Action, Core, Known, PENDING_MAX, Pending, RESERVE_MS_MAX};
@@ -19,16 +20,20 @@ use crate::service::UpdateOrder;
 use crate::steward::{PATIENCE_MS, rank};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Delay per rank before a node takes over a stalled rollout.
+/// How long a rollout must be stalled before the next node in the service's failover order takes it
+/// over. The n-th fallback node waits n times as long.
 const ROLLOUT_PATIENCE_MS: u64 = 15_000;
-/// Time to wait for the rollout row after a service changed, before starting a new rollout.
+/// After a service changes, wait this long for the matching rollout record to be replicated here.
+/// If none arrives, this node starts the rollout itself.
 const ROLLOUT_ROW_MS: u64 = 1_000;
-/// Time to wait for the service row after a newer rollout row arrived, before assuming that the
-/// service row was never written.
+/// When a rollout record refers to a service update that this node has not seen, wait this long for
+/// the update to be replicated. After that, assume that the update was never written.
 const ROLLOUT_AHEAD_MS: u64 = 10_000;
-/// Retry delay while the maximum number of reservations is in flight.
+/// Delay before retrying to schedule instances when this node has too many outstanding requests to
+/// other nodes.
 const CROWDED_MS: u64 = 100;
-/// Retry delay after no node fits. A change to a node or instance triggers an earlier retry.
+/// Delay before retrying when no node can run an instance. A change to any node or to the service's
+/// instances triggers an earlier retry.
 const NO_FIT_RETRY_MS: u64 = 5_000;
 
 /// Base time for which placement avoids a node that failed to pull the image. It doubles with each
@@ -36,7 +41,8 @@ const NO_FIT_RETRY_MS: u64 = 5_000;
 const NO_IMAGE_MS: u64 = 5_000;
 /// Maximum number of doublings of [`NO_IMAGE_MS`], which caps the backoff at 80 seconds.
 const NO_IMAGE_DOUBLINGS: u32 = 4;
-/// Time for which a slot must be unplaceable before a rollout continues without it.
+/// If no node can run a replica for this long, a rolling update stops waiting for that replica and
+/// continues with the others.
 const HOPELESS_MS: u64 = 2_000;
 
 /// The earliest of several requested wake-up times.
@@ -50,7 +56,9 @@ impl Wake {
 }
 
 impl Core {
-    /// Reconciles one service, after the delay that this node's rank requires.
+    /// Reconciles one service: schedules its missing instances and advances its rollout. If another
+    /// node is the service's coordinator (steward), this node acts only after a delay, as a
+    /// fallback.
     pub(super) fn steward(&mut self, name: &str, used: &mut BTreeMap<NodeId, Used>) {
         if self.retired {
             return;
@@ -108,8 +116,8 @@ impl Core {
         self.watches.entry(name.to_owned()).or_default().wake = wake.0;
     }
 
-    /// Returns the reason why a slot of the service cannot be placed, or `None` if all can be. The
-    /// result is computed locally, so it is available on any node.
+    /// Returns the reason why a replica of the service cannot be scheduled, or `None` if all can
+    /// be. The result is computed locally, so it is available on any node.
     #[must_use]
     pub fn no_fit(&self, name: &str) -> Option<String> {
         let known = self.services.get(name)?;
@@ -121,20 +129,21 @@ impl Core {
             self.instances_of(&known.row.id).any(|row| row.slot == *slot && !row.phase.ended() && counts(row))
         };
         let waits = |slot: &Slot| {
-            // A slot whose last instance ended for good needs no node. A slot that will be tried
-            // again does.
+            // If the restart policy forbids restarting this replica, it needs no node and must not
+            // be reported as unschedulable.
             let last = self.last_end(known, slot);
             last.is_some_and(|last| after_end(&known.service.spec.template.restart, last) == Next::Never)
         };
         let done = self.done(known);
         let ended = |slot: &Slot| done.is_some_and(|done| done.contains(slot));
-        // A slot whose data is on an unavailable node waits for that node, however its last
-        // instance ended.
+        // First report a replica that is blocked by the location of its volumes, for example on a
+        // node that is down. This applies regardless of the restart policy.
         let mut empty = wanted.iter().filter(|slot| !has_one(slot) && !ended(slot));
         if let Some(why) = empty.find_map(|slot| self.barred(known, slot, &used, &avoid)) {
             return Some(why);
         }
-        // With `start-first`, the new instance needs resources while the old one still runs.
+        // During a `start-first` update, also check replicas that still have their old instance,
+        // because the new instance needs resources in addition to the old one.
         let rollout = self.rollouts.get(name).filter(|row| row.revision == known.service.revision);
         let beside = rollout.is_some_and(|row| {
             matches!(row.state, RolloutState::Updating | RolloutState::RollbackStarted)
@@ -160,19 +169,22 @@ impl Core {
         }
     }
 
-    /// Returns the slots that the rollout row records as ended and not to be restarted.
+    /// Returns the replica slots that have exited and must not be restarted, as stored in the
+    /// service's rollout record.
     fn done(&self, known: &Known) -> Option<&BTreeSet<Slot>> {
         let row = self.rollouts.get(&known.row.spec.name)?;
         (row.service_id == known.row.id && row.revision == known.service.revision).then_some(&row.done)
     }
 
-    /// Records permanently ended slots in the rollout row. Instance rows are not enough, because
-    /// they disappear when their node leaves.
+    /// Adds replica slots that must not be restarted to the service's rollout record. Without this,
+    /// a finished task would run again when its node leaves the mesh, because that node's instance
+    /// records are deleted.
     fn remember_done(&mut self, known: &Known, ended: BTreeSet<Slot>) {
         let name = &known.row.spec.name;
         let mut row = match self.rollouts.get(name).filter(|row| row.service_id == known.row.id) {
             Some(row) if row.revision == known.service.revision => row.clone(),
-            // A new rollout is about to start and will write its own row.
+            // The stored rollout is for another revision of the service. Do not update it, because
+            // a new rollout is about to overwrite it.
             Some(_) => return,
             None => RolloutRow {
                 v: 1,
@@ -213,7 +225,8 @@ impl Core {
         finished
     }
 
-    /// Returns the nodes on which instances may be placed. Nodes with the role reader are left out.
+    /// Returns the nodes on which instances may be scheduled: all nodes except those with the
+    /// read-only role.
     pub fn placeable(&self) -> impl Iterator<Item = &Node> {
         self.nodes.values().filter(|node| !self.readers.contains(&node.id))
     }
@@ -228,7 +241,8 @@ impl Core {
         }
     }
 
-    /// Returns the number of previous failures if the slot needs a new instance now.
+    /// Checks whether a replica slot needs a new instance now. If so, returns the slot's number of
+    /// previous failures, and otherwise `None`.
     fn missing(
         &self,
         known: &Known,
@@ -241,8 +255,8 @@ impl Core {
         if !view.current.is_empty() || !view.outdated.is_empty() || pending.contains(slot) {
             return None;
         }
-        // An instance with a local volume does not start while another one with that volume is
-        // stopping.
+        // If the replica uses a local volume, wait until its old instance has exited, so that two
+        // containers never write to the volume at once.
         let alone = || known.service.spec.excludes_overlap() || matches!(self.affinity(known, slot), Affinity::At(..));
         let last_first = order == UpdateOrder::StopFirst && alone();
         if last_first && (!view.leaving.is_empty() || !view.stopping.is_empty()) {
@@ -256,13 +270,16 @@ impl Core {
         self.again(known, view, wake)
     }
 
-    /// Returns the number of previous failures if the slot's restart delay has passed.
+    /// Checks whether the restart policy allows a new instance of this replica now. If so, returns
+    /// the number of previous failures. Returns `None` during the restart delay, or if the replica
+    /// must not be restarted.
     fn again(&self, known: &Known, view: &SlotView<'_>, wake: &mut Wake) -> Option<u32> {
         let Some(last) = view.ended else { return Some(0) };
         match after_end(&known.service.spec.template.restart, last) {
             Next::Never => None,
             Next::After { wait_ms, attempt } => {
-                // An instance lost with its node did not crash, so reset the backoff.
+                // If the last instance was lost because its node went down, the application did not
+                // crash, so reset the restart backoff.
                 let first = (wait_ms.min(known.service.spec.template.restart.delay_ms), 0);
                 let (wait_ms, attempt) = if view.lost_last { first } else { (wait_ms, attempt) };
                 let seen = self.ended_seen.get(&last.id).copied().unwrap_or(self.now);
@@ -288,8 +305,10 @@ impl Core {
         watch.avoid.retain(|_, until| *until > now);
     }
 
-    /// Returns the empty slots that this node may fill now, given its rank and the mass-failure
-    /// rate limit.
+    /// Returns the replica slots among `missing` for which this node may schedule an instance now.
+    ///
+    /// A node waits in proportion to its `rank`, so that the service's coordinator (rank 0) acts
+    /// first. Replacements are also rate-limited after many nodes have failed at once.
     fn due(
         &mut self,
         name: &str,
@@ -318,7 +337,7 @@ impl Core {
         due
     }
 
-    /// Chooses a node for each slot and sends it a reservation.
+    /// Chooses a node for each replica slot in `due`, and asks that node to run an instance.
     fn place(&mut self, known: &Known, due: Vec<(Slot, u32)>, used: &mut BTreeMap<NodeId, Used>, wake: &mut Wake) {
         if due.is_empty() {
             return;
@@ -336,14 +355,15 @@ impl Core {
                 Placer::new(&known.service, &known.row.id, self.placeable(), used, &avoid).without(failing);
             let capacity = PENDING_MAX.saturating_sub(self.pending.len());
             if due.len() > capacity {
-                // Retry on a timer: answers to another service's reservations do not re-evaluate
-                // this service.
+                // Too many requests are outstanding to schedule all replicas now. Set a retry
+                // timer, because those requests may belong to other services, and their completion
+                // would not wake this one.
                 wake.at(self.now + CROWDED_MS);
             }
             for (slot, attempt) in due.into_iter().take(capacity) {
                 let affinity = self.affinity(known, &slot);
-                // If a slot without volume restrictions fits no node, the remaining slots do not
-                // fit either.
+                // `of_all` is true if this replica may run on any node. If even such a replica fits
+                // nowhere, the remaining ones cannot fit either, and the loop stops early.
                 let of_all = matches!((&affinity, &slot), (Affinity::Free(but), Slot::Number(_)) if but.is_empty());
                 let node = match (affinity, &slot) {
                     (Affinity::At(node, volume), _) => match self.obstacle_at_home(known, &node, used, &avoid) {
@@ -398,8 +418,8 @@ impl Core {
         }
     }
 
-    /// Returns the nodes that recently failed to pull the service's image, with exponential
-    /// backoff.
+    /// Returns the nodes to avoid because they recently failed to pull the service's image. The
+    /// time for which a node is avoided doubles with each failure.
     fn without_image(&self, known: &Known, wake: &mut Wake) -> BTreeSet<NodeId> {
         let failed = |row: &&InstanceRow| row.no_image && row.image == known.service.spec.template.container.image;
         let mut nodes: BTreeMap<&NodeId, (Ms, u32)> = BTreeMap::new();
@@ -458,7 +478,8 @@ impl Core {
     fn tell_no_fit(&mut self, name: &str, text: Option<String>, wake: &mut Wake) {
         let watch = self.watches.entry(name.to_owned()).or_default();
         if text.is_some() {
-            // Retry as soon as the backoff of a node that refused expires.
+            // Nodes that refused an instance are skipped for a while. Retry as soon as the first of
+            // them may be asked again, or after the normal retry delay if that is sooner.
             let again = watch.avoid.values().copied().min().unwrap_or(Ms::MAX);
             wake.at(again.min(self.now + NO_FIT_RETRY_MS));
         }
@@ -471,11 +492,12 @@ impl Core {
         }
     }
 
-    /// Handles a node's answer to a reservation.
+    /// Handles a node's answer to a request to run the instance `id`.
     pub(super) fn reserve_answered(&mut self, id: &str, answer: Answer) {
         let Some(pending) = self.pending.get_mut(id) else { return };
         match answer {
-            // The reservation stays pending until the instance's row arrives.
+            // Keep the request pending until the instance appears in the replicated table.
+            // Otherwise the replica would look missing and be scheduled twice.
             Answer::Accepted => pending.deadline = self.now + RESERVE_MS_MAX,
             Answer::Refused(reason) => {
                 let pending = self.pending.remove(id).expect("the entry was found above");
@@ -489,8 +511,8 @@ impl Core {
         }
     }
 
-    /// Advances a rollout by one step. Returns the slots in which a new instance starts while the
-    /// old one still runs.
+    /// Advances a rolling update by one step. For a `start-first` update, returns the replica slots
+    /// in which the caller must start a new instance alongside the old one.
     #[expect(clippy::too_many_arguments, reason = "reuses values that the caller has computed")]
     fn advance(
         &mut self,
@@ -524,8 +546,8 @@ impl Core {
             .filter(|row| row.generation >= generation)
             .map(|row| row.slot.clone())
             .collect();
-        // The restart backoff also applies to a replacement that fails while the old instance still
-        // runs.
+        // Find the replicas whose new instance failed while the old one is still running. The
+        // rollout must wait for their restart delay before it tries them again.
         let rests =
             |slot: &&Slot| !slots[*slot].outdated.is_empty() && self.again(known, &slots[*slot], wake).is_none();
         let resting: BTreeSet<Slot> = wanted.iter().filter(rests).cloned().collect();
@@ -546,10 +568,13 @@ impl Core {
         });
         let unseen = rollout.is_none_or(|row| row.revision != known.service.revision);
         if unseen && step.state.is_some() {
-            // The rollout row is written before the service row, but may arrive after it.
+            // There is no rollout record for the service's current revision. Wait before creating
+            // one, because the node that updated the service also wrote a record, which may still
+            // be in transit.
             let changed_at = self.watches.get(&known.row.spec.name).map_or(now, |watch| watch.changed_at);
-            // If the rollout row is newer than the service row, wait longer: the service row may be
-            // delayed by a partition.
+            // If the rollout record is newer than our copy of the service, then the service update
+            // is what is missing. Wait longer in that case, because a network partition may be
+            // delaying it.
             let is_later = rollout.is_some_and(|row| row.generation > known.row.generation);
             let begins_at = changed_at + if is_later { ROLLOUT_AHEAD_MS } else { ROLLOUT_ROW_MS };
             if now < begins_at {
@@ -570,8 +595,8 @@ impl Core {
         self.apply(known, rollout, slots, step, order)
     }
 
-    /// Returns the empty slots that a rollout does not wait for: their tasks have ended
-    /// permanently, or no node fits them.
+    /// Returns the replica slots without an instance that a rolling update should skip, either
+    /// because they must not be restarted or because no node can run them.
     fn hopeless(
         &self,
         known: &Known,
@@ -621,7 +646,8 @@ impl Core {
                 self.sign(&mut service);
             }
             let revision = service.spec.clone().accept().map_or_else(|_| String::new(), |accepted| accepted.revision);
-            // Ignore the row of an earlier rollout.
+            // If the stored record belongs to an earlier rollout, ignore it, so that the new record
+            // does not inherit its start time and generation.
             let rollout = rollout.filter(|row| step.roll_back || row.revision == revision);
             let done = rollout.filter(|row| row.revision == revision).map(|row| row.done.clone()).unwrap_or_default();
             let row = RolloutRow {
@@ -661,8 +687,9 @@ impl Core {
     }
 }
 
-/// Returns the empty slots whose last task will not be restarted. Slots of global services are
-/// omitted, because they disappear with their node.
+/// Returns the replica slots whose last instance has exited and must not be restarted. Global
+/// services are excluded: their slots are tied to one node, so nothing needs to be remembered after
+/// that node leaves.
 fn newly_done(
     known: &Known,
     slots: &BTreeMap<Slot, SlotView<'_>>,

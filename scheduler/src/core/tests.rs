@@ -9,7 +9,7 @@ mod ends;
 mod homes;
 mod partitions;
 
-/// Network latency of a row or a call.
+/// Simulated network latency for table replication and for calls between nodes.
 const LINK_MS: Ms = 20;
 /// Time that a container takes to start or to stop.
 const CONTAINER_MS: Ms = 150;
@@ -32,7 +32,7 @@ struct Sim {
     calls: BTreeMap<u64, (usize, String)>,
     /// Total number of container starts.
     starts: usize,
-    /// Volume home rows, shared by all nodes.
+    /// Records of which node stores each volume. All simulated nodes share this one map.
     homes: BTreeMap<String, VolumeHome>,
 }
 
@@ -126,7 +126,8 @@ impl Sim {
         self.broadcast(|_| Event::Service(Box::new(row.clone())));
     }
 
-    /// Kills a node. The others see it as down, and its rows stay in the table.
+    /// Kills node `n` and its containers. The other nodes see it as down, but keep its instance
+    /// records.
     fn kill(&mut self, n: usize) {
         self.cores[n] = None;
         self.running.retain(|(node, _), _| *node != n);
@@ -250,8 +251,8 @@ impl Sim {
         }
     }
 
-    /// Claims an instance's volumes as a node does before it starts the container. Returns whether
-    /// the container may start.
+    /// Registers node `n` as the owner of an instance's volumes, as a real node does before
+    /// starting the container. Returns false if the claim to any volume is refused.
     fn claim(&mut self, n: usize, row: &InstanceRow, service: &Service) -> bool {
         let mut all = true;
         for kept in crate::home::kept(&service.spec, &row.service_id, &row.slot) {
@@ -271,7 +272,7 @@ impl Sim {
         self.homes.insert(VolumeHome::key(&home.volume, home.slot), home);
     }
 
-    /// Asserts that no node has reserved more memory than it has (invariant S6).
+    /// Asserts that no node has reserved more memory than it has.
     fn check_capacity(&self) {
         for (n, core) in self.cores.iter().enumerate() {
             let Some(core) = core else { continue };
@@ -292,7 +293,7 @@ impl Sim {
         self.running.keys().filter(|(node, _)| *node == n).count()
     }
 
-    /// Returns the slots of all running containers, sorted.
+    /// Returns the replica slot of each running container, sorted.
     fn slots(&self) -> Vec<Slot> {
         let mut out: Vec<Slot> = self
             .running
@@ -484,7 +485,7 @@ fn early_rollout_row_does_not_delay_the_update() {
     sim.put_service(old.clone(), 1, None);
     sim.run(10_000);
     sim.put_service(spec("a:2", 3), 2, Some(old));
-    // Delay the service row so that it arrives after the rollout row on every node.
+    // Delay the service update, so that every node receives the rollout record first.
     for at in sim.due.keys().copied().collect::<Vec<_>>() {
         if matches!(&sim.due[&at], Due::Event(_, event) if matches!(**event, Event::Service(_))) {
             let due = sim.due.remove(&at).unwrap();
@@ -709,7 +710,8 @@ fn containers_listed_before_the_tables_load_are_not_removed_early() {
     assert_eq!(actions(&mut core), []);
     disk.read(&mut core, sim.now);
     assert!(core.ready());
-    // The unknown container is kept at first, because other nodes may still have its row.
+    // The container "stranger" has no instance record. It is not removed yet, because another node
+    // may still have that record.
     assert_eq!(actions(&mut core), []);
     core.handle(sim.now + 60_000, Event::Tick);
     assert!(!actions(&mut core).contains(&Action::Remove("stranger".to_owned())), "no other node is reachable yet");
@@ -828,7 +830,7 @@ fn a_service_row_that_is_not_understood_leaves_its_instances_alone() {
         sim.broadcast(|_| Event::ServiceUnclear("web".to_owned()));
         sim.run(60_000);
         assert_eq!((sim.slots(), sim.count("a:1")), (numbers(4), 4), "restarted: {restarted}");
-        // Reconciliation resumes once the row is readable again.
+        // Reconciliation resumes once the service's definition can be parsed again.
         sim.put_service(spec("a:1", 2), 3, None);
         sim.run(10_000);
         assert_eq!(sim.slots(), numbers(2), "restarted: {restarted}");
@@ -908,7 +910,8 @@ fn old_instances_of_a_restarted_node_are_ignored_until_its_facts_arrive() {
     let row = crate::health::tests::row("i", "node1", Phase::Running);
     let service = spec("a:1", 1).accept().unwrap();
     let stands = |core: &Core| core.standing_of(&service, &row);
-    // The process restarted without the node being marked down, so its instances still count.
+    // Node 1's shoal process restarts without the node ever being marked down, so its instance
+    // stays in good standing.
     core.handle(1, Event::Restarted(id(1)));
     assert_eq!(stands(&core), NodeEffect::Good);
     core.handle(2, Event::Member { node: id(1), liveness: NodeLiveness::Down });
@@ -917,19 +920,21 @@ fn old_instances_of_a_restarted_node_are_ignored_until_its_facts_arrive() {
     assert_eq!(stands(&core), NodeEffect::Lost);
     core.handle(5_100, Event::Facts(id(1), facts));
     assert_eq!(stands(&core), NodeEffect::Good);
-    // The facts may have arrived before the restart event, so the wait for them times out.
+    // This time no `Facts` event follows the restart. The instance counts as lost only until the
+    // wait for that event times out.
     core.handle(5_200, Event::Member { node: id(1), liveness: NodeLiveness::Down });
     core.handle(5_300, Event::Restarted(id(1)));
     core.handle(5_300, Event::Member { node: id(1), liveness: NodeLiveness::Alive });
     assert_eq!(stands(&core), NodeEffect::Lost);
     core.handle(8_300, Event::Tick);
     assert_eq!(stands(&core), NodeEffect::Good);
-    // A partition healed without a restart, so the instances count again.
+    // Node 1 goes down and comes back without a restart, as after a network partition. Its instance
+    // is immediately in good standing again.
     core.handle(8_400, Event::Member { node: id(1), liveness: NodeLiveness::Down });
     core.handle(9_000, Event::Member { node: id(1), liveness: NodeLiveness::Alive });
     assert_eq!(stands(&core), NodeEffect::Good);
-    // A restart cannot be ruled out yet, so the node gets no traffic. Once a restart is reported,
-    // its instances count as lost.
+    // Node 1 might have restarted while it was down, so it is marked `doubtful` and gets no
+    // traffic. Once a restart is confirmed, its instances count as lost.
     let doubtful = |core: &Core| core.nodes().any(|node| node.doubtful);
     assert!(doubtful(&core));
     core.handle(9_100, Event::Restarted(id(1)));
@@ -949,7 +954,8 @@ fn instance_rows_from_read_only_nodes_are_ignored() {
     sim.broadcast(|_| Event::Readers(BTreeSet::from([reader()])));
     sim.broadcast(|_| Event::Member { node: reader(), liveness: NodeLiveness::Alive });
     let true_row = sim.cores[0].as_ref().unwrap().instances().next().unwrap().clone();
-    // The forged instance works and is older than the real one, so it would win as a duplicate.
+    // Forge a duplicate instance on the read-only node. Its id "0" makes it look older than the
+    // real instance, so the real one would be stopped if the forgery were trusted.
     let row = InstanceRow { id: "0".to_owned(), node: reader(), ..true_row };
     sim.broadcast(|_| Event::Instance(Box::new(row.clone())));
     sim.run(20_000);
@@ -957,7 +963,8 @@ fn instance_rows_from_read_only_nodes_are_ignored() {
     for core in sim.cores.iter().flatten() {
         assert!(core.instances().all(|row| row.node != reader()));
     }
-    // The rows of a node that is demoted to read-only are dropped too.
+    // When a node is demoted to read-only, the instance records already received from it are
+    // dropped too.
     sim.broadcast(|_| Event::Readers(BTreeSet::new()));
     sim.broadcast(|_| Event::Instance(Box::new(row.clone())));
     sim.broadcast(|_| Event::Readers(BTreeSet::from([reader()])));

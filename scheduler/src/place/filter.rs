@@ -1,4 +1,4 @@
-//! Evaluation of placement constraints for one node, and the reasons why a node does not fit. Pure.
+//! Evaluates placement constraints for a node, and describes why a node cannot run a service.
 
 use crate::model::Node;
 use crate::service::{Constraint, Field, Preference, Test};
@@ -46,7 +46,8 @@ impl Constraint {
 }
 
 impl Preference {
-    /// Returns the node's value of the spread attribute. Nodes without one share the empty value.
+    /// Returns the node's value for the attribute that replicas are spread over, such as its site.
+    /// Returns an empty string if it is unset, so all such nodes form one group.
     #[must_use]
     pub fn value<'a>(&self, node: &'a Node) -> &'a str {
         self.0.of(node).unwrap_or("")
@@ -103,11 +104,11 @@ pub enum Obstacle {
     Suspect,
     /// The node is down or has left.
     Down,
-    /// The node's facts have not arrived yet.
+    /// The node's capacity and labels have not been received yet.
     Unknown,
-    /// The node recently refused a reservation or did not answer.
+    /// The node recently refused, or did not answer, a request to run an instance.
     Refused,
-    /// The node's build does not support volume homes.
+    /// The node runs an older shoal release that does not track where volumes are stored.
     Older,
     /// The node holds an abandoned copy of this volume.
     GivenUp(String),
@@ -157,7 +158,8 @@ impl NoFit {
         Self { service: service.to_owned(), total: 0, reasons: BTreeMap::new() }
     }
 
-    /// Records one node's obstacle. For memory and CPU shortages, the largest free amount is kept.
+    /// Records the reason why one node cannot run the service. For memory and CPU shortages, also
+    /// tracks the largest free amount on any node, for the error message.
     pub fn count(&mut self, obstacle: Obstacle) {
         let key = match &obstacle {
             Obstacle::Constraint(text) => (0, text.clone()),

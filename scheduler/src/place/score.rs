@@ -12,8 +12,8 @@ pub fn free(capacity: &Amount, used: &Amount) -> Amount {
     }
 }
 
-/// Returns the higher of CPU and memory utilization after adding one instance, where 65536 is 100
-/// %.
+/// Returns a node's CPU or memory utilization, whichever is higher, after adding one instance. The
+/// scale is 0 for idle to 65536 for fully reserved.
 #[must_use]
 pub fn load_after(capacity: &Amount, free: &Amount, requested: &Amount) -> u64 {
     let part = |whole: u64, free: u64, requested: u64| {

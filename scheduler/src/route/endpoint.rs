@@ -2,9 +2,9 @@
 //! addresses over the service's working instances.
 //!
 //! The address is a hash of the service's id, so all nodes agree on it without communicating.
-//! `service create` chooses an id whose address is free. If two sides of a partition have chosen
-//! one address, the older service keeps it, and the names of the younger service resolve to the
-//! addresses of its instances.
+//! `service create` picks an id whose address is free. Two services created during a network
+//! partition can still collide. The older one then keeps the address, and the newer one's DNS names
+//! resolve directly to its instances.
 
 use crate::model::ServiceRow;
 use crate::random::mix;
@@ -14,18 +14,19 @@ use ipnet::{Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The part of the mesh's 10.208.0.0/12 that virtual addresses come from. Nodes claim no subnets
-/// there; those of older versions did, and their addresses are left out.
+/// The range for services' virtual IPv4 addresses, within the mesh's 10.208.0.0/12. Nodes with an
+/// older shoal release may have a container subnet in this range. Addresses in such a subnet are
+/// not given to services.
 pub const NETWORK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 223, 0, 0), 16);
-/// The subnet id of the virtual addresses' /64 within the mesh's IPv6 /48. Nodes use ids below
-/// 0x1000.
+/// The 16-bit subnet id that selects the /64 for services' virtual addresses within the mesh's IPv6
+/// /48. It cannot collide with a node's subnet, because those have ids below 0x1000.
 const NETWORK6: u16 = 0xffff;
 
-/// Virtual address → addresses of the instances that get its connections, all of one address
-/// family.
+/// Maps each virtual address of a service to the instance addresses, of the same IP version, over
+/// which its connections are balanced.
 pub type Endpoint = BTreeMap<IpAddr, BTreeSet<IpAddr>>;
 
-/// Returns the virtual IPv4 address for a service's id: never the first or the last of a /24.
+/// Derives a service's virtual IPv4 address from its id. The last octet is never 0 or 255.
 #[must_use]
 pub fn address(service_id: &str) -> Ipv4Addr {
     /// Usable addresses in each /24.
@@ -54,9 +55,11 @@ fn is_of_node(address: Ipv4Addr, subnets: &BTreeSet<Ipv4Net>) -> bool {
     subnets.iter().any(|subnet| subnet.contains(&address))
 }
 
-/// Returns the endpoints of all services that have a virtual address. `subnets` are the container
-/// subnets of all nodes, `mesh` is the mesh's IPv6 /48, and `is_reachable` returns whether an
-/// instance's address belongs to the network between containers.
+/// Returns the virtual addresses and their backends for all services that have any, keyed by
+/// service name.
+///
+/// `subnets` are the container subnets of all nodes, and `mesh` is the mesh's IPv6 /48.
+/// `is_reachable` tells whether an instance's address is on the overlay network.
 #[must_use]
 pub fn all<'a>(
     services: impl Iterator<Item = &'a ServiceRow>,
@@ -75,7 +78,8 @@ pub fn all<'a>(
             continue;
         }
         let backends = table.services.get(&row.spec.name).map(Vec::as_slice).unwrap_or_default();
-        // Clients prefer IPv6. If only some instances had it, the others would get no connections.
+        // Use an IP version only if every instance has an address of that version. Clients prefer
+        // IPv6, so if only some instances had an IPv6 address, the others would get no connections.
         let of_all = |ipv4: bool| -> Option<BTreeSet<IpAddr>> {
             let of = |addresses: &[IpAddr]| {
                 addresses.iter().copied().find(|address| address.is_ipv4() == ipv4 && is_reachable(address))

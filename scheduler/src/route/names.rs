@@ -11,41 +11,45 @@ use std::net::IpAddr;
 /// The domain under which every service of the mesh has its name.
 pub const DOMAIN: &str = "mesh";
 
-/// The names of all services, in lower case.
+/// The DNS names of all services, in lower case.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Names {
-    /// Every name with its addresses. The names of a service without a working instance have no
-    /// address.
+    /// Maps each DNS name to its IP addresses. The list can be empty if the service has no healthy
+    /// instance.
     pub addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// For each name without a domain, the domain of its service's stack (`shop.mesh`), or an empty
-    /// text for a service without a stack. Containers of other stacks get the name only if the
-    /// host's DNS servers do not know it.
+    /// Maps each unqualified DNS name, such as `web`, to the domain of its service's stack, such as
+    /// `shop.mesh`. The value is empty for a service outside any stack.
+    ///
+    /// For containers of other stacks, the host's DNS servers take precedence for such a name.
     pub stacks: BTreeMap<String, String>,
 }
 
-/// Returns a service's stack and its name within the stack: `shop` and `web` for `shop_web`. The
-/// stack is taken from the label or, without a label, from the part of the name before the first
-/// `_`.
+/// Returns a service's stack and its name within the stack, such as `shop` and `web` for
+/// `shop_web`. The stack comes from the service's `STACK_LABEL` label. Without that label, the name
+/// is split at the first `_`.
 fn place(spec: &ServiceSpec) -> Option<(&str, &str)> {
     let Some(stack) = spec.labels.get(STACK_LABEL) else { return spec.name.split_once('_') };
     let inner = spec.name.strip_prefix(stack.as_str()).and_then(|rest| rest.strip_prefix('_'));
     Some((stack.as_str(), inner.unwrap_or(&spec.name)))
 }
 
-/// Returns the domain in which a service's containers look up names first; empty for a service
-/// without a stack.
+/// Returns the DNS search domain for a service's containers, `STACK.mesh`. Returns an empty string
+/// for a service outside any stack.
 #[must_use]
 pub fn domain(spec: &ServiceSpec) -> String {
     place(spec).map(|(stack, _)| format!("{stack}.{DOMAIN}").to_ascii_lowercase()).unwrap_or_default()
 }
 
-/// Returns every name that the mesh resolves: `web`, `tasks.web`, `web.mesh`; for `STACK_web` also
-/// `web.STACK.mesh`, and `web` if that is unambiguous. Services from before dots were forbidden may
-/// be called `api.example.com`. They have only names below `.mesh`, since the plain name may exist
-/// in public DNS.
+/// Returns the DNS names of all services.
 ///
-/// The names of a service with an endpoint resolve to its virtual addresses, and with `tasks.`
-/// before them to the addresses of its instances.
+/// - A service `web` gets `web` and `web.mesh`.
+/// - A service `shop_web` in the stack `shop` also gets `web.shop.mesh`, and `web` if that is
+///   unambiguous.
+/// - A legacy service with dots in its name gets only the `.mesh` name, so that it cannot shadow a
+///   public domain.
+///
+/// Each name resolves to the service's virtual addresses, if it has any. With the prefix `tasks.`,
+/// it resolves to the addresses of the instances.
 #[must_use]
 pub fn all<'a>(
     table: &RouteTable,
@@ -90,8 +94,8 @@ struct Known<'a> {
 }
 
 impl Names {
-    /// Adds a name of a service, with and without `tasks.` before it. For a name without a domain,
-    /// `home` is the domain of the service's stack.
+    /// Adds the DNS entries `name` and `tasks.name` for a service. `home` is the domain of the
+    /// service's stack if `name` is unqualified, and `None` if `name` ends in `.mesh`.
     fn put(&mut self, known: &Known<'_>, spec: &ServiceSpec, name: &str, home: Option<&str>) {
         let backends = known.table.services.get(&spec.name).into_iter().flatten();
         let instances: Vec<IpAddr> = backends.flat_map(|backend| backend.addresses.iter().copied()).collect();

@@ -1,66 +1,68 @@
-//! Schedules echo requests to other nodes over the overlay, and derives a [`Path`] state for each
-//! node from the replies. The caller sends and receives the packets.
+//! Schedules pings to other nodes over the overlay network, and derives each node's reachability
+//! ([`Path`]) from the replies. The caller sends and receives the packets.
 //!
-//! A node whose containers get this node's connections is probed about once a second, all others
-//! seldom. An unanswered echo request is followed by more in quick succession. The path counts as
-//! broken only if all of them stay unanswered.
+//! Nodes to which this node routes traffic are pinged about once a second, and all others rarely.
+//! After a lost ping, several more are sent in quick succession. The path counts as broken only if
+//! those are lost too.
 
 use crate::model::{Ms, NodeId, Path};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv4Addr;
 
-/// Time after which an unanswered request is late and more requests follow. Longer than a round
-/// trip between most sites.
+/// A ping without a reply after this time is overdue and triggers rapid retries. The value exceeds
+/// the round-trip time between most sites.
 const LATE_MS: Ms = 300;
-/// Pause between requests while one is late.
+/// Interval between pings while a reply is overdue.
 const QUICK_MS: Ms = 250;
-/// The path is broken when nothing has been answered for this long and at least [`LOST_MIN`]
-/// requests are late.
+/// The path to a node counts as broken when no ping has been answered for this long and at least
+/// [`LOST_MIN`] replies are overdue.
 const SILENT_MS: Ms = 1_000;
 const LOST_MIN: usize = 3;
-/// Replaces [`SILENT_MS`] for a node that has never answered, and may still be setting up its end.
+/// A longer timeout, used instead of [`SILENT_MS`] for a node that has never replied, because that
+/// node may still be setting up its overlay device.
 const SILENT_NEW_MS: Ms = 3_000;
-/// Used instead of [`SILENT_MS`] and [`LOST_MIN`] for full-size packets, which a busy link drops
-/// more often.
+/// The timeout and the number of lost pings after which MTU-sized packets count as blocked. Both
+/// are higher than for small pings, because a busy link drops large packets more often.
 const SILENT_FULL_MS: Ms = 2_000;
 const LOST_FULL_MIN: usize = 6;
-/// A path counts as broken only after a silence of this many round trips, up to
-/// `ROUND_TRIPS_MS_MAX`.
+/// On slow links, the timeout for declaring a path broken is extended to this many round-trip
+/// times, but to at most `ROUND_TRIPS_MS_MAX`.
 const ROUND_TRIPS: Ms = 4;
 const ROUND_TRIPS_MS_MAX: Ms = 8_000;
 /// Maximum number of unanswered requests remembered for each node and packet size. Answers to older
 /// requests are ignored.
 const FLYING_MAX: usize = 16;
-/// First pause before a broken path is probed again. Each further pause is twice as long, up to the
-/// maximum from `Pace::of`.
+/// Initial delay before a broken path is probed again. The delay doubles with each retry, up to the
+/// maximum returned by `Pace::of`.
 const RETRY_MS: Ms = 1_000;
-/// Maximum delay of a poll. After a longer delay this node is assumed to have been suspended, and
-/// the silence during that time is ignored.
+/// If `poll` is called more than this much too late, this process is assumed to have been
+/// suspended. Replies missed during that time are not held against the peers.
 const STALL_MS: Ms = 200;
 
-/// Importance of the path to a node. Sets the pace of the probes.
+/// The priority of monitoring a node, which determines how often it is pinged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Watch {
-    /// This node sends no connections to the node's containers.
+    /// The local node routes no traffic to the peer's containers, so the peer is pinged rarely.
     Seldom,
-    /// This node sends connections to the node's containers.
+    /// The local node routes traffic to the peer's containers, so the peer is pinged often.
     Routed,
-    /// Like [`Watch::Routed`], but the node's process is unreachable. Only probes show whether its
-    /// containers still serve.
+    /// The peer's containers receive traffic, but its shoal process is stopped. The peer is pinged
+    /// most often, because pings are the only way to notice if its host fails.
     Away,
 }
 
 /// A node to probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Target {
-    /// Address of the node's overlay device, at which the kernel answers.
+    /// IP address of the node's overlay network interface. The kernel answers pings to it even if
+    /// shoal is not running.
     pub device: Ipv4Addr,
     /// Address of a container on the node. The container may answer even if a firewall drops
     /// packets to the host itself.
     pub container: Option<Ipv4Addr>,
     /// Address of the node's host, to which overlay packets are sent.
     pub underlay: Ipv4Addr,
-    /// Importance of the path to the node.
+    /// Determines how often the node is pinged.
     pub watch: Watch,
 }
 
@@ -69,7 +71,7 @@ pub struct Target {
 pub struct Probe {
     /// Destination address.
     pub to: Ipv4Addr,
-    /// The sequence number that the answer repeats.
+    /// The ICMP sequence number, which the reply echoes.
     pub number: u16,
     /// True for a packet of the largest size that the overlay carries.
     pub full: bool,
@@ -78,13 +80,13 @@ pub struct Probe {
 /// Probe state for one node and one packet size.
 #[derive(Debug, Clone, Default)]
 struct Lane {
-    /// Numbers and times of requests without an answer, oldest first. An answer removes the older
-    /// ones too.
+    /// Sequence numbers and send times of unanswered pings, oldest first. A reply removes its own
+    /// entry and all older ones.
     flying: VecDeque<(u16, Ms)>,
     sent_ms: Option<Ms>,
     answered_ms: Option<Ms>,
     round_trip_ms: Ms,
-    /// Requests since the last answer.
+    /// Number of pings sent since the last reply.
     tries: usize,
     broken: bool,
     /// Pause before the next request while the path is broken.
@@ -102,7 +104,8 @@ impl Lane {
         late >= lost_min && self.flying.front().is_some_and(|(_, sent)| sent + silent_ms <= now)
     }
 
-    /// Returns when the next request is due, if `every` is the pause between answered ones.
+    /// Returns the time at which the next ping is due. `every` is the normal interval, used while
+    /// replies are arriving.
     fn due(&self, every: Ms) -> Ms {
         let Some(sent) = self.sent_ms else { return 0 };
         match self.flying.front() {
@@ -122,13 +125,14 @@ impl Lane {
         self.retry_ms = (self.retry_ms * 2).clamp(RETRY_MS, retry_max);
     }
 
-    /// Makes the next request due at once. The path keeps its state until the answer.
+    /// Forgets the outstanding pings and makes the next one due immediately. A broken path stays
+    /// marked as broken until a reply arrives.
     fn again(&mut self) {
         self.flying.clear();
         (self.sent_ms, self.retry_ms) = (None, 0);
     }
 
-    /// Records an answer. Returns false if it belongs to no remembered request.
+    /// Records a ping reply. Returns false if its sequence number matches no outstanding ping.
     fn answered(&mut self, now: Ms, number: u16) -> bool {
         let Some(place) = self.flying.iter().position(|(flying, _)| *flying == number) else { return false };
         self.round_trip_ms = now.saturating_sub(self.flying[place].1);
@@ -154,7 +158,8 @@ struct Pace {
 }
 
 impl Pace {
-    /// Returns the pause after an answered request, and the longest pause on a broken path.
+    /// Returns two intervals: the normal time between pings, and the maximum retry delay while the
+    /// path is broken. `full` selects MTU-sized pings.
     fn of(self, watch: Watch, full: bool) -> (Ms, Ms) {
         match (watch, full) {
             (Watch::Away, false) => (300, 15_000),
@@ -176,9 +181,10 @@ impl Peer {
         }
     }
 
-    /// Returns the times of the next small and the next full-size request. Full-size requests wait
-    /// until a small one has been answered. While a full-size request is late, small ones are sent
-    /// alongside, to tell whether the packet size causes the loss.
+    /// Returns the times at which the next small ping and the next MTU-sized ping are due.
+    ///
+    /// MTU-sized pings are sent only while small ones get replies. When an MTU-sized ping is
+    /// overdue, small pings are sent more often, to find out whether only large packets are lost.
     fn due(&self, now: Ms, pace: Pace) -> [Ms; 2] {
         let (small, full) = (pace.of(self.target.watch, false).0, pace.of(self.target.watch, true).0);
         let doubt = !self.full.broken && self.full.is_late(now);
@@ -201,25 +207,26 @@ impl Peer {
     fn send(&mut self, now: Ms, number: u16, full: bool, pace: Pace) -> Probe {
         let retry_max = pace.of(self.target.watch, full).1;
         let lane = if full { &mut self.full } else { &mut self.small };
-        // While nothing is answered, every other request goes to a container.
+        // While no replies arrive, alternate between pinging the host and one of its containers,
+        // because a firewall may drop pings to the host only.
         let container = self.target.container.filter(|_| lane.tries % 2 == 1);
         lane.send(now, number, retry_max);
         Probe { to: container.unwrap_or(self.target.device), number, full }
     }
 }
 
-/// The paths from this node to all others.
+/// Tracks the reachability of all other nodes by scheduling pings to them.
 #[derive(Debug, Clone, Default)]
 pub struct Prober {
     peers: BTreeMap<NodeId, Peer>,
     number: u16,
-    /// Time of the next poll; `None` for at once.
+    /// Time at which `poll` must be called next. `None` means immediately.
     due_ms: Option<Ms>,
 }
 
 impl Prober {
-    /// Sets the nodes to probe. A node is probed immediately if its address changed or it is no
-    /// longer away.
+    /// Sets the nodes to probe. A node is probed immediately if its address changed or if its shoal
+    /// process is back after a planned stop.
     pub fn update(&mut self, targets: &BTreeMap<NodeId, Target>) {
         self.peers.retain(|node, _| targets.contains_key(node));
         for (node, target) in targets {
@@ -231,7 +238,8 @@ impl Prober {
                 peer.small.again();
                 peer.full.again();
             } else if before.watch < target.watch && peer.path() != Path::Good {
-                // The last result may be old, since the path was probed less often until now.
+                // The peer has become more important, so ping it now. Until now it was pinged less
+                // often, and the last result may be stale.
                 peer.small.again();
             }
             if before != *target {
@@ -240,8 +248,8 @@ impl Prober {
         }
     }
 
-    /// Records an answer with its sender and sequence number. Record all answers that have arrived
-    /// before calling [`Prober::poll`].
+    /// Records a ping reply, given its sender and sequence number. Record all received replies
+    /// before calling [`Prober::poll`], or their pings may be counted as lost.
     pub fn answered(&mut self, now: Ms, from: Ipv4Addr, number: u16) {
         let of = |peer: &&mut Peer| peer.target.device == from || peer.target.container == Some(from);
         for peer in self.peers.values_mut().filter(of) {
@@ -251,8 +259,8 @@ impl Prober {
         }
     }
 
-    /// Records an echo request from another node. That node is up, so a broken path to it is probed
-    /// again.
+    /// Handles a ping received from another node. This shows that the sender is up, so if the path
+    /// to it is marked broken, it is probed again immediately.
     pub fn asked(&mut self, now: Ms, from: Ipv4Addr) {
         let rested = |lane: &Lane| lane.sent_ms.is_some_and(|sent| sent + RETRY_MS <= now);
         let of = |peer: &&mut Peer| peer.target.device == from && peer.small.broken && rested(&peer.small);
@@ -284,7 +292,7 @@ impl Prober {
         probes
     }
 
-    /// Returns the time at which to call [`Prober::poll`] next; 0 for at once.
+    /// Returns the time at which to call [`Prober::poll`] next. 0 means immediately.
     #[must_use]
     pub fn poll_timeout(&self) -> Ms {
         self.due_ms.unwrap_or(0)
@@ -295,8 +303,9 @@ impl Prober {
         self.peers.iter().map(|(node, peer)| (node, peer.path()))
     }
 
-    /// After a suspension of this node, moves the send times of unanswered requests forward by its
-    /// length, since answers may have been lost meanwhile.
+    /// If this process was suspended, adds the duration of the suspension to the send times of
+    /// outstanding pings. Otherwise those pings would time out, and healthy paths would be marked
+    /// broken.
     fn forgive_stall(&mut self, now: Ms) {
         let Some(late) = self.due_ms.map(|due| now.saturating_sub(due)).filter(|late| *late > STALL_MS) else { return };
         let lanes = self.peers.values_mut().flat_map(|peer| [&mut peer.small, &mut peer.full]);
@@ -312,7 +321,7 @@ mod tests {
 
     const DEVICE: Ipv4Addr = Ipv4Addr::new(10, 208, 1, 0);
     const CONTAINER: Ipv4Addr = Ipv4Addr::new(10, 208, 1, 2);
-    /// A round trip on the network of these tests.
+    /// The simulated round-trip time.
     const TRIP_MS: Ms = 20;
 
     fn target(watch: Watch) -> Target {
@@ -323,12 +332,12 @@ mod tests {
         BTreeMap::from([("b".to_owned(), target(watch))])
     }
 
-    /// Removes and returns the answers that have arrived.
+    /// Removes and returns the simulated ping replies that have arrived by `now`.
     fn arrived(flying: &mut Vec<(Ms, Probe)>, now: Ms) -> Vec<(Ms, Probe)> {
         flying.extract_if(.., |(at, _)| *at <= now).collect()
     }
 
-    /// A prober with one peer, and a clock.
+    /// A test fixture: a prober with one peer, driven by a simulated clock.
     struct Rig {
         prober: Prober,
         now: Ms,
@@ -347,8 +356,8 @@ mod tests {
             self.prober.paths().next().expect("one peer").1
         }
 
-        /// Runs for `ms`; `answers` selects the requests that are answered. Returns the time until
-        /// the path reached the state `until`.
+        /// Simulates up to `ms` milliseconds, replying to the pings for which `answers` returns
+        /// true. If the path reaches the state `until`, stops early and returns the elapsed time.
         fn run(&mut self, ms: Ms, until: Option<Path>, answers: impl Fn(&Probe) -> bool) -> Option<Ms> {
             let (began, end) = (self.now, self.now + ms);
             let mut flying: Vec<(Ms, Probe)> = Vec::new();
@@ -464,8 +473,8 @@ mod tests {
         let (mut bytes, mut now) = (0, 1_000);
         while now < 24 * 3_600_000 {
             for probe in prober.poll(now) {
-                // Skip the first hour as warm-up. Count four packets: request and answer, in both
-                // directions.
+                // Ignore the first hour as warm-up. Count four packets per probe: our ping and its
+                // reply, plus the same pair for the peer's probe of us.
                 bytes += if now < 3_600_000 { 0 } else { 4 * if probe.full { 1_500 } else { 86 } };
                 prober.answered(now, probe.to, probe.number);
             }

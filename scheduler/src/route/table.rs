@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// One instance behind a port or a name.
+/// A service instance that receives traffic for a published port or a DNS name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Backend {
     /// The instance id.
@@ -36,12 +36,12 @@ pub struct Ingress {
     pub backends: Vec<Backend>,
 }
 
-/// Everything the data path and the resolver need.
+/// The instances behind each published port and each service, used for load balancing and DNS.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RouteTable {
     /// The route for each published port and protocol.
     pub ingress: BTreeMap<(u16, Protocol), Ingress>,
-    /// The working instances of each service, sorted by id.
+    /// Maps each service name to the healthy instances that receive its traffic, sorted by id.
     pub services: BTreeMap<String, Vec<Backend>>,
 }
 
@@ -52,9 +52,9 @@ impl RouteTable {
     }
 }
 
-/// Returns the addresses of instances that may still serve connections: those that have not ended
-/// and whose nodes are not given up. Includes stopping instances, although [`build`] gives them no
-/// new connections.
+/// Returns the addresses of instances whose existing connections should be kept: all that have not
+/// exited and whose host is not considered dead. This includes instances that are shutting down and
+/// get no new connections.
 pub fn standing<'a>(
     instances: impl Iterator<Item = &'a InstanceRow>,
     nodes: &BTreeMap<NodeId, &'a Node>,
@@ -62,7 +62,8 @@ pub fn standing<'a>(
     let lives = move |row: &&InstanceRow| {
         let given_up = |node: &&Node| match node.liveness {
             NodeLiveness::Left => true,
-            // Containers keep serving if only the node's process is stopped.
+            // A node marked down is dead only if its host does not answer pings either. If only its
+            // shoal process has stopped, its containers keep serving.
             NodeLiveness::Down => !node.answers(),
             NodeLiveness::Alive | NodeLiveness::Suspect => false,
         };
@@ -71,11 +72,15 @@ pub fn standing<'a>(
     instances.filter(lives).flat_map(|row| row.addresses.iter().copied())
 }
 
-/// Builds the table. Working instances get traffic while their node is ready (see [`Presence`]).
-/// Instances on a suspect node, or on one that has just come back, get traffic only while the
-/// service has no others: a doubtful instance is better than none. Instances on a node that is away
-/// as announced get traffic until their slot has another instance. Instances behind a broken path
-/// come last. If two services publish one port, the older one keeps it; ties are broken by name.
+/// Builds the route table from the healthy instances.
+///
+/// - Instances on a ready node (see [`Presence`]) receive traffic.
+/// - An instance on a node whose shoal process was stopped as planned receives traffic until it has
+///   a replacement.
+/// - If a service has neither, it falls back to instances on suspect or just-returned nodes, and
+///   finally to those on nodes that fail the overlay pings.
+///
+/// If two services publish the same port, the older service gets it. Ties are broken by name.
 #[must_use]
 pub fn build<'a>(
     services: impl Iterator<Item = &'a ServiceRow>,

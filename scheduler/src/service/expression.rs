@@ -6,7 +6,8 @@ use std::fmt;
 use std::str::FromStr;
 use thiserror::Error;
 
-/// Maximum length of an expression, which is evaluated for every node on every change.
+/// Maximum length of a placement constraint. The limit bounds the cost of evaluating it for every
+/// node.
 const EXPRESSION_BYTES_MAX: usize = 1_024;
 
 /// Property of a node that an expression compares.
@@ -166,7 +167,7 @@ pub struct Preference(pub(crate) Field);
 
 impl FromStr for Preference {
     type Err = ExpressionError;
-    /// Reads `node.site` and docker's `spread=node.site`.
+    /// Parses a preference written either as `node.site` or in docker's form, `spread=node.site`.
     fn from_str(text: &str) -> Result<Self, ExpressionError> {
         let field = text.trim().strip_prefix("spread=").unwrap_or_else(|| text.trim());
         field.parse().map(Self)

@@ -8,7 +8,7 @@ use thiserror::Error;
 const KNOWN: &str = ".Service.ID, .Service.Name, .Service.Labels.KEY, .Node.ID, .Node.Hostname, .Node.Platform.OS, \
     .Node.Platform.Architecture, .Task.ID, .Task.Name, .Task.Slot";
 
-/// One name between `{{` and `}}`.
+/// A template variable, such as `{{.Service.Name}}`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Placeholder<'a> {
     ServiceId,
@@ -37,8 +37,8 @@ pub enum PlaceholderError {
     },
 }
 
-/// Checks every text of a template that may hold placeholders. The error comes with the field's
-/// name.
+/// Validates the `{{…}}` variables in the environment, host name and mounts of a service template.
+/// On failure, returns the field's name and an error message.
 pub(super) fn check(template: &Template) -> Result<(), (&'static str, String)> {
     let nothing = |_: &str, _: Option<Placeholder<'_>>| {};
     for text in &template.container.env {

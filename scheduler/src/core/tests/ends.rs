@@ -11,7 +11,7 @@ fn once(image: &str, replicas: u32) -> ServiceSpec {
     once
 }
 
-/// Evicts a node: removes it from the membership and deletes its rows.
+/// Evicts node `n`: removes it from the member list and deletes its instance records.
 fn evict(sim: &mut Sim, n: usize) {
     sim.kill(n);
     let rows: Vec<String> =
@@ -35,7 +35,8 @@ fn a_task_that_ran_once_is_not_run_again_when_its_node_leaves() {
         assert_eq!(sim.starts, 6, "seed {seed}");
         let core = sim.cores[1].as_ref().unwrap();
         assert_eq!((core.finished("web").len(), core.no_fit("web")), (6, None));
-        // Scaling up runs only the new slot. Changing the template runs all slots again.
+        // Scaling up runs only the added replica. Changing the image afterwards runs all replicas
+        // again.
         let mut more = core.service("web").unwrap().0.clone();
         (more.generation, more.spec.mode) = (2, Mode::Replicated { replicas: 7 });
         sim.broadcast(|_| Event::Service(Box::new(more.clone())));
@@ -59,7 +60,7 @@ fn late_facts_do_not_restore_a_removed_node() {
     sim.broadcast(|_| Event::Facts("never named".to_owned(), late.clone()));
     sim.run(LISTEN_FIRST_MS + 1_000);
     assert_eq!(sim.cores[0].as_ref().unwrap().nodes().count(), 2);
-    // If the node joins later, its saved facts are used.
+    // If the unknown node joins later, the `NodeFacts` that it sent earlier are used.
     sim.broadcast(|_| Event::Member { node: "never named".to_owned(), liveness: NodeLiveness::Alive });
     sim.run(1_000);
     assert!(sim.cores[0].as_ref().unwrap().nodes().any(|node| node.id == "never named" && node.facts.v == 1));
@@ -121,11 +122,12 @@ fn cause_is_reported_once_with_a_count_until_resolved() {
     let crash = causes(&sim);
     assert_eq!(crash.len(), 1, "{crash:?}");
     assert!(crash[0].text == "exit code 1" && crash[0].count > 3 && !crash[0].hopeless, "{crash:?}");
-    // A new template that works: failures of the former one do not count against it.
+    // Update to a working image. The failures of the previous image must no longer be reported.
     sim.put_service(spec("a:1", 3), 2, Some(spec("crash:1", 3)));
     sim.run(30_000);
     assert_eq!(causes(&sim), []);
-    // No node is large enough, now or ever. Earlier failures do not hide that.
+    // Request more memory than any node has. This must be reported first, as a permanent problem,
+    // even though instances crashed earlier.
     let mut large = spec("crash:2", 3);
     sim.put_service(large.clone(), 3, None);
     sim.run(10_000);
@@ -135,7 +137,8 @@ fn cause_is_reported_once_with_a_count_until_resolved() {
     sim.run(60_000);
     let none = causes(&sim);
     assert!(none[0].text.contains("short of memory (need 5G") && none[0].hopeless, "{none:?}");
-    // Nodes that are full now may have free memory later.
+    // Now each node can hold one replica, but the fourth does not fit. This is not a permanent
+    // problem, because memory may be freed later.
     let mut full = spec("a:2", 4);
     full.template.container.resources.reservations.memory_bytes = 3 << 30;
     sim.put_service(full, 5, None);
@@ -178,7 +181,8 @@ fn permanent_failures_are_distinguished_from_transient_ones() {
     let seen = Observed::NoImage { kind: None, message: "connection refused".to_owned() };
     assert!(!fail(&mut sim, seen)[0].hopeless, "a registry that does not answer may do so later");
     sim.run(10_000);
-    // Only one of two nodes was refused: the other may have a login.
+    // The registry denied only one of the two nodes. The failure is not permanent, because the
+    // other node may have valid credentials.
     let denied = || Observed::NoImage { kind: Some(FailureKind::RefusedLogin), message: "denied".to_owned() };
     assert!(!fail(&mut sim, denied())[0].hopeless);
     sim.run(30_000);

@@ -1,4 +1,4 @@
-//! Tests that a slot with a volume only ever runs on the node that has its data.
+//! Tests that a replica with a volume only ever runs on the node that stores the volume's data.
 
 use super::*;
 use crate::model::{Absence, AbsenceKind, ServiceChange, VolumeFacts};
@@ -18,7 +18,7 @@ fn settled(sim: &mut Sim) -> usize {
     index(&sim.homes["data/0"].node)
 }
 
-/// Sets the liveness of node `n` on all other nodes, without stopping its containers.
+/// Makes all other nodes see node `n` with the given liveness. The containers on `n` keep running.
 fn silence(sim: &mut Sim, n: usize, liveness: NodeLiveness) {
     for other in (0..sim.cores.len()).filter(|other| *other != n) {
         sim.at(sim.now, Due::Event(other, Box::new(Event::Member { node: id(n), liveness })));
@@ -127,7 +127,7 @@ fn recreated_service_waits_for_the_old_instance_to_release_the_volume() {
         let mut sim = Sim::new(3, seed);
         let home = settled(&mut sim);
         let old = sim.running.keys().next().cloned().unwrap();
-        // The old container takes its time to stop.
+        // Remove the service and recreate it immediately, while the old container is still running.
         sim.broadcast(|_| Event::ServiceGone("web".to_owned()));
         sim.put_service_as("sid2", with_volume("a:1", 1), 1, None);
         for _ in 0..300 {
@@ -208,7 +208,7 @@ fn nothing_runs_while_the_data_is_moved_and_then_it_runs_at_the_new_home() {
 fn given_up_data_is_not_used_when_its_node_returns() {
     let mut sim = Sim::new(3, 4);
     let home = settled(&mut sim);
-    // The node is cut off, and its replica runs on.
+    // Partition the node that stores the volume from the others. Its replica keeps running.
     sim.reachable = Box::new(move |from, to| from != home && to != home);
     silence(&mut sim, home, NodeLiveness::Down);
     sim.run(20_000);
@@ -262,7 +262,8 @@ fn volume_is_not_abandoned_when_only_the_node_process_is_stopped() {
     sim.broadcast(|_| Event::Path(id(home), crate::model::Path::Good));
     sim.broadcast(|_| Event::Member { node: id(home), liveness: NodeLiveness::Down });
     sim.run(10_000);
-    // An update cannot reach the node, so the old replica runs on.
+    // Update the service. The shoal process on the volume's node is stopped, so the old replica
+    // keeps running there.
     sim.put_service(with_volume("a:2", 1), 2, Some(with_volume("a:1", 1)));
     sim.run(30_000);
     let text = no_fit(&sim);
@@ -285,7 +286,8 @@ fn replica_on_the_volume_home_survives_a_partition() {
         sim.run(5_000);
         sim.put_service(with_volume("a:1", 1), 1, None);
         sim.run(10_000);
-        // Both sides share one table in this simulation, so the second side was refused.
+        // In this simulation both sides of the partition share the volume ownership records, so
+        // only the first side's claim to the volume succeeded.
         assert!(sim.running.len() <= 2);
         sim.reachable = Box::new(|_, _| true);
         sim.broadcast(|_| Event::Member { node: id(0), liveness: NodeLiveness::Alive });
@@ -299,8 +301,8 @@ fn replica_on_the_volume_home_survives_a_partition() {
     }
 }
 
-/// Sends facts to all nodes in which node `n` lists these volumes; `None` for a build that writes
-/// no homes.
+/// Tells all nodes that node `n` has these volumes. `None` simulates an older shoal release, which
+/// does not report its volumes.
 fn tell_volumes(sim: &mut Sim, n: usize, volumes: Option<&[&str]>) {
     let known = sim.cores.iter().flatten().next().unwrap();
     let facts = known.nodes().find(|node| node.id == id(n)).unwrap().facts.clone();
@@ -315,11 +317,13 @@ fn a_node_of_an_older_build_gets_no_slot_with_a_volume_and_keeps_what_it_has() {
         let mut sim = Sim::new(3, seed);
         sim.run(1_000);
         (0..2).for_each(|n| tell_volumes(&mut sim, n, None));
-        // Only the new node acts here: the older ones have other code.
+        // Disable the schedulers of nodes 0 and 1. They stand for an older shoal release, whose
+        // scheduler this test cannot simulate.
         (sim.cores[0], sim.cores[1]) = (None, None);
         let home = settled(&mut sim);
         assert_eq!(home, 2, "seed {seed}");
-        // A replica runs on an older node, which then stops for its upgrade.
+        // Second case: the replica already runs on a node with an older shoal release, and that
+        // node then goes down to be upgraded.
         let mut row = crate::health::tests::row("0", &id(0), Phase::Running);
         row.service_id = "sid".to_owned();
         row.revision = with_volume("a:1", 1).accept().unwrap().revision;
@@ -341,14 +345,16 @@ fn a_node_of_an_older_build_gets_no_slot_with_a_volume_and_keeps_what_it_has() {
 fn the_node_of_a_running_replica_becomes_the_home_after_the_upgrade() {
     let mut sim = Sim::new(3, 5);
     let home = settled(&mut sim);
-    // Simulate state from an older build: the replica runs, but its volume has no home row.
+    // Simulate the state left by an older shoal release: the replica is running, but the location
+    // of its volume is not recorded.
     let instances: Vec<(usize, String)> = sim.running.keys().cloned().collect();
     sim.homes.clear();
     restart(&mut sim, home);
     let seen =
         |id: &str| Observed::Running { container: format!("c{id}"), health: Default::default(), addresses: vec![] };
     for (n, id) in &instances {
-        // The container is reported before the list of containers ends.
+        // Deliver the event directly, so that it arrives before the `ContainersListed` event that
+        // `restart` has queued.
         let event = Event::Container { id: id.clone(), seen: seen(id) };
         sim.cores[*n].as_mut().unwrap().handle(sim.now, event);
     }

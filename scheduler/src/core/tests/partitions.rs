@@ -1,4 +1,4 @@
-//! Tests that every slot keeps a routable replica through partitions and announced absences.
+//! Tests that every replica stays reachable through network partitions and planned node stops.
 
 use super::*;
 use crate::model::AbsenceKind;
@@ -7,8 +7,8 @@ use crate::route::table;
 /// Delay between successive nodes learning that a partition has healed.
 const NEWS_MS: Ms = 250;
 
-/// Reports the other side's `liveness` to every node of a mesh partitioned at index `at`, staggered
-/// by `later_ms` per node.
+/// Tells every node that the nodes on the other side of the partition have the given `liveness`.
+/// Nodes with an index below `at` form one side. Node `n` is told after `n * later_ms`.
 fn verdicts(sim: &mut Sim, at: usize, liveness: NodeLiveness, later_ms: Ms) {
     let count = sim.cores.len();
     for n in 0..count {
@@ -19,15 +19,16 @@ fn verdicts(sim: &mut Sim, at: usize, liveness: NodeLiveness, later_ms: Ms) {
     }
 }
 
-/// Partitions the mesh between `at - 1` and `at`, and runs until both sides have replaced their
-/// lost instances.
+/// Partitions the nodes with an index below `at` from the rest, and runs until both sides have
+/// replaced their lost instances.
 fn cut(sim: &mut Sim, at: usize) {
     sim.reachable = Box::new(move |a, b| (a < at) == (b < at));
     verdicts(sim, at, NodeLiveness::Down, 0);
     sim.run(10_000);
 }
 
-/// Heals the partition. All rows reach all nodes before the membership updates do.
+/// Heals the partition. Each node receives the other side's instance records before it learns that
+/// the other side is alive.
 fn heal(sim: &mut Sim, at: usize) {
     sim.reachable = Box::new(|_, _| true);
     let own = |(n, core): (usize, &Option<Core>)| -> Vec<InstanceRow> {
@@ -40,7 +41,7 @@ fn heal(sim: &mut Sim, at: usize) {
     verdicts(sim, at, NodeLiveness::Alive, NEWS_MS);
 }
 
-/// Returns the slots for which node `n` has a route to a running container.
+/// Returns the replica slots for which node `n` has a route to a running container.
 fn routed(sim: &Sim, n: usize) -> BTreeSet<Slot> {
     let core = sim.cores[n].as_ref().unwrap();
     let nodes = core.nodes().map(|node| (node.id.clone(), node)).collect();
@@ -70,7 +71,8 @@ fn after_a_heal_every_slot_has_a_routed_replica_on_every_node_all_the_time() {
     }
 }
 
-/// Stops a node's process as announced; its containers run on, and its kernel answers.
+/// Simulates a planned stop of the shoal process on node `n`. The node's containers keep running,
+/// and its host still answers probes.
 fn stop_process(sim: &mut Sim, n: usize, kind: AbsenceKind) -> Core {
     let facts = sim.cores[n].as_ref().unwrap().nodes().find(|node| node.id == id(n)).unwrap().facts.clone();
     let absence = Some(crate::model::Absence { kind, since_ms: sim.now });
@@ -84,7 +86,8 @@ fn stop_process(sim: &mut Sim, n: usize, kind: AbsenceKind) -> Core {
     core
 }
 
-/// Starts a node's process again, which adopts its containers.
+/// Simulates restarting the shoal process on node `n`. The process takes over the containers that
+/// kept running.
 fn start_process(sim: &mut Sim, n: usize, mut core: Core) {
     let facts = core.nodes().find(|node| node.id == id(n)).unwrap().facts.clone();
     let facts = NodeFacts { absence: None, ..facts };
@@ -130,7 +133,8 @@ fn a_node_that_stops_unannounced_or_whose_kernel_falls_silent_is_down() {
     sim.running.retain(|(node, _), _| *node != 2);
     sim.run(2_000);
     assert_eq!(sim.slots(), numbers(6));
-    // A killed node loses its slots even while its kernel answers.
+    // If a node's shoal process dies unannounced, its replicas are replaced even though the host
+    // still answers probes.
     sim.cores[1] = None;
     sim.broadcast(|_| Event::Path(id(1), Path::Good));
     sim.broadcast(|_| Event::Member { node: id(1), liveness: NodeLiveness::Down });
@@ -187,8 +191,8 @@ fn majority_deploy_wins_after_a_partition_and_is_rebalanced() {
         sim.put_service(spec("old", 5), 1, None);
         sim.run(10_000);
         cut(&mut sim, 4);
-        // Both sides change the service. The isolated node does so twice, so the table prefers its
-        // version.
+        // Both sides of the partition edit the service. The isolated node's version has the higher
+        // generation, as if edited twice, so the replicated table initially picks it as the winner.
         let version = |sim: &Sim, n: usize, image: &str, generation| {
             let core = sim.cores[n].as_ref().unwrap();
             let mut row = core.service("web").unwrap().0.clone();
