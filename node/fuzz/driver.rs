@@ -1,5 +1,6 @@
-//! The driver of the node's fuzz targets on the stable toolchain:
-//! `cargo xtask fuzz TARGET --seconds N [--seed S]`.
+//! Runs the node's fuzz targets on stable Rust, without libFuzzer.
+//!
+//! Usage: `cargo xtask fuzz TARGET --seconds N [--seed S]`.
 
 #[path = "../../tests/fuzz/random.rs"]
 mod random;

@@ -1,7 +1,8 @@
-//! Fuzz targets for the requests and rows that a hostile peer can send.
+//! Fuzz targets for the requests and replicated table rows that a hostile peer can send.
 //!
-//! Each target takes arbitrary bytes and returns an outcome class, which lets a driver without
-//! coverage data recognize new behaviour. A target panics only if an invariant is broken.
+//! Each target takes arbitrary bytes and returns a short string that classifies the outcome. The
+//! fuzz driver has no coverage data, so it uses these strings to recognize new behaviour. A target
+//! panics only if an invariant is broken.
 
 use container::Amount;
 use node::blobs::Want;
@@ -22,7 +23,8 @@ pub(crate) const TARGETS: [(&str, Target); 3] = [("ask", ask), ("want", want), (
 
 const MEMORY: u64 = 1 << 30;
 
-/// Returns a scheduler that is ready to accept reservations.
+/// Returns an initialized scheduler that is ready to accept requests to reserve resources for an
+/// instance.
 fn core() -> Core {
     let me = NodeId(1).to_string();
     let mut core = Core::new(Config { me: me.clone(), seed: 1 }, 1_000);
@@ -102,8 +104,8 @@ pub(crate) fn want(bytes: &[u8]) -> String {
     }
 }
 
-/// Fuzzes the rows of the scheduler's tables. Each row must produce an error, or an event after
-/// which the scheduler becomes idle.
+/// Parses the input as a row of each replicated table that the scheduler reads. The row must either
+/// be rejected with an error, or be handled without the scheduler looping forever.
 pub(crate) fn rows(bytes: &[u8]) -> String {
     let node = NodeId(1);
     let version = Version::Shared { generation: 1, time_ms: 1, writer: node, id: 1, ancestors: vec![] };
@@ -139,7 +141,8 @@ pub(crate) fn rows(bytes: &[u8]) -> String {
     outcome
 }
 
-/// Reduces a message to its outcome class by removing quoted text and digits.
+/// Removes quoted text and digits from a message, so that the fuzzer counts messages that differ
+/// only in their values as the same outcome.
 fn class(stage: &str, words: &str) -> String {
     let mut class = format!("{stage}: ");
     let mut quoted = false;

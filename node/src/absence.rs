@@ -1,24 +1,28 @@
-//! Announces this node's absence before its process stops.
+//! Tells the other nodes that this node is about to stop, so that they can tell a planned stop from
+//! a failure.
 //!
-//! Sets `absence` in the node's facts and waits for peers to confirm the write. Before a reboot,
-//! also waits until the replicas have moved or stopped. The next start clears the field.
+//! The node sets the `absence` field of its replicated `NodeFacts` record and waits for peers to
+//! confirm the write. Before a reboot, it also waits until its service replicas have moved or
+//! stopped. The field is cleared when the node starts again.
 
 use super::{Clock, Handle, cluster};
 use p2p::Mesh;
 use scheduler::model::{Absence, AbsenceKind, NodeId};
 use std::time::Duration;
 
-/// Maximum time for two peers to confirm the announcement.
+/// Maximum time to wait for two peers to confirm that they have stored this node's shutdown
+/// announcement.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(2);
-/// Maximum time for replicas to move or stop before a reboot. systemd gives a service 90 s to stop.
+/// Maximum time to wait for replicas to move or stop before a reboot. This is below the 90 s after
+/// which systemd kills a stopping service.
 const EMPTY_WITHIN: Duration = Duration::from_secs(60);
 /// Interval between checks for remaining replicas.
 const EMPTY_LOOK: Duration = Duration::from_millis(50);
 /// Maximum time for `systemctl` to answer.
 const SYSTEMD_WITHIN: Duration = Duration::from_secs(2);
 
-/// Returns the kind of absence when a signal stops this process: a reboot if systemd is shutting
-/// down the host, otherwise the process alone.
+/// Determines why this process received a stop signal. Returns `Reboot` if systemd is shutting down
+/// the host, and `Process` if only this process is being stopped.
 pub(super) async fn of_signal() -> AbsenceKind {
     let ask =
         || std::process::Command::new("systemctl").arg("is-system-running").stdin(std::process::Stdio::null()).output();
@@ -29,17 +33,18 @@ pub(super) async fn of_signal() -> AbsenceKind {
     }
 }
 
-/// Reads the answer of `systemctl is-system-running`.
+/// Parses the output of `systemctl is-system-running`.
 fn of_state(state: &[u8]) -> AbsenceKind {
     if state.trim_ascii() == b"stopping" { AbsenceKind::Reboot } else { AbsenceKind::Process }
 }
 
-/// Announces this node's absence to the other nodes. Before a reboot, also waits for a limited time
-/// until no replica runs here.
+/// Tells the other nodes that this node is about to stop. Before a reboot, also waits for a limited
+/// time until no service replica runs on this node.
 pub(super) async fn announce(mesh: &Mesh, handle: &Handle, clock: Clock, kind: AbsenceKind) {
     let absence = Some(Absence { kind, since_ms: clock.unix_ms() });
     let change = cluster::change_facts(mesh, |facts| facts.absence = absence);
-    // If this fails, the node stops unannounced and the other nodes replace its replicas.
+    // Continue shutting down even if the announcement fails. The other nodes then treat this node
+    // as failed and replace its replicas.
     let _ = tokio::time::timeout(CONFIRMED_WITHIN, change).await;
     if kind == AbsenceKind::Reboot {
         let _ = tokio::time::timeout(EMPTY_WITHIN, empty(handle, mesh.id().to_string())).await;

@@ -45,16 +45,22 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{Semaphore, oneshot};
 use tracing::{debug, info};
 
-/// Maximum body size of restore and key-value requests. It fits a backup with 100,000 small rows.
+/// Maximum body size of restore and key-value requests. Large enough for a backup of 100,000 small
+/// table rows.
 const BODY_BYTES_MAX: usize = 64 << 20;
-/// Maximum body size of ordinary requests. It fits a service spec with all lists at full length.
+/// Maximum body size of ordinary requests. Large enough for a service spec in which every list has
+/// its maximum allowed length.
 const BODY_BYTES_USUAL: usize = 4 << 20;
 /// Timeout for receiving a request body.
 const BODY_WITHIN: std::time::Duration = std::time::Duration::from_secs(60);
-/// Maximum number of concurrent connections. Each watch request holds one.
+/// Maximum number of concurrent API connections, including the long-lived connections of clients
+/// that watch for changes.
 const CONNECTIONS_MAX: usize = 512;
-/// Time that a write waits for the local disk before its outcome is reported as unknown. The wait
-/// for peers is much shorter, and ends with durability `local`.
+/// Maximum time that an API write waits for the local disk. After that, the client is told that the
+/// outcome is unknown.
+///
+/// Replication to peers has a separate, much shorter timeout. If only replication times out, the
+/// write succeeds and reports its durability as `local`.
 pub(super) const WRITE_WAIT_MS: u64 = 10_000;
 
 /// The permissions of an API caller. An operator may do everything that a reader may.
@@ -83,8 +89,9 @@ pub struct Context {
     /// The TLS endpoint, if enabled.
     pub(super) told: Option<tls::ApiEndpoint>,
     feeds: feed::Feeds,
-    /// Serializes port assignment. Held until the scheduler has seen the service with its new
-    /// ports.
+    /// Lock that keeps concurrent requests from assigning the same published port. A request holds
+    /// it until its service is visible in the scheduler's state, where the next request looks for
+    /// used ports.
     pub(super) ports: tokio::sync::Mutex<()>,
     ended: Mutex<Option<oneshot::Sender<End>>>,
     requests: AtomicU64,
@@ -137,7 +144,8 @@ impl Context {
     pub(super) fn end(&self, end: End) {
         if let Some(ended) = self.ended.lock().expect("the lock is not poisoned").take() {
             self.handle.tasks.spawn("end", async move {
-                // This is ample time to send a response of a few hundred bytes.
+                // Wait 100 ms before shutting down, so that the short HTTP response has time to
+                // reach the client.
                 tokio::time::sleep(std::time::Duration::from_millis(100)).await;
                 let _ = ended.send(end);
             });
@@ -182,8 +190,10 @@ impl Call {
         self.query.get(name).map(read).transpose()
     }
 
-    /// Parses the body as a service spec, rejecting unknown nested fields. The container's fields
-    /// need a second pass, because `#[serde(flatten)]` hides them from [`Self::json`].
+    /// Parses the body as a service spec and rejects unknown nested fields.
+    ///
+    /// The container config is parsed a second time on its own, because [`Self::json`] cannot
+    /// detect unknown fields inside a `#[serde(flatten)]` struct.
     pub(super) fn service(&self) -> Result<scheduler::service::ServiceSpec, Problem> {
         #[derive(serde::Deserialize)]
         struct Containers {
@@ -194,7 +204,8 @@ impl Call {
         let mut unread = Vec::new();
         let mut text = serde_json::Deserializer::from_slice(&self.body);
         let read: Result<Containers, _> = serde_ignored::deserialize(&mut text, |path| unread.push(path.to_string()));
-        // Unknown top-level fields of the template end up in its `extra` map and are checked later.
+        // Report only unknown fields nested below the top level of `template`. Unknown top-level
+        // fields are collected in `template.extra` and validated later.
         unread.retain(|path| path.starts_with("template.") && path.matches('.').count() > 1);
         match (read, unread.is_empty()) {
             (Ok(_), true) => Ok(spec),
@@ -236,7 +247,8 @@ pub(crate) async fn serve(listener: std::os::unix::net::UnixListener, context: A
         tasks.spawn("API connection", async move {
             let service = service_fn(move |request| {
                 let (context, actor) = (Arc::clone(&context), actor.clone());
-                // Only the socket's owner can connect, so every caller is an operator.
+                // Grant every caller the operator role (full access), because only the socket's
+                // owner can connect.
                 async move { Ok::<_, std::convert::Infallible>(answer(&context, request, actor, Role::Operator).await) }
             });
             let connection = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service);

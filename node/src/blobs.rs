@@ -25,16 +25,18 @@ use tracing::debug;
 pub const PROTOCOL: &str = "/shoal/blob/1";
 /// Timeout for a peer to answer whether it has an image.
 const FIND_WITHIN: Duration = Duration::from_secs(2);
-/// Maximum number of query rounds while no peer has the image and some have not answered. A silent
-/// peer may be busy or still connecting.
+/// Maximum number of times to ask the peers whether they have an image. The query is repeated if no
+/// peer has the image but some did not respond, because those may be busy or still connecting.
 const FIND_ROUNDS: usize = 4;
 /// Delay between two rounds of asking peers for an image.
 const FIND_AGAIN: Duration = Duration::from_millis(500);
-/// Maximum size of a requested blob part, well below the size limit of a call.
+/// Maximum number of blob bytes fetched in one request. This is well below the message size limit
+/// for requests between nodes.
 const PART_BYTES: u64 = 1 << 20;
-/// Timeout for one part if other peers have the image. A slower peer is dropped.
+/// Timeout for downloading one chunk of a blob when other peers also have the image. A peer that
+/// exceeds it is not used for the rest of the download.
 const OTHERS_WITHIN: Duration = Duration::from_secs(3);
-/// Maximum number of attempts per part, each with a different peer.
+/// Maximum number of attempts to download one chunk of a blob. Each attempt uses a different peer.
 const TRIES: usize = 4;
 
 /// An image request from one node to another.
@@ -56,7 +58,7 @@ pub enum Want {
     },
 }
 
-/// Answers peers that want an image.
+/// Registers the handler that serves this host's images to peers.
 pub(crate) async fn serve(mesh: &Mesh, images: Arc<dyn Images>) -> Result<(), Error> {
     let asked = mesh.clone();
     mesh.serve(
@@ -82,7 +84,7 @@ pub(crate) async fn serve(mesh: &Mesh, images: Arc<dyn Images>) -> Result<(), Er
     .await
 }
 
-/// The peers that hold one image, used in turn.
+/// The peers that have a given image. Download requests go to them in round-robin order.
 struct Holders {
     mesh: Mesh,
     peers: Mutex<Vec<p2p::NodeId>>,
@@ -90,8 +92,9 @@ struct Holders {
 }
 
 impl Holders {
-    /// Requests a part from one peer. Gives up after [`OTHERS_WITHIN`] if other peers have the
-    /// image or this one is down. Otherwise the normal call timeout applies.
+    /// Requests one chunk of a blob from `peer`. Gives up after [`OTHERS_WITHIN`] if the peer is
+    /// down or if `others` is true, meaning that other peers have the image too. Otherwise waits
+    /// for the normal request timeout.
     async fn part(&self, peer: p2p::NodeId, others: bool, want: Vec<u8>) -> Result<Vec<u8>, Error> {
         let mut call = std::pin::pin!(self.mesh.call(peer, PROTOCOL, want));
         loop {
@@ -110,7 +113,8 @@ impl Holders {
         self.mesh.members().await.is_ok_and(|members| members.iter().any(down))
     }
 
-    /// Reads up to [`PART_BYTES`] from the start of `range`, dropping peers that fail.
+    /// Downloads up to [`PART_BYTES`] of a blob from the start of `range`. If a peer fails, removes
+    /// it from the list and tries the next one.
     async fn read(&self, digest: Digest, range: Range<u64>) -> Result<Vec<u8>, HolderError> {
         let asked = (range.end - range.start).min(PART_BYTES);
         let want = Want::Part { digest: digest.to_string(), offset: range.start, bytes: asked };
@@ -143,13 +147,13 @@ pub(crate) enum FetchError {
     /// No peer reported having the image, and some did not answer.
     #[error("fetching from peers: {count} did not answer")]
     Silent {
-        /// Number of silent nodes.
+        /// Number of peers that did not respond.
         count: usize,
     },
     /// The mesh has stopped.
     #[error("fetching from peers: {0}")]
     Mesh(#[from] Error),
-    /// The nodes that hold the image did not send it, or this host did not store it.
+    /// Downloading the image from the peers failed, or storing it on this host failed.
     #[error("fetching from peers: {0}")]
     Host(#[from] HostError),
 }
@@ -181,7 +185,8 @@ async fn find(mesh: &Mesh, image: &str) -> Result<(BTreeMap<String, Vec<p2p::Nod
     Ok((found, silent))
 }
 
-/// Returns the descriptor (as JSON) that most live peers have for an image name, if any has it.
+/// Asks all live peers to resolve an image name, and returns the most common OCI descriptor as
+/// JSON. Returns `None` if no peer has the image.
 pub(crate) async fn held(mesh: &Mesh, image: &str) -> Option<String> {
     let (found, _) = find(mesh, image).await.ok()?;
     found.into_iter().max_by_key(|(_, peers)| peers.len()).map(|(target, _)| target)

@@ -1,4 +1,4 @@
-//! Calls between nodes whose requests and answers are JSON.
+//! Helpers for remote procedure calls between nodes, with JSON requests and responses.
 
 use p2p::Mesh;
 use p2p::id::IdError;
@@ -13,7 +13,7 @@ pub(crate) enum CallError {
     /// The node id is malformed.
     #[error(transparent)]
     Id(#[from] IdError),
-    /// The mesh did not deliver the call, or the node refused.
+    /// The request could not be delivered, or the other node rejected it.
     #[error(transparent)]
     Mesh(#[from] mesh::Error),
     /// The answer is not the expected JSON.
@@ -31,7 +31,7 @@ impl CallError {
     }
 }
 
-/// Sends `ask` to another node and reads its answer.
+/// Sends a JSON request to another node and parses the JSON response.
 pub(crate) async fn call<T: DeserializeOwned>(
     mesh: &Mesh,
     peer: p2p::NodeId,

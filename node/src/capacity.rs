@@ -1,8 +1,8 @@
-//! Measures this host's free CPU, memory and disk space and its listening ports.
+//! Measures this host's free CPU, memory and disk space, and its listening ports.
 //!
-//! The result is published to the node's site as an in-memory [`HostCapacity`] row, which is
-//! rewritten only when a value changes by more than a threshold. Reservations are tracked
-//! separately, in [`scheduler::model::NodeFacts`] and the instance rows.
+//! The result, a [`HostCapacity`], is replicated to the nodes of the same site and is not stored on
+//! disk. It is published again only when a value changes by more than a threshold. These figures
+//! show actual usage; the scheduler tracks resource reservations separately.
 
 use super::journal::{self, Subject};
 use p2p::Mesh;
@@ -15,17 +15,18 @@ use std::time::{Duration, Instant};
 
 /// Minimum interval between two samples.
 pub const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Minimum interval between updates caused only by CPU or memory changes. These fluctuate
-/// constantly, often on all hosts at once.
+/// Minimum interval between publishing changes in CPU or memory usage. These values fluctuate
+/// constantly, often on all hosts at once, and would otherwise flood the mesh with updates.
 pub const SOFT_EVERY: Duration = Duration::from_secs(30);
 /// Threshold for publishing a change in free memory or disk space, in thousandths of the total.
 pub const STEP: u64 = 50;
 /// Threshold for publishing a change in average CPU utilization, in thousandths.
 pub const CPU_STEP: u64 = 200;
-/// Maximum number of ports reported. The lowest are kept.
+/// Maximum number of listening ports to report. If there are more, the lowest port numbers are
+/// reported.
 pub const PORTS_MAX: usize = 256;
-/// Sampling may use at most `1 / COST` of one CPU, so hosts with many sockets are sampled less
-/// often.
+/// The pause after a sample is at least this many times the CPU time that the sample took. This
+/// limits sampling to 0.5% of one CPU, even on hosts with many sockets.
 const COST: u32 = 200;
 /// The averaging window for CPU utilization, in clock ticks (30 seconds).
 const MEAN_TICKS: u64 = 3_000;
@@ -70,7 +71,8 @@ pub(crate) fn thousandths(part: u64, whole: u64) -> u64 {
 }
 
 impl HostCapacity {
-    /// Returns true for changes that are published immediately: ports, totals or free disk space.
+    /// Returns true if this sample differs from the last published one, `told`, in a way that must
+    /// be published immediately: listening ports, total capacity or free disk space.
     fn moved_hard(&self, told: &Self) -> bool {
         self.ports != told.ports
             || (self.cpus, self.memory_bytes, self.disk_bytes) != (told.cpus, told.memory_bytes, told.disk_bytes)
@@ -83,14 +85,15 @@ impl HostCapacity {
             || self.cpu_busy.abs_diff(told.cpu_busy) > CPU_STEP
     }
 
-    /// Returns true if this sample should replace `told`, the row published `ago` earlier.
+    /// Returns true if this sample has changed enough to be published. `told` is the last published
+    /// sample, and `ago` is the time since it was published.
     #[must_use]
     pub fn should_publish(&self, told: &Self, ago: Duration) -> bool {
         self.moved_hard(told) || (ago >= SOFT_EVERY && self.moved_soft(told))
     }
 }
 
-/// Reads (total, available) bytes of `/proc/meminfo`.
+/// Parses the text of `/proc/meminfo` into (total, available) memory in bytes.
 fn memory(meminfo: &str) -> (u64, u64) {
     let of = |name: &str| -> u64 {
         let line = meminfo.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
@@ -157,8 +160,8 @@ impl Sampler {
     }
 }
 
-/// Returns this thread's CPU time. Elapsed time would overstate the cost of a sample on a busy
-/// host.
+/// Returns the CPU time used by this thread, for measuring the cost of taking a sample. Elapsed
+/// time would overstate that cost on a busy host.
 fn processor_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or(0))

@@ -1,5 +1,7 @@
-//! Connects the scheduler to the mesh: turns rows into scheduler events, and scheduler actions into
-//! row writes and calls.
+//! Connects the scheduler to the mesh.
+//!
+//! Changes to the replicated tables become scheduler events. Scheduler actions become table writes
+//! and requests to other nodes.
 
 pub(crate) mod naming;
 
@@ -33,7 +35,8 @@ use tokio::sync::{mpsc, oneshot};
 /// The protocol between schedulers. A request is an [`Ask`] as JSON, and the response is JSON too,
 /// such as an [`Answer`] or log lines.
 pub const PROTOCOL: &str = "/shoal/scheduler/1";
-/// Capacity of the queues of row writes and row changes.
+/// Capacity of the channels that carry writes to the replicated tables and change notifications
+/// from them.
 const WRITES_MAX: usize = 1_024;
 /// Timeout for asking a node which host ports are in use. It is short because a user is waiting and
 /// the result is only a warning.
@@ -43,8 +46,9 @@ const WRITE_AGAIN: Duration = Duration::from_secs(2);
 /// Interval at which the full member list is re-read, in case a change notification was lost.
 const MEMBERS_EVERY: Duration = Duration::from_secs(5);
 
-/// Prefix of a log position for an older node, which returns no positions itself. A time in
-/// nanoseconds since 1970 follows.
+/// Prefix that marks a log position as a timestamp: `t.` followed by nanoseconds since 1970.
+/// Clients use this form to resume logs from nodes whose older version does not return log
+/// positions.
 pub const BY_TIME: &str = "t.";
 
 /// A request from one node's scheduler to another's.
@@ -67,8 +71,9 @@ pub enum Ask {
         /// Prefix each line with its timestamp and a space.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         times: bool,
-        /// Position from an earlier answer; empty for the first request. An older node does not
-        /// send this field and gets a list of lines instead of a [`LogPart`].
+        /// The log position at which to resume, or an empty string in the first request. Older
+        /// versions omit this field, and expect a plain list of lines in response instead of a
+        /// [`LogPart`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         after: Option<String>,
     },
@@ -82,14 +87,15 @@ pub enum Ask {
 }
 
 impl Ask {
-    /// Returns true if a read-only node may send this request. Port queries are excluded because
-    /// they reveal which programs a host runs.
+    /// Returns true if a node with the read-only role may send this request. Only log requests are
+    /// allowed. Even the query for used ports is denied, because it reveals which programs a host
+    /// runs.
     fn is_for_readers(&self) -> bool {
         matches!(self, Self::Logs { .. })
     }
 }
 
-/// Answers the calls of other nodes.
+/// Registers the handler for scheduler requests from other nodes.
 pub(crate) async fn serve(
     mesh: &Mesh,
     handle: &Handle,
@@ -143,7 +149,8 @@ async fn release_here(handle: &Handle, release: Release) -> Answer {
     receiver.await.unwrap_or_else(|_| Answer::Refused("the node is shutting down".to_owned()))
 }
 
-/// Asks a node, possibly this one, to run an instance. Errors are returned as refusals.
+/// Asks a node, possibly this one, to run an instance. If the request fails, returns
+/// `Answer::Refused` with the error message.
 pub(crate) async fn ask_reserve(
     mesh: &Mesh,
     handle: &Handle,
@@ -154,8 +161,8 @@ pub(crate) async fn ask_reserve(
     if to == me {
         return reserve_here(handle, reserve).await;
     }
-    // After the timeout the instance is placed elsewhere, so cancel the call before a returning
-    // host can receive it.
+    // Cancel the request when the scheduler gives up on it and picks another node. Otherwise an
+    // unreachable node could receive the request later and start a duplicate instance.
     let (within, ask) = (Duration::from_millis(RESERVE_MS_MAX), Ask::Reserve(reserve));
     let asked = tokio::time::timeout(within, call(mesh, to, &ask)).await;
     asked.unwrap_or(Err(CallError::Late)).unwrap_or_else(refused)
@@ -169,14 +176,15 @@ pub(crate) async fn ask_release(mesh: &Mesh, handle: &Handle, me: &NodeId, to: &
     call(mesh, to, &Ask::Release(release)).await.unwrap_or_else(refused)
 }
 
-/// Converts a failed call into a refusal.
+/// Reports a failed request to the scheduler as if the other node had refused it.
 fn refused(error: CallError) -> Answer {
     Answer::Refused(error.to_string())
 }
 
 /// Fetches an instance's log from its node.
 pub(crate) async fn ask_logs(mesh: &Mesh, to: &NodeId, id: &str, log_query: LogQuery) -> Result<LogPart, CallError> {
-    /// An older node answers with lines alone.
+    /// The response to a log request. Nodes that run an older version return only the lines,
+    /// without a position to resume from.
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum Answered {
@@ -184,7 +192,8 @@ pub(crate) async fn ask_logs(mesh: &Mesh, to: &NodeId, id: &str, log_query: LogQ
         Lines(Vec<String>),
     }
     let LogQuery { tail, since, times, after } = log_query;
-    // An older node continues its log from a time, not from a position.
+    // Older nodes do not support log positions, so the client passes a timestamp in `after` for
+    // them. Send that timestamp as `since`.
     let since = after.as_ref().and_then(|after| after.strip_prefix(BY_TIME)?.parse().ok()).or(since);
     let ask = Ask::Logs { id: id.to_owned(), tail, since, times, after: Some(after.unwrap_or_default()) };
     match call(mesh, to, &ask).await? {
@@ -193,13 +202,14 @@ pub(crate) async fn ask_logs(mesh: &Mesh, to: &NodeId, id: &str, log_query: LogQ
     }
 }
 
-/// Notifies a node of a registry push. Errors are ignored, because the node also polls.
+/// Notifies a node that an image was pushed to a registry. Errors are ignored, because the node's
+/// mirrors also check the registry periodically.
 pub(crate) async fn tell_pushed(mesh: &Mesh, to: &NodeId, repository: &str) {
     let _ = call::<()>(mesh, to, &Ask::Pushed { repository: repository.to_owned() }).await;
 }
 
-/// Asks a node, possibly this one, which of these ports host processes listen on. Returns an empty
-/// list on failure.
+/// Asks a node, possibly this one, which of `ports` are already in use by processes on its host.
+/// Returns an empty list if the request fails.
 pub(crate) async fn ask_held(mesh: &Mesh, me: &NodeId, to: &NodeId, ports: &[(u16, Protocol)]) -> Vec<Held> {
     if to == me {
         return held_here(ports.to_vec()).await;
@@ -217,17 +227,18 @@ async fn call<T: DeserializeOwned>(mesh: &Mesh, to: &NodeId, ask: &Ask) -> Resul
     calls::call(mesh, to.parse()?, PROTOCOL, ask).await
 }
 
-/// Updates the name in this node's facts.
+/// Updates the node name in this node's replicated `NodeFacts` record.
 async fn announce_again(mesh: &Mesh, name: &str) {
-    // If this write fails, `announce` writes the new name at the next start.
+    // Ignore a failed write, because the node publishes its name again the next time it starts.
     let _ = change_facts(mesh, |facts| name.clone_into(&mut facts.name)).await;
 }
 
-/// Held between reading and writing this node's facts, so that no concurrent change is lost.
+/// Serializes read-modify-write updates of this node's replicated `NodeFacts` record, so that
+/// concurrent updates do not overwrite each other.
 static FACTS: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
-/// Changes this node's facts in the table; does nothing if there are none. Returns when the write
-/// is confirmed, see [`Mesh::put`].
+/// Applies `change` to the `NodeFacts` record that describes this node to its peers, and waits for
+/// the write to be confirmed (see [`Mesh::put`]). Does nothing if the record does not exist yet.
 pub(crate) async fn change_facts(mesh: &Mesh, change: impl FnOnce(&mut NodeFacts)) -> Result<(), Error> {
     let key = Key::owned(Table::NODE_FACTS, mesh.id(), "");
     let turn = FACTS.lock().await;
@@ -239,7 +250,8 @@ pub(crate) async fn change_facts(mesh: &Mesh, change: impl FnOnce(&mut NodeFacts
     written.await.map(drop)
 }
 
-/// Writes this node's facts, under the name that the mesh has for it.
+/// Publishes this node's description (`NodeFacts`) in the replicated table. The name in `facts` is
+/// replaced with the node's current name in the mesh.
 pub(crate) async fn announce(mesh: &Mesh, handle: &Handle, me: &NodeId, facts: &NodeFacts) -> Result<(), Error> {
     let owner = me.parse::<p2p::NodeId>().expect("the mesh's own id");
     let facts = NodeFacts { name: mesh.status().await?.name, ..facts.clone() };
@@ -265,8 +277,8 @@ pub(crate) async fn announce(mesh: &Mesh, handle: &Handle, me: &NodeId, facts: &
     }
 }
 
-/// Tables whose rows the core receives, in this order: volume homes come before the instances that
-/// they restrict.
+/// The replicated tables that the scheduler reads, in the order in which they are loaded. Volume
+/// locations are loaded before instances, because they restrict where an instance may run.
 pub const TABLES: [Table; 7] = [
     Table::NODE_FACTS,
     Table::NODE_POLICY,
@@ -277,8 +289,9 @@ pub const TABLES: [Table; 7] = [
     Table::INSTANCE,
 ];
 
-/// Sends rows and membership changes to the scheduler as events while the node runs. Starts with
-/// the current state, and re-reads it whenever a watcher lags.
+/// Forwards changes of the replicated tables and of the mesh membership to the scheduler for as
+/// long as the node runs. Sends the full state first, and again whenever change notifications were
+/// missed.
 pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
     let (sender, mut changes) = mpsc::channel::<(Table, Change)>(WRITES_MAX);
     let Ok(mut members) = mesh.watch_members().await else { return };
@@ -301,8 +314,9 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
                 Some(change) => {
                     let node = change.id.to_string();
                     if !known.contains_key(&node) {
-                        // Load the new member's role first, so that a read-only node is never
-                        // trusted.
+                        // For a new member, re-read the member list first to learn its role.
+                        // Otherwise the scheduler could briefly treat a read-only node as a full
+                        // member.
                         read_members(&mesh, &handle, &mut known).await;
                     }
                     let word = serde_json::to_value(change.liveness).ok();
@@ -337,12 +351,14 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
                 }
                 None => return,
             },
-            // If a table watcher exits, this node would miss all further changes to that table.
+            // Stop if any table watcher exits, because the scheduler would otherwise keep running
+            // on stale data.
             _ = watchers.exited() => return,
             _ = every.tick() => {
                 read_members(&mesh, &handle, &mut known).await;
-                // Skip the first tick. A node that has just started assumes that all members are
-                // alive, including a dead one whose name it took over.
+                // Skip the check for duplicate node names on the first tick. Right after startup
+                // all members are assumed alive, so a dead member with the same name would cause a
+                // needless rename.
                 if !std::mem::take(&mut is_first) {
                     naming::keep_apart(&mesh).await;
                 }
@@ -354,8 +370,8 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
     }
 }
 
-/// Forwards a table's changes while the mesh runs. If the mesh drops the watcher, resubscribes and
-/// sends [`Change::Lagged`] to trigger a full read.
+/// Forwards a table's changes to `changes` until the mesh stops. If the subscription is dropped,
+/// subscribes again and sends [`Change::Lagged`], so that the receiver re-reads the whole table.
 async fn pass_on(
     mesh: Mesh,
     table: Table,
@@ -400,13 +416,15 @@ async fn read_members(mesh: &Mesh, handle: &Handle, known: &mut BTreeMap<NodeId,
     *known = present;
 }
 
-/// The keys of the rows delivered to a consumer. A watcher that lagged compares them with the table
-/// to find the deletions that it missed.
+/// The keys of the table rows that a subscriber has received so far. If the subscriber misses
+/// changes, these keys are compared with the table to find the rows that were deleted in the
+/// meantime.
 #[derive(Debug, Default)]
 pub(crate) struct KnownKeys(BTreeSet<Key>);
 
 impl KnownKeys {
-    /// Records a delivered row or tombstone.
+    /// Records that the subscriber received `row`. Adds its key, or removes the key if the row
+    /// marks a deletion.
     pub(crate) fn saw(&mut self, row: &Row) {
         if row.deleted {
             self.0.remove(&row.key);
@@ -445,8 +463,8 @@ async fn read_table(mesh: &Mesh, handle: &Handle, told: &mut KnownKeys, table: T
     true
 }
 
-/// Tells the scheduler that a row was deleted. For a policy row, sends the node's re-read policy
-/// instead.
+/// Tells the scheduler that a table row was deleted. A node's policy (availability and labels)
+/// spans two rows, so for that table both rows are re-read and the combined policy is sent.
 async fn forget(mesh: &Mesh, handle: &Handle, table: Table, key: &Key) {
     let event = match table {
         Table::NODE_POLICY => {
@@ -462,7 +480,8 @@ async fn forget(mesh: &Mesh, handle: &Handle, table: Table, key: &Key) {
 
 async fn deliver(mesh: &Mesh, handle: &Handle, table: Table, row: Row) {
     if row.deleted || table == Table::NODE_POLICY {
-        // A node's policy is split over two rows, so re-read both whichever changed.
+        // A node's availability and labels are stored in two separate rows. When either one
+        // changes, `forget` re-reads both and sends the combined result to the scheduler.
         return forget(mesh, handle, table, &row.key).await;
     }
     match event(table, &row) {
@@ -477,19 +496,19 @@ async fn deliver(mesh: &Mesh, handle: &Handle, table: Table, row: Row) {
     }
 }
 
-/// An error from converting a row into a scheduler event.
+/// An error from converting a row of a replicated table into a scheduler event.
 #[derive(Debug, Error)]
 pub enum EventError {
     /// The body does not parse as the table's row type.
     #[error(transparent)]
     Body(#[from] serde_json::Error),
-    /// The losing row inside a conflict row cannot be decoded.
+    /// A write conflict record contains an overwritten row that cannot be decoded.
     #[error(transparent)]
     Lost(#[from] codec::RowError),
     /// The service name in the body does not match the row's key.
     #[error("the row of {key} names {name}")]
     Service { key: String, name: String },
-    /// The volume or slot in the body does not match the row's key.
+    /// The volume name or replica index in the row's body does not match the row's key.
     #[error("the row of {key} names {volume}, slot {slot}")]
     Home { key: String, volume: String, slot: u32 },
     /// The node or instance id in the body does not match the row's key.
@@ -497,8 +516,9 @@ pub enum EventError {
     Instance { key: String },
 }
 
-/// Converts a row into a scheduler event, or returns `None` if the row yields none. The body must
-/// match the key, so that no node can write on behalf of another.
+/// Converts a row of a replicated table into a scheduler event, or returns `None` if the row needs
+/// no event. The ids in the row's body must match its key, so that a node cannot publish data on
+/// behalf of another node.
 ///
 /// # Errors
 /// [`EventError`] if the row is invalid and should be quarantined.
@@ -508,7 +528,8 @@ pub fn event(table: Table, row: &Row) -> Result<Option<Event>, EventError> {
         Table::NODE_FACTS => Event::Facts(owner(), row.body.parse::<NodeFacts>()?),
         Table::NODE_POLICY => match policy::subject(&row.key.id) {
             (node, false) => Event::Policy(node.to_owned(), Some(row.body.parse::<NodePolicy>()?)),
-            // The labels row is only meaningful together with the availability row.
+            // This row holds only the node's labels. Emit no event, because a policy event also
+            // needs the node's availability from a separate row.
             (_, true) => return Ok(None),
         },
         Table::SERVICE => {
@@ -541,8 +562,8 @@ pub fn event(table: Table, row: &Row) -> Result<Option<Event>, EventError> {
     }))
 }
 
-/// Decodes the losing version of a service from a conflict row; `None` if the conflict is about
-/// another table.
+/// Decodes the overwritten version of a service from a write conflict record. Returns `None` if the
+/// conflict is not about a service.
 fn lost_version(row: &Row) -> Result<Option<LostVersion>, EventError> {
     let lost = codec::decode(&row.body.0)?;
     let (Table::SERVICE, Version::Shared { time_ms, writer, .. }) = (lost.key.table, &lost.version) else {
@@ -586,8 +607,9 @@ pub fn liveness(liveness: p2p::membership::Liveness) -> NodeLiveness {
     }
 }
 
-/// Writes the settlement of a service conflict, provided that the current row still equals
-/// `stands`.
+/// Stores the scheduler's resolution of a write conflict on a service. `stands` is the version of
+/// the service that the resolution is based on. Nothing is written if the service has changed
+/// since.
 pub(crate) async fn settle(mesh: &Mesh, stands: &ServiceRow, settlement: Settlement) {
     let key = Key::global(Table::SERVICE, &stands.spec.name);
     let body = Body::json(&settlement.row).expect("the value serializes to JSON");
@@ -595,11 +617,13 @@ pub(crate) async fn settle(mesh: &Mesh, stands: &ServiceRow, settlement: Settlem
     let check = move |get: &dyn Fn(&Key) -> Option<Row>| {
         get(&at).and_then(|row| row.body.parse::<ServiceRow>().ok()).is_some_and(|row| row == known)
     };
-    // The write fails if another node was faster. After other errors the core tries again.
+    // Ignore errors. Either another node has already resolved the conflict, or the scheduler will
+    // try again.
     let _ = mesh.settle(key, body, settlement.lost, check).await;
 }
 
-/// Writes rows in the order they were decided, without waiting for each to be replicated.
+/// A queue that applies the scheduler's writes to the replicated tables in order, without waiting
+/// for each write to reach other nodes.
 #[derive(Debug, Clone)]
 pub(crate) struct Writer {
     writes: mpsc::Sender<Write>,
@@ -612,12 +636,13 @@ enum Write {
     /// A barrier, signalled once all earlier writes are in the local table.
     Mark(oneshot::Sender<()>),
     Delete(Key),
-    /// A service row with its id and generation, written only over the directly preceding
-    /// generation. A concurrent change by an operator wins regardless of timestamps.
+    /// A service update made by the scheduler, with the service's id and new generation number. It
+    /// is applied only if the stored generation is exactly one lower. A concurrent update by an
+    /// operator always takes precedence.
     Service(Key, Body, String, u64),
 }
 
-/// Returns true if `row` is the service with this id and directly precedes `generation`.
+/// Returns true if `row` holds the service `id` at generation `generation - 1`.
 fn precedes(row: Option<Row>, id: &str, generation: u64) -> bool {
     let known = row.and_then(|row| row.body.parse::<ServiceRow>().ok());
     known.is_some_and(|known| known.id == id && known.generation + 1 == generation)
@@ -643,8 +668,8 @@ impl Refused {
         self.serial
     }
 
-    /// Records that a write finished, and queues `again` as a retry unless a newer write has
-    /// superseded it.
+    /// Records that a write has finished. If it failed, `again` holds the write to retry. The retry
+    /// is dropped if a newer write to the same key has started.
     fn ended(&mut self, key: Key, serial: u64, again: Option<Write>) {
         if self.latest.get(&key) != Some(&serial) {
             return;
@@ -656,7 +681,8 @@ impl Refused {
     }
 }
 
-/// Submits one write to the mesh in order, and waits for its result in a background task.
+/// Submits one table write before returning, so that writes stay in order. A background task then
+/// waits for the result.
 async fn do_write(
     mesh: &Mesh,
     spawner: &Spawner,
@@ -681,7 +707,8 @@ async fn do_write(
         Write::Service(key, body, id, generation) => {
             let service = key.clone();
             let check = move |get: &dyn Fn(&Key) -> Option<Row>| precedes(get(&service), &id, generation);
-            // If an operator was faster, the core learns of the operator's row.
+            // Ignore the result. If an operator changed the service first, this write is skipped
+            // and the scheduler receives the operator's version from the table.
             spawner.spawn("service write", async move { drop(mesh.yield_if(key, body, check).await) });
             return;
         }

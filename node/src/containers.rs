@@ -42,24 +42,25 @@ const OPERATIONS_MAX: usize = 8;
 /// Maximum number of concurrent image pulls. They have their own limit, so that slow pulls cannot
 /// block containers whose image is present.
 const PULLS_MAX: usize = 8;
-/// Maximum number of concurrent stops. Each occupies a thread that mostly waits out the grace
-/// period.
+/// Maximum number of containers being stopped at once. The limit is high, because each stop only
+/// occupies a thread that waits for the container to exit.
 const STOPS_MAX: usize = 128;
 /// Capacity of an instance's operation queue. It needs only one start, one stop and one removal.
 const QUEUE_MAX: usize = 8;
 /// Normal interval for polling container state.
 const LIST_EVERY: Duration = Duration::from_millis(500);
-/// Polling interval while a new container is not ready yet, because traffic is waiting for it.
+/// Polling interval while a new container is not ready yet. It is short, because the container
+/// receives no traffic until a poll finds it ready.
 const LIST_SOON: Duration = Duration::from_millis(50);
 /// Maximum duration of fast polling after a container starts.
 const SOON_MAX: Duration = Duration::from_secs(20);
-/// Pause before another attempt to claim a volume.
+/// Delay between attempts to register this node as the owner of a service volume.
 const CLAIM_AGAIN: Duration = Duration::from_secs(1);
-/// Maximum number of attempts to claim the volumes of an instance that already runs. The next start
-/// of this node tries again.
+/// Maximum number of attempts to register this node as the owner of a running instance's volumes.
+/// If all fail, the node tries again after its next restart.
 const CLAIMS_MAX: usize = 600;
-/// Number of failed attempts to claim the homes of a new instance's volumes before the instance
-/// counts as failed.
+/// Maximum number of retries when registering this node as the owner of a new instance's volumes
+/// fails. After that, the instance is reported as failed.
 const CLAIM_FAILURES_MAX: usize = 10;
 /// Upper limit of the polling interval while this node has no containers.
 const LIST_IDLE: Duration = Duration::from_secs(5);
@@ -68,7 +69,8 @@ const LIST_IDLE: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Worker {
     me: NodeId,
-    /// This node's facts, used to expand template variables.
+    /// This node's description (such as its name), used to expand template variables in service
+    /// specs.
     facts: Arc<NodeFacts>,
     port: Arc<dyn Engine>,
     handle: Handle,
@@ -97,19 +99,20 @@ struct State {
     seen: BTreeMap<String, Observed>,
     /// The operation queue of each busy instance, drained in order by a dedicated task.
     queues: HashMap<String, mpsc::Sender<Operation>>,
-    /// The number of the latest container listing.
+    /// Sequence number of the most recent poll of the engine's container list.
     listings: u64,
     /// Time of the latest container start.
     started: Option<Instant>,
     /// The tracing span of each instance, kept until its container is removed.
     spans: HashMap<String, Span>,
-    /// For each instance, the number of the latest listing when its last operation finished. That
-    /// listing may be stale for the instance.
+    /// For each instance, the sequence number of the latest container poll at the time its last
+    /// start, stop or removal finished. That poll may have seen the old state, so its result is
+    /// ignored for the instance.
     acted: HashMap<String, u64>,
 }
 
 impl State {
-    /// Begins a listing and returns its number.
+    /// Returns the sequence number for a new poll of the engine's container list.
     fn begin_listing(&mut self) -> u64 {
         self.listings += 1;
         self.listings
@@ -200,12 +203,13 @@ impl Worker {
         self.queue(&id, Operation::Start(Box::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts)))));
     }
 
-    /// Makes this node the home of those volumes of a running instance that have no home.
+    /// Registers this node as the owner of each volume of a running instance that has no owner yet.
     pub(crate) fn claim(&self, row: InstanceRow, service: Service) {
         let (worker, request) =
             (self.clone(), Arc::new(InstanceConfig::new(row, service, NodeFacts::clone(&self.facts))));
         self.handle.tasks.spawn("volume claim", async move {
-            // The instance keeps running meanwhile. Retry if the row cannot be written.
+            // Retry until the ownership of the volumes is stored in the replicated table. The
+            // instance keeps running in the meantime.
             for _ in 0..CLAIMS_MAX {
                 if worker.claim_homes(&request).await.is_ok() {
                     return;
@@ -215,13 +219,13 @@ impl Worker {
         });
     }
 
-    /// Makes this node the home of an instance's volumes. Returns whether this node is the home of
-    /// all volumes that need one.
+    /// Tries to register this node as the owner of an instance's volumes. Returns false if another
+    /// node owns one of them.
     async fn claim_homes(&self, request: &Arc<InstanceConfig>) -> Result<bool, VolumeError> {
         let InstanceRow { slot, service_id, .. } = &request.instance;
         let Slot::Number(number) = slot else { return Ok(true) };
-        // Use one timestamp for all claims, so that if two nodes start the slot at once, the
-        // earlier one wins every volume.
+        // Claim all volumes with the same timestamp. The earliest claim wins, so if two nodes start
+        // this replica at once, one node gets all of its volumes.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now = u64::try_from(now.as_millis()).unwrap_or(0);
         for kept in home::kept(&request.service.spec, service_id, slot) {
@@ -295,8 +299,8 @@ impl Worker {
         let mut state = self.state.lock().expect("the lock is not poisoned");
         let operation = match state.queues.get(id) {
             Some(queue) => match queue.try_send(operation) {
-                // The queue cannot fill up (see `QUEUE_MAX`). If it did, the scheduler would repeat
-                // the request.
+                // Drop the operation if the queue is full. This should not happen (see
+                // `QUEUE_MAX`), and the scheduler would repeat the request anyway.
                 Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => return,
                 Err(mpsc::error::TrySendError::Closed(operation)) => operation,
             },
@@ -344,8 +348,8 @@ impl Worker {
         if !present {
             self.send(id, Observed::Preparing).await;
             let (worker, image) = (self.clone(), request.instance.image.clone());
-            // Use a separate task, so that the permit is held until the pull ends even if the start
-            // is abandoned.
+            // Fetch the image in a separate task. A pull continues even if the instance's start is
+            // abandoned, so it must keep its concurrency permit until it finishes.
             let fetch = async move {
                 let _permit = worker.pulls.acquire().await;
                 worker.obtain(&image).await
@@ -369,8 +373,8 @@ impl Worker {
         loop {
             match self.claim_homes(&request).await {
                 Ok(true) if !self.waits_for_volume(&request).await => break,
-                // Either a volume is temporarily busy, or another node is its home and the
-                // scheduler will stop this instance.
+                // Keep waiting. Either a volume is temporarily busy, or another node owns it. In
+                // the second case, the scheduler will stop this instance.
                 Ok(_) => {}
                 // Retry, because the disk may be full only briefly.
                 Err(_) if failures < CLAIM_FAILURES_MAX => failures += 1,
@@ -404,7 +408,7 @@ impl Worker {
                 self.list_once().await;
             }
             Err(StartError { kind, cause }) => {
-                // The exit code of `docker run` for a missing program.
+                // Report a missing executable as exit code 127, as `docker run` does.
                 let code = (kind == Some(FailureKind::MissingProgram)).then_some(127);
                 self.send(id, Observed::Ended { code, message: cause.to_string() }).await;
             }
@@ -434,7 +438,8 @@ impl Worker {
             return Ok(());
         };
         if super::pin::names_no_registry(image) {
-            // A node that does not answer may hold the image.
+            // Treat the image as permanently missing only if every node is alive and lacks it. An
+            // unreachable node might have it.
             let is_missing = matches!(peers, FetchError::NotHeld) && self.all_are_here().await;
             return Err(ImageError::NoRegistry { peers, is_missing });
         }
@@ -469,8 +474,8 @@ impl Worker {
             Err(error) => {
                 let message = error.to_string();
                 warn!("failed to stop: {message}");
-                // The container is still running. The next listing reports it again, and the
-                // scheduler retries.
+                // Forget the container's last reported state, so that the next poll reports it as
+                // running again and the scheduler retries the stop.
                 self.state.lock().expect("the lock is not poisoned").seen.remove(id);
                 self.handle.event(Event::StopFailed { id: id.to_owned(), message }).await;
             }
@@ -522,8 +527,8 @@ enum ImageError {
 }
 
 impl ImageError {
-    /// Returns the kind of failure if a retry cannot fix it. A failed transfer from a peer is
-    /// always worth retrying.
+    /// Returns the kind of a permanent failure, or `None` if a retry may succeed. A failed transfer
+    /// from a peer is never considered permanent.
     fn kind(&self) -> Option<FailureKind> {
         match self {
             Self::NoRegistry { is_missing, .. } => is_missing.then_some(FailureKind::MissingImage),

@@ -1,4 +1,5 @@
-//! Errors of this host's engine, as the node sees them. The texts hold all causes, outermost first.
+//! Errors from the node's operations on the local container engine. Each error message includes the
+//! full chain of causes, outermost first.
 
 use p2p::mesh;
 use scheduler::instance::InstanceError;
@@ -21,19 +22,20 @@ pub enum HostError {
     /// The container configuration could not be built from the service.
     #[error(transparent)]
     Instance(#[from] InstanceError),
-    /// The folder of a mount could not be examined.
+    /// The source directory of a bind mount could not be inspected.
     #[error("failed to inspect {}: {cause}", path.display())]
     Folder { path: PathBuf, cause: std::io::Error },
     /// An unrelated network on this host has the mesh network's name.
     #[error("network {name} exists but does not belong to the mesh; remove it: shoal network rm {name}")]
     ForeignNetwork { name: String },
-    /// Every subnet that the mesh offers is in use on this host.
+    /// Every candidate subnet for this node's containers is already in use on this host.
     #[error("no subnet is free")]
     NoSubnet,
-    /// The host's policy requires a signature, which peers cannot provide.
+    /// The image cannot be fetched from peers, because this host's policy requires a signature and
+    /// peers do not send signatures.
     #[error("the signature policy of this host lets {image} come from its registry only")]
     Unsigned { image: String },
-    /// None of the nodes that hold an image sent a part of it.
+    /// Downloading a chunk of an image from the peers failed.
     #[error(transparent)]
     Holder(#[from] HolderError),
     /// The operation was cancelled.

@@ -29,10 +29,10 @@ const EXECS_MAX: usize = 64;
 const FRAMES_MAX: usize = 16;
 /// Size of one read, equal to the default pipe capacity.
 const BLOCK_BYTES: usize = 64 * 1024;
-/// Timeout for the request frame on a new stream.
+/// Maximum time to wait for the client to send its exec request after it opens a stream.
 const ASK_WITHIN: Duration = Duration::from_secs(10);
-/// Keep-alive interval. While a client's input is backed up unread, only a write reveals that it
-/// has disconnected.
+/// Interval between keep-alive frames sent to the client. If the process does not read its stdin,
+/// the node stops reading from the client, and can then detect a disconnect only by writing.
 const SPEAK_EVERY: Duration = Duration::from_secs(2);
 /// Time between SIGTERM and SIGKILL.
 const END_WITHIN: Duration = Duration::from_secs(2);
@@ -45,7 +45,8 @@ pub(crate) async fn serve(mesh: &Mesh, worker: &Worker, tasks: &mut Supervisor) 
     tasks.spawn("exec server", async move {
         while let Some((peer, stream)) = streams.recv().await {
             let may = mesh.role(peer).await.is_ok_and(|role| role >= Role::Member);
-            // Close the stream without a reply if the peer is read-only or the limit is reached.
+            // Close the stream without a reply if the peer has the read-only role or too many exec
+            // sessions are open.
             if let Ok(permit) = Arc::clone(&permits).try_acquire_owned()
                 && may
             {
@@ -158,7 +159,8 @@ async fn run<T: AsyncRead>(running: Running, mut incoming: Incoming<T>, said: &m
         while let Some(frame) = incoming.next().await {
             match (frame, &typed) {
                 (Frame::Input(bytes), _) if bytes.is_empty() => typed = None,
-                // If the process does not read, this blocks the client as a pipe would.
+                // This send waits if the process is not reading its stdin, and so applies
+                // backpressure to the client.
                 (Frame::Input(bytes), Some(typed)) => drop(typed.send(bytes).await),
                 (Frame::Size(rows, columns), _) => resize(rows, columns),
                 _ => {}

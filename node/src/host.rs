@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The percentage of the host's memory that services may reserve.
 const MEMORY_PERCENT: u64 = 90;
 
-/// Returns this host's facts. A resource that cannot be read counts as zero, so no instance that
-/// reserves it is placed here.
+/// Returns the description of this host that is published to the mesh. If the CPU count or memory
+/// size cannot be read, it is reported as zero. Instances that reserve that resource are then
+/// scheduled elsewhere.
 #[must_use]
 pub fn facts(options: &Options) -> NodeFacts {
     let mesh = &options.mesh;

@@ -1,4 +1,4 @@
-//! An engine for tests.
+//! A fake container engine for tests.
 
 use crate::error::{HostError, StartError};
 use crate::port::{Containers, Engine, Images, Network, ReadPart, Running, Volumes};
@@ -20,7 +20,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 pub(crate) struct Idle {
     /// Number of mirror runs in progress.
     pub(crate) copying: AtomicUsize,
-    /// Resources and images of the host.
+    /// The value that `inventory` returns. Tests set it to simulate the host's images, networks and
+    /// volumes.
     pub(crate) inventory: Mutex<Option<Inventory>>,
 }
 
@@ -53,7 +54,7 @@ impl Images for Idle {
     fn fetch(&self, _: &str, _: &str, _: ReadPart<'_>) -> Result<(), HostError> {
         cannot()
     }
-    /// Blocks until the run is cancelled.
+    /// Simulates a mirror job that never finishes: blocks until the job is cancelled.
     fn mirror(&self, _: &Policy, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<Report, HostError> {
         self.copying.fetch_add(1, Ordering::SeqCst);
         while !unwanted() {

@@ -1,4 +1,5 @@
-//! The node's event journal: placements, updates, members, volumes and paths.
+//! The node's event journal. It records scheduling decisions, service updates, and changes to
+//! members, volumes and network connectivity.
 //!
 //! [`note`] and [`fault`] emit tracing events, which [`Journal::layer`] stores as numbered entries.
 //! A watcher can resume from an entry's id (`Last-Event-ID`), even after the node restarts.
@@ -25,26 +26,28 @@ use tracing_subscriber::registry::LookupSpan;
 const ENTRIES_MAX: usize = 4_096;
 /// Size at which the file is rotated. One file holds more than [`ENTRIES_MAX`] typical entries.
 const FILE_BYTES_MAX: u64 = 2 << 20;
-/// Maximum length of a message: an error of an engine may quote the output of a program.
+/// Maximum length of a journal message. Longer messages are truncated, because engine errors can
+/// include arbitrarily long program output.
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
-/// Name of the file in the node's folder.
+/// Name of the journal file in the node's data directory.
 const FILE: &str = "journal.jsonl";
 /// Format version of a line in the file.
 const VERSION: u64 = 1;
 /// The tracing target of journal events.
 const TARGET: &str = "node::event";
 
-/// The object that an event concerns. The variant selects the log field, as in `service=web`.
+/// The object that a journal event is about. The variant determines the name of the log field: for
+/// example, `Service` is logged as `service=web`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Subject<'a> {
-    /// A service name and, if known, its target revision.
+    /// A service, by its name and, if known, the hash of its current container template.
     Service(&'a str, Option<&'a str>),
     /// An instance of a service, by its id.
     Instance(&'a str),
     /// A node, by its id.
     Node(&'a str),
     Volume(&'a str),
-    /// A mirror policy.
+    /// An image mirroring rule, by its name.
     Mirror(&'a str),
     Site(&'a str),
 }
@@ -94,8 +97,8 @@ pub(crate) fn fault(kind: &str, subject: Subject<'_>, message: &str) {
 pub struct Entry {
     /// The entry's sequence number within this process.
     pub serial: u64,
-    /// The event id sent to clients: the start time of the process that wrote it and a sequence
-    /// number.
+    /// The event id sent to clients, in the form `START-SEQUENCE`. `START` is the start time of the
+    /// node process that wrote the entry.
     pub id: String,
     /// The name of the event.
     pub kind: String,
@@ -213,8 +216,8 @@ impl Journal {
         if let Some(entry) = state.entries.iter().rev().find(|entry| entry.id == last_id) {
             return Some(entry.serial + 1);
         }
-        // Also accept the id just before the oldest entry, which a watcher gets before its first
-        // event.
+        // Also accept the id that directly precedes the oldest stored entry, because such a client
+        // has missed nothing. A client is given this id when it connects to an empty journal.
         let (boot, serial) = last_id.split_once('-')?;
         let next = serial.parse::<u64>().ok()?.checked_add(1)?;
         let oldest = state.entries.front().map_or(state.next, |entry| entry.serial);
@@ -254,7 +257,8 @@ impl Journal {
     }
 }
 
-/// Reads a line of the file. `None` for a damaged line and for one of another version.
+/// Parses one line of the journal file. Returns `None` if the line is corrupt or has a different
+/// format version.
 fn parse(line: &str) -> Option<Entry> {
     let mut data: Map<String, Value> = serde_json::from_str(line).ok()?;
     if data.remove("v")?.as_u64() != Some(VERSION) {
@@ -305,7 +309,7 @@ mod tests {
     use super::*;
     use tracing_subscriber::layer::SubscriberExt as _;
 
-    /// Records events as the node does, through the process's log.
+    /// Runs `work` with a tracing subscriber that writes events to `journal`, as in a real node.
     fn record(journal: &Arc<Journal>, work: impl FnOnce()) {
         let log = tracing_subscriber::registry().with(journal.layer());
         tracing::subscriber::with_default(log, work);

@@ -1,9 +1,11 @@
-//! The node process, which runs once on each host of a mesh.
+//! The node process. Each host of a mesh runs one.
 //!
-//! It connects [`scheduler::core::Core`] to the mesh's table and calls ([`cluster`]), the host's
-//! containers ([`containers`]) and the API ([`api`]). One task owns the scheduler and receives
-//! messages over a bounded channel. Containers survive a crash of the node process, which adopts
-//! them when it restarts.
+//! The process connects the scheduler ([`scheduler::core::Core`]) to the other nodes ([`cluster`]),
+//! to the host's containers ([`containers`]) and to the HTTP API ([`api`]). A single task owns the
+//! scheduler and receives messages over a bounded channel.
+//!
+//! Containers keep running if the node process crashes. The process resumes managing them when it
+//! restarts.
 
 mod absence;
 pub mod api;
@@ -57,7 +59,8 @@ use tracing::{Span, debug, info, info_span, warn};
 
 /// Capacity of the scheduler's input channel.
 const INPUTS_MAX: usize = 4_096;
-/// Maximum sleep of the scheduler task, which limits the delay that a missed timer can cause.
+/// The scheduler task wakes up at least this often, so that a missed timer causes only a short
+/// delay.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// Options for running a node.
@@ -99,15 +102,16 @@ pub enum NodeError {
         "a living node of the mesh is called {name} already; choose another: shoal mesh up --name NAME --join TOKEN"
     )]
     NameTaken { name: String },
-    /// A task exited that should live as long as the node.
+    /// A background task exited, although it should run for the lifetime of the node.
     #[error("fatal: {0}")]
     Task(p2p::supervisor::Exit),
-    /// Another node answers on the socket.
+    /// Another node process is already listening on the API socket.
     #[error("a node already runs here: {path} answers (stop it with `shoal mesh down`)")]
     Running { path: PathBuf },
 }
 
-/// The node's clock for intervals: milliseconds since 1970 at the start, then monotonic.
+/// A monotonic millisecond clock. It starts at the current Unix time and is not affected by later
+/// changes to the system clock.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     base_ms: Ms,
@@ -122,8 +126,8 @@ impl Clock {
         Self { base_ms: u64::try_from(base.as_millis()).unwrap_or(0), began: Instant::now() }
     }
 
-    /// Returns the system time in ms since 1970, for timestamps shared with other hosts. It may
-    /// jump.
+    /// Returns the system time in ms since 1970, for timestamps shared with other hosts. Unlike
+    /// [`Self::now`], this is not monotonic.
     #[must_use]
     pub fn unix_ms(&self) -> Ms {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -163,7 +167,7 @@ impl std::fmt::Debug for Input {
     }
 }
 
-/// A handle to the core's task, and to the tasks that the node starts on demand.
+/// A handle for sending messages to the scheduler task and for spawning background tasks.
 #[derive(Debug, Clone)]
 pub(crate) struct Handle {
     pub(crate) inputs: mpsc::Sender<Input>,
@@ -214,11 +218,14 @@ struct Driver {
     worker: containers::Worker,
     calls: HashMap<u64, oneshot::Sender<Answer>>,
     call_serial: u64,
-    /// Notified after each event that may affect routes.
+    /// Wakes the task that updates network routing. Notified after each scheduler event that may
+    /// change the routes.
     changed: Arc<Notify>,
-    /// Set to true once this node has loaded its rows and listed its containers.
+    /// Set to true once the scheduler has loaded the replicated tables and the list of local
+    /// containers.
     ready: tokio::sync::watch::Sender<bool>,
-    /// The last observed value of [`Core::settled`].
+    /// True once [`Core::settled`] has reported that the scheduler's startup synchronization is
+    /// over.
     settled: bool,
 }
 
@@ -235,7 +242,8 @@ impl Driver {
                 input = inputs.recv() => match input {
                     Some(input) => {
                         self.take(input);
-                        // Drain all queued inputs, so that a burst is evaluated only once.
+                        // Take all queued inputs now, so that the scheduler plans once for the
+                        // whole batch instead of once per input.
                         while let Ok(input) = inputs.try_recv() {
                             self.take(input);
                         }
@@ -247,7 +255,8 @@ impl Driver {
         }
     }
 
-    /// Notifies waiting tasks when the scheduler becomes ready or settled.
+    /// Wakes waiting tasks at two points during startup: when the scheduler has loaded its local
+    /// state (`ready`), and when it has had time to synchronize with peers (`settled`).
     fn tell(&mut self) {
         if self.core.ready() && !*self.ready.borrow() {
             self.ready.send_replace(true);
@@ -337,7 +346,8 @@ impl Driver {
                     let _ = sender.send(answer);
                 }
             }
-            // The worker keeps the current span for all that it does with the instance.
+            // Call the worker inside the instance's tracing span. The worker saves the span and
+            // uses it for all later log lines about this instance.
             Action::Start(row, service) => instance_span(&row).in_scope(|| self.worker.start(*row, *service)),
             Action::Claim(row, service) => instance_span(&row).in_scope(|| self.worker.claim(*row, *service)),
             Action::Stop { id, grace_ms } => self.span(&id).in_scope(|| self.worker.stop(id, grace_ms)),
@@ -347,8 +357,8 @@ impl Driver {
     }
 }
 
-/// Returns an instance's tracing span. Its `service` and `revision` fields let one filter find a
-/// deploy in all nodes' logs.
+/// Returns the tracing span for an instance. The span has `service` and `revision` fields, so that
+/// users can search the logs of all nodes for one deployment.
 fn instance_span(row: &InstanceRow) -> Span {
     let instance = row.slot.task_name(&row.service);
     info_span!("instance", service = row.service, revision = row.revision, instance, id = row.id)

@@ -8,15 +8,15 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-/// `SOCK_DIAG_BY_FAMILY`.
+/// The netlink message type `SOCK_DIAG_BY_FAMILY`, see sock_diag(7).
 const BY_FAMILY: u16 = 20;
 /// Length of `struct inet_diag_req_v2`.
 const REQUEST_BYTES: usize = 56;
-/// `AF_INET` and `AF_INET6`, each with its fallback file.
+/// `AF_INET` and `AF_INET6`, each with the `/proc` file to read if the netlink query fails.
 const FAMILIES: [(u8, &str); 2] = [(2, "/proc/net/tcp"), (10, "/proc/net/tcp6")];
-/// `IPPROTO_TCP`.
+/// The protocol number `IPPROTO_TCP`.
 const TCP: u8 = 6;
-/// `TCP_LISTEN`.
+/// The kernel's socket state `TCP_LISTEN`.
 const LISTEN: u32 = 10;
 /// Timeout for the netlink reply, which is normally immediate.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
@@ -32,7 +32,7 @@ pub(crate) fn ports() -> BTreeSet<u16> {
     found
 }
 
-/// Asks the kernel for the listeners of a family.
+/// Queries netlink for the listening TCP ports of one address family and adds them to `found`.
 fn ask(family: u8, found: &mut BTreeSet<u16>) -> io::Result<()> {
     let mut socket = Socket::open(Family::Sockets)?;
     socket.set_timeout(ANSWER_WITHIN)?;

@@ -1,5 +1,7 @@
-//! Runs mirror policies on this node and publishes their state rows. [`scheduler::mirror`] decides
-//! when this node runs a policy, and the engine does the copying.
+//! Runs mirror policies, the rules for periodically copying images between repositories, and
+//! publishes their status to the mesh.
+//!
+//! [`scheduler::mirror`] decides when this node should run a policy. The engine copies the images.
 
 use super::journal::{self, Subject};
 use super::port::Images;
@@ -15,11 +17,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
-/// Interval for checking whether a policy is due.
+/// Interval for checking whether any mirror is due to run.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Maximum number of concurrent runs on one node. Each has its own connections and bandwidth limit.
+/// Maximum number of mirror jobs that run at once on one node. Each job has its own registry
+/// connections and bandwidth limit.
 const RUNS_MAX: usize = 4;
-/// Time after which a run is published as in progress, so that other nodes wait for it.
+/// If a mirror job takes longer than this, the node publishes it as running, so that other nodes do
+/// not start the same job.
 const TELL_AFTER: Duration = Duration::from_secs(2);
 
 /// Maximum number of repositories with a pending push notification.
@@ -55,7 +59,7 @@ impl Pushes {
 /// The ids of the policies running on this node, each with its cancellation flag.
 type Running = BTreeMap<String, Arc<AtomicBool>>;
 
-/// Everything [`follow`] needs.
+/// The node components used by [`follow`], the task that runs image mirrors.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) mesh: Mesh,
@@ -74,7 +78,8 @@ pub(crate) async fn follow(context: Context) {
     let running: Arc<Mutex<Running>> = Arc::default();
     let permits = Arc::new(Semaphore::new(RUNS_MAX));
     let mut pushed = context.pushes.count.subscribe();
-    // The ids of policies with a pending push notification.
+    // The ids of mirror policies that should run early because an image was pushed to their source
+    // repository.
     let mut asked: BTreeSet<String> = BTreeSet::new();
     loop {
         pushed.mark_unchanged();
@@ -100,8 +105,8 @@ pub(crate) async fn follow(context: Context) {
             let own = of_policy.get(&context.me).map(|seen| seen.state.clone());
             let look = move |core: &Core, _| {
                 of_policy.retain(|node, _| !core.is_reader(node));
-                // A node that has just started must wait until it knows which other nodes are
-                // running the policy.
+                // Start no mirror until `core.settled()` is true. A node that has just started does
+                // not know yet whether another node is already running it.
                 let places = |node: &&Node| !core.is_reader(&node.id);
                 if told && core.settled() && looks_now(&of, &me, core.nodes().filter(places), &of_policy) {
                     return Some(0);
@@ -118,8 +123,9 @@ pub(crate) async fn follow(context: Context) {
                 }
                 free
             };
-            // Keep the notification only if this node is responsible and still busy, so that it
-            // runs again afterwards.
+            // Clear the pending push notification if the mirror starts now or another node is
+            // responsible. If this node is still busy with an earlier run, keep the notification so
+            // that the mirror runs again.
             if free || (told && due != Some(0)) {
                 asked.remove(&policy.id);
             }
@@ -133,7 +139,8 @@ pub(crate) async fn follow(context: Context) {
                 });
             }
         }
-        // Keep polling until this node's runs and state rows of removed policies are cleaned up.
+        // If there are no mirror policies, sleep until one is added. Keep polling, though, while
+        // this node still has jobs or status records of removed policies to clean up.
         let said = seen.keys().any(|(node, _)| *node == context.me);
         if policies.is_empty() && !said && running.lock().expect("the lock is not poisoned").is_empty() {
             if changes.recv().await.is_none() {
@@ -149,8 +156,8 @@ pub(crate) async fn follow(context: Context) {
     }
 }
 
-/// Returns all valid policies and quarantines invalid rows. Returns `None` if the node is shutting
-/// down.
+/// Reads all valid mirror policies from the replicated table, and flags invalid entries as
+/// quarantined. Returns `None` if the node is shutting down.
 pub(crate) async fn policies(mesh: &Mesh) -> Option<Vec<Policy>> {
     let mut policies = Vec::new();
     for row in mesh.rows_with(Table::MIRROR_POLICY, "", true).await.ok()?.into_iter().filter(|row| !row.deleted) {
@@ -168,14 +175,16 @@ pub(crate) async fn policies(mesh: &Mesh) -> Option<Vec<Policy>> {
     Some(policies)
 }
 
-/// Returns the mirror state rows of all nodes, or `None` if the node is shutting down.
+/// Returns the mirror status records that the nodes have published, or `None` if this node is
+/// shutting down.
 pub(crate) async fn read_states(mesh: &Mesh) -> Option<Vec<(NodeId, State)>> {
     let rows = mesh.rows_with(Table::MIRROR_STATE, "", true).await.ok()?;
     let live = rows.into_iter().filter(|row| !row.deleted);
     Some(live.filter_map(|row| Some((row.key.owner()?.to_string(), row.body.parse::<State>().ok()?))).collect())
 }
 
-/// Records the local time at which each state row changed, and drops deleted rows.
+/// Updates `seen` with the current mirror status records. New and changed records get the local
+/// timestamp `now`, and deleted records are removed.
 fn note_changes(seen: &mut BTreeMap<(NodeId, String), Seen>, states: Vec<(NodeId, State)>, now: Ms) {
     let mut present = BTreeSet::new();
     for (node, state) in states {
@@ -192,7 +201,7 @@ fn note_changes(seen: &mut BTreeMap<(NodeId, String), Seen>, states: Vec<(NodeId
     seen.retain(|key, _| present.contains(key));
 }
 
-/// Cancels the runs of removed policies.
+/// Cancels running mirror jobs whose policy has been removed.
 fn end_unwanted(policies: &[Policy], running: &Mutex<Running>) {
     for (id, unwanted) in running.lock().expect("the lock is not poisoned").iter() {
         if !policies.iter().any(|policy| policy.id == *id) {
@@ -201,7 +210,7 @@ fn end_unwanted(policies: &[Policy], running: &Mutex<Running>) {
     }
 }
 
-/// Drops this node's rows about policies that are gone.
+/// Deletes the status records that this node published for mirror policies that no longer exist.
 async fn forget(
     context: &Context,
     policies: &[Policy],
@@ -287,12 +296,14 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
     for reason in state.report.reasons.iter().chain([&state.error]).filter(|reason| !reason.is_empty() && news) {
         journal::fault("mirror", Subject::Mirror(&policy.name), &format!("failed: {reason}"));
     }
-    // Publish an unchanged state periodically, so that other nodes do not take over.
+    // Publish the mirror's status periodically even if it is unchanged. Otherwise other nodes would
+    // assume that this node has stopped running the mirror, and take over.
     let old = before.running || before.v == 0 || state.ended_ms.saturating_sub(before.ended_ms) >= TELL_MS;
     if news || old || state.ended_ms.saturating_sub(state.began_ms) >= 2_000 {
         tell(context, &state).await;
     }
-    // Wait here: if no newer state row was written, this node would be picked again at once.
+    // Sleep before marking the job as finished. The next run is scheduled from the published
+    // status, so if this run published nothing, the mirror would be due again immediately.
     let pause = pause(policy, &state).min(TELL_MS);
     tokio::select! {
         () = tokio::time::sleep(Duration::from_millis(pause)) => {}
@@ -305,7 +316,7 @@ async fn tell(context: &Context, state: &State) {
     let body = Body::json(state).expect("the value serializes to JSON");
     let mesh = context.mesh.clone();
     let mut put = Box::pin(async move { mesh.put(key, body).await });
-    // Polling once queues the write. Its replication is awaited in the background.
+    // Poll the future once to queue the write, then let a background task wait for it to replicate.
     if futures::poll!(&mut put).is_pending() {
         context.handle.tasks.spawn("mirror state", async move { drop(put.await) });
     }

@@ -1,8 +1,9 @@
-//! Probes the overlay path to each peer with ICMP echo, which the peer's kernel answers even if its
-//! node process is stopped.
+//! Checks overlay network connectivity to each peer with ICMP echo requests. The peer's kernel
+//! replies even if its node process is stopped.
 //!
-//! Results go to the scheduler as [`Event::Path`], and to the journal when a path breaks or
-//! recovers. [`Prober`] holds the logic, and this module owns the socket.
+//! Results are sent to the scheduler as [`Event::Path`]. A journal entry is written when
+//! connectivity breaks or recovers. [`Prober`] decides when to probe, and this module does the
+//! socket I/O.
 
 use super::journal::{self, Subject};
 use super::streams::watched;
@@ -23,7 +24,7 @@ use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 
-/// The largest packet that containers send over the overlay: 1,500 bytes less what vxlan adds.
+/// The MTU of the overlay network: 1,500 bytes minus 50 bytes of VXLAN overhead.
 pub(crate) const PACKET_BYTES: usize = 1_450;
 /// Size of a small probe: just the IPv4 and ICMP headers.
 const SMALL_BYTES: usize = 28;
@@ -32,13 +33,13 @@ const IP_BYTES: usize = 20;
 const ECHO_BYTES: usize = 8;
 const ECHO_REPLY: u8 = 0;
 const ECHO_REQUEST: u8 = 8;
-/// Maximum number of packets read between two polls of the prober. Enough for a reply from every
-/// node of a large mesh.
+/// Maximum number of ICMP packets read from the socket in one batch. This is enough for one reply
+/// from every node of a large mesh.
 const READ_MAX: usize = 4_096;
 /// Pause before the socket is opened again after a failure.
 const OPEN_AGAIN_MS: Ms = 5_000;
-/// Interval at which the core gets the state of all paths again. The core forgets the path of a
-/// node that was gone for a moment.
+/// Interval for resending all probe results to the scheduler, even unchanged ones. This is needed
+/// because the scheduler discards a node's result if that node briefly disappears.
 const TELL_EVERY_MS: Ms = 60_000;
 
 /// The nodes to probe.
@@ -49,7 +50,7 @@ pub(crate) struct Targets {
     nodes: BTreeMap<NodeId, Target>,
 }
 
-/// Returns the nodes in the data path, with the addresses to probe.
+/// Returns the peers that this host has an overlay route to, with the addresses to ping on each.
 pub(super) fn targets(core: &Core, own: Ipv4Net, peers: &BTreeMap<Ipv4Net, PeerRoute>) -> Targets {
     let mut containers: BTreeMap<&NodeId, Option<Ipv4Addr>> = BTreeMap::new();
     for row in core.instances().filter(|row| row.works()) {
@@ -75,14 +76,15 @@ pub(super) fn targets(core: &Core, own: Ipv4Net, peers: &BTreeMap<Ipv4Net, PeerR
     Targets { own: Some(own.network()), nodes: nodes.collect() }
 }
 
-/// Everything [`follow`] needs.
+/// The node components used by [`follow`], the task that probes connectivity to peers.
 pub(crate) struct Context {
     pub(crate) handle: Handle,
     pub(crate) clock: Clock,
     pub(crate) targets: watch::Receiver<Targets>,
 }
 
-/// Probes for as long as the node runs.
+/// Pings the peers over the overlay network and reports the results to the scheduler, until the
+/// node stops.
 pub(crate) async fn follow(mut context: Context) {
     let mut prober = Prober::default();
     let mut echo: Option<Echo> = None;
@@ -100,12 +102,14 @@ pub(crate) async fn follow(mut context: Context) {
             && now >= open_at
         {
             open_at = now + OPEN_AGAIN_MS;
-            // Without permission to open a raw socket every path stays unknown. Unknown paths get
-            // connections.
+            // Continue without probing if the raw socket cannot be opened, for example for lack of
+            // permission. Connectivity to the peers then stays unknown, and traffic is still routed
+            // to them.
             echo = Echo::open(own).ok();
         }
         let Some(socket) = &echo else {
-            // A host without a network between containers has no address to probe from.
+            // Retry opening the socket after a pause. If this host has no overlay address to send
+            // probes from, wait until the targets change instead.
             let pause = targets.own.map_or(Duration::MAX, |_| Duration::from_millis(OPEN_AGAIN_MS));
             match tokio::time::timeout(pause, context.targets.changed()).await {
                 Ok(Err(_)) => return,
@@ -146,7 +150,7 @@ pub(crate) async fn follow(mut context: Context) {
     }
 }
 
-/// Writes a journal entry if a path broke or recovered.
+/// Writes a journal entry if overlay connectivity to `node` was lost or restored.
 fn note(node: &NodeId, target: &Target, before: Option<Path>, path: Path) {
     match path.trouble() {
         Some(trouble) => {
@@ -163,10 +167,10 @@ fn note(node: &NodeId, target: &Target, before: Option<Path>, path: Path) {
     }
 }
 
-/// An echo packet from the socket.
+/// A received ICMP echo request or reply.
 #[derive(Debug, PartialEq, Eq)]
 enum EchoPacket {
-    /// The answer to a request of this socket: its sender and number.
+    /// An echo reply to one of our probes, with the sender's address and the sequence number.
     Answer(Ipv4Addr, u16),
     /// A probe sent by another node.
     Request(Ipv4Addr),
@@ -177,7 +181,8 @@ enum EchoPacket {
 struct Echo {
     socket: AsyncFd<File>,
     own: Ipv4Addr,
-    /// Id of this socket's requests, which their answers repeat.
+    /// The ICMP identifier of our echo requests. Replies carry the same identifier, so that they
+    /// can be told apart from replies to other programs.
     id: u16,
 }
 
@@ -189,7 +194,7 @@ impl Echo {
         Ok(Self { socket: watched(socket)?, own, id: rand::random() })
     }
 
-    /// Sends a request. A request that the kernel refuses counts as unanswered.
+    /// Sends an ICMP echo request. Send errors are ignored, so the probe then simply times out.
     fn send(&self, probe: &Probe) {
         let packet = request(self.id, probe.number, if probe.full { PACKET_BYTES } else { SMALL_BYTES });
         let _ = sendto(&self.socket, &packet, SendFlags::empty(), &SocketAddrV4::new(probe.to, 0));
@@ -237,7 +242,8 @@ fn checksum(packet: &[u8]) -> u16 {
     !u16::try_from(sum).unwrap_or(0)
 }
 
-/// Parses a packet that begins with its IPv4 header.
+/// Parses a raw IPv4 packet. Returns `None` unless it is an ICMP echo request, or an echo reply
+/// with the identifier `own_id`.
 fn heard(packet: &[u8], own_id: u16) -> Option<EchoPacket> {
     let header = usize::from(packet.first()? & 0xf) * 4;
     let from = Ipv4Addr::from(<[u8; 4]>::try_from(packet.get(12..16)?).ok()?);

@@ -24,7 +24,7 @@ const NO_REGISTRY: &str = "localhost";
 pub struct PinView {
     /// `NAME:TAG@DIGEST`, or the original name if the tag could not be resolved.
     pub image: String,
-    /// Reason for a missing digest.
+    /// A warning that explains why the tag could not be resolved to a digest.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub warning: Option<String>,
 }
@@ -55,7 +55,8 @@ fn pinned(reference: &Reference, digest: Digest) -> PinView {
     PinView { image: reference.with_digest(digest).familiar(), warning: None }
 }
 
-/// Returns the unpinned name, with docker's warning if there is a reason `why`.
+/// Returns the image name without a digest. If `why` holds the reason that resolving failed, adds a
+/// warning worded like docker's.
 fn kept(image: &str, why: Option<&str>) -> PinView {
     let warning = why.map(|why| {
         format!(
@@ -69,7 +70,7 @@ fn kept(image: &str, why: Option<&str>) -> PinView {
 /// An error from resolving a tag at its registry.
 #[derive(Debug, Error)]
 enum TagError {
-    /// The image can come from this mesh only.
+    /// The image name starts with `localhost/`, so there is no registry to ask.
     #[error("{registry}/ names no registry", registry = NO_REGISTRY)]
     NoRegistry,
     /// The registry refused, or could not be reached.
@@ -100,7 +101,7 @@ async fn held(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) -> Option<Dige
     digest_of(&target)
 }
 
-/// Reads the digest of a descriptor's JSON.
+/// Extracts the digest from an OCI descriptor in JSON form.
 fn digest_of(target: &str) -> Option<Digest> {
     serde_json::from_str::<serde_json::Value>(target).ok()?["digest"].as_str()?.parse().ok()
 }

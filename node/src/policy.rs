@@ -1,31 +1,35 @@
-//! Reads a [`NodePolicy`] from its two rows: `NODE` for availability and `NODE/labels` for labels.
+//! Reads the settings that operators have made for a node ([`NodePolicy`]) from the replicated
+//! table.
 //!
-//! Separate rows keep a drain from conflicting with a concurrent label change. Older builds store
-//! labels in the first row, and those apply until the second row exists.
+//! Availability is stored under the key `NODE` and labels under `NODE/labels`, so that draining a
+//! node cannot conflict with a concurrent label change. Older versions store the labels under
+//! `NODE` too. Those labels apply until `NODE/labels` exists.
 
 use p2p::Mesh;
 use p2p::table::{Key, Row, Table};
 use scheduler::model::{NodeId, NodePolicy};
 
-/// The key suffix of a node's labels row.
+/// Suffix appended to a node id to form the table key under which the node's labels are stored.
 const LABELS: &str = "/labels";
 
-/// Returns the key of a node's availability row.
+/// Returns the table key under which a node's availability (active, pause or drain) is stored.
 pub(crate) fn availability_key(node: &str) -> Key {
     Key::global(Table::NODE_POLICY, node)
 }
 
-/// Returns the key of a node's labels row.
+/// Returns the table key under which the labels that operators set on a node are stored.
 pub(crate) fn labels_key(node: &str) -> Key {
     Key::global(Table::NODE_POLICY, format!("{node}{LABELS}"))
 }
 
-/// Splits a row id into the node id and a flag that is true for the labels row.
+/// Parses a table key of the form `NODE` or `NODE/labels`. Returns the node id, and true if the key
+/// has the `/labels` suffix.
 pub(crate) fn subject(id: &str) -> (&str, bool) {
     id.strip_suffix(LABELS).map_or((id, false), |node| (node, true))
 }
 
-/// Merges the two policy rows. Returns `None` if both are missing.
+/// Combines a node's separately stored availability and labels into one policy. Returns `None` if
+/// neither is stored.
 pub(crate) fn joined(availability: Option<NodePolicy>, labels: Option<NodePolicy>) -> Option<NodePolicy> {
     match (availability, labels) {
         (Some(first), Some(second)) => {
@@ -35,8 +39,8 @@ pub(crate) fn joined(availability: Option<NodePolicy>, labels: Option<NodePolicy
     }
 }
 
-/// Reads a node's merged policy, given the id of either row. An unreadable row is quarantined and
-/// treated as missing.
+/// Reads a node's availability and labels from the replicated table and combines them. `id` may be
+/// `NODE` or `NODE/labels`. An entry that cannot be parsed is quarantined and treated as missing.
 pub(crate) async fn read(mesh: &Mesh, id: &str) -> (NodeId, Option<NodePolicy>) {
     let node = subject(id).0;
     let mut said = [None, None];

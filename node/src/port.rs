@@ -19,46 +19,49 @@ use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
-/// The engine of this host.
+/// All operations that the node needs from this host's container engine.
 pub trait Engine: Images + Containers + Volumes + Network {
     /// Returns the host's images, networks, volumes and addresses, or `None` on error. Must be
     /// cheap, because it is called every few seconds.
     fn inventory(&self) -> Option<Inventory>;
 }
 
-/// The images of this host.
+/// Operations on this host's image store.
 pub trait Images: Send + Sync + 'static {
     /// Returns true if the image is in the host's store.
     fn has_image(&self, image: &str) -> bool;
-    /// Returns the digest that an image's registry has for its tag now. Fetches no content.
+    /// Asks the registry for the current digest of an image tag, without downloading any layers.
     fn resolve(&self, image: &str) -> Result<Digest, HostError>;
     /// Fetches an image from its registry.
     fn pull(&self, image: &str) -> Result<(), StartError>;
-    /// Returns the descriptor (JSON) that an image's name points at; `None` if the host lacks the
-    /// image.
+    /// Returns the OCI descriptor of a locally stored image as JSON, or `None` if this host does
+    /// not have the image.
     fn holds(&self, image: &str) -> Option<String>;
     /// Returns a part of a blob, at most `bytes` long.
     fn blob(&self, digest: &str, offset: u64, bytes: u64) -> Result<Vec<u8>, HostError>;
-    /// Fetches the image with descriptor `target` (JSON) using `read`, verifies it and tags it as
-    /// `image`. Data received before a failure is kept for the next attempt.
+    /// Downloads an image from peers, verifies it and stores it under the name `image`. `target` is
+    /// the image's OCI descriptor as JSON, and `read` fetches blob data. Data received before a
+    /// failure is kept for the next attempt.
     fn fetch(&self, image: &str, target: &str, read: ReadPart<'_>) -> Result<(), HostError>;
-    /// Runs a mirror policy once, stopping soon after `unwanted` returns true. Blobs copied by an
-    /// earlier attempt are not sent again.
+    /// Copies the images that a mirror policy selects from one repository to another. `unwanted` is
+    /// polled during the copy and cancels it by returning true. Blobs copied by an earlier attempt
+    /// are not sent again.
     fn mirror(&self, policy: &Policy, unwanted: &(dyn Fn() -> bool + Sync)) -> Result<Report, HostError>;
 }
 
-/// The containers of this host.
+/// Operations on this host's containers.
 pub trait Containers: Send + Sync + 'static {
     /// Returns an error for log drivers and options that this host's engine does not support.
     fn check_logging(&self, logging: &LogConfig) -> Result<(), HostError>;
     /// Creates and starts a container whose image is in the store. Returns the container's id.
     fn start(&self, instance: &InstanceConfig) -> Result<String, StartError>;
-    /// Sends the stop signal, then SIGKILL after the grace. Succeeds if the container does not run.
+    /// Sends the container its stop signal, then SIGKILL after `grace_ms`. Also succeeds if the
+    /// container is not running.
     fn stop(&self, container: &str, grace_ms: u64) -> Result<(), HostError>;
-    /// Removes a container that does not run, with its log. Succeeds if there is none.
+    /// Removes a stopped container and its log. Also succeeds if the container does not exist.
     fn remove(&self, container: &str) -> Result<(), HostError>;
-    /// Returns the containers with [`LABEL_NODE`](scheduler::port::LABEL_NODE) equal to `node`:
-    /// instance id, container id and state.
+    /// Lists the service containers whose [`LABEL_NODE`](scheduler::port::LABEL_NODE) label equals
+    /// `node`, as (instance id, container id, state).
     fn list(&self, node: &str) -> Result<Vec<(String, String, Observed)>, HostError>;
     /// Returns a section of a container's log.
     fn logs(&self, container: &str, log_query: &LogQuery) -> Result<LogPart, HostError>;
@@ -66,10 +69,10 @@ pub trait Containers: Send + Sync + 'static {
     fn exec(&self, container: &str, ask: &Ask) -> Result<Running, HostError>;
 }
 
-/// The volumes of this host.
+/// Operations on this host's volumes.
 pub trait Volumes: Send + Sync + 'static {
-    /// Returns whether data that an instance writes to this mount stays on this host, and not in
-    /// memory or on a network file system.
+    /// Returns true if the mount stores its data on this host's disk. Returns false for tmpfs and
+    /// network file systems.
     fn keeps(&self, instance: &InstanceConfig, mount: &Mount) -> Result<bool, HostError>;
     /// Measures a named volume: bytes on disk, and the time of the latest change to a file. May
     /// take long.
@@ -81,26 +84,31 @@ pub trait Volumes: Send + Sync + 'static {
     fn has_volume(&self, volume: &str) -> Result<bool, HostError>;
     /// Removes a volume that no container uses. Succeeds if the volume does not exist.
     fn remove_volume(&self, volume: &str) -> Result<(), HostError>;
-    /// Keeps containers from starting with a volume whose content moves to the node `to`; `None`
-    /// lets them start again. Returns whether a container still runs with the volume.
+    /// Marks a volume as moving to node `to`, so that no new container can start with it. If `to`
+    /// is `None`, clears the mark. Returns true if the marked volume is still in use.
     fn hold_volume(&self, volume: &str, to: Option<&str>) -> Result<bool, HostError>;
-    /// Returns the volumes that [`Self::hold_volume`] holds, with the nodes they move to.
+    /// Returns the volumes marked as moving by [`Self::hold_volume`], each with its destination
+    /// node.
     fn held_volumes(&self) -> Result<BTreeMap<String, String>, HostError>;
-    /// Discards a volume that was copied from another node and never used. With a `copy` id,
-    /// removes it if that copy created it. Without one, renames it if a move created it.
+    /// Discards a volume that was received from another node and that no container has used.
+    ///
+    /// If `copy` is a transfer id, the volume is deleted, provided that this transfer created it.
+    /// If `copy` is `None`, a volume left by an unfinished move is renamed instead of deleted.
     fn discard_arrival(&self, volume: &str, copy: Option<&str>) -> Result<(), HostError>;
-    /// Renames the old copy that stays on this host after a move, and returns the new name.
+    /// Renames the local copy of a volume that has moved to node `to`, so that containers no longer
+    /// use it. Returns the new name.
     fn retire_volume(&self, volume: &str, to: &str) -> Result<String, HostError>;
-    /// Returns whether containers cannot start with a volume now, since its content is being moved,
-    /// copied or imported.
+    /// Returns true if the volume is being moved, copied or imported. No container can start with
+    /// it during that time.
     fn is_volume_busy(&self, volume: &str) -> bool;
-    /// Returns the name of the node to which a volume that this host lacks has moved, and when, in
-    /// milliseconds since 1970.
+    /// If the volume was moved away from this host, returns the name of the destination node and
+    /// the time of the move in ms since 1970.
     fn volume_moved_to(&self, volume: &str) -> Result<Option<(String, u64)>, HostError>;
-    /// Sends a volume's content over a stream to a node that creates the volume `new` from it. `id`
-    /// identifies the copy: the copy may replace the result of an earlier attempt with this id, and
-    /// no other content. `progress` is called with the number of bytes sent and the estimated
-    /// total.
+    /// Sends a volume over `stream` to another node, where it is stored under the name `new`.
+    ///
+    /// `id` identifies the transfer across retries. The receiver overwrites existing data only if
+    /// it came from an earlier attempt with the same id. `progress` is called with the number of
+    /// bytes sent and the estimated total.
     fn send_volume(
         &self,
         volume: &str,
@@ -109,41 +117,47 @@ pub trait Volumes: Send + Sync + 'static {
         stream: UnixStream,
         progress: &dyn Fn(u64, u64),
     ) -> Result<(), HostError>;
-    /// Serves one request of the volume protocol on a stream, see [`protocol`](crate::volumes::protocol).
+    /// Serves one request of the volume protocol on a stream, see
+    /// [`protocol`](crate::volumes::protocol).
     fn serve_volume(&self, stream: UnixStream);
 }
 
-/// The network between the containers of the mesh, on this host.
+/// Operations on this host's part of the overlay network that connects service containers.
 pub trait Network: Send + Sync + 'static {
-    /// Creates the network that this node's containers join, unless it exists. Takes the first
-    /// subnet of `candidates` that this host can have, with its IPv6 subnet. Returns the subnet and
-    /// the time of the network's creation (ms since 1970); `None` if this host can have none.
+    /// Creates the local network for service containers, unless it already exists. Uses the first
+    /// pair of IPv4 and IPv6 subnets in `candidates` that is free on this host.
+    ///
+    /// Returns the network's IPv4 subnet and creation time (ms since 1970), or `None` if the engine
+    /// has no overlay networking.
     fn claim(&self, candidates: &[(Ipv4Net, Ipv6Net)]) -> Result<Option<(Ipv4Net, u64)>, HostError>;
-    /// Sets the routes to other nodes, the published ports and the names. Only differences touch
-    /// the kernel.
+    /// Applies the routes to other nodes, the published ports and the DNS names of services. Only
+    /// changes since the previous call are written to the kernel.
     fn route(&self, traffic: &Traffic) -> Result<(), HostError>;
-    /// Ends connections to containers that [`Self::route`] has found gone. May take long.
+    /// Closes connections to the containers that earlier calls to [`Self::route`] removed. This can
+    /// be slow.
     fn sweep(&self) -> Result<(), HostError>;
-    /// Keeps the network's resolver running, also before the first container. Cheap: called every
-    /// few seconds.
+    /// Ensures that the network's DNS resolver is running, even if there are no containers yet.
+    /// Must be cheap, because it is called every few seconds.
     fn tend(&self) -> Result<(), HostError>;
-    /// Lets the resolver exit with the last container. Called when the node process stops.
+    /// Allows the network's DNS resolver to exit once the last container has stopped. Called when
+    /// the node process shuts down.
     fn rest(&self);
     /// Removes the network, its routes and its ports. Called when the node leaves the mesh.
     fn unroute(&self) -> Result<(), HostError>;
 }
 
-/// Reads bytes of a blob from a node that holds it: at least one byte, from the beginning of the
-/// range.
+/// A callback that downloads a byte range of a blob from a peer. It may return only the beginning
+/// of the range, but always at least one byte.
 pub type ReadPart<'a> = &'a (dyn Fn(Digest, Range<u64>) -> BoxFuture<'a, Result<Vec<u8>, HostError>> + Send + Sync);
 
-/// A process that was started in a container. Its streams do not block.
+/// A process started in a container by exec. Its stdio descriptors are in non-blocking mode.
 pub struct Running {
     /// Stdin of the process; absent if it gets no input.
     pub input: Option<OwnedFd>,
     /// Stdout of the process, or its terminal.
     pub output: Option<OwnedFd>,
-    /// Stderr of the process; absent with a terminal.
+    /// Stderr of the process. `None` if the process runs on a terminal, where stderr is merged into
+    /// `output`.
     pub errors: Option<OwnedFd>,
     /// Waits for the process to exit and returns its exit code.
     pub wait: Box<dyn FnOnce() -> i32 + Send>,

@@ -22,12 +22,14 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tracing::{info, warn};
 
-/// Time to wait, after the mesh stops, for the API to confirm that this node left on purpose.
+/// When the mesh layer stops, the node waits this long for the API to signal that a `mesh leave`
+/// request caused the stop. Without that signal, the stop is a fatal error.
 const LEFT_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum time to wait at shutdown for queued row writes to reach the table.
+/// Maximum time to wait at shutdown for the scheduler's queued writes to reach the replicated
+/// table.
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);
-/// Maximum time to wait for local rows and containers before starting the API anyway, so that users
-/// can diagnose a broken engine.
+/// Maximum time to wait at startup for the scheduler to load the tables and list the local
+/// containers. After that the API starts anyway, so that users can diagnose a broken engine.
 const READY_WITHIN: Duration = Duration::from_secs(20);
 /// Maximum time for a newly joined node to learn the names and liveness of the other members.
 const NAMES_WITHIN: Duration = Duration::from_secs(3);
@@ -120,11 +122,12 @@ impl Process {
             settled: false,
         };
         tasks.spawn("scheduler", driver.run(receiver));
-        // Wait for local state. Otherwise the API would show incomplete data and peers would trust
-        // stale rows.
+        // Wait until the scheduler has loaded the tables and listed the local containers. Otherwise
+        // the API would show incomplete data, and peers would trust instance records from before
+        // the restart.
         let _ = tokio::time::timeout(READY_WITHIN, is_ready.wait_for(|ready| *ready)).await;
-        // Write the instance rows first, because publishing the facts tells peers that those rows
-        // are current.
+        // Flush the updated instance records before announcing this node. Peers take the
+        // announcement as the signal that those records are up to date.
         writer.settled().await;
         cluster::announce(&mesh, &handle, &me, &facts).await?;
 
@@ -196,8 +199,8 @@ impl Process {
                 if !self.mesh.has_stopped() {
                     return Err(exit);
                 }
-                // Tasks exit when the mesh stops. Either it failed, or this node is leaving and the
-                // API will confirm that shortly.
+                // The task exited because the mesh layer stopped. That is expected only if this
+                // node is leaving the mesh, so wait briefly for the API's leave handler to say so.
                 self.mesh.stopped().await?;
                 let end = tokio::time::timeout(LEFT_WITHIN, &mut self.ended).await;
                 end.map_err(|_| exit).map(|end| end.unwrap_or(End::Down))
@@ -210,7 +213,8 @@ impl Process {
         match end {
             Some(End::Down) => absence::announce(&self.mesh, &self.handle, self.clock, AbsenceKind::Process).await,
             Some(End::Reboot) => absence::announce(&self.mesh, &self.handle, self.clock, AbsenceKind::Reboot).await,
-            // A node that has lost a task may be unable to announce its absence.
+            // Do not announce the shutdown to peers. Either the node has already left the mesh, or
+            // a task has failed and the announcement might not work.
             Some(End::Left) | None => {}
         }
         if end.is_some() {
@@ -219,7 +223,8 @@ impl Process {
         }
         self.tasks.stop().await;
         let _ = std::fs::remove_file(&self.socket);
-        // An error means that the mesh has already stopped because the node left.
+        // Ignore the error that occurs if the mesh layer has already stopped, as it has after
+        // `mesh leave`.
         let _ = self.mesh.stop().await;
         let (port, me) = (self.port, self.me);
         if end != Some(End::Left) {
@@ -250,16 +255,16 @@ fn clear(port: &dyn Engine, me: &NodeId) -> Result<(), HostError> {
     done
 }
 
-/// Leaves the mesh again if a live member already has this newly joined node's name, because
-/// operators address nodes by name.
+/// Checks that a newly joined node's name is unique, because operators refer to nodes by name. If a
+/// live member already has the name, leaves the mesh again and returns an error.
 async fn refuse_double(mesh: &Mesh, name: &str) -> Result<(), NodeError> {
     let deadline = Instant::now() + NAMES_WITHIN;
     loop {
         let members = mesh.members().await?;
         let late = Instant::now() > deadline;
         let name_owner = cluster::naming::name_owner(&members);
-        // A new member initially assumes that all others are alive, so wait for a connection or the
-        // deadline.
+        // Report a name clash only once we are connected to the member with that name, or the
+        // deadline has passed. Right after joining, even dead members appear to be alive.
         if name_owner.is_some_and(|name_owner| name_owner.connected || late) {
             let actor = p2p::mesh::Actor { who: "the node".to_owned(), from: "its own start".to_owned() };
             mesh.leave(actor).await?;

@@ -1,9 +1,9 @@
-//! Sample rows for this crate's unit tests, parsed from their JSON form.
+//! Sample service and instance records for this crate's unit tests.
 
 use scheduler::model::{InstanceRow, Phase, ServiceRow, Slot};
 use serde_json::json;
 
-/// Returns an instance of slot 0 of the service `web`.
+/// Returns an instance record for the first replica of the service `web`.
 pub(crate) fn row(id: &str, node: &str, phase: Phase) -> InstanceRow {
     let row = json!({
         "v": 1, "id": id, "node": node, "service": "web", "service_id": "sid", "slot": Slot::Number(0), "revision": "r1",

@@ -1,8 +1,9 @@
-//! Publishes each site's total and free resources to the other sites.
+//! Publishes the total and free resources of each site (a group of nearby nodes) to the other
+//! sites.
 //!
-//! Per-host measurements ([`super::capacity`]) stay within a site. The site's live member with the
-//! lowest id adds them up into one in-memory [`Summary`] row. A mesh with a single site publishes
-//! no summary.
+//! Per-host measurements ([`super::means`]) are replicated only within a site. In each site, the
+//! live member with the lowest id adds them up and publishes a [`Summary`] to the whole mesh. A
+//! mesh with a single site publishes no summary.
 
 use super::capacity::{self, CPU_STEP, HostCapacity, STEP, thousandths};
 use super::journal::{self, Subject};
@@ -25,8 +26,8 @@ pub struct Summary {
     pub v: u32,
     /// The site's name.
     pub site: String,
-    /// Number of hosts included. 0 withdraws the summary of a node that no longer reports for its
-    /// site.
+    /// Number of hosts included in the summary. A node publishes 0 to retract its summary when it
+    /// is no longer responsible for summarizing its site.
     #[serde(default)]
     pub nodes: usize,
     /// Total number of CPUs.
@@ -76,8 +77,8 @@ impl Summary {
         sum
     }
 
-    /// Returns true if this summary differs enough from the published one, `told`, to replace it.
-    /// The thresholds are those for single hosts.
+    /// Returns true if this summary has changed enough to be published again. `told` is the last
+    /// published summary. The same thresholds apply as in [`HostCapacity::should_publish`].
     #[must_use]
     pub fn should_publish(&self, told: &Self) -> bool {
         let size = |of: &Self| (of.nodes, of.cpus, of.memory_bytes, of.disk_bytes);
@@ -90,7 +91,8 @@ impl Summary {
     }
 }
 
-/// Returns the member that reports for a site: the live member with write access and the lowest id.
+/// Returns the member responsible for publishing a site's resource summary. Among the site's live
+/// members with write access, this is the one with the lowest id.
 fn reporter<'a>(members: &'a [Member], site: &str) -> Option<&'a Member> {
     members
         .iter()
@@ -141,13 +143,14 @@ pub(crate) async fn follow(mesh: Mesh, site: String) {
 pub struct SiteView {
     /// The site's name.
     pub name: String,
-    /// True if the responding node belongs to this site.
+    /// True if the node that serves this API request belongs to this site.
     pub is_own: bool,
     /// Number of members.
     pub members: usize,
     /// Number of live members.
     pub alive: usize,
-    /// Median round-trip time from the responding node to the site's members, in µs.
+    /// Median round-trip time from the node that serves this API request to the site's members, in
+    /// µs.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub rtt_us: Option<u64>,
     /// The total and free resources of the site's hosts.
@@ -177,7 +180,8 @@ fn views(members: &[Member], own: Summary, told: &[(p2p::NodeId, Summary)]) -> V
         let mut trips: Vec<u64> = of_site.filter_map(|member| member.rtt_us).collect();
         trips.sort_unstable();
         site.rtt_us = trips.get(trips.len() / 2).copied();
-        // Prefer the summary from the site's current reporter over one from a former reporter.
+        // Several nodes may have published a summary of this site over time. Prefer the one from
+        // the node that is currently responsible.
         let reporter = reporter(members, name).map(|member| member.id);
         let said = told.iter().filter(|(_, summary)| summary.site == *name && summary.nodes > 0);
         let said = said.max_by_key(|(node, _)| Some(*node) == reporter).map(|(_, summary)| summary.clone());

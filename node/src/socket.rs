@@ -1,5 +1,7 @@
-//! The API's unix socket. Paths longer than a socket address (108 bytes) work: the folder is opened
-//! and named through `/proc/self/fd`.
+//! Binds and connects to the API's unix socket.
+//!
+//! A socket address holds at most 108 bytes. For a longer path, this module opens the parent
+//! directory and uses `/proc/self/fd/N/NAME` as the address.
 
 use super::NodeError;
 use std::fs::File;

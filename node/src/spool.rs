@@ -34,8 +34,8 @@ pub struct Spool {
 }
 
 impl Spool {
-    /// Starts the thread. It calls `write` for each line, with the number of lines that were lost
-    /// before it.
+    /// Starts the writer thread. The thread calls `write` with each line and with the number of
+    /// lines dropped since the previous call because the queue was full.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
@@ -112,7 +112,8 @@ impl BoundedFile {
             None => open(&self.path)?,
         };
         let size = file.metadata()?.len();
-        // A process that was killed may have left half a line.
+        // If the existing file does not end with a newline, add one first. A killed process may
+        // have left a partial line.
         let mut last = [b'\n'];
         if is_new && size > 0 {
             file.read_exact_at(&mut last, size - 1)?;

@@ -14,7 +14,8 @@ pub(crate) fn watched(stream: OwnedFd) -> io::Result<AsyncFd<File>> {
     AsyncFd::new(File::from(stream))
 }
 
-/// A peer's stream with tokio's traits for reading and writing.
+/// Wraps a `futures::io` stream to a peer so that it implements tokio's `AsyncRead` and
+/// `AsyncWrite`.
 pub(crate) struct Peer<T>(pub(crate) T);
 
 impl<T: futures::io::AsyncRead + Unpin> AsyncRead for Peer<T> {

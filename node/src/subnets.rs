@@ -6,11 +6,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The first address of the /12 that all nodes' subnets come from.
 const BASE: Ipv4Addr = Ipv4Addr::new(10, 208, 0, 0);
-/// Number of /24 subnets of that /12 that nodes choose from. The last 256 of the 4096 are
-/// [`NETWORK`](scheduler::route::endpoint::NETWORK).
+/// Number of /24 subnets available to nodes. The overlay's /12 range contains 4096, but the last
+/// 256 are reserved for the virtual IPs of services
+/// ([`NETWORK`](scheduler::route::endpoint::NETWORK)).
 const SLOTS: u64 = 4096 - 256;
-/// Number of pseudo-random subnets that a node tries. All of them being taken would require
-/// thousands of nodes.
+/// Number of pseudo-random subnets that a node tries when choosing its own. Unless the mesh has
+/// thousands of nodes, at least one of them is almost certainly free.
 const CANDIDATES: u64 = 32;
 
 /// Returns true if an address belongs to the overlay network.
@@ -19,9 +20,9 @@ pub(crate) fn is_ours(address: Ipv4Addr) -> bool {
     Ipv4Net::new(BASE, 12).expect("12 is a prefix length").contains(&address)
 }
 
-/// Derives a node's IPv6 subnet from its IPv4 subnet, so that it needs no separate claim. The
-/// prefix is unique local (RFC 4193): `fd`, 40 bits hashed from the mesh id, and the index of the
-/// IPv4 subnet.
+/// Derives a node's IPv6 subnet from its IPv4 subnet, so that only IPv4 subnets have to be
+/// allocated. The result is a unique local /64 (RFC 4193) that consists of `fd`, a 40-bit hash of
+/// the mesh id, and the index of the IPv4 subnet.
 #[must_use]
 pub(crate) fn subnet6(cluster: &str, subnet: Ipv4Net) -> Ipv6Net {
     let mesh = scheduler::random::mix("ula", cluster) & 0xff_ffff_ffff;
@@ -46,8 +47,8 @@ pub(crate) fn mesh6(cluster: &str) -> Ipv6Net {
     Ipv6Net::new_assert(subnet.network(), 48).trunc()
 }
 
-/// Returns whether an address belongs to the network between containers. `mesh6` is the IPv6 part
-/// of that network.
+/// Returns true if an IPv4 or IPv6 address belongs to the overlay network. `mesh6` is the overlay's
+/// IPv6 prefix.
 pub(crate) fn is_of_mesh(address: &IpAddr, mesh6: Ipv6Net) -> bool {
     match address {
         IpAddr::V4(address) => is_ours(*address),

@@ -1,9 +1,9 @@
-//! Maintains this node's data path: its subnet, routes to other nodes, published ports and DNS
-//! names.
+//! Maintains this node's container networking: its subnet, routes to other nodes, published ports
+//! and DNS names.
 //!
-//! Derives the desired state from the scheduler and calls
-//! [`Network::route`](super::port::Network::route) only when it changes. The kernel state stays in
-//! place when the node process exits, so traffic keeps flowing.
+//! This module derives the desired configuration from the scheduler's state, and calls
+//! [`Network::route`](super::port::Network::route) when the configuration changes. The kernel keeps
+//! the configuration after the node process exits, so traffic keeps flowing.
 
 use super::containers::listening::{self, Held};
 use super::journal::{self, Subject};
@@ -28,13 +28,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// Debounce delay, so that a burst of row changes causes only one kernel transaction.
+/// Debounce delay, so that a burst of scheduler events causes only one update of the kernel's
+/// network configuration.
 const SETTLE: Duration = Duration::from_millis(10);
-/// Interval at which the host's state and the data path are rechecked without any event.
+/// Interval for polling the host's state and rechecking the network configuration, even if no
+/// change was signalled.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// Returns true if a claim is valid: a /24 in the mesh's range, with a unicast host address outside
-/// that range.
+/// Validates the overlay settings that a node has announced. Its container subnet must be a /24
+/// inside the overlay's range, and its host address must be a unicast address outside that range.
 fn is_sound(claim: &OverlayFacts) -> bool {
     let OverlayFacts { subnet, underlay, .. } = claim;
     let whole = subnet.prefix_len() == 24 && subnet.addr() == subnet.network() && is_ours(subnet.network());
@@ -42,7 +44,8 @@ fn is_sound(claim: &OverlayFacts) -> bool {
     whole && one && !underlay.is_loopback() && !is_ours(*underlay)
 }
 
-/// Returns the winning claim for each subnet: the oldest, with ties broken by node id.
+/// Maps each container subnet to the node that owns it. If several nodes claim a subnet, the oldest
+/// claim wins, and then the lowest node id.
 fn holders<'a>(
     claims: impl Iterator<Item = (&'a NodeId, &'a OverlayFacts)>,
 ) -> BTreeMap<Ipv4Net, (&'a NodeId, &'a OverlayFacts)> {
@@ -56,8 +59,8 @@ fn holders<'a>(
     holders
 }
 
-/// Derives the desired data path from the scheduler's state. Omits overlay nodes to which this host
-/// has no route, and their containers.
+/// Computes this host's desired routes, published ports and DNS names from the scheduler's state.
+/// Nodes that this host has no route to are left out, together with their containers.
 fn wanted(core: &Core, me: &NodeId, own: &OverlayFacts, cluster: &str, tunnels: &Tunnels) -> Traffic {
     let vni = u32::try_from(scheduler::random::mix("vni", cluster) & 0xff_fffe).unwrap_or(0) | 1;
     let is_reached = |node: &&Node| node.id == *me || node.facts.overlay.is_none() || tunnels.contains_key(&node.id);
@@ -118,15 +121,17 @@ pub(crate) fn subnets(core: &Core) -> BTreeSet<Ipv4Net> {
     core.nodes().filter_map(|node| Some(node.facts.overlay.as_ref()?.subnet)).collect()
 }
 
-/// Returns the virtual addresses of all services with the instances behind them.
+/// Returns the virtual IP addresses of each service, with the container addresses that they forward
+/// to.
 pub(crate) fn endpoints(core: &Core, routes: &table::RouteTable, cluster: &str) -> BTreeMap<String, Endpoint> {
     let mesh6 = mesh6(cluster);
     let rows = core.services().map(|(row, _)| row);
     endpoint::all(rows, routes, &subnets(core), mesh6, |address| is_of_mesh(address, mesh6))
 }
 
-/// Maps each address of the other hosts to that node's container subnet. If several hosts share an
-/// address (a VM bridge, for example), the node that uses it as its underlay address wins.
+/// Maps each IP address of another node's host to that node's container subnet. If several hosts
+/// have the same address (on a VM bridge, for example), it maps to the node that announces it as
+/// its VXLAN endpoint.
 fn members<'a>(nodes: impl Iterator<Item = (Ipv4Net, Ipv4Addr, &'a NodeFacts)> + Clone) -> BTreeMap<IpAddr, Ipv4Net> {
     let is_one_hosts = |address: &IpAddr| match address {
         IpAddr::V4(address) => !is_ours(*address) && !address.is_broadcast(),
@@ -142,9 +147,9 @@ fn members<'a>(nodes: impl Iterator<Item = (Ipv4Net, Ipv4Addr, &'a NodeFacts)> +
     others.chain(nodes.map(|(subnet, underlay, _)| (underlay.into(), subnet))).collect()
 }
 
-/// Returns the ports of a node's containers that clients may connect to. An instance keeps its
-/// ports until it has ended, since other nodes may still send connections for a moment after it was
-/// told to stop.
+/// Returns the container addresses and ports on `node` that may receive traffic from published
+/// ports. Instances that are stopping are included, because other nodes may briefly keep routing
+/// connections to them.
 fn published<'a>(
     services: impl Iterator<Item = &'a ServiceRow>,
     instances: impl Iterator<Item = &'a InstanceRow>,
@@ -160,8 +165,9 @@ fn published<'a>(
     .collect()
 }
 
-/// Determines the address at which peers reach this host. Prefers a configured address, then the
-/// source address of a route to a peer, then the membership's record.
+/// Determines the IPv4 address at which peers reach this host. Tries, in order: a configured
+/// advertise or listen address, the source address of the route to a peer, and this node's
+/// addresses in the member list.
 async fn underlay(mesh: &Mesh, options: &Options) -> Option<Ipv4Addr> {
     let good = |address: Ipv4Addr| {
         (!address.is_loopback() && !address.is_unspecified() && !is_ours(address)).then_some(address)
@@ -179,7 +185,8 @@ async fn underlay(mesh: &Mesh, options: &Options) -> Option<Ipv4Addr> {
         IpAddr::V4(address) => good(address),
         IpAddr::V6(_) => None,
     });
-    // Skip peer addresses that this host also has, such as those of container bridges.
+    // Use the source address of the route to a peer. Skip peer addresses that also exist on this
+    // host (such as a `docker0` address), because the route to them is local.
     if let Some(address) = of_peers.filter(|peer| !is_local(*peer)).find_map(|peer| good(toward(peer)?)) {
         return Some(address);
     }
@@ -187,13 +194,13 @@ async fn underlay(mesh: &Mesh, options: &Options) -> Option<Ipv4Addr> {
     of_ours.filter_map(|text| good(dotted(text)?)).next()
 }
 
-/// Reads the IPv4 address of a multiaddress.
+/// Extracts the IPv4 address from a multiaddr such as `/ip4/10.0.0.1/tcp/4700`.
 fn dotted(text: &str) -> Option<Ipv4Addr> {
     text.strip_prefix("/ip4/")?.split('/').next()?.parse().ok()
 }
 
-/// Claims a subnet for this node and adds it to `facts`. On failure, logs the reason, and
-/// containers use the host's default network instead.
+/// Allocates an overlay subnet for this node's containers and records it in `facts`. A failure is
+/// only logged. Containers then use the host's default network instead.
 pub(crate) async fn claim(mesh: &Mesh, options: &Options, port: &Arc<dyn Engine>, me: &NodeId, facts: &mut NodeFacts) {
     let mut taken = BTreeSet::new();
     for row in mesh.rows_with(Table::NODE_FACTS, "", true).await.unwrap_or_default() {
@@ -212,7 +219,8 @@ pub(crate) async fn claim(mesh: &Mesh, options: &Options, port: &Arc<dyn Engine>
     let (port, candidates) = (Arc::clone(port), candidates(me, &taken).into_iter().map(with6).collect::<Vec<_>>());
     match blocking(move || port.claim(&candidates)).await {
         Ok(Some((subnet, since_ms))) => {
-            // Use loopback if no address is known yet. It is replaced once there is a peer.
+            // If this host's external address cannot be determined yet, use loopback. The periodic
+            // refresh replaces it once a peer has joined.
             let underlay = underlay(mesh, options).await.unwrap_or(Ipv4Addr::LOCALHOST);
             facts.overlay = Some(OverlayFacts { subnet, underlay, since_ms });
         }
@@ -221,12 +229,13 @@ pub(crate) async fn claim(mesh: &Mesh, options: &Options, port: &Arc<dyn Engine>
     }
 }
 
-/// Maximum number of images in a node's facts, which keeps the row to a few kilobytes.
+/// Maximum number of local images that a node announces to its peers. The limit keeps the
+/// announcement to a few kilobytes.
 const IMAGES_MAX: usize = 512;
-/// Maximum number of volumes in a node's facts.
+/// Maximum number of local volumes that a node announces to its peers.
 const VOLUMES_MAX: usize = 512;
-/// Maximum number of host addresses in a node's facts. No host has more, apart from those that
-/// container engines create.
+/// Maximum number of host IP addresses that a node announces to its peers. This is ample, except
+/// for the addresses of bridges that container engines create.
 const ADDRESSES_MAX: usize = 64;
 
 /// Returns the engine's list of images, networks, volumes and addresses of this host.
@@ -235,12 +244,14 @@ async fn inventory(port: &Arc<dyn Engine>) -> Option<Inventory> {
     tokio::task::spawn_blocking(move || port.inventory()).await.ok()?
 }
 
-/// Updates a node's facts from the engine's lists. Returns whether the facts changed.
+/// Copies the host's current images, networks, volumes and addresses into `facts`, the record that
+/// this node publishes about itself. Returns true if anything changed.
 fn apply_inventory(facts: &mut NodeFacts, inventory: Inventory) -> bool {
     let images: BTreeSet<String> =
         inventory.images.iter().map(|digest| short_digest(digest)).take(IMAGES_MAX).collect();
     let networks = Some(inventory.networks.into_iter().collect());
-    // Keep earlier measurements: nobody writes to a volume that services wait for.
+    // Keep the volume sizes measured earlier. A volume is measured only while its services are
+    // blocked from starting, so its size is not expected to change.
     let known = |name: &String| facts.volumes.as_ref().and_then(|known| known.get(name)).cloned().unwrap_or_default();
     let volumes = inventory.volumes.into_iter().take(VOLUMES_MAX).map(|name| (name.clone(), known(&name)));
     let volumes = Some(volumes.collect());
@@ -252,8 +263,9 @@ fn apply_inventory(facts: &mut NodeFacts, inventory: Inventory) -> bool {
     changed
 }
 
-/// Measures the local copy of each volume that exists on several nodes without a home, so that an
-/// operator can choose between them. Returns true if this node's facts changed.
+/// Measures the size of each local volume that also exists on other nodes and has no recorded
+/// owner. The sizes help an operator decide which copy to keep. Returns true if `context.facts`
+/// changed.
 async fn measure_disputed(context: &mut Context) -> bool {
     let disputed = context.handle.look(|core, _| core.disputed()).await.unwrap_or_default();
     let mut changed = false;
@@ -271,7 +283,7 @@ async fn measure_disputed(context: &mut Context) -> bool {
     changed
 }
 
-/// Everything [`follow`] needs.
+/// The state and node components used by [`follow`], the task that maintains container networking.
 pub(crate) struct Context {
     pub(crate) mesh: Mesh,
     pub(crate) options: Options,
@@ -281,12 +293,12 @@ pub(crate) struct Context {
     pub(crate) facts: NodeFacts,
     pub(crate) changed: Arc<Notify>,
     pub(crate) clock: Clock,
-    /// Sends the nodes in the data path to the prober.
+    /// Tells the connectivity probing task which peers to ping.
     pub(crate) targets: watch::Sender<Targets>,
 }
 
-/// Keeps this node's facts and data path up to date while the node runs. A host without an overlay
-/// network has no data path.
+/// Keeps this node's published description and its overlay network configuration up to date until
+/// the node stops. On a host without an overlay network, only the description is maintained.
 pub(crate) async fn follow(mut context: Context) {
     let mut data_path = DataPath { is_due: true, ..DataPath::default() };
     let options = Arc::new(context.options.clone());
@@ -311,7 +323,8 @@ pub(crate) async fn follow(mut context: Context) {
                 let moved = refresh(&mut context, inventory, underlay).await;
                 poll_host = begin_poll(&context);
                 if moved {
-                    // Removing the old subnet also removed all applied state.
+                    // Switching to a new subnet removed the old network with its routes and ports,
+                    // so everything must be applied again.
                     data_path.applied = None;
                 }
             }
@@ -319,21 +332,24 @@ pub(crate) async fn follow(mut context: Context) {
     }
 }
 
-/// The data path state that this process has applied.
+/// The network configuration that this process has applied, and the state needed to update it.
 #[derive(Default)]
 struct DataPath {
     applied: Option<Traffic>,
     /// The last logged error, kept to avoid repeating it.
     said: String,
-    /// Published ports that programs of this host listen on.
+    /// Published service ports that are not forwarded, because a process on this host already
+    /// listens on them.
     held: Vec<Held>,
     tunnels: Tunnels,
-    /// True if the periodic review of the tunnel addresses is due.
+    /// True if the next update should re-evaluate the VXLAN endpoint address of each peer. Set
+    /// periodically.
     is_due: bool,
 }
 
 impl DataPath {
-    /// Applies the desired data path. Returns `None` if the node is shutting down.
+    /// Computes the desired network configuration and applies it if it has changed. Returns `None`
+    /// if the node is shutting down.
     async fn update(&mut self, context: &Context, own: OverlayFacts) -> Option<()> {
         let me = context.me.clone();
         let seen = context.handle.look(move |core, _| tunnels::seen(core, &me)).await?;
@@ -352,8 +368,8 @@ impl DataPath {
             let had = self.applied.as_ref().map(|applied| applied.ports.keys().copied().collect()).unwrap_or_default();
             skip_held_ports(context, next, &had, &mut self.held).await;
         }
-        // `next` is `None` until the scheduler has settled, which keeps the previous process's data
-        // path in place.
+        // After a restart, `next` is `None` until the scheduler has synchronized with its peers.
+        // Apply nothing until then, so that the routes from before the restart keep working.
         if let Some(next) = next.filter(|next| self.applied.as_ref() != Some(next)) {
             self.apply(context, next).await;
         }
@@ -385,8 +401,8 @@ impl DataPath {
     }
 }
 
-/// Ends connections to containers that are gone. Runs in the background, so that the next change of
-/// the data path does not wait.
+/// Closes connections to containers that no longer exist. This runs in a background task, because
+/// it can be slow and must not delay route updates.
 fn sweep(context: &Context) {
     let (port, me) = (Arc::clone(&context.port), context.me.clone());
     context.handle.tasks.spawn("connection sweep", async move {
@@ -397,8 +413,9 @@ fn sweep(context: &Context) {
     });
 }
 
-/// Removes newly published ports from `next` if a host process listens on them, so that publishing
-/// port 22 cannot lock out SSH. Ports in `had` stay with their service.
+/// Removes a newly published port from the configuration `next` if a host process already listens
+/// on it. Otherwise a service that publishes port 22 could lock users out of SSH. The ports in
+/// `had` are already being forwarded and are not checked.
 async fn skip_held_ports(context: &Context, next: &mut Traffic, had: &BTreeSet<(u16, Protocol)>, held: &mut Vec<Held>) {
     let new: Vec<(u16, Protocol)> = next.ports.keys().filter(|port| !had.contains(port)).copied().collect();
     let known = held.clone();
@@ -434,7 +451,8 @@ async fn poll_host(port: Arc<dyn Engine>, mesh: Mesh, options: Arc<Options>) -> 
     HostState { unanswered, inventory: inventory(&port).await, underlay: underlay(&mesh, &options).await }
 }
 
-/// Keeps this node's resolver running. Returns a message if the resolver could not be started.
+/// Ensures that the DNS resolver for service containers is running. Returns an error message if it
+/// could not be started.
 async fn tend(port: &Arc<dyn Engine>) -> Option<String> {
     let port = Arc::clone(port);
     let error = blocking(move || port.tend()).await.err()?;
@@ -448,8 +466,9 @@ fn report_resolver_error(context: &Context, text: Option<String>, said: &mut Str
     }
 }
 
-/// Updates this node's facts and underlay address, and changes subnet if another node has an older
-/// claim. Returns true if the subnet changed.
+/// Republishes this node's description if its images, networks, volumes or addresses have changed.
+/// Also switches to a new container subnet if another node claimed the current one first. Returns
+/// true if the subnet changed.
 async fn refresh(context: &mut Context, inventory: Option<Inventory>, underlay: Option<Ipv4Addr>) -> bool {
     let mut changed = inventory.is_some_and(|inventory| apply_inventory(&mut context.facts, inventory));
     changed |= measure_disputed(context).await;
@@ -467,7 +486,8 @@ async fn refresh(context: &mut Context, inventory: Option<Inventory>, underlay: 
     moved
 }
 
-/// Claims a new subnet if another node has an older claim to the current one. Returns true if so.
+/// Switches to a new container subnet if another node claimed the current one first. Returns true
+/// if it switched.
 async fn resolve_subnet_conflict(context: &mut Context, own: OverlayFacts) -> bool {
     let me = context.me.clone();
     let look = move |core: &Core, _| {
@@ -492,12 +512,13 @@ async fn resolve_subnet_conflict(context: &mut Context, own: OverlayFacts) -> bo
     true
 }
 
-/// Writes this node's facts into the table, without waiting until two peers have them.
+/// Publishes this node's description (`NodeFacts`) to the replicated table in a background task.
 fn publish_facts(context: &Context) {
     let (mesh, me, told) = (context.mesh.clone(), context.me.clone(), context.facts.clone());
     context.handle.tasks.spawn("facts", async move {
         let change = |facts: &mut NodeFacts| {
-            // Keep the table's absence and name: both may have changed since.
+            // Keep the stored `absence` and `name` fields. Other tasks update them, so our copy of
+            // them may be out of date.
             let (absence, name) = (facts.absence, std::mem::take(&mut facts.name));
             *facts = NodeFacts { absence, name, ..told };
         };
@@ -541,8 +562,8 @@ mod tests {
         let underlay = |last| Ipv4Addr::new(192, 0, 2, last);
         let found = members([(two, underlay(2), &second), (one, underlay(1), &first)].into_iter());
         let named: Vec<(String, Ipv4Net)> = found.iter().map(|(address, net)| (address.to_string(), *net)).collect();
-        // 192.0.2.2 is the second node's underlay address, which wins over the first node's
-        // listing.
+        // Both hosts have the address 192.0.2.2. It must map to the second node, because that node
+        // announces it as its VXLAN endpoint.
         let expected = [("192.0.2.1", one), ("192.0.2.2", two), ("2001:db8::1", one)];
         assert_eq!(named, expected.map(|(address, net)| (address.to_owned(), net)));
     }

@@ -1,28 +1,30 @@
-//! Chooses the outer source and destination addresses of overlay packets to each other node.
+//! Chooses the outer source and destination IP addresses for VXLAN packets to each peer.
 //!
-//! The choice uses announced addresses, the remote addresses of mesh connections, probe results and
-//! the local routing table. A node without a route gets no [`Tunnel`].
+//! The choice is based on the addresses that the peer announces, the remote address of the control
+//! connection to it, ping results and the local routing table. A peer that this host has no route
+//! to gets no [`Tunnel`].
 
 use scheduler::core::Core;
 use scheduler::model::{Ms, NodeId, NodeLiveness, Path};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
-/// Time one address is tried before the next one, multiplied by the number of tries.
+/// Base delay before switching from an unresponsive peer address to the next candidate. The delay
+/// grows by this amount with each switch.
 const TRY_MS: Ms = 5_000;
-/// Maximum time one address is tried before the next one.
+/// Maximum delay before switching from an unresponsive peer address to the next candidate.
 const TRY_MS_MAX: Ms = 60_000;
 
-/// The state of another node that determines its address.
+/// The information about a peer that is used to choose the destination address of its VXLAN tunnel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Seen {
-    /// The address that the node announces.
+    /// The address that the peer announces as its VXLAN endpoint.
     pub(super) announced: Ipv4Addr,
     /// All addresses of the node's host.
     pub(super) addresses: Vec<Ipv4Addr>,
-    /// True while the membership reports the node alive.
+    /// True if the mesh's failure detector considers the peer alive.
     pub(super) is_alive: bool,
-    /// Probed state of the path over the current [`Tunnel`].
+    /// The result of pinging the peer through the current [`Tunnel`].
     pub(super) path: Path,
 }
 
@@ -60,13 +62,14 @@ fn dotted(address: &IpAddr) -> Option<Ipv4Addr> {
     }
 }
 
-/// Returns whether a node has no [`Tunnel`] yet, or has announced another address since.
+/// Returns true if the tunnels must be recomputed: some peer has no [`Tunnel`] yet, or has
+/// announced a new address since its tunnel was chosen.
 pub(super) fn is_stale(tunnels: &Tunnels, seen: &BTreeMap<NodeId, Seen>) -> bool {
     seen.iter().any(|(node, seen)| tunnels.get(node).is_none_or(|tunnel| tunnel.announced != seen.announced))
 }
 
-/// Recomputes the tunnels. `remotes` holds the remote addresses of the mesh's connections, and
-/// `own` is the address that this node announces.
+/// Recomputes the tunnel addresses for all peers. `remotes` holds the remote IP address of the
+/// control connection to each peer. `own` is the address that this node announces.
 pub(super) fn review(
     tunnels: &Tunnels,
     seen: &BTreeMap<NodeId, Seen>,
@@ -92,9 +95,11 @@ pub(super) fn review(
     chosen.collect()
 }
 
-/// Chooses a destination from `candidates`, the routable addresses in order of preference. Keeps
-/// the current tunnel while it works, while the node is away, and while there are no candidates
-/// (during a brief uplink outage, for example).
+/// Chooses a tunnel's destination from `candidates`, the peer's routable addresses in order of
+/// preference.
+///
+/// The current tunnel is kept as long as it works. It is also kept if the peer is not alive or
+/// there are no candidates, for example during a brief uplink outage.
 fn choose(before: Option<&Tunnel>, seen: &Seen, candidates: &[Ipv4Addr], now: Ms) -> Option<Tunnel> {
     let tunnel =
         |remote, tries| Tunnel { remote, local: seen.announced, announced: seen.announced, chosen_ms: now, tries };
@@ -111,9 +116,11 @@ fn choose(before: Option<&Tunnel>, seen: &Seen, candidates: &[Ipv4Addr], now: Ms
     }
 }
 
-/// Returns the source address for packets to another host: the announced address if its link leads
-/// there, otherwise the address that the kernel chooses. Behind address translation this host does
-/// not have the announced address.
+/// Returns the source address for packets to `remote`.
+///
+/// Uses this node's announced address if it is on the interface that leads to `remote`. Otherwise
+/// uses the kernel's default choice, for example behind NAT, where the announced address is not a
+/// local one.
 fn source(announced: Ipv4Addr, remote: Ipv4Addr) -> Option<Ipv4Addr> {
     let usual = toward(remote)?;
     if usual == announced || announced.is_loopback() || !is_local(announced) {
@@ -128,8 +135,8 @@ fn routes() -> String {
     std::fs::read_to_string("/proc/net/route").unwrap_or_default()
 }
 
-/// Returns the mask and the link of the narrowest route to an address. `routes` is the text of
-/// `/proc/net/route`, whose numbers are in this machine's byte order.
+/// Returns the netmask and interface name of the most specific route to `address`. `routes` is the
+/// text of `/proc/net/route`.
 fn link(routes: &str, address: Ipv4Addr) -> Option<(u32, &str)> {
     let route = |line| {
         let words: Vec<&str> = str::split_whitespace(line).collect();
@@ -137,7 +144,8 @@ fn link(routes: &str, address: Ipv4Addr) -> Option<(u32, &str)> {
         let (network, mask) = (number(1)?, number(7)?);
         (u32::from(address) & mask == network).then_some((mask, *words.first()?))
     };
-    // Of equal routes the kernel lists the preferred one first.
+    // If several routes are equally specific, keep the first, because the kernel lists the
+    // preferred route first.
     routes.lines().skip(1).filter_map(route).reduce(|best, next| if next.0 > best.0 { next } else { best })
 }
 
@@ -178,7 +186,7 @@ mod tests {
         assert_eq!(choose(Some(&tunnel), &seen(Path::Silent), &[], 90_000), Some(tunnel));
         let away = Seen { is_alive: false, ..seen(Path::Silent) };
         assert_eq!(choose(Some(&tunnel), &away, &[ANNOUNCED], 90_000), Some(tunnel));
-        // A newly announced address replaces the tunnel.
+        // If the peer announces a new address, the tunnel switches to that address.
         let moved = Seen { announced: Ipv4Addr::new(10, 1, 0, 9), ..seen(Path::Good) };
         assert_eq!(choose(Some(&tunnel), &moved, &[moved.announced], 1).expect("a tunnel").remote, moved.announced);
     }

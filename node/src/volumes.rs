@@ -1,5 +1,5 @@
-//! Lists the volumes of all nodes and copies them between nodes, on request from peers or the local
-//! API. A copy appears atomically on its target.
+//! Lists, removes and copies volumes across nodes, on request from peers or the local API. A copied
+//! volume becomes visible on the target node only once it is complete.
 
 mod error;
 pub(crate) mod homes;
@@ -33,21 +33,24 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 
-/// Protocol of the calls in this file, version 1: [`Ask`] as JSON, answered with JSON.
+/// Protocol name for volume requests between nodes. Each request is a JSON-encoded [`Ask`], and
+/// each response is JSON too.
 pub const CALLS: &str = "/shoal/volumes/1";
-/// Maximum number of transfers that this node serves at a time. Each occupies a thread and the
-/// disk.
+/// Maximum number of volume transfers that this node serves at once. The limit is low, because each
+/// transfer needs a thread and heavy disk I/O.
 const TALKS_MAX: usize = 8;
-/// Maximum number of tracked copies, running or recently finished. At the limit the oldest finished
-/// copy is dropped, or the new copy is refused if all are running.
+/// Maximum number of running or recently finished copy operations that this node tracks. At the
+/// limit, a new copy evicts the oldest finished entry. If all are still running, the new copy is
+/// refused.
 const COPIES_MAX: usize = 64;
-/// Time for which the outcome of a copy is remembered, for callers that lost their connection.
+/// Time for which the result of a finished volume copy is kept, so that a client that lost its
+/// connection can still retrieve it.
 const OUTCOME_KEPT: Duration = Duration::from_secs(600);
 /// Maximum time a node may take to list its volumes.
 const LIST_WITHIN: Duration = Duration::from_secs(6);
 /// Buffer size for a copy between two volumes of one node.
 const BETWEEN_BYTES: usize = 256 * 1024;
-/// Maximum time to send the last bytes of a transfer.
+/// Maximum time to wait for buffered data to be sent after a transfer's worker thread has finished.
 const DRAIN_WITHIN: Duration = Duration::from_secs(10);
 
 /// A request about volumes from one node to another.
@@ -58,15 +61,16 @@ enum Ask {
     List,
     /// Remove a volume that no container uses.
     Remove { volume: String },
-    /// Start to copy a volume to another node, unless this copy is known. The answer is its
-    /// [`CopyState`].
+    /// Start copying a volume to another node, unless a copy with the same id was already started.
+    /// The response is the copy's [`CopyState`].
     Copy(Copy),
-    /// List the [`CopyState`] of all copies that the asked node sends.
+    /// List the progress of the node's outgoing volume copies.
     Copies,
-    /// Remove a volume that the copy with this id has made, unless a container has used it.
+    /// Remove a volume, but only if the copy operation `copy` created it and no container has used
+    /// it since.
     Discard {
         volume: String,
-        /// The id of the copy.
+        /// The id of the copy operation that created the volume.
         copy: String,
     },
     /// Open a TCP port for a single volume transfer.
@@ -76,16 +80,17 @@ enum Ask {
 /// A request to copy a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Copy {
-    /// Id of the copy. A second request with this id only returns the copy's progress.
+    /// Id of the copy operation. Repeating a request with the same id returns the progress instead
+    /// of starting another copy.
     pub(crate) id: String,
-    /// Name of the volume on the node that receives this request.
+    /// Name of the source volume.
     pub(crate) volume: String,
-    /// The node that gets the copy.
+    /// The destination node.
     pub(crate) to: NodeId,
-    /// Name of the copy on the node `to`.
+    /// Name of the volume to create on the destination node.
     pub(crate) new: String,
-    /// True if the copy is part of a move. The move itself then keeps containers from starting with
-    /// the volume.
+    /// True if the volume is being moved rather than just copied. The code that drives the move
+    /// already blocks containers from using the volume, so the copy does not have to.
     #[serde(default)]
     pub(crate) moves: bool,
 }
@@ -96,7 +101,7 @@ pub(crate) struct Copy {
 pub struct CopyState {
     /// The name of the source volume.
     pub volume: String,
-    /// The id of the node that gets the copy.
+    /// The id of the destination node.
     pub to: NodeId,
     /// Number of bytes sent.
     #[serde(default)]
@@ -107,31 +112,33 @@ pub struct CopyState {
     /// True once the copy has succeeded or failed.
     #[serde(default)]
     pub ended: bool,
-    /// The reason why the copy failed, or what it waits for.
+    /// The reason why the copy failed or has not started yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
 
 struct Entry {
     state: CopyState,
-    /// Start time. Distinguishes this copy from an earlier one with the same id that was given up.
+    /// Start time of the copy. Used to ignore late progress updates from a cancelled copy that had
+    /// the same id.
     begun: Instant,
     since: Instant,
     /// The handle that cancels the copy.
     task: Option<AbortHandle>,
 }
 
-/// The copies that this node sends.
+/// Tracks this node's outgoing volume copies.
 #[derive(Default)]
 pub(crate) struct Copies {
     entries: Mutex<BTreeMap<String, Entry>>,
-    /// Number of copies that read each volume now. Containers may start with a volume again once
-    /// its last copy has ended.
+    /// For each source volume, the number of copy operations that are reading it. Containers cannot
+    /// start with the volume until the count drops to zero.
     readers: tokio::sync::Mutex<BTreeMap<String, usize>>,
 }
 
 impl Copies {
-    /// Starts a copy unless its id is known, and returns its progress.
+    /// Starts a volume copy and returns its progress. If a copy with the same id already exists,
+    /// only returns that copy's progress.
     fn ask(self: &Arc<Self>, volumes: &Volumes, copy: Copy) -> Result<CopyState, VolumeError> {
         let mut copies = self.entries.lock().expect("the lock is not poisoned");
         if let Some(entry) = copies.get(&copy.id) {
@@ -193,8 +200,8 @@ impl Copies {
         sent
     }
 
-    /// Counts one more copy that reads a volume. The first one keeps containers from starting with
-    /// it.
+    /// Registers a copy operation as reading `volume`. If it is the first, also blocks containers
+    /// from starting with the volume. Fails if the volume is in use or being moved.
     async fn begin_reading(&self, port: &Arc<dyn port::Volumes>, volume: &str, new: &str) -> Result<(), VolumeError> {
         let mut readers = self.readers.lock().await;
         if !readers.contains_key(volume) {
@@ -211,7 +218,8 @@ impl Copies {
         Ok(())
     }
 
-    /// Decrements a volume's reader count. At zero, containers may start with the volume again.
+    /// Records that a copy operation has finished reading `volume`. If it was the last one, allows
+    /// containers to start with the volume again.
     async fn end_reading(&self, port: &Arc<dyn port::Volumes>, volume: &str) -> Result<(), HostError> {
         let mut readers = self.readers.lock().await;
         let left = readers.get(volume).map_or(0, |count| count - 1);
@@ -223,7 +231,8 @@ impl Copies {
         hold(port, volume, None).await.map(drop)
     }
 
-    /// Returns whether a copy reads a volume now. Moves do not count.
+    /// Returns true if the volume is currently being copied. Copies that are part of a volume move
+    /// are not counted.
     async fn is_read(&self, volume: &str) -> bool {
         self.readers.lock().await.contains_key(volume)
     }
@@ -245,7 +254,7 @@ impl Copies {
             .insert(id.to_owned(), Entry { state, begun: now, since: now, task: None });
     }
 
-    /// Forgets a copy, and cancels it if it is running.
+    /// Stops tracking a copy operation, and cancels it if it is still running.
     fn forget(&self, id: &str) {
         let entry = self.entries.lock().expect("the lock is not poisoned").remove(id);
         if let Some(task) = entry.and_then(|entry| entry.task) {
@@ -253,7 +262,8 @@ impl Copies {
         }
     }
 
-    /// Forgets the moves of volumes that are not in `moving`, and returns their ids and states.
+    /// Cancels the transfers of volume moves that were called off, and returns their ids and last
+    /// states. `moving` lists the volumes that should still move.
     fn given_up(&self, moving: &BTreeSet<&String>) -> Vec<(String, CopyState)> {
         let is_over =
             |(id, entry): &(&String, &Entry)| id.starts_with(moves::MOVE) && !moving.contains(&entry.state.volume);
@@ -293,12 +303,13 @@ async fn send(
     Ok(())
 }
 
-/// The prefix that marks a volume as held for a copy. A move is marked with the target node's name
-/// instead, which cannot contain a space.
+/// A volume that is locked for a transfer records its destination. For a copy, this is the prefix
+/// below followed by the new volume's name. For a move, it is a node name. The two cannot be
+/// confused, because node names contain no spaces.
 const COPIED_TO: &str = "volume ";
 
-/// Keeps containers from starting with a volume, and returns whether a container still runs with
-/// the volume. `None` lets containers start again.
+/// Locks a volume for a transfer to the destination `to`, so that no new container can start with
+/// it. If `to` is `None`, unlocks the volume. Returns true if the locked volume is still in use.
 async fn hold(port: &Arc<dyn port::Volumes>, volume: &str, to: Option<&str>) -> Result<bool, HostError> {
     let (port, volume, to) = (Arc::clone(port), volume.to_owned(), to.map(str::to_owned));
     blocking(move || port.hold_volume(&volume, to.as_deref())).await
@@ -315,7 +326,8 @@ async fn with_thread<T: Send + 'static>(
         Ok::<_, std::io::Error>((tokio::net::UnixStream::from_std(near)?, far))
     };
     let (mut near, far) = pair().map_err(HostError::of)?;
-    // Dropping this future aborts the relay task, which closes the thread's stream.
+    // Keep the relay task in a `JoinSet`, so that it is aborted if this future is dropped. That
+    // closes the socket and makes the blocking thread stop too.
     let mut carried = tokio::task::JoinSet::new();
     carried.spawn(async move { tokio::io::copy_bidirectional(&mut stream, &mut near).await });
     let done = tokio::task::spawn_blocking(move || work(far)).await;
@@ -323,7 +335,7 @@ async fn with_thread<T: Send + 'static>(
     Ok(done?)
 }
 
-/// Answers peers that ask for volumes.
+/// Starts serving volume requests and transfers from other nodes.
 pub(crate) async fn serve(volumes: &Volumes, tasks: &mut Supervisor) -> Result<(), p2p::mesh::Error> {
     let permits = Arc::new(Semaphore::new(TALKS_MAX));
     let mut streams = volumes.mesh.accept(PROTOCOL).await?;
@@ -341,7 +353,7 @@ pub(crate) async fn serve(volumes: &Volumes, tasks: &mut Supervisor) -> Result<(
     volumes.mesh.serve(CALLS, handler).await
 }
 
-/// Answers a call of another node.
+/// Handles one volume request from another node.
 async fn answer(
     volumes: Volumes,
     permits: Arc<Semaphore>,
@@ -365,7 +377,7 @@ type Json = Result<Vec<u8>, serde_json::Error>;
 
 /// Serves one transfer of a volume's content.
 async fn take(port: Arc<dyn port::Volumes>, permits: Arc<Semaphore>, stream: impl Stream + 'static) {
-    // At the limit the stream is closed. The caller may try again later.
+    // If too many transfers are running, close the stream. The client can try again later.
     let Ok(_permit) = permits.try_acquire_owned() else { return };
     let _ = with_thread(stream, move |stream| port.serve_volume(stream)).await;
 }
@@ -392,7 +404,8 @@ impl Volumes {
             Ask::List => serde_json::to_vec(&blocking(move || port.volumes()).await?),
             Ask::Remove { volume } => serde_json::to_vec(&blocking(move || port.remove_volume(&volume)).await?),
             Ask::Discard { volume, copy } => {
-                // The volume may have moved here again since the request was sent.
+                // Refuse if the replicated table now assigns the volume to this node. A new move to
+                // this node may have started since the discard request was sent.
                 let rows = self.mesh.rows_with(Table::VOLUME_HOME, &format!("{volume}/"), true).await?;
                 if homes::is_named(rows, &volume, &self.mesh.id().to_string()) {
                     return Err(VolumeError::Needed { volume });
@@ -453,18 +466,19 @@ impl Volumes {
         self.ask(node, Ask::Discard { volume, copy }).await
     }
 
-    /// Starts a copy at the node with the volume, or returns the progress of a known one.
+    /// Asks node `from` to start copying one of its volumes, and returns the progress. Repeating
+    /// the request with the same copy id only returns the progress.
     pub(crate) async fn copy(&self, from: &NodeId, copy: Copy) -> Result<CopyState, VolumeError> {
         self.ask(from, Ask::Copy(copy)).await
     }
 
-    /// Returns the progress of the copies that a node sends.
+    /// Returns the progress of a node's outgoing volume copies.
     pub(crate) async fn copies(&self, node: &NodeId) -> Result<Vec<CopyState>, VolumeError> {
         self.ask(node, Ask::Copies).await
     }
 
-    /// Returns this node and the members that are alive or suspect, without those that may only
-    /// read.
+    /// Returns the nodes to ask for their volumes: all members that are not down and have not left,
+    /// including this node. Members with the read-only role are excluded.
     pub(crate) async fn nodes(&self) -> Result<Vec<NodeId>, p2p::mesh::Error> {
         let members = self.mesh.members().await?.into_iter();
         let lives = |liveness: Liveness| matches!(liveness, Liveness::Alive | Liveness::Suspect);

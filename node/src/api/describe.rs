@@ -46,7 +46,8 @@ pub fn open_api() -> Value {
             "schemas": shapes.take_definitions(true),
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
-        // The empty entry stands for the unix socket, which needs no token.
+        // The empty `{}` entry makes authentication optional, because requests on the unix socket
+        // need no token.
         "security": [{"token": []}, {}],
     })
 }
@@ -115,7 +116,8 @@ const FOLLOWED: &str = "Server-sent events, each named by its kind. `Last-Event-
 const WATCHED: &str = "With `watch=1`, sends server-sent events: `row` for each existing row, `synced`, then `row` and `gone` for changes. \
                        `Last-Event-ID` resumes the stream. After `reset`, discard all rows that are not sent again before `synced`.";
 
-/// Describes a query parameter. A name has the same meaning in every endpoint.
+/// Returns the OpenAPI description of a query parameter. The name alone identifies the parameter,
+/// because it has the same meaning in every endpoint.
 fn parameter(name: &str) -> Value {
     let (kind, text) = match name {
         "after" => {

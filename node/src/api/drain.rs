@@ -1,5 +1,7 @@
-//! Plans volume moves off a drained node, and starts them by writing the target nodes into the
-//! [`VolumeHome`] rows.
+//! Moves service volumes off a node that is being drained.
+//!
+//! This module chooses a target node for each volume. It starts the move by writing the target into
+//! the volume's replicated location record, [`VolumeHome`].
 
 use super::reply::Problem;
 use super::{Call, Context};
@@ -11,11 +13,11 @@ use scheduler::place::Used;
 use scheduler::relocate::{self, SlotWithData};
 use std::collections::BTreeMap;
 
-/// Volumes and writable host folders by name, each with the tasks that use it.
+/// Maps each volume name or writable bind-mount path to the service replicas that use it.
 pub(super) type LocalData = BTreeMap<String, Vec<String>>;
 
-/// Returns for each node the volumes and host folders whose data only that node has, including
-/// those of removed services.
+/// Returns, for each node, the service volumes and bind-mounted directories that are stored only on
+/// that node. Volumes of removed services are included.
 pub(super) fn kept(core: &Core) -> BTreeMap<NodeId, LocalData> {
     let mut nodes: BTreeMap<NodeId, LocalData> = BTreeMap::new();
     for row in core.homes() {
@@ -34,7 +36,8 @@ pub(super) fn kept(core: &Core) -> BTreeMap<NodeId, LocalData> {
     nodes
 }
 
-/// A slot of a service with mounts, and the homes of the slot's volumes.
+/// One replica of a service that has mounts, with the records of which node stores each of the
+/// replica's volumes.
 struct Holder<'a> {
     service: &'a scheduler::service::Service,
     service_id: &'a str,
@@ -78,7 +81,8 @@ pub(super) async fn plan(context: &Context, node: &NodeId) -> Result<BTreeMap<St
         }
         let others = core.nodes().filter(|other| other.id != node && !core.is_reader(&other.id));
         let others: Vec<&Node> = others.collect();
-        // A node whose facts list no volumes runs a build without volume homes: never choose it.
+        // A node cannot be the target if it already has a volume of that name. Older versions do
+        // not report their volumes, so treat such a node as having every volume.
         let names = |home: &VolumeHome, node: &Node| home.node == node.id || home.moving_to.as_ref() == Some(&node.id);
         let has = |node: &Node, volume: &str| {
             node.facts.volumes.as_ref().is_none_or(|volumes| volumes.contains_key(volume))
@@ -90,8 +94,9 @@ pub(super) async fn plan(context: &Context, node: &NodeId) -> Result<BTreeMap<St
     planned.map_err(|why| Problem::new(422, "refused", format!("{why}. Nothing was changed")))
 }
 
-/// Writes the target nodes into the rows of `node`'s volumes; `node` itself then moves the data.
-/// Without a plan, cancels all moves.
+/// Starts the moves in `plan` by writing each target node into the volume's replicated location
+/// record. `node` sees the change and transfers the data. If `plan` is `None`, cancels all moves
+/// away from `node`.
 pub(super) async fn write(
     context: &Context,
     call: &Call,

@@ -1,5 +1,5 @@
-//! The exec endpoint, which upgrades a request to a stream connected to a process in an instance on
-//! any node.
+//! The exec endpoint. It runs a command in a service container on any node and carries the
+//! command's input and output over an upgraded HTTP connection.
 
 use super::reply::{Body, Problem, build};
 use super::{Call, Context, keys};
@@ -17,8 +17,8 @@ use tokio::io::DuplexStream;
 /// Size of the buffer between the client and the process, per direction.
 const BETWEEN_BYTES: usize = 64 * 1024;
 
-/// Upgrades the request to an exec stream, which lasts while the caller's token is valid. The
-/// stream keeps counting against the TLS connection limits.
+/// Upgrades the HTTP request to an exec stream. The stream is closed if the caller's API token
+/// expires or is revoked. An upgraded TLS connection still counts towards the connection limits.
 pub(super) async fn begin(
     context: &Arc<Context>,
     call: &Call,
@@ -30,12 +30,13 @@ pub(super) async fn begin(
     let node = node.ok_or_else(|| Problem::not_found("there is no such instance; `shoal service ps` lists them"))?;
     journal::note("exec", Subject::Instance(call.part("id")), &format!("asked for by {}", call.actor.who));
     let (mesh, worker) = (context.mesh.clone(), context.worker.clone());
-    // `exec::pass` ends the process when this stream ends.
+    // No cleanup is needed here: `exec::pass` terminates the executed command when the stream
+    // closes.
     upgrade(context, call, request, UPGRADE, move |far| async move { exec::pass(far, &mesh, &worker, &node).await })
 }
 
-/// Upgrades a call to a stream and passes the stream to `serve`. The stream ends when the caller's
-/// token is no longer valid.
+/// Upgrades an HTTP request to a raw byte stream and passes the stream to `serve`. The stream is
+/// closed when the caller's API token is no longer valid.
 pub(super) fn upgrade<F>(
     context: &Arc<Context>,
     call: &Call,

@@ -1,8 +1,8 @@
-//! Numbers the changes of a table, so that a watcher can resume with `Last-Event-ID` after losing
-//! its connection.
+//! Assigns sequence numbers to the changes of a replicated table, so that a watching API client can
+//! resume with `Last-Event-ID` after losing its connection.
 //!
-//! Only the keys of recent changes are kept. Their current rows are looked up when a watcher
-//! resumes.
+//! Only the keys of recent changes are kept. When a client resumes, the current value of each
+//! changed key is read from the table.
 
 use p2p::Mesh;
 use p2p::mesh::{Change, Error};
@@ -22,8 +22,9 @@ const BEHIND_MAX: usize = 1_024;
 pub(super) struct Feeds(Mutex<BTreeMap<Table, Arc<Feed>>>);
 
 impl Feeds {
-    /// Returns the feed of a table, creating it if needed. `boot` identifies this run of the
-    /// process.
+    /// Returns the change feed of a table, creating it if needed. `boot` is unique to this run of
+    /// the process and becomes part of each event id, so that ids from before a restart are not
+    /// accepted.
     pub(super) async fn of(&self, mesh: &Mesh, tasks: &Spawner, boot: u64, table: Table) -> Result<Arc<Feed>, Error> {
         let known = |feeds: &BTreeMap<Table, Arc<Feed>>| feeds.get(&table).map(Arc::clone);
         if let Some(feed) = known(&self.0.lock().expect("the lock is not poisoned")) {
@@ -41,7 +42,7 @@ impl Feeds {
     }
 }
 
-/// Numbers the changes of a table for as long as the mesh runs.
+/// Forwards every change of `table` to `feed` until the mesh stops.
 async fn follow(mesh: Mesh, table: Table, feed: Arc<Feed>, mut changes: mpsc::Receiver<Change>) {
     loop {
         while let Some(change) = changes.recv().await {
@@ -101,7 +102,8 @@ impl Feed {
         match &change {
             Change::Row(row) => state.keys.push_back(row.key.clone()),
             Change::Gone(key) => state.keys.push_back(key.clone()),
-            // Changes were missed, so no watcher can resume from an earlier id.
+            // The feed itself missed some changes. Clear the history, so that no client can resume
+            // across the gap.
             Change::Lagged => state.keys.clear(),
         }
         if state.keys.len() > KEPT_MAX {

@@ -1,5 +1,6 @@
-//! Endpoints that change [`VolumeHome`] rows: abandon the data on a lost node, or record that a
-//! volume was removed.
+//! Endpoints that update the replicated records of which node stores each service volume
+//! ([`VolumeHome`]). They abandon the volumes on a failed node, or record that a volume was
+//! removed.
 
 use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
@@ -18,13 +19,14 @@ fn key(row: &VolumeHome) -> Key {
     Key::global(Table::VOLUME_HOME, VolumeHome::key(&row.volume, row.slot))
 }
 
-/// Returns whether the table, read with `get`, still holds this row.
+/// Returns true if the replicated table still contains `row` unchanged. `get` looks up a key in the
+/// table.
 fn is_still(row: &VolumeHome, get: &dyn Fn(&Key) -> Option<Row>) -> bool {
     get(&key(row)).and_then(|found| found.body.parse::<VolumeHome>().ok()).as_ref() == Some(row)
 }
 
-/// Gives up the volumes of a service's slots whose node is down, so that the slots start with new
-/// volumes.
+/// Abandons a service's volumes that are stored on nodes that are down, so that the affected
+/// replicas can start elsewhere with new volumes.
 pub(super) async fn give_up(context: &Context, call: &Call) -> Answer {
     let mut view = services::find(context, call.part("name")).await?;
     let name = view.service.spec.name.clone();
@@ -68,12 +70,13 @@ pub(super) async fn give_up(context: &Context, call: &Call) -> Answer {
     Ok(json(200, &view))
 }
 
-/// Removes a node from the rows of a volume that no longer exists on that node.
+/// Records in the replicated table that a volume no longer exists on the given node.
 pub(super) async fn forget(context: &Context, call: &Call) -> Answer {
     let volume = call.part("volume").to_owned();
     let node = call.query.get("node").ok_or_else(|| Problem::bad_request("missing query parameter `node`"))?;
     let node = match nodes::find(context, node).await {
-        // An evicted node is known only by its id.
+        // Accept a well-formed node id even if the lookup fails, because an evicted node is no
+        // longer listed.
         Err(_) if node.parse::<p2p::NodeId>().is_ok() => node.clone(),
         found => found?.id,
     };
@@ -81,8 +84,8 @@ pub(super) async fn forget(context: &Context, call: &Call) -> Answer {
     Ok(json(200, &Done { subject: volume, durability, count: Some(count) }))
 }
 
-/// Updates a volume's rows after the volume was removed from a node. Returns the number of changed
-/// rows and the durability of the last write.
+/// Updates a volume's location records after the volume was removed from `node`. Returns the number
+/// of changed records and the durability (`local` or `replicated`) of the last write.
 pub(super) async fn removed(
     context: &Context,
     call: &Call,
@@ -100,8 +103,8 @@ pub(super) async fn removed(
             continue;
         }
         let (mesh, actor, key) = (context.mesh.clone(), call.actor.clone(), key(&row));
-        // Write only if the row is unchanged, because a volume move may have finished in the
-        // meantime.
+        // Write only if the volume's location record is unchanged since it was read. Otherwise this
+        // could overwrite the result of a volume move that has just finished.
         let stands = move |get: &dyn Fn(&Key) -> Option<Row>| is_still(&row, get);
         let written = match next {
             None => {

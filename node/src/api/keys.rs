@@ -1,7 +1,7 @@
 //! Bearer tokens for the API over TLS.
 //!
-//! Each token has a role and is stored as a replicated row, so it works on every node. The row
-//! holds only a hash of the secret. The token itself is shown once, when it is created.
+//! Each token grants a role. Tokens are stored in the replicated table, so they work on every node.
+//! Only a hash of the secret is stored, and the token itself is shown once, when it is created.
 
 use super::kv::{soon, without_secrets, word};
 use super::reply::{Body, Problem, json};
@@ -23,7 +23,7 @@ const ID_DIGITS: usize = 16;
 /// Length of a token's secret, in hex digits.
 const SECRET_DIGITS: usize = 32;
 
-/// A row of the table `api-token`, format 1.
+/// An API token as stored in the replicated `api-token` table (format version 1).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct KeyRow {
     /// Format version.
@@ -36,8 +36,8 @@ struct KeyRow {
     created_ms: u64,
     /// The caller that created the token.
     issuer: String,
-    /// The node on which the token was created. Evicting that node invalidates the token, and that
-    /// node's role limits the admission tokens that this token can create.
+    /// The node that issued this API token. The token becomes invalid if that node is evicted. The
+    /// token's holder cannot create join tokens with a higher role than that node has.
     #[serde(default)]
     node: String,
     /// Unknown fields written by a newer version, preserved unchanged.
@@ -88,10 +88,11 @@ pub(super) async fn caller(context: &Context, headers: &HeaderMap) -> Result<(St
     if right && row.is_good(context).await { Ok((id.to_owned(), row.role)) } else { Err(wrong()) }
 }
 
-/// The prefix of the actor name of a caller that authenticated with a token.
+/// Prefix of the name that identifies a token-authenticated caller in logs. The token id follows
+/// it.
 const ACTOR: &str = "api token ";
 
-/// Returns the actor name for a token id.
+/// Returns the name that identifies the holder of token `id` in logs and audit entries.
 pub(super) fn actor(id: &str) -> String {
     format!("{ACTOR}{id}")
 }
@@ -107,8 +108,9 @@ pub(super) async fn stands(context: &Context, who: &str) -> bool {
     }
 }
 
-/// Returns the highest mesh role that the caller may grant: the role of the node that issued its
-/// token. Callers on the unix socket are limited only by the local node's role.
+/// Returns the highest role that the caller may put in a join token. For a caller with an API
+/// token, this is the role of the node that issued the API token. Callers on the unix socket are
+/// not restricted here.
 pub(super) async fn admits(context: &Context, who: &str) -> Result<MeshRole, Problem> {
     let Some(id) = who.strip_prefix(ACTOR) else { return Ok(MeshRole::Operator) };
     let row = context.mesh.get(Key::global(Table::API_TOKEN, id)).await?;
@@ -154,7 +156,8 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
 
 pub(super) async fn list(context: &Context) -> Answer {
     let rows = context.mesh.rows(Table::API_TOKEN).await?;
-    // List the raw rows, so that tokens created by a newer build can be seen and revoked too.
+    // Read the stored tokens as untyped JSON, so that tokens in a newer version's format can still
+    // be listed and revoked.
     let shown = rows.iter().filter_map(|row| {
         let mut value = without_secrets(row.body.parse().ok()?)?;
         value["id"] = row.key.id.clone().into();

@@ -1,4 +1,4 @@
-//! Endpoints that read the rows of any table, and read and write the key-value store.
+//! Endpoints for the key-value store, and for read-only access to any replicated table.
 
 use super::reply::{Body, Problem, build, json};
 use super::view::{Done, KvView, RowView};
@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The value of the `over` parameter that requires the key not to exist.
+/// Special value of `?over=VERSION`, the query parameter for conditional writes. It makes the write
+/// succeed only if the key does not exist yet.
 const ABSENT: &str = "none";
 
 type Answer = Result<Response<Body>, Problem>;
@@ -94,8 +95,9 @@ pub(super) async fn delete(context: &Context, call: &Call) -> Answer {
     Ok(json(200, &Done { subject: call.part("key").to_owned(), durability, count: None }))
 }
 
-/// Runs a write in its own task, so that it continues if the client disconnects, and waits for the
-/// result. A local disk timeout is an error, never durability `local`.
+/// Runs a table write and waits for the result. The write runs in its own task, so that it
+/// continues if the client disconnects. Returns a 503 error if the local disk does not confirm the
+/// write in time.
 pub(super) async fn soon(
     context: &Context,
     write: impl Future<Output = Result<Written, Error>> + Send + 'static,
@@ -123,8 +125,9 @@ pub(super) fn word(durability: Durability) -> String {
     .to_owned()
 }
 
-/// Returns a string that identifies a row's version. The generation is not enough, because
-/// concurrent writes can share one.
+/// Returns a string that uniquely identifies a version of a table row. The row's generation counter
+/// cannot serve this purpose, because concurrent writes on different nodes can have the same
+/// generation.
 fn version(row: &Row) -> String {
     match row.version {
         Version::Shared { id, .. } => format!("{id:016x}"),

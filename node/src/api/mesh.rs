@@ -81,7 +81,8 @@ pub(super) async fn evict(context: &Context, call: &Call) -> Answer {
         other => other.into(),
     };
     context.mesh.evict(node, call.actor.clone()).await.map_err(refused)?;
-    // Delete the node's policy rows too. Errors are ignored, because the rows may not exist.
+    // Also delete the evicted node's availability and label settings from the replicated table.
+    // Ignore errors, because the node may have no such settings.
     let id = node.to_string();
     for key in [policy::availability_key(&id), policy::labels_key(&id)] {
         let _ = context.mesh.delete(key, None).await;
@@ -90,8 +91,8 @@ pub(super) async fn evict(context: &Context, call: &Call) -> Answer {
 }
 
 pub(super) async fn leave(context: &Arc<Context>, call: &Call) -> Answer {
-    // Use a separate task. If a client disconnect cancelled this halfway, the node would stay a
-    // member but run nothing.
+    // Leave the mesh in a separate task, so that a client disconnect cannot cancel the operation
+    // halfway. That would leave the node a member that refuses to run any containers.
     let (context, actor) = (Arc::clone(context), call.actor.clone());
     let tasks = context.handle.tasks.clone();
     let left = tasks.run("leave", async move { leave_now(&context, actor).await }).await;
@@ -117,7 +118,8 @@ async fn leave_now(context: &Context, actor: p2p::mesh::Actor) -> Answer {
         tokio::time::sleep(RETIRE_LOOK).await;
     }
     if let Err(error) = context.mesh.leave(actor).await {
-        // The node is still a member, so let it accept instances again.
+        // Leaving failed, so the node is still a member. Tell the scheduler to accept service
+        // instances again.
         context.handle.event(Event::Stay).await;
         return Err(error.into());
     }
@@ -150,7 +152,8 @@ pub(super) async fn token_create(context: &Context, call: &Call) -> Answer {
 pub(super) async fn token_list(context: &Context) -> Answer {
     let rows = context.mesh.rows(Table::TOKEN).await?;
     let revoked: BTreeSet<&str> = rows.iter().filter_map(|row| row.key.id.strip_suffix(REVOKED_SUFFIX)).collect();
-    // List the raw rows, so that tokens created by a newer build can be seen and revoked too.
+    // Read the stored tokens as untyped JSON, so that tokens in a newer version's format can still
+    // be listed and revoked.
     let shown = |row: &Row| {
         let mut value: serde_json::Value = row.body.parse().ok()?;
         let fields = value.as_object_mut()?;
@@ -192,8 +195,8 @@ pub(super) async fn resolve_conflict(context: &Context, call: &Call) -> Answer {
         Some(other) => return Err(Problem::bad_request(format!("take={other}: expected lost or current"))),
     };
     let id = call.part("id");
-    // Write a losing service version as a new edit, so that an ordinary update replaces the running
-    // instances.
+    // If the user picks the losing version of a service, apply that version as a normal rolling
+    // update. It is then the current version, so resolve the conflict with `KeepCurrent`.
     let how = match how {
         Resolve::TakeLost if services::take_lost(context, call, id).await?.is_some() => Resolve::KeepCurrent,
         how => how,

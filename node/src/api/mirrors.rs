@@ -1,5 +1,7 @@
-//! Endpoints for mirror policies. Policies are shared rows, and the nodes that run them report
-//! progress in state rows.
+//! Endpoints for mirror policies, the rules for periodically copying images between repositories.
+//!
+//! The policies are stored in a replicated table. The node that runs a policy reports its progress
+//! in a second table.
 
 use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
@@ -52,8 +54,8 @@ pub(super) async fn remove(context: &Context, call: &Call) -> Answer {
     Ok(json(200, &Done { subject: name, durability: Some(word(written.durability)), count: None }))
 }
 
-/// Notifies all live nodes of a push, so that the responsible node runs matching mirrors
-/// immediately.
+/// Notifies all live nodes that an image was pushed to a repository. A node that mirrors this
+/// repository then starts copying immediately.
 pub(super) async fn pushed(context: &Context, call: &Call) -> Answer {
     let Some(repository) = call.query.get("repository") else {
         return Err(Problem::bad_request("missing query parameter `repository`"));
@@ -76,7 +78,8 @@ async fn find(context: &Context, name: &str) -> Result<MirrorView, Problem> {
     found.ok_or_else(|| Problem::not_found(format!("no mirror {name}; `shoal image mirror ls` lists them")))
 }
 
-/// Returns every policy with the state of its current run, or else of its most recent one.
+/// Returns every mirror policy with the status of its run in progress or, if there is none, of its
+/// most recent run.
 async fn views(context: &Context) -> Result<Vec<MirrorView>, Problem> {
     let policies = policies(&context.mesh).await.ok_or_else(Problem::ending)?;
     let states = read_states(&context.mesh).await.ok_or_else(Problem::ending)?;
@@ -94,7 +97,8 @@ async fn views(context: &Context) -> Result<Vec<MirrorView>, Problem> {
         let (node_name, state) = match newest {
             Some((node, state)) => {
                 let mut state = state.clone();
-                // A node that died during a run leaves a stale `running` flag.
+                // Report the mirror as running only if its node is alive. A node that died during a
+                // run never cleared the flag.
                 state.running &= lives(node);
                 (Some(nodes.get(node).map_or_else(|| node.clone(), |(name, _)| name.clone())), Some(state))
             }

@@ -45,7 +45,8 @@ pub(super) async fn patch(context: &Context, call: &Call) -> Answer {
     if request.volumes.is_some() && !drains {
         return Err(Problem::bad_request("volumes: only valid when availability is set to `drain`"));
     }
-    // Plan before writing: if a volume has no target, the request fails without any change.
+    // Plan the volume moves before writing anything. If no node can take a volume, the request then
+    // fails without having changed the node.
     let plan = match request.volumes {
         Some(VolumesAtDrain::Move) => Some(drain::plan(context, &node.id).await?),
         _ => None,
@@ -85,8 +86,11 @@ pub(super) async fn patch(context: &Context, call: &Call) -> Answer {
     Ok(json(200, &Done { subject: node.name, durability, count: None }))
 }
 
-/// Updates one of a node's two policy rows, failing on a concurrent change. A new labels row starts
-/// with the labels that older builds stored in the availability row.
+/// Applies `change` to the replicated record at `key`, which holds either a node's availability or
+/// its labels. Fails if the record changes concurrently.
+///
+/// Older versions stored labels in the availability record, so a newly created labels record starts
+/// with a copy of those labels.
 async fn write(
     context: &Context,
     call: &Call,

@@ -8,13 +8,13 @@ use hyper::body::{Bytes, Frame};
 use hyper::header::CONTENT_TYPE;
 use serde_json::Value;
 
-/// The template field that holds the `KEY=VALUE` entries.
+/// Name of the JSON field that holds a service's environment variables as `KEY=VALUE` strings.
 const ENVIRONMENT: &str = "env";
-/// Tables whose rows contain services. If such a row's body is a plain string, it cannot be
-/// redacted selectively and is removed entirely.
+/// Replicated tables whose rows can contain service specs, and therefore environment variables. If
+/// the body of such a row is a string instead of structured JSON, the whole body is redacted.
 const TABLES: [&str; 2] = ["service", "conflict"];
 
-/// Returns the answer without values of environment variables.
+/// Returns the response with the values of all environment variables removed.
 pub(super) async fn answer(response: Response<Body>) -> Response<Body> {
     let kind = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     match kind {
@@ -32,7 +32,8 @@ pub(super) async fn answer(response: Response<Body>) -> Response<Body> {
 }
 
 fn document(bytes: &[u8]) -> Bytes {
-    // A body that is declared as JSON but does not parse is a bug: send `null` instead.
+    // If the body is not valid JSON, it cannot be redacted, so send `null` instead. This happens
+    // only if a handler has a bug.
     let mut value = serde_json::from_slice(bytes).unwrap_or_default();
     strip(&mut value);
     serde_json::to_vec(&value).expect("a JSON value has a JSON form").into()

@@ -1,5 +1,7 @@
-//! Endpoints for services. Specs are shared rows that any node can write, and status is derived
-//! from the instance rows.
+//! Endpoints for services.
+//!
+//! Service specs are stored in a replicated table that any node can write to. A service's status is
+//! computed from the records that the nodes publish about its instances.
 
 use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
@@ -30,7 +32,7 @@ use std::time::Duration;
 
 type Answer = Result<Response<Body>, Problem>;
 
-/// Timeout and polling interval while a response waits for the scheduler to see a write. That
+/// Maximum time that a request waits for its write to become visible in the scheduler's state. This
 /// normally takes milliseconds.
 const SHOWN_WITHIN: Duration = Duration::from_secs(1);
 const SHOWN_LOOK: Duration = Duration::from_millis(5);
@@ -95,11 +97,12 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
     answer(context, 201, &name, durability, warnings).await
 }
 
-/// Maximum number of ids tried for a new service to find a free virtual address.
+/// Maximum number of random ids to try for a new service. The id determines the service's virtual
+/// IP address, and that address may already be in use.
 const IDS_MAX: usize = 32;
 
-/// Returns an id for a new service whose virtual address is free, or the first id tried if
-/// [`IDS_MAX`] attempts find none.
+/// Generates an id for a new service. The id determines the service's virtual IP address, so this
+/// tries up to [`IDS_MAX`] ids to find an unused address. If all are in use, returns the first id.
 fn free_id(core: &Core, mut rng: Rng, now: Ms) -> String {
     let subnets = traffic::subnets(core);
     let is_free = |id: &String| endpoint::is_free(id, core.services().map(|(row, _)| row), &subnets);
@@ -125,8 +128,9 @@ async fn one_at_a_time<'a>(context: &'a Context, spec: &ServiceSpec) -> Option<t
     }
 }
 
-/// Returns true if an update that replaces no instances should make `before` the rollback target.
-/// It should not while the last rollout is unfinished, or if only the replica count changes.
+/// Decides whether to save the old spec `before` for `service rollback`, when an update does not
+/// replace any instances. Returns false if the previous rolling update is unfinished, or if only
+/// the replica count changes.
 async fn is_rollback_target(context: &Context, before: &ServiceRow, spec: &ServiceSpec) -> Result<bool, Problem> {
     let (name, id) = (before.spec.name.clone(), before.id.clone());
     let look = move |core: &Core, _| core.rollout(&name).filter(|row| row.service_id == id).map(|row| row.state);
@@ -142,7 +146,8 @@ fn check_logging(context: &Context, spec: &ServiceSpec) -> Result<(), Problem> {
     checked.map_err(|error| Problem::new(422, "refused", error.to_string()))
 }
 
-/// Rejects a network that exists on no node. Networks in `before` are not checked again.
+/// Fails if the spec uses a network that exists on no node. The networks in `before` were already
+/// used by the service before this update and are not checked.
 async fn networks_exist(context: &Context, spec: &ServiceSpec, before: &[String]) -> Result<(), Problem> {
     let port = context.worker.port();
     let own = tokio::task::spawn_blocking(move || port.inventory()).await.ok().flatten();
@@ -212,7 +217,8 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
         let text = format!("the service is at generation {}, not {wanted}: somebody changed it", before.generation);
         return Err(Problem::conflict(text));
     }
-    // Accept unknown fields only if they are unchanged, which means that a newer node wrote them.
+    // Reject unknown fields unless the stored spec already has them with the same value. Such
+    // fields were written by a node that runs a newer version.
     let unknown = |new: &BTreeMap<String, serde_json::Value>, old: &BTreeMap<String, serde_json::Value>| {
         new.iter().find(|(key, value)| old.get(*key) != Some(value)).map(|(key, _)| key.clone())
     };
@@ -220,7 +226,8 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
     if let Some(field) = unknown(&spec.extra, &before.spec.extra).or(template) {
         return Err(Problem::new(422, "refused", format!("{field}: this version of shoal does not know the field")));
     }
-    // Reject only unsupported fields that this update adds. A newer node may have set the others.
+    // Reject an unsupported field only if this update adds it. A field that is already in the
+    // stored spec may have been set by a newer version that supports it.
     let stored = before.spec.template.container.unsupported_in_services();
     let unsupported = spec.template.container.unsupported_in_services();
     if let Some(field) = unsupported.into_iter().find(|field| !stored.contains(field)) {
@@ -276,7 +283,7 @@ pub(super) async fn rollback(context: &Context, call: &Call) -> Answer {
     commit(context, call, change, Some(RolloutState::RollbackStarted), Vec::new()).await
 }
 
-/// Looks rows up in the table.
+/// A function that looks up a row of the replicated table by key.
 type Lookup<'a> = dyn Fn(&Key) -> Option<Row> + 'a;
 
 /// Returns a write precondition that holds if the service's row still equals `before`. `None`
@@ -286,15 +293,16 @@ fn stands(name: &str, before: Option<&ServiceRow>) -> impl FnOnce(&Lookup<'_>) -
     move |get| get(&key).and_then(|row| row.body.parse::<ServiceRow>().ok()) == before
 }
 
-/// A service update: the old row, the new row and the validated new spec.
+/// A service update: the stored service record before and after the update, and the validated new
+/// spec.
 struct Change<'a> {
     before: &'a ServiceRow,
     row: &'a ServiceRow,
     service: &'a Service,
 }
 
-/// Writes the rollout row and then the updated service row. Fails if the service changed
-/// concurrently.
+/// Stores an updated service in the replicated table. If `state` is given, first stores the record
+/// that tracks the rolling update. Fails if the service was changed concurrently.
 async fn commit(
     context: &Context,
     call: &Call,
@@ -318,8 +326,8 @@ async fn commit(
         };
         let (mesh, key) = (context.mesh.clone(), Key::global(Table::ROLLOUT, &name));
         let body = RowBody::json(&rollout).expect("the value serializes to JSON");
-        // Polling once queues the rollout write ahead of the service write. Both then wait for
-        // replication concurrently.
+        // The rollout record must be written before the service record. Poll its write once instead
+        // of awaiting it: this queues it first, and still lets both writes replicate concurrently.
         let check = stands(&name, Some(before));
         let mut put = Box::pin(async move { mesh.put_if(None, key, body, check).await });
         match futures::poll!(&mut put) {
@@ -334,8 +342,8 @@ async fn commit(
     answer(context, 200, &name, durability, warnings).await
 }
 
-/// Writes the losing version of a conflict as the service's next edit. Returns `None` if the
-/// conflict keeps no version of an existing service.
+/// Applies the service spec that lost write conflict `id` as a new update of that service. Returns
+/// `None` if the conflict is not between two specs of an existing service.
 pub(super) async fn take_lost(context: &Context, call: &Call, id: &str) -> Result<Option<Response<Body>>, Problem> {
     let conflicts = context.mesh.conflicts().await?;
     let mut fits = conflicts.iter().filter(|conflict| conflict.id.starts_with(id));
@@ -361,7 +369,8 @@ pub(super) async fn take_lost(context: &Context, call: &Call, id: &str) -> Resul
 pub(super) async fn remove(context: &Context, call: &Call) -> Answer {
     let name = match find(context, call.part("name")).await {
         Ok(view) => view.service.spec.name,
-        // Allow removing a service whose row this build cannot parse.
+        // The scheduler does not list a service whose record this version cannot parse. Look in the
+        // replicated table directly, so that such a service can still be removed.
         Err(problem) => match context.mesh.get(Key::global(Table::SERVICE, call.part("name"))).await? {
             Some(row) if !row.deleted => row.key.id,
             _ => return Err(problem),
@@ -410,7 +419,8 @@ pub(super) async fn logs(context: &Context, call: &Call) -> Answer {
     let id = find(context, call.part("name")).await?.service.id;
     let (tail, since) = (call.number("tail")?.unwrap_or(usize::MAX), call.number("since")?);
     let after = positions(call.query.get("after").map_or("", String::as_str))?;
-    // Ask for one line more than the answer may hold, to detect missing lines.
+    // Fetch one line more than the response limit, in order to detect that the log had to be
+    // truncated.
     let log_query = |id: &str| LogQuery {
         tail: tail.min(TAIL_MAX + 1),
         since,
@@ -470,8 +480,8 @@ pub(super) async fn routes(context: &Context) -> Answer {
     Ok(json(200, &RoutesView { ports, services: table.services }))
 }
 
-/// Assigns numbers to ingress ports that have none, and rejects a port that another service
-/// publishes.
+/// Picks a free port number for each ingress port that does not specify one. Fails if a requested
+/// port is already published by another service.
 async fn settle_ports(context: &Context, spec: &mut ServiceSpec) -> Result<(), Problem> {
     let name = spec.name.clone();
     let look = move |core: &Core, _| -> BTreeMap<(u16, Protocol), String> {
@@ -527,8 +537,8 @@ async fn write(
     Ok(word(written.durability))
 }
 
-/// Waits up to [`SHOWN_WITHIN`] for the scheduler's state to satisfy `is`. Writes reach the
-/// scheduler only through the table watcher, which preserves their order.
+/// Waits up to [`SHOWN_WITHIN`] until the predicate `is` holds for the scheduler's state. Handlers
+/// call this after a write, because the scheduler learns of table changes asynchronously.
 pub(super) async fn shown(context: &Context, is: impl Fn(&Core) -> bool + Clone + Send + 'static) {
     let deadline = tokio::time::Instant::now() + SHOWN_WITHIN;
     while tokio::time::Instant::now() < deadline {
@@ -566,8 +576,8 @@ pub(super) async fn find(context: &Context, wanted: &str) -> Result<ServiceView,
 
 fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) -> ServiceView {
     let wanted = wanted(service, core.placeable()).len();
-    // At 0 replicas, count stopping instances too: the user may be waiting to modify the service's
-    // data.
+    // If the service is scaled to 0, count instances that are still stopping as running. The user
+    // may be waiting for them to exit before modifying the service's volumes.
     let lives = |instance: &InstanceRow| instance.works() || (wanted == 0 && !instance.phase.ended());
     let counts = |instance: &&InstanceRow| lives(instance) && core.standing_of(service, instance) != NodeEffect::Lost;
     let working: Vec<&InstanceRow> = core.instances_of(&row.id).filter(counts).collect();
@@ -606,8 +616,8 @@ fn conflict(core: &Core, version: &LostVersion) -> ServiceConflict {
     }
 }
 
-/// Adds the virtual addresses to all views at once, since a service's address depends on the other
-/// services.
+/// Fills in the virtual IP addresses of the services in `views`. They are computed in one pass,
+/// because each service's address depends on which addresses the other services have taken.
 fn with_addresses(core: &Core, cluster: &str, mut views: Vec<ServiceView>) -> Vec<ServiceView> {
     let mut endpoints = traffic::endpoints(core, &route_table(core), cluster);
     for view in &mut views {
@@ -622,8 +632,9 @@ fn route_table(core: &Core) -> RouteTable {
     table::build(core.services().map(|(row, _)| row), core.instances(), &nodes)
 }
 
-/// Describes the published ports that route to an older service instead. This happens if both
-/// services were created concurrently or during a partition.
+/// Returns a message for each published port of this service that an older service also publishes.
+/// The older service gets the traffic. Such a clash arises if the services were created
+/// concurrently or during a network partition.
 fn lost_ports(core: &Core, row: &ServiceRow) -> Vec<String> {
     let age = |row: &ServiceRow| (row.created_ms, row.spec.name.clone());
     let own = age(row);

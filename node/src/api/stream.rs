@@ -23,8 +23,9 @@ const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// The event that tells a client that it has missed entries.
 const RESET: &str = "event: reset\ndata: {}\n\n";
 
-/// Streams journal entries after `Last-Event-ID`, or new entries only without that header. If some
-/// are no longer available, `event: reset` precedes the rest.
+/// Streams the node's event journal, starting after the entry named by the `Last-Event-ID` header.
+/// Without that header, streams only new entries. If requested entries were already discarded,
+/// sends a `reset` event first.
 pub(super) fn events(context: &Arc<Context>, call: &Call) -> Response<Body> {
     let journal = Arc::clone(&context.journal);
     let watcher = Watcher::new(context, call);
@@ -87,10 +88,12 @@ impl Watcher {
     }
 }
 
-/// Streams a table: `row` for each existing row, `synced`, then `row` and `gone` for changes.
+/// Streams a replicated table as server-sent events. Sends a `row` event for each existing row and
+/// then a `synced` event. After that, sends `row` for each write and `gone` for each deletion.
 ///
-/// A client that resumes with `Last-Event-ID` gets only the changes since then, or `reset` and the
-/// whole table if the id is too old. Only events from which a client can resume carry an id.
+/// A client that resumes with `Last-Event-ID` gets only the changes that it missed. If the id is
+/// too old, it gets a `reset` event and the whole table. An event carries an id only if a client
+/// can resume from it.
 pub(super) async fn table(
     context: &Arc<Context>,
     table: Table,
@@ -125,7 +128,7 @@ struct TableWatch {
 
 impl TableWatch {
     /// Streams events until the client disconnects, its token becomes invalid or the mesh stops.
-    /// Always returns `None`.
+    /// The result is always `None`; the `Option` only allows the use of `?`.
     async fn run(mut self, last_id: Option<String>) -> Option<()> {
         let mut joined = self.feed.join(last_id.as_deref())?;
         match joined.since.take() {
@@ -139,8 +142,9 @@ impl TableWatch {
             match tokio::time::timeout(KEEP_ALIVE, joined.changes.recv()).await {
                 Ok(Ok((_, Change::Lagged)) | Err(RecvError::Lagged(_))) => {
                     joined = self.feed.join(None)?;
-                    // A resumed client needs a reset, because we do not know which rows it had
-                    // before it resumed.
+                    // Changes were missed, so resend the whole table. If the client resumed an
+                    // earlier stream, send `reset` first: we do not know which rows it holds, so we
+                    // cannot list the deleted ones.
                     self.whole(last_id.is_some(), &joined.id).await?;
                 }
                 Ok(Ok((serial, change))) => {
@@ -190,8 +194,8 @@ impl TableWatch {
         self.say("synced", Some(id), json!({"rows": count})).await
     }
 
-    /// Sends the whole table, preceded by `reset` if requested and by `gone` for rows that have
-    /// vanished.
+    /// Sends every row of the table. Before the rows, sends a `reset` event if `reset` is true, and
+    /// a `gone` event for each previously sent row that no longer exists.
     async fn whole(&mut self, reset: bool, id: &str) -> Option<()> {
         if reset {
             self.sender.send(RESET.to_owned()).await.ok()?;

@@ -17,7 +17,8 @@ use tokio::sync::{Notify, mpsc};
 
 struct Bench {
     context: Arc<Context>,
-    /// Number of events that handlers sent directly to the scheduler, bypassing the table watcher.
+    /// Number of events that API handlers sent directly to the scheduler instead of writing to the
+    /// replicated table. Expected to stay zero.
     pushed: Arc<AtomicUsize>,
     folder: tempfile::TempDir,
     _tasks: Supervisor,
@@ -160,7 +161,8 @@ async fn dry_run_of_giving_up_a_volume_is_not_journaled() {
     use tracing_subscriber::layer::SubscriberExt as _;
 
     let bench = Bench::start().await;
-    // The volume is on a node that is not a member.
+    // Record the volume as stored on a node outside the mesh, so that the volume counts as
+    // unavailable.
     let home = serde_json::json!({"v": 1, "volume": "data", "slot": 0, "node": "0123456789abcdef", "since_ms": 0});
     bench.context.mesh.put(Key::global(Table::VOLUME_HOME, "data/0"), RowBody::json(&home).unwrap()).await.unwrap();
     let mut web = spec("a:1", 1);
@@ -229,7 +231,8 @@ async fn api_token_cannot_grant_a_higher_role_than_its_node() {
         call.actor.who = who.to_owned();
         mesh::token_create(&bench.context, &call).await.map(|_| ()).map_err(|problem| problem.response("1").status())
     };
-    // Create two API tokens: one from a member that has left, and one from this operator node.
+    // Create two API tokens: one issued by a node that has left the mesh, and one issued by this
+    // node (role: operator).
     let row = serde_json::json!({
         "v": 1, "role": "operator", "expires_ms": 0, "verifier": "", "created_ms": 1, "issuer": "uid 0",
         "node": "00000000000000aa",
@@ -251,7 +254,8 @@ async fn table_watch_resumes_from_the_last_event_id() {
         async |key: &str| drop(bench.context.mesh.put(Key::global(Table::KV, key), RowBody(vec![b'1'])).await.unwrap());
     put("a").await;
     put("b").await;
-    // Reads a stream until `synced`; returns the kinds with their keys, and the last id.
+    // Watches the key-value store until the `synced` event. Returns each event as "TYPE KEY", and
+    // the id of the last event.
     let watch = async |last: Option<String>| {
         let mut call = bench.call(&[], &());
         call.query = BTreeMap::from([("watch".to_owned(), "1".to_owned())]);
@@ -288,7 +292,8 @@ async fn labels_and_availability_use_separate_rows() {
     let bench = Bench::start().await;
     bench.eventually(async || nodes::find(&bench.context, "n1").await.is_ok()).await;
     let id = nodes::find(&bench.context, "n1").await.unwrap().id;
-    // Start with a row from an older build, which holds both availability and labels.
+    // Start with a node record in the format of older versions, with availability and labels stored
+    // together.
     let old = serde_json::json!({"v": 1, "availability": "pause", "labels": {"rack": "1", "disk": "ssd"}});
     bench.context.mesh.put(Key::global(Table::NODE_POLICY, &id), RowBody::json(&old).unwrap()).await.unwrap();
     let patch = async |request: serde_json::Value| {
@@ -316,7 +321,8 @@ async fn a_process_in_an_instance_is_reached_over_tls_too() {
     let made = keys::create(&bench.context, &bench.call(&[], &operator)).await.unwrap();
     let made = made.into_body().collect().await.unwrap().to_bytes();
     let made: serde_json::Value = serde_json::from_slice(&made).unwrap();
-    // The instance's node is not a member, so the stream will report an error.
+    // Put the instance on a node outside the mesh. The exec stream then returns an error message,
+    // and receiving that message proves that the HTTP upgrade worked.
     let row = crate::samples::row("i1", "00000000000000ab", scheduler::model::Phase::Running);
     bench.context.handle.event(scheduler::core::Event::Instance(Box::new(row))).await;
 

@@ -127,7 +127,8 @@ fn certificate(key: &KeyPair, name: &str, listens: IpAddr) -> Result<rcgen::Cert
     if !names.iter().any(|known| known == name) {
         names.push(name.to_owned());
     }
-    // A certificate cannot hold non-ASCII names. Clients that pin the key do not need them.
+    // Omit non-ASCII host names, because a certificate cannot hold them. Clients can still verify
+    // this node by pinning its public key.
     names.retain(|name| name.is_ascii());
     let mut params = CertificateParams::new(names)?;
     let mut subject = DistinguishedName::new();
@@ -156,7 +157,8 @@ pub(crate) async fn serve(listener: Listener, context: Arc<Context>) {
         let tasks = context.handle.tasks.clone();
         tasks.spawn("API connection", async move {
             let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await else { return };
-            // Attach the permits to each request, so that an upgraded stream keeps holding them.
+            // Attach the connection-limit permits to each request. An upgraded stream outlives this
+            // task, and must count towards the limits until it closes.
             let held = Arc::new((permit, place));
             let service = service_fn(move |mut request: Request<Incoming>| {
                 let context = Arc::clone(&context);
@@ -170,7 +172,8 @@ pub(crate) async fn serve(listener: Listener, context: Arc<Context>) {
     }
 }
 
-/// Counts connections per IP address, so that one client cannot use them all up.
+/// Counts open connections per IP address, so that one client cannot exhaust the overall connection
+/// limit.
 #[derive(Default)]
 struct Callers(Mutex<HashMap<IpAddr, usize>>);
 

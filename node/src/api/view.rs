@@ -22,31 +22,33 @@ use std::net::IpAddr;
 pub struct ServiceView {
     /// The service's desired state.
     pub service: ServiceRow,
-    /// The hash of the current template.
+    /// The hash of the service's current container template. Instances are replaced when it
+    /// changes.
     pub revision: String,
-    /// Number of working instances. For a service scaled to 0, the number that have not ended yet.
+    /// Number of instances that are running and ready. If the service is scaled to 0, this counts
+    /// all instances that have not exited yet.
     pub running: usize,
     /// Desired number of instances.
     pub wanted: usize,
-    /// Number of slots with a working instance of the current template.
+    /// Number of replicas that are running and ready with the service's current container template.
     pub current: usize,
-    /// Number of slots whose one-off task has completed.
+    /// Number of replicas that ran to completion and will not be restarted.
     #[serde(default)]
     pub finished: usize,
     /// The progress of the latest update.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub rollout: Option<RolloutRow>,
-    /// The reason why a slot could not be placed.
+    /// The reason why a replica could not be scheduled on any node.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub no_fit: Option<String>,
-    /// Reasons why the service does not run as requested, each distinct one once: first that no
-    /// node fits, then failures, newest first.
+    /// The distinct reasons why the service is not in its desired state. Scheduling problems come
+    /// first, followed by instance failures from newest to oldest.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub causes: Vec<Cause>,
     /// A description of the service's behaviour during a network partition.
     pub guarantee: String,
-    /// The durability of the request's write: `replicated`, `local`, or `unchanged` if nothing was
-    /// written.
+    /// In the response to a write: `replicated` if peers have confirmed the change, `local` if it
+    /// is only known to be stored on this node, or `unchanged` if there was nothing to write.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub durability: Option<String>,
     /// Warnings about the requested change.
@@ -56,33 +58,36 @@ pub struct ServiceView {
     /// instances' own addresses.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub virtual_addresses: Vec<IpAddr>,
-    /// One message for each published port that routes to an older service instead.
+    /// One message for each published port that this service cannot use, because an older service
+    /// publishes the same port.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub lost_ports: Vec<String>,
-    /// Versions that lost to a concurrent one and that nobody has acknowledged yet.
+    /// Updates of this service that were overwritten by a concurrent update, and that no operator
+    /// has reviewed yet.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub conflicts: Vec<ServiceConflict>,
 }
 
-/// A version of a service that lost to a concurrent one.
+/// An update of a service that was overwritten by a concurrent update on another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ServiceConflict {
     /// Id of the conflict, as `mesh conflicts` shows it.
     pub id: String,
-    /// Name of the node that wrote the version.
+    /// Name of the node that made the overwritten update.
     pub writer: String,
     /// Time of the write, in ms since 1970.
     pub at_ms: u64,
-    /// Number of members that the writer saw alive; 0 if unknown.
+    /// Number of mesh members that the writing node considered alive at the time, or 0 if unknown.
+    /// A low number suggests that the node was cut off by a network partition.
     pub seen_alive: u32,
-    /// Image of the losing version; absent if that version removed the service.
+    /// The image that the overwritten update specified. Absent if that update removed the service.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub image: Option<String>,
 }
 
 impl ServiceView {
-    /// Returns true if every slot runs the current template or has finished, and no other instance
-    /// works.
+    /// Returns true if the service is in its desired state: every replica is up to date and ready
+    /// (or has run to completion), and no surplus instance is still serving.
     #[must_use]
     pub fn converged(&self) -> bool {
         self.current + self.finished == self.wanted && self.running == self.current
@@ -94,13 +99,14 @@ impl ServiceView {
 pub struct MirrorView {
     /// The mirror's configuration.
     pub policy: Policy,
-    /// The name of the node with the current or most recent run.
+    /// The name of the node that is running this mirror, or that ran it most recently.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub node_name: Option<String>,
     /// The state of the current or most recent run.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub state: Option<State>,
-    /// The durability of the request's write: `replicated` or `local`.
+    /// In the response to a write: `replicated` if peers have confirmed the change, or `local` if
+    /// it is only known to be stored on this node.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub durability: Option<String>,
 }
@@ -116,16 +122,19 @@ pub struct InstanceView {
     pub node_name: String,
     /// The liveness of the instance's node.
     pub node_liveness: NodeLiveness,
-    /// State of the path from the answering node to the instance's node. While the path is broken,
-    /// the answering node sends connections to other instances.
+    /// Overlay network connectivity from the node that serves this API request to the instance's
+    /// node. While it is broken, the serving node routes traffic to other instances.
     #[serde(default)]
     pub path: Path,
-    /// True while the node's process is stopped as announced and the instance keeps running.
+    /// True if the shoal process on the instance's node was stopped on purpose. The instance's
+    /// container keeps running in the meantime.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub node_away: bool,
-    /// True unless the instance has ended, is stopping or was lost with its node.
+    /// True if the instance is supposed to be running. False if it has exited or is stopping, or if
+    /// its node is down or has left.
     pub desired: bool,
-    /// Milliseconds since the last phase change, by the responding node's clock.
+    /// Milliseconds since the instance entered its current lifecycle phase, measured with the clock
+    /// of the node that serves this API request.
     pub age_ms: u64,
 }
 
@@ -138,9 +147,9 @@ pub struct NodeView {
     pub name: String,
     /// The site that the node belongs to.
     pub site: String,
-    /// The node's liveness, as seen by the responding node.
+    /// The node's liveness, as seen by the node that serves this API request.
     pub liveness: NodeLiveness,
-    /// The node's announced absence, while it lasts.
+    /// The planned stop or reboot that the node has announced, if it is still in effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absence: Option<Absence>,
     /// `active`, `pause` or `drain`.
@@ -162,12 +171,14 @@ pub struct NodeView {
     pub version: String,
     /// The addresses at which the node is reachable.
     pub addresses: Vec<String>,
-    /// True for the responding node.
+    /// True if this is the node that serves this API request.
     pub is_self: bool,
-    /// The host's measured free resources. Known only for nodes of the same site.
+    /// The host's measured free resources. Present only if the host is in the same site as the node
+    /// that serves this API request.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub means: Option<HostCapacity>,
-    /// Volumes and host folders with data that no other node has, each with the tasks that use it.
+    /// The volumes and bind-mounted directories that are stored only on this node, each mapped to
+    /// the service replicas that use it.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", default)]
     pub volumes: BTreeMap<String, Vec<String>>,
 }
@@ -177,14 +188,15 @@ pub struct NodeView {
 pub struct MemberView {
     #[serde(flatten)]
     pub member: p2p::membership::Member,
-    /// The member's announced absence, while it lasts.
+    /// The planned stop or reboot that the member has announced, if it is still in effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absence: Option<Absence>,
-    /// The host's measured free resources. Known only for nodes of the same site.
+    /// The host's measured free resources. Present only if the host is in the same site as the node
+    /// that serves this API request.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub means: Option<HostCapacity>,
-    /// State of the path from the answering node to the member, through the network between
-    /// containers.
+    /// Connectivity of the container overlay network, from the node that serves this API request to
+    /// this member.
     #[serde(default)]
     pub path: Path,
 }
@@ -194,8 +206,9 @@ pub struct MemberView {
 pub struct StatusView {
     #[serde(flatten)]
     pub status: p2p::mesh::Status,
-    /// Time (ms since 1970) at which a mass failure started to rate-limit replacements, while it
-    /// lasts.
+    /// When many nodes fail at once, the scheduler limits how fast it replaces their instances.
+    /// This is the time at which that limit took effect (ms since 1970), or absent if it is not
+    /// active.
     #[serde(default)]
     pub brake_since_ms: Option<u64>,
     /// The API's TLS endpoint, if enabled.
@@ -203,7 +216,7 @@ pub struct StatusView {
     pub api: Option<super::tls::ApiEndpoint>,
 }
 
-/// A row of any table.
+/// One row of a replicated table, as returned by the API.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct RowView {
     /// The table's name.
@@ -224,7 +237,7 @@ pub struct RowView {
     pub bytes: usize,
 }
 
-/// A conflict between concurrent writes to one row.
+/// A conflict between concurrent writes to the same row of a replicated table.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ConflictView {
     /// The id used to show and resolve the conflict.
@@ -237,7 +250,7 @@ pub struct ConflictView {
     pub stands: Option<RowView>,
 }
 
-/// An admission token without its secret.
+/// A token for joining the mesh, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TokenView {
     /// The id used to revoke the token.
@@ -271,7 +284,7 @@ pub struct ApiTokenView {
 pub struct VolumesView {
     /// The volumes, ordered by name and node.
     pub volumes: Vec<VolumeView>,
-    /// Nodes that did not list their volumes: name → reason.
+    /// The nodes whose volumes could not be listed, as a map from node name to error message.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", default)]
     pub silent: BTreeMap<String, String>,
 }
@@ -286,10 +299,10 @@ pub struct VolumeView {
     /// The volume as reported by the node.
     #[serde(flatten)]
     pub volume: VolumeSeen,
-    /// Numbers of the slots that have their data in this copy of the volume.
+    /// Zero-based indexes of the service replicas that keep their data in this volume on this node.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub slots: Vec<u32>,
-    /// The reason why the volume is no longer needed; absent if it may still be.
+    /// The reason why the volume can be removed. Absent if the volume may still be needed.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub unneeded: Option<String>,
 }
@@ -305,8 +318,9 @@ pub struct LogView {
     pub lines: Vec<String>,
     /// The reason why the log could not be read.
     pub error: Option<String>,
-    /// Position after the last line. `after=ID=POSITION,…` in a later request continues from there.
-    /// Absent if the node runs an older version.
+    /// The log position after the last returned line. Pass it as `after=INSTANCE_ID=POSITION` in
+    /// the next request to continue from there. Absent if the instance's node runs an older
+    /// version.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub next: Option<String>,
     /// True if older lines that the request asked for are missing.
@@ -319,11 +333,11 @@ pub struct LogView {
 pub struct RoutesView {
     /// Ports that are published on every node.
     pub ports: Vec<RouteView>,
-    /// Service → its working instances.
+    /// The ready instances of each service, by service name.
     pub services: BTreeMap<String, Vec<Backend>>,
 }
 
-/// The treatment of services whose volume is on a drained node.
+/// Specifies what happens to a service when the node that stores its volume is drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum VolumesAtDrain {
@@ -333,14 +347,15 @@ pub enum VolumesAtDrain {
     Leave,
 }
 
-/// A change of a node that operators ask for.
+/// A request to change a node's availability or labels.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodePatch {
     /// The new availability.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub availability: Option<scheduler::model::Availability>,
-    /// The treatment of volumes whose only data is on the drained node. If absent, they stay there.
+    /// Specifies what a drain does with service volumes that are stored only on this node. By
+    /// default they stay on the node.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub volumes: Option<VolumesAtDrain>,
     /// Labels to add.
@@ -351,7 +366,7 @@ pub struct NodePatch {
     pub label_rm: Vec<String>,
 }
 
-/// A request to create an admission token.
+/// A request to create a token for joining the mesh.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TokenAsk {
@@ -405,14 +420,16 @@ pub struct KvView {
     pub value: Option<String>,
     /// The size of the value in bytes.
     pub bytes: usize,
-    /// Counts the writes of the key.
+    /// A counter that increases with each write to the key.
     pub generation: u64,
-    /// The version id to pass as `over=` in a conditional write.
+    /// The id of this version of the value. A write with the query parameter `over=ID` succeeds
+    /// only if the key still has this version.
     #[serde(default)]
     pub version: String,
     /// The node that wrote the value.
     pub writer: String,
-    /// The durability of the request's write: `replicated` or `local`.
+    /// In the response to a write: `replicated` if peers have confirmed the change, or `local` if
+    /// it is only known to be stored on this node.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub durability: Option<String>,
 }
@@ -430,7 +447,8 @@ pub struct HealthView {
 pub struct Done {
     /// The name or id of the affected object.
     pub subject: String,
-    /// The durability of the write, `replicated` or `local`, if applicable.
+    /// `replicated` if peers have confirmed the write, or `local` if it is only known to be stored
+    /// on this node. Not every endpoint reports this.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub durability: Option<String>,
     /// Number of rows written, for requests that can write several.

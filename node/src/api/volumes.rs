@@ -56,8 +56,8 @@ async fn homes(context: &Context) -> Result<Vec<VolumeHome>, Problem> {
     Ok(rows.iter().filter(|row| !row.deleted).filter_map(|row| row.body.parse().ok()).collect())
 }
 
-/// A service's name and the sources of its volume mounts; `None` if this version cannot read the
-/// service's row.
+/// A service's name and the names of the volumes that it mounts. The list is `None` if this version
+/// of shoal cannot parse the stored service.
 type User = (String, Option<Vec<String>>);
 
 async fn users(context: &Context) -> Result<Vec<User>, Problem> {
@@ -66,7 +66,8 @@ async fn users(context: &Context) -> Result<Vec<User>, Problem> {
         let volumes = |mounts: Vec<container::Mount>| {
             mounts.into_iter().filter(|mount| mount.kind == MountKind::Volume).map(|mount| mount.source)
         };
-        // A rollback needs the volumes of the previous spec.
+        // Count the volumes of the service's previous spec as used too, because a rollback would
+        // need them.
         let previous = row.previous.map(|spec| spec.template.container.mounts).unwrap_or_default();
         volumes(row.spec.template.container.mounts).chain(volumes(previous)).collect()
     };
@@ -74,7 +75,7 @@ async fn users(context: &Context) -> Result<Vec<User>, Problem> {
     Ok(rows.iter().filter(|row| !row.deleted).map(read).collect())
 }
 
-/// Returns the reason why nobody needs a volume any more; `None` while somebody may need it.
+/// Returns the reason why a volume can be removed, or `None` if the volume may still be needed.
 fn unneeded(volume: &VolumeSeen, users: &[User], names: &BTreeMap<NodeId, String>) -> Option<String> {
     if volume.running {
         return None;
@@ -90,7 +91,8 @@ fn unneeded(volume: &VolumeSeen, users: &[User], names: &BTreeMap<NodeId, String
     gone.then(|| format!("service {} no longer exists", volume.service))
 }
 
-/// Returns whether a mount's source can name this volume. Placeholders match any text.
+/// Returns true if the mount source `source` could refer to `volume`. Template variables in the
+/// source, such as `{{.Task.Slot}}`, match any text.
 fn may_name(source: &str, volume: &str) -> bool {
     match (source.split_once("{{"), source.rsplit_once("}}")) {
         (Some((begin, _)), Some((_, end))) => volume.starts_with(begin) && volume.ends_with(end),
@@ -132,7 +134,8 @@ pub(super) async fn copy(context: &Context, call: &Call) -> Answer {
     Ok(json(200, &state.map_err(|error| Problem::of_volumes(&from.name, &error))?))
 }
 
-/// Upgrades the call to a stream to the volume's node.
+/// Upgrades the HTTP request to a byte stream for exporting or importing a volume, and connects the
+/// stream to the node that stores the volume.
 pub(super) async fn content(context: &Arc<Context>, call: &Call, request: Request<()>) -> Answer {
     let node = nodes::find(context, call.part("node")).await?;
     journal::note("volume", Subject::Node(&node.name), &format!("content asked for by {}", call.actor.who));

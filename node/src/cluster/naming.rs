@@ -6,11 +6,13 @@ use crate::journal::{self, Subject};
 use p2p::Mesh;
 use p2p::membership::{Liveness, Member};
 
-/// Maximum length of the old name in a suffixed name, which must fit in 63 characters.
+/// Number of characters of a node's name that are kept when a 5-character suffix is appended. The
+/// result must fit the limit of 63 characters.
 const KEPT: usize = 58;
 
-/// Returns a live member with a stronger claim to this node's name. An established name beats a
-/// newly taken one. Otherwise the member that joined first wins.
+/// Returns the live member, if any, that has the same name as this node and is entitled to keep it.
+/// A member that already had the name wins over one that has just adopted it. Otherwise the member
+/// that joined first wins.
 pub(crate) fn name_owner(members: &[Member]) -> Option<&Member> {
     let me = members.iter().find(|member| member.is_self)?;
     let claim = |member: &Member| (member.name_is_new, member.joined_ms, member.id);

@@ -1,8 +1,8 @@
-//! Cleans up any container on this host whose monitor was killed. The engine stops its remaining
-//! processes and applies its restart policy.
+//! Cleans up containers whose supervising `shoal-monitor` process was killed. The engine stops the
+//! container's remaining processes and applies its restart policy.
 //!
-//! Each cleanup runs on its own thread, because stopping can be slow. Other monitors may attempt
-//! the same cleanup, and the container's lock serializes them.
+//! Each cleanup runs on its own thread, because stopping a container can be slow. Other processes
+//! may attempt the same cleanup, but the container's lock lets only one run at a time.
 
 use ::engine::{Container, Engine, Roots};
 use std::collections::BTreeSet;
@@ -11,9 +11,10 @@ use std::thread;
 use std::time::Duration;
 use tracing::warn;
 
-/// Maximum number of concurrent cleanups. Further containers wait for a later listing.
+/// Maximum number of concurrent cleanups. Containers over the limit are skipped, and picked up
+/// again when the node next polls its containers.
 const THREADS_MAX: usize = 16;
-/// Pause after a cleanup that failed.
+/// Delay before a failed cleanup may be retried.
 const AGAIN: Duration = Duration::from_secs(5);
 
 /// The cleanups in progress.

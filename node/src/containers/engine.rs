@@ -33,26 +33,27 @@ const LISTEN_MAX: Duration = Duration::from_secs(15);
 /// Maximum size of one container's log in a response.
 const LOG_BYTES_MAX: usize = 2 << 20;
 
-/// This host's engine.
+/// The node's access to the container engine on this host.
 #[derive(Debug)]
 pub struct Host {
     pub(super) engine: Engine,
     roots: Roots,
     pub(super) options: PullOptions,
     network_state: Mutex<NetworkState>,
-    /// Volumes that had data at the last call of [`Engine::inventory`](port::Engine::stock).
+    /// Names of the volumes that contained data when [`port::Engine::inventory`] was last called.
     filled: Mutex<BTreeSet<String>>,
     cleanups: Cleanups,
 }
 
-/// Returns the kind of a failed start if another attempt would only repeat the failure. 126 and 127
-/// are the exit codes of `docker run` for such failures.
+/// Returns the failure kind if a start failed permanently because the command cannot be executed
+/// (exit code 126) or was not found (127). Returns `None` for errors that a retry may fix.
 fn kind_of_start(error: &EngineError) -> Option<FailureKind> {
     matches!(error, EngineError::Start { code: 126 | 127, .. }).then_some(FailureKind::MissingProgram)
 }
 
 impl Host {
-    /// Opens the engine below these roots, with the host's registry configuration.
+    /// Opens the engine with the state directories in `roots` and the host's registry
+    /// configuration.
     pub fn open(roots: &Roots) -> Result<Self, HostError> {
         Self::open_with(roots, |name| std::env::var(name).ok().filter(|value| !value.is_empty()))
     }
@@ -82,8 +83,8 @@ impl Host {
         Ok(host)
     }
 
-    /// Labels the volumes of containers that an older version created. Without the label `volume
-    /// prune` would remove them.
+    /// Marks the volumes of existing service containers with the service label. Older versions did
+    /// not set this label, and `volume prune` would remove volumes that lack it.
     fn label_volumes(&self) -> Result<(), HostError> {
         let of_services = Filter::parse(&[format!("label={LABEL_SERVICE}")]).map_err(HostError::of)?;
         for container in self.engine.list(true, None, &of_services).map_err(HostError::of)?.containers {
@@ -126,7 +127,8 @@ impl Host {
         self.network_state.lock().expect("the lock is not poisoned")
     }
 
-    /// Lets clients of published ports connect to a container that has just started.
+    /// Opens the firewall for traffic from a service's published ports to a container that has just
+    /// started.
     fn open_ports(&self, id: &str, ports: &[Port]) -> Result<(), HostError> {
         let addresses = self.addresses(&self.engine.find(id).map_err(HostError::of)?);
         let published = ports.iter().filter(|port| port.mode == PortMode::Ingress);
@@ -145,8 +147,8 @@ impl Host {
     }
 }
 
-/// Returns true while a container is not yet listening on all its service's ports, for at most
-/// [`LISTEN_MAX`] after its start.
+/// Returns true if the container still counts as starting: it does not yet listen on all of its
+/// service's ports, and it was started less than [`LISTEN_MAX`] ago.
 fn begins(container: &Container) -> bool {
     let Some(ports) = container.record.config.labels.get(LABEL_LISTEN) else { return false };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -183,8 +185,8 @@ impl Containers for Host {
         };
         let started = self.engine.start(&id);
         started.map_err(|error| StartError { kind: kind_of_start(&error), cause: HostError::of(error) })?;
-        // On failure the first connections may wait up to a second: the next change of the data
-        // path opens the ports too.
+        // Ignore a failure to open the ports, because the next update of the forwarding rules opens
+        // them too. The first connections may then be delayed by up to a second.
         let _ = self.open_ports(&id, &instance.service.spec.ports);
         Ok(id)
     }
@@ -221,8 +223,8 @@ impl Containers for Host {
 
     fn logs(&self, container: &str, log_query: &LogQuery) -> Result<LogPart, HostError> {
         let query = Query { tail: Some(log_query.tail), since: log_query.since, until: None };
-        // A client that began following before this node was upgraded sends a time instead of a
-        // position. Ignore it here.
+        // Ignore `after` if it is not a valid log position. A client that started following the log
+        // before this node was upgraded sends a timestamp there instead.
         let after = log_query.after.as_ref().and_then(|text| text.parse().ok());
         let part = self.engine.log_part(container, &query, after, LOG_BYTES_MAX).map_err(HostError::of)?;
         let line = |entry: &Entry| {

@@ -44,8 +44,8 @@ pub(super) fn begin(roots: &Roots, container: &str, ask: &Ask) -> io::Result<Run
     for end in [&input, &output, &errors].into_iter().flatten() {
         fcntl(end, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     }
-    // Use a new process group, so that a kill also reaches the runtime, which forwards the signal
-    // into the container.
+    // Start the child in its own process group, so that signalling the group also reaches the OCI
+    // runtime process. The runtime forwards the signal into the container.
     let mut child = command.process_group(0).spawn()?;
     // Close our copies of the child's stdio descriptors.
     drop(command);
@@ -69,7 +69,8 @@ pub(super) fn begin(roots: &Roots, container: &str, ask: &Ask) -> io::Result<Run
         resize: Box::new(move |rows, columns| {
             if let Some(ours) = &ours {
                 let _ = kernel::terminal::set_window_size(ours.as_fd(), rows, columns);
-                // This is not a controlling terminal, so the kernel sends no SIGWINCH itself.
+                // Send SIGWINCH explicitly. The kernel does not send it, because the
+                // pseudo-terminal is not the child's controlling terminal.
                 let _ = pidfd_send_signal(&process, Signal::WINCH);
             }
         }),
@@ -79,7 +80,8 @@ pub(super) fn begin(roots: &Roots, container: &str, ask: &Ask) -> io::Result<Run
 fn command(roots: &Roots, container: &str, ask: &Ask) -> Command {
     let mut command = Command::new(SELF);
     command.arg0("shoal");
-    // Log output would be mixed into the process's stderr.
+    // Turn off shoal's own logging in the child, because log lines would be mixed into the executed
+    // command's stderr.
     command.env_remove("SHOAL_LOG");
     if let Some(root) = roots.root() {
         command.arg("--root").arg(root);
@@ -100,8 +102,8 @@ fn command(roots: &Roots, container: &str, ask: &Ask) -> Command {
     command
 }
 
-/// Opens a pseudo-terminal and returns our end and the child's. It is in raw mode, because the
-/// container has its own terminal.
+/// Opens a pseudo-terminal and returns its master and slave ends. The terminal is set to raw mode,
+/// because the terminal inside the container already handles echo and line editing.
 fn terminal(size: Option<(u16, u16)>) -> io::Result<(File, File)> {
     let ours = posix_openpt(OFlag::O_RDWR | OFlag::O_NOCTTY | OFlag::O_CLOEXEC)?;
     grantpt(&ours)?;

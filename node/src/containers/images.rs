@@ -17,17 +17,18 @@ use scheduler::model::FailureKind;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-/// Interval at which a copying mirror checks whether it is still wanted.
+/// Interval at which a running mirror job checks whether it has been cancelled.
 const UNWANTED_LOOK: Duration = Duration::from_millis(200);
 /// Maximum time for a registry to resolve a tag.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(3);
 
-/// Returns the kind of a failed pull if another attempt would only repeat the failure.
+/// Returns the failure kind if a pull failed permanently, or `None` if a retry may succeed.
 fn kind_of_pull(error: &PullError) -> Option<FailureKind> {
     match error {
         PullError::Remote { source: image::remote::Error::Unauthorized { .. }, .. } => Some(FailureKind::RefusedLogin),
         PullError::Remote { source, .. } if source.is_not_found() => Some(FailureKind::MissingImage),
-        // An image without a variant for this host's platform may still run on another node.
+        // Other errors are not permanent. Even an image that lacks this host's platform may still
+        // run on another node.
         _ => None,
     }
 }
@@ -38,8 +39,9 @@ impl From<PullError> for HostError {
     }
 }
 
-/// Also stores a digest-pinned image under its plain tag, unless that tag exists. Users expect to
-/// find it there, and it lets the tag resolve while the registry is down.
+/// For an image referenced as `NAME:TAG@DIGEST`, also creates the local tag `NAME:TAG` unless it
+/// exists. Users expect to find the image under that tag, and the tag can then be resolved while
+/// the registry is down.
 fn tag_too(store: &Store, reference: &oci::Reference, target: &Descriptor) -> Result<(), HostError> {
     if reference.digest().is_none() || reference.tag().is_none() {
         return Ok(());
@@ -181,8 +183,8 @@ mod tests {
         };
         let target = serde_json::to_string(&Descriptor::new("x/y", Digest::sha256(b"x"), 1)).unwrap();
         let fetch = |host: Host| {
-            // Reading from a peer fails with a distinct error, which shows whether it was
-            // attempted.
+            // Make every read from a peer fail with `Unwanted`, so that the test can tell from the
+            // error whether a peer was contacted.
             let read = |_: Digest, _: Range<u64>| -> BoxFuture<'_, Result<Vec<u8>, HostError>> {
                 Box::pin(async { Err(HostError::Unwanted) })
             };

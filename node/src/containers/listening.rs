@@ -9,9 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
-/// `st` of a TCP socket that listens (`TCP_LISTEN`).
+/// Value of the state column in `/proc/net/tcp` for a listening socket (`TCP_LISTEN`).
 const LISTENS: &str = "0A";
-/// `st` of a UDP socket that is bound and not connected (`TCP_CLOSE`).
+/// Value of the state column in `/proc/net/udp` for a bound, unconnected socket (the kernel reuses
+/// `TCP_CLOSE`).
 const BOUND: &str = "07";
 
 /// Returns true if all `ports` (`8000/tcp,53/udp`) are open in the network namespace of process
@@ -22,7 +23,7 @@ pub fn everywhere(pid: i32, ports: &str) -> bool {
         let read = |file: &str| std::fs::read_to_string(format!("/proc/{pid}/net/{file}"));
         let state = if protocol == "tcp" { LISTENS } else { BOUND };
         let mut found = bound(&read(protocol).ok()?, state);
-        // Without IPv6 in the kernel there is no such file.
+        // Ignore a missing `tcp6` or `udp6` file, because a kernel without IPv6 has neither.
         found.extend(read(&format!("{protocol}6")).map(|text| bound(&text, state)).unwrap_or_default());
         Some(found)
     };
@@ -51,7 +52,8 @@ impl fmt::Display for Held {
 
 /// Returns the `ports` on which host processes listen, ignoring shoal's own DNS resolvers.
 ///
-/// Entries in `known` are reused, because finding a socket's owner requires scanning all processes.
+/// `known` is the result of a previous call. Its process names are reused, because finding the
+/// owner of a socket requires scanning all processes.
 #[must_use]
 pub fn held(ports: &[(u16, Protocol)], known: &[Held]) -> Vec<Held> {
     let mut found: BTreeMap<(u16, Protocol), u64> = BTreeMap::new();
@@ -61,7 +63,8 @@ pub fn held(ports: &[(u16, Protocol)], known: &[Held]) -> Vec<Held> {
         }
         let state = if protocol == Protocol::Tcp { LISTENS } else { BOUND };
         for end in ["", "6"] {
-            // Without IPv6 in the kernel there is no such file.
+            // Treat a missing file as empty, because a kernel without IPv6 has no `tcp6` or `udp6`
+            // file.
             let table = std::fs::read_to_string(format!("/proc/self/net/{}{end}", protocol.name())).unwrap_or_default();
             let wanted = sockets(&table, state).filter(|socket| ports.contains(&(socket.port, protocol)));
             let of_programs = wanted.filter(|socket| !is_resolver(socket.address, socket.port));
@@ -78,14 +81,15 @@ pub fn held(ports: &[(u16, Protocol)], known: &[Held]) -> Vec<Held> {
     held.collect()
 }
 
-/// Always false: without the engine, this host runs no resolvers.
+/// Always returns false, because a build without the `engine` feature runs no DNS resolvers for
+/// containers.
 #[cfg(not(feature = "engine"))]
 fn is_resolver(_: IpAddr, _: u16) -> bool {
     false
 }
 
-/// Finds the processes that have these sockets open, by the links of their descriptors (proc(5),
-/// `/proc/pid/fd`).
+/// Maps each socket inode in `sockets` to the name and pid of a process that has it open, by
+/// scanning the symlinks in `/proc/PID/fd`.
 fn programs(sockets: &BTreeSet<u64>) -> BTreeMap<u64, String> {
     let mut found = BTreeMap::new();
     for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {

@@ -11,7 +11,7 @@ use scheduler::port::Traffic;
 use scheduler::route::names::Names;
 use std::net::Ipv4Addr;
 
-/// The network of this host that containers of the mesh join.
+/// Name of the local bridge network that connects service containers to the mesh's overlay network.
 pub(super) const NETWORK: &str = "mesh";
 /// The directory of IPv6 sysctls. It does not exist if the kernel lacks IPv6.
 const IPV6: &str = "/proc/sys/net/ipv6/conf";
@@ -27,9 +27,11 @@ pub(super) struct NetworkState {
     pub(super) network: Option<Network>,
     local: Option<Local>,
     names: Option<Names>,
-    /// Ports published by services, which standalone containers on this host may not publish.
+    /// The ports published by services, as last passed to the engine. The engine does not let
+    /// standalone containers on this host publish them.
     holders: Option<ServicePorts>,
-    /// True if the firewall rules of the local networks were flushed and are not restored yet.
+    /// True if another program flushed the firewall rules of this host's container networks and
+    /// they have not been restored yet.
     flushed: bool,
 }
 
@@ -41,7 +43,8 @@ fn has_ipv6() -> bool {
     allows("all") && allows("default")
 }
 
-/// Returns the virtual addresses of the families that this host has.
+/// Returns the services' virtual IP addresses and subnets. IPv6 ones are included only if `six` is
+/// true, meaning that this host has IPv6.
 fn services(traffic: &Traffic, six: bool) -> Services {
     let (subnet, subnet6) = traffic.virtual_subnets;
     let known = traffic.virtual_addresses.iter().filter(|(address, _)| address.is_ipv4() || six);
@@ -109,7 +112,7 @@ impl port::Network for Host {
             mtu: UNDERLAY_MTU,
         };
         network_state.local = Some(local.clone());
-        // This host may have no IPv6.
+        // Forward to IPv6 backends only if this host's container network has an IPv6 subnet.
         let six = local.subnet6.is_some();
         let ports = traffic.ports.iter().map(|((port, protocol), backends)| {
             let known = backends.iter().filter(|(address, _)| address.is_ipv4() || six);
@@ -134,8 +137,9 @@ impl port::Network for Host {
             published: traffic.published.clone(),
             services: services(traffic, six),
         };
-        // This must happen before the overlay enables forwarding on all interfaces. `set_names`
-        // below reports any failure.
+        // Prepare the bridge network first, because applying the overlay enables IP forwarding on
+        // all interfaces. Ignore an error here, because `set_names` below would report the same
+        // error.
         let _ = self.engine.networks().prepare(network);
         // Update the DNS names even if applying the overlay fails.
         let applied = network_state.overlay.apply(&wanted).map_err(HostError::of);
@@ -156,8 +160,8 @@ impl port::Network for Host {
         if gone.is_empty() {
             return Ok(());
         }
-        // Scanning the connection table is slow on a busy host, so recheck each container: its node
-        // may have returned meanwhile.
+        // Check again that a container is gone just before closing its connections. The conntrack
+        // scan is slow on a busy host, and the container's node may come back during it.
         let is_gone = |container| gone.contains(&container) && !self.network_state().overlay.is_standing(container);
         ::engine::host::network::end_connections(is_gone).map_err(HostError::of)
     }
@@ -167,7 +171,8 @@ impl port::Network for Host {
         let kept = network.map_or(Ok(()), |network| self.engine.networks().keep(&network).map_err(HostError::of));
         let flushed = {
             let mut network_state = self.network_state();
-            // If the overlay's firewall table was flushed, so was the table of the local networks.
+            // If the overlay's nftables rules were flushed, assume that the rules of this host's
+            // other container networks were flushed too and need restoring.
             network_state.flushed |= network_state.overlay.tend().map_err(HostError::of)?;
             network_state.flushed
         };
@@ -180,7 +185,7 @@ impl port::Network for Host {
 
     fn rest(&self) {
         if let Some(network) = &self.network_state().network {
-            // A failure only leaves an idle resolver process behind.
+            // Ignore errors. At worst, the network's DNS resolver process keeps running while idle.
             let _ = self.engine.networks().let_go(network);
         }
     }

@@ -1,5 +1,5 @@
-//! Implements the node's volume operations, including both ends of a copy between nodes. A copied
-//! volume appears atomically.
+//! Implements the node's volume operations, including sending and receiving volumes between nodes.
+//! A received volume becomes visible only once it is complete.
 
 use super::engine::Host;
 use crate::error::HostError;
@@ -19,27 +19,30 @@ use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-/// Maximum time to measure all volumes for one answer.
+/// Maximum total time spent measuring the sizes of volumes for one request.
 const LOOK_WITHIN: Duration = Duration::from_secs(3);
-/// Maximum time to measure one volume.
+/// Maximum time spent measuring the size of one volume.
 const LOOK_EACH: Duration = Duration::from_millis(500);
 /// Size of one read or write, in bytes.
 const BLOCK_BYTES: usize = 256 * 1024;
-/// Disk space of content that was already unpacked is freed in pieces of this size.
+/// While a received archive is unpacked, its disk space is freed by punching a hole after every
+/// this many bytes.
 const PUNCH_BYTES: u64 = 64 << 20;
 /// A copy is refused if it would leave less than `1 / FREE_SHARE` of the disk free.
 const FREE_SHARE: u64 = 20;
 
-/// The error that ended a transfer early. Its text is sent to the other end.
+/// An error that aborted a volume transfer. Its message is sent to the other side of the transfer.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// The destination recorded in the label of a volume copy left over from a cancelled move.
+/// Text used instead of a node name in a volume's "moved to" label, when this host received the
+/// volume in a move that was later cancelled.
 const GIVEN_UP: &str = "another node";
 
-/// Origin of a volume that came from another node. Kept until a container first uses the volume.
+/// Records which transfer created a volume that was received from another node. The record is
+/// removed when a container first uses the volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Arrival {
-    /// Id of the copy.
+    /// Id of the copy operation that created the volume.
     copy: String,
     /// Length and hash of the content.
     sum: Sum,
@@ -51,9 +54,11 @@ fn arrival(volumes: &Volumes, name: &str) -> Option<Arrival> {
 
 /// Lists the volumes that have data on this host.
 ///
-/// A volume received in a move is omitted until a container uses it, because the move may still be
-/// cancelled. A volume in `before` stays listed while empty, so that emptying and refilling it does
-/// not keep changing the node's facts.
+/// A volume that was moved here is omitted until a container uses it, because the move may still be
+/// cancelled.
+///
+/// `before` holds the previous result. Its volumes stay listed even if they are now empty, so that
+/// the node does not republish the list whenever a volume is emptied and refilled.
 pub(super) fn with_data(engine: &Engine, before: &mut BTreeSet<String>) -> Result<Vec<String>, EngineError> {
     let volumes = engine.volumes();
     before.retain(|name| volumes.find(name).is_ok());
@@ -101,15 +106,17 @@ fn seen(engine: &Engine) -> Result<Vec<VolumeSeen>, EngineError> {
     Ok(all)
 }
 
-/// Keeps containers from starting with a volume that moves to `to`, and returns whether a container
-/// still runs with the volume. `None` lets containers start again.
+/// Marks a volume as moving to node `to`, so that no new container can start with it. If `to` is
+/// `None`, clears the mark. Returns true if a running container or an import still uses the marked
+/// volume.
 fn hold(engine: &Engine, volume: &str, to: Option<&str>) -> Result<bool, EngineError> {
     let volumes = engine.volumes();
     volumes.set_leaving(volume, to)?;
     Ok(to.is_some() && (engine.running_with(volume)?.is_some() || volumes.is_importing(volume)))
 }
 
-/// Sends a volume to a node that creates the volume `new` from it. `id` identifies the copy.
+/// Sends a volume to another node, where it is stored under the name `new`. `id` identifies this
+/// copy operation across retries.
 fn send(
     engine: &Engine,
     volume: &str,
@@ -138,7 +145,8 @@ fn send(
     }
     match sent {
         Ok(()) => Ok(talk.done()?),
-        // The other end may have sent its reason before it closed the stream.
+        // Prefer the receiver's error message, if it sent one before closing the stream, to the
+        // local write error.
         Err(error) => {
             Err(talk.word().err().filter(|said| said.kind() == io::ErrorKind::Other).map_or(error, Failure::from))
         }
@@ -185,7 +193,7 @@ impl<W: Write> Write for Counted<'_, W> {
     }
 }
 
-/// Serves one request from the other end of a stream.
+/// Serves one request on `stream` to export, import or receive a volume.
 fn serve(engine: &Engine, stream: UnixStream) {
     let Ok(mut talk) = talk(stream) else { return };
     if let Err(error) = answer(engine, &mut talk) {
@@ -224,9 +232,11 @@ fn answer(engine: &Engine, talk: &mut Transfer<UnixStream>) -> Result<(), Failur
     }
 }
 
-/// Creates a volume from received content. Content that arrived before a failure is kept for the
-/// next attempt. An existing volume is replaced only if it is empty or was created by an earlier
-/// attempt of this copy, and only once all content has arrived.
+/// Receives a volume from another node. If the transfer fails, the partial data is kept so that the
+/// next attempt can resume.
+///
+/// An existing volume of the same name is replaced only if it is empty or was created by an earlier
+/// attempt of the same transfer. It is not touched until all data has arrived.
 fn receive(
     volumes: &Volumes,
     talk: &mut Transfer<UnixStream>,
@@ -262,7 +272,8 @@ fn receive(
     }
     if let Some(sum) = whole {
         if from == sum.bytes {
-            // An earlier attempt succeeded without the sender's knowledge.
+            // The volume already arrived completely in an earlier attempt, but the sender missed
+            // the confirmation. Compare the checksums and confirm again.
             volumes.drop_part(volume);
             return match talk.receive().rest_to(&mut io::sink())? {
                 end if end == sum => Ok(talk.say(&Control::Done)?),
@@ -278,7 +289,8 @@ fn receive(
     let end = talk.receive().rest_to(&mut part)?;
     part.rewind()?;
     if let Some(found) = &found {
-        // A container may have used the existing volume during the transfer.
+        // Check again that the existing volume may be replaced, because a container may have used
+        // it during the transfer.
         let is_ours = self::arrival(volumes, volume).is_some_and(|arrival| arrival.copy == copy);
         if volumes.is_importing(volume) || !(is_ours || volumes.is_unused(found)?) {
             return Err(taken().into());
@@ -287,7 +299,8 @@ fn receive(
     }
     let mark = serde_json::to_string(&Arrival { copy, sum: end.clone() })?;
     let made = volumes.install(volume, labels, &mark, Unpacked::new(part, talk, Some(end)));
-    // Unpacking has freed parts of this file, so a later attempt cannot use it.
+    // Delete the received archive even if unpacking failed. Unpacking punches holes into the file,
+    // so a later attempt could not resume from it.
     volumes.drop_part(volume);
     let _ = made?;
     Ok(talk.say(&Control::Done)?)
@@ -305,8 +318,10 @@ fn sum_of(part: &mut File, talk: &mut Transfer<UnixStream>) -> io::Result<Sum> {
     }
 }
 
-/// Reads received content from disk once. Frees the disk space behind the reader, sends keep-alives
-/// to the other end, and reports the end only if the hash matches.
+/// A reader for unpacking a received volume archive from disk.
+///
+/// It frees the disk space of data that has been read, and sends keep-alives to the waiting sender.
+/// At end of file, it returns an error if the data does not match the expected checksum.
 struct Unpacked<'a> {
     part: File,
     talk: &'a mut Transfer<UnixStream>,
@@ -335,7 +350,8 @@ impl Read for Unpacked<'_> {
         self.at += count as u64;
         if self.at - self.punched >= PUNCH_BYTES {
             use rustix::fs::FallocateFlags as Flags;
-            // A file system without this operation keeps the space until the file is removed.
+            // Ignore errors. If the file system cannot punch holes, the space is freed when the
+            // file is removed.
             let _ = rustix::fs::fallocate(
                 &self.part,
                 Flags::PUNCH_HOLE | Flags::KEEP_SIZE,
@@ -428,7 +444,7 @@ mod tests {
     use super::*;
     use ::engine::Roots;
 
-    /// Copies the volume `data` of one engine to another; `id` names the copy.
+    /// Copies the volume named `data` from one engine to another, using `id` as the transfer id.
     fn copy(from: &Engine, to: &Engine, id: &str) -> Result<(), String> {
         let (near, far) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
@@ -455,12 +471,12 @@ mod tests {
         assert!(read() == vec![7; 3 * BLOCK_BYTES] && copied.labels[SERVICE] == "db");
         let mut before = BTreeSet::new();
         assert!(with_data(&to, &mut before).unwrap().is_empty(), "the move may still be cancelled");
-        // The answer was lost: another attempt with unchanged content sends nothing and succeeds,
-        // also under another id.
+        // Repeat the transfer, as a sender would after a lost confirmation. The content is
+        // unchanged, so this succeeds with the same transfer id and with a different one.
         copy(&from, &to, "move/data").unwrap();
         copy(&from, &to, "7").unwrap();
-        // The source has changed: a copy with another id is refused, and the next attempt with the
-        // first id replaces the volume.
+        // Change the source volume. A transfer with a different id must now be refused, while a
+        // retry with the original id replaces the destination volume.
         std::fs::write(volumes.path(&volume).join("rows"), "new").unwrap();
         assert!(copy(&from, &to, "7").unwrap_err().contains("content of its own"));
         assert_eq!(read(), vec![7; 3 * BLOCK_BYTES]);

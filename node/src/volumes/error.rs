@@ -18,19 +18,21 @@ pub(crate) enum VolumeError {
     /// A running container uses the volume.
     #[error("a container runs with volume {volume}: stop it first, or the copy would be inconsistent")]
     Running { volume: String },
-    /// The volume cannot be discarded, because this node is its home or the target of its move.
+    /// The volume cannot be discarded, because this node owns it or the volume is being moved to
+    /// this node.
     #[error("cannot discard volume {volume}: its data now belongs on this node")]
     Needed { volume: String },
     /// The last attempt to copy the volume failed.
     #[error("{problem}")]
     Copy { problem: String },
-    /// The home of a volume could not be written.
+    /// The record of which node owns the volume could not be written to the replicated table.
     #[error("failed to write the home of volume {volume}: {source}")]
     Home { volume: String, source: mesh::Error },
     /// The node could not open a dedicated port for the transfer.
     #[error("failed to open a port for the copy: {cause}")]
     Port { cause: Cause },
-    /// A node asked itself to open a transfer port.
+    /// This node sent itself a request to open a TCP port for a volume transfer. That request is
+    /// valid only between different nodes.
     #[error("a node cannot open a transfer port for itself")]
     Itself,
     /// An operation on the local host failed.

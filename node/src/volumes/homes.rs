@@ -1,4 +1,5 @@
-//! Claims volumes for this node and locates their data, using the [`VolumeHome`] rows.
+//! Reads and updates the replicated [`VolumeHome`] records that say which node owns the data of
+//! each service volume.
 
 use super::VolumeError;
 use crate::{blocking, port};
@@ -9,8 +10,9 @@ use scheduler::home::{self, Claim};
 use scheduler::model::{Ms, NodeId, VolumeHome};
 use std::sync::Arc;
 
-/// Makes this node the home of a slot's volume if the volume has no home. Returns true if this node
-/// is the home; the row is then on this node's disk.
+/// Registers this node as the owner of `volume` for replica number `slot`, unless the volume
+/// already has an owner. Returns true if this node is the owner and that fact is stored on its
+/// disk.
 pub(crate) async fn claim(
     mesh: &Mesh,
     port: &Arc<dyn port::Volumes>,
@@ -37,32 +39,38 @@ pub(crate) async fn claim(
     };
     let rows = mesh.rows_with(Table::VOLUME_HOME, &format!("{volume}/"), true).await?;
     if !is_named(rows, volume, &me) {
-        // A cancelled move to this node may have left a stale copy.
+        // Set aside any copy that a cancelled move left on this node, so that the service does not
+        // start with stale data.
         let (port, volume) = (Arc::clone(port), volume.to_owned());
         blocking(move || port.discard_arrival(&volume, None)).await?;
     }
     let (body, wanted) = (Body::json(&row).expect("the value serializes to JSON"), key.clone());
     match mesh.claim_if(key, body, now, move |get| read(get(&wanted)) == before).await {
         Ok(_) => Ok(true),
-        // Another node wrote the row first: the caller tries again.
+        // Another node changed the volume's ownership record first. Return false, so that the
+        // caller tries again.
         Err(Error::Changed { .. }) => Ok(false),
         Err(error) => Err(failed(error)),
     }
 }
 
-/// Returns true if a row says that the data of a volume is on a node or on its way there.
+/// Returns true if any of the ownership records in `rows` says that `volume` is stored on `node` or
+/// is being moved there.
 pub(super) fn is_named(rows: Vec<Row>, volume: &str, node: &NodeId) -> bool {
     let names = |home: &VolumeHome| home.node == *node || home.moving_to.as_ref() == Some(node);
     homes(rows).any(|(_, home)| home.volume == volume && names(&home))
 }
 
-/// Returns the rows that still exist, with their content.
+/// Parses table rows into [`VolumeHome`] records, skipping deleted and invalid rows. Returns each
+/// record with its original row.
 pub(super) fn homes(rows: Vec<Row>) -> impl Iterator<Item = (Row, VolumeHome)> {
     rows.into_iter().filter(|row| !row.deleted).filter_map(|row| row.body.parse().ok().map(|home| (row, home)))
 }
 
-/// Returns the node to which this host moved a volume after `since`, the time of its home row. The
-/// row can be out of date if both sides of a partition moved the volume.
+/// Returns the destination node if this host moved the volume away after the time `since`.
+///
+/// Callers use this to detect an outdated ownership record. A record can be outdated if both sides
+/// of a network partition moved the volume.
 pub(super) async fn gone_to(
     mesh: &Mesh,
     port: &Arc<dyn port::Volumes>,

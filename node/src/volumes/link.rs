@@ -1,9 +1,11 @@
-//! Opens a dedicated, authenticated TLS connection to a peer for a volume transfer. A large copy on
-//! the mesh's connection would delay its heartbeats.
+//! Opens a dedicated TLS connection to a peer for a volume transfer, because a large transfer over
+//! the regular mesh connection would delay heartbeats.
 //!
-//! The peer opens a port for one connection, and sends the port number, a new certificate and a key
-//! through the mesh, which authenticates both ends. If the port cannot be reached (firewall,
-//! address translation), the mesh's own connection carries the content.
+//! The peer listens on a temporary port. It sends the port number, a new certificate and a one-time
+//! secret over the already authenticated mesh connection. The certificate authenticates the peer,
+//! and the secret authenticates this node.
+//!
+//! If a firewall or NAT blocks the port, the transfer falls back to the mesh connection.
 
 use super::{Ask, CALLS, PROTOCOL, VolumeError};
 use crate::calls;
@@ -23,18 +25,19 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// Host name in every certificate. Callers trust only the certificate that came through the mesh,
-/// not the name.
+/// The fixed host name in the TLS certificates for volume transfers. The name is irrelevant for
+/// security, because the client trusts only the exact certificate that the peer sent it over the
+/// mesh.
 const NAME: &str = "volume.shoal";
-/// Maximum time the port stays open.
+/// Maximum time that the temporary transfer port waits for the peer to connect.
 const OPEN_FOR: Duration = Duration::from_secs(15);
-/// Maximum time one caller may take to send the key.
+/// Maximum time for a client to complete the TLS handshake and send the one-time secret.
 const SHOW_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum number of callers that may send a key before the port closes.
+/// The temporary transfer port closes after this many connections have failed to authenticate.
 const CALLERS_MAX: usize = 8;
 /// Maximum time to connect to one address.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
-/// Length of the key in bytes.
+/// Length in bytes of the one-time secret that authenticates the client.
 const KEY_BYTES: usize = 32;
 
 /// A stream that carries bytes in both directions.
@@ -48,12 +51,12 @@ pub(super) struct TransferPort {
     port: u16,
     /// The node's certificate for this port, as DER in hexadecimal digits.
     certificate: String,
-    /// The key that the caller sends first, in hexadecimal digits.
+    /// The hex-encoded one-time secret that the client must send after the TLS handshake.
     key: String,
 }
 
-/// Opens a port for one connection, and calls `serve` with the stream of the caller that sends the
-/// key.
+/// Listens on a temporary port and returns the details for connecting to it, including a one-time
+/// secret. Calls `serve` with the first connection that presents the secret, and closes the port.
 pub(super) async fn listen<F>(
     tasks: &Spawner,
     serve: impl FnOnce(Box<dyn Stream>) -> F + Send + 'static,
@@ -108,7 +111,8 @@ async fn admitted(
     let mut stream = acceptor.accept(stream).await.ok()?;
     let mut shown = [0; KEY_BYTES];
     let _ = stream.read_exact(&mut shown).await.ok()?;
-    // The comparison need not take constant time: a port allows at most `CALLERS_MAX` guesses.
+    // A constant-time comparison is unnecessary, because the secret is discarded after at most
+    // `CALLERS_MAX` attempts.
     (hex::encode(shown) == key).then_some(stream)
 }
 
@@ -145,7 +149,8 @@ async fn connect_to_port(
     Err(why.into())
 }
 
-/// Opens a stream to a peer for a volume's content.
+/// Opens a stream to a peer for a volume transfer. Prefers a dedicated TLS connection and falls
+/// back to the regular mesh connection.
 pub(super) async fn open(mesh: &Mesh, peer: p2p::NodeId) -> Result<Box<dyn Stream>, VolumeError> {
     if let Ok(transfer_port) = calls::call::<TransferPort>(mesh, peer, CALLS, &Ask::Listen).await {
         let members = mesh.members().await?;

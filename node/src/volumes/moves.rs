@@ -1,9 +1,11 @@
-//! Moves volumes whose [`VolumeHome`] rows name a target node: copies the data, updates the rows
-//! and renames the old local copy.
+//! Moves volumes from this node to other nodes.
 //!
-//! Every step starts from the rows and the disk, so a node that was killed continues where it
-//! stopped. The rows change once the copy on the target is complete, and the old copy is renamed
-//! only after that. So the node that a row names always has the data under the volume's name.
+//! A move is requested by setting a target node in the volume's replicated ownership record,
+//! [`VolumeHome`]. This node then copies the data, records the target as the new owner, and finally
+//! renames its old local copy. This order ensures that the recorded owner always has the complete
+//! volume.
+//!
+//! Each step is derived from the records and the disk, so a move resumes after a crash.
 
 use super::error::VolumeError;
 use super::homes::{gone_to, homes, is_named};
@@ -16,33 +18,37 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Interval between the steps of the moves under way.
+/// Polling interval while volume moves are in progress.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Pause before the next step after a failure.
+/// Delay before retrying a failed step of a volume move.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// Time to wait for the node's drain row, which may arrive after the move's row even though it was
-/// written first.
+/// Grace period before a volume move is cancelled because this node is not marked as draining.
+/// Replication can deliver the move request before the drain setting.
 const ROWS_WITHIN: Duration = Duration::from_secs(5);
-/// Part of the name of an old copy that stays on this node after a move.
+/// Marker in the name given to the old local copy of a volume after the volume has moved to another
+/// node.
 const RETIRED: &str = ".moved-";
-/// Prefix of the ids of copies that belong to a move.
+/// Prefix of a copy operation's id if the copy is part of a volume move.
 pub(crate) const MOVE: &str = "move/";
 
-/// Everything [`follow`] needs.
+/// The node components used by [`follow`], the task that moves volumes.
 pub(crate) struct Context {
     pub(crate) volumes: Volumes,
     pub(crate) clock: Clock,
     pub(crate) me: NodeId,
 }
 
-/// Rows of all slots of one volume that have their data on this node.
+/// The ownership records of one local volume, each as a raw table row and in parsed form. There is
+/// one record per service replica that uses the volume.
 type Homes = Vec<(Row, VolumeHome)>;
 
-/// Moves the volumes whose rows name a target, for as long as the node runs.
+/// Watches the replicated table for requests to move volumes off this node and carries them out,
+/// until the node stops.
 pub(crate) async fn follow(context: Context) {
     let mesh = &context.volumes.mesh;
     let Ok(mut changes) = mesh.watch(Table::VOLUME_HOME).await else { return };
-    // An earlier process of this node may have left a move unfinished.
+    // Always run the cleanup in the first iteration, because a move may have been left unfinished
+    // before the node restarted.
     let mut unsettled = true;
     loop {
         let Ok(rows) = mesh.rows_with(Table::VOLUME_HOME, "", true).await else { return };
@@ -51,7 +57,8 @@ pub(crate) async fn follow(context: Context) {
         for (id, copy) in context.volumes.copies.given_up(&moving.keys().collect()) {
             if !is_named(rows.clone(), &copy.volume, &copy.to) {
                 let volumes = context.volumes.clone();
-                // If the target is unreachable, it just keeps an unused copy.
+                // Ask the target of the cancelled move to delete its copy. Ignore errors: at worst,
+                // an unused volume remains there.
                 let discard = async move { drop(volumes.discard(&copy.to, copy.volume, id).await) };
                 context.volumes.tasks.spawn("volume discard", discard);
             }
@@ -75,15 +82,17 @@ pub(crate) async fn follow(context: Context) {
         let change =
             if unsettled { tokio::time::timeout(pause, changes.recv()).await.ok() } else { Some(changes.recv().await) };
         if matches!(change, Some(None)) {
-            // The mesh dropped this watcher because it was too slow.
+            // The subscription to table changes was closed because this task fell behind. Subscribe
+            // again.
             let Ok(again) = mesh.watch(Table::VOLUME_HOME).await else { return };
             changes = again;
         }
     }
 }
 
-/// Returns the volumes that leave this node, with the target and the rows of their slots. Slots
-/// that share a volume move together, including a slot whose row does not name the target yet.
+/// Returns the volumes that should move off this node, each with its target node and ownership
+/// records. Replicas that share a volume move together, even if only one replica's record has a
+/// target so far.
 fn leaving(rows: Vec<Row>, me: &NodeId) -> BTreeMap<String, (NodeId, Homes)> {
     let here: Homes = homes(rows).filter(|(_, home)| home.home() == Some(me)).collect();
     let mut moving: BTreeMap<String, (NodeId, Homes)> = BTreeMap::new();
@@ -100,15 +109,17 @@ fn leaving(rows: Vec<Row>, me: &NodeId) -> BTreeMap<String, (NodeId, Homes)> {
     moving
 }
 
-/// Returns true if a move has completed, meaning that the volume's rows name only other nodes. An
-/// abandoned local copy does not count as moved, because it may be the only copy of its data.
+/// Returns true if the ownership records show that the volume has moved from this node to another.
+/// Returns false if an operator abandoned this node's copy instead, because that data was never
+/// transferred.
 fn has_moved(rows: Vec<Row>, volume: &str, me: &NodeId) -> bool {
     let of_it: Vec<VolumeHome> = homes(rows).map(|(_, home)| home).filter(|home| home.volume == volume).collect();
     let is_here = |home: &VolumeHome| home.node == *me || home.left.contains(me);
     !of_it.iter().any(is_here) && of_it.iter().any(|home| home.home().is_some())
 }
 
-/// Takes the next step of one move.
+/// Advances the move of one volume to node `to`. Called repeatedly until the move has finished or
+/// been cancelled.
 async fn step(context: &Context, volume: &str, to: &NodeId, homes: &Homes) -> Result<(), VolumeError> {
     let Volumes { mesh, port, copies, .. } = &context.volumes;
     let (id, waits) = (format!("{MOVE}{volume}/{}", context.me), format!("wait/{volume}"));
@@ -122,7 +133,8 @@ async fn step(context: &Context, volume: &str, to: &NodeId, homes: &Homes) -> Re
         availability = policy::read(mesh, &context.me).await.1.unwrap_or_default().availability;
     }
     if is_here && (availability != Availability::Drain || target.is_none()) {
-        // This node was activated again, or the target is no longer a member: cancel the move.
+        // Cancel the move, because this node is no longer being drained or the target node has left
+        // the mesh.
         copies.forget(&id);
         copies.forget(&waits);
         hold(port, volume, None).await?;
@@ -136,7 +148,8 @@ async fn step(context: &Context, volume: &str, to: &NodeId, homes: &Homes) -> Re
             false => hold(port, volume, Some(&to_name)).await?.then_some("waits until its containers have stopped"),
         };
         if let Some(why) = waits_for {
-            // Forget an earlier copy: containers may change the data before they stop.
+            // Cancel any transfer already started for this move. Containers may still write to the
+            // volume, so it must be copied again after they stop.
             copies.forget(&id);
             let problem = Some(why.to_owned());
             let state = CopyState { volume: volume.to_owned(), to: to.clone(), problem, ..CopyState::default() };
@@ -147,7 +160,8 @@ async fn step(context: &Context, volume: &str, to: &NodeId, homes: &Homes) -> Re
         let new = volume.to_owned();
         let copy = Copy { id: id.clone(), volume: volume.to_owned(), to: to.clone(), new, moves: true };
         match copies.ask(&context.volumes, copy)? {
-            // The existing copy belongs to an earlier move with a different target.
+            // The transfer with this id belongs to an earlier move to a different node. Cancel it,
+            // so that the next step starts a new one.
             state if state.to != *to => {
                 copies.forget(&id);
                 return Ok(());
@@ -167,8 +181,8 @@ async fn step(context: &Context, volume: &str, to: &NodeId, homes: &Homes) -> Re
     if is_here { retire(context, volume, &to_name).await } else { Ok(()) }
 }
 
-/// Renames this node's copy of a volume that has moved to the node `to`. If the rows do not confirm
-/// the move, lets containers start with the volume again instead.
+/// Renames this node's old copy of a volume that has moved to node `to`. If the replicated table
+/// does not show the move as complete, unlocks the volume for local containers instead.
 async fn retire(context: &Context, volume: &str, to: &str) -> Result<(), VolumeError> {
     let Volumes { mesh, port, .. } = &context.volumes;
     let rows = mesh.rows_with(Table::VOLUME_HOME, "", true).await?;
@@ -181,7 +195,8 @@ async fn retire(context: &Context, volume: &str, to: &str) -> Result<(), VolumeE
     Ok(())
 }
 
-/// Ends a move in the rows: the data is on the node `to` now, or stays here if `to` is `None`.
+/// Records the end of a volume move in the replicated table. `to` is the volume's new owner, or
+/// `None` if the move was cancelled.
 async fn write(context: &Context, homes: &Homes, to: Option<&NodeId>) -> Result<(), VolumeError> {
     for (row, home) in homes {
         let home = arrived(home, to, context.clock.unix_ms());
@@ -193,7 +208,8 @@ async fn write(context: &Context, homes: &Homes, to: Option<&NodeId>) -> Result<
     Ok(())
 }
 
-/// Returns the row after a move to the node `to`, or after a cancelled move if `to` is `None`.
+/// Returns the volume's ownership record updated for a completed move to node `to`, or for a
+/// cancelled move if `to` is `None`.
 fn arrived(home: &VolumeHome, to: Option<&NodeId>, now: u64) -> VolumeHome {
     let mut home = VolumeHome { moving_to: None, ..home.clone() };
     if let Some(to) = to {
@@ -203,8 +219,9 @@ fn arrived(home: &VolumeHome, to: Option<&NodeId>, now: u64) -> VolumeHome {
     home
 }
 
-/// Lets containers start again with volumes that no longer move, and completes renames that a
-/// killed process began.
+/// Cleans up volumes that are still locked although no transfer is in progress, for example after a
+/// crash. Each one is unlocked, or renamed if its move had completed. Returns false if any cleanup
+/// failed.
 async fn settle(context: &Context, moving: BTreeSet<&String>) -> bool {
     let Volumes { port, copies, .. } = &context.volumes;
     let asked = Arc::clone(port);
@@ -219,7 +236,8 @@ async fn settle(context: &Context, moving: BTreeSet<&String>) -> bool {
             continue;
         }
         let settled = if to.starts_with(COPIED_TO) {
-            // The process was killed during a copy, which left the volume as it was.
+            // The lock is left over from a copy that a crash interrupted. Copying does not modify
+            // the source volume, so just unlock it.
             hold(port, &volume, None).await.map(drop).map_err(VolumeError::from)
         } else if volume.contains(RETIRED) {
             let (port, name) = (Arc::clone(port), volume.clone());

@@ -18,7 +18,8 @@ pub const UPGRADE: &str = "shoal-volume/1";
 const FRAME_BYTES_MAX: usize = 256 * 1024;
 /// Interval between [`Control::Busy`] keep-alives during long disk operations.
 const BUSY_EVERY: Duration = Duration::from_secs(2);
-/// Maximum time to drain a rejected sender's data before closing the connection.
+/// After rejecting a transfer, the receiver reads and discards incoming data for at most this long
+/// before it closes the connection.
 const REFUSE_MAX: Duration = Duration::from_secs(10);
 /// Idle timeout of a transfer, long enough for a slow disk to handle one frame.
 pub const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -27,7 +28,7 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Control {
-    /// Send a volume's content.
+    /// Asks the other side to send a volume's content as a tar archive.
     Export { volume: String },
     /// Unpack the content that follows into a volume.
     Import {
@@ -35,19 +36,23 @@ pub enum Control {
         /// True to import even while a container runs with the volume.
         force: bool,
     },
-    /// Create a volume from the content that follows. The answer is [`Control::Have`].
+    /// Asks the other node to create a volume from the tar archive that follows. That node first
+    /// replies with [`Control::Have`], so that an interrupted transfer can resume.
     Receive {
         volume: String,
-        /// Id of the copy, which may replace the result of an earlier attempt with this id.
+        /// Id of the transfer. The receiver may overwrite a volume that an earlier attempt with the
+        /// same id created.
         copy: String,
         /// Labels of the volume.
         labels: BTreeMap<String, String>,
         /// Estimated size of the volume on disk, in bytes.
         bytes: u64,
     },
-    /// The receiver has this part of the content from an earlier attempt.
+    /// Sent by the receiver: the length and hash of the data that it already has from an
+    /// interrupted attempt.
     Have(Sum),
-    /// The content continues at this byte. The receiver discards everything it has beyond that.
+    /// The byte offset at which the sender resumes the transfer. The receiver discards any data
+    /// that it has beyond this offset.
     From(u64),
     /// Keep-alive: the sender is busy with its disk.
     Busy,
@@ -82,14 +87,14 @@ impl Adder {
         self.hasher.update(bytes);
     }
 
-    /// Returns the sum of everything that was added.
+    /// Returns the total length and the hash of all data added so far.
     #[must_use]
     pub fn sum(&self) -> Sum {
         Sum { bytes: self.bytes, digest: self.hasher.finalize().to_hex().to_string() }
     }
 }
 
-/// One end of a stream that follows this protocol.
+/// One end of a volume transfer connection.
 #[derive(Debug)]
 pub struct Transfer<S> {
     stream: S,
@@ -133,7 +138,8 @@ impl<S: Read + Write> Transfer<S> {
     /// the connection, which could discard the message.
     pub fn refuse(mut self, reason: String) {
         let (begun, mut block) = (Instant::now(), vec![0; FRAME_BYTES_MAX]);
-        // The other end may have closed the stream.
+        // If the message cannot be sent, the other side has closed the stream and there is nothing
+        // to drain.
         let mut open = self.say(&Control::Failed(reason)).is_ok();
         while open && begun.elapsed() < REFUSE_MAX {
             open = self.stream.read(&mut block).is_ok_and(|count| count > 0);
@@ -183,15 +189,17 @@ impl<S: Read + Write> Transfer<S> {
         }
     }
 
-    /// Returns a writer for content from its first byte. Call [`Outgoing::end`] after the last
-    /// byte.
+    /// Returns a writer that sends an archive from the beginning. Call [`Outgoing::end`] after
+    /// writing the last byte.
     pub fn send(&mut self) -> Outgoing<'_, S> {
         Outgoing { talk: self, adder: Adder::default(), have: None }
     }
 
-    /// Returns a writer for content of which the other end already has the part `have`. Write the
-    /// content from its first byte: that part is compared and not sent. If it differs, writing
-    /// fails and [`Self::is_changed`] returns true.
+    /// Returns a writer that resumes an interrupted transfer. `have` is the length and hash of the
+    /// prefix that the receiver already has.
+    ///
+    /// The caller must still write the whole archive. The prefix is only hashed, not sent. If its
+    /// hash differs from `have`, writing fails and [`Self::is_changed`] returns true.
     pub fn go_on(&mut self, have: Sum) -> io::Result<Outgoing<'_, S>> {
         if have.bytes == 0 {
             self.say(&Control::From(0))?;
@@ -213,7 +221,7 @@ impl<S: Read + Write> Transfer<S> {
     }
 }
 
-/// A writer for content to the other end.
+/// A writer that sends archive data to the other side of a transfer.
 #[derive(Debug)]
 pub struct Outgoing<'a, S> {
     talk: &'a mut Transfer<S>,
@@ -272,8 +280,8 @@ impl<S: Read + Write> Write for Outgoing<'_, S> {
     }
 }
 
-/// A reader for content from the other end. Reports the end of the content only if the hash
-/// matches.
+/// A reader for the archive data that the other side sends. At the end of the data, it returns an
+/// error instead of EOF if the checksum does not match.
 #[derive(Debug)]
 pub struct Incoming<'a, S> {
     talk: &'a mut Transfer<S>,
@@ -284,8 +292,9 @@ pub struct Incoming<'a, S> {
 }
 
 impl<S: Read + Write> Incoming<'_, S> {
-    /// Writes the content after the part that this end already has to `out`. Returns the sender's
-    /// sum of the whole content, which the caller has to check.
+    /// Receives the remaining data of a resumed transfer and writes it to `out`. Returns the
+    /// sender's length and hash of the whole archive. The caller must verify them, because this
+    /// method does not see the earlier data.
     pub fn rest_to(mut self, out: &mut impl Write) -> io::Result<Sum> {
         loop {
             match self.talk.hear()? {
@@ -336,8 +345,8 @@ mod tests {
         adder.sum()
     }
 
-    /// Sends `content` to a receiver that already has `have`. Returns the success, the resume
-    /// offset and the received bytes.
+    /// Sends `content` to a receiver that already has the prefix described by `have`. Returns
+    /// whether sending succeeded, the offset at which the transfer resumed, and the bytes received.
     fn sent(content: &[u8], have: Sum) -> (bool, Option<u64>, Vec<u8>) {
         let (near, far) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
