@@ -10,8 +10,9 @@ use std::ffi::OsString;
 /// Global flags, all of which take a value.
 pub(crate) const GLOBAL: [&str; 3] = ["--root", "--log-level", "--log-format"];
 
-/// Returns the arguments that are not flags, starting with the command names. Only the values of
-/// [`GLOBAL`] flags are skipped.
+/// Returns the arguments that do not start with `-`; the first ones are the subcommand names. The
+/// value after a [`GLOBAL`] flag is skipped too, but values of other flags are returned like any
+/// other argument.
 pub(crate) fn names(words: &[OsString]) -> impl Iterator<Item = &str> {
     let mut words = words.iter();
     std::iter::from_fn(move || {
@@ -35,8 +36,8 @@ pub(crate) fn normalize(definition: &Command, words: Vec<OsString>) -> Vec<OsStr
     words
 }
 
-/// Rewrites boolean flags with a value: `--rm=true` becomes `--rm`, and `--rm=false` is dropped. As
-/// in docker, either overrides earlier occurrences.
+/// Rewrites Docker-style boolean flags for clap: `--rm=true` becomes `--rm`, and `--rm=false` is
+/// dropped. Earlier occurrences of the same flag are removed, so the last one wins.
 fn switched(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
     let (mut command, mut out) = (definition, Vec::with_capacity(words.len()));
     let mut words = words.into_iter();
@@ -80,8 +81,8 @@ fn switched(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
     out
 }
 
-/// Parses a boolean flag with a value. Returns the name as typed, the value, and all names of the
-/// flag.
+/// Parses a boolean flag with an explicit value, such as `--detach=false`. Returns the flag as
+/// typed, the value, and all spellings of the flag (such as `-d` and `--detach`).
 fn switch(definition: &Command, command: &Command, word: &str) -> Option<(String, bool, Vec<String>)> {
     let (name, value) = word.split_once('=')?;
     let on = match value {
@@ -101,7 +102,8 @@ fn switch(definition: &Command, command: &Command, word: &str) -> Option<(String
     Some((name.to_owned(), on, all))
 }
 
-/// Returns the index at which the trailing container command starts, if `--` is needed there.
+/// Returns the index of the first argument of the command to run in the container, such as `sh` in
+/// `run IMAGE sh`. Returns `None` if no `--` needs to be inserted before it.
 fn command_start(definition: &Command, words: &[OsString]) -> Option<usize> {
     let (mut command, mut at) = (definition, 0);
     loop {
@@ -207,7 +209,7 @@ mod tests {
             ("run -e --rm=true image", "run -e --rm=true image"),
             ("ps --all=t --no-trunc=0", "ps --all"),
             ("logs --follow=maybe box", "logs --follow=maybe box"),
-            // Waiting is the default, so `--detach=false` only needs to cancel an earlier `-d`.
+            // `--detach=false` restores the default, so both it and the earlier `-d` are removed.
             ("service scale -d --detach=false web=2", "service scale web=2"),
             ("service scale --wait=false web=2", "service scale --wait=false web=2"),
             ("rm box --force=true", "rm box --force"),

@@ -26,7 +26,8 @@ pub(crate) struct Global {
     pub(crate) log: Log,
 }
 
-/// Exit code for shoal's own failures in commands that otherwise return the container's exit code.
+/// Exit code that `run`, `create` and `exec` return when shoal itself fails. As in Docker, 125 lets
+/// callers distinguish this from a failure of the program in the container.
 const NOT_OF_THE_CONTAINER: u8 = 125;
 
 /// Builds a [`Command`] from a name, `|`-separated aliases, and a handler with its argument type.
@@ -318,7 +319,7 @@ pub(crate) struct Group {
     pub(crate) commands: &'static [Command],
 }
 
-/// The state that commands read and write.
+/// The kind of state that a group of commands operates on: this host's, the cluster's, or none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
     /// Containers, images and networks of this host. For non-root users, these commands run in a
@@ -326,7 +327,8 @@ pub(crate) enum Scope {
     Host,
     /// Mesh state, accessed through a node's API socket.
     Mesh,
-    /// No state: the command uses only the command table and ignores `config.toml`.
+    /// The command needs no stored state and does not read `config.toml`. Examples are `help` and
+    /// `man`.
     Tool,
 }
 
@@ -337,16 +339,18 @@ type Run = fn(&Global, ArgMatches) -> Result<ExitCode, Error>;
 pub(crate) struct Command {
     pub(crate) name: &'static str,
     aliases: &'static [&'static str],
-    /// Help text that overrides the argument type's doc comment, for commands that share a type.
+    /// The description shown by `--help`. If `None`, clap uses the doc comment of the command's
+    /// argument struct. Commands that share one argument struct set this to get distinct
+    /// descriptions.
     about: Option<&'static str>,
     pub(crate) hidden: bool,
-    /// Overrides the exit code used for shoal's own failures.
+    /// The exit code to return when shoal itself, rather than the container, fails. `None` selects
+    /// the default.
     exit_code: Option<u8>,
     /// `true` if the command initializes logging itself.
     own_log: bool,
     /// The handler, or `None` if a subcommand is required.
     action: Option<Action>,
-    /// Subcommands.
     commands: &'static [Self],
 }
 
@@ -451,8 +455,8 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Command> {
     GROUPS.iter().flat_map(|group| group.commands)
 }
 
-/// Returns the exit code that the named command uses for shoal's own failures, if it overrides the
-/// default.
+/// Looks up the command named by `words`, such as `container run`, and returns the special exit
+/// code that it uses when shoal itself fails. Returns `None` if the command has no special code.
 pub(crate) fn exit_code<'a>(mut words: impl Iterator<Item = &'a str>) -> Option<u8> {
     let first = words.next()?;
     let mut command = all().find(|command| command.name == first)?;
@@ -463,7 +467,8 @@ pub(crate) fn exit_code<'a>(mut words: impl Iterator<Item = &'a str>) -> Option<
     command.exit_code
 }
 
-/// Returns the scope of a top-level command.
+/// Returns the [`Scope`] (host, mesh or tool) of the top-level command `name`, or `None` if there
+/// is no such command.
 pub(crate) fn scope(name: &str) -> Option<Scope> {
     GROUPS.iter().find(|group| group.commands.iter().any(|command| command.name == name)).map(|group| group.scope)
 }

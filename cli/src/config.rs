@@ -17,12 +17,13 @@ use toml::de::{DeTable, DeValue};
 const VERSION: &str = "1";
 /// Maximum number of bytes read from a config file.
 const BYTES_MAX: u64 = 1 << 20;
-/// Flags that cannot be set in the file. `--root` is excluded because it determines the file's
-/// location.
+/// Flags that cannot be given a default in `config.toml`. `--root` is among them because it
+/// determines where `config.toml` is read from.
 const NOT_HERE: [&str; 3] = ["root", "help", "version"];
 
-/// The occurrences of one flag: `Some` for a value and `None` for an enabled switch. Empty for a
-/// disabled switch.
+/// The configured default of one flag, with one element for each time the flag is added to the
+/// command line: `Some(value)` adds `--flag=value`, and `None` adds a bare `--flag`. A boolean flag
+/// set to `false` has no elements.
 type Values = Vec<Option<String>>;
 
 /// Flag defaults from all config files, keyed by command path and long flag name.
@@ -64,7 +65,8 @@ impl Config {
         Ok(())
     }
 
-    /// Adds one entry under the command at `path`: either a subcommand's table or a flag.
+    /// Stores one TOML key and value from the section of the command named by `path`. The entry is
+    /// either the default for a flag, or the nested table of a subcommand.
     fn verb(
         &mut self,
         command: &Command,

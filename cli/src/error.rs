@@ -22,7 +22,8 @@ impl Error {
         Self { message: message.into(), causes: Vec::new(), hints: Vec::new(), place: None, code: 1 }
     }
 
-    /// Sets `step` as the message and makes the previous message the first cause.
+    /// Wraps the error in context: `step` describes the operation that failed and becomes the main
+    /// message. The previous message becomes the first cause.
     #[must_use]
     pub(crate) fn context(mut self, step: impl Into<String>) -> Self {
         let cause = std::mem::replace(&mut self.message, step.into());

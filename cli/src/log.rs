@@ -23,10 +23,11 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::registry::LookupSpan;
 
-/// Maximum length of a field value. Errors from other programs can be very long.
+/// Maximum logged length of one field value, in bytes. Longer values, such as error output from
+/// other programs, are truncated.
 const VALUE_BYTES_MAX: usize = 4 << 10;
-/// Size at which a detached node's log file is rotated; one old file is kept. This holds weeks of
-/// logs from a quiet node, or hours at the most verbose level.
+/// Size in bytes at which the log file of a background mesh node is rotated. One rotated file is
+/// kept. The size is enough for weeks of normal logging, or hours at the most verbose level.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Logging flags. They are listed in the top-level help and hidden from each command's help.
@@ -89,7 +90,8 @@ impl Filter {
 #[derive(Debug)]
 pub(crate) struct Running {
     lines: Spool,
-    /// The node's event journal; `None` for other servers.
+    /// The mesh node's event journal, which is flushed along with the log. `None` if the process is
+    /// not a mesh node, as with `shoal image serve`.
     journal: Option<Arc<Journal>>,
 }
 
@@ -120,7 +122,8 @@ impl Log {
         Ok(Running { lines, journal: None })
     }
 
-    /// Starts the thread that writes log lines to `file` or stderr and reports any dropped lines.
+    /// Starts a background thread that writes queued log lines to `file`, or to stderr if `file` is
+    /// `None`. If the queue overflows, the thread logs how many lines were dropped.
     fn spool(&self, mut file: Option<BoundedFile>) -> Result<Spool, Error> {
         let format = self.log_format;
         Ok(Spool::start("log", move |line, lost| {
@@ -131,8 +134,8 @@ impl Log {
         })?)
     }
 
-    /// Installs a global subscriber that passes each formatted line to `write`. `rest` is the
-    /// default level.
+    /// Installs a global `tracing` subscriber that passes each formatted line to `write`. `rest` is
+    /// the log level for modules that `--log-level` does not cover.
     fn begin_with(&self, rest: LevelFilter, write: impl Fn(String) + Send + Sync + 'static) -> Result<(), Error> {
         let lines = Lines { format: self.log_format, write };
         let filter = self.log_level.clone().unwrap_or_default().targets(rest);

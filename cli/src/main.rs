@@ -42,8 +42,8 @@ fn without_empty_env(command: clap::Command) -> clap::Command {
     ignore_env(command, &|name| std::env::var_os(name).is_some_and(|value| value.is_empty()))
 }
 
-/// Recursively removes the environment variable from each argument for which `is_none` matches the
-/// variable's name.
+/// Stops clap from reading flag values from certain environment variables, in `command` and all its
+/// subcommands. A variable is ignored if `is_none` returns `true` for its name.
 fn ignore_env(command: clap::Command, is_none: &dyn Fn(&std::ffi::OsStr) -> bool) -> clap::Command {
     let command = command.mut_args(|arg| match arg.get_env().is_some_and(is_none) {
         true => arg.env(clap::builder::Resettable::Reset),
@@ -59,8 +59,8 @@ fn read(given: &[OsString]) -> (Vec<OsString>, Result<clap::ArgMatches, clap::Er
         let matches = definition.try_get_matches_from(line(&words));
         (words, matches)
     };
-    // Try with only the requested command defined, which is ten times faster. Only help and errors
-    // need the full definition.
+    // First parse with a clap definition that contains only the requested subcommand, because that
+    // is ten times faster. On an error or a help request, parse again with all subcommands defined.
     let name = argv::names(given).next();
     match commands::all().find(|command| Some(command.name) == name).map(|command| by(program([command].into_iter()))) {
         Some((words, Ok(matches))) => (words, Ok(matches)),
@@ -109,7 +109,8 @@ fn with_defaults(
     let roots = engine::Roots::from_option(root.map(std::path::PathBuf::as_path))?;
     let files = roots.configs();
     if !files.iter().any(|file| file.exists()) {
-        // Fast path: without a config file, there is no need to build the full definition.
+        // No config file exists, so return early and avoid the cost of building the clap definition
+        // of all commands.
         return Ok(Ok(matches));
     }
     let definition = definition();

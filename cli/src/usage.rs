@@ -83,7 +83,7 @@ pub(crate) fn report(error: clap::Error, words: &[OsString]) {
         }
         _ => explained(error, words).print(),
     };
-    // A failure to print cannot be reported anywhere.
+    // Ignore a failure to print, because there is nowhere left to report it.
     printed.ok();
 }
 

@@ -13,17 +13,18 @@ use crate::usage::{GLOBAL, ParseStop};
 /// Commands that start a process inside a container.
 pub(crate) const SPAWNING_COMMANDS: [&str; 5] = ["create", "run", "exec", "restore", "mounts"];
 
-/// Protects the runtime's executable from containers if any argument names one of
-/// [`SPAWNING_COMMANDS`]. Returns `true` if it is now protected.
+/// Protects the runtime's executable from being overwritten by a container (CVE-2019-5736), if any
+/// argument is one of [`SPAWNING_COMMANDS`]. Returns `true` if the executable is now protected.
 ///
-/// This runs first because it may re-execute the runtime, which repeats all earlier work. Errors
-/// are ignored here: the dispatcher retries and reports them once the command is known.
+/// This runs before argument parsing because, as a fallback, the protection re-executes the
+/// runtime, and any earlier work would be done twice. Errors are ignored here because `dispatch`
+/// tries again and reports them.
 fn protect_early(words: &[OsString]) -> bool {
     words.iter().any(|word| SPAWNING_COMMANDS.iter().any(|sender| word == sender))
         && runtime::host::seal::ensure(words).is_ok()
 }
 
-/// Flags before the command.
+/// The global flags, which appear before the subcommand on the command line.
 #[derive(Debug, Default)]
 pub(crate) struct Global {
     /// The complete, unparsed command line.
@@ -36,9 +37,9 @@ pub(crate) struct Global {
     /// Set by `--systemd-cgroup` or `--cgroup-manager`.
     pub cgroup_manager: Manager,
     pub rootless: Rootless,
-    /// `--criu` was given.
+    /// True if the obsolete `--criu` flag was given. The flag only causes a warning.
     pub criu: bool,
-    /// True if the runtime's executable is already protected from containers.
+    /// True if the runtime's executable is already protected from being overwritten by a container.
     pub is_protected: bool,
 }
 

@@ -68,14 +68,16 @@ impl Log {
         let time = clock::now_seconds();
         let quoted = serde_json::Value::from(message);
         let line = if self.json {
-            // Write runc's three fields first, then append the fields of the report.
+            // Write the fields that runc logs (`level`, `msg`, `time`) first, then append the
+            // machine-readable error details from `report`.
             let more = report.and_then(|report| serde_json::to_string(report).ok()).unwrap_or_default();
             let more = more.strip_prefix('{').map(|rest| format!(",{rest}")).unwrap_or_else(|| "}".into());
             format!("{{\"level\":\"{level}\",\"msg\":{quoted},\"time\":\"{time}\"{more}\n")
         } else {
             format!("time=\"{time}\" level={level} msg={quoted}\n")
         };
-        // A log that cannot be written must not stop a container.
+        // Ignore write errors, because a logging failure must not make the container operation
+        // fail.
         let _ = match &self.file {
             Some(file) => file.borrow_mut().write_all(line.as_bytes()),
             None => std::io::stderr().write_all(line.as_bytes()),

@@ -25,16 +25,16 @@ static MEMORY: OneThread = OneThread::new();
 
 /// The C entry point, used to bypass Rust's start-up code.
 ///
-/// That code reads procfs and installs signal handlers. It would run twice because the runtime
-/// re-executes itself, and account for a tenth of all system calls of `run`.
+/// Rust's start-up code reads procfs and installs signal handlers. The runtime needs neither, so
+/// bypassing that code saves system calls on every invocation.
 #[cfg(not(test))]
 #[expect(unsafe_code, reason = "libc needs the unmangled symbol; no other `main` exists")]
 #[unsafe(no_mangle)]
 extern "C" fn main(count: std::ffi::c_int, words: RawArgv) -> std::ffi::c_int {
     runtime::host::sys::process::begin();
     std::panic::set_hook(Box::new(|defect| {
-        // Exit directly. Panics do not unwind, and pid 1 of a namespace ignores SIGABRT, so
-        // abort(3) would fall back to crashing with a fault.
+        // Exit here instead of letting the panic call abort(3). This process may be pid 1 of a
+        // container, and pid 1 ignores SIGABRT, so abort(3) would end in a misleading crash.
         eprintln!("shoal-runtime: please report this defect: {defect}");
         runtime::host::sys::clone::exit_now(DEFECT)
     }));

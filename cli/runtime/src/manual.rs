@@ -1,5 +1,5 @@
-//! Generates the manual page and shell completions from the flag table, so they stay in sync with
-//! it.
+//! Generates the manual page and shell completions from the command and flag definitions in
+//! `usage.rs`.
 
 use std::fmt::Write;
 

@@ -10,10 +10,10 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Arity {
     Exactly(usize),
-    /// An inclusive range.
+    /// The minimum and maximum number of arguments, both inclusive.
     Between(usize, usize),
-    /// A minimum. Flag parsing stops at the first positional argument, because the rest is passed
-    /// on.
+    /// At least this many arguments. Everything after the first positional argument is left
+    /// unparsed, because it belongs to a subcommand or to another program.
     AtLeast(usize),
 }
 
@@ -333,7 +333,8 @@ impl Usage {
             }
             (true, Some(value)) => plain.push(joined(&long_word, value)),
             (false, None | Some(b"true" | b"1" | b"t" | b"T" | b"TRUE" | b"True")) => plain.push(long_word),
-            // Drop false flags, except `--no-new-privs=false`, which overrides config.json.
+            // Treat `--flag=false` as if the flag were absent. Only `--no-new-privs=false` is kept,
+            // because it overrides the value in config.json.
             (false, Some(b"false" | b"0" | b"f" | b"F" | b"FALSE" | b"False")) => {
                 if *long == "no-new-privs" {
                     plain.push(joined(&long_word, b"false"));

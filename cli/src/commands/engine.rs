@@ -102,8 +102,8 @@ fn print_result(result: Result<Option<String>, EngineError>) -> bool {
     true
 }
 
-/// Maximum number of concurrent operations. They mostly wait, but each removal can hold about 60
-/// file descriptors.
+/// Maximum number of containers that a command such as `stop` or `rm` processes in parallel. The
+/// limit avoids running out of file descriptors, since removing one container can use about 60.
 const AT_ONCE_MAX: usize = 12;
 
 /// Concurrent version of [`each`]. Results are printed in the order of `names`.
@@ -122,7 +122,8 @@ pub(crate) fn each_at_once(
                     let at = next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
                     names.get(at).map(|name| (at, name))
                 } {
-                    // Sending fails only if the command is already exiting.
+                    // Ignore a send error: the receiver is dropped only when the command is already
+                    // exiting.
                     done.send((at, act(name))).ok();
                 }
             });

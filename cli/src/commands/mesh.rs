@@ -19,9 +19,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// Time allowed for a node to close its connections, write its table and exit.
+/// Time allowed for a node to close its connections, save its copy of the replicated table and
+/// exit.
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
-/// Time allowed for replicas to move before a reboot. Matches the node's own timeout.
+/// Extra time that `mesh down --reboot` waits for replicas to move to other nodes. The node process
+/// uses the same timeout.
 const MOVES_WITHIN: Duration = Duration::from_secs(60);
 
 /// Arguments of a command that prompts for confirmation.
@@ -92,8 +94,8 @@ pub(super) fn leave(global: &Global, confirm: &Confirm) -> Result<ExitCode, Erro
     }
 }
 
-/// Returns `false` only if the node's socket is missing or refuses connections. Other errors, such
-/// as a denied permission, count as running.
+/// Returns `true` if the local node may be running. The node counts as stopped only if its API
+/// socket is missing or refuses connections, not on other errors such as a denied permission.
 fn runs(global: &Global) -> Result<bool, Error> {
     use std::io::ErrorKind;
     let socket = client::roots(global)?.run.join("node.sock");
@@ -101,8 +103,8 @@ fn runs(global: &Global) -> Result<bool, Error> {
     Ok(!matches!(answer, Err(ErrorKind::NotFound | ErrorKind::ConnectionRefused)))
 }
 
-/// Deletes the local membership of a stopped node, which may be unable to start. Other members are
-/// not notified.
+/// Deletes this host's mesh membership files while the node is stopped, so that even a node that
+/// cannot start can leave the mesh. Other members are not notified.
 fn forget(global: &Global) -> Result<(), Error> {
     let folder = client::roots(global)?.data.join("mesh");
     if !folder.join("cluster.json").exists() {
@@ -130,8 +132,8 @@ pub(super) fn down(global: &Global, down: &Down) -> Result<ExitCode, Error> {
     Ok(code)
 }
 
-/// Asks the node to shut down and waits for its process to exit, which releases its table and
-/// ports.
+/// Asks the node to shut down, then waits for its process to exit. Waiting ensures that the node's
+/// database and ports are free when this function returns.
 fn end(global: &Global, at: &client::HostFlag, path: &str, within: Duration) -> Result<ExitCode, Error> {
     let client = client::Client::new(global, at)?;
     let process = client.process()?;

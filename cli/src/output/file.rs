@@ -8,7 +8,7 @@ use std::path::Path;
 
 /// File mode for ordinary output, restricted only by the umask.
 pub(crate) const FOR_ALL: u32 = 0o666;
-/// Owner-only file mode for output that contains service data.
+/// Owner-only file mode (0600) for output files that may contain sensitive data, such as backups.
 pub(crate) const FOR_OWNER: u32 = 0o600;
 
 /// Writes a file atomically: an existing file is replaced only after `write` succeeds.

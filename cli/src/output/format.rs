@@ -77,7 +77,8 @@ impl Format {
                 let template = Template::parse(columns)?;
                 let mut headings: serde_json::Map<String, Value> =
                     all.iter().chain(known).map(|(field, heading)| ((*field).to_owned(), (*heading).into())).collect();
-                // Use a label's key as the heading of its column.
+                // For a column such as `{{.Label "tier"}}`, the heading is the label key (`tier`).
+                // To get this, map every label key to itself in the heading row.
                 let labels = rows.iter().filter_map(|row| row[LABEL].as_object()).flat_map(|labels| labels.keys());
                 headings.insert(LABEL.to_owned(), labels.map(|key| (key.clone(), Value::from(key.as_str()))).collect());
                 let split = |text: &str| text.split('\t').map(str::to_owned).collect::<Vec<_>>();
@@ -91,8 +92,8 @@ impl Format {
     }
 }
 
-/// Name of the row field that implements `.Label "key"` in templates. It is omitted from JSON
-/// output.
+/// Key under which each JSON row stores its map of labels, so that templates can use Docker's
+/// `{{.Label "key"}}` syntax. The key is omitted from `--format json` output.
 pub(crate) const LABEL: &str = "Label";
 
 fn without_methods(row: &Value) -> Value {

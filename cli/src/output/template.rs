@@ -270,8 +270,11 @@ fn quoted(letters: &[char], mut at: usize) -> Result<(String, usize), TemplateEr
 
 type Parts = std::iter::Peekable<std::vec::IntoIter<Part>>;
 
-/// Parses nodes up to the next `end` or `else`, and returns them with the terminator. For `else if`
-/// and `else with`, the chained block is the last node.
+/// Parses template nodes up to the next `{{end}}` or `{{else}}`. Returns the nodes and the keyword
+/// that ended them, or `None` at the end of the input.
+///
+/// For `{{else if}}` and `{{else with}}`, the returned keyword is `else-chain`, and the `if` or
+/// `with` block is appended as the last node.
 fn block(parts: &mut Parts, depth: usize) -> Result<(Vec<Node>, Option<String>), TemplateError> {
     if depth > DEPTH_MAX {
         return error("blocks nest too deep");

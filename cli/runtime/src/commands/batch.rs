@@ -56,7 +56,8 @@ pub(crate) fn run(context: &Context<'_>, flags: &Flags) -> Result<u8, Failure> {
             }
         };
         let text = serde_json::to_string(&line).map_err(|cause| Failure::usage(cause.to_string()))?;
-        // Keep starting the remaining containers even if stdout was closed.
+        // Ignore write errors, so that the remaining containers are started even if stdout was
+        // closed.
         let _ = writeln!(std::io::stdout(), "{text}");
     }
     Ok(code)

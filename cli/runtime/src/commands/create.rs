@@ -24,7 +24,7 @@ pub(crate) struct Flags {
     /// Set by `--no-pivot` and `--no-new-keyring`.
     pub options: Options,
     pub preserve_fds: u32,
-    /// `--plan`: print what would be done.
+    /// Set by `--plan`, which prints the setup steps instead of creating the container.
     pub plan: bool,
     pub detach: bool,
     pub keep: bool,
@@ -100,7 +100,8 @@ impl Flags {
     }
 }
 
-/// Loads the bundle, builds its plan and logs the plan's warnings.
+/// Loads the bundle, computes the container's setup steps (the plan) and logs any warnings about
+/// the configuration.
 pub(crate) fn prepare(context: &Context<'_>, request: &Request) -> Result<Prepared, Failure> {
     let prepared = launch::prepare(request)?;
     for warning in &prepared.plan.warnings {
@@ -112,7 +113,7 @@ pub(crate) fn prepare(context: &Context<'_>, request: &Request) -> Result<Prepar
     Ok(prepared)
 }
 
-/// Prints the plan of a bundle.
+/// Prints the container's planned setup steps as JSON, for `--plan`.
 pub(crate) fn print_plan(prepared: &Prepared) -> Result<u8, Failure> {
     let text = serde_json::to_string_pretty(&prepared.plan).map_err(|cause| Failure::usage(cause.to_string()))?;
     println!("{text}");
@@ -124,7 +125,7 @@ pub(crate) fn print_plan(prepared: &Prepared) -> Result<u8, Failure> {
 pub(crate) fn create(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> {
     let flags = Flags::read(parser, false)?;
     let request = flags.request(context)?;
-    // Skip the destructor: the process is about to exit.
+    // Use `ManuallyDrop` because freeing memory is wasted work when the process is about to exit.
     let prepared = ManuallyDrop::new(prepare(context, &request)?);
     if flags.plan {
         return print_plan(&prepared);

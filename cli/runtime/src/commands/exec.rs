@@ -16,7 +16,8 @@ use super::{Context, Failure, need_id};
 /// runc's exit code for a process that could not be executed.
 const NOT_EXECUTED: u8 = 255;
 
-/// Detects if a `--process` file sets `noNewPrivileges`. If not, the container's value applies.
+/// The `noNewPrivileges` field of a `--process` file, parsed separately to distinguish an absent
+/// field from `false`. If the field is absent, the new process inherits the container's setting.
 #[derive(serde::Deserialize)]
 struct NoNewPrivileges {
     #[serde(rename = "noNewPrivileges")]
@@ -35,7 +36,7 @@ pub(crate) fn exec(context: &Context<'_>, parser: Parser) -> Result<u8, Failure>
 }
 
 fn execute(context: &Context<'_>, request: &Request, detach: bool) -> Result<u8, Failure> {
-    // Skip the destructor: the process exits right after this function.
+    // Use `ManuallyDrop` because freeing memory is wasted work when the runtime is about to exit.
     let prepared = ManuallyDrop::new(exec::prepare(request)?);
     for warning in &prepared.warnings {
         context.log.warn(warning);

@@ -9,7 +9,7 @@ use runtime::host::update::{self, Change, FLAGS, UpdateError};
 
 use super::{Context, Failure, need_id};
 
-/// runc's default interval of `events`.
+/// Default time between two resource usage samples of the `events` command, as in runc.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 impl From<UpdateError> for Failure {

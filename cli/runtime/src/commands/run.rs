@@ -18,7 +18,7 @@ pub(crate) fn run(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> 
         return super::batch::run(context, &flags);
     }
     let request = flags.request(context)?;
-    // Skip the destructor: the process exits right after this function.
+    // Use `ManuallyDrop` because freeing memory is wasted work when the runtime is about to exit.
     let prepared = ManuallyDrop::new(prepare(context, &request)?);
     if flags.plan {
         return print_plan(&prepared);
@@ -38,7 +38,8 @@ pub(crate) fn run(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> 
     }
     let launched = launch::launch(&request, &prepared, console, false)?;
     launched.warnings.iter().for_each(|warning| context.log.warn(warning));
-    // Report this process to systemd as the main pid, since it exits when the container does.
+    // Report the runtime's own pid to systemd as `MAINPID`. In the foreground, the runtime lives
+    // exactly as long as the container.
     let main = if launched.record.notify.is_some() { std::process::id() } else { 0 };
     let notify = match notify::Relay::listen(&launched.directory, &launched.record, main) {
         Ok(notify) => notify,
@@ -80,7 +81,8 @@ pub(crate) fn detached(context: &Context<'_>, request: &Request, prepared: &Prep
             relay
         }
         Err(error) => {
-            // Another command may have deleted the container while the hooks ran.
+            // Clean up only if the container still exists. Its state directory was unlocked while
+            // the hooks ran, so another command may have deleted it.
             if launched.directory.lock_again().unwrap_or(false) {
                 let _ = delete::destroy(launched.directory, &launched.record);
             }

@@ -85,8 +85,8 @@ pub(crate) fn start(global: &Global, args: &StartArgs) -> Result<ExitCode, Error
     finish(&engine, launch, &AttachOptions { stdin, tty: config.tty, signals: true, detach_keys })
 }
 
-/// Proxies the container's I/O until it exits or the user detaches. Cleans up the container after
-/// its final exit.
+/// Proxies the container's I/O until the container exits or the user detaches. If the container
+/// exited and will not be restarted, also releases its resources.
 pub(crate) fn finish(engine: &Engine, mut launch: Launch, options: &AttachOptions) -> Result<ExitCode, Error> {
     let end = engine::proxy(&mut launch.client, options)?;
     let code = match end {
@@ -117,7 +117,7 @@ fn lost(engine: &Engine, launch: &Launch) -> Result<i32, Error> {
     match engine.load(id) {
         Ok(now) if now.abandoned => engine.cleanup(id).map_err(|error| explain(error).code(125))?,
         Ok(now) if !now.state.status.is_active() && now.state.error.is_empty() => return Ok(now.state.exit_code),
-        // Another process has already cleaned up.
+        // Nothing to do here: another shoal process has already cleaned up the container.
         _ => {}
     }
     let follows = match engine.load(id) {

@@ -50,10 +50,11 @@ fn service(record: &Record) -> Value {
         cap_add,
         cap_drop,
         resources,
-        // These values are taken from `record` instead.
+        // Ignore these two fields, because the compose file uses `record.image` and `record.name`.
         image: _,
         name: _,
-        // These concern only the terminal of `shoal run`.
+        // Ignore `-i` and `-d`, because they only control how `shoal run` attaches to the user's
+        // terminal.
         interactive: _,
         detach: _,
         // The remaining fields are not exported; `omitted_settings` reports those that are set.
@@ -132,16 +133,17 @@ fn service(record: &Record) -> Value {
     put("deploy", deploy(resources, restart_policy));
     put("x-mesh", umask.map_or(Value::Null, |mask| json!({"umask": format!("{mask:04o}")})));
     if let Some(entrypoint) = entrypoint {
-        // Write an empty entrypoint too: omitting it would restore the image's entrypoint.
+        // Write the entrypoint even if it is empty. Without the key, the service would fall back to
+        // the image's default entrypoint.
         out.insert("entrypoint".into(), json!(entrypoint));
     }
     out.into()
 }
 
-/// Returns `true` if a port is published on all host addresses.
+/// Returns `true` if the `-p` value `port` has no host IP address, so it binds to all addresses.
 ///
-/// Stacks support only such ports. Dropping the address from any other port would expose it too
-/// widely.
+/// Only these ports are written to the compose file, because `stack deploy` cannot bind a port to
+/// one address. Writing `127.0.0.1:80:80` as `80:80` would expose a private port to the network.
 fn is_everywhere(port: &str) -> bool {
     !port.starts_with('[') && port.split(':').count() <= 2
 }
@@ -206,7 +208,8 @@ fn deploy(resources: &Resources, restart_policy: &RestartPolicy) -> Value {
         out.insert("resources".into(), json!({"limits": most}));
     }
     let policy = match restart_policy {
-        // Stacks restart containers by default, so "none" must be explicit.
+        // Write "none" explicitly, because `stack deploy` restarts containers if no policy is
+        // given.
         RestartPolicy::No => json!({"condition": "none"}),
         RestartPolicy::OnFailure { max: 0 } => json!({"condition": "on-failure"}),
         RestartPolicy::OnFailure { max } => json!({"condition": "on-failure", "max_attempts": max}),

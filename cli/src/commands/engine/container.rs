@@ -83,7 +83,8 @@ pub(crate) fn prune(engine: &Engine, filters: &[String]) -> Result<Pruned, Error
             Err(error) => pruned.code = explain(error).report(),
         }
     }
-    // Also remove directories left behind by killed commands.
+    // Also remove orphaned container directories, which remain when a shoal command is killed
+    // midway.
     engine.sweep_folders().map_err(explain)?;
     if !removed.is_empty() {
         println!("Deleted Containers:\n{}\n", removed.join("\n"));

@@ -56,8 +56,8 @@ pub(crate) fn create(
     let fail = |error| explain(error).code(125);
     let pull = how.pull.as_str();
     let cidfile = match &how.cidfile {
-        // Create the ID file first, so that only one of two commands using the same file creates a
-        // container.
+        // Create the `--cidfile` exclusively before creating the container. If two commands race
+        // with the same path, the loser fails here and creates no container.
         Some(path) => Some((
             fs::OpenOptions::new().write(true).create_new(true).open(path).map_err(|error| {
                 Error::from(error).context(format!("container ID file {}", path.display())).code(125)
@@ -83,8 +83,8 @@ pub(crate) fn create(
             fetch(global, config, how.quiet).map_err(|error| guess(engine, config, error))?;
         }
         if how.replace && !config.name.is_empty() {
-            // Validate the new configuration before removing the old container. Its volumes are
-            // kept.
+            // For `--replace`, validate the new configuration first, so that an invalid one does
+            // not cause the old container to be removed. The old container's volumes are kept.
             engine.check(config).map_err(fail)?;
             match engine.remove(&config.name, true, false) {
                 Ok(()) | Err(EngineError::NoSuchContainer { .. }) => {}

@@ -58,8 +58,8 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
     for entry in args.env {
         match entry.contains('=') {
             true => env.push(entry),
-            // A bare NAME takes its value from our environment. If it is unset, it is unset in the
-            // container too.
+            // `-e NAME` without a value copies the variable from this process's environment. If the
+            // variable is not set here, pass the bare name, which unsets it for the command.
             false => env.push(std::env::var(&entry).map_or_else(|_| entry.clone(), |value| format!("{entry}={value}"))),
         }
     }

@@ -369,8 +369,9 @@ impl Flags {
             }
             match entry.contains('=') {
                 true => env.push(entry),
-                // A bare NAME takes its value from our environment. If it is unset, it is unset in
-                // the container too, even if the image defines it.
+                // `-e NAME` without a value copies the variable from this process's environment. If
+                // the variable is not set here, pass the bare name, which unsets it in the
+                // container even if the image defines it.
                 false => {
                     env.push(std::env::var(&entry).map_or_else(|_| entry.clone(), |value| format!("{entry}={value}")))
                 }
@@ -513,8 +514,8 @@ pub(crate) fn pids(limit: i64) -> i64 {
     if limit > 0 { limit } else { -1 }
 }
 
-/// Adapts a parser for clap. Keeps only the reason of an error, because clap already prints the
-/// flag and the value.
+/// Wraps the parse function `read` for use as a clap value parser. Errors are reduced to their
+/// `reason` text, because clap's own message already includes the flag and the invalid value.
 pub(crate) fn reason_only<T>(
     read: impl Fn(&str) -> Result<T, ParseError> + Clone + Send + Sync + 'static,
 ) -> impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static {

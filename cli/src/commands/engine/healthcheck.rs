@@ -15,7 +15,8 @@ pub(crate) struct Args {
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let entry = open(global)?.probe(&args.container)?;
-    // Control characters from the container must not reach the terminal.
+    // When printing to a terminal, replace control characters in the health check's output with
+    // `?`, so that the container cannot inject escape sequences.
     let terminal = std::io::stdout().is_terminal();
     let shown = |letter: char| if terminal && letter.is_control() && letter != '\n' { '?' } else { letter };
     println!("{}", entry.output.trim_end().chars().map(shown).collect::<String>());

@@ -72,8 +72,8 @@ pub(crate) fn info(global: &Global, args: &InfoArgs) -> Result<ExitCode, Error> 
         "RunRoot": roots.run,
         "Name": read("/proc/sys/kernel/hostname"),
         "ServerVersion": env!("CARGO_PKG_VERSION"),
-        // Scripts read this field to detect docker swarm mode; report a running mesh node as
-        // active.
+        // Scripts written for Docker read this field to detect swarm mode. shoal's equivalent is
+        // the mesh, so report "active" if the mesh node's socket exists on this host.
         "Swarm": {"LocalNodeState": if roots.run.join("node.sock").exists() { "active" } else { "inactive" }},
         "SecurityOptions": security_options(),
         "Warnings": warnings(),

@@ -122,7 +122,8 @@ fn bindings(publish: &[String]) -> Value {
     bindings.into()
 }
 
-/// Returns address-less entries for the configured networks of a container that is not connected.
+/// Builds `NetworkSettings.Networks` for a container with no active network connection, such as a
+/// stopped one. Each configured network gets an entry with empty addresses.
 fn unconnected(network_ids: &BTreeMap<String, String>, record: &Record) -> Map<String, Value> {
     let config = &record.config;
     let names = match Mode::parse(&config.networks) {
@@ -290,12 +291,14 @@ fn host_config(config: &ContainerConfig) -> Value {
     document
 }
 
-/// Facts about a container that are not in its record and state.
+/// Extra data for `inspect` output that is not stored with the container and must be looked up on
+/// the host.
 #[derive(Debug, Default)]
 pub(super) struct Facts {
     /// The container's current network connections.
     pub(super) attachments: Vec<Attachment>,
-    /// Network IDs by name. Filled only if `attachments` is empty.
+    /// Maps network names to IDs. Filled only if `attachments` is empty, because each attachment
+    /// already contains its network's ID.
     pub(super) network_ids: BTreeMap<String, String>,
     /// Volume directories by volume name.
     pub(super) volumes: BTreeMap<String, PathBuf>,
@@ -315,7 +318,8 @@ impl Facts {
         let config = &container.record.config;
         let attachments = engine.attachments(container);
         let network_ids = match attachments.is_empty() {
-            // Use `list`, because `find` would create the default network.
+            // Get the network IDs with `list` rather than `find`, because `find` creates the
+            // default network as a side effect and `inspect` should change nothing.
             true => engine.networks().list().unwrap_or_default().into_iter().map(|one| (one.name, one.id)).collect(),
             false => BTreeMap::new(),
         };
@@ -328,7 +332,8 @@ impl Facts {
             volumes: named.filter_map(|name| Some((name.clone(), volumes.path(&volumes.find(name).ok()?)))).collect(),
             apparmor: engine::container::apparmor::profile(config, apparmor::for_containers())
                 .unwrap_or_else(unconfined),
-            // The lookup fails if the labels are shared with a removed container; report none then.
+            // Report empty SELinux labels if the lookup fails. That happens when this container
+            // takes its labels from another container that has since been removed.
             labels: engine.labels(container).unwrap_or_default(),
             upper: engine.upper(container),
             sizes: size.then(|| super::ps::sizes(engine, container)),

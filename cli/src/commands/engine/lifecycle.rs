@@ -119,8 +119,9 @@ pub(crate) fn unpause(global: &Global, args: &UnpauseArgs) -> Result<ExitCode, E
     })
 }
 
-/// A successful `rm -f` also scans for orphaned directories if at most this many containers remain.
-/// With more containers, that is left to `container prune`.
+/// After a successful `rm -f`, shoal scans for orphaned container directories only if at most this
+/// many containers remain. The scan visits every container, so larger hosts rely on
+/// `container prune` instead.
 const SWEPT_ALONG_MAX: usize = 16;
 
 pub(crate) fn rm(global: &Global, args: &RmArgs) -> Result<ExitCode, Error> {
@@ -139,7 +140,9 @@ pub(crate) fn rm(global: &Global, args: &RmArgs) -> Result<ExitCode, Error> {
         }
         Ok(()) => Ok(Some(name.to_owned())),
     })?;
-    // Limit the scan, or removing many containers one by one would take quadratic time.
+    // Scan for orphaned directories only if a removal failed or few containers remain. The scan
+    // visits every container, so running it on each `rm -f` would make removing N containers take
+    // O(N²) time.
     if args.force && (!whole.load(Ordering::Relaxed) || engine.ids().map_err(explain)?.len() <= SWEPT_ALONG_MAX) {
         // Remove orphaned container directories left by killed commands.
         engine.sweep_folders().map_err(explain)?;

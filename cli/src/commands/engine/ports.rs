@@ -7,7 +7,8 @@ use engine::network::{PublishedPort, publish};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-/// Consecutive ports that are either unpublished or published under the same number.
+/// A run of consecutive container ports that is displayed as one range. The ports are either not
+/// published, or each is published on the host port with the same number.
 struct Range {
     host: Option<IpAddr>,
     protocol: Protocol,
@@ -15,7 +16,8 @@ struct Range {
     last: u16,
 }
 
-/// Formats the PORTS column: ranges first, then ports published under a different number.
+/// Formats the PORTS column of `ps`. Port ranges come first, followed by mappings whose host port
+/// differs from the container port, such as `0.0.0.0:8080->80/tcp`.
 pub(super) fn column<'a>(published: &[&PublishedPort], exposed: impl Iterator<Item = &'a String>) -> String {
     let mut all = BTreeSet::new();
     for port in published {

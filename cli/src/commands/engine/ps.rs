@@ -90,7 +90,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         columns.push(MORE[0]);
     }
     let text = match Format::parse(args.format.as_deref())? {
-        // The default table skips the JSON rows, which take most of the time for a long list.
+        // Build the default table directly from strings. The other formats build a JSON object per
+        // container first, and that dominates the run time when there are many containers.
         Format::Table => {
             let mut table = vec![columns.iter().map(|column| column.heading.to_owned()).collect()];
             table.extend(listed.containers.iter().map(|container| {

@@ -136,8 +136,8 @@ pub(crate) fn compose(global: &Global, args: &ComposeArgs) -> Result<ExitCode, E
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the systemd unit for this host's node. `mesh up` needs no flags there, because the node
-/// stores its settings.
+/// Returns a systemd unit that runs this host's mesh node. The unit runs `mesh up` without flags,
+/// because the node reuses the settings that it saved on an earlier start.
 fn node_unit(program: &Path, root: &str, data: &Path) -> String {
     let (program, data) = (program.display(), data.display());
     format!(
@@ -155,8 +155,8 @@ pub(crate) fn boot(global: &Global, _args: &BootArgs) -> Result<ExitCode, Error>
     for container in containers.iter().rev() {
         let state = &container.state;
         if container.abandoned {
-            // The container's monitor was killed since the last boot, and nothing has cleaned up
-            // yet.
+            // The container's supervising `shoal-monitor` process was killed, so run the cleanup
+            // that it missed. Cleanup may restart the container; if so, print the container's name.
             match engine.cleanup(container.id()).and_then(|()| Ok(engine.load(container.id())?.monitored)) {
                 Ok(true) => println!("{}", container.name()),
                 Ok(false) | Err(engine::EngineError::NoSuchContainer { .. }) => {}
@@ -170,11 +170,13 @@ pub(crate) fn boot(global: &Global, _args: &BootArgs) -> Result<ExitCode, Error>
         let wanted = match container.record.config.restart_policy {
             RestartPolicy::Always => true,
             RestartPolicy::UnlessStopped => !state.stopped_by_hand,
-            // As in docker, a host reboot does not count as a failure for `on-failure`.
+            // Do not start these containers at boot. As in Docker, the `on-failure` policy does not
+            // treat a host reboot as a failure.
             RestartPolicy::OnFailure { .. } | RestartPolicy::No => false,
         };
         if container.record.config.remove && state.status == Status::Exited {
-            // The monitor died before it could remove this `--rm` container.
+            // Remove this exited `--rm` container now, because its monitor process died before
+            // removing it.
             if let Err(error) = engine.cleanup(container.id()) {
                 explain(error).report();
                 failed = true;

@@ -97,8 +97,8 @@ fn heading(column: &str) -> &'static str {
     }
 }
 
-/// Replaces control characters with `?`, so that a container cannot inject escape sequences or fake
-/// lines.
+/// Replaces control characters with `?`, so that a process in the container cannot inject terminal
+/// escape sequences or forged rows into the output of `top`.
 fn plain(text: &str) -> String {
     text.chars().map(|letter| if letter.is_control() { '?' } else { letter }).collect()
 }

@@ -89,8 +89,11 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Rejects `--creds` if it would apply to two different registries, which would leak one registry's
-/// credentials to the other.
+/// Returns an error if `--creds` would be sent to both the source and the destination registry and
+/// they differ, because that would leak one registry's password to the other.
+///
+/// `from_own` and `to_own` are `true` if `--src-creds` and `--dest-creds`, respectively, were
+/// given.
 pub(crate) fn one_side(
     registry: &RegistryArgs,
     (from, from_own): (&Reference, bool),
@@ -108,8 +111,8 @@ pub(crate) fn one_side(
     Ok(())
 }
 
-/// Returns the identity for the source or destination registry. The credentials in `own` override
-/// `--creds`.
+/// Returns the credential sources for one side of the copy. `own` is the value of `--src-creds` or
+/// `--dest-creds`; if present, it overrides `--creds`.
 pub(crate) fn sided(registry: &RegistryArgs, own: Option<&str>) -> Identity {
     let mut identity = registry.identity();
     if let Some(pair) = own {

@@ -1,4 +1,5 @@
-//! `shoal image mirror`: synchronizes two repositories, either once or continuously on the mesh.
+//! `shoal image mirror`: keeps two image repositories in sync, either once or as a continuous job
+//! that the cluster's nodes run.
 
 pub(in crate::commands) mod continuous;
 
@@ -127,7 +128,8 @@ fn side(text: &str) -> Result<Place, Error> {
     let place = if local || text.contains("://") { text.to_owned() } else { format!("docker://{text}") };
     let refused = |hint: String| Err(Error::new(format!("{text} is not a repository")).hint(hint).code(2));
     match place.parse::<Place>() {
-        // Parsing defaults the tag to `latest`, so check the original text for an explicit tag.
+        // Accept only a repository name without a tag. Look for the tag in the original text,
+        // because the parser fills in `latest` when none was given.
         Ok(Place::Registry(reference)) if reference.digest().is_none() && !is_tagged(text) => {
             Ok(Place::Registry(reference))
         }

@@ -46,8 +46,8 @@ pub(crate) fn unmount(global: &Global, args: &UnmountArgs) -> Result<ExitCode, E
     Ok(ExitCode::SUCCESS)
 }
 
-/// Builds the rootfs request for a mount point. Its ID is a hash of the path, so that `unmount` can
-/// find the mount again.
+/// Builds the parameters for mounting an image's root file system at `dir`. The mount's ID is a
+/// hash of the absolute path, so `unmount` can compute the same ID from the path alone.
 fn request(global: &Global, dir: &Path) -> Result<RootfsRequest, Error> {
     let roots = engine::Roots::from_option(global.root.as_deref())?;
     let mount = std::path::absolute(dir)?;

@@ -58,7 +58,8 @@ impl RegistryArgs {
     }
 }
 
-/// Returns the default transport limits, with retries reported on stderr.
+/// Returns the registry client's default [`Limits`], with a callback that prints each retry to
+/// stderr.
 pub(crate) fn limits() -> Limits {
     Limits { tell: Some(|text| eprintln!("shoal: {}", plain(text))), ..Limits::default() }
 }

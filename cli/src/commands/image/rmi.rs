@@ -55,8 +55,10 @@ fn remove(global: &Global, store: &Store, text: &str, force: bool) -> Result<(),
     }
 }
 
-/// Removes an image, along with other manifests and indexes that have the same image ID. Unless
-/// `by_id` is set, those that have a name of their own are kept.
+/// Removes `image` and the other stored manifests and indexes that have the same image ID.
+///
+/// `by_id` is `true` if the user referred to the image by its ID. If it is `false`, the other
+/// manifests and indexes are kept when a tag or digest reference still points to them.
 fn remove_all(global: &Global, store: &Store, image: &ImageRecord, by_id: bool, force: bool) -> Result<(), Error> {
     let same = |other: &ImageRecord| other.id == image.id && other.target.digest != image.target.digest;
     let others: Vec<ImageRecord> = store.images()?.into_iter().filter(same).collect();
@@ -73,7 +75,8 @@ fn remove_all(global: &Global, store: &Store, image: &ImageRecord, by_id: bool, 
     for name in &image.names {
         println!("Untagged: {}", name.familiar());
     }
-    // Remove only the names seen above, so that a tag added concurrently survives.
+    // `forget_seen` removes only the tags that the image had when it was read above. A tag that
+    // another process has added since then is kept.
     for other in others.iter().filter(|other| !named(other)) {
         store.forget_seen(other)?;
     }

@@ -83,12 +83,13 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     })?
 }
 
-/// Maximum number of push notifications queued for the node. Any more are dropped; mirrors pick up
-/// those pushes at their next poll.
+/// Maximum number of "image was pushed" notifications waiting to be sent to the local mesh node.
+/// Further notifications are dropped. That only delays mirroring, because mirrors also poll the
+/// registry.
 const PUSHES_MAX: usize = 64;
 
-/// Reports pushes to this host's node, if one runs, so that mirrors of the repository copy them at
-/// once.
+/// Notifies the local mesh node of each image pushed to this registry, so that mirrors of the
+/// repository can copy the image without waiting for their next poll.
 fn report_pushes(client: &Client, mut pushes: mpsc::Receiver<Push>) {
     while let Some(push) = pushes.blocking_recv() {
         // Ignore errors: if no node is running, there are no mirrors to notify.

@@ -73,8 +73,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads an account file from the image. Symlinks are resolved inside `root`, so they cannot reach
-/// host files.
+/// Reads `etc/passwd` or `etc/group` from the image unpacked at `root`. Symlinks are resolved
+/// inside `root`, so they cannot reach host files.
 fn accounts(root: &Path, name: &str) -> Result<String, Error> {
     let failed = |error: std::io::Error| Error::from(error).context(format!("failed to read the image's /{name}"));
     let Some(file) = image::layer::open_in(root, name).map_err(failed)? else { return Ok(String::new()) };

@@ -25,14 +25,15 @@ use std::time::Duration;
 
 /// The default mesh port.
 const PORT: u16 = 4700;
-/// Maximum tolerated clock skew. More than this misorders logs and concurrent edits.
+/// Maximum tolerated clock skew between nodes. With a larger skew, log lines and concurrent edits
+/// from different nodes may be ordered wrongly.
 const CLOCK_APART_MS: i64 = 1_000;
 /// Timeout for connecting to a member's port.
 const DIAL: Duration = Duration::from_secs(2);
 /// Minimum free disk space. With less, a pull is likely to fail.
 const FREE_BYTES_MIN: u64 = 1 << 30;
-/// Minimum limit on open files. Each container needs two files and a socket, plus its connections
-/// through the node.
+/// Lowest acceptable hard limit on open files. The node needs three file descriptors per container,
+/// plus more for the container connections that it handles.
 const OPEN_FILES_MIN: u64 = 4_096;
 /// Minimum MTU: the 1280 bytes that IPv6 requires plus 50 bytes of VXLAN overhead.
 const MTU_MIN: u32 = 1_280 + 50;
@@ -65,7 +66,8 @@ fn bad(what: impl Into<String>, hint: impl Into<String>) -> Check {
 
 /// Suffix for hints that suggest evicting a member.
 const EVICT_HINT: &str = "; to remove it permanently: shoal mesh evict ";
-/// Time for which an alarm counts as active. Alarms repeat every minute while their cause persists.
+/// An alarm counts as active if it was raised within this many milliseconds. The node raises an
+/// alarm again every minute while the cause persists.
 const ALARM_ACTIVE_MS: u64 = 180_000;
 
 /// Runs all checks. Returns exit code 1 if any fails.
@@ -127,8 +129,8 @@ fn kernel(release: &str, filesystems: &str) -> Check {
     if !filesystems.lines().any(|line| line.ends_with("overlay")) && !there("overlay") {
         lacks.push("overlay");
     }
-    // Skip the network modules if there is no module list, as on many VMs: they cannot be detected
-    // reliably then.
+    // Check for the network modules only if `/lib/modules` has a module list. Many VMs have no
+    // list, and built-in modules could then be wrongly reported as missing.
     if !modules.is_empty() {
         lacks.extend(["bridge", "veth", "vxlan", "nf_tables", "nf_nat"].into_iter().filter(|name| !there(name)));
     }
@@ -377,8 +379,8 @@ fn ingress(services: &[ServiceView]) -> Vec<(u16, Protocol)> {
     all.filter(|port| port.mode == PortMode::Ingress).map(|port| (port.published, port.protocol)).collect()
 }
 
-/// Checks for services with names that are no longer allowed. Such names resolve only under
-/// `.mesh`.
+/// Reports existing services whose names are no longer allowed (`localhost` or a name with a dot).
+/// DNS resolves such a service only as `NAME.mesh`.
 fn dotted<'a>(services: impl Iterator<Item = &'a str>) -> Check {
     let old: Vec<String> =
         services.filter(|name| check_new_name(name).is_err()).map(|name| format!("{name}.mesh")).collect();
@@ -413,7 +415,7 @@ fn ports(services: &[ServiceView], held: &[Held]) -> Check {
     )
 }
 
-/// Checks for mirrors that are failing or have no live node to run on.
+/// Reports image mirroring jobs that are failing or have no live node to run on.
 fn mirrors(views: &[MirrorView], nodes: &[NodeView]) -> Check {
     let trouble = |view: &MirrorView| -> Option<String> {
         let name = &view.policy.name;

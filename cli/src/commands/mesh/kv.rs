@@ -138,7 +138,8 @@ pub(crate) fn watch(global: &Global, watch: &Watch) -> Result<ExitCode, Error> {
 struct Printed {
     /// Hash of the last line printed for each key.
     keys: BTreeMap<String, u64>,
-    /// Keys not yet resent since the last `reset` event. Any left at `synced` were deleted.
+    /// Previously printed keys that the node has not resent since its `reset` event. The `synced`
+    /// event ends the resend, and any key still in this set is then reported as deleted.
     unsure: Option<BTreeSet<String>>,
 }
 

@@ -157,8 +157,8 @@ impl Inspection {
     }
 }
 
-/// Merges shoal's fields into docker's object. They cannot collide, because only shoal's names are
-/// lowercase.
+/// Merges shoal's native JSON fields into the docker-compatible JSON object. Keys cannot collide,
+/// because docker's are capitalized and shoal's are lowercase.
 fn beside(docker: Value, own: Value) -> Value {
     match (docker, own) {
         (Value::Object(mut both), Value::Object(own)) => {
@@ -184,8 +184,8 @@ fn yaml<T: Serialize + ?Sized>(value: &T) -> Result<String, Error> {
     Ok(serde_yaml_ng::to_string(&serde_json::to_value(value)?)?)
 }
 
-/// Formats a node's status with the reason and age of its announced absence. Returns `word` if none
-/// was announced.
+/// Formats the status of a node that announced a stop or reboot, including how long ago it did so.
+/// Without such an announcement, returns the plain status text `word`.
 pub(crate) fn absent(word: &str, absence: Option<Absence>) -> String {
     let Some(Absence { kind, since_ms }) = absence else { return word.to_owned() };
     let ago = show_ago(Duration::from_millis(now_ms().saturating_sub(since_ms))).to_lowercase();

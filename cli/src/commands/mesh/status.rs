@@ -157,7 +157,7 @@ pub(crate) fn rtt(global: &Global, list: &List) -> Result<ExitCode, Error> {
     print_members(list, &members)
 }
 
-/// Prints the sites.
+/// Prints a table of the mesh's sites (groups of nodes at one location) with their free resources.
 pub(crate) fn sites(global: &Global, list: &List) -> Result<ExitCode, Error> {
     let sites: Vec<SiteView> = Client::new(global, &list.at)?.get("/v1/sites")?;
     let entries: Vec<Entry> = sites
@@ -229,7 +229,7 @@ fn print_members(list: &List, members: &[MemberView]) -> Result<ExitCode, Error>
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints the conflicts.
+/// Lists the unresolved write conflicts in the replicated table.
 pub(crate) fn conflicts(global: &Global, list: &List) -> Result<ExitCode, Error> {
     let all: Vec<serde_json::Value> = Client::new(global, &list.at)?.get("/v1/conflicts")?;
     let text = |value: &serde_json::Value| value.as_str().unwrap_or("-").to_owned();
@@ -245,7 +245,7 @@ pub(crate) fn conflicts(global: &Global, list: &List) -> Result<ExitCode, Error>
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints both sides of a conflict.
+/// Prints the winning and the losing version of a write conflict.
 pub(crate) fn conflict(global: &Global, one: &OneConflict) -> Result<ExitCode, Error> {
     let all: Vec<serde_json::Value> = Client::new(global, &one.at)?.get("/v1/conflicts")?;
     let fits = |conflict: &&serde_json::Value| conflict["id"].as_str().is_some_and(|id| id.starts_with(&one.id));
@@ -278,7 +278,8 @@ pub(crate) struct Events {
 
 /// Prints events until interrupted.
 pub(crate) fn events(global: &Global, events: &Events) -> Result<ExitCode, Error> {
-    // No event has the ID 0, so the node replays all stored events.
+    // For `--past`, ask to resume after event ID 0. No event has that ID, and the node responds to
+    // an unknown ID by replaying all stored events.
     let since = if events.past { "0" } else { "" };
     Client::new(global, &events.at)?.follow_since("/v1/events", since, |kind, data| {
         if kind != "reset" {

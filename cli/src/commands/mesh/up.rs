@@ -115,8 +115,8 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
     protect_from_oom(NODE_OOM_SCORE);
     let journal = Arc::new(Journal::open(Clock::start(), &options.mesh.dir));
     let file = up.detached.then(|| options.mesh.dir.join(LOG));
-    // This guard is dropped after the runtime, so the node's final log lines are flushed before its
-    // error is printed.
+    // Declare the log guard before the tokio runtime, so that the guard is dropped last. Dropping
+    // the guard flushes the node's final log lines before the caller prints any error.
     let _log = global.log.begin_node(&journal, file.as_deref())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let done = runtime.block_on(async {
@@ -132,8 +132,8 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
         };
         node::run(options, Arc::new(port), journal, stop, ready).await.map_err(Error::from)
     });
-    // Container stops, pulls and mirror copies can take minutes. Do not wait for them: the next
-    // start handles their leftovers.
+    // Limit the wait for background tasks, because stopping a container or copying an image can
+    // take minutes. The node cleans up interrupted work the next time it starts.
     runtime.shutdown_timeout(LAST_WORK);
     done.map(|()| ExitCode::SUCCESS)
 }
@@ -151,8 +151,8 @@ fn stop_signal() -> Result<impl Future<Output = ()>, Error> {
 
 /// Fills in unset flags from the settings saved by the previous start.
 fn resumed(global: &Global, mut up: Up) -> Result<Up, Error> {
-    // Load the settings even with --join, because an existing member resumes instead of joining
-    // again.
+    // Load the saved settings even if --join is given. A host that is already a member does not
+    // join again, but restarts with its previous settings.
     let kept = SavedSettings::load(&roots(global)?.data.join("mesh"))?;
     let list = |given: &mut Vec<String>, kept: Vec<String>| {
         if given.is_empty() {
@@ -184,8 +184,8 @@ fn keep(folder: &Path, kept: SavedSettings) {
 async fn keep_name(mesh: p2p::Mesh, mut name: String, folder: PathBuf, mut up: Up) {
     while let Ok(mut changes) = mesh.watch(Table::NODE).await {
         while let Some(change) = changes.recv().await {
-            // Recheck the name when this node's own row changes, or when changes may have been
-            // missed.
+            // Recheck the name if this node's own record in the replicated table changed, or if the
+            // watch may have missed changes.
             let tells = !matches!(&change, Change::Row(row) if row.key.owner() != Some(mesh.id()));
             if tells
                 && let Ok(status) = mesh.status().await
@@ -215,8 +215,8 @@ fn settings_to_save(up: &Up) -> SavedSettings {
     }
 }
 
-/// Parses a quantity flag. This is not done by clap, because the value may come from the saved
-/// settings.
+/// Parses the value of `--cpus` or `--memory`. These are not parsed by clap, because the value may
+/// come from the saved settings instead of the command line.
 fn quantity(
     flag: &str,
     text: Option<&str>,
@@ -305,7 +305,8 @@ fn detach(global: &Global, options: &node::Options) -> Result<ExitCode, Error> {
         .stderr(log)
         .spawn()?;
     if let (Some(token), Some(mut stdin)) = (token, child.stdin.take()) {
-        // Ignore write errors: if the child has already exited, its log has the reason.
+        // Ignore write errors. They mean that the child has already exited, and the loop below
+        // reports the reason from the child's log.
         let _ = stdin.write_all(token.as_bytes());
     }
     let deadline = Instant::now() + READY_WITHIN;
@@ -335,8 +336,8 @@ fn detach(global: &Global, options: &node::Options) -> Result<ExitCode, Error> {
     }
 }
 
-/// Returns the arguments for the background process. The token is replaced with `-`, because any
-/// user can read a process's arguments.
+/// Returns the arguments for the background process. The join token is replaced with `-` (read from
+/// stdin), because any user can see a process's arguments.
 fn detached(arguments: impl Iterator<Item = OsString>, token: Option<&str>) -> Vec<OsString> {
     let is_token = |text: &str| token.is_some_and(|token| token_in(text) == token);
     let mut arguments: Vec<OsString> = arguments
@@ -347,8 +348,8 @@ fn detached(arguments: impl Iterator<Item = OsString>, token: Option<&str>) -> V
             _ => argument,
         })
         .collect();
-    // `detach` may be set in config.toml instead of by a flag. The child reads that file too and
-    // must not detach again.
+    // Add `--detached` even if there was no `--detach` flag to replace. The option may come from
+    // config.toml, and the child would otherwise read it there and detach again.
     if !arguments.iter().any(|argument| argument == "--detached") {
         arguments.push("--detached".into());
     }

@@ -72,7 +72,8 @@ struct Row {
 /// Lists the networks.
 pub(crate) fn run(global: &Global, args: &Ls) -> Result<ExitCode, Error> {
     let networks = super::open(global)?.networks();
-    // `find` creates the default network, so that it is listed even before its first use.
+    // Look up the default network, because `find` creates it on demand. Otherwise it would be
+    // missing from the list until a container first uses it.
     networks.find(DEFAULT)?;
     let mut rows: Vec<Row> = networks
         .list()?

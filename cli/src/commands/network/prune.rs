@@ -83,7 +83,8 @@ pub(crate) fn run(global: &Global, args: &Prune) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Removes networks that no running or stopped container uses, and lists them as docker does.
+/// Removes networks that no running or stopped container uses, and prints their names in docker's
+/// format.
 pub(super) fn remove_unused(engine: &Engine, filters: &[Filter]) -> Result<(), Error> {
     let mut used = BTreeSet::from([DEFAULT.to_owned()]);
     for container in engine.all()?.0 {

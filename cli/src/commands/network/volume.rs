@@ -256,8 +256,8 @@ pub(crate) fn prune(global: &Global, args: &Prune) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Removes unused anonymous volumes, and named ones too if `all` is set. Lists them as docker does
-/// and returns the bytes freed.
+/// Removes unused anonymous volumes, and unused named volumes too if `all` is set. Prints their
+/// names in docker's format and returns the bytes freed.
 pub(super) fn remove_unused(engine: &Engine, all: bool, filters: &[Filter]) -> Result<u64, Error> {
     let wanted = |volume: &Volume| {
         (all || volume.is_anonymous()) && filters.iter().all(|filter| filter.fits(&volume.labels, volume.created))

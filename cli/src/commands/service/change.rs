@@ -198,16 +198,18 @@ pub(crate) fn update(global: &Global, update: Update) -> Result<ExitCode, Error>
         return Ok(ExitCode::SUCCESS);
     }
     if update.force_new_volume {
-        // Abandon the volumes last, so that replacements start with the updated spec, such as a new
-        // constraint.
+        // Abandon the old volumes only after the spec is updated. Abandoning them starts
+        // replacement instances, and those must already use the new spec (for example, a new
+        // placement constraint).
         let _ = give_up("")?;
     }
     println!("{name}");
     wait_for(&client, &[name], &update.wait)
 }
 
-/// Retries a read-modify-write operation on conflict. This is safe because the flags describe the
-/// desired state, regardless of the previous one.
+/// Runs the read-modify-write operation `change`, and retries it if it conflicts with a concurrent
+/// update. Retrying is safe, because each attempt applies the command's flags to a freshly read
+/// service spec.
 fn repeated<T>(mut change: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
     for _ in 1..CHANGES_MAX {
         match change() {
@@ -218,7 +220,8 @@ fn repeated<T>(mut change: impl FnMut() -> Result<T, Error>) -> Result<T, Error>
     change()
 }
 
-/// Submits an updated spec. Fails with a conflict if the service is no longer at `generation`.
+/// Submits an updated service spec. `generation` is the version of the service that the caller
+/// read. The request fails with a conflict if the service has changed since then.
 fn send(
     client: &Client,
     spec: &ServiceSpec,
@@ -282,7 +285,8 @@ fn change_ports(update: &Update, ports: &mut Vec<Port>) -> Result<(), Error> {
         let port = parse_port(text)?;
         let inside = |port: &Port| (port.target, port.protocol, port.mode);
         let has_given = |old: &Port| GIVEN_PORTS.contains(&old.published) && inside(old) == inside(&port);
-        // Do not request an automatically assigned port if this target already has one.
+        // A published port of 0 asks the mesh to pick a port. Skip such a request if the mesh has
+        // already picked one for this container port.
         if port.published != 0 || !ports.iter().any(has_given) {
             put(ports, port, |port| (port.published, port.target, port.protocol));
         }
@@ -290,8 +294,9 @@ fn change_ports(update: &Update, ports: &mut Vec<Port>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Replaces the entry with the same key in place, or appends it. Reordering the list would change
-/// the template and replace every instance.
+/// Replaces the entry that has the same key, or appends `entry` if there is none. The order is
+/// preserved, because a reordered list counts as a change to the service and would restart every
+/// instance.
 fn put<T, K: PartialEq>(list: &mut Vec<T>, entry: T, key: impl Fn(&T) -> K) {
     match list.iter_mut().find(|old| key(old) == key(&entry)) {
         Some(old) => *old = entry,
@@ -299,7 +304,8 @@ fn put<T, K: PartialEq>(list: &mut Vec<T>, entry: T, key: impl Fn(&T) -> K) {
     }
 }
 
-/// Removes and adds list entries, comparing them after normalization with `plain`.
+/// Removes the entries in `remove` from `list` and appends the missing ones from `add`. The
+/// function `plain` normalizes entries, so that equivalent spellings compare equal.
 fn edit(list: &mut Vec<String>, add: &[String], remove: &[String], plain: impl Fn(&String) -> String) {
     list.retain(|entry| !remove.iter().any(|gone| plain(gone) == plain(entry)));
     for entry in add {

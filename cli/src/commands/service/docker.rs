@@ -191,7 +191,8 @@ fn endpoint(spec: &ServiceSpec) -> Value {
     json!({"Mode": spec.endpoint_mode, "Ports": ports(&spec.ports)})
 }
 
-/// Builds `VirtualIPs` with one entry per address. Docker has one entry per network.
+/// Builds the `VirtualIPs` field with one entry per virtual IP address of the service. This differs
+/// from docker, which has one entry per network.
 fn virtual_ips(addresses: &[IpAddr]) -> Vec<Value> {
     let whole = |address: &IpAddr| if address.is_ipv4() { 32 } else { 128 };
     addresses

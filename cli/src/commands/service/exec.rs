@@ -92,7 +92,8 @@ fn with_value(entry: String) -> Option<String> {
     if entry.contains('=') { Some(entry) } else { std::env::var(&entry).ok().map(|value| format!("{entry}={value}")) }
 }
 
-/// Finds a running instance by service name, slot name, or the ID shown by `service ps`.
+/// Finds a running instance by service name, by replica name (such as `web.2`), or by the ID shown
+/// in `service ps`.
 fn find(client: &Client, target: &str) -> Result<InstanceView, Error> {
     let all: Vec<InstanceView> = client.get("/v1/instances")?;
     let is_meant = |view: &InstanceView| {
@@ -101,7 +102,8 @@ fn find(client: &Client, target: &str) -> Result<InstanceView, Error> {
     };
     let mut meant = all.into_iter().filter(is_meant).peekable();
     if meant.peek().is_none() {
-        // This request fails with a suitable error if the service does not exist.
+        // No instance matches. Look up the service, so that an unknown name is reported as a
+        // missing service rather than as "no running instance".
         client.get::<ServiceView>(&format!("/v1/services/{}", encode(target)))?;
     }
     let mut running: Vec<InstanceView> = meant.filter(|view| view.instance.phase == Phase::Running).collect();

@@ -1,4 +1,4 @@
-//! `shoal service explain`: reports why a service and each of its slots is not in the desired
+//! `shoal service explain`: reports why a service or any of its replicas is not in the desired
 //! state.
 
 use super::list::conflicts;
@@ -39,7 +39,8 @@ pub(crate) fn run(global: &Global, explain: &Explain) -> Result<ExitCode, Error>
 fn lines(view: &ServiceView, instances: &[InstanceView]) -> Vec<String> {
     let name = &view.service.spec.name;
     let mut out = vec![format!("{name}: {}/{} running, {} up to date", view.running, view.wanted, view.current)];
-    // Fall back to `no_fit`, because nodes running an older version do not report causes.
+    // Nodes that run an older version leave `causes` empty. In that case, print `no_fit`, the
+    // message that explains why a replica cannot be scheduled.
     out.extend(view.no_fit.clone().filter(|_| view.causes.is_empty()));
     out.extend(view.causes.iter().map(cause));
     out.extend(conflicts(view));
@@ -58,7 +59,8 @@ fn lines(view: &ServiceView, instances: &[InstanceView]) -> Vec<String> {
         match waits.iter_mut().find(|(other, _)| other.what == wait.what) {
             Some((other, slots)) => {
                 slots.push(slot);
-                // Describe the group by its most recently changed slot.
+                // Replicas with the same reason share one output line. Use the name and details of
+                // the most recently changed replica for that line.
                 if wait.age_ms < other.age_ms {
                     *other = wait;
                     slots.rotate_right(1);
@@ -98,10 +100,10 @@ fn cause(cause: &Cause) -> String {
     format!("failed {times}{ago} on {node}: {}", cause.text)
 }
 
-/// The reason a slot is not ready.
+/// The reason why a replica is not ready.
 #[derive(Debug)]
 struct WaitReason {
-    /// Key for grouping slots that wait for the same reason.
+    /// Key for grouping replicas that are waiting for the same reason.
     what: String,
     /// The text to print, including details such as the node and elapsed time.
     line: String,
@@ -139,7 +141,8 @@ fn rollout(view: &ServiceView) -> Option<String> {
     })
 }
 
-/// Returns the reason a slot is not ready, or `None` if it is ready or has no live instance.
+/// Returns the reason why a replica is not ready, given that replica's instances. Returns `None` if
+/// it is ready or has no live instance.
 fn waits_for(view: &ServiceView, instances: &[&InstanceView]) -> Option<WaitReason> {
     let lives = |instance: &&&InstanceView| {
         let gone = matches!(instance.node_liveness, NodeLiveness::Down | NodeLiveness::Left) && !instance.node_away;

@@ -153,7 +153,8 @@ fn mode(view: &ServiceView) -> &'static str {
     }
 }
 
-/// Shortens an ID to its last 12 characters, because the leading ones encode a timestamp.
+/// Shortens an ID to its last 12 characters. The first characters encode a timestamp, so they are
+/// too similar to tell IDs apart.
 fn tail_of(id: &str, no_trunc: bool) -> String {
     if no_trunc || id.len() <= 12 { id.to_owned() } else { id[id.len() - 12..].to_owned() }
 }
@@ -223,8 +224,8 @@ pub(crate) fn ps_of(
     print_with(output, &all, pending)
 }
 
-/// Prints instances in the format of `docker service ps`. A slot's older instances follow its
-/// newest one, prefixed with `\_`.
+/// Prints instances in the format of `docker service ps`. Each replica's newest instance comes
+/// first, followed by its older instances prefixed with `\_`.
 pub(crate) fn print_instances(output: &Output, views: &[InstanceView]) -> Result<ExitCode, Error> {
     print_with(output, views, Vec::new())
 }

@@ -105,7 +105,7 @@ fn timed(line: &str) -> (&str, &str) {
     }
 }
 
-/// Returns `ID=POSITION,…` for the API.
+/// Formats the log position of each instance as `ID=POSITION,…`, for the API's `after` parameter.
 fn positions(places: &BTreeMap<String, String>) -> String {
     places.iter().map(|(id, place)| format!("{id}={place}")).collect::<Vec<_>>().join(",")
 }
@@ -120,8 +120,8 @@ struct Line {
     text: String,
 }
 
-/// Merges the logs of several instances by time. Holds back at most one poll's lines, a few
-/// megabytes per instance.
+/// Merges the logs of several instances in time order. Only the lines of the latest poll stay
+/// buffered, so memory use is at most a few megabytes per instance.
 #[derive(Debug, Default)]
 struct Merge {
     held: Vec<Line>,
@@ -130,7 +130,8 @@ struct Merge {
 }
 
 impl Merge {
-    /// Buffers an instance's lines and records in `places` where its next poll should resume.
+    /// Buffers an instance's log lines. Also updates `places`, the map from instance ID to the log
+    /// position at which the next poll resumes.
     fn take(&mut self, task: LogView, places: &mut BTreeMap<String, String>) {
         let id = task.task.rsplit('.').next().unwrap_or_default();
         let last = task.lines.last().and_then(|line| engine::time::parse(timed(line).0, 0));
@@ -152,8 +153,9 @@ impl Merge {
         std::mem::take(&mut self.held)
     }
 
-    /// Drains the lines that are safe to print: those no newer than the newest line of the previous
-    /// polls.
+    /// Removes and returns the buffered lines up to the newest timestamp seen in earlier polls.
+    /// Newer lines stay buffered for one more poll, because another node may still deliver lines
+    /// that precede them.
     fn settled(&mut self) -> Vec<Line> {
         let mut lines = self.rest();
         let newest = lines.last().map(|line| line.time.clone()).unwrap_or_default();

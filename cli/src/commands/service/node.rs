@@ -300,7 +300,7 @@ fn drained(
     })
 }
 
-/// Returns the services that have data on nodes.
+/// Returns the names of the services that use a volume on any of `nodes`.
 fn services_with_volumes(global: &Global, at: &HostFlag, nodes: &[String]) -> Result<BTreeSet<String>, Error> {
     let client = Client::new(global, at)?;
     let mut services = BTreeSet::new();
@@ -312,7 +312,8 @@ fn services_with_volumes(global: &Global, at: &HostFlag, nodes: &[String]) -> Re
     Ok(services)
 }
 
-/// Lists the node's volumes that services use, with their instances, such as `data (db.1)`.
+/// Lists the node's volumes that are in use by services. Each is formatted as `VOLUME (REPLICAS)`,
+/// such as `data (db.1)`.
 fn used_volumes(view: &NodeView) -> impl Iterator<Item = String> {
     let used = view.volumes.iter().filter(|(_, tasks)| !tasks.is_empty());
     used.map(|(volume, tasks)| format!("{volume} ({})", tasks.join(", ")))

@@ -233,8 +233,8 @@ impl std::fmt::Display for Step {
     }
 }
 
-/// Resolves an image to a digest according to `when`. Keeps the previous digest if the tag can no
-/// longer be resolved.
+/// Resolves an image tag to a digest, following the `--resolve-image` policy in `when`. If
+/// resolving fails, keeps the digest of the currently deployed image, `before`.
 fn pinned(client: &Client, image: &str, before: Option<&str>, when: ResolveImage) -> Result<String, Error> {
     let tag = |image: &str| image.split('@').next().and_then(|name| name.parse::<oci::Reference>().ok());
     let before = before.filter(|before| before.contains('@') && tag(before) == tag(image));
@@ -277,7 +277,8 @@ fn steps(
             out.push(Step::Create(Box::new(spec)));
             continue;
         };
-        // Keep automatically assigned ports and the forced-update counter.
+        // Copy automatically assigned ports and the `--force` update counter from the deployed
+        // service. The compose file has neither, so the service would otherwise appear changed.
         let before = &view.service.spec;
         spec.template.force = before.template.force;
         for port in spec.ports.iter_mut().filter(|port| port.published == 0) {

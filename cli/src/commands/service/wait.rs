@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Time for which success or a permanent failure must persist before it is reported.
 const STEADY: Duration = Duration::from_secs(2);
-/// Time for which a service without a health check must keep running to count as started. Matches
-/// docker.
+/// A service without a health check counts as started once it has kept running for this long.
+/// Docker uses the same value.
 const STEADY_UNCHECKED: Duration = Duration::from_secs(5);
 
 /// Flags that control waiting after a change to services.
@@ -116,10 +116,11 @@ struct Progress {
     name: String,
     /// The last progress line printed.
     shown: String,
-    /// Failure causes already printed, with their counts at that time.
+    /// Maps each failure message already printed to how often that failure had occurred when it was
+    /// printed.
     told: BTreeMap<String, usize>,
-    /// `true` once an update was seen in progress. Until then, a final state may belong to an
-    /// earlier update.
+    /// `true` once a poll has seen a rolling update in progress. Before that, a paused or
+    /// rolled-back state may be left over from an earlier update.
     begun: bool,
     converged_since: Option<Instant>,
     paused_since: Option<Instant>,
@@ -141,7 +142,8 @@ impl Progress {
         }
         for cause in &view.causes {
             let before = self.told.get(&cause.text).copied().unwrap_or_default();
-            // Print each cause once, and repeat a crash whenever its count has doubled.
+            // Print each failure cause when it first appears. If instances keep failing for that
+            // cause, print it again each time the number of failures has doubled.
             if before == 0 || (cause.node.is_some() && cause.count >= 2 * before) {
                 self.told.insert(cause.text.clone(), cause.count.max(1));
                 let logs = if before == 0 && cause.text.starts_with(CODE) {
@@ -160,11 +162,12 @@ impl Progress {
         let lasts_for = |since: &mut Option<Instant>, time| now.duration_since(*since.get_or_insert(now)) >= time;
         let lasts = |since: &mut Option<Instant>| lasts_for(since, STEADY);
         let state = view.rollout.as_ref().map(|rollout| rollout.state);
-        // Ignore a paused earlier update if the service has converged anyway.
+        // If the service is in its desired state and no update was seen running, a "paused" state
+        // is left over from an earlier update and is ignored.
         let earlier = !self.begun && view.converged();
         if let Some(state @ (RolloutState::Paused | RolloutState::RollbackPaused)) = state.filter(|_| !earlier) {
-            // The node may still be reporting the previous update, so wait to see if the pause
-            // persists.
+            // Fail only if the paused state persists. Right after a change, the node may still
+            // report the state of the previous update.
             if !lasts(&mut self.paused_since) {
                 return Ok(Verdict::Wait);
             }
@@ -195,15 +198,15 @@ impl Progress {
         } else if !view.converged() {
             self.converged_since = None;
         } else if lasts_for(&mut self.converged_since, steady(view)) {
-            // Convergence must last, because a crash-looping instance looks healthy briefly after
-            // each start.
+            // Report success only after the service has stayed in its desired state for a while,
+            // because a crash-looping instance looks healthy briefly after each start.
             return Ok(Verdict::Done);
         }
         Ok(Verdict::Wait)
     }
 }
 
-/// Prefix of the cause reported for an instance that exited on its own.
+/// Prefix of the failure message that the node reports when an instance's process exits on its own.
 const CODE: &str = "exit code";
 
 /// Returns the time for which a service must stay converged before waiting ends.
@@ -234,13 +237,14 @@ fn progress(view: &ServiceView) -> String {
     if view.finished > 0 {
         line.push_str(&format!(", {} done", view.finished));
     }
-    // Hide a "completed" state until the service converges: a slot may still be waiting for its
-    // node.
+    // Do not show the update as "completed" until the service has reached its desired state,
+    // because a replica may still be waiting for its node.
     let is_over = |state| matches!(state, RolloutState::Completed | RolloutState::RollbackCompleted);
     if let Some(rollout) = view.rollout.as_ref().filter(|rollout| view.converged() || !is_over(rollout.state)) {
         line.push_str(&format!(", {}", state_word(rollout.state)));
     }
-    // Fall back to `no_fit`, because nodes running an older version do not report causes.
+    // Nodes that run an older version leave `causes` empty. In that case, print `no_fit`, the
+    // message that explains why a replica cannot be scheduled.
     if let Some(why) = view.no_fit.as_ref().filter(|_| view.causes.is_empty()) {
         line.push_str(&format!(", {why}"));
     }

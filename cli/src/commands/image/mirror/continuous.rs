@@ -12,7 +12,7 @@ use scheduler::mirror::Policy;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Default interval for polling the source. Registries in the mesh also report pushes directly.
+/// Default interval at which a mirror polls its source repository for new images, in milliseconds.
 const EVERY_MS: u64 = 15_000;
 const EVERY_MS_MAX: u64 = 300_000;
 
@@ -176,7 +176,7 @@ fn word(view: &MirrorView) -> &'static str {
     }
 }
 
-/// Returns the error of the last run, truncated to fit a table cell.
+/// Returns the error from the mirror's most recent sync, truncated to fit a table cell.
 fn error(view: &MirrorView) -> String {
     const CHARS_MAX: usize = 60;
     let Some(state) = &view.state else { return String::new() };

@@ -24,7 +24,8 @@ use std::time::{Duration, Instant};
 
 /// Interval for polling the progress of a copy.
 const ASK_EVERY: Duration = Duration::from_millis(300);
-/// Time without a response after which a copy fails. Long enough to survive a node upgrade.
+/// A volume copy fails if the node's API does not respond for this long. The limit leaves enough
+/// time for the node to restart during an upgrade.
 const SILENT_MAX: Duration = Duration::from_secs(60);
 /// Buffer size for streaming tar archives.
 const BLOCK_BYTES: usize = 256 * 1024;
@@ -143,8 +144,8 @@ pub(super) fn remove(global: &Global, node: &str, volume: &str) -> Result<String
     Ok(remove_from(&Client::new(global, &HostFlag::default())?, node, volume)?.subject)
 }
 
-/// Notifies the mesh that this host's volume was removed, so that its services start with a new
-/// volume.
+/// Notifies the mesh that a volume was removed from this host. Services that used the volume are
+/// then no longer tied to this host and start with a new, empty volume.
 pub(super) fn forget(global: &Global, volume: &str) {
     let path = format!("/v1/volume-homes/{}?node=self", encode(volume));
     let told = Client::new(global, &HostFlag::default()).and_then(|client| client.send("DELETE", &path, &[])?.ok());
@@ -180,8 +181,8 @@ pub(crate) fn copy(global: &Global, copy: &Copy) -> Result<ExitCode, Error> {
                 bar.show(state.done, state.total);
                 heard = Instant::now();
             }
-            // The node may be restarting. Repeating the request resumes the copy after the data
-            // already transferred.
+            // Ignore the error and retry, because the node may be restarting. The repeated request
+            // resumes the copy where it stopped.
             Err(error) if bar.is_begun() && heard.elapsed() < SILENT_MAX => drop(error),
             Err(error) => return Err(error),
         }
@@ -192,8 +193,8 @@ pub(crate) fn copy(global: &Global, copy: &Copy) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Converts a volume error. If the volume was not found, adds a hint listing the nodes that have
-/// it.
+/// Converts a volume error to a CLI error. If the volume was not found on this host, adds a hint
+/// that lists the nodes with a volume of that name.
 pub(super) fn missing(global: &Global, volume: &str, error: volume::Error) -> Error {
     let others = match error {
         volume::Error::NotFound { .. } => all(global).map(|view| view.volumes).unwrap_or_default(),
