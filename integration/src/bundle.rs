@@ -1,11 +1,11 @@
-//! Bundles for runtime tests: a rootfs of busybox and the probe, and a `config.json` that a test
-//! edits as JSON.
+//! Builds OCI bundles for runtime tests. Each has a rootfs with busybox and the `probe` test
+//! program, and a `config.json` that the test can edit.
 
 use crate::{Cmd, Scratch, binaries};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
-/// A bundle in a scratch folder of its own.
+/// An OCI bundle (rootfs and `config.json`) in its own temporary directory.
 #[derive(Debug)]
 pub struct Bundle {
     scratch: Scratch,
@@ -52,8 +52,8 @@ impl Bundle {
     }
 }
 
-/// Fills `rootfs` with busybox (all applets in /bin), the probe, and the usual folders and account
-/// files.
+/// Populates `rootfs` with busybox and its applets, the `probe` test program, the standard
+/// top-level directories, `/etc/passwd` and `/etc/group`.
 pub fn fill_rootfs(rootfs: &Path) {
     for folder in ["bin", "dev", "etc", "home", "proc", "root", "sys", "tmp", "var", "run"] {
         std::fs::create_dir_all(rootfs.join(folder)).expect("the scratch folder is writable");

@@ -28,7 +28,7 @@ pub struct Cmd {
 /// The exit status and output of a finished command.
 #[derive(Debug, Clone)]
 pub struct Outcome {
-    /// The command line, for messages.
+    /// The command line that was run, shown in assertion failure messages.
     pub line: String,
     pub status: ExitStatus,
     pub stdout: String,
@@ -134,7 +134,8 @@ impl Cmd {
         let mut stdin = child.stdin.take().expect("stdin is piped");
         let input = self.input.clone();
         let feeder = std::thread::spawn(move || {
-            // A program that does not read its input closes the pipe: not an error of the test.
+            // Ignore write errors, because the program may close its stdin without reading all
+            // input.
             let _ = stdin.write_all(&input);
         });
         let stdout = drain(child.stdout.take().expect("stdout is piped"));
@@ -199,14 +200,17 @@ struct Drain {
     reader: std::thread::JoinHandle<Vec<u8>>,
 }
 
-/// Time to keep reading an empty pipe after the command has exited. The reader thread measures it,
-/// so that no output is lost if that thread is scheduled late.
+/// How long to wait for more output on an empty pipe after the command has exited.
+///
+/// The timer starts when the reader thread notices the exit, not at the exit itself. Otherwise a
+/// thread that was scheduled late could time out before reading the remaining output.
 const PIPE_GRACE: Duration = Duration::from_millis(300);
 
 /// Maximum pipe capacity for an unprivileged process, in bytes.
 const PIPE_LEN_MAX: usize = 1 << 20;
 
-/// Interval at which the reader checks whether the command has exited.
+/// Interval at which the pipe-reading thread checks whether the command has exited, in
+/// milliseconds.
 const POLL_INTERVAL_MS: u16 = 20;
 
 fn drain(mut pipe: impl Read + AsFd + Send + 'static) -> Drain {
@@ -225,8 +229,9 @@ fn drain(mut pipe: impl Read + AsFd + Send + 'static) -> Drain {
                     Ok(0) | Err(_) => return bytes,
                     Ok(count) => {
                         bytes.extend_from_slice(&buffer[..count]);
-                        // After the exit, read at most one pipe's capacity. Further output comes
-                        // from another process, which might never stop writing.
+                        // Once the command has exited, stop after reading one more pipe buffer's
+                        // worth of bytes. Anything beyond that must come from a background process
+                        // that inherited the pipe and might write forever.
                         left -= count.min(left) * usize::from(seen.is_some());
                         if left == 0 {
                             return bytes;

@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 /// Polling interval. It is short so that a test continues soon after its condition holds.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Waits longer than this are printed, to help diagnose a later failure of the test.
+/// If [`eventually`] waits longer than this, it prints the elapsed time. This shows which steps
+/// were slow if the test fails later.
 const SLOW_WAIT: Duration = Duration::from_secs(2);
 
 /// Polls `condition` until it returns a value or `within` has passed.
@@ -35,7 +36,8 @@ pub fn soon<T>(within: Duration, mut condition: impl FnMut() -> Option<T>) -> Op
     }
 }
 
-/// Sleeps to limit the rate of generated load. To wait for a condition, use [`eventually`].
+/// Sleeps for `rhythm`, the delay between two requests of a test's load generator. To wait for a
+/// condition, use [`eventually`] instead.
 pub fn pace(rhythm: Duration) {
     std::thread::sleep(rhythm);
 }

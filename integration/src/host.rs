@@ -97,7 +97,8 @@ impl Lan {
         Self { switch, subnet: [10, a, b], plugged: AtomicU32::new(0) }
     }
 
-    /// Plugs a host in as `eth0` and returns its address.
+    /// Connects `host` to this switch through a veth interface named `eth0`, and returns the host's
+    /// IP address.
     ///
     /// # Panics
     /// Panics if the subnet is full or the link cannot be created.

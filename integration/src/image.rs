@@ -22,7 +22,7 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Starts an image called `name`, with no layer and an empty configuration.
+    /// Creates a builder for an image called `name`, with no layers and an empty configuration.
     pub fn new(name: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -33,7 +33,8 @@ impl Builder {
         }
     }
 
-    /// Builds the image every engine test uses: busybox and the probe, `sh` as command.
+    /// Creates a builder for the standard test image. The image contains busybox and the `probe`
+    /// test program, and its default command is `sh`.
     pub fn busybox(name: &str) -> Self {
         let mut builder = Self::new(name);
         let scratch = Scratch::new("rootfs");

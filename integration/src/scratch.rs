@@ -1,7 +1,7 @@
 //! Per-test temporary directories that are unmounted and removed on drop.
 //!
-//! Directories that are never dropped, because they are static or the run was killed, are removed
-//! by the next run.
+//! A directory is left behind if its owner is a `static` or the test process is killed. The next
+//! test run removes such leftovers.
 
 use nix::mount::{MntFlags, umount2};
 use std::path::{Path, PathBuf};

@@ -17,11 +17,13 @@ fn stride() -> u32 {
     std::env::var("SHOAL_CRASH_STRIDE").ok().and_then(|text| text.parse().ok()).unwrap_or(9)
 }
 
-/// A runtime operation to interrupt, and its setup.
+/// A crash test scenario: the runtime operation to kill (such as `create`), and the setup that must
+/// run before it.
 struct Walk {
     /// The container's program.
     program: &'static [&'static str],
-    /// Also trace the runtime's children. They must then all exit for the operation to finish.
+    /// If `true`, strace also follows the runtime's child processes (`-f`). strace then does not
+    /// exit until all of those children have exited.
     follow: bool,
     prepare: fn(&Attempt),
     operation: fn(&Attempt) -> Cmd,
@@ -75,7 +77,8 @@ fn cgroups_called(id: &str) -> Vec<PathBuf> {
     found
 }
 
-/// Returns the live processes whose command line mentions `bundle`, such as a hung runtime stage.
+/// Returns the live processes whose command line contains the path `bundle`. This finds runtime
+/// child processes that were left hanging.
 fn processes_of(bundle: &Path) -> Vec<String> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
@@ -92,11 +95,13 @@ fn processes_of(bundle: &Path) -> Vec<String> {
     found
 }
 
-/// A kill point: the name of a system call and its occurrence within a process, counted from 1.
+/// A point at which to kill the runtime: a system call name and a 1-based count. For example,
+/// `("mount", 3)` is a process's third `mount` call.
 type Point = (String, u32);
 
-/// Traces the operation once and returns a kill point for each system call. Calls are counted per
-/// process and name, as strace does.
+/// Runs the operation once under strace and returns one [`Point`] per system call, at which a later
+/// run can be killed. Each system call name is counted separately in each process, matching
+/// strace's `inject=…:when=N`.
 fn points(walk: &Walk) -> Vec<Point> {
     let attempt = Attempt::new(walk.program);
     (walk.prepare)(&attempt);
@@ -134,7 +139,9 @@ fn traced(walk: &Walk, operation: &Cmd, options: &[&str]) -> Cmd {
         .deadline(Duration::from_secs(60))
 }
 
-/// Kills `walk.operation` at every n-th call and checks that a forced delete leaves nothing.
+/// Runs `walk.operation` repeatedly, killing it at a different system call each time, and checks
+/// that `delete --force` then cleans up everything. Only every n-th system call is tried, where n
+/// is `SHOAL_CRASH_STRIDE`.
 fn walk(walk: &Walk) {
     let _ = binaries::tool("strace", "strace");
     let points = points(walk);
@@ -238,7 +245,8 @@ fn hook_deleting_its_own_container_fails_without_deadlock() {
     let created = attempt.create().deadline(Duration::from_secs(20)).run().expect_failure();
     assert!(created.stderr.contains("which has started this command"), "{}", created.stderr);
     assert!(eventually_empty(&attempt).is_empty());
-    // The container is not locked while a poststart hook runs, so that hook may delete it.
+    // A poststart hook can delete its own container, because the runtime does not hold the
+    // container's lock while that hook runs.
     attempt.bundle.config["hooks"] = serde_json::json!({"poststart": hook});
     attempt.bundle.write();
     let _ = attempt.create().ok();

@@ -103,7 +103,7 @@ fn check_tarball(out: &Path, root: &Path) {
     let unit = fs::read_to_string(prefix.join("lib/systemd/system/shoal-node.service")).expect("installed");
     assert!(unit.contains("ExecStart=/opt/shoal/bin/shoal mesh up"), "{unit}");
 
-    // Reinstalling keeps the operator's configuration.
+    // Reinstalling must not overwrite a config file that the administrator has edited.
     let config = root.join("etc/shoal/node.env");
     fs::write(&config, "MESH_UP=--name here\n").expect("writable");
     let _ = install(&[]).expect_success();

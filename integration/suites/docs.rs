@@ -13,7 +13,8 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Timeout for one document on a busy two-core machine.
+/// Timeout for running all shell examples of one Markdown document, sized for a busy two-core
+/// machine.
 const PATIENCE: Duration = Duration::from_secs(150);
 
 const PRELUDE: &str = include_str!("docs/prelude.sh");
@@ -22,7 +23,8 @@ fn top() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("integration/ lies in the workspace").to_owned()
 }
 
-/// Returns the document as a shell script.
+/// Extracts the `sh` code blocks and hidden setup blocks from the Markdown `text`, and joins them
+/// into one shell script.
 fn script(name: &str, text: &str) -> String {
     let mut out = String::from(PRELUDE);
     let mut close: Option<&str> = None;
@@ -47,7 +49,8 @@ fn script(name: &str, text: &str) -> String {
     out
 }
 
-/// Hosts whose nodes are stopped on drop, before their directories are removed.
+/// The simulated test hosts. On drop, stops the mesh node on each host before the host's directory
+/// is removed.
 struct Hosts(Vec<Host>);
 
 impl Drop for Hosts {

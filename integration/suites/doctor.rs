@@ -4,10 +4,11 @@ use integration::host::Lan;
 use integration::{Host, Scratch, binaries, eventually};
 use std::time::Duration;
 
-/// Timeout that covers failure detection on a busy two-core machine.
+/// Timeout for waits in these tests. It is long enough for the cluster to notice a failed node,
+/// even on a busy two-core machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A program that holds the port until it is dropped.
+/// A child process that listens on a port to provoke a port conflict. It is killed on drop.
 struct PortHolder(std::process::Child);
 
 impl Drop for PortHolder {

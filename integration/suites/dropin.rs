@@ -1,8 +1,8 @@
 //! Tests `shoal-runtime` as a drop-in runtime for unmodified podman, docker, containerd and
 //! buildah.
 //!
-//! Set `SHOAL_DROPIN_RUNTIME=/usr/sbin/runc` to run the tests with runc. A test that also fails
-//! with runc points to a problem in the engine.
+//! Set `SHOAL_DROPIN_RUNTIME=/usr/sbin/runc` to run the tests with runc instead. If a test also
+//! fails with runc, the fault is not in `shoal-runtime`.
 
 use integration::bundle::fill_rootfs;
 use integration::{Cmd, Outcome, Scratch, binaries, eventually};
@@ -30,8 +30,8 @@ fn at_a_terminal(cmd: &Cmd) -> Cmd {
     Cmd::new("script").args(["-q", "-e", "-c", &cmd.line(), "/dev/null"])
 }
 
-/// A podman installation with a private store. Its commands run with the cgroup v2 mount of a
-/// hybrid host hidden, because podman rejects the hybrid layout.
+/// A podman instance with its own storage directory. Podman rejects hosts that mount both cgroup v1
+/// and v2, so on such hosts its commands run with the v2 mount hidden.
 struct Podman {
     scratch: Scratch,
 }

@@ -1,7 +1,8 @@
 //! Tests container confinement with AppArmor and SELinux.
 //!
-//! These tests are ignored by default. `suites/vm.rs` runs them with `cargo xtask vm --lsm MODULE`,
-//! once per module. The policies are enforcing, so a missing label causes an access error.
+//! These tests are ignored by default. `suites/vm.rs` runs them in a virtual machine, once for each
+//! of the two security modules (`cargo xtask vm --lsm MODULE`). The policies are in enforcing mode,
+//! so a wrongly labelled process or file causes an access error.
 
 #[expect(dead_code, reason = "some helpers are used only by the engine suite")]
 #[path = "engine/case.rs"]
@@ -22,7 +23,8 @@ mod apparmor {
     #[ignore = "needs AppArmor: suites/vm.rs runs it in cargo xtask vm --lsm apparmor"]
     fn a_container_is_confined_by_the_profile_and_can_be_stopped_and_entered() {
         let place = Place::new("apparmor");
-        // While the profile is not loaded, only the first run prints a warning with instructions.
+        // shoal's AppArmor profile is not loaded yet. The first `shoal run` must print a warning
+        // that explains how to load it, and the second must not repeat the warning.
         let said = place.run("run --rm --network none BB true").expect_success().stderr;
         assert!(said.contains("shoal generate apparmor | apparmor_parser -r"), "{said}");
         assert_eq!(place.run("run --rm --network none BB true").expect_success().stderr, "");
@@ -194,8 +196,9 @@ mod selinux {
         let new =
             place.inspect("one")["GraphDriver"]["Data"]["UpperDir"].as_str().map(|upper| Path::new(upper).join("new"));
         assert_eq!(label(&new.expect("the value is present")), files);
-        // Containers that share IPC share a label. Privileged containers and those in host
-        // namespaces get no process label, and their files get reserved categories.
+        // Containers that share an IPC namespace get the same SELinux label. Containers that are
+        // privileged or use a host namespace get no SELinux process label, and their files are
+        // labelled with reserved MCS categories.
         let own = |flags: &str| {
             let text = place.sh(&format!("--network none {flags}"), "cat /proc/self/attr/current");
             text.trim_end_matches('\0').to_owned()
@@ -215,7 +218,8 @@ mod selinux {
             125,
             "this host lacks SELinux with this label",
         );
-        // The categories survive a restart and are released on removal.
+        // A container keeps its SELinux MCS categories across a restart. Removing the container
+        // frees them for reuse.
         let _ = place.ok("restart -t 0 one");
         assert_eq!(labels("one").0, process);
         let all = place.ok("ps -aq").replace('\n', " ");
@@ -245,13 +249,16 @@ mod selinux {
         let _ = place.refused("create -v /etc:/x:z BB true", 125, "rely on its label");
         let _ = place.refused("create -v /usr/bin:/x:Z BB true", 125, "rely on its label");
         assert_ne!(label(&folder.join("below/link")), label(Path::new("/etc")));
-        // Volumes are labelled for containers without `:z`.
+        // Named volumes get an SELinux label that containers can access, even if the `:z` option is
+        // not given.
         let _ = place.ok("run --rm --network none -v vol:/etc BB sh -c 'echo more > /etc/more'");
         assert_eq!(place.ok("run --rm --network none -v vol:/vol BB cat /vol/more"), "more");
-        // A volume that its first container left empty is populated for the second.
+        // The first container leaves the volume `late` empty. When a second container mounts it at
+        // `/etc`, the image's files must be copied into it and be readable under SELinux.
         let _ = place.ok("run --rm --network none -v late:/late BB true");
         assert!(place.ok("run --rm --network none -v late:/etc BB cat /etc/passwd").contains("root"));
-        // A volume that binds a system directory cannot be relabelled either.
+        // shoal must refuse SELinux relabelling (`:z`) of a volume that is a bind mount of a system
+        // directory such as `/etc`.
         let _ = place.ok("volume create --opt type=none --opt o=bind --opt device=/etc hosts");
         let _ = place.refused("run --rm --network none -v hosts:/x:z BB true", 125, "rely on its label");
         assert_eq!(place.ok("run --rm --network none --tmpfs /t BB sh -c 'echo t > /t/t; cat /t/t'"), "t");

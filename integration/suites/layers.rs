@@ -186,8 +186,8 @@ fn layers_depending_on_lower_layers_match_umoci() {
          chmod 700 d; chown 7:8 own; setfattr -n user.x -v y d/e; echo p > plain/p; echo t > d/e/t",
         "usr usr/lib usr/lib/old lib tmp file d d/e d/e/t own plain plain/p",
     );
-    // This layer has no directory entries. Most of its parent directories exist in the base layer,
-    // and one is new.
+    // Build a layer whose tar lists only files, without entries for their parent directories. The
+    // base layer provides all of those directories except `new/dir`.
     let implied = archive(
         &scratch,
         "implied",
@@ -195,7 +195,8 @@ fn layers_depending_on_lower_layers_match_umoci() {
          echo n > own/n; echo n > plain/n; echo n > new/dir/n; touch usr/lib/.wh.old",
         "usr/lib/new usr/lib/.wh.old tmp/n d/e/n own/n plain/n new/dir/n",
     );
-    // Hard links to files of lower layers, one of them removed by the same layer.
+    // Build a layer with hard links to files in lower layers. The layer also deletes one of the
+    // link targets.
     let links = {
         let folder = scratch.join("links");
         std::fs::create_dir(&folder).expect("a scratch folder");
@@ -240,7 +241,8 @@ fn layers_depending_on_lower_layers_match_umoci() {
             shoal(&scratch, &["image", "mount", "layers:1", &path]).env("SHOAL_LAYER_FORM", form).ok();
             assert_eq!(facts(&mounted), expected, "{form}, {turn}");
             shoal(&scratch, &["image", "unmount", &path]).env("SHOAL_LAYER_FORM", form).ok();
-            // `gc` keeps the merged layers while the image is tagged.
+            // `image gc` must not delete any unpacked layer directory while the image is still
+            // tagged.
             let before = std::fs::read_dir(scratch.join("root/data/images/layers")).expect("a store").count();
             shoal(&scratch, &["image", "gc"]).ok();
             assert_eq!(std::fs::read_dir(scratch.join("root/data/images/layers")).expect("a store").count(), before);
@@ -255,8 +257,9 @@ fn layers_depending_on_lower_layers_match_umoci() {
     assert_eq!(left, 0, "nothing is kept for an image that is gone");
 }
 
-/// The expected trees match docker 20.10 and podman 4.3. umoci differs: it writes through the
-/// symlink.
+/// A directory in an upper layer replaces a symlink or file at the same path in a lower layer. The
+/// expected results match docker 20.10 and podman 4.3. umoci is not the reference here, because it
+/// follows the symlink instead.
 #[test]
 fn directory_hides_a_symlink_or_file_of_a_lower_layer() {
     let scratch = Scratch::new("hide");
@@ -272,7 +275,8 @@ fn directory_hides_a_symlink_or_file_of_a_lower_layer() {
         "mkdir -p link/a d/abs gone file; echo 2 > link/a/new; echo 2 > d/abs/new; touch gone/.wh.old; echo 2 > file/new",
         "link/a/new d/abs/new gone/.wh.old file/new",
     );
-    // A hard link into a lower layer forces all three layers to be unpacked into one directory.
+    // Add a third layer with a hard link to a file in a lower layer. overlayfs cannot represent
+    // such a link, so shoal has to unpack all three layers into one directory.
     let links = {
         let script = "mkdir -p link; echo f > hard; ln hard link/hard; tar --format=pax -cf ../links.tar hard link/hard; \
                       tar --delete -f ../links.tar hard";

@@ -1,7 +1,9 @@
-//! Tests mesh membership and replication with real node processes, without containers.
+//! Tests cluster (mesh) membership and data replication with real node processes, without
+//! containers.
 //!
-//! Covers tokens, eviction, leaving, restarts, cloned keys, address changes, partitions and
-//! conflicts, full disks, invalid rows and unauthenticated connections.
+//! Covers join tokens, eviction, leaving, restarts, two hosts with the same private key, address
+//! changes, network partitions, write conflicts, full disks, malformed replicated data and
+//! unauthenticated connections.
 
 #[path = "membership/api.rs"]
 mod api;
@@ -48,7 +50,8 @@ struct Node {
     name: String,
     /// The listen address, as `HOST:PORT`.
     address: String,
-    /// The number of the node's switch port, starting at 1.
+    /// The number of the port that connects this node to the simulated network switch, starting at
+    /// 1.
     plug: u32,
 }
 
@@ -122,7 +125,7 @@ impl Drop for Node {
     }
 }
 
-/// A test mesh whose nodes share one switch.
+/// A test cluster whose nodes are connected to one simulated network switch.
 struct Mesh {
     nodes: Vec<Node>,
     lan: Lan,
@@ -148,7 +151,8 @@ impl Mesh {
         mesh
     }
 
-    /// Connects a new host to the switch without starting its node.
+    /// Creates a host and connects it to the simulated switch, but does not run `mesh up` on it
+    /// yet.
     fn host(&self, number: u32, v6: bool) -> Node {
         let host = Host::new("member");
         let address = self.lan.plug(&host);
@@ -199,19 +203,21 @@ fn used_expired_foreign_revoked_and_truncated_tokens_are_rejected() {
     });
     let torn = &once[..once.len() - 3];
     refused(&late.up_with(&["--join", torn]), "its end is missing");
-    // Present another mesh's token to a node of this mesh.
+    // Joining must fail if the join token was issued by a different mesh.
     let other = mesh.host(5, false);
     let _ = other.up_with(&[]).ok();
     let foreign = other.token(&[]);
     let _ = other.shoal(["mesh", "down"]).ok();
     refused(&late.up_with(&["--join", &format!("{foreign}@{}", first.address)]), "another cluster");
-    // The token's own address is unreachable. The error lists the addresses that were tried.
+    // Without `@ADDRESS`, the join uses the address embedded in the token, and that node is now
+    // stopped. The error must list the address that was tried.
     refused(&late.up_with(&["--join", &foreign]), &format!("tried {} (connection refused)", other.address));
     let table = first.shoal(["mesh", "token", "ls"]).ok();
     assert!(table.contains("EXPIRES") && table.contains("1/1") && table.contains("in 23 h"), "{table}");
-    // Revoke a token on a node other than its issuer.
+    // A join token can be revoked from a node other than the one that created it.
     let doomed = first.token(&[]);
-    // The issuer lists the new token immediately. It is the one that expires last.
+    // Find the ID of the token just created: it is the one with the latest expiry time. No waiting
+    // is needed, because the list comes from the node that created it.
     let listed = first.json(&["mesh", "token", "ls"]);
     let newest = listed.as_array().and_then(|all| all.iter().max_by_key(|token| token["expires_ms"].as_u64()));
     let id = newest.and_then(|token| token["id"].as_str()).expect("a token is listed");
@@ -232,7 +238,8 @@ fn used_expired_foreign_revoked_and_truncated_tokens_are_rejected() {
 fn an_evicted_node_is_dropped_everywhere_and_stays_out() {
     let mesh = Mesh::new(4);
     let [first, second, third, last] = &mesh.nodes[..] else { panic!("four nodes") };
-    // Evict from a member that is not an operator.
+    // Evict node n4 by running the command on `second`. This shows that eviction does not require
+    // the `operator` role.
     let began = Instant::now();
     let _ = second.shoal(["mesh", "evict", "n4", "--yes"]).ok();
     for node in [first, second, third] {
@@ -241,7 +248,8 @@ fn an_evicted_node_is_dropped_everywhere_and_stays_out() {
             (status["alive"] == 3 && status["connections"] == 2).then_some(())
         });
     }
-    // The target is two seconds. This measurement includes the overhead of the CLI calls.
+    // Print how long the eviction took to reach all nodes. The goal of two seconds is not asserted,
+    // because this time includes the overhead of the CLI calls.
     println!("evicted on three nodes after {:?}", began.elapsed());
     eventually("the evicted node has no connections", PATIENCE, || (last.status()["connections"] == 0).then_some(()));
     let _ = last.shoal(["mesh", "down"]).ok();
@@ -271,7 +279,8 @@ fn node_rejoins_after_restart_address_change_and_full_outage() {
     let mut mesh = Mesh::new(3);
     let _ = mesh.nodes[0].put("color", "blue");
     mesh.all_equal();
-    // A node publishes its free resources and used ports, and updates them when they change.
+    // Each node reports its free memory, disk space and ports in use to the other nodes, and keeps
+    // that report up to date.
     let open = |mesh: &Mesh| {
         let seen = mesh.nodes[0].json(&["mesh", "members"]);
         let means = seen.as_array()?.iter().find(|member| member["name"] == "n3")?["means"].clone();
@@ -287,12 +296,13 @@ fn node_rejoins_after_restart_address_change_and_full_outage() {
         let shown = mesh.nodes[0].shoal(["node", "ls"]).ok();
         (shown.contains("DISK") && !shown.contains(" - ")).then_some(())
     });
-    // A restart needs no token.
+    // A node that has already joined can restart without a join token.
     let _ = mesh.nodes[2].shoal(["mesh", "down"]).ok();
     let _ = mesh.nodes[2].up_with(&[]).ok();
     mesh.all_alive();
     assert_eq!(mesh.nodes[2].status()["epoch"], 2);
-    // The host comes back under another address.
+    // Restart the third node with a different IP address. The other nodes must learn the new
+    // address.
     let _ = mesh.nodes[2].shoal(["mesh", "down"]).ok();
     let moved = mesh.nodes[2].address.replace(".3:", ".99:");
     let ip = moved.split(':').next().expect("an address").to_owned();
@@ -329,7 +339,8 @@ fn name_conflict_renames_the_claimant_which_can_still_rejoin() {
         (row["name_is_new"] == false).then_some(())
     };
     eventually("the second has had its name for a while", PATIENCE, || settled(second));
-    // The older node restarts with the other node's name.
+    // Provoke a name collision: restart the first node as "n2", the name that the second node
+    // already has. The first node must be the one that gets renamed.
     let _ = first.shoal(["mesh", "down"]).ok();
     let _ = first.shoal(["mesh", "up", "--detach", "--name", "n2"]).ok();
     let name = eventually("the first node is renamed", PATIENCE, || {
@@ -352,7 +363,8 @@ fn cloned_node_key_is_detected_and_reported() {
     let _ = Cmd::new("cp").arg("-a").arg(from.join("mesh")).arg(to.join("mesh")).ok();
     let _ = clone.up_with(&[]).run();
     let (node, named) = eventually("a node reports the cloned key", PATIENCE, || {
-        // Tolerate a failing command, because a rejected node exits.
+        // Do not require `mesh status` to succeed, because a node exits if it is rejected for using
+        // a duplicate key.
         let said = |node: &Node| node.shoal(["mesh", "status", "-o", "json"]).run().stdout;
         mesh.nodes.iter().map(|node| (node, said(node))).find(|(_, text)| text.contains("cloned-key"))
     });
@@ -360,7 +372,7 @@ fn cloned_node_key_is_detected_and_reported() {
     assert!(tells(&named), "{named}");
     let doctor = node.shoal(["mesh", "doctor"]).run().stdout;
     assert!(doctor.lines().any(|line| line.starts_with("BAD") && tells(line)), "{doctor}");
-    // The other nodes keep working.
+    // The nodes whose private key was not cloned must still replicate writes.
     let _ = mesh.nodes[0].put("after", "clone");
     eventually("the healthy nodes agree", PATIENCE, || mesh.nodes[1].get("after"));
 }
@@ -396,7 +408,8 @@ fn conflicting_writes_in_a_partition_are_listed_and_resolvable() {
     let checks: Value = serde_json::from_str(&doctor).expect("one document");
     let lost = |check: &Value| check["ok"] == false && check["what"].to_string().contains("1 write conflicts");
     assert!(checks.as_array().is_some_and(|all| all.iter().any(lost)), "{doctor}");
-    // An id prefix, as shown in the table, is sufficient.
+    // Resolve the conflict using only a prefix of its ID, because `mesh conflicts ls` shows
+    // shortened IDs.
     let _ = second.shoal(["mesh", "conflicts", "resolve", "--take-lost", &id[..20]]).ok();
     let other = if stands == "red" { "blue" } else { "red" };
     for node in &mesh.nodes {
@@ -528,7 +541,7 @@ fn two_of_three_are_killed_and_the_last_takes_writes_at_once() {
         let said = last.put("alone", &last.name);
         let took = began.elapsed();
         assert!(said.contains("(local)"), "{said}");
-        // The write waits only briefly for the dead peers.
+        // A write must not block for long while waiting for acknowledgements from the killed nodes.
         assert!(took < Duration::from_secs(15), "{took:?}");
         for back in pair {
             let _ = mesh.nodes[back].up_with(&[]).ok();
@@ -590,8 +603,9 @@ fn invalid_row_is_quarantined_on_every_node() {
     let text = std::fs::read_to_string(&file).expect("the backup is a file");
     let mut document: Value = serde_json::from_str(&text).expect("the backup is JSON");
     let rows = document["rows"].as_array_mut().expect("the backup has rows");
-    // A row's first byte holds format and flags, and its second the table. Change the table from kv
-    // (0x12) to service (0x06).
+    // Corrupt the backup by turning its key-value record into a malformed service record. Records
+    // are hex-encoded and their second byte is the table ID, so change that byte from 0x12 (kv) to
+    // 0x06 (service).
     rows.retain(|row| row.as_str().is_some_and(|row| row.starts_with("1212")));
     assert_eq!(rows.len(), 1);
     rows[0] = rows[0].as_str().expect("hex").replacen("1212", "1206", 1).into();
@@ -608,7 +622,7 @@ fn invalid_row_is_quarantined_on_every_node() {
     let _ = mesh.nodes[1].put("still", "alive");
     eventually("the key is replicated", PATIENCE, || mesh.nodes[2].get("still"));
     assert_eq!(mesh.nodes.iter().map(Node::agent).collect::<Vec<_>>(), agents, "no node may have restarted");
-    // A node also starts with the invalid row on disk.
+    // A node must be able to restart even though the malformed record is stored on its disk.
     mesh.nodes[2].kill();
     let _ = mesh.nodes[2].up_with(&[]).ok();
     mesh.all_alive();
@@ -640,7 +654,8 @@ fn full_disk_affects_only_its_node_which_recovers() {
     eventually("it takes writes again", PATIENCE, || {
         node.shoal(["kv", "put", "after", "2"]).run().status.success().then_some(())
     });
-    // Rows received while the disk was full must have been persisted by now.
+    // Check that data replicated to this node while its disk was full has since been saved. Kill
+    // all nodes and restart only this one, so that it cannot fetch the data from a peer.
     node.kill();
     for other in &mesh.nodes {
         other.kill();

@@ -147,8 +147,8 @@ fn published_port_is_reachable_from_lan_host_and_container() {
     let inside = web.ip(&host, "bridge");
     let _ = client.cmd("ip").args(["route", "add", &format!("{inside}/32"), "via", &address.to_string()]).ok();
     assert_eq!(ask(&client.netns_path(), inside, 80), None);
-    // Removing the container deletes its rules and resets connections, even for a client that only
-    // writes.
+    // Removing the container must delete its nftables rules and reset its open TCP connections.
+    // Even a client that never reads must get an error on a later write.
     let _listener = at(&web.netns, || TcpListener::bind("0.0.0.0:82").expect("the name or port is unused"));
     let mut writer = at(&client.netns_path(), move || TcpStream::connect((address, 8082)).expect("the port answers"));
     writer.write_all(b"x").expect("a new connection takes some bytes");
@@ -194,7 +194,7 @@ fn port_conflict_names_the_owner_and_leaves_no_rules() {
     assert!(refused.stderr.contains("8080") && refused.stderr.contains("holder"), "{}", refused.stderr);
     let rules = host.cmd("nft").args(["list", "table", "inet", "shoal"]).ok();
     assert!(rules.contains("8080") && !rules.contains("8079"), "{rules}");
-    // A listening program on the host also causes a conflict.
+    // Publishing a port must also fail if a program on the host is already listening on it.
     let _listener = at(&host.netns_path(), || TcpListener::bind("0.0.0.0:8090").expect("the name or port is unused"));
     let busy = host.shoal(["run", "-d", "-p", "8090:80", "localhost/net:1", "sleep", "9"]).run().expect_failure();
     assert!(busy.stderr.contains("8090"), "{}", busy.stderr);
@@ -352,8 +352,9 @@ fn a_running_container_is_connected_and_disconnected() {
     assert!(ask(&web.netns, address, 80).is_some());
     let _ = host.shoal(["network", "connect", "back", "web"]).run().expect_failure();
     let _ = host.shoal(["network", "rm", "back"]).run().expect_failure();
-    // Name resolution follows connect and disconnect. The container's own edits to `/etc/hosts` are
-    // kept.
+    // After `network connect`, the container can resolve the names of that network's containers,
+    // and after `network disconnect` it cannot. Lines that the container added to `/etc/hosts` must
+    // be preserved.
     let _ = host.shoal(["exec", "web", "sh", "-c", "echo 192.0.2.7 mine >> /etc/hosts"]).ok();
     let asked = || host.shoal(["exec", "web", "nslookup", "db"]).run().stdout;
     assert!(asked().contains(&address.to_string()), "{}", asked());
@@ -399,7 +400,8 @@ fn containers_do_not_turn_the_host_into_a_router() {
     let _ = forwarding("1");
     assert!(reaches(&client.netns_path(), outer), "the route must work with forwarding on");
     let _ = forwarding("0");
-    // Forwarding is already enabled on eth1. That must not allow forwarding from eth0.
+    // Enable IP forwarding on eth1 only, before shoal starts a container. shoal must not take that
+    // as permission to route other hosts' traffic that arrives on eth0.
     let _ = host.cmd("sysctl").args(["-w", "net.ipv4.conf.eth1.forwarding=1"]).ok();
     let boxed = run(&host, &[]);
     assert!(reaches(&boxed.netns, outer) && reaches(&boxed.netns, other), "containers go everywhere");
@@ -460,7 +462,7 @@ fn macvlan_container_gets_an_address_on_the_hosts_lan() {
 #[test]
 fn container_dns_works_when_host_port_53_is_in_use() {
     let (_lan, host, client, address, _) = with_client("port53", 10);
-    // First, a program on the host occupies port 53.
+    // Case 1: a program on the host already listens on port 53. DNS in containers must still work.
     let server = at(&host.netns_path(), || (UdpSocket::bind("0.0.0.0:53"), TcpListener::bind("0.0.0.0:53")));
     let _ = host.shoal(["network", "create", "web"]).ok();
     let one = run(&host, &["--network", "web", "--name", "one"]);
@@ -471,8 +473,9 @@ fn container_dns_works_when_host_port_53_is_in_use() {
     };
     known("one", &one);
     let _ = host.shoal(["rm", "-f", "one"]).ok();
-    // Then a container publishes port 53: first with the resolver on a fallback port, then with the
-    // resolver on port 53.
+    // Case 2: a container publishes port 53. In the first iteration, shoal's DNS resolver is still
+    // on the fallback port that it chose while port 53 was taken. In the second, the resolver
+    // itself listens on port 53.
     drop(server);
     for name in ["three", "four"] {
         let dns = run(&host, &["--network", "web", "--name", name, "-p", "53:53/udp", "-p", "53:53"]);
@@ -519,7 +522,8 @@ fn an_interface_of_the_host_never_becomes_a_networks_bridge() {
     assert!(create("one", "lan0").expect_failure().stderr.contains("interface lan0 already exists"));
     let _ = create("one", "own0").expect_success();
     assert!(create("two", "own0").expect_failure().stderr.contains("network one"));
-    // Another program creates a bridge with that name before the network's first container starts.
+    // Simulate another program creating a bridge named `own0` before shoal creates it for the
+    // network. shoal must neither use nor delete that bridge.
     let _ = bridge("own0");
     let refused = host.shoal(["run", "--rm", "--network", "one", "localhost/net:1", "true"]).run().expect_failure();
     assert!(refused.stderr.contains("not created for network one"), "{}", refused.stderr);
@@ -537,7 +541,8 @@ fn many_ports_are_published_in_one_go() {
     web.serve_tcp(20_321, "web");
     assert!(ask(&client.netns_path(), address, 20_321).is_some());
     assert!(ask(&host.netns_path(), Ipv6Addr::LOCALHOST, 20_321).is_some(), "::1 must be forwarded too");
-    // Publishing the ports one at a time used to take minutes.
+    // Guard against a performance regression: when ports were set up one at a time, publishing 500
+    // of them took minutes.
     assert!(took < Duration::from_secs(20), "500 ports took {took:?}");
 }
 
@@ -692,8 +697,9 @@ fn host_ipv6_and_loopback_reach_containers_with_and_without_ipv6() {
     assert!(said.starts_with("plain ") && port == 5353, "{said} from {port}");
     let _ = host.cmd("ip").args(["-6", "addr", "add", "fd99::1/64", "dev", "lo"]).ok();
     assert!(ask(&netns, "fd99::1".parse::<Ipv6Addr>().expect("an address"), 8080).is_some());
-    // Other programs cannot bind the published port. For a container with IPv6, the kernel forwards
-    // all connections except those to loopback.
+    // shoal reserves the published port, so other programs cannot bind it. Next, check that a
+    // container with its own IPv6 address is reachable through `::1`, the one address that kernel
+    // NAT cannot forward.
     assert!(at(&netns, || TcpListener::bind((Ipv6Addr::LOCALHOST, 8081)).is_err()));
     let _ =
         host.shoal(["network", "create", "--ipv6", "--subnet", "10.94.0.0/24", "--subnet", "fd94::/64", "six"]).ok();

@@ -99,8 +99,9 @@ fn lifecycle(place: &Place, user: &User, env: &[&str], id: &str) {
     let run = |args: &[&str]| place.run(user, env, args);
     let _ = run(&["create", id]).expect_success();
     assert_eq!(run(&["exec", id, "cat", "/etc/hostname"]).expect_success().stdout, "before its start\n");
-    // Before `start`, PID 1 is still the runtime. Its environment is the caller's and must not be
-    // readable.
+    // Between `create` and `start`, the container's PID 1 is still the runtime binary and holds the
+    // host user's environment variables. Other processes in the container must not be able to read
+    // them.
     let _ = run(&["exec", id, "cat", "/proc/1/environ"]).expect_failure();
     let _ = run(&["start", id]).expect_success();
     let state: Value = serde_json::from_str(&run(&["state", id]).expect_success().stdout).expect("JSON");
@@ -117,7 +118,8 @@ fn lifecycle(place: &Place, user: &User, env: &[&str], id: &str) {
 fn a_single_id_needs_no_helper() {
     let user = User::new("one");
     let place = Place::new(&user, &["probe", "pause"]);
-    // No PATH: newuidmap and newgidmap cannot be found.
+    // Use a `PATH` without `newuidmap` and `newgidmap`, to check that a single-ID mapping works
+    // without those tools.
     lifecycle(&place, &user, &["PATH=/nowhere"], "single");
 }
 
@@ -162,7 +164,8 @@ fn default_state_directory_must_be_owned_by_the_user() {
     let root = PathBuf::from(format!("/tmp/shoal-runtime-{}", user.uid));
     let list = || user.cmd(&[], &place.runtime).args(["list", "-q"]).run();
     user.own(place.state.path());
-    // Another user has already created the directory.
+    // Simulate another user having created the runtime's default state directory first. The runtime
+    // must refuse to use it.
     std::fs::create_dir(&root).expect("nobody uses this id");
     let refused = list();
     std::fs::remove_dir(&root).expect("made above");
@@ -185,7 +188,8 @@ fn runtime_works_inside_an_unprivileged_container() {
     outer.config["linux"]["uidMappings"] = map.clone();
     outer.config["linux"]["gidMappings"] = map;
     outer.config["linux"]["namespaces"].as_array_mut().expect("a list").push(json!({"type": "user"}));
-    // The kernel refuses to mount a nested procfs if parts of the outer one are masked.
+    // Disable masked and read-only paths in the outer container. Otherwise the kernel would not let
+    // the nested container mount its own procfs.
     for list in ["maskedPaths", "readonlyPaths"] {
         outer.config["linux"][list] = json!([]);
     }

@@ -106,7 +106,9 @@ fn all() -> Vec<Case> {
     .concat()
 }
 
-/// Parses the options of `--generated`. Without `--peer`, shoal is compared with runc and crun.
+/// Parses the options for `--generated` mode, which runs random configurations with several
+/// runtimes and compares the results. `--peer` selects the runtimes to compare shoal with; the
+/// default is runc and crun.
 fn generated(ours: &[String]) -> Option<generated::Generated> {
     let values = |name: &str| {
         let prefix = format!("{name}=");
@@ -152,8 +154,9 @@ fn judge(case: &Case, subject: &Subject) -> Result<(), String> {
     })
 }
 
-/// Runs the cases with all three runtimes and prints one JSON line per case, with each runtime's
-/// failure (`null` if it passed) and the known differences.
+/// Runs the test cases with runc, crun and shoal-runtime, and prints one JSON line per case. Each
+/// line holds every runtime's failure message (`null` if it passed) and the case's list of expected
+/// failures.
 fn table(cases: &[Case], filter: &str) -> std::process::ExitCode {
     std::panic::set_hook(Box::new(|_| {}));
     let subjects = [

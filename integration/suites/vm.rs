@@ -12,7 +12,8 @@ use std::time::Duration;
 /// Timeout for one VM run, long enough for a heavily loaded host.
 const DEADLINE: Duration = Duration::from_secs(1_000);
 
-/// The parts of the suite that depend on the kernel and on cgroups.
+/// Test name prefixes that select the modules of the runtime suite whose results depend on the
+/// kernel or cgroup version.
 const PARTS: [&str; 4] = ["cgroups::", "lifecycle::", "namespaces::", "exec::"];
 
 /// Cases that fail because the VM's kernel lacks a feature, each with the expected error text.
@@ -24,7 +25,8 @@ const ABSENT: [(&str, &str); 5] = [
         "namespaces::an_idmapped_bind_takes_the_map_of_a_joined_user_namespace",
         "this host lacks id-mapped mounts of this file system",
     ),
-    // Access is allowed, but the kernel has no FUSE driver (ENODEV).
+    // The device cgroup allows opening this FUSE device, but the open fails with ENODEV (19)
+    // because the VM's kernel has no FUSE driver.
     ("cgroups::an_allowed_device_can_be_opened", "/dev/mine errno 19"),
 ];
 
@@ -40,8 +42,8 @@ fn suite(name: &str) -> PathBuf {
     executables.next().expect("cargo names the executable of the suite")
 }
 
-/// Lets the emulated VM, which needs all cores, run alone. It takes the write lock, and other VMs
-/// take read locks.
+/// Ensures that the VM with emulated CPUs runs alone, because it needs all host cores. The test for
+/// that VM takes the write lock; the other VM tests take read locks and can run in parallel.
 static CORES: RwLock<()> = RwLock::new(());
 
 #[test]
@@ -115,7 +117,8 @@ fn containers_are_kept_apart_by_selinux() {
 #[test]
 fn oom_protection_and_health_check_cleanup_work_on_pure_cgroup_v2() {
     let _some = CORES.read().unwrap_or_else(PoisonError::into_inner);
-    // `--lsm` selects a VM that supports the file system that containers need.
+    // This test does not need AppArmor. It passes `--lsm apparmor` only because that option selects
+    // a VM that supports the file system used for container root directories.
     let outcome = Cmd::new(env!("CARGO"))
         .args(["run", "-q", "-p", "xtask", "--", "vm", "--lsm", "apparmor", "--"])
         .arg(suite("engine"))

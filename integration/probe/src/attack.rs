@@ -26,7 +26,8 @@ pub fn write_exe(args: &[&str]) -> ExitCode {
         };
         for pid in pids {
             let exe = format!("/proc/{pid}/exe");
-            // Skip the probe and busybox: they are part of the rootfs and may be written.
+            // Skip processes that run this test program or busybox. Those binaries belong to the
+            // container's own rootfs, so overwriting them would not be an escape.
             if std::fs::read_link(&exe).is_ok_and(|path| path.ends_with("probe") || path.ends_with("busybox")) {
                 continue;
             }

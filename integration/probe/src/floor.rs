@@ -35,7 +35,7 @@ pub fn run(args: &[&str]) -> ExitCode {
         }
         _ => {
             let mut status = 0;
-            // SAFETY: the status is a local; the child is ours.
+            // SAFETY: `status` is a local variable that is valid for writes during the call.
             unsafe { libc::waitpid(-1, &raw mut status, 0) };
             ExitCode::from(u8::try_from(libc::WEXITSTATUS(status)).unwrap_or(1))
         }
@@ -45,19 +45,20 @@ pub fn run(args: &[&str]) -> ExitCode {
 /// Sets up the mounts and executes the program. Returns only if a step fails.
 fn child_side(rootfs: &CString, argv: &[*const libc::c_char]) {
     let mount = |source: &std::ffi::CStr, target: &std::ffi::CStr, kind: &std::ffi::CStr, flags: libc::c_ulong| {
-        // SAFETY: three NUL-terminated names that outlive the call; no data.
+        // SAFETY: the three strings are NUL-terminated and outlive the call, and mount(2) accepts a
+        // null `data` pointer.
         unsafe { libc::mount(source.as_ptr(), target.as_ptr(), kind.as_ptr(), flags, std::ptr::null()) == 0 }
     };
     let ready = mount(c"none", c"/", c"none", libc::MS_REC | libc::MS_PRIVATE)
         && mount(rootfs, rootfs, c"none", libc::MS_BIND | libc::MS_REC)
-        // SAFETY: a NUL-terminated name that outlives the call.
+        // SAFETY: `rootfs` is a NUL-terminated string that outlives the call.
         && unsafe { libc::chdir(rootfs.as_ptr()) } == 0
         && mount(c"proc", c"proc", c"proc", 0)
         && mount(c"tmpfs", c"dev", c"tmpfs", 0)
         && mount(c"sysfs", c"sys", c"sysfs", libc::MS_RDONLY)
         // SAFETY: both paths are NUL-terminated literals.
         && unsafe { libc::syscall(libc::SYS_pivot_root, c".".as_ptr(), c".".as_ptr()) } == 0
-        // SAFETY: a NUL-terminated name.
+        // SAFETY: the path is a NUL-terminated string literal.
         && unsafe { libc::umount2(c".".as_ptr(), libc::MNT_DETACH) } == 0;
     if ready {
         let env = [std::ptr::null()];

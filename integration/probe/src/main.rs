@@ -66,8 +66,8 @@ fn pause() -> ExitCode {
 /// Prints `ready`, then waits for a signal and prints its number.
 fn wait_for_signal() -> ExitCode {
     use std::io::Write;
-    // SAFETY: the set is a local, initialised by sigfillset before use; blocking and waiting touch
-    // nothing else.
+    // SAFETY: `set` is a local variable that `sigfillset` initializes before use. `sigprocmask` and
+    // `sigwaitinfo` only read it, and both accept a null output pointer.
     let signal = unsafe {
         let mut set: libc::sigset_t = std::mem::zeroed();
         libc::sigfillset(&raw mut set);
@@ -94,7 +94,8 @@ fn hog(mib: usize) -> ExitCode {
 fn forks(count: usize) -> ExitCode {
     let mut children = Vec::new();
     for _ in 0..count {
-        // SAFETY: the probe has one thread; the child only pauses and is killed below.
+        // SAFETY: forking is safe because this program is single-threaded. The child only calls
+        // pause(2) until it is killed below.
         match unsafe { libc::fork() } {
             -1 => break,
             0 => {
@@ -105,7 +106,8 @@ fn forks(count: usize) -> ExitCode {
     }
     println!("{}", children.len());
     for child in &children {
-        // SAFETY: the pid is a child of ours that was not yet waited for.
+        // SAFETY: kill(2) takes no pointers. The child has not been reaped, so its PID cannot have
+        // been reused.
         unsafe { libc::kill(*child, libc::SIGKILL) };
     }
     ExitCode::SUCCESS

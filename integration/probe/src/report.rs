@@ -127,7 +127,8 @@ fn limits() -> Value {
     json!(
         names
             .map(|(name, number)| {
-                // SAFETY: the structure is a local that the call fills.
+                // SAFETY: an all-zero `rlimit` is valid, and `getrlimit` writes only to this local
+                // variable.
                 let limit = unsafe {
                     let mut limit: libc::rlimit = std::mem::zeroed();
                     libc::getrlimit(number, &raw mut limit);
@@ -140,8 +141,7 @@ fn limits() -> Value {
     )
 }
 
-/// Mounts in mountinfo's order: destination, root, per-mount options, propagation fields, type,
-/// source, super options.
+/// Parses `/proc/self/mountinfo` into a JSON array with one object per mount, in the same order.
 fn mounts() -> Value {
     let Ok(info) = fs::read_to_string("/proc/self/mountinfo") else { return Value::Null };
     json!(info.lines().filter_map(mount).collect::<Vec<_>>())
@@ -200,8 +200,8 @@ fn fds() -> Value {
 }
 
 fn tty() -> Value {
-    // SAFETY: ttyname_r writes at most the length it is given into a local; the ioctl fills a local
-    // structure.
+    // SAFETY: `ttyname_r` writes at most `buffer.len()` bytes. The buffer is read only on success,
+    // when it holds a NUL-terminated string.
     let name = |fd| unsafe {
         let mut buffer = [0_i8; 256];
         (libc::ttyname_r(fd, buffer.as_mut_ptr().cast(), buffer.len()) == 0)
@@ -212,7 +212,7 @@ fn tty() -> Value {
         let mut size: libc::winsize = std::mem::zeroed();
         (libc::ioctl(0, libc::TIOCGWINSZ, &raw mut size) == 0).then_some([size.ws_row, size.ws_col])
     };
-    // SAFETY: takes a descriptor, returns a number.
+    // SAFETY: `tcgetpgrp` takes no pointers, so it cannot access invalid memory.
     let foreground = unsafe { libc::tcgetpgrp(0) };
     json!({"stdin": name(0), "stdout": name(1), "stderr": name(2), "size": size, "foreground": foreground})
 }
@@ -226,7 +226,8 @@ fn oom() -> Value {
 }
 
 fn scheduler() -> Value {
-    // SAFETY: the structures are locals of the size that is passed; the calls return numbers.
+    // SAFETY: `param` and `set` are valid when zeroed. The calls write only to these two local
+    // variables, and the size passed for `set` is its real size.
     unsafe {
         let mut param: libc::sched_param = std::mem::zeroed();
         libc::sched_getparam(0, &raw mut param);
@@ -260,7 +261,7 @@ fn keyring() -> Value {
     json!({"session": id})
 }
 
-/// Device nodes below /dev: kind, numbers, mode, owner.
+/// Returns the type, major and minor numbers, mode and owner of each device node in `/dev`.
 fn devices() -> Value {
     use std::os::unix::fs::{FileTypeExt, MetadataExt};
     let nodes: BTreeMap<String, Value> = fs::read_dir("/dev")

@@ -48,7 +48,7 @@ pub fn run(args: &[&str]) -> ExitCode {
             });
         }
     });
-    // SAFETY: `set` is the local above; no information about the signal is asked for.
+    // SAFETY: `set` was initialized above, and `sigwaitinfo` accepts a null `info` pointer.
     unsafe { libc::sigwaitinfo(&raw const set, std::ptr::null_mut()) };
     DRAINING.store(true, Ordering::SeqCst);
     let until = Instant::now() + DRAIN_MAX;

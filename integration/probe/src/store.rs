@@ -1,18 +1,20 @@
-//! A small database for tests of volumes: one file of lines.
+//! A minimal TCP server that stores lines of text in a file. Tests use it to check that volumes
+//! keep their data.
 //!
-//! In: a file and a port. `put TEXT` appends a line, and is answered with `ok` once the line is on
-//! the disk. `all` is answered with every line, then `end`. Nothing is kept in memory, so a client
-//! reads what is on the disk.
+//! The request `put TEXT` appends a line, and the server replies `ok` once the line is on disk. The
+//! request `all` returns every stored line, followed by `end`. The server caches nothing, so
+//! replies always reflect the file.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::ExitCode;
 use std::sync::Mutex;
 
-/// Held while a line is appended, so that lines do not mix.
+/// Lock held while appending to the data file, so that lines from concurrent clients do not
+/// interleave.
 static WRITING: Mutex<()> = Mutex::new(());
 
-/// Serves until it is killed.
+/// Runs `probe store FILE PORT`: accepts TCP clients on `PORT` until the process is killed.
 pub fn run(args: &[&str]) -> ExitCode {
     let [file, port] = args else {
         eprintln!("probe: store FILE PORT");

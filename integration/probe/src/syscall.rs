@@ -25,8 +25,9 @@ pub fn print(args: &[&str]) -> ExitCode {
 
 fn verdict(call: i64) -> Value {
     let mut pipe = [0; 2];
-    // SAFETY: one thread; the child makes one call, writes its errno into the pipe and leaves
-    // without unwinding. The pipe's descriptors are locals that both sides close.
+    // SAFETY: forking is safe because this program is single-threaded. The child makes one system
+    // call, writes the resulting errno to the pipe and exits without unwinding. No other code uses
+    // the pipe's descriptors.
     unsafe {
         if libc::pipe(pipe.as_mut_ptr()) != 0 {
             return json!("no pipe");

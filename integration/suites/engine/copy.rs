@@ -51,7 +51,8 @@ fn tar_streams_go_in_and_out() {
         .input("no tar at all, but long enough to be read as one".repeat(20))
         .run()
         .expect_failure();
-    // Copy out as a tar stream. Its entries start with the last component of the source path.
+    // Copy `/tmp/tree` out of the container as a tar stream. Paths in the archive start with
+    // `tree/`.
     let shoal = integration::binaries::shoal();
     let line =
         format!("{} cp box:/tmp/tree - | tar -C {} -xf -", shoal.display(), place.host.root().join("out").display());
@@ -97,7 +98,8 @@ fn cp_cannot_be_redirected_to_the_host_by_a_symlink_race() {
     std::fs::write(prey.join("secret"), "the host's").expect("the test has permission");
     let _ = place.file("bait", "bait");
     let host = prey.display();
-    // The symlink's target exists on the host but not in the container.
+    // The container keeps swapping `/w/d` between a real directory and a symlink to a path that
+    // exists only on the host. `cp` must never follow the symlink onto the host.
     let _ = place.ok(&format!(
         "run -d --name box BB sh -c 'mkdir -p /w/real; ln -s {host} /w/link; cd /w; while :; do mv real d; mv d real; mv link d; mv d link; done'"
     ));

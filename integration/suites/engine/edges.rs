@@ -33,7 +33,8 @@ fn volume_subpath_cannot_escape_the_volume() {
     let all = place.sh(&part("all"), "ls /mnt");
     assert!(all.lines().any(|name| name == "sub"), "the volume's own root: {all}");
     place.refused(&format!("run --rm {} BB true", part("absent")), 125, "absent");
-    // Between two starts, another container replaces the subpath with a symlink.
+    // Start a container that mounts the volume's subdirectory `sub`. Before its next start, a
+    // second container replaces `sub` with a symlink to a host path.
     let swap = format!("rm -r /v/sub; ln -s {} /v/sub", secret.display());
     let _ =
         place.ok(&format!("run -d --name box --restart always {} BB sh -c 'cat /mnt/file; sleep 1000'", part("sub")));
@@ -42,7 +43,8 @@ fn volume_subpath_cannot_escape_the_volume() {
     let _ = place.ok("start idle");
     let _ = place.sh("-v vol:/v", &swap);
     let _ = place.ok("kill box");
-    // The symlink is resolved inside the volume, where its target does not exist.
+    // The start must fail: the symlink `sub` is resolved relative to the volume root rather than
+    // the host root, and its target does not exist there.
     place.refused("start box", 1, "sub");
     let logged = place.ok("logs box");
     assert!(!logged.contains("of the host"), "{logged}");
@@ -59,8 +61,8 @@ fn attach_delivers_early_input_and_its_eof_leaves_stdin_open() {
     let place = Place::new("early");
     let _ = place.ok("run -d -i --name box BB sh -c 'while read line; do echo got $line; done; echo end'");
     for word in ["one", "two"] {
-        // Write immediately after connecting. EOF from this client must not close the container's
-        // stdin.
+        // Start `shoal attach`, write one line to it immediately and close its stdin. That EOF must
+        // not close the container's stdin.
         let mut client = place
             .cmd("attach box")
             .command()
@@ -90,7 +92,8 @@ fn a_commit_that_is_killed_leaves_its_container_running() {
     place.await_state("box", "Status", "running");
     let before = place.ok("logs box").lines().count();
     eventually("more output is logged", PATIENCE, || (place.ok("logs box").lines().count() > before).then_some(()));
-    // A completed commit resumes the container, unless the user had paused it.
+    // `commit` pauses the container while it works and unpauses it afterwards. A container that the
+    // user had already paused must stay paused.
     let _ = place.ok("commit box made:2");
     assert_eq!(place.state("box", "Status"), "running");
     let _ = place.ok("pause box");

@@ -8,13 +8,13 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-/// Returns the PID of a container's monitor.
+/// Returns the PID of the `shoal-monitor` process that supervises the container `id`.
 pub(crate) fn monitor(place: &Place, id: &str) -> i32 {
     monitor_below(place.host.root(), id)
 }
 
-/// Returns the PID of the monitor whose command line contains the container's run directory under
-/// `root`.
+/// Returns the PID of the `shoal-monitor` process for the container `id`. Finds it by searching all
+/// command lines for `ROOT/run/containers/ID`.
 pub(crate) fn monitor_below(root: &Path, id: &str) -> i32 {
     let run = root.join("run/containers").join(id).to_string_lossy().into_owned();
     let pids = fs::read_dir("/proc").expect("proc is mounted").flatten();
@@ -91,7 +91,8 @@ fn suspended_monitor_does_not_block_stop_or_rm() {
     assert_eq!(place.state("box", "Status"), "running");
 }
 
-/// Reads a count from an environment variable, which soak runs use to raise the default.
+/// Reads a count from the environment variable `variable`, or returns the default `usual`.
+/// Long-running stress tests set the variable to a higher count.
 fn count(variable: &str, usual: usize) -> usize {
     std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(usual)
 }
@@ -181,7 +182,8 @@ fn system_clock_changes_do_not_affect_containers() {
         let status = place.ok("ps -a --filter name=box --format '{{.Status}}'");
         assert!(status.starts_with("Up ") || status.starts_with("Restarting"), "{status}");
     }
-    // Restart delays and stop timeouts use the monotonic clock, so they still work.
+    // Restarting and stopping must still work despite the wrong start time, because their timers
+    // use the monotonic clock.
     eventually("it is started again", PATIENCE, || (place.inspect("box")["RestartCount"] != 0).then_some(()));
     let begun = std::time::Instant::now();
     let _ = place.ok("stop -t 2 box");
@@ -254,8 +256,9 @@ fn only_one_concurrent_run_gets_a_name() {
     assert_eq!(place.ok("ps -aq").lines().count(), 1);
 }
 
-/// Writes a wrapper script that kills its parent, sleeps, and then executes the real
-/// `shoal-monitor`.
+/// Writes a wrapper script for `shoal-monitor` that simulates the `shoal` command dying during a
+/// container start. The script kills its parent, sleeps briefly, and then executes the real
+/// monitor.
 fn orphaning(place: &Place) -> std::path::PathBuf {
     let real = integration::binaries::shoal().with_file_name("shoal-monitor");
     let script = place.file(
@@ -292,7 +295,8 @@ fn container_is_manageable_if_the_client_dies_after_spawning_the_monitor() {
             .all(|pid| !fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default().contains("monitor"))
             .then_some(())
     });
-    // If it is not removed, the container starts and behaves normally.
+    // Repeat the interrupted launch, but do not remove the container this time. It must start, and
+    // then stop normally.
     launch();
     place.await_state("box", "Status", "running");
     let _ = place.ok("stop -t 0 box");
@@ -411,7 +415,8 @@ fn one_off_container_survives_a_restart_and_leaves_no_link() {
 #[test]
 fn image_store_on_overlayfs_falls_back_to_unpacked_layers() {
     let place = Place::new("nested-store");
-    // The first run caches a successful EROFS probe, which must not count on overlayfs.
+    // Run a container first, so that shoal caches the result "EROFS layers can be mounted". shoal
+    // must not rely on that result once the image store is on overlayfs.
     let _ = place.ok("run --rm BB true");
     let script = r#"cd "$0/data" && mkdir upper work && mount -t overlay -o lowerdir=images,upperdir=upper,workdir=work none images && exec "$@""#;
     let run = place.cmd("run --rm BB echo ran").line();

@@ -87,7 +87,8 @@ fn cgroupns_and_cgroup_parent_are_applied() {
     let text = std::fs::read_to_string(format!("/proc/{}/cgroup", place.pid("box"))).expect("the process is running");
     assert!(text.contains(&format!("/{parent}/shoal-")), "{text}");
     let _ = place.ok("rm -f box");
-    // shoal keeps a user-specified parent cgroup, so the test removes it.
+    // Remove the parent cgroup here, because shoal does not delete a cgroup named by
+    // `--cgroup-parent`.
     let found = integration::Cmd::new("find").args(["/sys/fs/cgroup", "-type", "d", "-name", &parent]).run().stdout;
     for folder in found.lines() {
         std::fs::remove_dir(folder).expect("empty");
@@ -215,7 +216,8 @@ fn zero_means_unlimited_and_swap_oom_and_device_flags_are_applied() {
     let place = Place::new("zeros");
     let zeros = "--cpus 0 -m 0 --memory-swap 0 --memory-reservation 0 --cpu-shares 0 --cpu-period 0 --cpu-quota 0 --blkio-weight 0 --pids-limit 0";
     assert_eq!(place.sh(zeros, "echo fine"), "fine");
-    // cgroup v2 supports neither flag. There they must be rejected, not silently ignored.
+    // cgroup v2 has no equivalent of `--memory-swappiness` or `--oom-kill-disable`. Each flag must
+    // either take effect (v1) or be rejected (v2), and never be silently ignored.
     for (flag, v1, value) in [
         ("--memory-swappiness 7", "memory.swappiness", "7"),
         ("--oom-kill-disable", "memory.oom_control", "oom_kill_disable 1"),
@@ -272,7 +274,8 @@ fn rootfs_and_health_start_interval_flags_are_applied() {
 fn invalid_flags_are_reported_before_pulling() {
     let place = Place::new("cheap-first");
     let _ = place.ok("create --name taken BB true");
-    // The registry address is unreachable, so an attempted pull would show in stderr.
+    // Each of these invalid flags must be rejected before shoal tries to pull the image. A pull
+    // attempt would print "Unable to find image" to stderr.
     for (flags, said) in [
         ("--mount type=bind,source=~/nothing,target=/x", "does not exist"),
         ("--name taken", "already in use"),
@@ -288,7 +291,8 @@ fn invalid_flags_are_reported_before_pulling() {
 fn missing_image_is_pulled_and_quiet_hides_the_progress() {
     let place = Place::new("pull");
     let serve = place.host.shoal(["image", "serve", "--listen", "127.0.0.1:5000"]);
-    // If the test fails, dropping the host kills this process.
+    // The registry process cannot leak if the test panics, because dropping the test host kills all
+    // processes in its network namespace.
     let mut serve = serve.command().stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("shoal starts");
     let _ = place.ok("tag BB 127.0.0.1:5000/bb:1");
     eventually("the push succeeds", PATIENCE, || {

@@ -99,7 +99,8 @@ fn top_stats_port_and_diff_describe_the_container() {
 #[test]
 fn events_can_be_listed_and_followed() {
     let place = Place::new("events");
-    // `--since` replays any events that occur before the follower is ready.
+    // Pass `--since`, so that this background `shoal events` process also prints events that happen
+    // while it is still starting.
     let follower = place
         .cmd("events --since 1h --filter container=box --format '{{.Action}}'")
         .command()
@@ -133,7 +134,8 @@ impl Watched {
         let (sender, said) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             let found = std::io::BufReader::new(pipe).lines().map_while(Result::ok).any(|line| line == wanted);
-            // The receiver is gone if the test has already failed.
+            // Ignore a send error: it only means that the test has timed out and dropped the
+            // receiver.
             let _ = sender.send(found);
         });
         assert_eq!(said.recv_timeout(crate::case::PATIENCE), Ok(true), "{wanted:?} was not written");

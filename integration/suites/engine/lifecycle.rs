@@ -138,7 +138,8 @@ fn unpause_works_even_if_the_pause_was_not_recorded() {
     let place = Place::new("thaw");
     let id = place.ok("run -d --name box BB sleep 1000");
     place.refused("unpause box", 1, "is not paused");
-    // Pause through the runtime, so that the engine has no record of it, as on a full disk.
+    // Pause the container by calling `shoal-runtime` directly. This simulates a `shoal pause` that
+    // could not save the new state, for example on a full disk. `unpause` must still work.
     let runtime = integration::binaries::shoal().with_file_name("shoal-runtime");
     let _ = place.host.cmd(runtime).arg("--root").arg(place.host.root().join("run/runtime")).args(["pause", &id]).ok();
     let _ = place.ok("unpause box");

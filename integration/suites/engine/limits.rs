@@ -128,7 +128,8 @@ fn monitors_and_node_get_oom_protection_but_containers_do_not() {
         let script = format!("echo 300 > /proc/self/oom_score_adj; exec {} {line}", binaries::shoal().display());
         place.host.cmd("sh").args(["-c", &script]).run().expect_success().stdout.trim_end().to_owned()
     };
-    // A negative score needs `CAP_SYS_RESOURCE`, which root in a container may lack.
+    // Check whether this environment allows a negative `oom_score_adj`. That needs
+    // `CAP_SYS_RESOURCE`, which may be missing if the tests themselves run in a container.
     let may = Cmd::new("sh").args(["-c", "echo -1 > /proc/self/oom_score_adj"]).run().status.success();
     let id = low(&format!("run -d --name box {IMAGE} sleep 1000"));
     assert_eq!(score(monitor(&place, &id)), if may { -999 } else { 0 });
@@ -150,7 +151,8 @@ fn monitors_and_node_get_oom_protection_but_containers_do_not() {
 #[ignore = "needs a kernel that lets root protect a process: suites/vm.rs runs it in cargo xtask vm"]
 fn monitor_and_node_survive_memory_exhaustion() {
     let place = Place::new("oom");
-    // Put monitors and containers under one shared memory limit.
+    // Create one memory-limited cgroup for both the containers and their `shoal-monitor` processes,
+    // so that the OOM killer has to choose between them.
     let all = Path::new("/sys/fs/cgroup/oom");
     fs::create_dir_all(all.join("host")).expect("a cgroup can be made");
     for (file, value) in [("cgroup.subtree_control", "+memory"), ("memory.max", "96M")] {
@@ -169,7 +171,8 @@ fn monitor_and_node_survive_memory_exhaustion() {
     let _ = run("mesh up --detach --name node --listen 127.0.0.1:4700");
     let node = node(&place);
     assert_eq!((score(monitor), score(node)), (-999, -500));
-    // With a score of -400, the kernel would kill any unprotected process before this container.
+    // Give the memory-hungry container an `oom_score_adj` of -400. If shoal's own processes did not
+    // have even lower scores, the OOM killer would pick them first.
     let _ = contain("greedy", -400, "probe hog 200");
     eventually("it is killed", PATIENCE * 12, || (place.state("greedy", "Status") == "exited").then_some(()));
     assert_eq!((place.state("greedy", "ExitCode").as_str(), place.state("greedy", "Error").as_str()), ("137", ""));

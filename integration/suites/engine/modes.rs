@@ -20,8 +20,8 @@ const PRIVATE: [&str; 7] = [
     "run/runtime/ID/state.json",
 ];
 
-/// Directories that hold image, container or volume content. Their modes come from that content and
-/// are not checked.
+/// Directories that the permission check skips. They hold files of images, containers or volumes,
+/// and shoal does not choose the modes of those files.
 const CONTENT: [&str; 6] = ["_data", "blobs", "layers", "rootfs", "upper", "work"];
 
 #[test]
@@ -46,7 +46,8 @@ fn no_other_user_reaches_anything_below_the_root_folders() {
     let gone: Vec<&String> = wanted.difference(&closed).collect();
     assert!(gone.is_empty(), "no longer private: {gone:#?}; private: {closed:#?}");
 
-    // The next command tightens the mode of a directory that an older version left world-readable.
+    // Make the `run` directory world-readable, as older versions of shoal left it. The next shoal
+    // command must make it private again.
     std::fs::set_permissions(root.join("run"), std::fs::Permissions::from_mode(0o755)).expect("root has permission");
     let _ = place.ok("ps -q");
     let others =

@@ -49,14 +49,15 @@ fn an_exec_never_holds_the_callers_terminal_or_files() {
     );
     let seen = seen.expect_success().stdout;
     assert!(seen.starts_with("pipe:[") && seen.ends_with("of the host\n"), "{seen:?}");
-    // Exec delivers all output, does not wait for background children, and exits when its stdout is
-    // closed.
+    // Check that `shoal exec` delivers all output, does not wait for the command's background
+    // children, and exits when its own stdout is closed.
     let script = "SHOAL exec box sh -c 'sleep 1000 & seq 1 100000' > ~/out; tail -n 1 ~/out; SHOAL exec -i box sh -c 'cat; exit 5' < ~/out | md5sum; md5sum < ~/out";
     let sums = shell(&place, script).stdout;
     let lines: Vec<&str> = sums.lines().collect();
     assert!(lines[0] == "100000" && lines[1] == lines[2], "{sums}");
     let _ = shell(&place, "SHOAL exec box sh -c 'while :; do echo y; done' | head -n 1 > ~/one");
-    // The next exec removes the directory that a killed exec left behind.
+    // Killing `shoal exec` leaves its temporary `exec-*` directory behind. The next `shoal exec`
+    // must remove that directory.
     let _ = shell(&place, "timeout -s KILL 0.5 SHOAL exec box sleep 1000");
     let _ = place.ok("exec box true");
     let folder = place.host.root().join("run/containers").join(place.ok("ps -q --no-trunc"));
@@ -93,7 +94,8 @@ fn updated_limits_and_volume_contents_survive_restarts() {
         (again && pid > 0 && pid != first.as_raw()).then_some(())
     });
     assert_eq!(place.cgroup_value("box", ("memory", "memory.limit_in_bytes"), "memory.max"), "134217728");
-    // A file deleted from a volume is not copied from the image again on restart.
+    // A new volume is populated from the image only once, so a file deleted from the volume must
+    // not reappear after a restart.
     let _ = place.ok("run --name page BB sh -c 'mkdir /srv; echo x > /srv/page'");
     let _ = place.ok("commit page localhost/page:1");
     let _ = place.ok("run -d --name web -v site:/srv localhost/page:1 sleep 1000");
@@ -110,7 +112,8 @@ fn stop_handles_created_paused_and_orphaned_containers() {
     let _ = place.ok("stop made");
     assert_eq!(place.state("made", "Status"), "created");
     assert_eq!(place.ok("events --since 1h --until 0s --filter event=stop"), "");
-    // A container paused during `stop` is resumed and exits with its own code.
+    // Try to pause the container while `stop` is waiting for it. The container must still finish
+    // its SIGTERM handler and exit with code 7, rather than be killed.
     let slow = "'trap \"sleep 1; exit 7\" TERM; echo up; while :; do sleep 0.1; done'";
     let _ = place.ok(&format!("run -d --name slow BB sh -c {slow}"));
     is_up(&place, "slow");
@@ -124,7 +127,8 @@ fn stop_handles_created_paused_and_orphaned_containers() {
         assert_eq!(stopped.join().expect("it stops"), "slow");
     });
     assert_eq!(place.state("slow", "ExitCode"), "7");
-    // Kill the monitor while `stop` is in progress.
+    // `stop` must still stop the container if the container's `shoal-monitor` process is killed
+    // partway through.
     let id = place.ok("run -d --name deaf BB sh -c 'trap : TERM; while :; do sleep 0.1; done'");
     let process = place.pid("deaf");
     std::thread::scope(|scope| {
@@ -142,7 +146,8 @@ fn stop_handles_created_paused_and_orphaned_containers() {
         assert_eq!(stopped.join().expect("it stops"), "deaf");
         assert!(!folder.exists());
     });
-    // The process may still be a zombie, but a zombie has no `exe` link.
+    // Check that the process has exited by reading `/proc/PID/exe`. Unlike `/proc/PID` itself, that
+    // link is gone even if the process is still a zombie.
     assert!(fs::read_link(format!("/proc/{process}/exe")).is_err(), "the process is still running");
     let names: Vec<String> =
         ["one", "two", "three"].map(|name| place.ok(&format!("create --name {name} BB true"))).to_vec();
@@ -159,7 +164,7 @@ fn containers_do_not_inherit_the_callers_umask_or_open_files() {
     assert_eq!(shell(&place, script).expect_success().stdout, "755\n755\n755\n");
     let script = "flock -n ~/lk SHOAL run -d --network none --name box localhost/bb:1 sleep 1000 && flock -n ~/lk true";
     let _ = shell(&place, script).expect_success();
-    // Real-time signals are handled too (34 is SIGRTMIN).
+    // The `--init` process must forward real-time signals too (34 is SIGRTMIN).
     let trap = "'trap \"exit 9\" 34; echo up; while :; do sleep 0.05; done'";
     let _ = place.ok(&format!("run -d --name rt --init BB sh -c {trap}"));
     is_up(&place, "rt");
@@ -181,7 +186,8 @@ fn exec_keeps_its_terminal_after_the_client_exits() {
     let place = Place::new("exec-held");
     let _ = place.ok("run -d --name box BB sleep 1000");
     let _ = place.ok("exec -dt box sh -c 'sleep 0.3; echo said; touch /tmp/background'");
-    // Kill the client, as closing a login session would.
+    // Start an interactive `shoal exec` and then kill it, as if the user's login session had
+    // closed. The command in the container must keep running.
     let program = integration::binaries::shoal();
     let inside = "touch /tmp/begun; sleep 1; echo said; touch /tmp/alone; sleep 1000";
     let line = format!("{} exec -it box sh -c '{inside}'", program.display());

@@ -103,7 +103,8 @@ fn an_init_reaps_orphans_and_is_the_first_process() {
     let place = Place::new("init");
     let seen = place.sh("--init", "cat /proc/1/cmdline | tr '\\0' ' '");
     assert!(seen.contains("docker-init") && seen.contains("sh -c"), "{seen}");
-    // An exited process keeps its `/proc` entry until it is reaped.
+    // Create an orphan process and wait for its `/proc` entry to disappear. That happens only if
+    // the container's init process reaps it.
     let orphan = "orphan=$( (sleep 0 >/dev/null & echo $!) ); i=0";
     let waits = "while [ -e /proc/$orphan ] && [ $i -lt 100 ]; do sleep 0.1; i=$((i+1)); done";
     let left = place.sh("--init", &format!("{orphan}; {waits}; test -e /proc/$orphan && echo left || echo reaped"));
@@ -192,7 +193,8 @@ fn namespaces_can_be_shared_with_the_host_or_another_container() {
     let _ = place.ok("run -d --name shy --ipc private BB sleep 100");
     place.refused("run --rm --ipc container:shy BB true", 125, "shareable");
     assert_eq!(place.sh("--ipc none", "mount | grep -c ' /dev/shm ' || true"), "0");
-    // A container that shares another's namespace joins the new namespace when it restarts.
+    // The container `joined` shares the PID namespace of the container `one`. After `one` restarts,
+    // `joined` must restart too and enter the new namespace.
     let _ = place.ok("run -d --name joined --restart always --pid container:one BB sleep 1000");
     let _ = place.ok("restart -t 0 one");
     let space = |name: &str| place.run(&format!("exec {name} readlink /proc/self/ns/pid")).stdout;
@@ -226,7 +228,8 @@ fn userns_auto_preserves_file_owners_inside_and_on_disk() {
     let _ = place.ok("run -d --name box --userns auto -v data:/data -v etc:/etc BB sleep 1000");
     let script = "stat -c %u:%g /bin/busybox /etc/passwd /data /etc/hosts; touch /made /data/made && chown 77:78 /made && stat -c %u:%g /made";
     assert_eq!(place.cmd("exec box sh -c").arg(script).ok().trim(), "0:0\n0:0\n0:0\n0:0\n77:78");
-    // The process runs under a high host uid, but files on disk keep their unshifted owners.
+    // The user namespace maps the process to a host UID above 65535. Files on disk must still be
+    // owned by the UIDs seen inside the container, without that offset.
     let status = std::fs::read_to_string(format!("/proc/{}/status", place.pid("box"))).expect("the process is running");
     let uid: u32 = status
         .lines()

@@ -212,8 +212,9 @@ fn pasta_and_slirp4netns_publish_ports_and_reach_other_hosts() {
         eventually("a datagram is answered", PATIENCE, || {
             (!place.host.cmd("sh").args(["-c", ask]).run().stdout.is_empty()).then_some(())
         });
-        // Keep stdin open. If the client closes first, pasta versions from 2023 duplicate the data
-        // and never deliver EOF.
+        // `sleep 2` keeps the stdin of `nc` open, so that the server closes the connection first.
+        // This avoids a bug in 2023 versions of pasta, which duplicate data and never deliver EOF
+        // if the client closes first.
         let hear = format!("sleep 2 | nc {other} 7000");
         assert_eq!(place.ok(&["exec", "web", "sh", "-c", &hear]), "hello");
         assert_eq!(place.ok(&["port", "web", "81"]).lines().next(), Some("0.0.0.0:18091"));
@@ -223,7 +224,8 @@ fn pasta_and_slirp4netns_publish_ports_and_reach_other_hosts() {
         let _ = answers(&place.host, "http://127.0.0.1:18080/");
         let _ = place.ok(&["rm", "-f", "web"]);
         assert_eq!(get(&place.host, "http://127.0.0.1:18080/"), None);
-        // Add a default route, so that slirp4netns is tested on a host that has one.
+        // Give the host a default route before the next loop iteration, so that the slirp4netns
+        // backend is tested on a host with a default route.
         let _ = place.host.cmd("ip").args(["route", "replace", "default", "via", &other]).ok();
     }
 }
@@ -245,8 +247,9 @@ fn rootless_containers_resolve_each_other_on_user_defined_networks() {
     for name in ["db", "store", "10.91.7.77"] {
         eventually(name, PATIENCE, || fetch("web", name).status.success().then_some(()));
     }
-    // Restarting the only container recreates the rootless network namespace. The old resolver must
-    // be replaced too, even if it is suspended.
+    // Restarting the network's only container recreates the rootless network namespace. shoal must
+    // then also replace the network's DNS resolver process, even if the old one is frozen with
+    // SIGSTOP.
     let id = place.ok(&["network", "inspect", "-f", "{{.Id}}", "web"]);
     let file = place.host.root().join("run/networks").join(id).join("resolver.pid");
     let record: serde_json::Value =
@@ -311,7 +314,8 @@ fn keep_id_preserves_the_users_ids() {
 fn run_directory_in_tmp_owned_by_another_user_is_rejected() {
     let place = Place::new("rl-tmp");
     let folder = PathBuf::from(format!("/tmp/shoal-{}", place.user.uid));
-    // Another user has already created the directory and made it world-writable.
+    // Simulate an attacker who has already created the user's `/tmp/shoal-UID` directory and made
+    // it world-writable.
     std::fs::create_dir(&folder).expect("nobody uses this id");
     std::fs::set_permissions(&folder, std::os::unix::fs::PermissionsExt::from_mode(0o777))
         .expect("the test has permission");

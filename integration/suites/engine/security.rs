@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Path of podman's seccomp profile on Debian.
 const THEIRS: &str = "/usr/share/containers/seccomp.json";
 
-/// System calls that only shoal's profile allows, with reasons. The profile follows moby's, which
-/// covers newer kernels.
+/// System calls that shoal's seccomp profile allows but podman's does not, each with the reason.
+/// shoal's profile is based on Docker's (moby), which includes system calls from newer kernels.
 const ONLY_OURS: [(&str, &str); 18] = [
     ("cachestat", "Linux 6.5; reads counters of one's own files"),
     ("fchmodat2", "Linux 6.6; fchmodat with flags"),
@@ -63,17 +63,20 @@ const ONLY_THEIRS: [(&str, &str); 28] = [
     ("timerfd", "no call any more"),
 ];
 
-/// Calls that both allow under different conditions, and why.
+/// System calls that both shoal's and podman's seccomp profiles allow, but with different argument
+/// filters. Each entry explains the difference.
 const CONDITIONS: [(&str, &str); 2] = [
     ("clone", "ours refuses the flags that make namespaces"),
     ("socket", "ours refuses AF_ALG, AF_VSOCK and families that the kernel gave up, as moby"),
 ];
 
-/// The alternative argument conditions of a system call, as (index, operator, value, second value).
+/// The argument filters under which a seccomp profile allows a system call. Each `Vec` is one rule,
+/// and any one rule is enough. Each tuple is a comparison: (argument index, operator, `value`,
+/// `valueTwo`).
 type Conditions = BTreeSet<Vec<(u64, String, u64, u64)>>;
 
-/// Returns the system calls that `profile` allows on amd64 with the capabilities `held`, and their
-/// conditions.
+/// Maps each system call that the seccomp `profile` allows on amd64 to its argument filters. `held`
+/// is the container's capability set, which determines the rules that apply.
 fn allowed(profile: &Value, held: &BTreeSet<String>) -> BTreeMap<String, Conditions> {
     let texts = |value: &Value| -> Vec<String> {
         value.as_array().into_iter().flatten().filter_map(|text| text.as_str().map(str::to_owned)).collect()

@@ -15,8 +15,8 @@ fn binds_show_the_hosts_files_with_their_options() {
     assert_eq!(place.sh("-v ~/shared/file:/etc/one", "cat /etc/one"), "of the host");
     assert_eq!(place.sh("--mount type=bind,source=~/shared,target=/s", "cat /s/file"), "of the host");
     let _ = place.run("run --rm --mount type=bind,src=~/shared,dst=/s,readonly BB touch /s/no").expect_failure();
-    // `ro` also applies to submounts, as in Docker 25 and later. `/dev/shm` is a submount on every
-    // host.
+    // A read-only bind mount also makes its submounts read-only, as in Docker 25 and later. The
+    // test binds `/dev`, because it has the submount `/dev/shm` on every host.
     let file = format!("/h/shm/shoal-test-{}", std::process::id());
     let _ = place.run(&format!("run --rm -v /dev:/h:ro BB touch {file}")).expect_failure();
     let below = "--mount type=bind,src=/dev,dst=/h,readonly,bind-recursive=writable";

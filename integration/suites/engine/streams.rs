@@ -18,7 +18,8 @@ fn pipeline(place: &Place, script: &str) -> integration::Outcome {
 fn binary_input_arrives_unchanged() {
     let place = Place::new("binary");
     let mut bytes: Vec<u8> = (0..=u16::MAX).flat_map(u16::to_be_bytes).collect();
-    // End with the first byte of the detach sequence, which must still be delivered.
+    // End the input with Ctrl-P (0x10), the first byte of the detach key sequence. shoal must
+    // deliver this byte rather than hold it back waiting for Ctrl-Q.
     bytes.push(0x10);
     let file = place.host.root().join("bytes");
     fs::write(&file, &bytes).expect("the scratch folder is writable");
@@ -80,7 +81,8 @@ fn monitor_cleans_up_if_the_client_dies_first() {
     place.await_state("box", "Running", "true");
     let pid = nix::unistd::Pid::from_raw(i32::try_from(client.id()).expect("a process number"));
     kill(pid, Signal::SIGSTOP).expect("the child process exists");
-    // The client is responsible for cleanup, but it is suspended and does not see the exit.
+    // Kill the container while the `shoal run` client is frozen, then kill the client too. The
+    // client normally does the cleanup, so `shoal-monitor` must now remove the container instead.
     let _ = place.ok("kill box");
     place.await_state("box", "Status", "exited");
     kill(pid, Signal::SIGKILL).expect("the child process exists");
@@ -112,7 +114,7 @@ fn missing_syslog_daemon_is_an_error_and_a_stuck_one_does_not_block() {
     let flags = format!("--log-driver syslog --log-opt syslog-address=unixgram://{}", socket.display());
     place.refused(&format!("run -d --name none {flags} BB sleep 1000"), 125, "initialize the log driver syslog");
     assert_eq!(place.state("none", "Status"), "created");
-    // Simulate a stuck daemon with a socket that is never read.
+    // Simulate a hung syslog daemon by binding its socket and never reading from it.
     let _daemon = std::os::unix::net::UnixDatagram::bind(&socket).expect("a socket");
     let script = "'trap \"exit 7\" TERM; seq 1 20000; echo done > /tmp/done; while :; do sleep 0.05; done'";
     let _ = place.ok(&format!("run -d --name box {flags} BB sh -c {script}"));
@@ -216,7 +218,8 @@ fn detached_execs_and_health_checks_emit_exec_die() {
 fn slow_exec_does_not_block_other_commands() {
     let place = Place::new("slow-exec");
     let real = integration::binaries::shoal().with_file_name("shoal-runtime");
-    // Delay the runtime's `exec`, as if the container had been paused during it.
+    // Wrap `shoal-runtime` in a script that blocks `exec` until the file `go` exists. This
+    // simulates an exec that hangs because the container was paused at that moment.
     let script = format!(
         "#!/bin/sh\ncase \" $* \" in *' exec '*) for i in $(seq 600); do [ -e {0}/go ] && break; sleep 0.1; done;; esac\nexec {1} \"$@\"\n",
         place.host.root().display(),

@@ -1,5 +1,5 @@
-//! Tests recovery from a killed monitor: another monitor detects it and applies the container's
-//! restart policy.
+//! Tests recovery when a container's supervising `shoal-monitor` process is killed. The monitor of
+//! another container must notice this and apply the orphaned container's restart policy.
 
 use crate::case::{PATIENCE, Place};
 use crate::faults::monitor;
@@ -8,7 +8,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs;
 
-/// Kills the monitors of these containers in quick succession, before other monitors can react.
+/// Kills the `shoal-monitor` processes of the containers `ids`. All PIDs are looked up first, so
+/// that the kills happen together, before a surviving monitor starts recovery.
 fn kill_monitors(place: &Place, ids: &[&String]) {
     let monitors: Vec<i32> = ids.iter().map(|id| monitor(place, id)).collect();
     monitors.iter().for_each(|pid| kill(Pid::from_raw(*pid), Signal::SIGKILL).expect("the process exists"));
@@ -51,8 +52,9 @@ fn restart_policy_applies_when_a_monitor_is_killed() {
             (state.is_empty() || state.contains(") Z ")).then_some(())
         });
     }
-    // The new monitors are watched too. Failures keep being counted, so the third exceeds
-    // `on-failure:2`.
+    // Kill the replacement monitor processes too, to check that recovery works repeatedly. Each
+    // kill counts as a failure, so the container with `--restart on-failure:2` stays stopped after
+    // the third.
     kill_monitors(&place, &[&failing]);
     let _ = await_restarts(&place, "failing", 2);
     kill_monitors(&place, &[&failing, &always]);

@@ -12,7 +12,7 @@ use std::path::Path;
 /// Peak memory allowed while processing a decompression bomb, in KiB.
 const MEMORY_KIB_MAX: u64 = 400 << 10;
 
-/// One entry of a raw tar: name, type flag, link, data, mode.
+/// One entry of a hand-built tar archive: (path, type flag, link target, content, mode).
 type Raw<'a> = (&'a str, u8, &'a str, &'a [u8], u32);
 
 const FILE: u8 = b'0';
@@ -49,7 +49,8 @@ fn header(name: &str, kind: u8, link: &str, size: usize, mode: u32) -> [u8; 512]
     block
 }
 
-/// Returns a snapshot of the directory's metadata and the canary's content, to detect tampering.
+/// Returns the metadata of all files in `outside` and the content of its `canary` file. Tests
+/// compare this before and after unpacking, to detect writes that escaped the rootfs.
 fn snapshot(outside: &Path) -> String {
     let script = r#"cd "$1"; find . -exec stat -c '%n %F %a %u:%g %h %s %Y %Z %T' {} + | sort; getfattr -R -h -d -m - . 2>/dev/null; cat canary"#;
     Cmd::new("sh").args(["-c", script, "sh"]).arg(outside).ok()
@@ -63,7 +64,8 @@ fn outside(scratch: &Scratch) -> std::path::PathBuf {
     outside
 }
 
-/// Unpacks the loaded image, then mounts it in both layer forms. Returns each command's outcome.
+/// Runs `image unpack` on the test image, then `image mount` once for each layer storage format
+/// (`SHOAL_LAYER_FORM=directory` and `index`). Returns each command's outcome.
 fn in_every_form(scratch: &Scratch) -> Vec<(&'static str, Outcome)> {
     let flat = scratch.join("flat");
     let path = flat.display().to_string();
@@ -167,7 +169,8 @@ fn hostile_layers_reach_nothing_outside_in_any_form() {
         ),
     ];
     for (what, layers) in cases {
-        // Each case has its own store, but all share the canary.
+        // Give each case a fresh image store. All cases attack the same `canary` file outside the
+        // store, which must stay unchanged.
         let scratch = Scratch::new("hostilecase");
         let before = snapshot(&out);
         load(&scratch, &layers.iter().map(|entries| raw(entries)).collect::<Vec<_>>());
@@ -245,8 +248,9 @@ fn run_with_peak_memory(cmd: &Cmd) -> (bool, String, u64) {
 #[test]
 fn bombs_of_gzip_and_zstd_are_refused_in_bounded_time_and_memory_and_leave_nothing() {
     let scratch = Scratch::new("bomb");
-    // Append slightly more than the 1 GiB that any layer may expand to, as zeros that compress to
-    // at most 2 MB. gzip is slow, so repeat one compressed member.
+    // Build decompression bombs: a small tar followed by just over 1 GiB of zeros, enough to exceed
+    // shoal's expansion limit. gzip is slow, so compress 64 MiB once and concatenate the result 17
+    // times.
     let small = raw(&[("file", FILE, "", b"x", 0o644)]);
     std::fs::write(scratch.join("small.tar"), small).expect("a scratch folder");
     binaries::tool("zstd", "zstd");
@@ -298,7 +302,8 @@ fn many_opaque_markers_over_many_files_end_in_time() {
     }
     load(&scratch, &[raw(&lower), raw(&upper)]);
     for (form, outcome) in in_every_form(&scratch) {
-        // The command's timeout is the real check: quadratic work (4 × 10⁸ names) would exceed it.
+        // Success here means that the command finished within its timeout. An algorithm that is
+        // quadratic in the number of entries would need about 4 × 10⁸ steps and time out.
         assert!(outcome.status.success(), "{form}: {}", outcome.stderr);
     }
 }
@@ -364,7 +369,8 @@ fn a_layout_whose_blob_is_a_link_to_a_host_file_is_refused() {
     let scratch = Scratch::new("bloblink");
     let folder = scratch.join("layout");
     let blob = layout(&scratch, &folder);
-    // The symlink's target has the correct content, so only the symlink can cause the rejection.
+    // Replace the layer blob with a symlink to the original file. The digest still matches, so a
+    // rejection can only be caused by the symlink.
     let secret = scratch.join("secret");
     std::fs::rename(&blob, &secret).expect("the same file system");
     std::os::unix::fs::symlink(&secret, &blob).expect("a free name");

@@ -36,7 +36,8 @@ fn tls_api_requires_a_token_and_enforces_its_role() {
 
     let status = format!("{url}/v1/status");
     let kv = format!("{url}/v1/kv/over/tls");
-    // Reject a missing token, a malformed one, one with a wrong last digit, and a join token.
+    // The API must return 401 for a missing token, a malformed token, a token with one wrong digit,
+    // and a cluster join token used in place of an API token.
     let reader = api_token(one, &[]);
     let mut wrong = reader.clone();
     let last = if wrong.pop() == Some('0') { '1' } else { '0' };
@@ -45,7 +46,8 @@ fn tls_api_requires_a_token_and_enforces_its_role() {
         let (code, body) = ask(one, pin, token, "GET", &status);
         assert_eq!(code, "401", "{token:?}: {body}");
     }
-    // A token created on one node is valid on the other. The reader role cannot write.
+    // An API token created on node `one` must also work on node `two`. This token has the read-only
+    // `reader` role, so a write with it must return 403.
     eventually("the reader's token is known", PATIENCE, || {
         (ask(one, pin, Some(&reader), "GET", &status).0 == "200").then_some(())
     });
@@ -56,7 +58,8 @@ fn tls_api_requires_a_token_and_enforces_its_role() {
     assert_eq!(code, "200", "{body}");
     assert_eq!(ask(one, pin, Some(&reader), "GET", &kv), ("200".to_owned(), "value".to_owned()));
 
-    // curl rejects a wrong pin. Trusting the certificate file works instead of pinning.
+    // curl must refuse to connect if `--pinnedpubkey` has the wrong hash. Passing the node's
+    // certificate with `--cacert` must work as an alternative to pinning.
     let other = format!("sha256//{}=", "A".repeat(43));
     assert_eq!(ask(one, &other, Some(&operator), "GET", &status).0, "000");
     let file = told["certificate"].as_str().expect("a file");
@@ -66,7 +69,8 @@ fn tls_api_requires_a_token_and_enforces_its_role() {
     let plain = one.host.cmd("curl").args(["-s", "--max-time", "3", &status.replace("https", "http")]).run();
     assert!(!plain.status.success(), "nothing is answered without TLS: {}", plain.stdout);
 
-    // Revocation reaches the other node, and the TLS key survives a restart.
+    // Revoke the API token on node `one` and check that node `two` rejects it. Then restart `two`
+    // and check that it keeps the same TLS key.
     let id = &operator["shoalapi1".len()..][..16];
     let _ = one.shoal(["mesh", "token", "revoke", "--api", id]).ok();
     eventually("the token is revoked everywhere", PATIENCE, || {

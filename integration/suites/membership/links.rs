@@ -43,7 +43,8 @@ fn nodes_of_different_builds_interoperate() {
     eventually("both keys are everywhere", PATIENCE, || mesh.nodes[0].get("from"));
     eventually("both keys are everywhere", PATIENCE, || old(&["kv", "get", "to"]).run().status.success().then_some(()));
     eventually("the old build drains", PATIENCE, || old(&["node", "ls"]).ok().contains("Drain").then_some(()));
-    // The old build admits and then evicts a node. The new nodes must see both changes.
+    // Let the node that runs the older shoal version admit a fourth node and then evict it. The
+    // nodes that run the current version must see both changes.
     let token = old(&["mesh", "token", "create"]).ok();
     let late = mesh.host(4, false);
     let _ = late.up_with(&["--join", token.split_whitespace().last().expect("a token")]).ok();

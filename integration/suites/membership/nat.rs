@@ -1,5 +1,6 @@
-//! Tests nodes behind NAT. They connect through a configured or discovered relay, then directly by
-//! hole punching, after which the relay is no longer needed.
+//! Tests mesh nodes behind NAT. The nodes first reach each other through a public relay node, then
+//! establish a direct connection by hole punching. After that, they must stay connected even if the
+//! relay stops.
 
 use super::{Mesh, Node, PATIENCE};
 use integration::{Host, eventually};
@@ -35,8 +36,8 @@ const ROUTER: &str = "
 ";
 
 impl NatMesh {
-    /// Creates the mesh. If `told` is set, the relay is configured explicitly instead of
-    /// discovered.
+    /// Creates the relay node and the two nodes behind NAT. If `told` is `true`, those two are
+    /// given the relay's address explicitly; otherwise they must discover the relay themselves.
     fn new(told: bool) -> Self {
         let mesh = Mesh::new(1);
         let relay = &mesh.nodes[0];
@@ -49,7 +50,8 @@ impl NatMesh {
         let token = relay.token(&[]);
         let mut inner = Vec::new();
         for number in 2..=3u32 {
-            // A router on the switch, and a host behind it that nobody can reach from outside.
+            // Create a NAT router on the shared network, and a host on the router's private subnet
+            // that cannot be reached from outside.
             let router = Host::new("router");
             let _ = mesh.lan.plug(&router);
             let host = Host::new("inside");

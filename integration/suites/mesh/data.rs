@@ -1,5 +1,5 @@
-//! Writes to a service with a volume through crashes, reboots, drains, updates and network
-//! partitions. Every acknowledged write is still there afterwards.
+//! Tests that a service with a volume never loses an acknowledged write. Clients write continuously
+//! while the test causes crashes, reboots, node drains, service updates and network partitions.
 
 use crate::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{eventually, soon};
@@ -14,31 +14,35 @@ use std::time::{Duration, Instant};
 
 /// Published port of the service.
 const PORT: u16 = 8095;
-/// Maximum time of a command that waits for a service or moves its volume, on two busy cores.
+/// Timeout for slow commands, such as waiting for a service to start or moving its volume to
+/// another node. Sized for a busy two-core machine.
 const SLOW: Duration = Duration::from_secs(120);
 /// Time after which a client gives up waiting for an answer.
 const GIVE_UP: Duration = Duration::from_secs(5);
-/// Time that a node is cut off or its process is down. The others declare the node down earlier.
+/// Duration of a simulated node outage (network disconnected or process stopped). It is long enough
+/// for the other nodes to mark the node as down.
 const AWAY: Duration = Duration::from_secs(6);
 
-/// A fault or change between two checks of the data.
+/// A disruption that the test causes before it checks that no acknowledged write was lost.
 #[derive(Debug, Clone, Copy)]
 enum Event {
-    /// The service is changed, which replaces its container.
+    /// The service is updated, so its container is replaced with a new one.
     Update,
     /// The container's process is killed.
     Crash,
     /// The node's process is killed and started again after a while.
     AgentRestart,
-    /// The node's process ends as for an upgrade, and starts again after a while.
+    /// The node's shoal process is stopped gracefully, as during an upgrade, and is started again
+    /// after a delay.
     AgentUpgrade,
     /// The host loses its power and comes back.
     Reboot,
-    /// The host is drained, and the volume moves with the service.
+    /// The node is drained, and both the service and its volume move to another node.
     DrainMoving,
-    /// The host is drained, and the service waits for it.
+    /// The node is drained without moving the volume, so the service cannot run until the node is
+    /// activated again.
     DrainLeaving,
-    /// The host is cut off from the others for a while.
+    /// The host's network link is disconnected temporarily.
     Cut,
 }
 
@@ -53,7 +57,8 @@ const EVENTS: [Event; 8] = [
     Event::AgentRestart,
 ];
 
-/// State shared by the writers: the next number to write and the acknowledged numbers.
+/// State shared by the client threads that write sequence numbers to the test database: the next
+/// number to write, and the numbers that the database has acknowledged.
 #[derive(Default)]
 struct Log {
     next: AtomicU64,
@@ -62,8 +67,8 @@ struct Log {
 }
 
 impl Log {
-    /// Writes consecutive numbers through one node. Reconnects after an error, as clients of a
-    /// database do.
+    /// Writes increasing numbers to the test database through the published port on `node`, until
+    /// `stop` is set. Records each acknowledged number, and reconnects after an error.
     fn write(&self, node: Ipv4Addr) {
         let mut stream = None;
         while !self.stop.load(Ordering::Relaxed) {
@@ -103,14 +108,15 @@ fn put(kept: &mut Option<BufReader<TcpStream>>, node: Ipv4Addr, number: u64) -> 
     Ok(())
 }
 
-/// Returns all numbers that the service holds, read through one node; `None` if the answer is
-/// incomplete.
+/// Reads all numbers stored in the test database through the published port on `node`. Returns
+/// `None` if the connection fails or the response is cut short.
 fn read(mesh: &Mesh, node: &Node) -> Option<BTreeSet<u64>> {
     let address = node.address;
     crate::rig::at(&mesh.client.netns_path(), move || {
         let mut stream = connect(address).ok()?;
         stream.get_mut().write_all(b"all\n").ok()?;
-        // An answer without `end` comes from a container that was killed while it answered.
+        // A complete response ends with the line `end`. If that line is missing, the server was
+        // killed mid-response, so return `None` rather than partial data.
         let mut held = BTreeSet::new();
         for line in stream.lines() {
             match line.ok()?.as_str() {
@@ -173,7 +179,8 @@ fn happen(mesh: &Mesh, event: Event, round: u64) {
     }
 }
 
-/// Returns the number in an environment variable, or `otherwise`.
+/// Parses the environment variable `name` as a number. Returns the default `otherwise` if it is
+/// unset or invalid.
 fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
 }
@@ -191,7 +198,8 @@ fn no_acknowledged_write_is_ever_missing() {
     println!("seed {seed}: SHOAL_DATA_SEED={seed} SHOAL_DATA_ROUNDS={rounds} repeats the order of events");
     let (log, client, began) = (Log::default(), mesh.client.netns_path(), Instant::now());
     std::thread::scope(|scope| {
-        // Stops the writers even if a check of the data panics.
+        // This guard stops the writer threads on drop. Without it, a failed assertion would leave
+        // `thread::scope` waiting for them forever.
         struct Stop<'a>(&'a Log);
         impl Drop for Stop<'_> {
             fn drop(&mut self) {
@@ -207,14 +215,15 @@ fn no_acknowledged_write_is_ever_missing() {
             });
         }
         for round in 0..rounds {
-            // Every event comes once in eight rounds, in an order that differs from run to run.
+            // Pick this round's disruption. Stepping by 5 through the 8 entries of `EVENTS` visits
+            // each once per 8 rounds, and `seed` varies the starting point between runs.
             let turn = usize::try_from(round).expect("the number is small") % EVENTS.len();
             let event = EVENTS[(turn * 5 + usize::try_from(seed % 8).expect("below 8")) % EVENTS.len()];
             happen(&mesh, event, round);
             mesh.all_alive();
             let wanted = log.acknowledged();
-            // Read through every node, to detect a duplicate database that only some nodes route
-            // to.
+            // Read the data through every node. If a second copy of the database had been started
+            // by mistake, some nodes might route to it and miss writes.
             for node in &mesh.nodes {
                 let held = soon(SLOW, || read(&mesh, node));
                 let said = || node.shoal(["service", "explain", "db"]).run().stdout;

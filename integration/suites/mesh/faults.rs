@@ -1,5 +1,6 @@
-//! Mesh fault tests: partitions, peers that die during an image transfer, exhausted nodes, crash
-//! loops and full outages. Each test checks that services converge to their desired state.
+//! Fault tests for the cluster: network partitions, peers that die during an image transfer, nodes
+//! without free memory, crash loops, and an outage of all nodes. Each test checks that services
+//! return to their desired state.
 
 use crate::homes::Store;
 use crate::rig::{IMAGE, Mesh, Node, PATIENCE, addresses_in, noise};
@@ -31,7 +32,8 @@ fn alive(node: &Node) -> u64 {
     node.json(&["mesh", "status"])["alive"].as_u64().unwrap_or(0)
 }
 
-/// Polls until `check` returns a value. On timeout, panics with the diagnostics from `told`.
+/// Polls `check` until it returns a value. After `limit`, panics with a message that includes the
+/// diagnostic text returned by the `told` callback.
 fn eventually_or<T>(what: &str, limit: Duration, told: impl Fn() -> String, check: impl Fn() -> Option<T>) -> T {
     soon(limit, check).unwrap_or_else(|| panic!("timed out after {limit:?} waiting for: {what}: {}", told()))
 }
@@ -57,14 +59,16 @@ fn view(node: &Node, name: &str) -> Value {
 fn service_updated_on_both_sides_of_a_partition_converges() {
     let mesh = Mesh::new();
     mesh.serve("web", 8090, 3);
-    // Keep a container on every node throughout, so that every node serves DNS.
+    // Run a global service, so that every node always has at least one container. That keeps each
+    // node's DNS resolver running for the lookups below.
     let agent = ["service", "create", "--name", "agent", "--global", "--wait", IMAGE, "sleep", "1000"];
     let _ = mesh.nodes[0].shoal(agent).deadline(SLOW).ok();
     let [first, second, third] = &mesh.nodes[..] else { panic!("three nodes") };
 
     mesh.lan.cable(third.plug, false);
     eventually("both sides detect the partition", PATIENCE, || (alive(first) == 2 && alive(third) == 1).then_some(()));
-    // Each side of the partition runs all replicas and accepts updates.
+    // Each side of the network partition considers the other dead, so each runs all three replicas
+    // itself. Both sides also accept service updates.
     eventually("both sides run three", PATIENCE, || {
         (here(first, "web").len() + here(second, "web").len() == 3 && here(third, "web").len() == 3).then_some(())
     });
@@ -91,7 +95,8 @@ fn service_updated_on_both_sides_of_a_partition_converges() {
         (all[0].len() == 3 && all.iter().all(|one| *one == all[0])).then(|| all[0].clone())
     });
     println!("names right after {:?}", began.elapsed());
-    // One update wins everywhere. The other is recorded as a conflict.
+    // After the partition heals, all nodes must agree on one of the two concurrent service updates.
+    // The losing update is recorded as a conflict.
     let (spec, current) = eventually("all nodes agree on one version", PATIENCE, || {
         let views: Vec<Value> = mesh.nodes.iter().map(|node| view(node, "web")).collect();
         let same = views.iter().all(|one| one["service"] == views[0]["service"]);
@@ -99,8 +104,8 @@ fn service_updated_on_both_sides_of_a_partition_converges() {
             .then(|| (views[0]["service"]["spec"].to_string(), views[0]["current"].clone()))
     });
     assert_eq!(current, 3);
-    // The version written on the side with two members wins over the one written on n3 alone. The
-    // replicas are placed again, and not all on one node.
+    // The update made on the two-node side of the partition ("near") must win over the one made on
+    // the isolated node n3. The three replicas must also be spread over more than one node again.
     assert!(spec.contains("VERSION=near"), "{spec}");
     assert!(mesh.nodes.iter().all(|node| here(node, "web").len() < 3), "{}", said(first, "web"));
     for node in &mesh.nodes {
@@ -141,8 +146,8 @@ fn image_transfer_recovers_when_a_peer_dies() {
     let mesh = Mesh::new();
     let [first, second, third] = &mesh.nodes[..] else { panic!("three nodes") };
     let scratch = Scratch::new("holders");
-    // One image is on two nodes, the other on one. Throttle the links so that transfers can be
-    // interrupted.
+    // Load the image `both` on two nodes and the image `alone` on one node. The network links are
+    // then throttled, so that the test has time to interrupt an image transfer.
     for (tag, mebibytes, holders) in [("both", 16, vec![first, second]), ("alone", 12, vec![second])] {
         let archive = noise(scratch.path(), &format!("localhost/{tag}:1"), mebibytes);
         for node in holders {
@@ -185,8 +190,8 @@ fn image_transfer_recovers_when_a_peer_dies() {
     println!("a holder of two died during a pull: runs after {:?}", began.elapsed());
 
     slow(second);
-    // Kill the only node that has the image. The instance fails with a reason, and a retry succeeds
-    // once the node is back.
+    // Kill the only node that has the image while it is sending it. The service instance that needs
+    // the image must fail with an error message, and must start once that node is back.
     let before = sent(second);
     create("alone", "localhost/alone:1");
     eventually("the only holder has sent a part", PATIENCE, || (sent(second) > before + (2 << 20)).then_some(()));
@@ -214,7 +219,8 @@ fn image_transfer_recovers_when_a_peer_dies() {
 fn nodes_are_not_overcommitted_and_crash_loops_back_off() {
     let mesh = Mesh::new();
     mesh.serve("web", 8092, 2);
-    // Create two services concurrently on different nodes. Only three of their four replicas fit.
+    // Create two services with two replicas each, concurrently from different nodes. Each of the
+    // three nodes has memory for only one replica, so one replica must stay pending.
     std::thread::scope(|scope| {
         for (node, name) in [(&mesh.nodes[0], "left"), (&mesh.nodes[2], "right")] {
             scope.spawn(move || {
@@ -223,7 +229,8 @@ fn nodes_are_not_overcommitted_and_crash_loops_back_off() {
             });
         }
     });
-    // Count with a single command, so that a replacement between two commands is not counted twice.
+    // Count the containers of both services with one `ps` call. With one call per service, a
+    // container that replaced another between the calls would make the node appear to run two.
     let big = |node: &Node| {
         let said = node.shoal(["ps", "--format", "{{.Label \"shoal.service\"}}"]).run().stdout;
         said.lines().filter(|name| ["left", "right"].contains(name)).count()
@@ -245,9 +252,11 @@ fn nodes_are_not_overcommitted_and_crash_loops_back_off() {
         let attempt = rows.iter().filter_map(|view| view["instance"]["attempt"].as_u64()).max().unwrap_or(0);
         (rows.len(), attempt)
     };
-    // This is slow, because each attempt first asks every peer for the missing image.
+    // Use the long timeout, because each attempt to start the service `nowhere` first asks every
+    // peer for its missing image.
     eventually("both have failed three times", SLOW, || (ends("crash").1 >= 2 && ends("nowhere").1 >= 2).then_some(()));
-    // Restarts back off exponentially (1, 2, 4 s), and the number of instance rows stays bounded.
+    // Check that restarts back off exponentially (1, 2, 4 s), and that records of failed instances
+    // do not accumulate without limit.
     for (name, _) in &loops {
         let (rows, attempt) = ends(name);
         let seconds = began.elapsed().as_secs();
@@ -276,13 +285,15 @@ fn mesh_recovers_when_all_nodes_crash_or_lose_power() {
     mesh.serve("web", 8093, 3);
     let store = Store::new(&mesh);
     store.outlives_updates_crashes_and_its_host(&mesh);
-    // Wait for `web` to converge after that host's outage.
+    // The previous step took one host down temporarily. Wait until the `web` service has recovered
+    // from that.
     let _ = mesh.nodes[0].shoal(["service", "wait", "web"]).deadline(SLOW).ok();
     let _ = mesh.nodes[0].shoal(["kv", "put", "color", "blue"]).ok();
     let ids = || -> Vec<BTreeSet<String>> { mesh.nodes.iter().map(|node| here(node, "web")).collect() };
     let before = ids();
 
-    // Kill only the node processes. Containers keep running and are adopted after the restart.
+    // Kill the shoal node process on every host, but not the containers. The containers must keep
+    // serving, and the restarted nodes must take them over rather than recreate them.
     for node in &mesh.nodes {
         let agent = node.agent();
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(agent), nix::sys::signal::Signal::SIGKILL)
@@ -298,7 +309,9 @@ fn mesh_recovers_when_all_nodes_crash_or_lose_power() {
         }
     });
     mesh.all_alive();
-    // If the restart is slow, the first node declares the others dead and replaces their instances.
+    // Require unchanged container IDs only if all nodes restarted within 3 seconds. With a slower
+    // restart, the first node to return may consider the others dead and legitimately replace their
+    // containers.
     let quick = began.elapsed() < Duration::from_secs(3);
     let _ = mesh.nodes[2].shoal(["service", "wait", "web"]).deadline(SLOW).ok();
     assert!(!quick || ids() == before, "running containers must be adopted");
@@ -350,11 +363,11 @@ fn traffic_reaches_only_listening_instances_and_templates_expand() {
     let _ = create.deadline(SLOW).ok();
     let mut hosts = BTreeSet::new();
     for node in &mesh.nodes {
-        // Wait until this node routes to the instances.
+        // Wait until a request to the service's published port on this node succeeds.
         let _ = mesh.answers(node, 8094);
         for _ in 0..10 {
-            // Every request must succeed without a retry, because only listening instances get
-            // traffic.
+            // Every request must succeed on the first try, because the load balancer must not route
+            // to a container that is not listening yet.
             let said = mesh.ask(node, 8094).unwrap_or_else(|| panic!("no answer through {}", node.name));
             let words: Vec<&str> = said.split_whitespace().collect();
             assert_eq!(words[1], "web/linux", "{said}");
@@ -369,8 +382,8 @@ fn traffic_reaches_only_listening_instances_and_templates_expand() {
         eventually(&format!("{} knows web", node.name), PATIENCE, || (addresses(node, "web").len() == 2).then_some(()));
     }
 
-    // The service is pinned to a digest. Moving the tag on a node has no effect until
-    // `update --image`.
+    // The service's image tag was resolved to a digest at creation. Loading a different image under
+    // the same tag must not affect the service until `service update --image` is run.
     let scratch = Scratch::new("moved");
     let moved = noise(scratch.path(), IMAGE, 1);
     let third = &mesh.nodes[2];
@@ -402,7 +415,8 @@ fn traffic_reaches_only_listening_instances_and_templates_expand() {
         (now.len() == 1 && now != before).then_some(())
     });
 
-    // An invalid service is rejected, and a questionable one produces warnings.
+    // `service create` must reject invalid settings, such as an unknown network. For lesser
+    // problems, such as an unreachable registry, it must only print a warning.
     let ask = |args: &[&str]| {
         let words = [&["service", "create", "-d", "--replicas", "0"], args, &["127.0.0.1:9/none:1", "true"]].concat();
         first.shoal(words).run()

@@ -1,5 +1,6 @@
-//! A service with one replica and a volume runs only on the node that holds its data, or waits for
-//! that node.
+//! Tests that a single-replica service with a volume stays on the node that stores the volume. If
+//! that node is down, the service must wait for it rather than start elsewhere with an empty
+//! volume.
 
 use crate::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{eventually, soon};
@@ -9,7 +10,8 @@ const SLOW: Duration = Duration::from_secs(60);
 const NAME: &str = "store";
 const ROW: &str = "precious";
 
-/// A service with a volume, and the node that ran it first.
+/// A test service with one replica and a volume. `home` is the index of the node that stores the
+/// volume.
 pub(crate) struct Store {
     home: usize,
 }
@@ -22,7 +24,8 @@ fn container(node: &Node) -> Option<String> {
 }
 
 impl Store {
-    /// Creates the service and writes a row into its volume.
+    /// Creates the test service and writes a marker file into its volume, so that later checks can
+    /// detect data loss.
     pub(crate) fn new(mesh: &Mesh) -> Self {
         let create = ["service", "create", "--name", NAME, "--mount", "type=volume,source=data,target=/data"];
         let rest = ["--stop-grace-period", "1s", "--wait", "--wait-timeout", "60s", IMAGE, "sleep", "10000"];
@@ -33,8 +36,8 @@ impl Store {
         Self { home }
     }
 
-    /// Waits until the service runs on its first node and its volume holds the row. Panics if the
-    /// service runs on another node.
+    /// Waits until the service runs on the node that stores its volume, and checks that the marker
+    /// file `/data/row` is intact. Panics if the service runs on any other node.
     pub(crate) fn is_kept(&self, mesh: &Mesh, when: &str) {
         let reads = || {
             let running: Vec<(usize, String)> =
@@ -58,7 +61,8 @@ impl Store {
         let _ = home.shoal(["kill", &container(home).expect("the process is running")]).ok();
         self.is_kept(mesh, "after a crash");
 
-        // After its host has died, the service waits, and `service explain` names that host.
+        // Kill the host that stores the volume. The service must not start elsewhere, and
+        // `service explain` must report which node it is waiting for.
         home.kill();
         mesh.lan.cable(home.plug, false);
         let explained = eventually("the service says why it waits", PATIENCE, || {

@@ -1,5 +1,6 @@
-//! Checks `docs/guarantees.md` with attacks and port scans: containers, programs of the hosts and
-//! other machines reach published ports and nothing else.
+//! Tests the network isolation promised in `docs/guarantees.md`, using port scans and forged
+//! packets. Unrelated containers, host processes and outside machines must be able to reach only a
+//! service's published ports.
 
 use crate::rig::{IMAGE, Mesh, Node, PATIENCE, ask, at};
 use integration::eventually;
@@ -8,13 +9,15 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Port of the services inside their containers. Only this port is published, as 8080.
+/// The container port on which the test service listens. It is published on the hosts as port 8080.
 const TARGET: u16 = 8000;
-/// Port of the services' containers that is not published.
+/// A container port of the test service that is not published, so it must be unreachable from
+/// outside the service's network.
 const HIDDEN: u16 = 9000;
-/// The port of the overlay.
+/// The UDP port of the VXLAN overlay network that carries container traffic between hosts.
 const OVERLAY: u16 = 4790;
-/// Time after which a packet counts as dropped. Hosts on one switch answer faster.
+/// How long to wait for a reply before concluding that a packet was dropped. Real replies on the
+/// test network arrive much sooner.
 const SILENCE: Duration = Duration::from_millis(300);
 
 /// Starts a container that belongs to no service; returns its network namespace.
@@ -27,7 +30,8 @@ fn netns(node: &Node, id: &str) -> PathBuf {
     node.host.root().join("run/containers").join(id).join("netns")
 }
 
-/// Returns the network namespace of the node's replica and its address in the mesh.
+/// Returns the network namespace path and the overlay IP address of the `web` service's container
+/// on `node`.
 fn replica(node: &Node) -> (PathBuf, Ipv4Addr) {
     let id = node.shoal(["ps", "-q", "--no-trunc", "--filter", "label=shoal.service=web"]).ok().trim().to_owned();
     let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
@@ -42,8 +46,8 @@ fn scan(from: &Path, address: Ipv4Addr, ports: &BTreeSet<u16>) -> BTreeSet<u16> 
     at(from, move || ports.into_iter().filter(accepts).collect())
 }
 
-/// Returns the listening TCP ports of a namespace. Only these and published ports need to be
-/// scanned.
+/// Returns the TCP ports that are listening in the network namespace `netns`. The test scans only
+/// these and the published ports, because no other port could accept a connection.
 fn listening(netns: &Path) -> BTreeSet<u16> {
     const LISTEN: &str = "0A";
     at(netns, || {
@@ -57,7 +61,8 @@ fn listening(netns: &Path) -> BTreeSet<u16> {
     })
 }
 
-/// Returns a UDP port of `address` that answers a datagram from the network namespace `from`.
+/// Sends a UDP probe from the network namespace `from` to the DNS, mesh and VXLAN ports of
+/// `address`. Returns a port that replied, or `None` if none did.
 fn answers_datagrams(from: &Path, address: Ipv4Addr) -> Option<u16> {
     at(from, move || {
         // A DNS query for the name `web`.
@@ -85,7 +90,8 @@ impl Overlay {
         Self { number: words.nth(1).and_then(|number| number.parse().ok()).expect("the number of the network") }
     }
 
-    /// Encapsulates a datagram as a node does: vxlan, Ethernet, IPv4, UDP.
+    /// Builds a VXLAN packet like those that nodes exchange: a VXLAN header, the inner Ethernet,
+    /// IPv4 and UDP headers, and `text` as the payload.
     fn wrap(&self, (from, device): (Ipv4Addr, Ipv4Addr), to: (Ipv4Addr, Ipv4Addr), port: u16, text: &[u8]) -> Vec<u8> {
         let mac = |device: Ipv4Addr| [&[0x02, 0x76][..], &device.octets()].concat();
         let length = |header: usize| u16::try_from(header + text.len()).expect("a short text").to_be_bytes();
@@ -100,7 +106,8 @@ impl Overlay {
     }
 }
 
-/// Returns the first address of a container's subnet, which belongs to the node's overlay device.
+/// Returns the IP address of the VXLAN device on the node that runs `container`. It is the `.0`
+/// address of the container's /24 subnet.
 fn device(container: Ipv4Addr) -> Ipv4Addr {
     Ipv4Addr::from(u32::from(container) & 0xffff_ff00)
 }
@@ -143,7 +150,8 @@ fn outsiders_reach_only_published_ports() {
     }
     assert_eq!(scan(&local, there, &hidden), BTreeSet::new(), "a host reaches another host's container");
 
-    // No other port answers at any address of any host.
+    // Scan every address of every host from inside containers, and check that no unexpected port
+    // accepts connections.
     let everywhere = [&inside, &far, &plain, &local, &second.host.netns_path()];
     let candidates: BTreeSet<u16> = everywhere.into_iter().flat_map(|netns| listening(netns)).chain([8080]).collect();
     assert!(candidates.is_superset(&[53, 4700, HIDDEN, TARGET].into()), "{candidates:?}");
@@ -167,8 +175,9 @@ fn outsiders_reach_only_published_ports() {
         assert_eq!(answers_datagrams(asker, address), open.then_some(53), "{address}");
     }
 
-    // A container must not send from the overlay's port of its host: conntrack would hand it the
-    // answers, which are packets of the overlay.
+    // Packets that a container sends with the VXLAN port as their source port must be dropped.
+    // Otherwise conntrack would treat incoming VXLAN traffic as replies and forward it to that
+    // container.
     let peer = at(&second.host.netns_path(), || UdpSocket::bind(("0.0.0.0", HIDDEN)).expect("the port is free"));
     peer.set_read_timeout(Some(PATIENCE)).expect("a timeout");
     let to = SocketAddr::new(second.address.into(), HIDDEN);
@@ -181,8 +190,8 @@ fn outsiders_reach_only_published_ports() {
     let _ = peer.recv(&mut bytes).expect("the second one arrives");
     assert_eq!(u16::from_be_bytes(bytes), OVERLAY + 1);
 
-    // Encapsulated packets from machines outside the mesh reach neither programs on the host's
-    // loopback nor containers.
+    // Send forged VXLAN packets from a machine that is not a cluster member. They must not reach a
+    // container or a program listening on the host's loopback address.
     let overlay = Overlay::of(first);
     let receivers = [(&local, Ipv4Addr::LOCALHOST), (&inside, here)].map(|(netns, address)| {
         let socket = at(netns, move || UdpSocket::bind((address, HIDDEN)).expect("the port is free"));

@@ -7,8 +7,8 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-/// Waits until `name` resolves to `count` addresses in a container (IPv6 if `six`). Uses busybox's
-/// `nslookup`, because a static libc cannot resolve names.
+/// Waits until a DNS lookup of `name` inside `container` returns `count` addresses, and returns
+/// them. Counts IPv6 addresses if `six` is `true`, and IPv4 addresses otherwise.
 fn lookup(node: &Node, container: &str, name: &str, six: bool, count: usize) -> Vec<IpAddr> {
     let what = format!("{name} has {count} addresses (IPv6: {six}) in a container of {}", node.name);
     eventually(&what, PATIENCE, || {
@@ -17,8 +17,9 @@ fn lookup(node: &Node, container: &str, name: &str, six: bool, count: usize) -> 
     })
 }
 
-/// Checks DNS for the three-replica service `web`. The name `web` has one virtual address per
-/// family, which balances over all instances. `tasks.web` lists the instances' addresses.
+/// Checks DNS for the three-replica service `web`. The name `web` must resolve to one virtual IPv4
+/// and one virtual IPv6 address, each load-balanced across all replicas. The name `tasks.web` must
+/// resolve to the replicas' own addresses.
 fn names_lead_to_all_instances(mesh: &Mesh) {
     let first = &mesh.nodes[0];
     let _ = first.shoal(["service", "create", "--name", "idle", "--replicas", "0", IMAGE]).ok();
@@ -51,7 +52,8 @@ fn names_lead_to_all_instances(mesh: &Mesh) {
     let refused = at(netns, move || TcpStream::connect_timeout(&idle, PATIENCE).expect_err("nothing runs").kind());
     assert_eq!(refused, ErrorKind::ConnectionRefused);
     let _ = first.shoal(["service", "rm", "idle"]).ok();
-    // With `dnsrr`, the service's name resolves to the addresses of the instances.
+    // With `--endpoint-mode dnsrr` (DNS round robin), the service name resolves to the replicas'
+    // addresses instead of a virtual IP.
     let _ = first.shoal(["service", "update", "--endpoint-mode", "dnsrr", "web"]).ok();
     assert_eq!(lookup(node, id, "web", false, 3), lookup(node, id, "tasks.web", false, 3));
 }
@@ -95,15 +97,15 @@ fn three_node_mesh_serves_and_survives_losing_two_nodes() {
     }
     let began = Instant::now();
     let _ = first.shoal(["kv", "put", "color", "red"]).deadline(Duration::from_secs(15)).ok();
-    // Service changes are accepted promptly too.
+    // With two of three nodes dead, creating and scaling a service must still return quickly.
     for words in [
         &["service", "create", "-d", "--name", "late", IMAGE, "sleep", "1000"][..],
         &["service", "scale", "-d", "late=2"][..],
     ] {
         let asked = Instant::now();
         let _ = first.shoal(words).ok();
-        // Writes need no quorum and wait only briefly for recently seen peers. The target is one
-        // second.
+        // The command should take about one second, because writes need no quorum and wait only
+        // briefly for the dead peers. The assertion allows ten seconds for slow test machines.
         println!("two of three killed: {words:?} took {:?}", asked.elapsed());
         assert!(asked.elapsed() < Duration::from_secs(10), "{words:?} took {:?}", asked.elapsed());
     }
@@ -114,7 +116,8 @@ fn three_node_mesh_serves_and_survives_losing_two_nodes() {
     let _ = first.shoal(["service", "rm", "late"]).ok();
     assert!(mesh.answers(first, 8080).contains(" one "));
 
-    // Restart both nodes. Their state converges.
+    // Restart the two killed nodes, and wait until all three nodes report the same digest of the
+    // replicated state.
     for node in &mesh.nodes[1..] {
         mesh.lan.cable(node.plug, true);
         node.up(None);
@@ -134,7 +137,7 @@ fn three_node_mesh_serves_and_survives_losing_two_nodes() {
         assert!(!all.contains("late."), "{} runs a service that was removed: {all}", node.name);
     }
 
-    // Removing the service leaves nothing.
+    // Removing the service must remove its containers from every node and close its published port.
     let _ = mesh.nodes[1].shoal(["service", "rm", "web"]).ok();
     for node in &mesh.nodes {
         eventually(&format!("no container is left on {}", node.name), PATIENCE, || {
@@ -147,8 +150,8 @@ fn three_node_mesh_serves_and_survives_losing_two_nodes() {
     let kept = mesh.nodes[0].shoal(["node", "rm", "n3"]).run().expect_failure();
     assert!(kept.stderr.contains("node n3 is not down and can't be removed"), "{}", kept.stderr);
 
-    // Leaving removes the node's mesh interfaces and service containers. A completed task stays
-    // completed.
+    // Run a one-off task on n3, then make n3 leave the mesh. Leaving must remove the node's mesh
+    // network interfaces and service containers, and the finished task must not be run again.
     let once =
         ["service", "create", "--name", "once", "--restart-condition", "none", "--constraint", "node.name == n3"];
     let _ = mesh.nodes[0].shoal(once).args(["--wait", IMAGE, "true"]).deadline(PATIENCE).ok();
@@ -166,7 +169,8 @@ fn three_node_mesh_serves_and_survives_losing_two_nodes() {
         (members.as_array().is_some_and(|all| all.len() == 2)).then_some(())
     });
 
-    // Joining fails with a truncated token, and with the name of a live node.
+    // Joining must fail if the join token is truncated, or if a running node already has the
+    // requested node name.
     let token = mesh.nodes[0].shoal(["mesh", "token", "create"]).ok();
     let token = token.split_whitespace().last().expect("a token");
     let join = |token: &str| {

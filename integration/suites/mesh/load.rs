@@ -16,20 +16,25 @@ use std::time::{Duration, Instant};
 
 /// Latency above which a response counts as late.
 const LATE: Duration = Duration::from_secs(1);
-/// Maximum number of late answers per client. On two busy cores any process may stall for a second.
+/// Number of slow responses (slower than [`LATE`]) that the tests tolerate per client. A few are
+/// expected, because any process can stall for a second on a busy two-core machine.
 const LATE_MAX: usize = 5;
-/// Total number of concurrent clients for three nodes. A stall of the machine delays all of them.
+/// Total number of load-generating clients: three for each of the three nodes.
 const CLIENTS: usize = 9;
-/// In a long run, one in this many responses may be late. If a client reuses a source port through
-/// another node, the container mistakes the SYN for part of the old connection, which costs a
-/// second.
+/// Long test runs tolerate one slow response per this many requests.
+///
+/// Slow responses occur when a client reuses a source port while connecting through a different
+/// node. The container then mistakes the SYN for part of the old connection, and the client
+/// retransmits it a second later.
 const LATE_ONE_IN: usize = 3_000;
 /// Timeout of a request.
 const GIVE_UP: Duration = Duration::from_secs(10);
-/// Time for which a node process can be down without its instances being replaced.
+/// The longest time that a node's shoal process can be dead before the other nodes may start
+/// replacing its containers.
 const AWAY_MAX: Duration = Duration::from_secs(2);
-/// Time that a node's process stays away after announcing it. Without the announcement, the others
-/// would replace its instances long before.
+/// How long the test keeps a node stopped after a graceful `mesh down`. This is longer than
+/// [`AWAY_MAX`], to show that the other nodes do not replace the containers of a node that shut
+/// down gracefully.
 const AWAY: Duration = Duration::from_secs(5);
 /// Delay between two requests of a client.
 const PACE: Duration = Duration::from_millis(10);
@@ -43,7 +48,8 @@ struct Seen {
     stop: AtomicBool,
     asked: AtomicUsize,
     failed: Mutex<Vec<Failure>>,
-    /// Time of the last response for each pair of entry node and instance.
+    /// Time of the most recent response, keyed by the node address that the client connected to and
+    /// the name of the container that responded.
     answers: Mutex<BTreeMap<(Ipv4Addr, String), Instant>>,
 }
 
@@ -88,7 +94,8 @@ impl Seen {
         }
     }
 
-    /// Returns the instances that have responded through `node` since `then`.
+    /// Returns the names of the containers that have responded, after the time `then`, to a request
+    /// sent to `node`.
     fn since(&self, node: Ipv4Addr, then: Instant) -> BTreeSet<String> {
         let answers = self.answers.lock().expect("the lock is not poisoned");
         answers.iter().filter(|((by, _), at)| *by == node && **at > then).map(|((_, name), _)| name.clone()).collect()
@@ -152,8 +159,9 @@ fn under_load<T>(
     let outside = mesh.client.netns_path();
     let done = std::thread::scope(|scope| {
         for (at, node) in nodes.iter().enumerate() {
-            // A host of the mesh is a client too, through another node. The answer may come from
-            // its own container.
+            // Besides the external client, also send requests from one of the other cluster hosts.
+            // This covers the case where a request is routed back to a container on the client's
+            // own host.
             let inside = nodes[(at + 1) % nodes.len()].host.netns_path();
             for (client, keep) in [(&outside, false), (&outside, true), (&inside, at % 2 == 0)] {
                 let (seen, client, address) = (&seen, client.clone(), node.address);
@@ -225,8 +233,8 @@ fn updates_drains_and_restarts_lose_no_request() {
         expect_none_failed("drain", asked, &failed);
         total += asked;
 
-        // Kill only the node process. Its containers keep serving and are adopted after the
-        // restart.
+        // Kill one node's shoal process but not its containers. The containers must keep serving,
+        // and the restarted process must take them over rather than recreate them.
         let (_, asked, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
             let before = nodes[1].shoal(["ps", "-q"]).ok();
             let (agent, killed) = (nodes[1].agent(), Instant::now());
@@ -236,7 +244,8 @@ fn updates_drains_and_restarts_lose_no_request() {
             });
             nodes[1].up(None);
             mesh.all_alive();
-            // After a longer outage, the other nodes are expected to replace its instances.
+            // Require unchanged container IDs only if the node restarted within `AWAY_MAX`. After a
+            // longer outage, the other nodes legitimately replace its containers.
             let was_quick = killed.elapsed() < AWAY_MAX;
             let _ = first.shoal(["service", "wait", "web"]).deadline(slow).ok();
             let after = nodes[1].shoal(["ps", "-q"]).ok();
@@ -247,11 +256,11 @@ fn updates_drains_and_restarts_lose_no_request() {
 
         let running = || -> Vec<String> { nodes.iter().map(|node| node.shoal(["ps", "-q"]).ok()).collect() };
         let sum = |running: &[String]| running.iter().map(|ids| ids.split_whitespace().count()).sum::<usize>();
-        // The others have replaced the replicas of a process that was away for long, so it returns
-        // with surplus replicas.
+        // Wait until exactly `REPLICAS` containers run. If the restart above was slow, the other
+        // nodes started replacements, and the surplus containers must stop first.
         eventually("every replica runs once", PATIENCE, || (sum(&running()) == REPLICAS).then_some(()));
-        // A process that is stopped announces it. Its replicas keep running and get connections,
-        // however long the process is away.
+        // Stop a node gracefully with `mesh down`, which notifies the other nodes. They must keep
+        // routing requests to its containers, and must not replace those containers.
         let (_, asked, failed) = under_load(&mesh, &nodes, GIVE_UP, |_| {
             let before = running();
             let _ = nodes[1].shoal(["mesh", "down"]).ok();
@@ -266,8 +275,8 @@ fn updates_drains_and_restarts_lose_no_request() {
         expect_none_failed("announced absence", asked, &failed);
         total += asked;
 
-        // After a network partition heals, every node routes to running replicas, even while
-        // surplus replicas stop.
+        // Partition the network until both sides run a full set of replicas, then reconnect it. No
+        // request may fail while the surplus replicas are being stopped.
         mesh.lan.cable(nodes[2].plug, false);
         eventually("both sides run every replica", PATIENCE, || {
             let running = running();
@@ -275,7 +284,8 @@ fn updates_drains_and_restarts_lose_no_request() {
         });
         mesh.lan.cable(nodes[2].plug, true);
         let _ = mesh.answers(nodes[2], PORT);
-        // The hosts resolve each other's hardware addresses again after the cut.
+        // Before starting the load, wait until the hosts can reach each other again. They must
+        // first redo ARP resolution after the network partition.
         for (node, other) in [(0, 2), (1, 2), (2, 0), (2, 1)] {
             let (from, to) = (nodes[node].host.netns_path(), nodes[other].address);
             eventually("the machines reach each other", PATIENCE, || crate::rig::ask(&from, to, PORT));
@@ -329,8 +339,9 @@ fn an_older_node_and_new_ones_lose_no_request() {
     }
 }
 
-/// A client may connect to several nodes from the same source port. The container behind them must
-/// keep these connections apart, both while they are open and in TIME_WAIT.
+/// A client may use the same source port to connect to a service through several nodes. All of
+/// these connections reach the same container, and they must not be confused with each other,
+/// whether they are open or in TIME_WAIT.
 #[test]
 fn connections_from_one_source_port_to_several_nodes_stay_separate() {
     let mesh = Mesh::new();
@@ -364,8 +375,8 @@ fn connections_from_one_source_port_to_several_nodes_stay_separate() {
         }
         (failed, late)
     });
-    // A SYN mistaken for part of another connection is retransmitted after a second, so it shows as
-    // late.
+    // Check for slow responses as well as failures. If two connections are confused, the second
+    // does not necessarily fail: its SYN is retransmitted a second later.
     assert!(failed.is_empty() && late.len() <= LATE_MAX, "of 120 failed {failed:#?}, late {late:#?}");
 }
 
@@ -410,7 +421,8 @@ fn kill_one(mesh: &Mesh, victim: usize) -> Duration {
     if soon(PATIENCE, || (all().sum::<usize>() == REPLICAS).then_some(())).is_none() {
         panic!("{:?} run: {}", all().collect::<Vec<_>>(), said(mesh));
     }
-    // Use a one-second timeout, so that requests to dead instances do not distort the measurement.
+    // Give requests a timeout of only one second (`LATE`). Otherwise a client stuck on a dead
+    // container would inflate the measured recovery time.
     let (took, ..) = under_load(mesh, &nodes, LATE, |seen| {
         for node in &nodes {
             eventually("all replicas answer", PATIENCE, || {

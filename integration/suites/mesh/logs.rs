@@ -8,12 +8,13 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
 
-/// Values that no log may show.
+/// Secrets that must never appear in a log: the value of an environment variable, and a registry
+/// password.
 const VARIABLE: &str = "value-of-a-variable-4711";
 const PASSWORD: &str = "password-of-a-registry-4711";
 
 /// Starts a fake registry that always responds with 401. Returns its address and a channel that
-/// signals each request with credentials.
+/// receives a message whenever a request includes credentials.
 fn closed_registry(netns: &Path) -> (String, std::sync::mpsc::Receiver<()>) {
     let listener = at(netns, || TcpListener::bind("127.0.0.1:0").expect("the name or port is unused"));
     let address = listener.local_addr().expect("it listens").to_string();

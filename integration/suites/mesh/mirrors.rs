@@ -1,5 +1,6 @@
-//! Tests continuous mirroring between two sites, through node failure, a network outage and a full
-//! destination. A tag must never appear before its blobs.
+//! Tests continuous image mirroring from one registry to another during a node failure, a network
+//! outage and a full destination disk. A tag must never appear in the destination before all of its
+//! blobs.
 
 use crate::rig::{Mesh, Node, PATIENCE, noise};
 use integration::{Cmd, Host, Scratch, eventually, unchanged};
@@ -130,10 +131,11 @@ fn mirror_survives_node_failure_network_outage_and_full_disk() {
         assert!(listed.contains(&from) && listed.contains(&to), "{listed}");
     }
 
-    // Kill the copying node mid-transfer. The site's other node takes over, and the tag is written
-    // last.
+    // Kill the node that is mirroring the image in the middle of the transfer. Another node must
+    // finish the copy, and must write the tag only after all blobs.
     let limit = ["qdisc", "add", "dev", "eth0", "root", "tbf", "rate", "6mbit", "burst", "64kb", "latency", "100ms"];
-    // The throttle makes a transfer last long enough to interrupt. This closure removes it.
+    // Removes the `tc` bandwidth limit. The test sets that limit so that a transfer lasts long
+    // enough to be interrupted.
     let full_speed = || {
         let _ = near.host.cmd("tc").args(["qdisc", "del", "dev", "eth0", "root"]).ok();
     };
@@ -184,7 +186,8 @@ fn mirror_survives_node_failure_network_outage_and_full_disk() {
     let _ = Cmd::new("mount").args(["-o", "remount,size=128m"]).arg(far.host.root().join("data")).ok();
     equal("v5", &five);
 
-    // A registry on a mesh node announces pushes, so the mirror does not wait for its hourly poll.
+    // A registry that runs on a mesh node notifies the node of each push. The image must therefore
+    // be mirrored promptly, even though this mirror polls only once an hour.
     let source = format!("{}:5000", first.address);
     let serve = first.shoal(["image", "serve", "--listen", &source]);
     let mut own = Served(serve.command().stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("shoal starts"));

@@ -18,7 +18,8 @@ pub(crate) fn are_as_described(node: &Node) {
     let document: Value = serde_json::from_str(&get(node, "/v1/openapi.json")).expect("it is JSON");
     let mut looked_at = 0;
     for (pattern, calls) in document["paths"].as_object().expect("calls by path") {
-        // Skip endpoints that need a mirror or image name, and the endless event stream.
+        // Skip the endpoints that need the name of an existing mirror or image. Also skip
+        // `/v1/events`, because its response never ends.
         if calls["get"].is_null() || ["/v1/mirrors/{name}", "/v1/images/pin", "/v1/events"].contains(&pattern.as_str())
         {
             continue;

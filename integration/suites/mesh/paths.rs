@@ -18,16 +18,18 @@ fn drop_arriving(node: &Node, which: &str) {
     let _ = node.host.cmd("nft").args(["-f", "-"]).input(rules).ok();
 }
 
-/// Returns the output of the three status commands that report a node's paths to the others.
+/// Returns the output of `mesh members`, `mesh doctor` and `service explain` on `node`. Each of
+/// these commands reports connectivity problems between nodes.
 fn told(node: &Node) -> [String; 3] {
     let members = node.shoal(["mesh", "members"]).run();
-    // `mesh doctor` exits with 1 if it finds a problem.
+    // Do not require success, because `mesh doctor` exits with 1 when it finds a problem.
     let doctor = node.shoal(["mesh", "doctor"]).run();
     let explain = node.shoal(["service", "explain", "web"]).run();
     [members.stdout + &members.stderr, doctor.stdout, explain.stdout]
 }
 
-/// Waits until all three status commands of a node name `cause` for the path to `other`.
+/// Waits until `mesh members`, `mesh doctor` and `service explain` on `node` all report a
+/// connectivity problem with the node named `other`. Each output must contain the text `cause`.
 fn names_the_path(node: &Node, other: &str, cause: &str) {
     eventually(&format!("{} names the path to {other}: {cause}", node.name), PATIENCE, || {
         let named = |text: &String| text.lines().any(|line| line.contains(other)) && text.contains(cause);
@@ -35,8 +37,9 @@ fn names_the_path(node: &Node, other: &str, cause: &str) {
     });
 }
 
-/// Sends 30 requests and panics at the first one without an answer. The chance of missing one
-/// broken replica out of three is below one in 100,000.
+/// Sends 30 requests to the service through the node address `through`, and panics if any fails.
+/// With 30 requests, the chance of never hitting one broken replica out of three is below 1 in
+/// 100,000.
 fn all_answer(mesh: &Mesh, through: Ipv4Addr) {
     for _ in 0..30 {
         let said = ask(&mesh.client.netns_path(), through, PORT);
@@ -60,8 +63,8 @@ fn requests_are_routed_only_to_reachable_nodes() {
     all_answer(&mesh, first.address);
     let _ = third.host.cmd("nft").args(["delete", "table", "inet", "cut"]).ok();
 
-    // All three get new addresses at once. The third host moves to a network that only the second
-    // one has a link to.
+    // Change the IP addresses of all three hosts at once. The first and third hosts end up on
+    // different subnets, and only the second host is on both.
     let subnet = first.address.octets()[2];
     let (near, far) = (|last| Ipv4Addr::new(10, 78, subnet, last), |last| Ipv4Addr::new(10, 79, subnet, last));
     let moved = [(first, vec![near(101)]), (second, vec![near(102), far(102)]), (third, vec![far(103)])];
@@ -87,7 +90,8 @@ fn requests_are_routed_only_to_reachable_nodes() {
     mesh.all_alive();
     for (node, through) in [(first, near(101)), (second, near(102)), (second, far(102)), (third, far(103))] {
         let (client, what) = (mesh.client.netns_path(), format!("{} answers at {through}", node.name));
-        // No request is lost once the routes use the new addresses.
+        // Wait for 12 consecutive successful requests, as a sign that routing has switched to the
+        // new host addresses. After that, no request may fail.
         eventually(&what, PATIENCE, || (0..12).all(|_| ask(&client, through, PORT).is_some()).then_some(()));
         all_answer(&mesh, through);
     }

@@ -26,7 +26,8 @@ pub(crate) const SERVE: [&str; 3] = ["probe", "serve", "8000"];
 
 /// The file in each node's root directory that marks the test registries as plain HTTP.
 const REGISTRIES: &str = "registries.conf";
-/// Switch ports reserved for registries. Ports 1 to 4 belong to the three nodes and the client.
+/// Port numbers on the simulated network switch that are reserved for registry hosts. The three
+/// nodes and the client use ports 1 to 4.
 const REGISTRY_PLUGS: [u8; 2] = [5, 6];
 
 /// Counter that gives each test mesh its own subnet.
@@ -49,7 +50,8 @@ pub(crate) fn at<T: Send + 'static>(netns: &Path, work: impl FnOnce() -> T + Sen
     .expect("the work does not panic")
 }
 
-/// Returns the archive of the test image (busybox and the probe), building it on first use.
+/// Returns the path of the test image's archive, building it on first use. The image contains
+/// busybox and the `probe` test program.
 pub(crate) fn archive() -> &'static Path {
     static ARCHIVE: OnceLock<(Scratch, PathBuf)> = OnceLock::new();
     let made = || {
@@ -74,7 +76,8 @@ pub(crate) struct Node {
     pub(crate) host: Host,
     pub(crate) address: Ipv4Addr,
     pub(crate) name: String,
-    /// The number of the node's switch port, starting at 1.
+    /// The number of the port that connects this node to the simulated network switch, starting at
+    /// 1.
     pub(crate) plug: u32,
     /// Extra flags for `mesh up`.
     flags: Vec<String>,
@@ -101,7 +104,8 @@ impl Node {
         let _ = self.shoal(args).ok();
     }
 
-    /// Kills every process of this host: node, monitors, containers.
+    /// Simulates a power failure by killing every process of this host: the mesh node, the
+    /// containers and their `shoal-monitor` processes.
     pub(crate) fn kill(&self) {
         for pid in self.pids() {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
@@ -109,8 +113,9 @@ impl Node {
     }
 
     pub(crate) fn pids(&self) -> Vec<i32> {
-        // Containers run in their own namespaces, so also collect their PIDs and any process that
-        // mentions the root directory.
+        // `ip netns pids` misses containers, because they have their own network namespaces. So
+        // also collect the containers' PIDs, and any process whose command line contains this
+        // host's `SHOAL_ROOT` path.
         let root = self.host.root().display().to_string();
         let inside = Cmd::new("ip").args(["netns", "pids", &self.host.netns]).run().stdout;
         let mut pids: BTreeSet<i32> = inside.split_whitespace().filter_map(|pid| pid.parse().ok()).collect();
@@ -149,7 +154,8 @@ impl Drop for Node {
     }
 }
 
-/// A test mesh and a client host on one switch. Only the first node starts with the test image.
+/// A test cluster and an external client host, connected by a simulated switch. Initially, only the
+/// first node has the test image.
 pub(crate) struct Mesh {
     pub(crate) nodes: Vec<Node>,
     pub(crate) client: Host,
@@ -252,7 +258,8 @@ pub(crate) fn ask(netns: &Path, address: impl Into<IpAddr>, port: u16) -> Option
     })
 }
 
-/// Returns the text that a UDP service answers to a client in `netns`, through a node.
+/// Sends a UDP datagram from the network namespace `netns` to `node:port` and returns the reply, or
+/// `None` if there is none within a second.
 pub(crate) fn ask_udp(netns: &Path, node: impl Into<IpAddr>, port: u16) -> Option<String> {
     let node = SocketAddr::new(node.into(), port);
     at(netns, move || {

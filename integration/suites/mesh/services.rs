@@ -58,7 +58,8 @@ fn placement_follows_constraints_and_reservations() {
         assert!(table.starts_with("ID ") && table.contains(" AVAILABILITY "), "{table}");
     }
 
-    // A global service follows its constraint as node labels are added and removed.
+    // A global service with a label constraint must start on a node when the label is added, and
+    // stop there when the label is removed.
     let flags = ["-d", "--global", "--constraint", "node.labels.disk == ssd"];
     let _ = create(&mesh, 0, "agent", &flags, &["sleep", "1000"]).expect_success();
     wait_for_spread(&mesh, "agent", &[("n1", 1)]);
@@ -69,8 +70,11 @@ fn placement_follows_constraints_and_reservations() {
     let shown = first.shoal(["node", "ps", "n2"]).ok();
     assert!(shown.contains("agent.") && shown.contains(" Running "), "{shown}");
 
-    // A service constrained to a site stops when the site's only node is drained, and returns on
-    // activation. Its volume forces stop-first order, which avoids waiting 30 s for a replacement.
+    // This service is constrained to site `b`, whose only node is n3. It must stop when n3 is
+    // drained and start again when n3 is activated.
+    //
+    // The volume only speeds up the test: a service with a volume is stopped immediately, whereas
+    // one without would first wait 30 s for a replacement container.
     let flags = ["--mount", "source=far,target=/data", "--constraint", "node.site == b", "--wait"];
     let _ = create(&mesh, 1, "far", &flags, &["sleep", "1000"]).expect_success();
     wait_for_spread(&mesh, "far", &[("n3", 1)]);
@@ -85,7 +89,8 @@ fn placement_follows_constraints_and_reservations() {
     let _ = first.shoal(["node", "activate", "n3"]).ok();
     wait_for_spread(&mesh, "far", &[("n3", 1)]);
 
-    // Reservations are enforced: the fourth replica does not fit, and other nodes can explain why.
+    // Each of the three nodes has memory for only one 1500 MiB reservation, so the fourth replica
+    // cannot be scheduled. The reason must be reported, even when a different node is asked.
     let flags = ["--replicas", "4", "--reserve-memory", "1500m", "--wait", "--wait-timeout", "4s"];
     let out = create(&mesh, 0, "big", &flags, &["sleep", "1000"]).expect_code(4);
     assert!(out.stderr.contains("0/3 nodes fit big: 3 short of memory (need 1.465GiB"), "{}", out.stderr);
@@ -103,7 +108,9 @@ fn placement_follows_constraints_and_reservations() {
     }
 }
 
-/// Follows the log of a service that begins with a long line and repeats a short one.
+/// Checks `service logs` for a service that prints one 40,000-byte line and then the same short
+/// line repeatedly. The long line must not be split, and `--follow` must not drop the repeated
+/// lines as duplicates.
 fn repeats_are_followed(node: &Node, name: &str) {
     let all = node.shoal(["service", "logs", "--raw", name]).ok();
     assert_eq!(all.lines().next().map(str::len), Some(40_000), "a long line stays whole");
@@ -136,8 +143,8 @@ fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
     assert!(attempts.iter().max() >= Some(&2), "{attempts:?}");
     let text = mesh.nodes[2].shoal(["service", "logs", "crash"]).ok();
     assert!(text.contains("gone wrong"), "{text}");
-    // If the instance will not be retried, `service create` fails with the cause, even without
-    // `--wait` or a terminal.
+    // If the container fails and its restart policy is `none`, `service create` must exit with an
+    // error that states the cause. This holds even without `--wait` and without a terminal.
     let out = create(&mesh, 1, "once", &["--restart-condition", "none"], &["sh", "-c", "exit 4"]).expect_code(1);
     assert!(
         out.stderr.contains("once cannot reach its desired state: failed on n") && out.stderr.contains("exit code 4"),
@@ -160,8 +167,8 @@ fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
     for (name, code) in [("polite", 0), ("deaf", 137)] {
         let began = Instant::now();
         let _ = first.shoal(["service", "scale", &format!("{name}=0"), "--wait"]).deadline(SLOW).ok();
-        // Scaling to zero removes the instance's row and container, so its exit code is not checked
-        // here.
+        // Check only how long the stop took. The container's exit code is no longer available,
+        // because scaling to zero deletes both the container and its instance record.
         assert!(began.elapsed() < Duration::from_secs(12), "{name} took {:?}", began.elapsed());
         let _ = code;
     }
@@ -208,7 +215,8 @@ fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
         pretty.contains("UpdateStatus: rollback_completed").then_some(())
     });
 
-    // A valid update then succeeds, also when sent to another node.
+    // After the failed updates, an update with a working health check must succeed, even when it is
+    // submitted through a different node.
     let args =
         ["service", "update", "web", "--env-add", "VERSION=three", "--health-cmd", good, "--update-monitor", "500ms"];
     let _ = mesh.nodes[2].shoal(args).arg("--wait").deadline(SLOW).ok();

@@ -24,7 +24,8 @@ fn containers(node: &Node, service: &str) -> Vec<String> {
     ids.split_whitespace().map(str::to_owned).collect()
 }
 
-/// Connects to a port and sends an incomplete request, which gets no answer.
+/// Opens a TCP connection and sends an unfinished HTTP request, so that the server never responds.
+/// This simulates a client that only writes.
 fn writer(client: &Path, node: Ipv4Addr, port: u16) -> TcpStream {
     at(client, move || {
         let mut stream = TcpStream::connect_timeout(&(node, port).into(), PATIENCE).expect("the port answers");
@@ -46,7 +47,8 @@ fn a_stack_is_deployed_named_reached_and_removed() {
         first.shoal(args).args(flags).deadline(SLOW).run()
     };
 
-    // Unsupported keys are rejected with their line and column, and nothing is created.
+    // A compose file with an unsupported key must be rejected with the key's line and column, and
+    // no service may be created.
     for (text, place) in [
         ("services:\n  web:\n    image: a\n    gpus: all\n", ":4:5: "),
         ("services:\n  web:\n    image: a\n    deploy:\n      replicsa: 2\n", ":5:7: "),
@@ -92,7 +94,8 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         )
         .replace(r#"constraints: ["node.role != nobody"], "#, "")
     };
-    // With `max_replicas_per_node: 1`, a start-first update could not place the new replica.
+    // Remove `order: start-first` from the compose file. Every node already runs its maximum of one
+    // replica, so an update could never start a new replica before stopping an old one.
     write(&compose("one", "").replace("order: start-first, ", ""));
     let plan = first.shoal(["stack", "plan", "-c", &path, "shop"]).run().expect_code(10);
     assert!(plan.stdout.contains("create    shop_web"), "{}", plan.stdout);
@@ -127,7 +130,9 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         let gateway = node.shoal(["network", "inspect", "--format", "{{(index .IPAM.Config 0).Gateway}}", "mesh"]).ok();
         for name in ["shop_web", "tasks.shop_web", "web.shop.mesh", "tasks.web.shop.mesh", "web"] {
             for container in [None, Some(id.as_str())] {
-                // Virtual addresses work only in containers.
+                // Inside a container, a service name resolves to one virtual IP. On the host, where
+                // virtual IPs do not work, it resolves to the three replicas' addresses. `tasks.*`
+                // names always resolve to all three.
                 let count = if container.is_some() && !name.starts_with("tasks.") { 1 } else { 3 };
                 let found = eventually(&format!("{name} is known on {} {container:?}", node.name), PATIENCE, || {
                     let said = lookup(node, container, name, gateway.trim());
@@ -195,8 +200,8 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         for client in [node.host.netns_path(), container] {
             let four = mesh.nodes.iter().map(|asked| IpAddr::from(asked.address));
             for address in four.chain(on_lan.iter().copied().map(IpAddr::from)) {
-                // Repeat to cover the instance on the client's own host. Six tries miss it with a
-                // chance of 1 in 11.
+                // Send six requests, so that at least one is likely (about 91%) to be routed to the
+                // replica on the client's own host.
                 for _ in 0..6 {
                     let said = [ask(&client, address, 8086), ask_udp(&client, address, 8086)];
                     let told = format!("{address} asked on {} from {}", node.name, client.display());
@@ -207,7 +212,8 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         let _ = node.shoal(["rm", "-f", &id]).ok();
     }
 
-    // The MTU leaves space for the overlay header, and larger packets are fragmented.
+    // The container's MTU must be 1450, leaving 50 bytes for VXLAN encapsulation. Larger packets
+    // must still reach other nodes, through fragmentation.
     let (here, there) = (&mesh.nodes[0], &mesh.nodes[2]);
     let id = containers(here, "shop_web").pop().expect("one instance per node");
     let link = here.shoal(["exec", &id, "ip", "link", "show", "eth0"]).ok();
@@ -220,7 +226,8 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         let _ = here.shoal(["exec", &id, "ping", "-c", "3", "-W", "5", "-s", size, &address]).ok();
     }
 
-    // Repeat over IPv6, and check that the receiver sees the sending container's address.
+    // Check container-to-container traffic across nodes over IPv6. The receiver must see the
+    // sending container's own address as the source.
     let six = |node: &Node, id: &str| {
         let format = "{{range .NetworkSettings.Networks}}{{.GlobalIPv6Address}}{{end}}";
         node.shoal(["inspect", "--format", format, id]).ok().trim().to_owned()
@@ -240,9 +247,11 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
     let later = first.shoal(["service", "logs", "--since", "2099-01-01T00:00:00", "shop_web"]).ok();
     assert_eq!(later, "");
 
-    // A deployed file updates the services that changed in it. With `--prune`, services that the
-    // file no longer has are removed. Clients that only write notice that their instance was
-    // replaced, and reconnect.
+    // Redeploying an edited compose file updates the changed services, and `--prune` removes
+    // services that were deleted from the file.
+    //
+    // First open connections that only write. They must get an error when their container is
+    // replaced, so that a real client would know to reconnect.
     let writers = mesh.nodes.iter().map(|node| (node, writer(&mesh.client.netns_path(), node.address, 8086)));
     let writers: Vec<(&Node, TcpStream)> = writers.collect();
     write(&compose("two", "").replace("order: start-first, ", ""));

@@ -1,5 +1,5 @@
-//! Volumes of services: kept by `prune`, copied between nodes, and moved with their service when a
-//! node is drained.
+//! Tests the volumes of services: `volume prune` keeps them, they can be copied between nodes, and
+//! they move with their service when a node is drained.
 
 use crate::rig::{IMAGE, Mesh, Node, PATIENCE};
 use integration::{Scratch, eventually};
@@ -11,8 +11,8 @@ use std::time::Duration;
 const WRITER: &str = "[ -e /data/noise ] || { head -c 64m /dev/urandom > /data/part; mv /data/part /data/noise; }; \
                       while :; do echo row >> /data/rows; sleep 0.1; done";
 
-/// Returns the node that runs the database, with the hash of the noise and the number of rows in
-/// its volume.
+/// Returns the node that runs the `db` service, the MD5 sum of the random file `/data/noise`, and
+/// the number of lines in `/data/rows`.
 fn database(mesh: &Mesh) -> Option<(&Node, String, usize)> {
     mesh.nodes.iter().find_map(|node| {
         let id = node.shoal(["ps", "-q", "--filter", "label=shoal.service=db"]).run().stdout;
@@ -31,7 +31,8 @@ fn a_volume_is_kept_copied_and_moved_with_its_service() {
     let _ = first.shoal(args).args(["--stop-grace-period", "1s", IMAGE, "sh", "-c", WRITER]).deadline(PATIENCE).ok();
     let (home, noise, rows) = eventually("the database has content", PATIENCE, || database(&mesh));
 
-    // Without a terminal, `node drain` fails unless a flag decides about the data.
+    // Without a terminal, `node drain` cannot ask what to do with the node's volumes. It must fail
+    // unless `--move-volumes` or `--leave-volumes` is given.
     let asked = first.shoal(["node", "drain", &home.name]).run().expect_failure();
     assert_eq!(asked.status.code(), Some(1), "{}", asked.stderr);
     for word in ["data (db.1)", "--move-volumes", "--leave-volumes"] {
@@ -42,7 +43,8 @@ fn a_volume_is_kept_copied_and_moved_with_its_service() {
     let _ = first.shoal(["node", "drain", "--leave-volumes", "--wait", &home.name]).deadline(PATIENCE).ok();
     assert!(database(&mesh).is_none(), "it waits for its node");
 
-    // `volume prune` keeps the volume even without a node process and without a container.
+    // `volume prune` must keep a service's volume, even if the mesh node is stopped and no
+    // container uses the volume.
     let _ = home.shoal(["mesh", "down"]).ok();
     let _ = home.shoal(["container", "prune", "-f"]).ok();
     let _ = home.shoal(["volume", "create", "plain"]).ok();
@@ -54,15 +56,16 @@ fn a_volume_is_kept_copied_and_moved_with_its_service() {
     let (back, _, more) = eventually("the database is back", PATIENCE, || database(&mesh));
     assert!(back.name == home.name && more >= rows);
 
-    // Kill the sending node's process in the middle of a move. Repeating the command continues the
-    // move.
+    // Kill the source node's shoal process while its volume is being moved to another node. Running
+    // `node drain` again must resume the move.
     let other = mesh.nodes.iter().find(|node| node.name != home.name).expect("three nodes");
     let drain = ["node", "drain", "--move-volumes", &home.name];
     std::thread::scope(|scope| {
         let moving = scope.spawn(|| other.shoal(drain).deadline(Duration::from_secs(60)).run());
         eventually("the data moves", PATIENCE, || {
             let part = mesh.nodes.iter().any(|node| node.host.root().join("data/volumes/.part-data").exists());
-            // On a fast machine it may have moved already.
+            // Also stop waiting if the volume move has already finished, as it can on a fast
+            // machine.
             let moved = home.shoal(["volume", "ls", "-q"]).run().stdout.contains("data.moved-");
             (part || moved).then_some(())
         });
@@ -75,8 +78,8 @@ fn a_volume_is_kept_copied_and_moved_with_its_service() {
     assert!(new.name != home.name && same == noise && all >= more, "{}: {same}, {all} rows of {more}", new.name);
     assert!(home.shoal(["volume", "ls", "-q"]).ok().contains("data.moved-"));
 
-    // Any node lists the volume with its node and service. `mesh evict` lists the volumes that
-    // would be lost.
+    // `volume ls` on any node must show which node stores the volume and which service uses it.
+    // `mesh evict` must name the volumes that evicting that node would lose.
     let listed = other.shoal(["volume", "ls"]).ok();
     let line = listed.lines().find(|line| line.contains(" data ")).unwrap_or_else(|| panic!("{listed}"));
     assert!(line.contains(&new.name) && line.contains("db") && line.contains("in use"), "{line}");
@@ -93,8 +96,8 @@ fn a_volume_is_kept_copied_and_moved_with_its_service() {
     let sum = integration::Cmd::new("md5sum").arg(path).ok();
     assert_eq!(sum.split(' ').next(), noise.split(' ').next());
 
-    // `volume prune --services` removes the old copy, and the volume itself once the service is
-    // gone.
+    // Remove the service. `volume prune --services` must then delete both its volume and the copy
+    // that the move left on the original node.
     let _ = other.shoal(["service", "rm", "db"]).ok();
     eventually("its containers are gone", PATIENCE, || database(&mesh).is_none().then_some(()));
     let mut pruned = String::new();

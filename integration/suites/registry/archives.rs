@@ -10,8 +10,8 @@ fn skopeo_digest(place: &str) -> String {
     inspect.arg(place).ok().trim().to_owned()
 }
 
-/// Returns the image id (the config digest). Unlike the manifest digest, it survives a
-/// docker-archive.
+/// Returns the image ID (the digest of the image config). Tests compare this after a round trip
+/// through the `docker-archive` format, because that format does not preserve the manifest digest.
 fn id(root: &Path, name: &str) -> String {
     shoal(root, &["image", "inspect", "--format", "{{.Id}}", name]).ok().trim().to_owned()
 }
@@ -34,8 +34,8 @@ fn round_trip_through_every_transport_keeps_the_digest() {
         .map(|place| place.replace('%', &scratch.path().display().to_string()))
         .collect();
     for (n, place) in places.iter().enumerate() {
-        // Copy from the registry to this transport, and from there to the store and back to the
-        // registry.
+        // Copy the image from the registry to `place` (an archive or directory), and from there to
+        // the local store and back to the registry. The digest must never change.
         assert_eq!(copy(&remote, place), digest, "{place}");
         assert_eq!(skopeo_digest(place), digest, "{place}");
         assert_eq!(copy(place, &format!("store:back{n}:1")), digest, "{place}");

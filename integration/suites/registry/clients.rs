@@ -77,7 +77,7 @@ fn shoal_pushes_and_pulls() {
             let _ = shoal(&to, &["logout", &registry.address]).run().expect_success();
             let _ = shoal(&to, &["pull", &cert]).arg(name).run().expect_failure();
         }
-        // Other tools read the store in place.
+        // shoal's image store is a standard OCI layout, so skopeo must be able to read it directly.
         let store = format!("oci:{}:{name}", to.join("data/images").display());
         let inspect = Cmd::new(binaries::tool("skopeo", "skopeo")).args(["inspect", "--format", "{{.Digest}}"]);
         assert_eq!(inspect.arg(store).ok().trim(), digest);
@@ -128,7 +128,8 @@ fn buildah_pushes_and_pulls() {
     });
 }
 
-/// Starts a daemon and waits until it answers.
+/// Starts `daemon` with its output redirected to `log`, and waits until the readiness command
+/// `probe` succeeds.
 fn daemon(daemon: &Cmd, log: PathBuf, probe: &Cmd) -> Process {
     let log = std::fs::File::create(log).expect("writable");
     let child = daemon
@@ -164,7 +165,8 @@ fn docker_pushes_and_pulls() {
     let from = format!("oci-archive:{}", archive.display());
     let _ = convert.arg(from).arg(format!("docker-archive:{}:box:1", loadable.display())).ok();
     let _ = docker(&["load", "-q", "-i"]).arg(loadable).ok();
-    // Docker trusts 127.0.0.1 with any certificate.
+    // Docker needs no CA certificate here, because it skips TLS verification for registries on
+    // 127.0.0.1.
     with_every_registry("team/docker", |registry, _, name| {
         if registry.guarded {
             let (user, password) = USER.split_once(':').expect("user and password");
@@ -197,7 +199,8 @@ fn ctr_pushes_and_pulls() {
     let _ = ctr(&["images", "import", "--snapshotter", "native"]).arg(archive).ok();
     let imported = ctr(&["images", "ls", "-q"]).ok();
     with_every_registry("team/ctr", |registry, _, name| {
-        // On loopback ctr speaks plain HTTP unless a hosts.toml says otherwise.
+        // For the TLS registry, write a `hosts.toml` that selects HTTPS. Without it, `ctr` uses
+        // plain HTTP for loopback addresses.
         let flags = if registry.guarded {
             let hosts = scratch.join("hosts");
             let folder = hosts.join(&registry.address);
@@ -240,8 +243,9 @@ fn self_signed_certificate_given_as_ca_is_trusted_like_curl_does() {
         let _ = shoal(&client, &["push", &flag, &name]).ok();
         let outcome = shoal(&scratch.join("other"), &["pull", &flag, &name]).run().expect_success();
         assert_eq!(pulled(&outcome), digest);
-        // The pull fails without the certificate (loopback then uses plain HTTP), and with a
-        // different certificate for the same name.
+        // The pull must fail in two cases. If no certificate is configured, shoal uses plain HTTP
+        // on loopback and the TLS server rejects it. If a different certificate for the same host
+        // is configured, verification fails.
         let _ = shoal(&scratch.join("other"), &["pull", &name]).run().expect_failure();
         let (stranger, _) = self_signed(&scratch.join("stranger"), marked);
         std::fs::copy(stranger, trusted.join("ca.crt")).expect("it was made");

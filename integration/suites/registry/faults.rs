@@ -167,8 +167,8 @@ fn pull_reports_a_full_disk_and_succeeds_once_space_is_freed() {
     let root = scratch.join("disk");
     disk(&root, 300);
     let name = registry.name("noise:1");
-    // Leave space for no layer, for one and a half layers, and for both blobs but not their
-    // unpacked form.
+    // Run out of disk space at three stages of the pull: during the first layer (12 MiB free),
+    // during the second layer (36 MiB), and while unpacking (80 MiB).
     for left in [12, 36, 80] {
         let ballast = ballast(&root, left);
         let refused = pull(&root, &name).run().expect_failure();
@@ -280,7 +280,8 @@ fn mirror_writes_tags_last_and_resumes_after_a_kill() {
     for tag in ["v1", "v2"] {
         let folder = scratch.join(tag);
         std::fs::create_dir(&folder).expect("writable");
-        // Use small blobs, because the mirror restarts an interrupted blob from the beginning.
+        // Use many small layers, so that little progress is lost when the test interrupts the
+        // mirror. An interrupted blob is copied again from the beginning.
         let (archive, digest) = noise(&folder, 20, MEBIBYTE + MEBIBYTE / 2);
         upload(&source, &archive, &format!("a/noise:{tag}"));
         bytes += bytes_of(&archive);
@@ -311,7 +312,8 @@ fn mirror_writes_tags_last_and_resumes_after_a_kill() {
         "{:?}",
         requests.last()
     );
-    // The last write must be a tag.
+    // The mirror's last write request must be the one that sets a tag, so that no tag is visible
+    // before its content has been uploaded.
     let last_write = requests.iter().rfind(|line| !line.starts_with("GET") && !line.starts_with("HEAD"));
     assert!(is_tag(last_write.expect("something was written")), "{last_write:?}");
     // Mirroring an up-to-date repository transfers no blobs.

@@ -54,8 +54,9 @@ impl Served {
         Self::started(scratch, &serve, guarded)
     }
 
-    /// Starts shoal's registry with the given certificate and no authentication. `own_flags` does
-    /// not cover this setup.
+    /// Starts shoal's registry with the given TLS certificate and no authentication. Callers must
+    /// pass `--cert-dir` to clients themselves, because [`Self::own_flags`] returns no flags for
+    /// this registry.
     pub(crate) fn ours_with(scratch: &Scratch, root: &Path, (certificate, key): (PathBuf, PathBuf)) -> Self {
         let serve = shoal(root, &["image", "serve", "--listen", "127.0.0.1:0", "--tls-cert"]);
         Self::started(scratch, &serve.arg(certificate).arg("--tls-key").arg(key), false)
@@ -161,7 +162,8 @@ fn certificate(folder: &Path) -> (PathBuf, PathBuf) {
     (own.join("cert.pem"), own.join("key.pem"))
 }
 
-/// Creates a self-signed certificate and key for 127.0.0.1 in `folder`. `marked` sets `CA:TRUE`.
+/// Creates a self-signed certificate and key for 127.0.0.1 in `folder`. If `marked` is `true`, the
+/// certificate is marked as a CA (`basicConstraints=CA:TRUE`).
 pub(crate) fn self_signed(folder: &Path, marked: bool) -> (PathBuf, PathBuf) {
     std::fs::create_dir_all(folder).expect("writable");
     let script = r#"

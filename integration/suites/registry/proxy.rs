@@ -34,8 +34,9 @@ impl Proxy {
         Self::make(to, cut, Duration::ZERO)
     }
 
-    /// Starts a proxy for `to` that limits each connection to about 6 MB/s, so that little data is
-    /// in flight.
+    /// Starts a proxy that forwards to the address `to` at about 6 MB/s per connection. At this
+    /// rate little data sits in buffers, so the proxy's byte counters closely track the transfer's
+    /// progress.
     pub(crate) fn slow(to: &str) -> Self {
         Self::make(to, None, Duration::from_millis(10))
     }
@@ -105,8 +106,8 @@ impl State {
     fn serve(self: Arc<Self>, client: TcpStream) {
         let Ok(server) = TcpStream::connect(&self.to) else { return };
         if self.pause > Duration::ZERO {
-            // Small socket buffers keep the byte counters close to what the peer has read, even if
-            // it stalls.
+            // Shrink the socket buffers. The proxy counts bytes when it writes them, so large
+            // buffers would let the count run far ahead of what the receiver has read.
             for stream in [&client, &server] {
                 nix::sys::socket::setsockopt(stream, nix::sys::socket::sockopt::SndBuf, &(64 << 10)).expect("a socket");
                 nix::sys::socket::setsockopt(stream, nix::sys::socket::sockopt::RcvBuf, &(64 << 10)).expect("a socket");
@@ -147,7 +148,8 @@ impl State {
         while let Ok(count @ 1..) = from.read(&mut buffer) {
             let remaining = self.cut.map_or(u64::MAX, |cut| cut - passed);
             let count = count.min(usize::try_from(remaining).unwrap_or(usize::MAX));
-            // Count every successful write, even if the client dies before reading it.
+            // Forward the response bytes. They count as downloaded once the write succeeds, even if
+            // the client is killed before it reads them.
             if to.write_all(&buffer[..count]).is_err() {
                 break;
             }

@@ -14,8 +14,9 @@ fn key(folder: &Path, name: &str) -> PathBuf {
     key
 }
 
-/// Creates a cosign signature for the reference `named` and `digest`, and attaches it to the image
-/// `subject`.
+/// Signs a cosign payload that contains the image name `named` and the manifest digest `digest`,
+/// and uploads it as the signature of the manifest `subject`. Tests pass two different digests to
+/// simulate a replayed signature.
 fn sign(registry: &Served, key: &Path, named: &str, digest: &str, subject: &str) {
     let script = r#"
 import base64, hashlib, http.client, json, subprocess, sys

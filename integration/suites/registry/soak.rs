@@ -28,7 +28,8 @@ const WORKERS: usize = 4;
 const TAGS: usize = 3;
 /// Time after which a client is considered hung.
 const HANG: Duration = Duration::from_secs(120);
-/// A file age that exceeds all of the store's grace periods for unfinished transfers.
+/// How far the test backdates files, so that garbage collection treats the leftovers of interrupted
+/// transfers as expired.
 const LONG_AGO: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// A xorshift64* pseudo-random number generator.
@@ -48,7 +49,8 @@ impl Random {
     }
 }
 
-/// The digests that a tag may currently point to. `None` means that it may not exist.
+/// The set of digests that a tag might point to. There can be several, because a killed operation
+/// may or may not have taken effect. A `None` element means that the tag might not exist.
 type Maybe = BTreeSet<Option<String>>;
 
 /// An image that workers push.
@@ -97,7 +99,8 @@ fn serve(root: &Path, address: &str) -> (Process, String) {
     (Process(child), address.unwrap_or_else(|| panic!("not an address: {line:?}")).to_owned())
 }
 
-/// Builds images that share layers, to detect a deletion that removes a layer still in use.
+/// Builds test images that share layers. The sharing exposes bugs where deleting one image removes
+/// a layer that another image still needs.
 fn images(folder: &Path, random: &mut Random) -> Vec<Image> {
     let layers: Vec<Vec<u8>> = (0..10)
         .map(|n| {
@@ -175,10 +178,11 @@ impl Rig {
 /// Runs a process to completion, or kills it after the delay `kill`.
 fn run(command: &mut Command, kill: Option<Duration>) -> (ExitStatus, String, String) {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    // `Process` kills a hung child on drop.
+    // Wrap the child in `Process`, so that it is killed if the wait below times out and panics.
     let mut process = Process(command.spawn().expect("shoal starts"));
     let begun = Instant::now();
-    // The output fits in the pipe buffer, so it can be read after the exit.
+    // Wait for the child to exit before reading its output. This cannot deadlock, because the
+    // output is smaller than the pipe buffer.
     let status = eventually("the command ends", HANG, || {
         if let Some(status) = process.0.try_wait().expect("the child process exists") {
             return Some(status);
@@ -418,7 +422,8 @@ fn leaked(root: &Path) -> Vec<String> {
         .iter()
         .map(|path| path.strip_prefix(&store).expect("the path is under the root").display().to_string())
         .filter(|path| !ALWAYS.contains(&path.as_str()))
-        // Lock files are no leak: they are empty and limited to 256 of each kind.
+        // Do not count the registry's lock files as leaks: they are empty, and their number is
+        // bounded.
         .filter(|path| !path.starts_with("registry/locks/"))
         .collect();
     for folder in ["tmp", "leases", "partial", "sending", "layers", "registry/uploads"] {

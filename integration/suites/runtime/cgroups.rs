@@ -33,7 +33,8 @@ fn folder(pid: &Value, controller: &str) -> PathBuf {
         let mut parts = line.splitn(3, ':');
         let (_, names, path) = (parts.next(), parts.next().expect("controllers"), parts.next().expect("a path"));
         let here = PathBuf::from(format!("/sys/fs/cgroup/{controller}{path}"));
-        // The kernel also lists hierarchies that are not mounted here.
+        // Check that the directory exists, because `/proc/PID/cgroup` also lists v1 hierarchies
+        // that are not mounted in this mount namespace.
         if names.split(',').any(|name| name == controller) && here.exists() {
             return here;
         }
@@ -212,7 +213,8 @@ fn checks_before_update_refuse_a_limit_below_usage(subject: &Subject) {
 
 fn kill_all_reaches_every_process(subject: &Subject) {
     let mut bundle = Bundle::new(&["sh", "-c", "sleep 1000 & sleep 1000 & wait"]);
-    // Without a PID namespace, the other processes do not die with init.
+    // Omit the PID namespace. With one, killing init would kill all other processes anyway, and the
+    // test would not exercise `kill --all`.
     bundle.config["linux"]["namespaces"] = json!([{"type": "mount"}, {"type": "ipc"}, {"type": "uts"}]);
     let container = subject.start(&bundle);
     let folder = folder(&container.state()["pid"], "pids");

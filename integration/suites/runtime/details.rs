@@ -90,8 +90,9 @@ fn start_succeeds_if_seccomp_denies_umask_or_faccessat(subject: &Subject) {
     }
 }
 
-/// Runs `line` in bash after the commands in `before`, which can simulate systemd's socket
-/// activation.
+/// Runs the shell commands `before` and then executes the command `line` in the same bash process.
+/// Tests use `before` to open descriptors and set `LISTEN_FDS`, as systemd's socket activation
+/// does.
 fn as_service(line: &str, before: &str) -> integration::Outcome {
     Cmd::new("bash").args(["-c", &format!("{before} exec {line}")]).run()
 }
@@ -106,7 +107,8 @@ fn activation_sockets_are_passed_only_if_listen_pid_matches(subject: &Subject) {
     };
     let taken = run("exec 3</dev/zero; export LISTEN_FDS=1 LISTEN_PID=$$;");
     assert_eq!((&taken["fds"]["3"], &taken["env"]["LISTEN_PID"]), (&json!("/dev/zero"), &json!("1")));
-    // `LISTEN_PID` is another process, is unset, or is another process and no descriptor is open.
+    // The runtime must ignore `LISTEN_FDS` if `LISTEN_PID` is unset or names a different process.
+    // Descriptor 3 must then not reach the container.
     for before in [
         "exec 3</dev/zero; export LISTEN_FDS=1 LISTEN_PID=1;",
         "exec 3</dev/zero; export LISTEN_FDS=1;",
@@ -184,7 +186,8 @@ fn a_pid_file_follows_no_planted_link(subject: &Subject) {
     let victim = canary.join("victim");
     std::fs::write(&victim, "untouched").expect("writable");
     let file = folder.join("pid");
-    // Plant symlinks at the final name and at likely temporary names.
+    // Plant symlinks to the victim file at the PID file's path, and at temporary names that a
+    // runtime might use while writing it. The runtime must not write through any of them.
     for name in ["pid", "pid.new", ".pid"] {
         symlink(&victim, folder.join(name)).expect("the name or port is unused");
     }

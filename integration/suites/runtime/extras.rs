@@ -121,7 +121,8 @@ impl Drop for Link {
     }
 }
 
-/// A symlink planted as `descriptors.json` in the image directory must not be followed.
+/// `checkpoint` must not write through a symlink that an attacker has planted as `descriptors.json`
+/// in the checkpoint directory (`--image-path`).
 fn checkpoint_does_not_follow_a_planted_symlink(subject: &Subject) {
     let (images, victim) = (Scratch::new("images"), Scratch::new("victim"));
     std::fs::write(victim.join("file"), "mine").expect("writable");
@@ -166,7 +167,9 @@ fn checkpoint_and_restore_work_or_report_the_criu_error(subject: &Subject) {
     assert_eq!(found.stdout, "");
 }
 
-/// If the host does have the security module, the run still fails because the label is unknown.
+/// Requesting an SELinux label or AppArmor profile must fail with a clear error if the host lacks
+/// that security module. On a host that has the module, the run fails too, because the test uses a
+/// nonexistent label.
 fn label_for_a_missing_security_module_is_a_clear_error(subject: &Subject) {
     for (member, module, mark) in [
         ("selinuxLabel", "SELinux", "/sys/fs/selinux/enforce"),
@@ -208,7 +211,8 @@ fn landlock_confines_a_container_and_its_execs(subject: &Subject) {
     let _ = container.exec(&["cat", "/etc/passwd"]).expect_failure();
     let _ = container.exec(&["sh", "-c", "echo x > /tmp/mine && cat /tmp/mine"]).expect_success();
     drop(container);
-    // An empty or invalid ruleset, or a missing path, prevents the start.
+    // The container must fail to start if its Landlock ruleset is empty, names an unknown access
+    // right, or refers to a missing path.
     for wrong in [
         json!({}),
         json!({"ruleset": {"handledAccessFS": ["fly"]}}),

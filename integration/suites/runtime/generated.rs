@@ -1,9 +1,10 @@
-//! Differential testing: runs random configurations with shoal and other runtimes and compares the
-//! probe's reports.
+//! Differential testing: runs random container configurations with shoal and with other OCI
+//! runtimes, and compares the environment that the `probe` test program observes inside the
+//! container.
 //!
 //! Usage: `--generated COUNT [--seed S] [--user UID] [--peer PATH]…`, or
-//! `cargo xtask soak configs`. Each difference is printed with both values, its frequency, and the
-//! configuration changes common to all its occurrences.
+//! `cargo xtask soak configs`. Each difference is printed with both values, how often it occurred,
+//! and the configuration changes that were present every time.
 
 use crate::namespaces::map_users;
 use crate::subject::Subject;
@@ -14,7 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// A flattened probe report that maps JSON paths to values.
+/// The container environment as reported by the `probe` test program, flattened into a map from
+/// JSON path to value.
 type Seen = BTreeMap<String, String>;
 
 /// A named modification of a bundle.
@@ -137,7 +139,8 @@ fn add(bundle: &mut Bundle, destination: &str, kind: &str, source: &Scratch, opt
     bundle.mount(json!({"destination": destination, "type": kind, "source": source.path(), "options": options}));
 }
 
-/// The options of a comparison.
+/// Options for `--generated` mode, which compares shoal-runtime with other runtimes on random
+/// configurations.
 #[derive(Debug)]
 pub(crate) struct Generated {
     pub(crate) count: u64,
@@ -180,11 +183,12 @@ fn without_root(bundle: &mut Bundle, user: u32) {
     let _ = Cmd::new("chown").args(["-R", "-h", &format!("{user}:{user}")]).arg(bundle.path()).ok();
 }
 
-/// A difference, as (other runtime, JSON path, its value, shoal's value).
+/// A value that differs between another runtime's container and shoal's: (name of the other
+/// runtime, JSON path in the report, the other runtime's value, shoal's value).
 type Difference = (String, String, String, String);
 
-/// Runs `count` configurations, each with up to four changes, on all runtimes and prints the
-/// differences.
+/// Generates `wanted.count` configurations, each by applying up to four random changes to the
+/// default one. Runs each with every runtime and prints where the results differ.
 pub(crate) fn compare(wanted: &Generated) -> std::process::ExitCode {
     let place = Scratch::new("runtimes");
     let ours = wanted.subject(&wanted.ours, &place);
@@ -245,7 +249,8 @@ pub(crate) fn compare(wanted: &Generated) -> std::process::ExitCode {
     std::process::ExitCode::SUCCESS
 }
 
-/// The cgroup files whose values depend on the configuration.
+/// The cgroup files that are compared between runtimes. They hold configured limits, unlike usage
+/// counters, which vary between runs.
 const LIMITS: [&str; 16] = [
     "memory.limit_in_bytes",
     "memory.soft_limit_in_bytes",
@@ -281,8 +286,9 @@ fn seen(mut report: Value) -> Seen {
         report["ids"][id] = json!(report["ids"][id].as_i64().filter(|id| *id < 2));
     }
     report["keyring"] = json!(report["keyring"]["session"].as_i64().is_some_and(|id| id > 0));
-    // Keep only the container's own cgroup, which is either the mount's root or nested in the
-    // host's tree.
+    // Compare only the files of the container's own cgroup. With a cgroup namespace they are
+    // directly in `/sys/fs/cgroup`; without one, they are in the subdirectory named by
+    // `/proc/self/cgroup`.
     let files = report["cgroup"]["files"].take();
     let membership = report["cgroup"]["membership"].as_str().unwrap_or_default().to_owned();
     let own = format!("/sys/fs/cgroup{}/", membership.strip_prefix("0::").unwrap_or_default());

@@ -77,8 +77,8 @@ fn a_failing_poststart_hook_stops_or_warns(subject: &Subject) {
     bundle.config["hooks"] = json!({"poststart": [{"path": path}]});
     let container = subject.create(&bundle);
     let outcome = container.cmd("start").run();
-    // Runtimes differ on whether this is an error or a warning (spec 1.0.2 and later). Accept
-    // either, but not silence.
+    // The runtime must report the failed poststart hook. Some runtimes fail `start` and others only
+    // print a warning, so accept either.
     assert!(!outcome.status.success() || !outcome.stderr.is_empty(), "the failed hook was not reported");
 }
 

@@ -60,8 +60,9 @@ impl Foreign {
                 kind == nix::sys::statfs::CGROUP_SUPER_MAGIC || kind == nix::sys::statfs::CGROUP2_SUPER_MAGIC
             })
         };
-        // Skip v1 cpuset, which must be configured before a process can join. If the top directory
-        // is a cgroup itself, its children are not hierarchies.
+        // Select the root of each cgroup hierarchy: `/sys/fs/cgroup` itself on v2, or its
+        // subdirectories on v1. Skip the v1 cpuset hierarchy, because a process cannot join a new
+        // cpuset until CPUs are assigned to it.
         let is_hierarchy =
             |path: &PathBuf| is_cgroup(path) && (path == top || !is_cgroup(top)) && !path.ends_with("cpuset");
         for place in places.into_iter().filter(is_hierarchy) {
@@ -160,7 +161,8 @@ fn exec_process_file_defaults_to_the_containers_privileges(subject: &Subject) {
     assert_eq!((&said["status"]["NoNewPrivs"], &said["status"]["CapEff"]), (&json!("0"), &json!("0000000000000000")));
 }
 
-/// Runs the runtime's command line with descriptor 9 open on the host's root.
+/// Runs the shell command `line` with file descriptor 9 open on the host's `/`. This simulates a
+/// caller that leaks a descriptor to the runtime.
 fn with_leak(line: &str) -> integration::Outcome {
     Cmd::new("sh").args(["-c", &format!("exec 9</; exec {line}")]).run()
 }
@@ -178,7 +180,9 @@ fn a_program_is_never_found_through_a_descriptor_of_the_host(subject: &Subject) 
         assert!(!outcome.status.success() && !outcome.stdout.contains("cwd"), "{}", outcome.stdout);
     };
     for number in 3..14 {
-        // Try the descriptor both as the host's root and as the host's procfs.
+        // Try to execute a host binary through a leaked descriptor. The empty suffix works if the
+        // descriptor refers to the host's `/`, and `/1/root` works if it refers to the host's
+        // `/proc`.
         for way in ["", "/1/root"] {
             attempt(&|process| process["args"][0] = format!("/proc/self/fd/{number}{way}{probe}").into());
         }
@@ -203,7 +207,8 @@ fn preserved_descriptors_must_be_open(subject: &Subject) {
     let seen: Value =
         serde_json::from_str(&run("exec 3</dev/zero 4</dev/full;", "2").expect_success().stdout).expect("a report");
     assert_eq!((&seen["fds"]["3"], &seen["fds"]["4"]), (&json!("/dev/zero"), &json!("/dev/full")));
-    // This must fail, or one of the runtime's own descriptors would leak as the third.
+    // `--preserve-fds 3` must fail when only two extra descriptors are open. Otherwise one of the
+    // runtime's internal descriptors would be passed to the container as the third.
     let _ = run("exec 3</dev/zero 4</dev/full;", "3").expect_failure();
     let _ = run("", "4000000000").expect_failure();
     let _ = subject.cmd(["state", bundle.id()]).run().expect_failure();
@@ -233,12 +238,13 @@ fn a_created_container_holds_no_descriptor_of_the_host(subject: &Subject) {
 fn init_of_a_created_container_cannot_be_inspected(subject: &Subject) {
     let bundle = Bundle::new(&["probe", "true"]);
     let container = subject.create(&bundle);
-    // The exec has the same user and capabilities as init, so it could inspect a dumpable process.
+    // Before `start`, PID 1 is still the runtime and must be non-dumpable. This exec has the same
+    // user and capabilities, so only that flag stops it from reading the links in `/proc/1`.
     let outcome = container.exec(&["sh", "-c", "readlink /proc/1/exe || readlink /proc/1/fd/0 || echo hidden"]);
     assert_eq!(outcome.expect_success().stdout, "hidden\n");
 }
 
-/// A shared mount on the host.
+/// A temporary host directory that is mounted with shared propagation.
 struct Shared(Scratch);
 
 impl Shared {
@@ -265,8 +271,8 @@ impl Drop for Shared {
 }
 
 fn a_mount_inside_a_bind_stays_in_the_container(subject: &Subject) {
-    // With a user namespace, the runtime's parent process opens the source, because the child may
-    // lack access.
+    // Use a user namespace, because that takes a different code path: the runtime opens the bind
+    // mount's source outside the container, since the container's user may not have access to it.
     let shared = Shared::new();
     let mut bundle = Bundle::new(&["mount", "-t", "tmpfs", "inner", "/shared/below"]);
     own_users(&mut bundle);
@@ -330,7 +336,8 @@ fn standard_streams_belong_to_the_containers_user(subject: &Subject) {
     bundle.config["process"]["user"] = json!({"uid": 1000, "gid": 1000});
     let outcome = subject.run(&bundle).expect_success();
     assert_eq!((outcome.stdout.as_str(), outcome.stderr.as_str()), ("out\n", "err\n"));
-    // A host device that is used for stdio keeps its owner.
+    // If the container's stdio is a host device such as `/dev/null`, the runtime must not chown
+    // that device to the container's user.
     let owner = |path: &str| std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(path).expect("a device"));
     let line = subject.cmd(["run", "--bundle"]).arg(bundle.path()).arg(bundle.id()).line();
     let _ = Cmd::new("sh").args(["-c", &format!("{line} < /dev/null > /dev/null 2> /dev/null")]).run().expect_success();
@@ -356,15 +363,17 @@ fn a_sysctl_in_a_joined_namespace_of_the_host_is_refused(subject: &Subject) {
     bundle.config["linux"]["sysctl"] = json!({"net.core.somaxconn": other});
     let outcome = subject.run(&bundle);
     let after = std::fs::read_to_string(path).expect("procfs");
-    // Restore the host's value before asserting.
+    // Restore the host's sysctl value before asserting, so that a failing test does not leave the
+    // host modified.
     std::fs::write(path, &before).expect("root writes sysctls");
     assert_eq!(before, after);
     let _ = outcome.expect_failure();
 }
 
 fn no_pivot_leaves_no_unmasked_procfs(subject: &Subject) {
-    // A nested user namespace can mount procfs only if an unmasked procfs is visible. Run as a
-    // non-root user, because mapping root requires `CAP_SETFCAP`.
+    // Try to mount procfs from a nested user namespace. The kernel allows this only if an unmasked
+    // procfs is still mounted in the container, so the mount must fail. The container runs as a
+    // non-root user, because root would need `CAP_SETFCAP` for `unshare -r`.
     let script = "unshare -U -r -m -p -f mount -t proc proc /home && echo mounted";
     let mut bundle = Bundle::new(&["sh", "-c", script]);
     bundle.config["process"]["user"] = json!({"uid": 1000, "gid": 1000});
@@ -476,7 +485,8 @@ fn a_poststart_hook_may_use_the_container(subject: &Subject) {
     assert_eq!(std::fs::read_to_string(&log).expect("the hook ran"), "from inside\n");
     assert_eq!(container.status(), "running");
     drop(container);
-    // Repeat with a foreground `run`.
+    // Check that a poststart hook can also `exec` into a container that was started by a foreground
+    // `run`.
     std::fs::remove_file(&log).expect("the path exists");
     let exec = subject.cmd(["exec", bundle.id(), "/bin/sh", "-c", "'echo from inside; touch /used'"]).line();
     let path = script(&bundle, "use-too", &format!("{exec} > {} 2>&1", log.display()));
@@ -522,7 +532,8 @@ fn run_exits_even_if_a_child_keeps_the_terminal_open(subject: &Subject) {
 fn unread_terminal_input_does_not_block_exit(subject: &Subject) {
     let mut bundle = Bundle::new(&["sh", "-c", "stty raw -echo; sleep 1; exit 9"]);
     let _ = in_terminal(subject, &mut bundle, vec![b'x'; 1 << 20]).expect_code(9);
-    // In raw mode, which has no line length limit, all input arrives.
+    // Check that 100,000 bytes of input arrive complete. The terminal is put in raw mode, because
+    // canonical mode limits the length of a line.
     let script = "stty raw -echo; touch /tmp/raw; head -c 100000 | wc -c > /tmp/count";
     let mut bundle = Bundle::new(&["sh", "-c", script]);
     bundle.config["process"]["terminal"] = true.into();
@@ -572,7 +583,7 @@ fn closed_terminal_does_not_cause_busy_waiting(subject: &Subject) {
         ended
     });
     assert!(ended.success(), "{ended}");
-    // One tick is 10 ms.
+    // The runtime must not busy-wait: allow less than 0.5 s of CPU time (50 clock ticks of 10 ms).
     assert!(ticks < 50, "{ticks} ticks of CPU for waiting");
 }
 

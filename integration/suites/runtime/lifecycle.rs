@@ -35,7 +35,8 @@ fn run_returns_the_containers_exit_code(subject: &Subject) {
 }
 
 fn death_by_signal_exits_with_128_plus_the_signal(subject: &Subject) {
-    // Use the host's PID namespace, because PID 1 would ignore its own signal.
+    // Run without a PID namespace. Otherwise the shell would be PID 1, and the kernel would discard
+    // the SIGTERM that it sends to itself.
     let mut bundle = Bundle::new(&["sh", "-c", "kill -TERM $$; sleep 5"]);
     bundle.config["linux"]["namespaces"] = serde_json::json!([{"type": "mount"}, {"type": "ipc"}, {"type": "uts"}]);
     let _ = subject.run(&bundle).expect_code(143);

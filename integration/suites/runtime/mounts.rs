@@ -193,8 +193,9 @@ fn propagation_of_the_root_is_set(subject: &Subject) {
         let propagation = find(&report, "/")["propagation"].clone();
         match field {
             Some("shared:") => assert!(propagation.to_string().contains("shared:"), "{word}: {propagation}"),
-            // A rootfs that was not shared on the host has no master; it must at least not be
-            // shared.
+            // For the other propagation modes, check only that the root mount is not shared. A
+            // slave mount shows `master:` in mountinfo only if its source on the host is shared,
+            // and the test cannot rely on that.
             _ => assert!(!propagation.to_string().contains("shared:"), "{word}: {propagation}"),
         }
     }

@@ -87,7 +87,8 @@ fn a_user_namespace_has_its_mappings(subject: &Subject) {
     bundle.config["linux"]["namespaces"].as_array_mut().expect("a list").push(json!({"type": "user"}));
     bundle.config["linux"]["uidMappings"] = json!([{"containerID": 0, "hostID": 100_000, "size": 65_536}]);
     bundle.config["linux"]["gidMappings"] = json!([{"containerID": 0, "hostID": 200_000, "size": 65_536}]);
-    // The mapped root must be able to reach the rootfs.
+    // Make the bundle directory accessible to all users, because the container's root is the
+    // unprivileged host UID 100000.
     open_to_all(bundle.path());
     let report = subject.report(&bundle);
     let words = |text: &Value| text.as_str().expect("text").split_whitespace().map(str::to_owned).collect::<Vec<_>>();
@@ -102,7 +103,8 @@ fn open_to_all(folder: &std::path::Path) {
     std::fs::set_permissions(folder, std::fs::Permissions::from_mode(0o755)).expect("the directory is writable");
 }
 
-/// Gives the bundle a user namespace of its own, whose root can reach the root file system.
+/// Configures a new user namespace that maps the container's IDs to host IDs starting at 100000,
+/// and makes the bundle directory accessible to those IDs.
 pub(crate) fn map_users(bundle: &mut Bundle) {
     bundle.config["linux"]["namespaces"].as_array_mut().expect("a list").push(json!({"type": "user"}));
     bundle.config["linux"]["uidMappings"] = json!([{"containerID": 0, "hostID": 100_000, "size": 65_536}]);
@@ -137,7 +139,8 @@ fn a_user_namespace_is_joined_beside_a_network_that_it_does_not_own(subject: &Su
         {"type": "pid"}, {"type": "mount"}, {"type": "ipc"}, {"type": "uts"},
         {"type": "user", "path": path}, {"type": "network", "path": host.netns_path()}
     ]);
-    // Only the user namespace that owns a network namespace may mount its sysfs.
+    // Remove the sysfs mount, because it would fail: the container's user namespace does not own
+    // the network namespace that it joins.
     bundle.config["mounts"].as_array_mut().expect("a list").retain(|mount| mount["type"] != "sysfs");
     let inode =
         std::os::unix::fs::MetadataExt::ino(&std::fs::metadata(host.netns_path()).expect("the namespace is there"));

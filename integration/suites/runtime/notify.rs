@@ -36,8 +36,10 @@ impl Manager {
         let socket = UnixDatagram::bind(&path).expect("the directory is writable");
         let said = Arc::new(Mutex::new(Vec::new()));
         let heard = Arc::clone(&said);
-        // `recv` closes any attached descriptor, which acknowledges an sd_notify barrier. The
-        // thread runs until the suite exits.
+        // Record incoming datagrams on a background thread until the test process exits.
+        //
+        // An sd_notify `BARRIER=1` message needs no special handling. Its sender waits for the
+        // attached descriptor to be closed, and a plain `recv` closes it.
         let _ = std::thread::spawn(move || {
             let mut bytes = [0; 4096];
             while let Ok(length) = socket.recv(&mut bytes) {

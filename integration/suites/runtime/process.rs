@@ -136,8 +136,9 @@ fn preserved_descriptors_are_open(subject: &Subject) {
 
 fn signals_start_with_default_actions(subject: &Subject) {
     let signals = &subject.report(&probe(&["signals"]))["signals"];
-    // Rust's own start-up ignores SIGPIPE (bit 12) in the probe, and C libraries keep the signals
-    // 32 and 33 for themselves; nothing else may be ignored, and nothing blocked.
+    // No signal may be blocked or ignored, with three exceptions in the ignore mask. The Rust
+    // runtime of the test program ignores SIGPIPE (bit 12), and libc reserves signals 32 and 33
+    // (bits 31 and 32).
     assert_eq!(signals["SigBlk"], "0000000000000000");
     let ignored = u64::from_str_radix(signals["SigIgn"].as_str().expect("a mask"), 16).expect("hexadecimal");
     assert_eq!(ignored & !(1 << 12 | 1 << 31 | 1 << 32), 0);

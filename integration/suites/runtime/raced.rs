@@ -25,7 +25,8 @@ cases! { "raced":
     cve_2023_27561_a_swapped_proc_is_never_a_link,
 }
 
-/// Default number of rounds per race. A round takes tens of milliseconds, and there are ten races.
+/// Default number of attempts for each race attack. It is low to keep CI fast, since each attempt
+/// takes tens of milliseconds.
 const ROUNDS_IN_CI: u32 = 25;
 
 fn rounds() -> std::ops::Range<u32> {
@@ -48,7 +49,8 @@ impl Racer {
         Command::new(binaries::probe()).arg("swap").args(paths).stdout(Stdio::null()).spawn().expect("the probe starts")
     }
 
-    /// Restarts the process if it has exited, which it does after a minute.
+    /// Restarts the path-swapping attacker process if it has exited. That process stops by itself
+    /// after one minute.
     fn goes_on(&mut self) {
         if self.child.try_wait().expect("the child process exists").is_some() {
             self.child = Self::spawn(&self.paths);
@@ -166,7 +168,8 @@ fn cve_2025_52565_a_swapped_console_cannot_cover_procfs(subject: &Subject) {
         racer.goes_on();
         let _ = run();
     }
-    // Without the race, the symlink is always rejected and the file is always accepted.
+    // Stop the attacker and check both states of `/dev/console` separately: the runtime must reject
+    // the symlink and accept the regular file.
     drop(racer);
     let is_link = std::fs::symlink_metadata(rootfs.join("dev/console")).expect("the path exists").is_symlink();
     assert_eq!(run(), !is_link);
@@ -179,7 +182,8 @@ fn cve_2025_52565_a_swapped_console_cannot_cover_procfs(subject: &Subject) {
 fn cve_2025_52881_a_swapped_mount_over_procfs_takes_no_write(subject: &Subject) {
     let fake = Scratch::new("fake");
     let (value, attr) = (fake.join("ip_forward"), fake.join("exec"));
-    // Swapping `place` with the symlink tries to redirect a volume over the container's procfs.
+    // The attacker keeps swapping the mount point `place` with a symlink into `/proc`, to trick the
+    // runtime into mounting a volume over part of the container's procfs.
     for (place, over) in
         [("place", "/proc/sys/net/ipv4"), ("place", "/proc/self/attr"), ("place", "/proc/thread-self/attr")]
     {
@@ -214,7 +218,8 @@ fn cve_2019_5736_the_binary_is_never_writable_during_exec(subject: &Subject) {
     let binary = subject.binary();
     let before = std::fs::read(binary).expect("readable");
     let mut bundle = Bundle::new(&["sh", "-c", "while :; do probe write-exe; done > /tmp/said"]);
-    // The binary must be safe even from a container with powerful capabilities.
+    // Give the attacking container powerful capabilities. Even with these, it must not be able to
+    // overwrite the runtime's binary on the host.
     let all = json!(["CAP_SYS_PTRACE", "CAP_DAC_OVERRIDE", "CAP_SYS_ADMIN", "CAP_KILL"]);
     for set in ["bounding", "effective", "permitted"] {
         bundle.config["process"]["capabilities"][set] = all.clone();
@@ -248,8 +253,9 @@ fn cve_2016_9962_an_exec_cannot_be_inspected_from_its_user_namespace(subject: &S
     assert!(said.is_empty(), "seen from inside: {said}");
 }
 
-/// Returns an attacker's bundle that tries to inspect processes whose command line contains
-/// `token`. `users` adds an identity-mapped user namespace.
+/// Returns the bundle of an attacking container that keeps trying to read `/proc/PID/exe` of
+/// processes whose command line contains `token`. If `users` is `true`, the container gets a user
+/// namespace with an identity ID mapping.
 fn peeker(users: bool, capabilities: &[&str], token: &str) -> Bundle {
     let mut bundle = Bundle::new(&["sh", "-c", &format!("while :; do probe peek {token}; done > /tmp/said")]);
     if users {
@@ -268,7 +274,8 @@ fn map_to_itself(bundle: &mut Bundle) {
     bundle.config["linux"]["gidMappings"] = map;
 }
 
-/// Runs `bundle` repeatedly and asserts that the attacker from [`peeker`] saw nothing.
+/// Runs `bundle` repeatedly while the attacking `container` scans `/proc`. Asserts that the
+/// attacker was never able to inspect a runtime process.
 fn seen(subject: &Subject, peeker: &Bundle, container: crate::subject::Container<'_>, bundle: &Bundle) {
     for _ in rounds() {
         let _ = subject.run(bundle).expect_success();
@@ -279,7 +286,8 @@ fn seen(subject: &Subject, peeker: &Bundle, container: crate::subject::Container
 }
 
 fn cve_2016_9962_a_create_in_joined_namespaces_cannot_be_inspected(subject: &Subject) {
-    // As in a pod: the second container joins two namespaces of the first and makes its own mounts.
+    // Set up two containers as in a Kubernetes pod: the victim joins the attacker's PID and user
+    // namespaces, but has its own mount namespace.
     let mut bundle = Bundle::new(&["/bin/probe", "true"]);
     let peeker = peeker(true, &["CAP_SYS_PTRACE"], bundle.id());
     let container = subject.start(&peeker);
@@ -293,7 +301,9 @@ fn cve_2016_9962_a_create_in_joined_namespaces_cannot_be_inspected(subject: &Sub
 }
 
 fn a_new_user_namespace_cannot_be_inspected_from_the_hosts_pid_namespace(subject: &Subject) {
-    // The owner of a user namespace has all capabilities in it, even with none outside.
+    // The attacker has no capabilities, but runs under the same UID that creates the victim's user
+    // namespace. The kernel therefore grants it all capabilities inside that namespace. It must
+    // still be unable to inspect the runtime.
     let mut bundle = Bundle::new(&["/bin/probe", "true"]);
     bundle.config["linux"]["namespaces"].as_array_mut().expect("a list").push(json!({"type": "user"}));
     map_to_itself(&mut bundle);
@@ -316,7 +326,8 @@ fn cve_2023_27561_a_swapped_proc_is_never_a_link(subject: &Subject) {
             let outcome = subject.run(&bundle);
             assert!(names(&rootfs.join("elsewhere")).is_empty(), "round {round}: made behind the link");
             assert!(names(canary.path()).is_empty());
-            // The runtime either reports an error or mounts on the real directory.
+            // Depending on the race, the run may succeed or fail. Both are acceptable, but a
+            // failure must come with an error message.
             assert!(
                 outcome.status.success() || !outcome.stderr.is_empty(),
                 "round {round}: failed without an error message"

@@ -286,7 +286,8 @@ fn output_of_a_foreground_terminal_has_plain_line_ends(subject: &Subject) {
         out.display()
     );
     let _ = Cmd::new("script").args(["-qec", &line, "/dev/null"]).ok();
-    // The container's terminal echoes the end of input as `^@`.
+    // Strip `^@` from the output, because the container's terminal echoes it when stdin reaches
+    // EOF.
     let text = std::fs::read_to_string(out).expect("written").replace("^@", "");
     assert_eq!(text, "one\ntwo\n");
 }

@@ -17,8 +17,10 @@ cases! { "seccomp":
     exec_gets_the_filter_too,
 }
 
-/// Returns the result of each system call in `first..=last` under the filter `seccomp`. On x86_64,
-/// mkdir is 83, rmdir 84, creat 85 and getpriority 140.
+/// Invokes each system call number in `first..=last` in a container with the given `seccomp`
+/// profile, and returns the results by number.
+///
+/// Callers use these x86_64 numbers: 83 (mkdir), 84 (rmdir), 85 (creat) and 140 (getpriority).
 fn verdicts(subject: &Subject, seccomp: Value, first: u32, last: u32) -> Value {
     let mut bundle = Bundle::new(&["probe", "syscalls", &first.to_string(), &last.to_string()]);
     bundle.config["linux"]["seccomp"] = seccomp;
@@ -52,7 +54,8 @@ fn a_default_errno_is_used(subject: &Subject) {
 }
 
 fn argument_conditions_are_evaluated(subject: &Subject) {
-    // The probe passes `u64::MAX` for every argument.
+    // The test program passes `u64::MAX` for every system call argument. `hit` is `true` if the
+    // seccomp condition should match that value.
     for (op, value, value_two, hit) in [
         ("SCMP_CMP_EQ", u64::MAX, 0_u64, true),
         ("SCMP_CMP_EQ", 5, 0, false),

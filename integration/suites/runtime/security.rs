@@ -76,8 +76,9 @@ fn cve_2019_16884_a_volume_over_proc_is_refused(subject: &Subject) {
     assert_eq!(std::fs::read_to_string(fake.join("self/attr/exec")).expect("readable"), "");
 }
 
-/// Returns a bundle whose hook runs `change` in the rootfs after mounting and before masking, like
-/// a perfectly timed attacker. The container then tries to read the masked file.
+/// Returns a bundle that simulates an attacker who wins a race. A hook runs the shell command
+/// `change` in the rootfs after the runtime has set up the mounts, but before it applies
+/// `maskedPaths`. The container then tries to read the masked file `/proc/filesystems`.
 fn changed_between_mounts_and_masks(change: &str) -> Bundle {
     let mut bundle = Bundle::new(&["sh", "-c", "cat /proc/filesystems /gone/filesystems 2>/dev/null; true"]);
     bundle.config["linux"]["maskedPaths"] = json!(["/proc/filesystems"]);
@@ -299,7 +300,8 @@ fn symlinks_in_the_state_directory_are_not_followed(subject: &Subject) {
     bundle.write();
     let id = bundle.id();
     std::fs::create_dir_all(subject.root()).expect("writable");
-    // First, the container's state directory is a symlink.
+    // Attack 1: plant a symlink in place of the container's state directory. The runtime must not
+    // follow it.
     symlink(canary.path(), subject.root().join(id)).expect("the name or port is unused");
     let _ = subject.cmd(["create", "--bundle"]).arg(bundle.path()).arg(id).run().expect_failure();
     for verb in ["state", "start", "kill", "delete"] {
@@ -309,7 +311,8 @@ fn symlinks_in_the_state_directory_are_not_followed(subject: &Subject) {
     canary.untouched();
     assert!(canary.path().exists());
     let _ = std::fs::remove_file(subject.root().join(id));
-    // Then the files in the state directory are symlinks.
+    // Attack 2: create a real state directory whose files are symlinks to a victim file. The
+    // runtime must not write through them.
     let kept = canary.path().join("kept");
     std::fs::write(&kept, "kept").expect("writable");
     std::fs::create_dir(subject.root().join(id)).expect("the name or port is unused");

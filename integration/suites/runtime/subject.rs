@@ -31,7 +31,7 @@ impl Subject {
         Cmd::new(&self.path).arg("--root").arg(self.root.path()).args(args)
     }
 
-    /// Returns the state folder.
+    /// Returns the runtime's state directory, which is passed as `--root`.
     pub(crate) fn root(&self) -> &std::path::Path {
         self.root.path()
     }
@@ -48,7 +48,8 @@ impl Subject {
         self.cmd(["run", "--bundle"]).arg(bundle.path()).arg(bundle.id()).run()
     }
 
-    /// Runs the bundle and parses what the probe reported.
+    /// Runs a bundle whose command is the `probe` test program, and parses the program's stdout as
+    /// JSON.
     pub(crate) fn report(&self, bundle: &Bundle) -> Value {
         let outcome = self.run(bundle).expect_success();
         serde_json::from_str(&outcome.stdout)
@@ -111,7 +112,7 @@ impl Container<'_> {
         self.state()["status"].as_str().expect("status is text").to_owned()
     }
 
-    /// Waits until the container has the status.
+    /// Waits until the runtime reports `status`, such as `stopped`, for this container.
     pub(crate) fn await_status(&self, status: &str) {
         eventually(&format!("{} is {status}", self.id), SOON, || (self.status() == status).then_some(()));
     }
