@@ -8,27 +8,29 @@ use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-/// Number of milliseconds that stands for "no limit", as -1 does on the command line.
+/// Special timeout value that means "wait forever". The command line writes it as `-1`.
 pub const FOREVER: u64 = u64::MAX;
 
-/// All user settings of a container. An empty field means the default of `docker run`.
+/// All settings that a user can give a container. An empty field selects the default of
+/// `docker run`.
 ///
-/// The same JSON form is used for service templates, both in the mesh and in the API, and for the
-/// engine's records. The API schema omits the fields that services do not support.
+/// The engine stores this type as JSON for each container. Cluster services use the same JSON as
+/// the template for their containers. The API schema omits the fields that services do not support.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ContainerConfig {
     /// The image, as the user wrote it.
     pub image: String,
-    /// `--rootfs`: the image is a directory of the host.
+    /// If true, `image` is the path of a host directory to use as the root file system
+    /// (`--rootfs`).
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub rootfs: bool,
-    /// `--name`; empty for a generated one.
+    /// Container name (`--name`). If it is empty, the engine generates a name.
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub name: String,
-    /// Arguments after the image.
+    /// The command and its arguments, which follow the image name on the command line.
     #[serde(default, skip_serializing_if = "is_default")]
     pub args: Vec<String>,
     /// Overrides the image's entrypoint (`--entrypoint`). An empty list clears it.
@@ -52,7 +54,8 @@ pub struct ContainerConfig {
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub user: String,
-    /// `--umask`, as octal digits in JSON; 0022 if absent.
+    /// File mode creation mask (`--umask`). Defaults to 0022. In JSON it is a string of octal
+    /// digits.
     #[serde(default, with = "octal", skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub umask: Option<u32>,
@@ -92,8 +95,8 @@ pub struct ContainerConfig {
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub stop_signal: String,
-    /// `--stop-timeout`: milliseconds between the stop signal and SIGKILL, [`FOREVER`] for -1. The
-    /// engine waits 10 s if it is `None`; a service always has a value.
+    /// Milliseconds to wait between the stop signal and SIGKILL (`--stop-timeout`). [`FOREVER`]
+    /// means that SIGKILL is never sent. Defaults to 10 seconds.
     #[serde(default = "ten_seconds")]
     pub stop_grace_ms: Option<u64>,
     /// Seconds after which the container is killed (`--timeout`); 0 means never.
@@ -104,8 +107,9 @@ pub struct ContainerConfig {
     /// `--network`: `bridge`, `host`, `none`, `container:NAME` or a network's name.
     #[serde(default, skip_serializing_if = "is_default")]
     pub networks: Vec<String>,
-    /// Per-network settings, from `network connect` or the long form of `--network`. Networks
-    /// without an entry use the fields below.
+    /// Addresses and aliases for individual networks, keyed by network. They come from
+    /// `network connect` or `--network name=…,ip=…`. A network without an entry uses the
+    /// container-wide `ip`, `ip6`, `mac` and `network_aliases` fields.
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub endpoints: BTreeMap<String, Endpoint>,
@@ -192,7 +196,8 @@ pub struct ContainerConfig {
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub security_opt: Vec<String>,
-    /// The text of `seccomp=FILE`, as it was when the container was created.
+    /// Contents of the file given with `--security-opt seccomp=FILE`, read when the container was
+    /// created.
     #[serde(default, skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub seccomp_profile: Option<String>,
@@ -245,15 +250,15 @@ pub struct ContainerConfig {
 }
 
 impl ContainerConfig {
-    /// Returns the names of the fields that are set but unsupported in services, either because the
-    /// mesh controls them or because they grant access to the host.
+    /// Returns the names of the fields that are set although cluster services do not support them.
+    /// A field is unsupported if the cluster chooses its value or if it grants access to the host.
     ///
-    /// Every new field must be listed here. It needs no check if every node can apply it to any
-    /// instance. Older nodes preserve unknown fields of a template, except inside mounts and
-    /// limits.
+    /// When you add a field to the struct, list it here as supported or unsupported. It can be
+    /// supported if it works on every node. Nodes that run an older version keep fields they do not
+    /// know, except for fields nested in mounts and limits.
     pub fn unsupported_in_services(&self) -> Vec<&'static str> {
         let Self {
-            // Supported in services.
+            // Cluster services support the following fields.
             image: _,
             args: _,
             entrypoint: _,
@@ -284,7 +289,7 @@ impl ContainerConfig {
             ulimits: _,
             sysctls: _,
             resources,
-            // Controlled by the mesh.
+            // Services cannot set the following fields, because the cluster chooses their values.
             name,
             interactive,
             detach,
@@ -302,7 +307,8 @@ impl ContainerConfig {
             domainname,
             links,
             platform,
-            // These are specific to one host or grant access to it.
+            // Services cannot set the following fields, because they depend on a particular host or
+            // grant access to the host.
             rootfs,
             volumes_from,
             secrets,
@@ -434,7 +440,7 @@ pub struct Amount {
     /// Bytes of memory.
     #[serde(default)]
     pub memory_bytes: u64,
-    /// Number of processes. Only meaningful as a limit.
+    /// Number of processes. This field has no effect in a reservation.
     #[serde(default)]
     pub pids: u64,
 }
@@ -450,7 +456,7 @@ pub struct Limits {
     pub memory_bytes: u64,
     /// Maximum number of processes (`--pids-limit`); -1 removes an existing limit.
     pub pids: i64,
-    /// `--memory-swap` in bytes, memory included; -1 for no limit.
+    /// Limit on memory plus swap, in bytes (`--memory-swap`). -1 means unlimited.
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub memory_swap: Option<i64>,
@@ -484,7 +490,8 @@ pub struct Limits {
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub blkio_weight: Option<u16>,
-    /// Per-device I/O weights (`--blkio-weight-device`), stored in the `rate` field.
+    /// Per-device I/O weights (`--blkio-weight-device`). Each entry holds its weight in
+    /// [`DeviceRate::rate`].
     #[serde(skip_serializing_if = "is_default")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub weights: Vec<DeviceRate>,
@@ -502,7 +509,8 @@ pub struct Limits {
     pub write_iops: Vec<DeviceRate>,
 }
 
-/// Returns true for values that are left out of the JSON form.
+/// Returns true if `value` is its type's default. Serde uses this to omit such fields from the
+/// JSON.
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -66,9 +66,9 @@ pub enum Seccomp {
 pub struct Resolved {
     /// Path of the root file system.
     pub rootfs: String,
-    /// Program and arguments; see [`argv`].
+    /// The program and its arguments, as computed by [`argv`].
     pub args: Vec<String>,
-    /// `NAME=VALUE`; see [`environment`].
+    /// Environment variables as `NAME=VALUE`, as computed by [`environment`].
     pub env: Vec<String>,
     /// Working directory; empty for `/`.
     pub cwd: String,
@@ -88,7 +88,7 @@ pub struct Resolved {
     pub mount_label: Option<String>,
     /// Entries of [`MASKED_PATHS`] and [`READONLY_PATHS`] to leave unrestricted, or `ALL`.
     pub unmask: Vec<String>,
-    /// Further masked paths.
+    /// Paths to mask in addition to [`MASKED_PATHS`].
     pub mask: Vec<String>,
     /// Network namespace.
     pub network: Namespace,
@@ -136,7 +136,8 @@ pub enum ConversionError {
 
 /// Returns the program and arguments to run.
 ///
-/// A user-supplied entrypoint discards the image's command. A user-supplied command replaces it.
+/// If the user sets an entrypoint, both the image's `ENTRYPOINT` and its `CMD` are ignored. If the
+/// user sets only a command, it replaces the image's `CMD`.
 pub fn argv(
     image_entrypoint: &[String],
     image_cmd: &[String],
@@ -196,7 +197,8 @@ pub fn spec(config: &ContainerConfig, resolved: &Resolved) -> Result<Spec, Conve
         sysctls,
         annotations,
         umask,
-        // These fields are applied through their counterparts in `resolved`.
+        // The following fields are ignored here, because the engine has already translated them
+        // into the values in `resolved`.
         image: _,
         rootfs: _,
         args: _,
@@ -229,7 +231,8 @@ pub fn spec(config: &ContainerConfig, resolved: &Resolved) -> Result<Spec, Conve
         cgroup_parent: _,
         resources: _,
         oom_score_adj: _,
-        // The engine and the monitor handle these fields; the runtime does not need them.
+        // The following fields are not part of the OCI spec. The engine and the container's monitor
+        // process implement them.
         name: _,
         labels: _,
         interactive: _,
@@ -413,7 +416,8 @@ pub fn cpu(limits: &Limits) -> Result<LinuxCpu, ConversionError> {
     Ok(cpu)
 }
 
-/// Returns docker's default device cgroup rules, followed by the rules in `own`.
+/// Returns docker's default device cgroup rules, followed by the container's additional rules
+/// (`own`). A privileged container gets a single rule that allows all devices.
 fn device_rules(privileged: bool, own: &[LinuxDeviceCgroup]) -> Vec<LinuxDeviceCgroup> {
     let access = Some("rwm".to_owned());
     if privileged {
@@ -440,8 +444,8 @@ fn device_rules(privileged: bool, own: &[LinuxDeviceCgroup]) -> Vec<LinuxDeviceC
     rules
 }
 
-/// Returns docker's default mounts followed by the user's, which are sorted by depth so that a
-/// parent does not hide a child.
+/// Returns docker's default mounts followed by the user's mounts. The user's mounts are sorted by
+/// path depth, so that a mount on `/a` does not hide a mount on `/a/b`.
 fn mounts(privileged: bool, shm_size: u64, resolved: &Resolved) -> Vec<Mount> {
     let mount = |destination: &str, kind: &str, source: &str, options: &[&str]| Mount {
         destination: destination.to_owned(),
@@ -475,7 +479,8 @@ fn mounts(privileged: bool, shm_size: u64, resolved: &Resolved) -> Vec<Mount> {
         )),
     }
     if resolved.network == Namespace::Host && !resolved.uid_mappings.is_empty() {
-        // A user namespace cannot mount sysfs for the host's network namespace, so bind-mount it.
+        // Bind-mount the host's `/sys`, because the kernel does not let a user namespace mount a
+        // new sysfs while it shares the host's network namespace.
         all.retain(|mount| mount.destination != "/sys");
         all.insert(1, mount("/sys", "bind", "/sys", &["rbind", "nosuid", "noexec", "nodev", "ro"]));
     }

@@ -4,8 +4,9 @@ use serde::{Deserialize, Serialize};
 
 /// A container's health check command and its schedule.
 ///
-/// Durations are in nanoseconds, as in image configurations, but in milliseconds in JSON. A
-/// duration of 0 falls back to the image's value, then to docker's default.
+/// The duration fields hold nanoseconds, as in image configurations. They are serialized to JSON as
+/// milliseconds. A duration of 0 selects the image's value, or docker's default if the image has
+/// none.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct HealthCheck {
@@ -49,7 +50,9 @@ impl HealthCheck {
         }
     }
 
-    /// Returns `below` with its durations and retries overridden by the non-zero values of `self`.
+    /// Merges two health checks. The command always comes from the base check, `below`. Each
+    /// duration and the retry count come from `self` if they are non-zero there, and otherwise from
+    /// the base check.
     pub fn over(&self, below: &Self) -> Self {
         let either = |own, other| if own > 0 { own } else { other };
         Self {

@@ -42,8 +42,10 @@ impl LogConfig {
         if self.driver.is_empty() { "json-file" } else { &self.driver }
     }
 
-    /// Sets the default size limits of a new container's log files if its options name no
-    /// `max-size`. `max-size=-1` means unlimited. Existing containers keep their options.
+    /// Adds the default `max-size` and `max-file` options to a `json-file` or `k8s-file` log,
+    /// unless the user has set `max-size`. Users can opt out with `max-size=-1`.
+    ///
+    /// This is only called when a container is created, so existing containers are not affected.
     pub fn limit(&mut self) {
         if matches!(self.driver(), "json-file" | "k8s-file") && !self.options.contains_key("max-size") {
             self.options.insert("max-size".to_owned(), DEFAULT_SIZE.to_owned());
@@ -140,7 +142,7 @@ const LOCAL_FILES: u32 = 5;
 const DEFAULT_SIZE: &str = "50m";
 const DEFAULT_FILES: &str = "5";
 
-/// The attribute that holds the tag.
+/// Name of the log line attribute that holds the value of `--log-opt tag`.
 pub const LOG_TAG: &str = "tag";
 
 /// Values available in a log tag template.
@@ -155,7 +157,8 @@ pub struct LogNames<'a> {
     pub image_id: &'a str,
 }
 
-/// Fills in the template of a tag; `None` if it names an unknown value.
+/// Expands fields such as `{{.Name}}` in a `--log-opt tag` template. Returns `None` if a field is
+/// unknown or its braces are not closed.
 fn expand(template: &str, named: &LogNames<'_>) -> Option<String> {
     let short = |id: &str| id.trim_start_matches("sha256:").chars().take(12).collect::<String>();
     let (mut text, mut rest) = (String::new(), template);

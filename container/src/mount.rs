@@ -65,7 +65,7 @@ pub struct Mount {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub options: Vec<String>,
-    /// A new volume stays empty instead of getting the image's files.
+    /// If true, a new volume is not populated with the files that the image has at the mount point.
     #[serde(default, skip_serializing_if = "Not::not")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub no_copy: bool,
@@ -73,7 +73,7 @@ pub struct Mount {
     #[serde(default, skip_serializing_if = "Not::not")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub create_source: bool,
-    /// The part of the volume to mount.
+    /// Path inside the volume to mount instead of the volume's root (`volume-subpath`).
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[cfg_attr(feature = "schema", schemars(skip))]
     pub subpath: String,
@@ -127,7 +127,8 @@ const BIND_OPTIONS: [&str; 20] = [
 /// Mount option that leaves the submounts of a read-only bind mount writable.
 pub const SUBMOUNTS_WRITABLE: &str = "bind-recursive=writable";
 
-/// Returns true if the host path ends in `.sock`. Such a path is never created as a directory.
+/// Returns true if the host path ends in `.sock`. A missing bind mount source is normally created
+/// as a directory, but that would be wrong for a socket, so callers skip such paths.
 pub fn is_socket(path: &str) -> bool {
     Path::new(path).extension().is_some_and(|extension| extension == "sock")
 }

@@ -4,7 +4,8 @@ use crate::mount::fields;
 use crate::{Endpoint, ParseError};
 use std::str::FromStr;
 
-/// Rootless networking helpers that can be given instead of a network name, as in `pasta:OPTION,…`.
+/// Programs that provide rootless networking. `--network` accepts them in place of a network name,
+/// as in `--network pasta:OPTION,…`.
 pub const USER_NETWORKS: [&str; 2] = ["pasta", "slirp4netns"];
 
 /// One network that a container joins.
@@ -12,7 +13,8 @@ pub const USER_NETWORKS: [&str; 2] = ["pasta", "slirp4netns"];
 pub struct NetworkAttachment {
     /// Network name, or a mode such as `host`.
     pub name: String,
-    /// Endpoint settings, if the long form was used.
+    /// Addresses and aliases from the `--network name=NAME,ip=…` syntax. `None` if only a name was
+    /// given.
     pub endpoint: Option<Endpoint>,
 }
 
@@ -20,7 +22,8 @@ impl FromStr for NetworkAttachment {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        // The options of these programs contain `=` themselves.
+        // An `=` normally indicates the `name=NAME,…` syntax. pasta and slirp4netns are exceptions,
+        // because their options can contain `=` too, as in `slirp4netns:mtu=1500`.
         let is_program = text.split(':').next().is_some_and(|name| USER_NETWORKS.contains(&name));
         if !text.contains('=') || is_program {
             return Ok(Self { name: text.to_owned(), endpoint: None });

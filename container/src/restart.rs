@@ -11,7 +11,7 @@ pub enum RestartPolicy {
     /// Never restart.
     #[default]
     No,
-    /// After a non-zero exit code, at most `max` times in a row (0: without limit).
+    /// Restart the container if it exits with a non-zero code.
     OnFailure {
         /// Maximum number of restarts in a row; 0 means no limit.
         max: u32,

@@ -29,7 +29,7 @@ const NAMES: [&str; 16] = [
 pub struct Ulimit {
     /// Resource name, such as `nofile` or `nproc`.
     pub name: String,
-    /// The limit in force.
+    /// The soft limit, which the kernel enforces.
     pub soft: i64,
     /// The maximum to which the container may raise the soft limit.
     pub hard: i64,

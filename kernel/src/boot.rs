@@ -4,8 +4,8 @@ use std::sync::OnceLock;
 
 /// Returns the id of the current boot, or `None` if it cannot be read.
 ///
-/// A record with a different boot id describes processes, mounts and interfaces that no longer
-/// exist.
+/// Callers store the id in their state files. If the stored id differs from the current one, the
+/// host has rebooted, and the processes and mounts in that file no longer exist.
 pub fn id() -> Option<&'static str> {
     static ID: OnceLock<Option<String>> = OnceLock::new();
     let read = || {

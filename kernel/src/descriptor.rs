@@ -24,7 +24,8 @@ pub fn start_writeback(file: BorrowedFd<'_>) {
 ///
 /// The thread must not own any other descriptor.
 pub fn own_files(keep: BorrowedFd<'_>) -> io::Result<()> {
-    // Block SIGCHLD here, because its handler writes to a descriptor in the other threads' table.
+    // Block SIGCHLD in this thread. The signal handler writes to an eventfd, and that descriptor
+    // will not exist in this thread's private descriptor table.
     nix::sys::signal::SigSet::from(nix::sys::signal::Signal::SIGCHLD).thread_block()?;
     let keep = libc::c_uint::try_from(keep.as_raw_fd()).map_err(io::Error::other)?;
     for (first, last) in [(3, keep.saturating_sub(1)), (keep + 1, libc::c_uint::MAX)] {

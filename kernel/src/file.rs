@@ -21,11 +21,11 @@ pub enum Durable {
     Named,
 }
 
-/// File name prefix of drafts.
+/// Name prefix of the temporary files used for atomic replacement.
 const DRAFT: &str = ".new";
 
-/// Returns true if `name` is the file name of a [`Draft`]. Drafts of crashed processes are not
-/// removed automatically.
+/// Returns true if `name` is the name of a temporary file created by [`Draft`]. Callers use this to
+/// recognize files that a crashed process left behind.
 #[must_use]
 pub fn is_draft(name: &str) -> bool {
     name.strip_prefix(DRAFT).is_some_and(|rest| rest.starts_with('-'))
@@ -42,7 +42,7 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// Creates an empty draft in the folder of `target`.
+    /// Creates an empty temporary file in the same directory as `target`.
     ///
     /// # Errors
     /// Fails if the directory is missing or not writable.
@@ -50,7 +50,8 @@ impl Draft {
         Self::with_mode(target, 0o666)
     }
 
-    /// Creates an empty draft that only its owner may read, for keys and other secrets.
+    /// Creates an empty temporary file next to `target` with mode 0600. Use it for keys and other
+    /// secrets.
     ///
     /// # Errors
     /// Fails if the directory is missing or not writable.
@@ -59,14 +60,15 @@ impl Draft {
     }
 
     fn with_mode(target: &Path, mode: u32) -> io::Result<Self> {
-        // Do not include the target's name, which may already have the maximum length. `create_new`
-        // refuses to follow a planted symlink.
+        // The temporary name does not include the target's name, because the result could exceed
+        // the file name length limit. The file is opened with `create_new`, so an attacker's
+        // symlink at that path is not followed.
         let path = target.with_file_name(unique_name(DRAFT));
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(mode).open(&path)?;
         Ok(Self { file, path, target: target.to_owned(), is_placed: false })
     }
 
-    /// Renames the draft to its target, replacing any existing file.
+    /// Renames the temporary file to the target path, replacing any existing file.
     ///
     /// # Errors
     /// Fails if syncing or renaming fails. The old file is then intact, unless only the final

@@ -23,7 +23,8 @@ const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 /// The `NLM_F_MULTI` flag, which marks a multipart reply.
 const MULTI: u16 = 2;
-/// Big enough for any message of a dump: the kernel fills at most 32 KiB a datagram.
+/// Size of the receive buffer. It is large enough for any dump reply, because the kernel sends at
+/// most 32 KiB per datagram.
 const RECEIVE_BYTES: usize = 64 * 1024;
 
 /// Sequence number of the message that begins an nf_tables batch.
@@ -39,7 +40,7 @@ pub enum Family {
     Route,
     /// nf_tables and conntrack.
     Netfilter,
-    /// Sockets of this host. `sock_diag(7)`
+    /// Socket diagnostics, used to list the host's sockets. See `sock_diag(7)`.
     Sockets,
 }
 
@@ -60,8 +61,9 @@ impl Socket {
         };
         let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
         bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
-        // Enlarge the buffers to fit an error for every message of a large transaction. Without
-        // CAP_NET_ADMIN, the default size stays.
+        // Enlarge the socket buffers, so that they can hold a large transaction and an error reply
+        // for each of its messages. Ignore a failure, because this needs CAP_NET_ADMIN and the
+        // default size is usually enough.
         let _ = setsockopt(&fd, sockopt::RcvBufForce, &BUFFER_BYTES);
         let _ = setsockopt(&fd, sockopt::SndBufForce, &BUFFER_BYTES);
         Ok(Self { fd, buffer: vec![0; RECEIVE_BYTES] })
@@ -78,9 +80,10 @@ impl Socket {
         Ok(setsockopt(&self.fd, sockopt::ReceiveTimeout, &TimeVal::new(seconds, timeout.subsec_micros().into()))?)
     }
 
-    /// Sends messages that each ask for an acknowledgement and returns the first failure.
+    /// Sends all messages in `buffer`, waits for their acknowledgements and returns the first
+    /// error. Every message must have the `ACK` flag set.
     ///
-    /// Messages after a failed one were still tried.
+    /// The kernel processes the remaining messages even if an earlier one fails.
     pub fn acknowledged(&mut self, buffer: &Buffer) -> io::Result<()> {
         self.send(buffer)?;
         let (mut first, mut answered) = (Ok(()), 0);
@@ -96,7 +99,8 @@ impl Socket {
         first
     }
 
-    /// Sends an nf_tables transaction in which message `last` requests an acknowledgement.
+    /// Sends an nf_tables transaction and waits for the result. `last` is the sequence number of
+    /// the final operation, which must request an acknowledgement.
     ///
     /// Returns the sequence number and errno of each failed message; an empty list means that the
     /// transaction was committed. Sequence number 1 refers to the transaction as a whole.
@@ -181,10 +185,12 @@ pub fn in_namespace<T: Send>(namespace: &Path, work: impl FnOnce() -> T + Send) 
     })
 }
 
-/// Runs `work`, which may change its thread's network namespace, and keeps the caller's unchanged.
+/// Runs `work`, and ensures that the calling thread ends up in its original network namespace even
+/// if `work` switches namespaces.
 ///
-/// A privileged caller runs `work` itself and switches back. A caller that may not re-enter its own
-/// namespace, as in rootless mode, uses a temporary thread instead.
+/// If the thread has permission to re-enter its namespace, `work` runs on this thread and the
+/// namespace is restored afterwards. Otherwise, as in rootless mode, `work` runs on a temporary
+/// thread.
 pub fn preserving_namespace<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     if let Ok(own) = File::open("/proc/thread-self/ns/net")
         && setns(&own, CloneFlags::CLONE_NEWNET).is_ok()
@@ -208,7 +214,8 @@ struct NamespaceGuard(File);
 impl Drop for NamespaceGuard {
     fn drop(&mut self) {
         if let Err(errno) = setns(&self.0, CloneFlags::CLONE_NEWNET) {
-            // Continuing would open the host's sockets inside a container's namespace.
+            // Abort, because this thread is stuck in the container's network namespace. Any socket
+            // that it later opened for the host would end up in the container.
             eprintln!("fatal: failed to return to the original network namespace: {errno}");
             std::process::abort();
         }

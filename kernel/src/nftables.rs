@@ -1,15 +1,16 @@
 //! Encodes nf_tables transactions (tables, chains, rules, sets, maps and elements) as netlink
 //! messages, without I/O.
 //!
-//! No existing crate with a suitable licence supports maps, `fib` and `numgen`. The tests verify
-//! the encoding with `nft list ruleset`. Source: `include/uapi/linux/netfilter/nf_tables.h`.
+//! The encoder is hand-written, because no crate with a suitable licence supports maps and the
+//! `fib` and `numgen` expressions. Constants come from `include/uapi/linux/netfilter/nf_tables.h`.
+//! Tests verify the encoding with `nft list ruleset`.
 
 use crate::netlink::message::{APPEND, Buffer, CREATE, EXCL};
 use ipnet::IpNet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-/// `NFNL_SUBSYS_NFTABLES`, shifted to its place in a message type.
+/// `NFNL_SUBSYS_NFTABLES`, shifted into the high byte of the netlink message type.
 pub const SUBSYSTEM: u16 = 10 << 8;
 const BATCH_BEGIN: u16 = 16;
 const BATCH_END: u16 = 17;
@@ -57,8 +58,9 @@ impl Type {
     /// An integer, as produced by `numgen`.
     pub const INTEGER: Self = Self { number: 4, bytes: 4 };
 
-    /// Encodes the user data that tells `nft` the byte order of keys: type 0, length 4, and value 1
-    /// (host order) or 2 (network order).
+    /// Encodes the set's user data attribute, which the `nft` tool reads to learn the byte order of
+    /// the keys. It is one type-length-value entry whose value is 1 for host order or 2 for network
+    /// order.
     fn user_data(self) -> [u8; 6] {
         let host_order = [Self::IFNAME, Self::MARK, Self::INTEGER].contains(&self);
         let value = u32::from(!host_order) + 1;
@@ -75,7 +77,8 @@ impl Type {
     }
 }
 
-/// Pads one part of a concatenated key to whole registers.
+/// Zero-pads one component of a concatenated key to a multiple of 4 bytes, the size of an nftables
+/// register.
 pub fn part(bytes: &[u8]) -> Vec<u8> {
     let mut padded = bytes.to_vec();
     padded.resize(bytes.len().next_multiple_of(4), 0);
@@ -192,7 +195,7 @@ pub struct Rule {
     expressions: Vec<Buffer>,
 }
 
-/// The first 16-byte register; its four quarters are [`R32`] to `R32 + 3`.
+/// The first 16-byte nftables register. It overlaps the four 4-byte registers [`R32`] to `R32 + 3`.
 pub const R1: u32 = 1;
 /// The second 16-byte register.
 pub const R2: u32 = 2;
@@ -211,7 +214,7 @@ mod fib {
     pub(super) const INTERFACE: u32 = 1;
     /// The result is the type of the address.
     pub(super) const TYPE: u32 = 3;
-    /// `RTN_UNICAST`: the address of one other machine.
+    /// `RTN_UNICAST`: a unicast address that does not belong to this host.
     pub(super) const UNICAST: u32 = 1;
     /// `RTN_LOCAL`: an address of this host.
     pub(super) const LOCAL: u32 = 2;
@@ -278,7 +281,7 @@ impl Rule {
         })
     }
 
-    /// Loads a value.
+    /// Loads the constant `value` into `register`.
     pub fn load(self, value: &[u8], register: u32) -> Self {
         self.push("immediate", |b| {
             b.be32(1, register);
@@ -589,8 +592,8 @@ impl<'a> Batch<'a> {
     /// Finishes the transaction and returns the buffer and the sequence number of the last expected
     /// reply.
     ///
-    /// Only the last message requests an acknowledgement. Failures are always reported, and
-    /// hundreds of acknowledgements would overflow the socket buffer.
+    /// Only the last message requests an acknowledgement, because hundreds of acknowledgements
+    /// would overflow the socket buffer. The kernel still reports errors for the other messages.
     pub fn finish(mut self) -> (Buffer, u32) {
         let last = self.buffer.count();
         self.buffer.ask_acknowledgement();
@@ -662,7 +665,7 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Removes a set, which no rule may reference.
+    /// Removes a set. The transaction fails if a rule still references the set.
     pub fn set_remove(&mut self, set: &str) -> &mut Self {
         self.begin(DELSET, 0);
         self.buffer.text(1, self.table);

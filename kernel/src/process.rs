@@ -81,8 +81,8 @@ pub fn ended_child() -> io::Result<Option<i32>> {
 /// Forks and continues in the child, in a new session. The parent exits with status 0. Must be
 /// called before any thread is started.
 pub fn daemonize() -> io::Result<()> {
-    // SAFETY: the monitor is single-threaded here, so the child may run any code; the parent leaves
-    // by `_exit`.
+    // SAFETY: callers invoke this before starting any thread, so the forked child may run arbitrary
+    // code.
     match unsafe { libc::fork() } {
         -1 => Err(io::Error::last_os_error()),
         // SAFETY: setsid takes no arguments.
@@ -90,7 +90,8 @@ pub fn daemonize() -> io::Result<()> {
             -1 => Err(io::Error::last_os_error()),
             _ => Ok(()),
         },
-        // SAFETY: ends the parent without running destructors that the child shares.
+        // SAFETY: `_exit` has no preconditions. It skips exit handlers, so the parent does not
+        // clean up anything that the child still uses.
         _ => unsafe { libc::_exit(0) },
     }
 }
@@ -98,11 +99,11 @@ pub fn daemonize() -> io::Result<()> {
 /// The eventfd that [`child_ended`] writes to.
 static ENDED_CHILDREN: AtomicI32 = AtomicI32::new(-1);
 
-/// Installs a SIGCHLD handler and returns an eventfd that is signalled whenever a child exits.
-/// Executed programs inherit neither.
+/// Installs a SIGCHLD handler and returns an eventfd that becomes readable whenever a child exits.
+/// Neither the handler nor the eventfd survives `exec`.
 pub fn ended_children() -> io::Result<BorrowedFd<'static>> {
     use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
-    // Never closed: the handler may run at any time.
+    // Leak the eventfd deliberately, because the signal handler may write to it at any time.
     let counter = event_counter()?.into_raw_fd();
     ENDED_CHILDREN.store(counter, Ordering::Relaxed);
     let flags = SaFlags::SA_RESTART | SaFlags::SA_NOCLDSTOP;

@@ -1,7 +1,8 @@
 //! The local time zone.
 #![expect(unsafe_code, reason = "I2: this crate makes the system calls of the others")]
 
-/// Converts seconds of local time (`TZ`, `/etc/localtime`) to seconds since the epoch. `mktime(3)`
+/// Converts a local date and time to a Unix timestamp, using `mktime(3)` and the system's time
+/// zone. `shown` is the local date and time, encoded as seconds since the epoch as if it were UTC.
 pub fn local_to_utc(shown: i64) -> i64 {
     let seconds: libc::time_t = shown;
     // SAFETY: a zeroed `tm` is valid, and both calls receive pointers to live local variables.

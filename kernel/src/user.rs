@@ -6,7 +6,8 @@ use std::io;
 /// Makes the calling thread create files as `user` and `group` while keeping its capabilities. See
 /// `setfsuid(2)` and `capset(2)`.
 pub fn make_files_as(user: u32, group: u32) -> io::Result<()> {
-    /// `_LINUX_CAPABILITY_VERSION_3`, whose sets are two words each.
+    /// `_LINUX_CAPABILITY_VERSION_3`. In this ABI version, each capability set is split into two
+    /// 32-bit words.
     const VERSION: u32 = 0x2008_0522;
     #[repr(C)]
     struct Header {
@@ -33,7 +34,8 @@ pub fn make_files_as(user: u32, group: u32) -> io::Result<()> {
         return Err(io::Error::last_os_error());
     }
     for set in &mut sets {
-        // A non-zero fsuid clears the effective file capabilities, so restore them.
+        // Restore the effective capabilities. The kernel cleared those related to file access, such
+        // as CAP_CHOWN, when `setfsuid` switched away from root.
         set.effective = set.permitted;
     }
     // SAFETY: the kernel reads the header and both sets.

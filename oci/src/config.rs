@@ -100,7 +100,8 @@ pub struct ExecutionConfig {
     pub extra: Map<String, Value>,
 }
 
-/// A health check. Durations are nanoseconds; 0 means inherit.
+/// The health check defined by an image. Durations are in nanoseconds. A value of 0 means unset, so
+/// the inherited or default value applies.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Healthcheck {
@@ -119,7 +120,7 @@ pub struct Healthcheck {
     /// Time between checks during the start period.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub start_interval: i64,
-    /// Failures in a row that make it unhealthy.
+    /// Number of consecutive failures after which the container is unhealthy.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub retries: i64,
     /// Unknown fields, preserved on serialization.

@@ -9,7 +9,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
-/// The annotation that holds a name in the `index.json` of an image layout.
+/// Annotation key for an image's reference name, such as a tag, in the `index.json` of an OCI image
+/// layout.
 pub const ANNOTATION_REF_NAME: &str = "org.opencontainers.image.ref.name";
 
 /// A reference to content, as defined by image-spec descriptor.md.

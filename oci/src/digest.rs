@@ -181,7 +181,7 @@ impl<'de> Deserialize<'de> for Digest {
 
 /// Computes a digest incrementally. Implements [`io::Write`], so it can be the target of a copy.
 ///
-/// `ring` selects the code for the processor at run time: SHA instructions, AVX or SSSE3.
+/// Hashing uses the `ring` crate, which picks the fastest implementation for the CPU at run time.
 #[derive(Clone)]
 pub struct Hasher {
     algorithm: Algorithm,

@@ -129,7 +129,7 @@ pub enum ManifestError {
     /// A type that is neither manifest nor index.
     #[error("manifest {digest} has the media type \"{media_type}\", which is neither an image manifest nor an index")]
     UnknownType { digest: Digest, media_type: String },
-    /// A descriptor in it has no media type.
+    /// A descriptor inside the manifest or index has no media type.
     #[error("manifest {digest} has a descriptor without mediaType ({child})")]
     UntypedChild {
         digest: Digest,
@@ -138,8 +138,8 @@ pub enum ManifestError {
     },
 }
 
-/// One image (or artifact): a config and layers. image-spec manifest.md; docker's schema 2 has the
-/// same shape.
+/// The manifest of a single image or artifact, which lists its config and layers. It is defined in
+/// image-spec manifest.md. Docker's schema 2 manifest has the same structure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ImageManifest {
@@ -249,7 +249,7 @@ pub enum Document {
     Index(Box<ImageIndex>),
 }
 
-/// A manifest or index: the bytes, their digest and type, and the typed view.
+/// A parsed manifest or index, together with its original bytes, digest and media type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Manifest {
     raw: Vec<u8>,
@@ -259,8 +259,8 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    /// Reads `raw`. `declared` is the type that a header or descriptor gave, if any; it must agree
-    /// with the document.
+    /// Parses a manifest or index. `declared` is the media type from the `Content-Type` header or
+    /// from a descriptor, if known. Parsing fails if it contradicts the document's own `mediaType`.
     pub fn parse(raw: Vec<u8>, declared: Option<&str>) -> Result<Self, ManifestError> {
         Self::parse_with(raw, declared, Algorithm::Sha256)
     }
@@ -289,7 +289,8 @@ impl Manifest {
                 });
             }
             (_, Some(text)) | (Some(text), None) => text.to_owned(),
-            // image-spec: mediaType SHOULD be there; early OCI documents have none.
+            // No media type was given, so infer it from the document's fields. image-spec only
+            // recommends `mediaType`, and early OCI documents omit it.
             (None, None) if shape.manifests.is_some() => media::OCI_INDEX.to_owned(),
             (None, None) => media::OCI_MANIFEST.to_owned(),
         };

@@ -129,8 +129,8 @@ impl fmt::Display for Platform {
 impl FromStr for Platform {
     type Err = PlatformError;
 
-    /// Parses `OS/ARCH[/VARIANT]`, `ARCH` (of the host's system) or `OS` (on the host's
-    /// architecture).
+    /// Parses `OS/ARCH[/VARIANT]`, `ARCH` or `OS`. A missing OS defaults to `linux`, and a missing
+    /// architecture defaults to the host's.
     fn from_str(text: &str) -> Result<Self, PlatformError> {
         let refused = || PlatformError { text: text.chars().take(80).collect() };
         let parts: Vec<&str> = text.split('/').collect();
@@ -238,7 +238,7 @@ fn level(architecture: &str, variant: &str) -> Option<u32> {
         _ => return None,
     };
     let variant = if variant.is_empty() { base } else { variant };
-    // "v8.2" is level 82, "v8" is level 80: minor versions of arm64 order within the major one.
+    // Encode the variant as `major * 10 + minor`, so that "v8" (80) < "v8.2" (82) < "v9" (90).
     let (major, minor) = match variant.strip_prefix('v')?.split_once('.') {
         Some((major, minor)) => (major, minor),
         None => (variant.strip_prefix('v')?, "0"),

@@ -1,13 +1,13 @@
 //! Parses sizes, durations and CPU counts (`512m`, `1m30s`, `0.25`) and formats them as docker
 //! does.
 //!
-//! Two rules hold for every parser. A fraction of the smallest unit is dropped, as docker does, but
-//! an amount above zero never becomes zero, which would mean "no limit". A number that does not fit
-//! its type is an error.
+//! All parsers round down to their smallest unit, as docker does. However, a positive value is
+//! never rounded to zero, because zero would mean "no limit". A value that overflows the result
+//! type is an error.
 
 use std::time::Duration;
 
-/// One CPU in the unit of [`parse_cpus`].
+/// Number of nano-CPUs in one CPU. [`parse_cpus`] returns nano-CPUs.
 pub const CPU_NANOS: u64 = 1_000_000_000;
 
 const SECOND_NANOS: u64 = 1_000_000_000;
@@ -69,7 +69,7 @@ pub fn parse_duration_ms(text: &str) -> Result<u64, QuantityError> {
     u64::try_from((nanos / MILLI_NANOS).max(u128::from(nanos > 0))).map_err(|_| QuantityError::Duration)
 }
 
-/// Reads a decimal number of CPUs (`0.25`, `2`), in billionths of one.
+/// Parses a decimal number of CPUs, such as `0.25` or `2`, and returns it in billionths of a CPU.
 pub fn parse_cpus(text: &str) -> Result<u64, QuantityError> {
     scaled(text.trim(), CPU_NANOS).and_then(|nanos| nanos.try_into().ok()).ok_or(QuantityError::Cpus)
 }

@@ -12,7 +12,7 @@ use std::str::FromStr;
 pub const DEFAULT_REGISTRY: &str = "docker.io";
 /// The tag used when a reference has neither a tag nor a digest.
 pub const DEFAULT_TAG: &str = "latest";
-/// The longest registry + repository, in bytes (distribution's grammar).
+/// Maximum length of `REGISTRY/REPOSITORY` in bytes, as in docker's reference grammar.
 const NAME_BYTES_MAX: usize = 255;
 /// The longest tag, in bytes (distribution-spec).
 const TAG_BYTES_MAX: usize = 128;
@@ -234,7 +234,8 @@ impl FromStr for Reference {
             }
             None => (text, None),
         };
-        // A colon behind the last slash starts a tag; one before it belongs to the registry's port.
+        // A colon after the last slash starts the tag. A colon before the last slash introduces the
+        // registry's port.
         let (name, tag) = match rest.rsplit_once(':') {
             Some((name, tag)) if !tag.contains('/') => (name, Some(tag)),
             _ => (rest, None),

@@ -70,7 +70,8 @@ pub struct ParseError {
     pub cause: serde_json::Error,
 }
 
-/// Reads one document of the specification from JSON text; the error names the field.
+/// Parses a runtime-spec JSON document. On failure, the error includes the path of the invalid
+/// field.
 pub fn parse<'de, T: serde::Deserialize<'de>>(text: &'de [u8]) -> Result<T, ParseError> {
     serde_json::from_slice(text)
         .map_err(|cause| ParseError { place: place::of(text, cause.line(), cause.column()), cause })

@@ -13,16 +13,19 @@ use crate::random::Random;
 /// A fuzz target. It returns a string that classifies the outcome for the given input.
 type Target = fn(&[u8]) -> String;
 
-/// Rounds per target when run as a test, unless [`TEST_MAX`] expires first.
+/// Number of mutated inputs tried per fuzz target under `cargo test`. A target stops earlier if it
+/// reaches the time limit [`TEST_MAX`].
 const ROUNDS: u64 = 4_000;
 
 /// Time limit per target when run as a test. Targets that create files can otherwise take minutes.
 const TEST_MAX: Duration = Duration::from_secs(8);
 
-/// An input that takes longer than this is a failure. The slowest seed takes a millisecond.
+/// An input fails if the fuzz target takes longer than this to process it. For comparison, the
+/// slowest input of the seed corpus takes a millisecond.
 const SLOW: Duration = Duration::from_secs(2);
 
-/// Maximum input size in bytes: enough for a realistic bundle, yet quick to run.
+/// Maximum size of a fuzz input in bytes. It fits a realistic OCI `config.json` and keeps each run
+/// fast.
 const LEN_MAX: usize = 16 * 1024;
 
 /// Runs the targets selected on the command line, with seeds from `corpus/TARGET`.
@@ -103,7 +106,8 @@ impl Session {
         }
     }
 
-    /// Runs one input; returns whether its outcome is new.
+    /// Runs the fuzz target on one input. Returns `true` if the outcome is of a class not seen
+    /// before.
     fn attempt(&mut self, input: &[u8]) -> bool {
         self.inputs += 1;
         let begun = Instant::now();

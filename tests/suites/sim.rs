@@ -92,8 +92,8 @@ fn deleted_rows_stay_deleted_after_a_month_offline() {
     assert_eq!(tombstones, 0);
 }
 
-/// A node wrongly declared down gets its replicas duplicated. At most 3 of 100 stalls may cause
-/// that.
+/// At most 3 of 100 three-second process pauses may get a node declared down. Such false positives
+/// matter because the node's replicas are then started a second time elsewhere.
 #[test]
 fn three_second_stalls_rarely_mark_a_node_down_in_small_clusters() {
     for nodes in [2, 3, 5] {
@@ -153,8 +153,9 @@ fn a_broken_link_causes_few_writes_and_does_not_delay_failure_detection() {
     }
 }
 
-/// As nodes rejoin the ring one by one, the targets of long-distance links keep shifting. Nodes
-/// must not dial each intermediate target.
+/// While a partition heals, nodes reappear one by one, and each changes the set of peers that the
+/// others should connect to. Nodes must wait for that set to stabilise instead of dialling every
+/// temporary choice.
 #[test]
 fn healing_a_partition_creates_few_surplus_links() {
     let mut world = World::new(1, 50, 1, Profile::LAN);
@@ -173,8 +174,9 @@ fn healing_a_partition_creates_few_surplus_links() {
     assert!(after * 10 <= before * 22, "{after} ends of links, {before} before the cut");
 }
 
-/// Most peers of the rebooted node do not monitor it. Only its new node row reveals to them that
-/// their link is dead.
+/// After a power failure, a node's peers still hold dead connections to it. Most of them expect no
+/// heartbeats from that node, so they must detect the reboot from its updated entry in the
+/// replicated `node` table.
 #[test]
 fn stale_links_are_detected_after_a_brief_power_failure() {
     let mut world = World::new(71, 100, 1, Profile::LAN);

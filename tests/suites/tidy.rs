@@ -30,7 +30,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("xtask", &[]),
 ];
 
-/// Directories that may contain `unsafe` (I2): the `kernel` crate, the runtime's code between fork
+/// Directories that may contain `unsafe` code: the `kernel` crate, the runtime's code between fork
 /// and exec, test programs and build tooling.
 const UNSAFE_FOLDERS: &[&str] = &["kernel/src/", "runtime/src/host/sys/", "integration/", "xtask/"];
 
@@ -244,7 +244,7 @@ const SYSTEM: &[&str] = &[
     "nix::",
     "rustix::",
     "tokio::",
-    // The image store also does I/O.
+    // These project APIs count too, because they access the file system internally.
     "Store::",
     "Contexts::host",
 ];
@@ -426,7 +426,8 @@ fn comment_lines_have_at_most_100_characters() {
     none("wrap these comments at 100 characters", &found);
 }
 
-/// Replaces the `missing_docs` lint, which also demands a comment on every field and variant.
+/// Requires a doc comment on every `pub` item. This test is used instead of the `missing_docs`
+/// lint, because that lint would also require one on every field and variant.
 #[test]
 fn every_public_item_has_a_doc_comment() {
     let is_shipped = |name: &str| name.contains("/src/") && !is_test(name) && !name.starts_with("xtask/");
@@ -435,7 +436,8 @@ fn every_public_item_has_a_doc_comment() {
         let text = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or(text);
         let (mut documented, mut in_attribute) = (false, false);
         for (at, line) in text.lines().map(str::trim).enumerate() {
-            // A module is documented in its own file, and a macro's item where the macro is called.
+            // Exempt `pub mod` lines, because a module is documented in its own file. Also exempt
+            // structs in macro definitions, because they are documented at the macro's call site.
             let exempt = line.starts_with("pub mod ") || line.starts_with("pub struct $");
             if public_item(line).is_some() && !documented && !exempt {
                 found.push(format!("{name}:{}: {line}", at + 1));

@@ -32,7 +32,8 @@ pub(crate) fn value<'a>(args: &'a [String], option: &str) -> Option<&'a str> {
     args.iter().position(|arg| arg == option).and_then(|at| args.get(at + 1)).map(String::as_str)
 }
 
-/// Returns the path of `program` in the older build that `SHOAL_BASELINE` names, if it is set.
+/// Returns the path of `program` in the directory `$SHOAL_BASELINE`, which holds an older build to
+/// compare against. Returns `None` if the variable is unset.
 fn baseline(program: &str) -> Option<std::path::PathBuf> {
     std::path::absolute(std::env::var_os("SHOAL_BASELINE")?).ok().map(|folder| folder.join(program))
 }

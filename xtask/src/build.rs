@@ -4,8 +4,8 @@ use crate::shell::{self, Result};
 use std::fs;
 use std::path::Path;
 
-/// Target triple of the lean binaries. Passing it explicitly keeps the static linking flags away
-/// from proc-macros.
+/// Target triple of the statically linked binaries. With an explicit `--target`, cargo does not
+/// apply the static linking flags to proc-macro crates, which cannot be built with them.
 const TRIPLE: &str = "x86_64-unknown-linux-gnu";
 
 /// Cargo config for static, non-PIE linking. The dynamic linker would cost 0.3 ms per start.
@@ -14,8 +14,9 @@ const STATIC: &str =
 
 /// Cargo config for static linking with musl.
 ///
-/// glibc adds a third to the size, and its CPU detection at startup takes longer than some
-/// commands. Unwind tables are dropped because panics abort.
+/// musl is preferred because glibc makes the binary a third larger and spends significant time on
+/// CPU detection at startup. The linker flags also drop the unwind tables, which are not needed
+/// with `panic = "abort"`.
 const MUSL: &str = concat!(
     r#"target.x86_64-unknown-linux-gnu.rustflags=["-Ctarget-feature=+crt-static","-Crelocation-model=static","#,
     r#""-Clinker=musl-gcc","-Clink-arg=-Wl,--no-eh-frame-hdr","-Clink-arg=-Wl,-T,"#,
@@ -23,13 +24,15 @@ const MUSL: &str = concat!(
     r#"/lean.ld"]"#
 );
 
-/// The package that can be linked with musl, where Debian's `musl-tools` are installed.
+/// The only package that is linked with musl. It falls back to glibc if `musl-gcc` is not
+/// installed.
 const MUSL_PACKAGE: &str = "shoal-runtime";
 
-/// Packages built lean. Each is built alone, so that no neighbour's features are unified into it.
+/// The packages that are built as small static ("lean") binaries. Each gets its own cargo
+/// invocation, so that feature unification does not pull in features that only the others need.
 const LEAN: [&str; 3] = ["shoal-runtime", "shoal-monitor", "probe"];
 
-/// Builds everything a user or an integration test starts, into the folder of the release binaries.
+/// Builds all binaries that users and integration tests need, into `target/release`.
 pub(crate) fn all() -> Result<()> {
     lean()?;
     shell::cargo(&["build", "--release", "-p", "shoal"], &[])
@@ -42,12 +45,12 @@ pub(crate) fn debug() -> Result<()> {
     shell::cargo(&["build", "-p", "shoal"], &[])
 }
 
-/// Directory of the binaries that CI tests: the lean binaries as released, and `shoal` with
-/// overflow checks and debug assertions. That build shares most of its artifacts with the tests.
+/// The subdirectory of `target` for the binaries that CI tests. It holds release builds of the
+/// static binaries, and a `shoal` CLI with overflow checks and debug assertions.
 pub(crate) const CHECKED: &str = "checked";
 
-/// Builds all binaries for [`CHECKED`]. The lean ones are built in parallel with the CLI, because
-/// linking them occupies one core for minutes.
+/// Builds the binaries that CI tests, into `target/checked`. The static binaries are built in
+/// parallel with the CLI, because linking them takes minutes and uses only one core.
 pub(crate) fn tested() -> Result<()> {
     std::thread::scope(|scope| {
         let lean = scope.spawn(|| lean_in(CHECKED));
@@ -56,24 +59,24 @@ pub(crate) fn tested() -> Result<()> {
     })
 }
 
-/// Builds the CLI into [`CHECKED`].
+/// Builds the `shoal` CLI with debug assertions and copies it to `target/checked`.
 pub(crate) fn checked() -> Result<()> {
     shell::cargo(&["build", "-p", "shoal"], &[])?;
     place(&shell::target().join("debug/shoal"), &shell::target().join(CHECKED), "shoal")
 }
 
-/// Builds the lean binaries and puts them beside the release binary.
+/// Builds the small static binaries and copies them to `target/release`.
 fn lean() -> Result<()> {
     lean_in("release")
 }
 
-/// Builds the lean binaries and puts them into a folder.
+/// Builds the small static binaries and copies them to `target/<folder>`.
 pub(crate) fn lean_in(folder: &str) -> Result<()> {
     lean_as("lean", "lean", folder)
 }
 
-/// Builds the lean packages in `profile`, which cargo leaves in `output`, and copies them to
-/// `beside`.
+/// Builds the static binaries with the cargo profile `profile`, and copies them to
+/// `target/<beside>`. `output` is the name of cargo's output directory for that profile.
 fn lean_as(profile: &str, output: &str, beside: &str) -> Result<()> {
     let folder = shell::target().join(beside);
     for package in LEAN {
@@ -95,8 +98,8 @@ fn lean_as(profile: &str, output: &str, beside: &str) -> Result<()> {
     Ok(())
 }
 
-/// Copies a program into a folder through a temporary name: a container may be running the old one
-/// at this moment.
+/// Installs a binary into `folder` by copying it to a temporary name and renaming it. Overwriting
+/// it in place would fail if the old binary is still running.
 fn place(from: &Path, folder: &Path, name: &str) -> Result<()> {
     let (fresh, to) = (folder.join(format!(".{name}.new")), folder.join(name));
     fs::create_dir_all(folder)

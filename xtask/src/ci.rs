@@ -10,8 +10,9 @@ use std::time::Instant;
 pub(crate) fn run() -> Result<()> {
     shell::use_binaries(build::CHECKED);
     step("fmt", || shell::cargo(&["fmt", "--all", "--check"], &[]))?;
-    // Run clippy while the lean binaries link, which occupies one core for minutes. They use a
-    // separate cargo output directory.
+    // Run clippy in parallel with the build of the static binaries, because linking those takes
+    // minutes on a single core. The two cargo processes use different output directories, so they
+    // do not block each other.
     std::thread::scope(|scope| {
         let lean = scope.spawn(|| step("lean binaries", || build::lean_in(build::CHECKED)));
         step("clippy", || shell::cargo(&["clippy", "--workspace", "--all-targets", "--", "-D", "warnings"], &[]))?;
@@ -32,7 +33,7 @@ fn step(name: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
     result
 }
 
-/// Runs the README's demo with the tested binaries.
+/// Runs the `./demo` script with the binaries that CI built.
 fn demo() -> Result<()> {
     let mut command = Command::new("./demo");
     command.current_dir(shell::top()).env("SHOAL_BIN_DIR", shell::bin_dir());
@@ -63,15 +64,16 @@ fn hermetic(filter: &[String]) -> Result<()> {
 /// An arbitrary fixed seed for property tests in CI.
 const PROPTEST_SEED: &str = "20480";
 
-/// Compares the seccomp compiler with libseccomp, which only this step needs.
+/// Tests shoal's seccomp compiler against libseccomp. This is a separate step so that the other
+/// tests do not need libseccomp.
 fn oracle() -> Result<()> {
     shell::cargo(&["test", "-p", "runtime", "--features", "oracle", "--test", "seccomp_oracle"], &[])
 }
 
 /// Runs the suites in `integration/`.
 ///
-/// The CPU-bound VM suite runs in parallel with the others, which mostly wait. Its output is
-/// printed when it finishes.
+/// The VM suite is CPU-bound and the other suites mostly wait, so they run in parallel. The VM
+/// suite's output is buffered until it finishes.
 fn suites() -> Result<()> {
     const MACHINES: &str = "vm";
     shell::cargo(&["test", "-p", "integration", "--no-run"], &[])?;
@@ -116,10 +118,12 @@ fn suite_command(flags: &[&str]) -> Command {
     let mut command = shell::cargo_command();
     command
         .current_dir(shell::top())
-        // A run takes minutes, so report the failures of all suites at once.
+        // Pass `--no-fail-fast` so that one run, which takes minutes, reports the failures of all
+        // suites.
         .args(["test", "-p", "integration", "--no-fail-fast"])
         .args(flags)
-        // These tests wait more than they compute.
+        // Default to four test threads regardless of the core count, because these tests spend most
+        // of their time waiting.
         .env("RUST_TEST_THREADS", std::env::var("RUST_TEST_THREADS").unwrap_or_else(|_| "4".to_owned()))
         .envs(counts::for_ci())
         .env("SHOAL_BIN_DIR", shell::bin_dir());

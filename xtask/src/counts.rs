@@ -2,12 +2,12 @@
 
 use crate::shell::Result;
 
-/// A repeated test and its counts.
+/// A stress test and its iteration counts for CI and for long soak runs.
 #[derive(Debug)]
 pub(crate) struct Count {
-    /// Name of the soak.
+    /// The test's name, as given to `cargo xtask soak`.
     pub(crate) name: &'static str,
-    /// The meaning of the count, as printed in the list of soak tests.
+    /// A description of what is counted, printed in the list of soak tests.
     pub(crate) round: &'static str,
     /// The count used in CI.
     pub(crate) ci: u32,
@@ -17,7 +17,7 @@ pub(crate) struct Count {
     pub(crate) variable: Option<&'static str>,
 }
 
-/// Every repeated test.
+/// The iteration counts of all soak tests.
 pub(crate) const COUNTS: &[Count] = &[
     Count {
         name: "runtime",
@@ -117,7 +117,7 @@ pub(crate) fn of(name: &str) -> Result<&'static Count> {
     COUNTS.iter().find(|count| count.name == name).ok_or_else(|| format!("unknown soak test {name}"))
 }
 
-/// Returns the environment variables that pass the CI counts to the suites.
+/// Returns the environment variables that tell the test suites how many iterations to run in CI.
 pub(crate) fn for_ci() -> impl Iterator<Item = (&'static str, String)> {
     COUNTS.iter().filter_map(|count| count.variable.map(|variable| (variable, count.ci.to_string())))
 }

@@ -4,10 +4,11 @@
 use crate::shell::{self, Result};
 use std::fs;
 
-/// Marker between the handwritten and generated parts. A CLI test also depends on it.
+/// The line in `docs/cli.md` that separates the handwritten text from the generated reference. A
+/// CLI test looks for the same line.
 const GENERATED: &str = "<!-- below: made by `cargo xtask docs` -->";
 
-/// Regenerates the text after the marker.
+/// Regenerates the command reference in `docs/cli.md`.
 pub(crate) fn run() -> Result<()> {
     let path = shell::top().join("docs/cli.md");
     let page = fs::read_to_string(&path).map_err(|error| format!("read {}: {error}", path.display()))?;

@@ -13,7 +13,7 @@ const TARGETS: [(&str, &[&str]); 4] = [
     ("node", &["ask", "want", "rows"]),
 ];
 
-/// Runs one target, or all.
+/// Runs the fuzz target named in `args`, or all targets if none is named.
 pub(crate) fn run(args: &[String]) -> Result<()> {
     let name = args.first().filter(|word| !word.starts_with("--"));
     let crates = TARGETS.iter().filter(|(_, names)| name.is_none_or(|name| names.contains(&name.as_str())));

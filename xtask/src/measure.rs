@@ -4,7 +4,8 @@
 use crate::shell::{self, Result};
 use std::fs;
 
-/// Reference projects, as (name, function lengths median/p90/p99/max, file lengths median/p90/max).
+/// Statistics of well-known Rust projects, for comparison. Each entry has the name, the lines per
+/// function (median/p90/p99/max) and the lines per file (median/p90/max).
 const MODELS: &[(&str, &str, &str)] = &[
     ("quinn", "6/30/127/554", "220/897/4124"),
     ("rustls", "6/23/93/372", "300/1143/1802"),
@@ -59,8 +60,8 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-/// Lengths of functions in lines, found by their indentation: rustfmt closes a function at the
-/// column where it opened.
+/// Returns the length in lines of each function in `text`. A function is assumed to end at the
+/// first `}` with the same indentation as its signature, as rustfmt formats it.
 fn function_lengths(text: &str) -> Vec<usize> {
     let lines: Vec<&str> = text.lines().collect();
     let mut lengths = Vec::new();

@@ -23,7 +23,7 @@ static BINARIES: OnceLock<&str> = OnceLock::new();
 
 /// Selects the subdirectory of [`target`] that holds the binaries.
 pub(crate) fn use_binaries(folder: &'static str) {
-    // Each command calls this at most once.
+    // Ignore the result: `set` fails only on a second call, and no xtask command calls this twice.
     let _ = BINARIES.set(folder);
 }
 
@@ -33,16 +33,16 @@ pub(crate) fn bin_dir() -> PathBuf {
     std::env::var_os("SHOAL_BIN_DIR").map_or_else(ours, PathBuf::from)
 }
 
-/// Runs `program` with `args` and fails when it does.
+/// Runs `program` with `args` in the workspace root. Returns an error if the program fails.
 pub(crate) fn run<S: AsRef<OsStr>>(program: &str, args: &[S]) -> Result<()> {
     let mut command = Command::new(program);
     command.current_dir(top()).args(args);
     status(command)
 }
 
-/// Returns a `cargo` command without the environment variables that `cargo xtask` sets for the
-/// package `xtask`. Build scripts that read them (`ring`'s does) would run again, and all dependent
-/// crates would be compiled again.
+/// Returns a `cargo` command without the `CARGO_PKG_*` and `CARGO_MANIFEST_*` variables that xtask
+/// inherited from cargo. Some build scripts, such as `ring`'s, rerun when these variables change,
+/// so passing them on would cause needless rebuilds.
 pub(crate) fn cargo_command() -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     for (name, _) in std::env::vars_os() {
@@ -61,7 +61,7 @@ pub(crate) fn cargo(args: &[&str], more: &[String]) -> Result<()> {
     status(command)
 }
 
-/// Shows and runs a command.
+/// Prints a command line and runs it. Returns an error if the command fails.
 pub(crate) fn status(mut command: Command) -> Result<()> {
     let line = line(&command);
     eprintln!("+ {line}");

@@ -13,7 +13,7 @@ use crate::view::View;
 use std::process::Command;
 use std::time::Duration;
 
-/// Runs one soak by name.
+/// Runs the soak test named by the first argument. Without arguments, lists the soak tests.
 pub(crate) fn run(args: &[String]) -> Result<()> {
     let Some(name) = args.first() else {
         for count in COUNTS {
@@ -48,8 +48,8 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     }
 }
 
-/// Compares the runtimes on generated configurations. Uses only cgroup v1 if available, because
-/// crun rejects hybrid hosts.
+/// Compares runc, crun and shoal on randomly generated container configurations. If the host has
+/// cgroup v1, the v2 hierarchy is hidden, because crun rejects hosts that have both.
 fn configs(number: u32, args: &[String]) -> Result<()> {
     let suite = suite::binary("runtime")?;
     let view = if View::V1.lacking().is_none() { View::V1 } else { View::V2 };
@@ -76,7 +76,8 @@ fn case(suite: &str, name: &str, variable: &str, number: u32) -> Result<()> {
     shell::status(command)
 }
 
-/// Runs faults and changes against a service with a volume. `--seed N` repeats the order of events.
+/// Checks that a service with a volume loses no data during random faults and updates. `--seed N`
+/// reproduces an earlier sequence of events.
 fn data(rounds: u32, args: &[String]) -> Result<()> {
     let mut command = Command::new(suite::binary("mesh")?);
     command.args(["no_acknowledged_write", "--nocapture"]);
@@ -87,8 +88,8 @@ fn data(rounds: u32, args: &[String]) -> Result<()> {
     shell::status(command)
 }
 
-/// Runs a mesh of two versions: this one, and that of `--from COMMIT`, which is built in
-/// `target/older`.
+/// Tests a mesh that mixes the current version of shoal with an older one. The older version is
+/// built from `--from COMMIT` in `target/older`.
 fn upgrade(rounds: u32, args: &[String]) -> Result<()> {
     let from = crate::bench::value(args, "--from").ok_or("soak upgrade needs --from COMMIT")?;
     let folder = shell::target().join("older");

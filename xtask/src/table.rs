@@ -1,5 +1,6 @@
-//! Generates `docs/runtime-table.md` by running the runtime suite against runc, crun and shoal in
-//! every cgroup view. Failing cases are listed in the table and do not fail the task.
+//! Generates `docs/runtime-table.md` by running the runtime test suite against runc, crun and shoal
+//! in each cgroup setup (called a "view"). Failing tests are listed in the table and do not fail
+//! this task.
 
 use crate::shell::{self, Result};
 use crate::suite;
@@ -14,14 +15,15 @@ use std::process::{Command, Stdio};
 /// Runtime names as they appear in the suite's JSON output.
 const SUBJECTS: [&str; 3] = ["runc", "crun", "ours"];
 
-/// The JSON results of one cgroup view, by test name.
+/// The JSON test results for one cgroup setup, keyed by test name.
 type Lines = BTreeMap<String, Value>;
 
-/// The views in the order of the columns.
+/// The cgroup setups to test, in the order of the table's columns.
 const VIEWS: [&str; 4] = ["v1", "hybrid", "v2", "cgroup2"];
 
-/// Runs the suite in every view, or only in `--view NAME`, and writes the page from the cached
-/// results. With a filter, only the matching cases are re-run.
+/// Runs the runtime test suite in each cgroup setup and writes `docs/runtime-table.md`.
+/// `--view NAME` and a test name filter limit what is run. The rest of the table comes from cached
+/// results.
 pub(crate) fn run(args: &[String]) -> Result<()> {
     if args.first().map(String::as_str) != Some("runtime") {
         return Err("usage: cargo xtask table runtime".into());
@@ -41,12 +43,12 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the file that caches a view's results.
+/// Returns the path of the file that caches the test results for the cgroup setup `view`.
 fn kept(view: &str) -> PathBuf {
     shell::target().join("table").join(format!("{view}.jsonl"))
 }
 
-/// Loads a view's cached results.
+/// Loads the cached test results for the cgroup setup `view`.
 fn known(view: &str) -> Lines {
     let text = std::fs::read_to_string(kept(view)).unwrap_or_default();
     let lines = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -61,7 +63,8 @@ fn keep(view: &str, lines: &Lines) -> Result<()> {
         .map_err(|error| format!("write {}: {error}", path.display()))
 }
 
-/// Returns the wrapper command that enters a view, or `None` if this host cannot provide the view.
+/// Returns a wrapper command that runs its arguments in the cgroup setup `view`, or `None` if this
+/// host cannot provide that setup.
 fn command(view: &str) -> Result<Option<Command>> {
     Ok(match view {
         "v1" => View::V1.lacking().is_none().then(|| View::V1.command()),
@@ -76,8 +79,8 @@ fn command(view: &str) -> Result<Option<Command>> {
     })
 }
 
-/// Runs the suite in a view. Caches each result as it arrives, so that an interrupted run loses
-/// nothing.
+/// Runs the test suite in the cgroup setup `view`. Each result is cached as it arrives, so an
+/// interrupted run keeps the results so far.
 fn lines(mut command: Command, suite: &Path, filter: Option<&str>, view: &str) -> Result<()> {
     command.arg(suite).arg("--table").args(filter).env("SHOAL_BIN_DIR", shell::bin_dir());
     let mut child = command.stdout(Stdio::piped()).spawn().map_err(|error| format!("start the suite: {error}"))?;
@@ -94,7 +97,8 @@ fn lines(mut command: Command, suite: &Path, filter: Option<&str>, view: &str) -
             said = true;
         }
     }
-    // A failing case makes the suite fail; the table says which.
+    // Ignore the suite's exit status, because individual failures are expected and are reported in
+    // the table.
     let _ = child.wait();
     if said { Ok(()) } else { Err("the suite printed no case".into()) }
 }
@@ -190,15 +194,18 @@ Versions tested:
     Ok(page)
 }
 
-/// The differences that `soak configs` found, each with its reason.
+/// A Markdown section appended to the page. It explains the differences between runtimes that
+/// `cargo xtask soak configs` found.
 const VALUES: &str = include_str!("table/values.md");
 
-/// Explains a failure with the runtime's documented difference, if any, or else the start of its
-/// error message.
+/// Returns the explanation to print for a test that the runtime `name` failed. Uses the test's note
+/// about a known difference in that runtime if there is one, and otherwise the start of the error
+/// message.
 fn reason(line: &Value, name: &str, why: &str) -> String {
     let known = line["differs"].as_array().into_iter().flatten().find(|differs| differs["peer"] == name);
     if let Some(known) = known.and_then(|known| known["why"].as_str()) {
-        // These cases test the behaviour of runc 1.5.1, which Debian does not ship.
+        // Tests in the `familiar` module expect the behaviour of runc 1.5.1. Mention that, because
+        // Debian's runc is older and can fail them.
         let newer = line["case"].as_str().is_some_and(|case| case.starts_with("runc_compat::"));
         return if newer { format!("{known} (the test follows runc 1.5.1)") } else { known.to_owned() };
     }

@@ -6,14 +6,15 @@ use std::process::Command;
 /// The cgroup hierarchies visible to a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum View {
-    /// Only the v1 hierarchies. Runtimes that reject hybrid hosts work in this view.
+    /// Only the cgroup v1 hierarchies are mounted. This allows testing runtimes such as crun that
+    /// refuse to run when both v1 and v2 are mounted.
     V1,
     /// Only the v2 hierarchy, with the controllers that are not bound to v1.
     V2,
 }
 
 impl View {
-    /// Returns the view's name, as used in arguments and results.
+    /// Returns `v1` or `v2`, as used in command-line arguments and benchmark results.
     pub(crate) fn word(self) -> &'static str {
         match self {
             Self::V1 => "v1",
@@ -21,14 +22,15 @@ impl View {
         }
     }
 
-    /// Returns the reason why this view is unavailable on this host, if any.
+    /// Returns the reason why this cgroup setup is unavailable on this host, if any.
     pub(crate) fn lacking(self) -> Option<&'static str> {
         let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
         let has_v1 = mounts.lines().any(|line| line.split(' ').nth(2) == Some("cgroup"));
         (self == Self::V1 && !has_v1).then_some("this host has no cgroup v1 hierarchy")
     }
 
-    /// Returns a wrapper command that enters the view and executes its arguments.
+    /// Returns a wrapper command that runs its arguments in a private mount namespace with only
+    /// this cgroup version mounted.
     pub(crate) fn command(self) -> Command {
         let script = match self {
             Self::V1 => {

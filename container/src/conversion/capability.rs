@@ -3,7 +3,7 @@
 
 use super::ConversionError;
 
-/// Every capability of Linux 6.18, in the kernel's order. capabilities(7)
+/// All capabilities of Linux 6.18, ordered by capability number. See capabilities(7).
 pub const ALL: [&str; 41] = [
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
@@ -68,7 +68,8 @@ pub const DEFAULT: [&str; 14] = [
 
 /// Returns the capabilities after applying `add` and `drop`, in the kernel's order.
 ///
-/// A capability that is named explicitly takes precedence over `ALL` in the other list.
+/// An explicitly named capability overrides `ALL`. For example, `--cap-drop ALL --cap-add CHOWN`
+/// leaves only `CAP_CHOWN`.
 pub fn effective(privileged: bool, add: &[String], drop: &[String]) -> Result<Vec<String>, ConversionError> {
     let add = add.iter().map(|name| canonical(name)).collect::<Result<Vec<_>, _>>()?;
     let drop = drop.iter().map(|name| canonical(name)).collect::<Result<Vec<_>, _>>()?;

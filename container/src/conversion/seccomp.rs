@@ -91,13 +91,15 @@ const ARCHITECTURES: &[&str] = &[];
 
 const EPERM: u32 = 1;
 const ENOSYS: u32 = 38;
-/// The lowest address family that is blocked. The kernel no longer supports it.
+/// The lowest socket address family that the filter blocks. All families with a smaller number are
+/// allowed. DECnet itself has been removed from the kernel.
 const AF_DECNET: u64 = 12;
-/// Allowed address families above `AF_DECNET`.
+/// Socket address families with a number above `AF_DECNET` that the filter allows.
 ///
-/// The list excludes families removed from the kernel, `AF_ALG` (38), which let containers write to
-/// read-only pages (CVE-2026-31431), and `AF_VSOCK` (40), which reaches the hypervisor regardless
-/// of network namespaces.
+/// These families are deliberately missing:
+/// - Families that have been removed from the kernel.
+/// - `AF_ALG` (38), because it let containers write to read-only pages (CVE-2026-31431).
+/// - `AF_VSOCK` (40), because it reaches the hypervisor from any network namespace.
 const FAMILIES: [u64; 25] =
     [13, 14, 15, 16, 17, 18, 21, 22, 24, 26, 27, 28, 29, 30, 31, 32, 33, 35, 36, 39, 41, 42, 43, 44, 45];
 /// `CLONE_NEWNS | NEWUTS | NEWIPC | NEWUSER | NEWPID | NEWNET | NEWCGROUP`.

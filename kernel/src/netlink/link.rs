@@ -54,7 +54,7 @@ pub struct PortMode {
 pub struct Link {
     pub index: u32,
     pub name: String,
-    /// The index of its bridge, 0 without one.
+    /// Index of the bridge that this interface is attached to, or 0 if there is none.
     pub master: u32,
     /// The hardware address, empty where it has none.
     pub address: Vec<u8>,
@@ -82,8 +82,9 @@ fn info(index: u32, flags: u32, change: u32) -> [u8; 16] {
     header
 }
 
-/// Encodes a request to create a bridge that is up and has br_netfilter calls disabled. The MAC
-/// address is fixed so that it does not change with the ports.
+/// Encodes a request to create a bridge and bring it up, with its br_netfilter options turned off.
+/// The MAC address is set explicitly, because the kernel would otherwise change it as interfaces
+/// join and leave the bridge.
 pub fn bridge_request(name: &str, mac: Mac) -> Buffer {
     let mut b = Buffer::message(RTM_NEWLINK, ACK | CREATE | EXCL, &info(0, IFF_UP, IFF_UP));
     b.text(IFLA_IFNAME, name);
@@ -101,8 +102,8 @@ pub fn bridge_request(name: &str, mac: Mac) -> Buffer {
     b
 }
 
-/// Encodes a request to create a veth pair, with the host end up on `bridge` and the peer in
-/// `namespace`.
+/// Encodes a request to create a veth pair. The host end is attached to `bridge` and brought up.
+/// The peer end is created inside the network namespace `namespace`.
 pub fn veth_request(host: VethEnd<'_>, peer: VethEnd<'_>, namespace: BorrowedFd<'_>, bridge: u32, mtu: u32) -> Buffer {
     let mut b = Buffer::message(RTM_NEWLINK, ACK | CREATE | EXCL, &info(0, IFF_UP, IFF_UP));
     b.text(IFLA_IFNAME, host.name);
@@ -225,8 +226,9 @@ pub fn move_to(socket: &mut Socket, index: u32, namespace: BorrowedFd<'_>, name:
 
 /// Sets a link's MTU.
 ///
-/// A bridge keeps an MTU set this way, whereas one given at creation is adjusted to its ports (see
-/// the kernel's `br_mtu_auto_adjust`).
+/// For a bridge, use this instead of passing the MTU at creation. The kernel overrides an MTU from
+/// creation with that of the attached interfaces (see `br_mtu_auto_adjust`), but keeps one that is
+/// set afterwards.
 pub fn mtu(socket: &mut Socket, index: u32, mtu: u32) -> io::Result<()> {
     let mut b = Buffer::message(RTM_NEWLINK, ACK, &info(index, 0, 0));
     b.u32(IFLA_MTU, mtu);

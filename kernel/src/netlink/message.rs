@@ -145,8 +145,8 @@ impl Buffer {
         }
     }
 
-    /// Updates the current message's length field. Does nothing if the buffer holds only
-    /// attributes.
+    /// Updates the length field in the current message's header. Does nothing if no message has
+    /// been started, as when the buffer is used only to encode attributes.
     fn close(&mut self) {
         if self.count == 0 {
             return;

@@ -26,8 +26,9 @@ const IFA_ADDRESS: u16 = 1;
 const IFA_LOCAL: u16 = 2;
 const IFA_BROADCAST: u16 = 4;
 const IFA_CACHEINFO: u16 = 6;
-/// Skips duplicate address detection, so that an address is usable immediately. Leases already make
-/// addresses unique.
+/// Address flag that skips IPv6 duplicate address detection, so that the address is usable
+/// immediately. Detection is unnecessary because shoal's address allocator never hands out
+/// duplicates.
 const IFA_F_NODAD: u8 = 2;
 const RTA_DST: u16 = 1;
 const RTA_OIF: u16 = 4;
@@ -46,8 +47,8 @@ const RT_SCOPE_UNIVERSE: u8 = 0;
 const RT_SCOPE_LINK: u8 = 253;
 const RTN_UNICAST: u8 = 1;
 const RTN_UNREACHABLE: u8 = 7;
-/// Metric of the routes that `refuse` adds. It is so high that the host's own routes to the same
-/// network win.
+/// Metric of the `unreachable` routes that shoal adds. It is very high, so that any other route to
+/// the same network takes precedence.
 const LAST_METRIC: u32 = 0x5a00_0000;
 const RTNH_F_ONLINK: u32 = 4;
 const FRA_IIFNAME: u16 = 3;
@@ -221,7 +222,7 @@ pub fn route_remove(socket: &mut Socket, route: &Route) -> io::Result<()> {
 
 /// Removes the route to a destination, if it exists, regardless of its next hop.
 pub fn route_remove_any(socket: &mut Socket, route: &Route) -> io::Result<()> {
-    // Scope NOWHERE (255) and type 0 match every route in a deletion.
+    // In a delete request, scope `RT_SCOPE_NOWHERE` (255) and route type 0 act as wildcards.
     let mut header = [family(route.destination.addr()), route.destination.prefix_len(), 0, 0, 0, 0, 255, 0, 0, 0, 0, 0];
     header[4] = route.table.map_or(RT_TABLE_MAIN, |number| u8::try_from(number).unwrap_or(0));
     let mut b = Buffer::message(RTM_DELROUTE, ACK, &header);
@@ -360,7 +361,8 @@ fn host_address(payload: &[u8]) -> Option<HostAddress> {
     let attributes = payload.get(8..)?;
     // On a point-to-point link, `IFA_ADDRESS` is the peer's address, so prefer `IFA_LOCAL`.
     let value = Attributes::find(attributes, IFA_LOCAL).or_else(|| Attributes::find(attributes, IFA_ADDRESS))?;
-    // Preferred and valid lifetime, in seconds.
+    // `IFA_CACHEINFO` starts with two `u32` values: the address's preferred and valid lifetimes in
+    // seconds.
     let lifetime = Attributes::find(attributes, IFA_CACHEINFO).filter(|info| info.len() >= 8);
     let found = HostAddress {
         interface: ne32(payload, 4),

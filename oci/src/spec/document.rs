@@ -43,7 +43,8 @@ impl Empty for bool {
     }
 }
 
-/// Plain numbers are required fields: zero is a value and is written.
+/// Implements `Empty` for integer types so that they are always serialized, even when zero. Integer
+/// fields without an `Option` are required by the specification.
 macro_rules! never_empty {
     ($($number:ty),*) => { $(impl Empty for $number { fn is_empty(&self) -> bool { false } })* };
 }
@@ -80,8 +81,8 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for OnlyMap<D> {
     }
 }
 
-/// A serde adapter that matches field names case-insensitively, like Go's `encoding/json`. It wraps
-/// each layer of deserialization, so that names need not be copied.
+/// A serde adapter that matches field names case-insensitively, like Go's `encoding/json`. It
+/// implements several serde traits so that it can intercept each map key without allocating.
 struct CaseInsensitive<T> {
     inner: T,
     fields: &'static [&'static str],
@@ -169,8 +170,9 @@ macro_rules! document {
 
         impl<'de> serde::Deserialize<'de> for $name {
             fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                // Call the derived inherent function through `OnlyMap`, so that arrays are
-                // rejected.
+                // This is not a recursive call: `remote = "Self"` makes serde derive an inherent
+                // `deserialize` function. Wrap the deserializer in `OnlyMap`, so that a JSON array
+                // is not accepted in place of an object.
                 $name::deserialize(crate::spec::document::OnlyMap(from))
             }
         }

@@ -29,7 +29,8 @@ document! {
         pub net_devices: BTreeMap<String, LinuxNetDevice>,
         /// The system call filter.
         pub seccomp: Option<LinuxSeccomp>,
-        /// `shared`, `slave`, `private` or `unbindable`, or one of these with an `r` before it.
+        /// Mount propagation of the root file system: `shared`, `slave`, `private` or `unbindable`,
+        /// or a recursive form such as `rshared`.
         pub rootfs_propagation: Option<String>,
         /// Paths that must not be readable.
         pub masked_paths: Vec<String>,
@@ -113,10 +114,11 @@ document! {
 document! {
     /// Cache and memory bandwidth allocation through resctrl.
     pub struct LinuxIntelRdt {
-        /// The class of service.
+        /// Name of the Intel RDT class of service (CLOS), which is a directory in the resctrl file
+        /// system.
         #[serde(rename = "closID")]
         pub clos_id: Option<String>,
-        /// Lines for the class's `schemata`.
+        /// Lines to write to the resctrl `schemata` file.
         pub schemata: Vec<String>,
         /// The `schemata` line for the L3 cache.
         pub l3_cache_schema: Option<String>,
@@ -138,7 +140,7 @@ document! {
     pub struct LinuxMemoryPolicy {
         /// The policy mode, such as `MPOL_INTERLEAVE`.
         pub mode: String,
-        /// A list of nodes, `0-1,3`.
+        /// The NUMA nodes, as a list such as `0-1,3`.
         pub nodes: String,
         /// Mode flags, such as `MPOL_F_STATIC_NODES`.
         pub flags: Vec<String>,

@@ -26,8 +26,9 @@ fn steps(text: &[u8]) -> Vec<Step> {
         match byte {
             b'{' => open.push(Step::Key(String::new())),
             b'[' => open.push(Step::Index(0)),
-            // A closing bracket at the error position belongs to the invalid value, so it does not
-            // pop the path.
+            // Leave the current object or array, unless this bracket is the last byte before the
+            // error position. In that case the error concerns this object or array, so it must stay
+            // in the path.
             b'}' | b']' if bytes.len() > 0 => drop(open.pop()),
             b':' => {
                 if let Some(Step::Key(key)) = open.last_mut() {

@@ -104,11 +104,11 @@ document! {
         pub priority: Option<i32>,
         /// Scheduling flags, such as `SCHED_FLAG_RESET_ON_FORK`.
         pub flags: Vec<String>,
-        /// Nanoseconds, `SCHED_DEADLINE` only.
+        /// CPU time that the process gets per period, in nanoseconds (`SCHED_DEADLINE` only).
         pub runtime: Option<u64>,
-        /// Nanoseconds, `SCHED_DEADLINE` only.
+        /// Deadline relative to the start of each period, in nanoseconds (`SCHED_DEADLINE` only).
         pub deadline: Option<u64>,
-        /// Nanoseconds, `SCHED_DEADLINE` only.
+        /// Length of the scheduling period, in nanoseconds (`SCHED_DEADLINE` only).
         pub period: Option<u64>,
     }
 }
@@ -124,7 +124,7 @@ document! {
 }
 
 document! {
-    /// CPU lists (`0-3,7`) for processes that join the container.
+    /// CPU affinity of processes started with `exec`, as CPU lists such as `0-3,7`.
     pub struct ExecCpuAffinity {
         /// CPU list used before the process joins the container's cgroup.
         pub initial: Option<String>,

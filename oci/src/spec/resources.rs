@@ -11,9 +11,9 @@ document! {
         /// Device access rules. The last matching rule wins.
         pub devices: Vec<LinuxDeviceCgroup>,
         pub memory: Option<LinuxMemory>,
-        /// CPU time and CPUs.
+        /// Limits on CPU time and on the set of usable CPUs.
         pub cpu: Option<LinuxCpu>,
-        /// Number of tasks.
+        /// Limit on the number of processes and threads.
         pub pids: Option<LinuxPids>,
         #[serde(rename = "blockIO")]
         pub block_io: Option<LinuxBlockIo>,
@@ -21,15 +21,16 @@ document! {
         pub hugepage_limits: Vec<LinuxHugepageLimit>,
         /// Class and priorities of network traffic (v1 only).
         pub network: Option<LinuxNetwork>,
-        /// RDMA, by device.
+        /// RDMA resource limits, keyed by device name.
         pub rdma: BTreeMap<String, LinuxRdma>,
-        /// Files of cgroup v2 and their content.
+        /// Raw cgroup v2 settings. Each key is a file name such as `memory.high`, and the value is
+        /// written to that file.
         pub unified: BTreeMap<String, String>,
     }
 }
 
 document! {
-    /// One rule of the device list.
+    /// A cgroup rule that allows or denies access to devices.
     pub struct LinuxDeviceCgroup {
         /// True to allow access, false to deny it.
         pub allow: bool,
@@ -52,9 +53,9 @@ document! {
         pub limit: Option<i64>,
         /// The soft limit.
         pub reservation: Option<i64>,
-        /// Memory and swap together.
+        /// Limit on memory plus swap.
         pub swap: Option<i64>,
-        /// Kernel memory (v1, without effect in today's kernels).
+        /// Kernel memory limit (cgroup v1). Recent kernels ignore it.
         pub kernel: Option<i64>,
         /// Kernel memory of TCP buffers (v1).
         #[serde(rename = "kernelTCP")]
@@ -88,7 +89,7 @@ document! {
         pub realtime_period: Option<u64>,
         /// The CPUs, as `0-3,7`.
         pub cpus: Option<String>,
-        /// The memory nodes.
+        /// The NUMA memory nodes that the container may use (`cpuset.mems`).
         pub mems: Option<String>,
         /// If 1, the cgroup runs at idle priority.
         pub idle: Option<i64>,
@@ -96,7 +97,7 @@ document! {
 }
 
 document! {
-    /// The number of tasks.
+    /// Limit on the number of processes and threads in the cgroup.
     pub struct LinuxPids {
         /// Maximum number of tasks. -1 means unlimited, as did 0 before runtime-spec 1.3.
         pub limit: Option<i64>,
@@ -138,7 +139,7 @@ document! {
 }
 
 document! {
-    /// The throttle of one device.
+    /// An I/O rate limit for one block device.
     pub struct LinuxThrottleDevice {
         pub major: i64,
         pub minor: i64,
@@ -158,12 +159,12 @@ document! {
 }
 
 document! {
-    /// Network classes (v1).
+    /// Settings of the cgroup v1 controllers `net_cls` and `net_prio`.
     pub struct LinuxNetwork {
-        /// The class of net_cls.
+        /// Class id with which the container's packets are tagged (`net_cls.classid`).
         #[serde(rename = "classID")]
         pub class_id: Option<u32>,
-        /// Priorities of net_prio.
+        /// Per-interface priorities of the container's traffic (`net_prio.ifpriomap`).
         pub priorities: Vec<LinuxInterfacePriority>,
     }
 }
@@ -178,7 +179,7 @@ document! {
 }
 
 document! {
-    /// RDMA objects of one device.
+    /// RDMA resource limits for one device.
     pub struct LinuxRdma {
         /// Maximum number of HCA handles.
         pub hca_handles: Option<u32>,

@@ -14,7 +14,8 @@ document! {
         /// Filter flags, such as `SECCOMP_FILTER_FLAG_LOG`. If absent, the runtime chooses; an
         /// empty list means no flags.
         pub flags: Option<Vec<String>>,
-        /// The socket of the agent that gets the notify descriptor.
+        /// Path of the seccomp agent's Unix socket. The runtime sends the seccomp notification
+        /// descriptor to it.
         pub listener_path: Option<String>,
         /// Opaque data passed to the seccomp agent.
         pub listener_metadata: Option<String>,
@@ -30,7 +31,7 @@ document! {
         pub names: Vec<String>,
         /// The action to take, such as `SCMP_ACT_ALLOW`.
         pub action: String,
-        /// The errno of that action.
+        /// The errno to return if `action` is one that takes an errno, such as `SCMP_ACT_ERRNO`.
         pub errno_ret: Option<u32>,
         /// Conditions that must all hold.
         pub args: Vec<LinuxSeccompArg>,

@@ -41,7 +41,7 @@ impl Status {
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct State {
-    /// The version of the specification it follows.
+    /// The runtime-spec version that this document conforms to.
     pub oci_version: String,
     pub id: String,
     pub status: Status,
@@ -63,11 +63,11 @@ document! {
     /// The message sent to a seccomp agent along with the notify descriptor. See "The Container
     /// Process State" in runtime-spec config-linux.md.
     pub struct ContainerProcessState {
-        /// The version of the specification it follows.
+        /// The runtime-spec version that this message conforms to.
         pub oci_version: String,
         /// Names of the descriptors in the message, in order.
         pub fds: Vec<String>,
-        /// The process that is filtered.
+        /// PID of the process that the seccomp filter applies to.
         pub pid: i32,
         /// `listenerMetadata` of the filter.
         pub metadata: Option<String>,

@@ -7,7 +7,8 @@ use p2p::table::{Key, Row, Table, codec};
 
 use super::world::World;
 
-/// Checks invariant S2: every owned row names its true owner and an epoch that the owner reached.
+/// Checks that no node-owned row is forged (invariant S2). The row's key and version must name the
+/// same existing node, and the version's restart counter must not exceed that node's real one.
 ///
 /// # Errors
 /// Returns a description of the violation.
@@ -34,7 +35,8 @@ pub fn owned_rows_come_from_their_owner(world: &World) -> Result<(), String> {
 /// Time allowed for recent writes to reach all nodes.
 const ON_THE_WAY_MS: u64 = 3_000;
 
-/// Checks invariant S3: all running machines have the same table digest, once recent writes arrive.
+/// Checks that all running machines have converged to the same table digest (invariant S3). Runs
+/// the simulation briefly if needed, so that writes in transit can arrive.
 ///
 /// # Errors
 /// Returns a message that lists the differing tables.
@@ -99,8 +101,8 @@ pub fn unknown_rows_are_preserved(world: &World, rows: &[Row]) -> Result<(), Str
     Ok(())
 }
 
-/// Checks invariant S10: every acknowledged write is current, was overwritten by a descendant, or
-/// is kept in a conflict row.
+/// Checks that no acknowledged write was lost (invariant S10). Each must be the current value, have
+/// been overwritten by a write that knew about it, or be saved in the `conflict` table.
 ///
 /// # Errors
 /// Returns a description of the violation.
@@ -127,7 +129,8 @@ pub fn no_acknowledged_write_is_lost(world: &World) -> Result<(), String> {
         if known.contains(id) {
             continue;
         }
-        // A row lists only sixteen ancestors, so trace older writes through their descendants.
+        // A row lists only its last sixteen preceding writes, so an older write can be missing from
+        // `known`. Check whether a chain of overwrites leads from it to a known write.
         let descends = descended(world, *id, &known);
         if !descends {
             return Err(format!(
@@ -139,8 +142,8 @@ pub fn no_acknowledged_write_is_lost(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns `true` if write `id` or one of its descendants is in `known`. Writes with identical key
-/// and content count as the same write.
+/// Returns `true` if `known` contains the write `id`, or a write that directly or indirectly
+/// overwrote it. Writes with identical key and content count as the same write.
 fn descended(world: &World, id: u64, known: &BTreeSet<u64>) -> bool {
     let mut frontier = vec![id];
     let mut seen = BTreeSet::new();

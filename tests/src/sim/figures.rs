@@ -1,7 +1,9 @@
-//! Measures the mesh's performance goals G1 to G10, where virtual time allows it.
+//! Benchmarks the mesh in the simulator and compares the results with the project's performance
+//! goals, which are numbered G1 to G10.
 //!
-//! Each result is printed as `figure NAME ours=V PEER=V ratio=R goal=G met|short`. `PEER` is a
-//! comparable project with its published or measured value.
+//! Each result is printed as `figure NAME ours=V PEER=V ratio=R goal=G met|short`. `PEER` names a
+//! comparable project and gives its published or measured value. `short` means that the goal was
+//! missed.
 
 use std::time::Instant;
 
@@ -48,12 +50,13 @@ fn percentile(values: &mut [u64], of_hundred: usize) -> u64 {
 fn settled(seed: u64, count: usize, sites: usize, profile: Profile) -> World {
     let mut world = World::new(seed, count, sites, profile);
     world.start_all();
-    // Wait until every node has cleared `name_is_new`, which causes writes in the first 30 s.
+    // Run until the cluster is idle. During the first 30 s, nodes may still write to the table to
+    // mark their names as established, which would distort the measurements.
     world.run(45_000);
     world
 }
 
-/// Prints every figure for `count` simulated nodes.
+/// Runs all benchmarks with `count` simulated nodes and prints the results.
 pub fn all(count: usize) {
     merges();
     super::placing::all(count);
@@ -64,7 +67,8 @@ pub fn all(count: usize) {
     stalls();
 }
 
-/// Baseline results for SWIM, measured with `foca`'s defaults on the same simulated LAN.
+/// Results of the SWIM membership protocol (the `foca` crate with default settings) on the same
+/// simulated LAN, for comparison with shoal.
 #[derive(Debug)]
 struct SwimBaseline {
     messages: f64,
@@ -95,7 +99,9 @@ fn swim_death(count: usize) -> SwimBaseline {
     SwimBaseline { messages, bytes, p99_ms: p99 as f64, last_ms: last as f64 }
 }
 
-/// Measures SWIM's false failure reports: per node-hour at 1 % and at 5 % loss, and per 100 stalls.
+/// Measures how often the SWIM protocol wrongly declares a node down. Returns the false reports per
+/// node-hour at 1 % packet loss, the same at 5 % loss, and the false reports per 100 three-second
+/// process pauses.
 fn swim_false(count: u16) -> (f64, f64, f64) {
     let mut swim = Swim::new(11, count, Profile::LAN);
     swim.run(10_000);
@@ -123,7 +129,8 @@ fn swim_false(count: u16) -> (f64, f64, f64) {
     (at_loss[0], at_loss[1], wrong)
 }
 
-/// Measures idle traffic (G3), change propagation (G4, G5) and failure detection (G1).
+/// Benchmarks a simulated cluster: its idle traffic, the latency and cost of propagating a change,
+/// and the time to detect a failed node.
 fn cluster(count: usize, sites: usize, profile: Profile, label: &str, theirs: &SwimBaseline) {
     let (started, began) = (Instant::now(), cpu_seconds());
     let mut world = settled(7, count, sites, profile);
@@ -132,7 +139,8 @@ fn cluster(count: usize, sites: usize, profile: Profile, label: &str, theirs: &S
     world.run(20_000);
     let node_seconds = count as f64 * 20.0;
     let messages = (world.counts.messages - before.messages) as f64 / node_seconds;
-    // Double the bytes sent, to count both directions per node.
+    // Report the bytes sent plus received per node. Every byte sent is also received by some node,
+    // hence the factor of two.
     let bytes = 2.0 * (world.counts.bytes - before.bytes) as f64 / node_seconds;
     figure(&format!("g3_messages_a_second_{label}_{count}"), messages, Some(("foca", theirs.messages)), 5.0, true);
     figure(&format!("g3_bytes_a_second_{label}_{count}"), bytes, Some(("foca", theirs.bytes)), 450.0, true);
@@ -213,7 +221,8 @@ fn cluster(count: usize, sites: usize, profile: Profile, label: &str, theirs: &S
     );
 }
 
-/// Measures false failure reports under packet loss and after three-second stalls (G2).
+/// Measures how often a healthy node is wrongly declared down, under packet loss and after
+/// three-second process pauses.
 fn stalls() {
     let count = 50;
     let (one, five, stalled) = swim_false(50);
@@ -258,7 +267,7 @@ fn stalls() {
     );
 }
 
-/// Measures memory per row and merge throughput (G8).
+/// Measures the replicated table's memory use per row and its merge throughput.
 fn merges() {
     let rows = 100_000u64;
     let packed: Vec<Vec<u8>> = (0..rows)
@@ -307,8 +316,8 @@ fn merges() {
     );
 }
 
-/// Measures recovery from a one-minute partition in which two nodes each change 1,000 of their
-/// 100,000 rows (G7).
+/// Measures how two nodes resync after a one-minute network partition, during which each changed
+/// 1,000 of their 100,000 rows.
 fn heal() {
     let mut world = World::new(3, 2, 1, Profile::LAN);
     for n in 0..100_000u64 {
@@ -341,10 +350,12 @@ fn heal() {
     }
     world.run(50_000);
     world.fault(&Fault::Heal);
-    // The measurement covers redialling, the hello exchange and the transfer of changes both ways.
+    // The measurement includes reconnecting, the handshake, and transferring the changed rows in
+    // both directions.
     let (before, turns) = (world.counts.bytes, world.counts.turns);
     let took = world.run_until(30_000, World::is_converged);
-    // The two hellos are a round trip too.
+    // Add one round trip for the `Hello` handshake, because `turns` counts only table sync
+    // messages.
     let trips = 1.0 + ((world.counts.turns - turns) as f64 / 2.0).ceil();
     figure("g7_round_trips", trips, None, 4.0, true);
     figure("g7_heal_ms", took.unwrap_or(60_000) as f64, None, 2_000.0, true);

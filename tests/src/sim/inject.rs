@@ -19,7 +19,8 @@ pub struct Class {
     /// The name passed to `--inject`.
     pub name: &'static str,
     pub bug: Bug,
-    /// The invariants (such as `S7`) that are expected to detect the bug.
+    /// The ids of the invariant checks that are expected to detect the bug, such as `S7` (deleted
+    /// rows stay deleted).
     pub checkers: &'static [&'static str],
     history: fn(Option<Bug>) -> Result<(), String>,
 }
@@ -116,8 +117,8 @@ fn deleted_and_all_started_anew(bug: Option<Bug>) -> Result<(), String> {
     checks::nothing_deleted_comes_back(&world, &[key].into())
 }
 
-/// Writes one key on both sides of a partition, heals it and restarts all machines. The losing
-/// write must survive.
+/// Writes the same key on both sides of a network partition, heals the partition and restarts all
+/// machines. The write that loses must still be recorded as a conflict.
 fn written_on_both_sides_of_a_cut(bug: Option<Bug>) -> Result<(), String> {
     let mut world = World::new(61, 4, 1, Profile::LAN);
     world.bug = bug;

@@ -1,8 +1,8 @@
 //! Randomised simulation of the container monitor's state machine.
 //!
-//! Requests, process exits, failures and monitor crashes occur in random order on a model host with
-//! one process, one state file and changing clients. A violated invariant is reported with the
-//! events that led to it.
+//! The simulated host has one container process, one state file, and clients that connect and
+//! disconnect. Client requests, process exits, failures and monitor crashes occur in random order.
+//! A violated invariant is reported together with the events that led to it.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -20,8 +20,9 @@ use p2p::node::Rng;
 const STEPS: usize = 300;
 /// Number of recent events included in a failure report.
 const TOLD: usize = 25;
-/// Maximum number of consecutive ticks after which another is immediately due. A few are
-/// legitimate: a tick may thaw a container whose health check is overdue.
+/// Threshold for detecting a busy loop: the number of times in a row that the monitor may request
+/// an immediate timer tick. A few are legitimate, for example when one tick unpauses a container
+/// whose health check is then overdue.
 const IDLE_TICKS_MAX: usize = 3;
 /// Time within which a container must exit after a stop with a one-second grace period.
 const ENDS_WITHIN: Duration = Duration::from_secs(10);
@@ -69,19 +70,22 @@ struct Host {
     next: u64,
     /// The client that awaits the reply to its `Stop` or terminating signal.
     stopping: Option<ClientId>,
-    /// The reply to the stop request is queued but not yet delivered.
+    /// The monitor has queued its reply to the stop request, but the client has not received it
+    /// yet.
     is_answered: bool,
     is_stopped: bool,
-    /// Starts and recorded exits since the last launch by a user.
+    /// Number of process starts since a user last started the container. `exits` counts the exits
+    /// recorded in the same period.
     starts: usize,
     exits: usize,
     /// Time of the last recorded exit.
     finished: u64,
     /// The time of the last exit and the minimum restart delay after it.
     rest: Option<(Duration, Duration)>,
-    /// The monitor may be killed at any moment.
+    /// If `true`, the simulation may kill the monitor process after any of its actions.
     is_killable: bool,
-    /// Ticks in a row after which another one was due at once.
+    /// Number of consecutive timer ticks after which the monitor requested another tick
+    /// immediately. Used to detect a busy loop.
     idle_ticks: usize,
     told: VecDeque<String>,
 }
@@ -174,7 +178,8 @@ impl Host {
                 return self.killed();
             }
         }
-        // The monitor sends its replies only after all other actions.
+        // Treat the stop request as confirmed only now, because the real monitor sends its replies
+        // after it has performed all other actions.
         self.is_stopped |= std::mem::take(&mut self.is_answered);
         let due = self.core.poll_timeout();
         if is_tick {
@@ -269,7 +274,8 @@ impl Host {
         Ok(Event::Started(ProcessId { pid: i32::try_from(self.next).unwrap_or(1), start: 1 }))
     }
 
-    /// Records the minimum restart delay after a run that lasted `ran`.
+    /// Records the restart backoff that the monitor must observe after the container has exited.
+    /// `ran` is the time for which the container was running.
     fn ended(&mut self, ran: Duration) {
         let former = self.rest.map_or(0, |(_, pause)| u64::try_from(pause.as_millis()).unwrap_or(0));
         let is_good = ran.as_millis() >= u128::from(GOOD_RUN_MS);
@@ -287,7 +293,8 @@ impl Host {
             self.finished = state.finished;
             self.exits += 1;
         }
-        // On a full disk, the state is still saved in the run directory, but an error is reported.
+        // Occasionally simulate a full disk. The real monitor then still saves the state in its
+        // runtime directory, so keep the state here too and only report the error.
         self.disk = state.clone();
         let is_full = self.rng.below(20) == 0;
         Ok(is_full.then(|| Event::WriteFailed { message: "no space".into() }))
@@ -298,8 +305,8 @@ impl Host {
         Event::ProbeEnded { id, entry: Entry { exit_code, ..Entry::default() } }
     }
 
-    /// Simulates killing the monitor. Its process is stopped and a new monitor takes over, as in
-    /// `Engine::take_over`.
+    /// Simulates a crash of the monitor. As in `Engine::take_over`, the container's process is
+    /// stopped, and a new monitor takes over if the restart policy requires a restart.
     fn killed(&mut self) -> Result<(), String> {
         self.note("the monitor is killed".into());
         self.forget_clients();
@@ -307,7 +314,8 @@ impl Host {
         let lost = self.process.take().map(|process| self.time - process.since);
         let mut state = self.disk.clone();
         if !state.status.is_active() {
-            // No takeover is needed: the command that requested the start or stop cleans up.
+            // The container is not active, so no new monitor takes over. Continue the simulation
+            // with a fresh start of the container.
             self.launch();
             return Ok(());
         }
@@ -386,7 +394,8 @@ impl Host {
                     self.tell(Event::Freeze { client })?;
                 }
                 self.process.iter_mut().for_each(|process| process.is_frozen = true);
-                // The client may be killed before it reports the pause.
+                // Sometimes kill the client after it has frozen the container but before it has
+                // reported the pause to the monitor.
                 let is_killed = self.freezers.contains(&client) && self.rng.below(4) == 0;
                 if is_killed { self.leave(client) } else { self.tell(Event::Paused { client }) }
             }

@@ -21,7 +21,7 @@ pub struct Profile {
 impl Profile {
     /// The latencies of a single data centre.
     pub const LAN: Self = Self { near_us: (150, 300), far_us: (150, 300), loss: 0 };
-    /// Sites with round trips up to 300 ms.
+    /// The latencies of several data centres, with round trips of up to 300 ms between them.
     pub const WAN: Self = Self { near_us: (150, 300), far_us: (20_000, 130_000), loss: 0 };
 }
 
@@ -29,7 +29,8 @@ impl Profile {
 const RTO_US: u64 = 200_000;
 /// Bytes per TCP segment. Segments are lost independently.
 const SEGMENT: u64 = 1_400;
-/// Number of healed partitions that are remembered.
+/// Number of past network partitions that are remembered, to simulate TCP connections that are
+/// still stalled after a partition has ended.
 const HEALED_MAX: usize = 4;
 
 /// A partition between one set of machines and all others.
@@ -52,8 +53,8 @@ pub struct Net {
     cuts: BTreeSet<(usize, usize)>,
     cut_since: BTreeMap<(usize, usize), u64>,
     halves: Vec<Halves>,
-    /// Healed partitions with their heal times. Old connections across them stall until TCP
-    /// retransmits.
+    /// Network partitions that have ended, each with its end time. Connections that were cut by one
+    /// stay stalled until TCP's next retransmission.
     healed: Vec<(Halves, u64)>,
     arrived: BTreeMap<(usize, usize), u64>,
     stuck_until: BTreeMap<(usize, usize), u64>,
@@ -101,7 +102,8 @@ impl Net {
             self.stuck_until.insert(pair, now + rng.below(now - since + 1));
         }
         self.healed.extend(halves.into_iter().map(|halves| (halves, now)));
-        // Forget old partitions: connections that were unused since then are assumed closed.
+        // Remember only the most recent partitions. A connection that has not been used since an
+        // older partition is assumed to be closed, so its stall need not be simulated.
         let old = self.healed.len().saturating_sub(HEALED_MAX);
         self.healed.drain(..old);
     }
@@ -125,7 +127,8 @@ impl Net {
         !self.cuts.contains(&(from, to)) && !self.halves.iter().any(|halves| halves.part(from, to))
     }
 
-    /// Clears the queueing and stall state between two machines for a new connection.
+    /// Resets the simulated TCP delays between two machines, so that a new connection does not
+    /// inherit them from the previous one.
     pub fn fresh(&mut self, a: usize, b: usize) {
         for pair in [(a, b), (b, a)] {
             self.arrived.remove(&pair);

@@ -1,5 +1,6 @@
-//! Placement benchmarks: placements per CPU second (G9), and the rate at which nodes reject
-//! placements based on stale data (G10).
+//! Benchmarks the scheduler's placement of containers on nodes. It measures placements per CPU
+//! second, and how often a node rejects a placement because the scheduler's capacity data was
+//! stale.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,10 +13,11 @@ use scheduler::service::{Service, ServiceSpec};
 
 use super::figures::{cpu_seconds, figure};
 
-/// Capacity of each host, in instances.
+/// Number of service instances that fit into the memory of each simulated host.
 const CAPACITY: u64 = 10;
 const INSTANCE: u64 = 1 << 30;
-/// Number of stewards that place concurrently, all using the same one-second-old view.
+/// Number of schedulers that place instances concurrently. They all use the same snapshot of node
+/// usage, which is refreshed once per second.
 const STEWARDS: u64 = 50;
 /// Simulated duration in seconds.
 const SECONDS: u64 = 40;
@@ -58,8 +60,9 @@ pub fn all(count: usize) {
     figure(&format!("g10_refusals_a_placement_{count}"), refused, Some(("arg-max", 1.0)), 0.02, true);
 }
 
-/// Returns the rejections per placement on hosts that are 90 % full. One instance exits for each
-/// one placed, and the placers' view is refreshed once per second.
+/// Returns how often, on average, an instance is rejected by a full host before it is placed. The
+/// hosts stay 90 % full, because one instance exits for each one placed. The schedulers see updated
+/// usage only once per second.
 fn refusals(nodes: &[Node], web: &Service) -> f64 {
     let mut chance = Rng(7);
     let mut used: BTreeMap<NodeId, Used> = nodes.iter().map(|node| (node.id.clone(), Used::default())).collect();

@@ -12,8 +12,8 @@ use super::checks;
 use super::net::Profile;
 use super::world::{Bug, Fault, START_UNIX_MS, World};
 
-/// Cluster size from which simulations use fewer steps. Interactions between individual machines
-/// are already covered by the many small runs.
+/// Simulations with at least this many machines run fewer steps, to save time. Long fault sequences
+/// are covered by the many runs with small clusters.
 pub const LARGE: usize = 100;
 
 /// The duration settings of a simulation, which depend on the cluster size.
@@ -45,7 +45,8 @@ pub fn seed(seed: u64, count: Option<usize>) -> Result<(), String> {
     seed_told(seed, count, &mut |_| ())
 }
 
-/// Like [`seed`], but passes a summary line to `tell` after each step and each second of settling.
+/// Like [`seed`], but reports progress. The callback `tell` receives a summary line after each
+/// step, and once per simulated second during the final recovery period.
 ///
 /// # Errors
 /// See [`seed`].
@@ -151,7 +152,8 @@ fn act(world: &mut World, rng: &mut Rng, keys: &[Key], seed: u64, step: u64) {
         21 => world.fault(&Fault::Skew(at, i64::try_from(rng.below(600_000)).unwrap_or(0) - 300_000)),
         22 => world.fault(&Fault::Loss(rng.below(500))),
         _ => {
-            // In a large cluster a random machine is rarely off, so start the next one that is.
+            // Restart a machine. In a large cluster, search for one that is off, because a randomly
+            // chosen machine is almost always running already.
             let off = (0..count).map(|step| (at + step) % count).find(|at| !world.runs(*at));
             world.fault(&Fault::Start(off.filter(|_| count >= LARGE).unwrap_or(at)));
         }

@@ -1,5 +1,6 @@
-//! Simulates services. Each machine runs the production scheduler on the production table, with
-//! simulated containers. Every step checks machine capacity and volume placement.
+//! Simulates a cluster that runs services. Each machine runs the real scheduler and replication
+//! code, but its containers are simulated. After every step, the simulation checks that no machine
+//! is overcommitted and that containers run where their volumes are.
 //!
 //! Containers survive a crash of the node process, but not a power failure.
 
@@ -31,7 +32,7 @@ const CONTAINER_MS: (u64, u64) = (100, 400);
 const LIST_MS: u64 = 150;
 /// Interval at which the full member list is reread, as in a real node.
 const MEMBERS_MS: u64 = 5_000;
-/// Time after which a node repeats a failed claim of a volume's home.
+/// Delay before a node retries starting an instance whose volume is registered to another node.
 const CLAIM_MS: u64 = 1_000;
 /// Timeout of a call to an unreachable node.
 const CALL_MS: u64 = 3_000;
@@ -51,7 +52,8 @@ enum Due {
 struct Container {
     service_id: String,
     slot: Slot,
-    /// Keys of the rows that name the homes of the container's volumes.
+    /// The container's volumes, given as their keys in the table that records which node holds each
+    /// volume.
     volumes: Vec<String>,
     running: bool,
 }
@@ -63,9 +65,11 @@ struct Worker {
     /// A restart counter, used to discard events meant for an earlier process.
     start: u64,
     containers: BTreeMap<String, Container>,
-    /// Instances that are waiting to claim their volumes for this machine.
+    /// Instances that cannot start yet, because one of their volumes is registered to another
+    /// machine.
     claiming: BTreeSet<String>,
-    /// The last seen epoch of each member, used to detect restarts.
+    /// The last seen restart counter (epoch) of each member. An increase means that the member has
+    /// restarted.
     known: BTreeMap<String, u64>,
     members_at: u64,
     /// `true` once the node has published its `NodeFacts` since its last start.
@@ -81,7 +85,8 @@ pub struct Services {
     due: BTreeMap<(u64, u64), Due>,
     serial: u64,
     calls: BTreeMap<u64, (usize, u64, String)>,
-    /// Volume → machine that holds its data, as [`Services::settle_homes`] has recorded it.
+    /// Maps each volume to the index of the machine that holds its data. Filled in by
+    /// [`Services::settle_homes`].
     homes: BTreeMap<String, usize>,
     broken: Option<String>,
     rng: Rng,
@@ -135,7 +140,8 @@ impl Services {
         }
     }
 
-    /// Writes a service on machine `at`. Returns `true` if the write was accepted.
+    /// Creates or updates a service through the machine with index `at`. Returns `true` if the
+    /// write was accepted.
     pub fn put_service(&mut self, at: usize, name: &str, replicas: u32, memory: u64) -> bool {
         let mut spec = ServiceSpec::new(name, "image:1");
         spec.mode = Mode::Replicated { replicas };
@@ -143,8 +149,8 @@ impl Services {
         self.put_spec(at, spec)
     }
 
-    /// Writes a service whose replicas keep data in a volume. Another `version` replaces the
-    /// replicas.
+    /// Creates or updates a service whose replicas each mount a volume. Passing a different
+    /// `version` than before forces the replicas to be replaced.
     pub fn put_store(&mut self, at: usize, name: &str, replicas: u32, version: u64) -> bool {
         let mut spec = ServiceSpec::new(name, "image:1");
         spec.mode = Mode::Replicated { replicas };
@@ -402,8 +408,9 @@ impl Services {
         }
     }
 
-    /// Claims an instance's unclaimed volumes for machine `at`, as a node does before starting a
-    /// container. Returns the keys of all its volumes, or `None` if one lives on another machine.
+    /// Registers machine `at` as the holder of each of the instance's volumes that has no holder
+    /// yet. A real node does this before it starts a container. Returns the table keys of all the
+    /// instance's volumes, or `None` if another machine holds one of them.
     fn claim(&mut self, at: usize, row: &InstanceRow, service: &Service) -> Option<Vec<String>> {
         let (me, now) = (self.world.machines[at].id.to_string(), self.world.now_ms());
         let mut volumes = Vec::new();
@@ -489,8 +496,8 @@ impl Services {
         }
     }
 
-    /// Records the machine that holds the data of each volume. From now on, a container with such a
-    /// volume may run on no other machine.
+    /// Records the machine on which each volume is currently in use. From then on, the simulation
+    /// reports a violation if a container uses that volume on another machine.
     pub fn settle_homes(&mut self) {
         for (at, worker) in self.workers.iter().enumerate() {
             let running = worker.containers.values().filter(|container| container.running);
@@ -498,7 +505,8 @@ impl Services {
         }
     }
 
-    /// Checks S12: a slot with a volume runs only on the machine that holds the volume's data.
+    /// Checks that every container with a volume runs on the machine that holds the volume's data
+    /// (invariant S12).
     fn look_at_homes(&mut self) {
         for (at, worker) in self.workers.iter().enumerate() {
             let running = worker.containers.values().filter(|container| container.running);
@@ -512,7 +520,8 @@ impl Services {
         }
     }
 
-    /// Returns the first violation of S6 or S12 that was found while the world ran.
+    /// Checks that, throughout the simulation so far, no node overcommitted its memory (invariant
+    /// S6) and every container ran on the machine that holds its volumes (invariant S12).
     ///
     /// # Errors
     /// Returns a description of the violation.
@@ -520,7 +529,8 @@ impl Services {
         self.broken.clone().map_or(Ok(()), Err)
     }
 
-    /// Checks invariant S4: every slot of the service has a running container.
+    /// Checks that each of the service's `replicas` replicas has a running container (invariant
+    /// S4).
     ///
     /// # Errors
     /// Returns a description of the violation.
@@ -530,7 +540,8 @@ impl Services {
         if empty.is_empty() { Ok(()) } else { Err(format!("S4: slots {empty:?} of {name} are empty")) }
     }
 
-    /// Checks invariant S5: no slot has two containers, and no slot beyond `replicas` has any.
+    /// Checks that no replica of the service has two running containers, and that no replica
+    /// numbered `replicas` or higher still runs (invariant S5).
     ///
     /// # Errors
     /// Returns a description of the violation.
@@ -544,7 +555,8 @@ impl Services {
         Ok(())
     }
 
-    /// Maps each slot of a service to the machines that run a container for it.
+    /// Maps each replica ("slot") of a service to the machines that run a container for that
+    /// replica.
     fn running(&self, name: &str) -> BTreeMap<Slot, Vec<usize>> {
         let mut running: BTreeMap<Slot, Vec<usize>> = BTreeMap::new();
         for (at, worker) in self.workers.iter().enumerate() {
@@ -558,7 +570,7 @@ impl Services {
 }
 
 /// Randomly scales services while machines crash, stall and are partitioned. After recovery, every
-/// slot must have exactly one container.
+/// replica must have exactly one container.
 ///
 /// # Errors
 /// Returns the violated invariant.
@@ -567,7 +579,8 @@ pub fn history(seed: u64, count: usize, bug: Option<Bug>) -> Result<(), String> 
     let mut services = Services::new(seed, count, Profile::LAN, bug);
     services.run(4_000);
     let names = ["web", "db"];
-    // The services can need about two thirds of the total memory, more than half the machines have.
+    // Memory per replica. At full scale the services need about two thirds of the cluster's memory,
+    // so they no longer fit when half of the machines are unreachable.
     let memory = [256 << 20, 1 << 30];
     for (name, memory) in names.iter().zip(memory) {
         services.put_service(rng.index(count), name, 3, memory);
@@ -603,8 +616,8 @@ pub fn history(seed: u64, count: usize, bug: Option<Bug>) -> Result<(), String> 
     services.fault(&Fault::Loss(0));
     (0..count).for_each(|at| services.fault(&Fault::Start(at)));
     services.run(20_000);
-    // Write final replica counts, so that the expected state does not depend on which side of a
-    // partition won.
+    // Set the replica counts once more after recovery. Otherwise the expected counts would depend
+    // on which concurrent update won when a partition healed.
     let wanted: BTreeSet<(usize, u32)> = [(0, 5), (1, 4)].into();
     for (which, replicas) in &wanted {
         services.put_service(rng.index(count), names[*which], *replicas, memory[*which]);

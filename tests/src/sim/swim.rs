@@ -1,5 +1,6 @@
-//! The benchmark baseline: the `foca` crate's SWIM implementation with its LAN defaults, on the
-//! same simulated latencies. It uses datagrams, so lost messages are not retransmitted.
+//! Simulates the SWIM membership protocol as a baseline for shoal's benchmarks. It runs the `foca`
+//! crate with its LAN defaults, on the same network latencies as shoal's simulation. SWIM uses
+//! datagrams, so lost messages are not retransmitted.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -82,7 +83,8 @@ pub struct Swim {
     profile: Profile,
     /// Datagrams and bytes sent.
     pub sent: (u64, u64),
-    /// Failure notifications, as (subject, observer, time in ms).
+    /// All "member down" notifications, as (member declared down, member that was notified, time in
+    /// ms).
     pub downs: Vec<(usize, usize, u64)>,
 }
 
@@ -120,7 +122,8 @@ impl Swim {
         for at in 0..count {
             let others = (0..count).filter(|other| *other != at).map(|other| Member::alive(name(other)));
             let mut runtime = AccumulatingRuntime::new();
-            // This cannot fail, because none of the updates concerns the member itself.
+            // Ignore the result. `apply_many` cannot fail here, because the list contains only
+            // other members.
             let _ = swim.members[usize::from(at)].apply_many(others, false, &mut runtime);
             swim.drain(usize::from(at), runtime);
             swim.run(1_000 / u64::from(count).max(1));

@@ -36,7 +36,7 @@ pub enum Fault {
     Kill(usize),
     /// The host loses power without closing its connections.
     PowerOff(usize),
-    /// The process starts from its disk.
+    /// The node process starts and loads its state from the machine's disk.
     Start(usize),
     /// The process pauses for the given number of milliseconds.
     Stall(usize, u64),
@@ -87,7 +87,7 @@ impl Ord for Queued {
     }
 }
 
-/// Rows written in one commit, keyed by position. `None` deletes the row.
+/// The changes of one disk commit, as (database key, encoded row). `None` deletes the row.
 type Batch = Vec<(Position, Option<Vec<u8>>)>;
 
 /// One simulated machine.
@@ -99,7 +99,7 @@ pub struct Machine {
     pub site: String,
     /// The encoded rows on the machine's disk.
     pub disk: BTreeMap<Position, Vec<u8>>,
-    /// The highest persisted epoch.
+    /// The node's epoch (restart counter) as stored on the machine's disk.
     pub epoch: u64,
     host_up: bool,
     start: u64,
@@ -135,12 +135,12 @@ pub struct Counts {
     pub messages: u64,
     /// Bytes sent, including Noise and Yamux overhead.
     pub bytes: u64,
-    /// Bytes sent per lane.
+    /// Bytes sent per traffic class (heartbeats, broadcasts, table sync).
     pub lane_bytes: BTreeMap<Lane, u64>,
     /// Rows sent in broadcasts, counting every hop.
     pub payload_sends: u64,
-    /// Direction changes of repair traffic. With two machines, this is twice the number of round
-    /// trips.
+    /// Number of table sync messages that had a different sender than the previous one. With two
+    /// machines, this is twice the number of round trips.
     pub turns: u64,
     /// Events processed.
     pub events: u64,
@@ -188,11 +188,13 @@ pub struct World {
     pub seen: Vec<Seen>,
     /// The injected bug, if any.
     pub bug: Option<Bug>,
-    /// Change notifications with their machine index. They are collected only if this is `Some`.
+    /// Table and membership changes to pass to the simulated schedulers, each with the index of the
+    /// machine that saw it. `None` disables their collection.
     pub feed: Option<Vec<(usize, NodeChange)>>,
     /// Alarms by machine.
     pub alarms: Vec<(usize, String)>,
-    /// For each tracked key id, the time in ms at which each machine first had the row.
+    /// Measures replication delay. For each key id that a test inserts here, records the time in ms
+    /// at which each machine first received that row.
     pub arrivals: BTreeMap<String, BTreeMap<usize, u64>>,
     now: u64,
     queue: BinaryHeap<Reverse<Queued>>,
@@ -202,7 +204,7 @@ pub struct World {
     rng: Rng,
     index: BTreeMap<NodeId, usize>,
     pending: BTreeMap<(usize, u64), usize>,
-    /// The machine that sent the last repair message.
+    /// The index of the machine that sent the latest table sync message. Used to count round trips.
     spoke: usize,
     seed: u64,
 }
@@ -216,7 +218,8 @@ fn subject(seed: u64, number: usize) -> [u8; 32] {
 }
 
 fn blake3_of(bytes: &[u8]) -> Box<[u8; 32]> {
-    // No cryptographic hash is needed here, so expand an FNV hash with the generator.
+    // Despite the function's name, this is not BLAKE3. Simulated keys need no cryptographic hash,
+    // so seed the random generator with an FNV hash and take 32 bytes from it.
     let mut rng = Rng(bytes
         .iter()
         .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)));
@@ -228,8 +231,8 @@ fn blake3_of(bytes: &[u8]) -> Box<[u8; 32]> {
 }
 
 impl World {
-    /// Creates `count` machines in `sites` sites that already know each other. Start them with
-    /// [`World::start_all`].
+    /// Creates a cluster of `count` machines, spread over `sites` sites (datacenters). All machines
+    /// are already members, but do not run until [`World::start_all`] is called.
     #[must_use]
     pub fn new(seed: u64, count: usize, sites: usize, profile: Profile) -> Self {
         let mut machines = Vec::new();
@@ -280,7 +283,8 @@ impl World {
             .collect();
         for machine in &mut machines {
             machine.disk = disk.clone();
-            // Omit the machine's own node row. It writes an identical one at its first start.
+            // Remove the machine's own entry in the `node` table from its initial disk, because the
+            // node writes that entry itself when it first starts.
             machine.disk.remove(&p2p::table::rows::position(&Key::owned(Table::NODE, machine.id, "")));
         }
         let index = machines.iter().enumerate().map(|(at, machine)| (machine.id, at)).collect();
@@ -321,7 +325,8 @@ impl World {
     fn facts(number: usize, site: &str, start: u64) -> Facts {
         Facts {
             name: format!("n{number}"),
-            // The first start models a long-established cluster, in which names are not new.
+            // A real node marks its name as newly chosen on every start. Skip that on the first
+            // start, so that the simulation begins like a cluster that has long been running.
             name_is_new: start > 1,
             site: site.to_owned(),
             key: String::new(),
@@ -536,7 +541,8 @@ impl World {
         match fault {
             Fault::Kill(at) | Fault::PowerOff(at) => {
                 let told = matches!(fault, Fault::Kill(_));
-                // Some pending batches reach the disk without being acknowledged.
+                // Commit a random number of the pending write batches, because a real crash can
+                // happen after data has reached the disk but before the write is confirmed.
                 let arrived = self.rng.index(self.machines[*at].writing.len() + 1);
                 let machine = &mut self.machines[*at];
                 (0..arrived).for_each(|_| machine.commit(self.bug));
@@ -642,8 +648,8 @@ impl World {
         self.put_dated(at, |unix_ms| unix_ms, key, body)
     }
 
-    /// Writes or deletes a row whose version claims the time `claimed(unix_ms)` instead of the
-    /// machine's clock. Returns true if the node accepted the row.
+    /// Like [`World::put`], but with a custom timestamp. The function `claimed` maps the machine's
+    /// current Unix time in milliseconds to the timestamp of the write.
     pub fn put_dated(&mut self, at: usize, claimed: fn(u64) -> u64, key: Key, body: Option<Vec<u8>>) -> bool {
         let now = self.clock(at);
         let Some(node) = &mut self.machines[at].node else { return false };
@@ -651,8 +657,8 @@ impl World {
         self.written(at, written)
     }
 
-    /// Resolves a conflict at a machine; see [`Node::settle_conflict`]. Returns true if the node
-    /// accepted the row.
+    /// Resolves a write conflict on the machine with index `at`; see [`Node::settle_conflict`].
+    /// Returns `true` if the node accepted the write.
     pub fn settle(&mut self, at: usize, key: Key, body: Body, lost: Option<&str>) -> bool {
         let now = self.clock(at);
         let Some(node) = &mut self.machines[at].node else { return false };
@@ -673,7 +679,8 @@ impl World {
         true
     }
 
-    /// Returns `true` if all running machines have the same digest of their global rows.
+    /// Returns `true` if all running machines hold the same cluster-wide table rows, as determined
+    /// by comparing digests.
     #[must_use]
     pub fn is_converged(&self) -> bool {
         let mut roots =

@@ -53,8 +53,9 @@ fn imports() -> BTreeMap<String, Imports> {
     crates
 }
 
-/// Returns the top-level modules referenced through `crate::` or `up` (the equivalent chain of
-/// `super::`), including those in brace groups.
+/// Returns the crate's top-level modules that `text` refers to, including those in `use` groups
+/// such as `crate::{a, b}`. A path counts if it starts with `crate::` or with `up`, the `super::…`
+/// prefix that leads from this file to the crate root.
 fn named(text: &str, up: &str) -> BTreeSet<String> {
     let word = |text: &str| text.chars().take_while(|letter| letter.is_alphanumeric() || *letter == '_').collect();
     let mut all = BTreeSet::new();

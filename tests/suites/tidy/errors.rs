@@ -25,7 +25,7 @@ fn is_function(item: &str) -> bool {
     words.take_while(|word| ["async", "const", "unsafe", "fn"].contains(word)).any(|word| word == "fn")
 }
 
-/// Returns true if the item ends with `Result<…, String>`.
+/// Returns `true` if the function signature `item` has the return type `Result<…, String>`.
 fn fails_with_a_text(item: &str) -> bool {
     let Some(inner) = item.strip_suffix(", String>") else { return false };
     let mut depth = 0;

@@ -1,4 +1,5 @@
-//! The bundle of the runtime benchmarks: a static no-op, default namespaces, no terminal.
+//! The OCI bundle for the runtime benchmarks. It runs a static no-op program with the default
+//! namespaces and no terminal.
 //!
 //! The no-op program exits immediately and has no libc, whose startup would add about 10 % to the
 //! measurement. If the benchmark has its own mount namespace, runtime state is kept on a tmpfs, as
@@ -9,8 +10,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// Command line of the no-op. The argument is needed only on architectures other than x86-64, where
-/// `probe` is used instead.
+/// Command line of the no-op program. On x86-64 the program ignores its argument. On other
+/// architectures it is a copy of the `probe` test binary, which needs the subcommand `true`.
 pub(crate) const NO_OP: [&str; 2] = ["/bin/noop", "true"];
 
 /// Builds a minimal x86-64 ELF executable that calls `exit(0)`.
@@ -33,7 +34,7 @@ fn no_op() -> Vec<u8> {
     file
 }
 
-/// A bundle and a state folder below the temporary folder, removed when dropped.
+/// A temporary OCI bundle and runtime state directory. Both are removed on drop.
 #[derive(Debug)]
 pub(crate) struct Bundle {
     folder: PathBuf,
@@ -51,7 +52,7 @@ impl Bundle {
         let folder = bundle.folder.to_string_lossy().into_owned();
         let _ = shell::output(&runtime.to_string_lossy(), &["spec", "--bundle", &folder])?;
         let mut config = bundle.config()?;
-        // crun 1.8 rejects newer versions.
+        // Declare OCI spec version 1.0.2, because crun 1.8 rejects newer versions.
         config["ociVersion"] = "1.0.2".into();
         config["process"]["terminal"] = false.into();
         config["process"]["args"] = serde_json::json!(NO_OP);
@@ -84,7 +85,7 @@ impl Bundle {
         &self.folder
     }
 
-    /// Returns the folder for `--root`.
+    /// Returns the state directory to pass to the runtime as `--root`.
     pub(crate) fn root(&self) -> &Path {
         &self.root
     }
@@ -105,7 +106,8 @@ impl Bundle {
 
 impl Drop for Bundle {
     fn drop(&mut self) {
-        // Cleanup is best effort, and usually nothing is mounted.
+        // Unmount the tmpfs on the state directory. Ignore errors, because it may never have been
+        // mounted.
         let _ = shell::output("umount", &[&self.root.to_string_lossy()]);
         let _ = fs::remove_dir_all(&self.folder);
     }

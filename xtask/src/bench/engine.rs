@@ -1,9 +1,9 @@
-//! The engine against Debian's podman, and docker where its daemon starts: `run`, many at once,
-//! `ps`, ports, what a monitor costs, pages of one image.
+//! Benchmarks shoal's container engine against podman and docker: start-up time, parallel runs,
+//! `ps`, port publishing, per-container overhead and page cache use.
 //!
-//! Both sides run in one view: a mount namespace without the split cgroup2 mount (podman starts
-//! only there), a network namespace of its own, folders below one temporary folder. `--quick` takes
-//! a tenth of everything.
+//! All tools run in the same private mount and network namespaces and keep their data in a
+//! temporary directory. The cgroup2 mount of a hybrid hierarchy is hidden, because podman cannot
+//! start containers with it. `--quick` reduces the workloads to a tenth.
 
 mod data;
 
@@ -18,26 +18,29 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Set in the process that runs inside the namespaces.
+/// Environment variable that tells the benchmark that it has already re-executed itself in private
+/// namespaces.
 const INSIDE: &str = "SHOAL_BENCH_INSIDE";
-/// Rounds of `run --rm` after two of warm-up.
+/// Number of timed rounds per measurement, excluding warm-up rounds.
 const ROUNDS: usize = 11;
-/// Runs at once.
+/// Number of concurrent `run --rm` commands in the parallel benchmark.
 const AT_ONCE: usize = 16;
-/// Detached runs at once.
+/// Number of concurrent `run -d` commands in the stress test.
 const MANY: usize = 500;
-/// Containers that `ps` lists; podman, which needs a third of a second to make each, lists a tenth.
+/// Number of containers in the `ps` benchmark. The comparison with podman uses a tenth as many,
+/// because podman takes a third of a second to create each one.
 const LISTED: usize = 1_000;
-/// Published ports that are there already when one more is published.
+/// Number of ports that are already published when the benchmark times publishing one more.
 const PORTS: usize = 1_000;
-/// Containers that read one file of the image.
+/// Number of containers that read the same image file in the page cache benchmark.
 const READERS: usize = 100;
-/// The file they read, in bytes: well above what else a container reads.
+/// Size of the large file in the test image. It is big enough to dominate the page cache use of a
+/// container that reads it.
 const FILE_BYTES: usize = 64 << 20;
-/// The image.
+/// Name of the test image.
 const IMAGE: &str = "localhost/bench:1";
 
-/// Takes and prints the figures.
+/// Runs the engine benchmarks and prints the results.
 pub(super) fn run(args: &[String]) -> Result<()> {
     if std::env::var_os(INSIDE).is_none() {
         return enter(args);
@@ -51,7 +54,7 @@ pub(super) fn run(args: &[String]) -> Result<()> {
     std::fs::write(path, figures.json()?).map_err(|error| format!("write {path}: {error}"))
 }
 
-/// Runs this benchmark again in namespaces of its own.
+/// Re-executes this benchmark in private mount and network namespaces.
 fn enter(args: &[String]) -> Result<()> {
     let me = std::env::current_exe().map_err(|error| format!("find xtask itself: {error}"))?;
     let mut command = View::V1.command();
@@ -65,7 +68,7 @@ fn enter(args: &[String]) -> Result<()> {
 struct Tool {
     name: &'static str,
     program: PathBuf,
-    /// What stands before every verb.
+    /// Global arguments passed before every subcommand, such as `--root DIR`.
     head: Vec<OsString>,
 }
 
@@ -90,7 +93,7 @@ impl Tool {
     }
 }
 
-/// docker with a daemon of its own, which ends with this.
+/// The docker client and a private `dockerd`, which is stopped on drop.
 struct Docker {
     tool: Tool,
     daemon: Child,
@@ -98,8 +101,8 @@ struct Docker {
 
 impl Drop for Docker {
     fn drop(&mut self) {
-        // By its pid, for as long as it is a child of ours; asked kindly, since its containers'
-        // mounts are its own to take off.
+        // Stop dockerd with SIGTERM rather than SIGKILL, so that it can unmount its containers'
+        // file systems.
         let _ = Command::new("kill").arg(self.daemon.id().to_string()).status();
         let _ = self.daemon.wait();
     }
@@ -108,11 +111,11 @@ impl Drop for Docker {
 struct Bench {
     folder: PathBuf,
     ours: Tool,
-    /// An older build of shoal.
+    /// An older build of shoal to compare against, if `SHOAL_BASELINE` is set.
     baseline: Option<Tool>,
     podman: Option<Tool>,
     docker: Option<Docker>,
-    /// One, or ten with `--quick`.
+    /// The divisor for workload sizes: 10 with `--quick`, and 1 otherwise.
     part: usize,
 }
 
@@ -140,14 +143,16 @@ impl Bench {
         Ok(bench)
     }
 
-    /// podman with folders of its own, when it is installed and starts a container here.
+    /// Sets up podman with private storage directories. Returns `None` if podman is not installed
+    /// or cannot start a container.
     fn podman_tool(&self) -> Result<Option<Tool>> {
         let program = PathBuf::from("/usr/bin/podman");
         if !program.exists() {
             return Ok(None);
         }
         let conf = self.folder.join("containers.conf");
-        // Raising limits above this process's own hard ones is refused without CAP_SYS_RESOURCE.
+        // Configure low ulimits. podman's defaults may exceed this process's hard limits, and
+        // raising those fails without `CAP_SYS_RESOURCE`.
         let text = "[containers]\ndefault_ulimits = [\"nofile=1024:1024\", \"nproc=1024:1024\"]\n[engine]\ncgroup_manager = \"cgroupfs\"\nevents_logger = \"file\"\n";
         fs::write(&conf, text).map_err(|error| format!("write {}: {error}", conf.display()))?;
         let place = |name: &str| self.folder.join("podman").join(name).into_os_string();
@@ -172,7 +177,8 @@ impl Bench {
         }
     }
 
-    /// docker, when it is installed and its daemon starts a container here.
+    /// Starts a private docker daemon. Returns `None` if docker is not installed or cannot start a
+    /// container.
     fn docker_tool(&self) -> Result<Option<Docker>> {
         let (Ok(client), Ok(server)) = (shell::output("which", &["docker"]), shell::output("which", &["dockerd"]))
         else {
@@ -226,12 +232,12 @@ impl Bench {
         std::iter::once(&self.ours).chain(&self.podman)
     }
 
-    /// Returns this build of shoal and the baseline.
+    /// Returns the current build of shoal, followed by the older baseline build if there is one.
     fn builds(&self) -> impl Iterator<Item = &Tool> {
         std::iter::once(&self.ours).chain(&self.baseline)
     }
 
-    /// With docker, which is measured in what its client alone does.
+    /// Returns all available tools: the shoal builds, podman and docker.
     fn all_tools(&self) -> impl Iterator<Item = &Tool> {
         self.builds().chain(&self.podman).chain(self.docker.as_ref().map(|docker| &docker.tool))
     }
@@ -268,7 +274,8 @@ impl Bench {
         Ok(())
     }
 
-    /// `run --rm IMAGE true` alone, interleaved, and 16 at once.
+    /// Times `run --rm IMAGE true`, first one run at a time with the tools taking turns, then with
+    /// 16 concurrent runs.
     fn one_and_many(&self, figures: &mut Figures) -> Result<()> {
         let tools: Vec<&Tool> = self.all_tools().collect();
         let mut costs: Vec<Vec<Cost>> = vec![Vec::new(); tools.len()];
@@ -288,7 +295,8 @@ impl Bench {
             let goal = Some(if tool.name == "baseline" { 0.5 } else { 0.08 });
             figures.ratio("run-rm-elapsed-min", "ms", elapsed.0, tool.name, their_elapsed.0, goal);
             figures.ratio("run-rm-elapsed-median", "ms", elapsed.1, tool.name, their_elapsed.1, goal);
-            // docker's work is its daemon's, whose time no client is charged.
+            // Do not compare CPU time with docker. Its daemon does the work, and only the client's
+            // CPU time is measured.
             if tool.name != "docker" {
                 let goal = goal.filter(|_| tool.name == "baseline");
                 figures.ratio("run-rm-cpu-min", "ms", cpu.0, tool.name, their_cpu.0, goal);
@@ -312,7 +320,7 @@ impl Bench {
         Ok(())
     }
 
-    /// From `run -d` to the first byte of its log.
+    /// Measures the time from `run -d` until `logs -f` prints the container's first byte of output.
     fn first_line(&self, figures: &mut Figures) -> Result<()> {
         let tools: Vec<&Tool> = self.all_tools().collect();
         let mut taken: Vec<Vec<f64>> = vec![Vec::new(); tools.len()];
@@ -344,12 +352,13 @@ impl Bench {
         Ok(())
     }
 
-    /// Many `run -d` at once: how many fail.
+    /// Starts many `run -d` commands concurrently and counts the failures.
     fn detached(&self, figures: &mut Figures) -> Result<()> {
         let count = MANY / self.part;
         for tool in self.tools() {
             let ours = tool.name == self.ours.name;
-            // What podman does with 500 at once takes a quarter of an hour here; a tenth shows it.
+            // Give podman a tenth as many containers, because it takes about 15 minutes to start
+            // 500 concurrently.
             let count = if ours { count } else { count / 10 };
             let (taken, failed) = at_once(tool, count, &["run", "-d", IMAGE, "sleep", "1000"]);
             println!("{}: {count} x run -d in {taken:.0} ms, {failed} failed", tool.name);
@@ -362,10 +371,11 @@ impl Bench {
         Ok(())
     }
 
-    /// What a monitor holds and does while its container sleeps.
+    /// Measures the memory use and wake-up rate of the monitor process that supervises an idle
+    /// container.
     fn monitor(&self, figures: &mut Figures) -> Result<()> {
-        // Beside another one, as on any host: pages of the program's file are shared and nobody's
-        // own.
+        // Start two containers, so that their monitor processes share the executable's pages, as on
+        // a real host. With only one, those pages would be counted as private memory.
         let _ = self.ours.output(&["run", "-d", IMAGE, "sleep", "1000"])?;
         let id = self.ours.output(&["run", "-d", IMAGE, "sleep", "1000"])?;
         let pid = monitor_of(&id).ok_or("the container's monitor is not found")?;
@@ -383,13 +393,13 @@ impl Bench {
             line.and_then(|rest| rest.trim().parse().ok()).unwrap_or(f64::NAN)
         };
         let (before, period) = (switches(), Duration::from_secs(5));
-        // A figure over time, not a wait for something.
+        // This sleep is the sampling period over which context switches are counted.
         std::thread::sleep(period);
         figures.bound("monitor-wakeups", "/s", (switches() - before) / period.as_secs_f64(), 0.0);
         self.remove_all(&self.ours)
     }
 
-    /// `ps -a` over many containers.
+    /// Times `ps -a` with many containers.
     fn listing(&self, figures: &mut Figures) -> Result<()> {
         let fill = |tool: &Tool, count: usize| -> Result<()> {
             (0..count).try_for_each(|_| tool.output(&["create", IMAGE, "true"]).map(|_| ()))
@@ -427,9 +437,10 @@ impl Bench {
         Ok(())
     }
 
-    /// What a network with a published port adds to a run, and with a thousand ports present.
+    /// Measures how much network setup and one published port add to a container's start time.
+    /// Repeats the measurement with 1,000 other ports already published.
     fn network(&self, figures: &mut Figures) -> Result<()> {
-        // The start alone: what a network costs when it goes is no part of setting it up.
+        // Time only the `start` command, so that network teardown is not included.
         let with = |tool: &Tool, flags: &[&str]| -> Result<(f64, f64)> {
             let mut taken = Vec::new();
             for round in 0..ROUNDS + 1 {
@@ -446,8 +457,8 @@ impl Bench {
             }
             Ok(least_and_median(&taken))
         };
-        // Something keeps the bridge there, so that the network itself is not made and removed each
-        // time.
+        // Keep one container running, so that the bridge is not created and removed again in every
+        // timed round.
         for tool in self.tools() {
             let _ = tool.output(&["run", "-d", IMAGE, "sleep", "1000"])?;
         }
@@ -456,8 +467,8 @@ impl Bench {
             Ok((port.0 - none.0, port.1 - none.1))
         };
         let ours = added(&self.ours)?;
-        // Told from inside: what a difference of two runs shows is mostly noise, and taking links
-        // down.
+        // Read the duration of each setup step from shoal's own trace (`SHOAL_TRACE`). Subtracting
+        // the times of starts with and without a network is too noisy for steps this short.
         let trace = self.folder.join("trace");
         let told = |step: &str| -> Result<(f64, f64)> {
             fs::remove_file(&trace).ok();
@@ -492,14 +503,15 @@ impl Bench {
         self.podman.as_ref().map_or(Ok(()), |podman| self.remove_all(podman))
     }
 
-    /// How many pages of one image the containers that read it take together: what the kernel
-    /// charged their cgroups.
+    /// Checks that containers share the page cache of their image. Many containers read the same
+    /// file, and the cache charged to their cgroups is summed.
     fn pages(&self, figures: &mut Figures) -> Result<()> {
-        // All of them live at once, so that the layer stays mounted and what one has read is there
-        // for the next.
+        // Each container keeps running after its read. This keeps the image layer mounted, so its
+        // cached pages remain available to the next container.
         let read = || data::cache_of_reader(&self.ours);
-        // The first reader may find the file in memory since the image was made: then it is charged
-        // to nobody here.
+        // Ignore the first container's measurement and count it as one full copy of the file. The
+        // file may still be cached from the image import, in which case no container is charged for
+        // it.
         let _ = read()?;
         let mut others = 0.0;
         for _ in 1..READERS / self.part {
@@ -533,14 +545,16 @@ impl Bench {
             }
         }
         drop(self.docker.take());
-        // podman keeps its graph mounted; both go with this process's mount namespace.
+        // Only report a failure to remove the directory. It can fail because podman leaves its
+        // storage mounted until this process's mount namespace is destroyed.
         if let Err(error) = fs::remove_dir_all(&self.folder) {
             eprintln!("remove {}: {error}", self.folder.display());
         }
     }
 }
 
-/// Runs a command many times at once; returns the elapsed time in ms and how many failed.
+/// Runs `count` copies of a command concurrently. Returns the elapsed milliseconds and the number
+/// of failures.
 fn at_once(tool: &Tool, count: usize, args: &[&str]) -> (f64, usize) {
     let begun = Instant::now();
     let children: Vec<_> =
@@ -550,7 +564,7 @@ fn at_once(tool: &Tool, count: usize, args: &[&str]) -> (f64, usize) {
     (begun.elapsed().as_secs_f64() * 1e3, failed)
 }
 
-/// The process that holds a container: the one whose command line names its folder.
+/// Returns the pid of the `shoal-monitor` process whose command line contains the container id.
 fn monitor_of(id: &str) -> Option<u32> {
     let processes = fs::read_dir("/proc").ok()?.flatten();
     processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).find(|pid| {

@@ -25,8 +25,8 @@ pub(crate) struct Figures {
 }
 
 impl Figures {
-    /// Creates an empty list whose result names start with `view/` and whose lines end with
-    /// `after`.
+    /// Creates an empty result list. `view` names the benchmark variant, such as `v2`, and is
+    /// prefixed to each result's name. `after` is appended to each printed line.
     pub(crate) fn of_view(view: &str, after: &str) -> Self {
         Self { list: Vec::new(), before: format!("{view}/"), after: after.to_owned() }
     }

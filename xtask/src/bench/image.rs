@@ -1,5 +1,5 @@
-//! Images against podman, containerd, umoci and docker-registry, all on one journaled ext4,
-//! interleaved.
+//! Benchmarks shoal's image operations against podman, containerd, umoci and docker-registry. The
+//! tools take turns and all use the same journaled ext4 file system.
 
 mod fixture;
 mod serving;
@@ -11,13 +11,15 @@ use fixture::{Daemon, Disk, Image, free_address, listens};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-/// Rounds of every side; the least counts.
+/// Number of times each tool is measured. The best result is reported.
 const ROUNDS: u8 = 3;
 
-/// The `GODEBUG` setting that keeps the peers, all written in Go, from using SHA instructions.
+/// The `GODEBUG` setting that stops the competing tools, which are all written in Go, from using
+/// the CPU's SHA instructions.
 const GO_WITHOUT_SHA: &str = "cpu.sha=off";
 
-/// The tools, and where they work.
+/// The shared setup of the image benchmarks: a scratch disk, a test image and a registry that
+/// serves it.
 struct Bench {
     disk: Disk,
     image: Image,
@@ -27,8 +29,8 @@ struct Bench {
     _registry: Daemon,
 }
 
-/// Takes and prints the figures; only those of one part (`pull`, `unpack` or `serve`) when it is
-/// named.
+/// Runs the image benchmarks and prints the results. If the first argument is `pull`, `unpack` or
+/// `serve`, runs only that part.
 pub(crate) fn run(args: &[String]) -> Result<()> {
     let without_sha = args.iter().any(|arg| arg == "--without-sha");
     if without_sha && std::env::var("GODEBUG").as_deref() != Ok(GO_WITHOUT_SHA) {
@@ -86,7 +88,8 @@ fn take(figures: &mut Figures, part: &str, without_sha: bool) -> Result<()> {
     Ok(())
 }
 
-/// Runs a line of shell, measured; everything before has reached the disk.
+/// Runs a shell script and measures it. Calls `sync` first, so that earlier writes do not affect
+/// the result.
 fn measured(script: &str) -> Result<Cost> {
     let _ = shell::output("sync", &[])?;
     cost(&["sh", "-ec", script].map(OsString::from))
@@ -96,7 +99,7 @@ fn quiet(script: &str) -> Result<()> {
     shell::output("sh", &["-ec", script]).map(drop)
 }
 
-/// The least of one side's rounds.
+/// One tool's lowest CPU time and elapsed time over all rounds, in milliseconds.
 #[derive(Debug, Clone, Copy)]
 struct Least {
     cpu: f64,
@@ -131,7 +134,8 @@ impl Bench {
         )
     }
 
-    /// Pull to mounted root file system, save, removal.
+    /// Measures three operations: pulling and mounting the image, saving it to an archive, and
+    /// removing it.
     fn pull(&self, figures: &mut Figures) -> Result<()> {
         let name = format!("{}/bench:1", self.registry);
         let mut pulls = [Least::NONE; 3];
@@ -165,7 +169,8 @@ impl Bench {
                 );
                 quiet(&format!("mkdir -p {mount}"))?;
                 let mut taken = measured(&pull)?;
-                // The work is the daemon's.
+                // Add containerd's CPU time, because the daemon does most of the work for the `ctr`
+                // client.
                 taken.cpu_ms += daemon.cpu_ms()? - before;
                 pulls[2].take(taken);
                 quiet(&format!("{ctr} images unmount --rm {mount}; {ctr} images rm --sync {name}"))?;
@@ -202,7 +207,8 @@ impl Bench {
         Ok(Some((daemon, ctr)))
     }
 
-    /// From the store, or a layout, into a plain directory.
+    /// Measures unpacking the image into a plain directory. shoal reads from its image store, and
+    /// umoci from an OCI layout.
     fn unpack(&self, figures: &mut Figures) -> Result<()> {
         let Some(umoci) = find("umoci") else {
             figures.unmeasured("unpack", "umoci is not installed");
@@ -224,7 +230,7 @@ impl Bench {
         Ok(())
     }
 
-    /// The servers under the same load.
+    /// Compares the CPU time of `shoal image serve` and docker-registry for the same requests.
     fn serve(&self, figures: &mut Figures, registry: &Path) -> Result<()> {
         let skopeo = find("skopeo").ok_or("skopeo is not installed")?.display().to_string();
         let (theirs, their_address) = docker_registry(&self.disk, registry, "load")?;
@@ -269,7 +275,8 @@ impl Bench {
     }
 }
 
-/// A docker-registry with a folder of its own on the disk.
+/// Starts a docker-registry with its own storage directory on `disk`. Returns the daemon and its
+/// address.
 fn docker_registry(disk: &Disk, program: &Path, name: &str) -> Result<(Daemon, String)> {
     let address = free_address()?;
     let config = disk.join(&format!("registry-{name}.yml"));
@@ -283,7 +290,7 @@ fn docker_registry(disk: &Disk, program: &Path, name: &str) -> Result<(Daemon, S
     Ok((daemon, address))
 }
 
-/// A program of PATH or the sbin folders.
+/// Searches `PATH` and `/usr/sbin` for a program.
 fn find(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     std::env::split_paths(&path)

@@ -20,7 +20,8 @@ pub(crate) const MEASURED: &str = "__measured";
 /// Flag that also counts the CPU time of orphaned processes, such as container monitors.
 const WHOLE: &str = "--whole";
 
-/// Time to wait for orphans. Any that live longer are treated as daemons and not counted.
+/// How long to wait for processes that outlive the measured command. Any that run longer are
+/// assumed to be daemons, and their CPU time is not counted.
 const ORPHANS: Duration = Duration::from_secs(2);
 
 /// Time after which a command is considered hung. Normal runs take less than a second.
@@ -37,7 +38,8 @@ pub(crate) struct Cost {
     pub(crate) ok: bool,
 }
 
-/// The measuring process: runs `args`, prints a [`Cost`] as JSON on its last line.
+/// Entry point of the measuring wrapper process. Runs the command in `args` and prints its [`Cost`]
+/// as one line of JSON.
 pub(crate) fn measured(args: &[String]) -> ExitCode {
     let whole = args.first().is_some_and(|word| word == WHOLE);
     let Some((program, rest)) = args[usize::from(whole)..].split_first() else { return ExitCode::from(2) };
@@ -45,7 +47,8 @@ pub(crate) fn measured(args: &[String]) -> ExitCode {
         return ExitCode::FAILURE;
     }
     let (pid, pids) = mpsc::channel::<i32>();
-    // Kill the command if it hangs. Otherwise this thread ends when the wrapper exits.
+    // A watchdog thread kills the command if it hangs. The thread is never joined and simply ends
+    // with this process.
     let _watchdog = std::thread::spawn(move || {
         let Ok(pid) = pids.recv() else { return };
         std::thread::sleep(HANG);
@@ -109,8 +112,9 @@ fn measure(command: &[OsString], how: &[&str]) -> Result<Cost> {
 
 /// Returns the peak RSS in MB of the largest process of `command`.
 ///
-/// A child's peak includes its size before `exec`, so the command is started from busybox, which is
-/// under 1 MB.
+/// The command is started through `busybox time`, which uses less than 1 MB. A large parent would
+/// distort the result, because a child's peak RSS includes the memory that it inherited before
+/// `exec`.
 pub(crate) fn rss_mb(command: &[OsString]) -> Result<f64> {
     // Some busybox versions mistake kilobytes for pages and report four times too much. Detect this
     // with `busybox true`, which uses about 1 MB.

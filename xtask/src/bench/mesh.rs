@@ -1,9 +1,10 @@
 //! Benchmarks a mesh of real processes, with one node per network namespace and a router between
 //! them.
 //!
-//! It runs as a LAN, then with WAN latency, then with `serf` agents for comparison. Each mesh goal
-//! (G1, G2, …) gets a result or a reason why it was not measured. Results for 1,000 nodes come from
-//! the simulator.
+//! The benchmark runs first without added latency, then with WAN latency, and finally with `serf`
+//! agents for comparison. For each of the project's numbered performance goals (G1, G2, …), it
+//! prints a result or the reason why there is none. Results for 1,000 nodes come from the
+//! simulator.
 
 mod far;
 mod rig;
@@ -20,21 +21,23 @@ use std::time::{Duration, Instant};
 const DEATHS: usize = 4;
 /// Number of writes whose propagation is timed.
 const CHANGES: usize = 8;
-/// Time without row updates after which the mesh counts as idle. Nodes report their load at most
-/// every 30 s.
+/// The mesh counts as idle after this long without replication traffic. The value exceeds the 30 s
+/// interval between a node's load reports.
 const QUIET: Duration = Duration::from_secs(35);
-/// Maximum time to wait for an idle mesh. Load reports continue for about 90 s after any work.
+/// Maximum time to wait for the mesh to become idle. Nodes keep publishing load reports for about
+/// 90 s after any activity.
 const SETTLES: Duration = Duration::from_secs(180);
-/// Duration of the idle measurement.
+/// Duration over which the resource usage of an idle mesh is measured.
 const REST: Duration = Duration::from_secs(20);
-/// Maximum attempts at the idle measurement, which is repeated if rows were sent during it.
+/// Maximum number of attempts to measure an idle mesh. An attempt is repeated if any data was
+/// replicated during it.
 const RESTS_MAX: usize = 3;
 /// Per-packet size of the Ethernet, IP and TCP headers, including TCP timestamps.
 const PACKET_OVERHEAD: u64 = 14 + 20 + 32;
 /// Timeout of each step, also recorded as the duration of a step that times out.
 const LONGEST: Duration = Duration::from_secs(90);
 
-/// Number of keys stored during the idle measurement.
+/// Number of entries in the mesh's key-value store while idle resource usage is measured.
 const KEYS: usize = 5_000;
 /// Number of concurrent clients that write the keys.
 const WRITERS: usize = 64;
@@ -93,7 +96,7 @@ fn measure(args: &[String], figures: &mut Figures) -> Result<()> {
     simulated(!has("--no-sim"), figures)
 }
 
-/// Runs the simulator, which prints goals G1 to G10 and G19 for 1,000 nodes.
+/// Runs the simulator, which prints its results for a mesh of 1,000 nodes.
 fn simulated(wanted: bool, figures: &mut Figures) -> Result<()> {
     let program = crate::shell::target().join("release/sim");
     let reason = match (wanted, program.exists()) {
@@ -129,15 +132,16 @@ fn fill(rig: &Rig) -> Result<()> {
     if rig::until(LONGEST, || rig.nodes.iter().all(all)) { Ok(()) } else { Err("not every node has every key".into()) }
 }
 
-/// Injects a malformed row, measures the time until all nodes quarantine it, and counts crashed
-/// nodes (G18).
+/// Injects a malformed service record into the replicated table. Measures the time until all nodes
+/// have quarantined it, and counts the nodes that crashed.
 fn poison(rig: &Rig, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
     let first = &rig.nodes[0];
     first.put_now("poison", "no service at all")?;
     let mut backup = first.json("/v1/backup").ok_or("the first node returned no backup")?;
-    // Relabel the row from table kv (18) to service (6). The hex encodes format and flags, table,
-    // key length and key.
+    // Turn the key-value entry into an invalid service record by changing its table id from 0x12
+    // (kv) to 0x06 (service). The hex prefix is one byte each for format, table id and key length,
+    // followed by the key "poison".
     let (kv, service) = (format!("121206{}", "706f69736f6e"), format!("120606{}", "706f69736f6e"));
     let rows = backup["rows"].as_array_mut().ok_or("the backup has no rows")?;
     rows.retain(|row| row.as_str().is_some_and(|row| row.starts_with(&kv)));
@@ -155,8 +159,8 @@ fn poison(rig: &Rig, figures: &mut Figures) -> Result<()> {
     Ok(())
 }
 
-/// Restarts all nodes with WAN latency between sites, then measures propagation (G4) and failure
-/// detection (G1).
+/// Restarts all nodes with WAN latency between sites, then measures how quickly writes propagate
+/// and failed nodes are detected.
 fn apart(rig: &mut Rig, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
     rig.nodes.iter().try_for_each(Node::kill)?;
@@ -202,7 +206,7 @@ fn number(count: u64) -> f64 {
     count as f64
 }
 
-/// Measures the time for one node to join, then for all remaining nodes to join at once (G15).
+/// Measures the time for one node to join the mesh, then for all remaining nodes to join at once.
 fn joins(rig: &mut Rig, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
     rig.nodes[0].up(None)?;
@@ -234,12 +238,13 @@ fn joins(rig: &mut Rig, figures: &mut Figures) -> Result<()> {
     Ok(())
 }
 
-/// Returns the total number of row transmissions by all nodes.
+/// Returns how many times the nodes have sent a row of the replicated table to a peer, in total.
 fn sends(rig: &Rig) -> u64 {
     rig.nodes.iter().map(|node| node.counter("payload_sends")).sum()
 }
 
-/// Waits until no node has sent a row for `QUIET`, or until `SETTLES` has passed.
+/// Waits until the mesh is idle, meaning that no data has been replicated for the duration `QUIET`.
+/// Gives up after the timeout `SETTLES`.
 fn settle(rig: &Rig) {
     let (began, mut told, mut since) = (Instant::now(), sends(rig), Instant::now());
     while since.elapsed() < QUIET && began.elapsed() < SETTLES {
@@ -254,12 +259,12 @@ fn settle(rig: &Rig) {
     println!("note {rests}the last row was sent after {last:.0} s");
 }
 
-/// Measures the traffic, CPU and memory of an idle node (G3, G14).
+/// Measures the network traffic, CPU time and memory of an idle node.
 fn rest(rig: &Rig, figures: &mut Figures) {
     let count = rig.nodes.len();
     settle(rig);
-    // All nodes share the machine's cores, so any activity makes them all report load. Use the
-    // quietest of several measurements.
+    // Measure several times and keep the attempt with the least replication traffic. All nodes
+    // share this machine's CPUs, so any unrelated activity makes every node publish a load report.
     let mut watched: Option<(u64, Vec<rig::Cost>, Vec<rig::Cost>, f64)> = None;
     for _ in 0..RESTS_MAX {
         let told = sends(rig);
@@ -295,7 +300,8 @@ fn rest(rig: &Rig, figures: &mut Figures) {
     } else {
         figures.unmeasured(&format!("g3_messages_a_second_{count}"), "this build does not count its frames");
     }
-    // Double the bytes sent, because the simulator counts both directions.
+    // Double the bytes sent to account for the bytes received too. This makes the result comparable
+    // with the simulator, which counts both directions.
     let repair = 2.0 * mean(&|cost| cost.repair_bytes);
     figures.bound(&format!("g6_repair_bytes_a_second_{count}"), "B", repair, 60.0);
     figures.bound(&format!("g14_cpu_percent_of_a_core_{count}"), "%", mean(&|cost| cost.cpu_us) / 10_000.0, 0.5);
@@ -303,8 +309,8 @@ fn rest(rig: &Rig, figures: &mut Figures) {
     figures.bound(&format!("g14_resident_mb_{count}"), "MB", percentile(&mut resident, 50), 40.0);
 }
 
-/// Measures the time for a written key to reach watchers on all nodes (G4), and the transmissions
-/// needed (G5).
+/// Measures the time for a written key to reach watchers on all nodes, and the number of
+/// transmissions needed.
 fn changes(rig: &Rig, net: &str, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
     let heard = rig.listen("/v1/kv?watch=1&prefix=bench/", |data| Some(data["key"].as_str()?.to_owned()))?;
@@ -319,7 +325,8 @@ fn changes(rig: &Rig, net: &str, figures: &mut Figures) -> Result<()> {
         delays.extend(std::iter::repeat_n(ms(LONGEST), count - got.len()));
         std::thread::sleep(Duration::from_millis(500));
     }
-    // Each write leaves an audit row as well.
+    // The minimum number of transmissions: each write creates two rows, the key and an audit log
+    // entry, and both must reach every other node.
     let rows = number((2 * CHANGES * (count - 1)) as u64);
     figures.bound(&format!("g5_sends_a_change_{net}_{count}"), "", number(sends(rig) - before) / rows, 1.6);
     figures.bound(&format!("g4_change_to_p99_ms_{net}_{count}"), "ms", p99(&mut delays), 500.0);
@@ -332,7 +339,8 @@ fn verdict(data: &serde_json::Value) -> Option<String> {
     Some(format!("{} {}", data["subject"].as_str()?, data["message"].as_str()?))
 }
 
-/// Kills and restarts nodes one at a time, measuring detection time (G1) and false positives (G2).
+/// Kills and restarts nodes one at a time. Measures how quickly the other nodes detect each
+/// failure, and how often a live node is wrongly reported as down.
 fn deaths(rig: &mut Rig, net: &str, deaths: usize, goal: f64, figures: &mut Figures) -> Result<f64> {
     let count = rig.nodes.len();
     let heard = rig.listen("/v1/events", verdict)?;
@@ -360,7 +368,7 @@ fn deaths(rig: &mut Rig, net: &str, deaths: usize, goal: f64, figures: &mut Figu
     Ok(p99)
 }
 
-/// Measures the time until all nodes have dropped an evicted node (G16).
+/// Measures the time until all nodes have dropped an evicted node.
 fn eviction(rig: &Rig, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
     let heard = rig.listen("/v1/events", verdict)?;

@@ -1,4 +1,5 @@
-//! Describes the processor, and imitates one without SHA instructions.
+//! Prints the CPU's model and features, and patches a shoal binary to simulate a CPU without SHA
+//! instructions.
 
 use crate::shell::{self, Result};
 use std::fs;
@@ -16,10 +17,11 @@ pub(super) fn print() {
     println!("processor {:?} {}", field("model name").unwrap_or("unknown"), features.join(" "));
 }
 
-/// Copies an x86-64 `shoal` binary and makes the copy hash without SHA instructions.
+/// Copies an x86-64 `shoal` binary and patches the copy so that it does not use the CPU's SHA
+/// instructions.
 ///
-/// `ring` has no switch for this. The copy's SHA routine therefore starts with a jump to the SSSE3
-/// routine, which takes the same arguments.
+/// The `ring` crate has no option for this. The patch overwrites the start of its hardware SHA-256
+/// routine with a jump to its SSSE3 routine, which takes the same arguments.
 pub(super) fn copy_without_sha(program: &Path, copy: &Path) -> Result<()> {
     const JUMP: u8 = 0xe9;
     const JUMP_BYTES: i64 = 5;

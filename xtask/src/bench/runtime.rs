@@ -24,8 +24,8 @@ const SIZE_MAX: f64 = 1.5e6;
 /// Prefix of the line on which a child process prints its results as JSON.
 const JSON: &str = "figures-json ";
 
-/// Runs the benchmark for each cgroup view in a separate process. `--view` selects one view, and
-/// `--vm` adds the VM.
+/// Runs the benchmark once on cgroup v1 and once on cgroup v2, each in a separate process. `--view`
+/// selects only one of them, and `--vm` adds a run in a virtual machine.
 pub(super) fn run(args: &[String]) -> Result<()> {
     if let Some(inside) = value(args, "--inside") {
         return inside_view(inside);
@@ -74,7 +74,8 @@ fn child(mut command: Command, view: &str) -> Result<Vec<serde_json::Value>> {
     if status.success() { Ok(figures) } else { Err(format!("the view {view}: {status}")) }
 }
 
-/// Runs the measurements in the current cgroup view.
+/// Runs the measurements. This process is already in the environment that `view` names: `v1` or
+/// `v2` for the cgroup version, or `vm`.
 fn inside_view(view: &str) -> Result<()> {
     let mut figures = Figures::of_view(view, if view == "vm" { " vm=user-mode-linux" } else { "" });
     let bundle = Bundle::make()?;
@@ -115,7 +116,8 @@ fn inside_view(view: &str) -> Result<()> {
     Ok(())
 }
 
-/// Measures `run` of a static no-op for all runtimes and the baseline, interleaved.
+/// Times `run` of a container that exits immediately. The runtimes take turns with `probe floor`, a
+/// minimal container launcher that serves as a lower bound.
 fn no_op(figures: &mut Figures, bench: &Bench) -> Result<()> {
     let floor = Tool { name: "floor", path: shell::bin_dir().join("probe") };
     let tools: Vec<&Tool> = bench.tools.iter().chain([&floor]).collect();

@@ -1,8 +1,8 @@
 //! Runs the regression tests for known attacks from published advisories and prints the results.
 //! With `--write`, also updates `docs/attacks.md`.
 //!
-//! Each test runs in its own process. Race tests take turns in batches, so that a shortened run
-//! still covers them equally.
+//! Each test runs in its own process. The race-condition tests need many rounds and run round-robin
+//! in batches, so all of them get the same number of rounds even if a time limit ends the run.
 
 use crate::shell::{self, Result};
 use crate::suite;
@@ -182,7 +182,7 @@ const ATTACKS: &[Attack] = &[
     },
 ];
 
-/// Number of rounds per batch of a race test.
+/// Number of rounds that one race-condition test runs before the next test gets its turn.
 const TURN: u32 = 250;
 
 /// The accumulated results of one test.
@@ -300,7 +300,8 @@ impl Suites {
         Ok(Self { runtime: copy("runtime")?, rootless: copy("rootless")?, folder })
     }
 
-    /// Runs one test, with `rounds` rounds if it is a race, and adds the result to `tried`.
+    /// Runs the test `case` and adds its result to `tried`. A race-condition test repeats its
+    /// attack `rounds` times.
     fn turn(&self, case: &str, rounds: u32, tried: &mut TestTotals) {
         let begun = Instant::now();
         let (suite, test) = case.strip_prefix(ROOTLESS).map_or((&self.runtime, case), |test| (&self.rootless, test));

@@ -1,8 +1,8 @@
 //! Detects leaks by comparing a [`Census`] of host resources before and after a soak test.
 //!
-//! To be independent of other activity on the machine, it counts mounts in the test's own
-//! namespace, descendant processes including adopted orphans, and cgroups and files that match the
-//! test's container id prefix.
+//! Other activity on the machine must not affect the result. The census therefore counts only
+//! mounts in the test's own namespace, the test's descendant processes, and cgroups and files named
+//! after the test's containers.
 
 use crate::shell::{self, Result};
 use std::collections::BTreeSet;
@@ -17,16 +17,18 @@ const OUTSIDE: [&str; 6] = ["/run", "/tmp", "/var/tmp", "/dev/shm", "/var/run/ne
 pub(crate) struct Census {
     /// Open file descriptors of this process.
     descriptors: usize,
-    /// Mounts added since the test began. Existing mounts are ignored, since others may remove
-    /// them.
+    /// Number of mounts added since the test began. Mounts that existed before are ignored, because
+    /// unrelated processes may remove them.
     mounts: usize,
-    /// Cgroups named after a container of the soak, in every hierarchy.
+    /// Number of cgroups, across all hierarchies, that are named after one of the test's
+    /// containers.
     cgroups: usize,
     /// Descendant processes, including zombies.
     processes: usize,
-    /// Files and folders below the soak's folder: bundle, root file system, state.
+    /// Number of files and directories in the test's working directory.
     files: usize,
-    /// Files in `OUTSIDE` that are named after one of the test's containers.
+    /// Number of files in system directories such as `/run` and `/tmp` that are named after one of
+    /// the test's containers.
     files_outside: usize,
     /// System V IPC objects on the host.
     ipc: usize,
@@ -94,14 +96,15 @@ fn descendants(pid: u32) -> BTreeSet<u32> {
 pub(crate) fn in_own_mounts(words: &[&str]) -> Result<bool> {
     const MARK: &str = "SHOAL_SOAK_OWN_MOUNTS";
     if std::env::var_os(MARK).is_some() {
-        // Adopt the runtime's orphans so that they are counted.
+        // Become a subreaper, so that processes leaked by the runtime remain our descendants and
+        // are counted.
         nix::sys::prctl::set_child_subreaper(true).map_err(|error| format!("become a subreaper: {error}"))?;
         return Ok(true);
     }
     let me = std::env::current_exe().map_err(|error| format!("find xtask itself: {error}"))?;
     let mut command = std::process::Command::new("unshare");
-    // Make mounts shared within the new namespace, so that any mount leaked by a runtime propagates
-    // here.
+    // Detach the new namespace from the host, then make its mounts shared. A mount that the runtime
+    // fails to keep private then propagates into this namespace and is detected as a leak.
     command.args(["--mount", "--propagation", "private", "--"]);
     command.args(["sh", "-c", "mount --make-rshared / && exec \"$@\"", "sh"]);
     command.arg(me).args(words).env(MARK, "1").env("SHOAL_BIN_DIR", shell::bin_dir());

@@ -50,7 +50,8 @@ const OPERATIONS: &[(&[&str], &str)] = &[
     (&["run -d --name box IMAGE sleep 1000"], "pause box"),
     (&["run -d --name box IMAGE sleep 1000"], "rename box crate"),
     (&["run -d --name box --health-cmd true --health-interval 50ms IMAGE sleep 1000"], "healthcheck run box"),
-    // With a second container, another monitor can notice that a monitor was killed.
+    // These scenarios add a second container, because its `shoal-monitor` process can detect that
+    // the first container's monitor was killed.
     (&[OTHER, "run -d --name box --restart always -p 8080:80 IMAGE sleep 1000"], "ps -a"),
     (&[OTHER, "run -d --name box --restart always --stop-signal KILL IMAGE sleep 1000"], "exec box sleep 0.5"),
     (&[OTHER], "run --rm --stop-signal KILL IMAGE sleep 0.3"),
@@ -58,7 +59,8 @@ const OPERATIONS: &[(&[&str], &str)] = &[
     (&[], "run --rm --network none IMAGE true"),
 ];
 
-/// Runs `kills` rounds.
+/// Runs the soak test for `kills` rounds. Each round interrupts one shoal command with SIGKILL and
+/// checks for leaks.
 pub(crate) fn run(kills: u32, args: &[String]) -> Result<()> {
     let again: Vec<&str> = std::iter::once("soak").chain(args.iter().map(String::as_str)).collect();
     if std::env::var_os(INSIDE).is_none() {
@@ -106,7 +108,8 @@ impl Place {
     }
 
     fn soak(&self, kills: u32, mut random: Random) -> Result<()> {
-        // Run each scenario once to create persistent state and to measure its duration.
+        // Run each scenario once without kills. This creates any permanent state, so that it is not
+        // later mistaken for a leak, and measures how long the scenario takes.
         let mut takes = Vec::new();
         for (before, operation) in OPERATIONS {
             before.iter().try_for_each(|line| self.ok(line))?;
@@ -150,7 +153,7 @@ impl Place {
             if after != before {
                 found += 1;
                 print!("{what}: left behind\n{}", difference(&before, &after));
-                // Report each leak only once.
+                // Make the current state the new baseline, so that this leak is not reported again.
                 before = after;
             }
         }
@@ -158,8 +161,8 @@ impl Place {
         if found == 0 && hangs == 0 { Ok(()) } else { Err("something was left behind, or hung".into()) }
     }
 
-    /// Polls the resource snapshot until it equals `wanted` or, without `wanted`, stops changing.
-    /// Gives up after `SETTLE`.
+    /// Takes snapshots of the host's resources until one equals `wanted`. If `wanted` is `None`,
+    /// stops when two consecutive snapshots are equal. Returns the last snapshot, even on timeout.
     fn settled(&self, wanted: Option<&BTreeSet<String>>) -> Result<BTreeSet<String>> {
         let deadline = Instant::now() + SETTLE;
         let mut now = self.census()?;
@@ -193,8 +196,8 @@ impl Place {
         }
         for place in ["data", "run"] {
             let root = self.folder.join("shoal").join(place);
-            // Ignore name lock files, which are never removed, and the image store, which has its
-            // own garbage collection.
+            // Two kinds of files are not leaks: lock files (`#*`) are kept on purpose, and the
+            // image store has its own garbage collection.
             let text = found(&[&root.to_string_lossy(), "-not", "-path", "*/data/images/*", "-not", "-name", "#*"])?;
             all.extend(text.lines().map(|line| format!("file {line}")));
         }
@@ -215,8 +218,8 @@ impl Place {
         if !output.status.success() {
             return Err(format!("ps: {}", output.status));
         }
-        // Add a nonexistent name so that `rm` always runs, since it also removes orphaned
-        // resources.
+        // `rm` also cleans up orphaned resources, so it must run even if there are no containers.
+        // It needs at least one argument, so pass a name that does not exist.
         let mut line = "rm -f -v soak-nobody".to_owned();
         for id in String::from_utf8_lossy(&output.stdout).split_whitespace() {
             line.push(' ');

@@ -7,7 +7,8 @@ use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-/// Time after which a run is considered hung. A no-op takes milliseconds.
+/// Time after which a container run is considered hung. The test container normally exits within
+/// milliseconds.
 const HANG: Duration = Duration::from_secs(20);
 
 /// Time allowed for the kernel to release the last run's resources.
@@ -21,8 +22,8 @@ pub(crate) fn run(rounds: u32) -> Result<()> {
     let runtime = shell::bin_dir().join("shoal-runtime");
     let bundle = bundle::Bundle::make()?;
     let word = format!("soak-{}", std::process::id());
-    // Warm up first, so that shared state such as the filter cache or a parent cgroup is not
-    // counted as a leak.
+    // Run one container before taking the baseline. The first run creates permanent state, such as
+    // a parent cgroup, that must not be counted as a leak.
     once(&runtime, &bundle, &format!("{word}-first"))?;
     let known = Mounts::now()?;
     let take = || Census::take(bundle.path(), &word, &known);

@@ -21,8 +21,8 @@ const KINDS: [Kind; 3] = [
     Kind { name: "services", flags: &["--services", "--nodes", "7"], seeds: 1_000, piece: 50 },
 ];
 
-/// Runs the remaining seeds of each scenario: `count` with 7 nodes, `count / 100` with 1,000 nodes,
-/// and `count / 10` with services.
+/// Runs the simulator on the seeds that earlier runs have not covered: `count` seeds for a 7-node
+/// mesh, `count / 100` for a 1,000-node mesh, and `count / 10` for a mesh that runs services.
 ///
 /// `--only NAME` selects one scenario, and `--fresh` ignores saved progress.
 pub(crate) fn run(count: u32, args: &[String]) -> Result<()> {

@@ -29,8 +29,8 @@ impl Archive {
     fn entry(&mut self, name: &str, mode: u32, content: &[u8]) {
         use std::io::Write;
         self.next += 1;
-        // Magic, then inode, mode, uid, gid, links, time, size, two devices of two numbers each,
-        // length of the name, checksum.
+        // The cpio "newc" header: the magic number, then inode, mode, uid, gid, link count, mtime,
+        // file size, dev major and minor, rdev major and minor, name length and checksum.
         let head = write!(
             self.bytes,
             "070701{:08x}{mode:08x}{:08x}{:08x}{:08x}{:08x}{:08x}{:08x}{:08x}{:08x}{:08x}{:08x}{:08x}",

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// VM memory in MiB, enough for systemd, a few containers and the files they write.
 const MEMORY: u32 = 1536;
 
-/// The package whose dependency is the newest cloud kernel.
+/// The Debian metapackage that depends on the latest cloud kernel.
 const KERNEL: &str = "linux-image-cloud-amd64";
 
 /// Modules needed to mount virtiofs and the overlay, in dependency order.
@@ -136,8 +136,8 @@ impl Kernel {
     /// Finds the kernel that an earlier run unpacked, or fetches its package.
     fn find() -> Result<Self> {
         let folder = shell::target().join("vm/kernel");
-        // The VM suite matches this message, so that an unreachable package mirror does not fail
-        // it.
+        // Do not reword this error. The VM test suite looks for it, to avoid failing when the
+        // Debian mirror is unreachable.
         let fetch = || Self::fetch(&folder).map_err(|error| format!("no kernel for the machine: {error}"));
         Self::in_folder(&folder).map_or_else(fetch, Ok)
     }
@@ -175,15 +175,16 @@ impl Kernel {
         let _ = fs::remove_file(deb);
         let version = package.trim_start_matches("linux-image-");
         let _ = shell::output("/sbin/depmod", &["-b", &fresh_text, version])?;
-        // If a concurrent run finished first, use its copy.
+        // The rename fails if a concurrent run has already unpacked the kernel. In that case,
+        // discard our copy and use theirs.
         if fs::rename(&fresh, folder).is_err() {
             let _ = fs::remove_dir_all(&fresh);
         }
         Self::in_folder(folder).ok_or_else(|| format!("{package} has no kernel and modules in {}", folder.display()))
     }
 
-    /// Builds the initramfs, with busybox, the modules for the shared root and the script that
-    /// switches to it.
+    /// Builds the initramfs. It contains busybox, the kernel modules needed to mount the host's
+    /// file system, and an init script that makes that file system the VM's root.
     fn initrd(&self, line: &str) -> Result<Vec<u8>> {
         let read = |path: &Path| fs::read(path).map_err(|error| format!("read {}: {error}", path.display()));
         let busybox = ["/bin/busybox", "/usr/bin/busybox"].into_iter().map(Path::new).find(|path| path.exists());
@@ -259,7 +260,8 @@ exec switch_root /new /lib/systemd/systemd
     }
 }
 
-/// Returns the script that systemd runs.
+/// Returns the script that runs the shell command `line` inside the VM and writes its exit code to
+/// a serial port.
 fn command(line: &str) -> String {
     format!(
         "#!/bin/sh

@@ -35,8 +35,8 @@ impl Module {
         }
     }
 
-    /// Returns the command that mounts the module's file system, as systemd would. No policy is
-    /// loaded.
+    /// Returns the shell command that mounts the security module's pseudo file system. This is
+    /// normally done by systemd, which this VM does not run.
     fn mounts(self) -> &'static str {
         match self {
             Self::AppArmor => "mount -t securityfs securityfs /sys/kernel/security",
@@ -55,8 +55,9 @@ pub(super) fn boot(folder: &Path, line: &str, module: Option<Module>) -> Result<
         .find(|path| fs::metadata(path).is_ok())
         .ok_or("user-mode-linux is not installed; run: apt-get install user-mode-linux")?;
     let init = folder.join("init");
-    // The host's root is read-only in the VM. Writable paths are tmpfs mounts, and `folder` carries
-    // the exit code back to the host.
+    // The VM sees the host's root read-only, so the init script mounts tmpfs where writes are
+    // needed. It also mounts the host directory `folder` writable, to pass the command's exit code
+    // back to the host.
     let script = format!(
         "#!/bin/sh
 export PATH={path} HOME=/root TERM=dumb

@@ -12,7 +12,8 @@ const LOOK_MS: u64 = 25_000;
 const REPLICAS: u32 = 4;
 
 impl Services {
-    /// Checks S11: every node routes the service to at least one container, and all of them run.
+    /// Checks that every node's routing table has at least one backend for the service, and that
+    /// each backend is a running container (invariant S11).
     ///
     /// # Errors
     /// Returns a description of the violation.

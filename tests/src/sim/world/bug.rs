@@ -9,7 +9,7 @@ use p2p::table::{Table, codec};
 pub enum Bug {
     /// Tombstones are lost on restart.
     ForgetsTombstones,
-    /// Conflict rows are lost on restart and ignored when received.
+    /// Records of write conflicts are lost on restart, and ignored when they arrive from peers.
     ForgetsConflicts,
     /// The first machine ignores `kv` rows written by other nodes.
     KeepsItsOwn,
@@ -19,7 +19,7 @@ pub enum Bug {
     LiesAboutDurability,
     /// The first machine's disk holds a row owned by a nonexistent node.
     ForgesOwner,
-    /// The first machine receives no `kv` rows, by either broadcast or repair.
+    /// The first machine discards every row of the `kv` table that peers send to it.
     Deaf,
     /// Tombstones are not written to disk, so deleted rows return on restart.
     Resurrects,

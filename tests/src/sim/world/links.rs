@@ -16,8 +16,9 @@ const DIAL_TIMEOUT_US: u64 = 5_000_000;
 const PING_US: u64 = 10_000_000;
 
 impl World {
-    /// Schedules `at` to notice that `peer` dropped a connection: promptly if the peer's host is
-    /// reachable, and otherwise on a later ping.
+    /// Schedules the event by which machine `at` learns that `peer` has dropped their connection.
+    /// If the peer's host is reachable, this takes one network delay. Otherwise it is left to a
+    /// later keep-alive ping.
     pub(super) fn end(&mut self, at: usize, peer: usize, connection: u64) {
         if self.machines[peer].host_up && self.passes(at, peer) {
             let same_site = self.same_site(at, peer);
@@ -83,7 +84,7 @@ impl World {
             self.push(self.now + 2 * one_way, Event::DialFailed { at: from, peer: to, start, refused: true });
             return;
         }
-        // TCP, Noise and Yamux take two round trips.
+        // Setting up the connection (TCP, Noise and Yamux) is modelled as two round trips.
         let starts = (start, self.machines[to].start);
         self.push(self.now + 4 * one_way, Event::Up { a: from, b: to, starts });
     }
@@ -101,7 +102,8 @@ impl World {
         self.net.passes(a, b) && self.net.passes(b, a)
     }
 
-    /// Returns `true` if both sides agree on every link between running nodes.
+    /// Returns `true` if there is no half-open connection between running nodes: whenever one node
+    /// considers itself connected to another, the reverse holds too.
     #[must_use]
     pub fn links_are_mutual(&self) -> bool {
         self.machines.iter().filter_map(|machine| machine.node.as_ref()).all(|node| {

@@ -7,10 +7,11 @@ use crate::shell::{self, Result};
 use std::ffi::OsString;
 use std::time::Instant;
 
-/// Number of interleaved rounds. The median counts.
+/// Number of times each tool is measured. The median is reported.
 const ROUNDS: usize = 3;
 
-/// The line that fills the log. Its record in the log file has 180 bytes.
+/// The line that the container prints repeatedly to fill its log. With the log format's overhead,
+/// each copy takes 180 bytes on disk.
 const LINE: &str =
     "2026-01-02T15:04:05Z INFO request method=GET path=/api/v1/orders/1234567 status=200 bytes=5120 duration=1.2ms";
 
@@ -49,7 +50,8 @@ impl Bench {
         tools.iter().try_for_each(|tool| self.remove_all(tool))
     }
 
-    /// Compares printing a 1 GB log with searching its file with ripgrep for an absent word.
+    /// Measures the CPU time of `shoal logs` on a 1 GB log. The reference is the time that ripgrep
+    /// needs to scan the same log file.
     pub(super) fn logs(&self, figures: &mut Figures) -> Result<()> {
         if shell::output("rg", &["--version"]).is_err() {
             figures.unmeasured("logs-cpu", "ripgrep is not installed");
@@ -72,11 +74,13 @@ impl Bench {
         self.remove_all(&self.ours)
     }
 
-    /// Measures the page cache that one read of an uncached image file fills, per byte of the file.
+    /// Measures how much page cache a container uses to read an uncached image file, as a multiple
+    /// of the file's size.
     pub(super) fn page_cache(&self, figures: &mut Figures) -> Result<()> {
         let tools: Vec<&Tool> = self.builds().collect();
         let filled = medians(&tools, |tool| {
-            // Evict only this store's layers, not the whole host's page cache.
+            // Evict this tool's image layers from the page cache, without dropping the whole host's
+            // cache.
             let evict =
                 "sync; for tar in \"$0\"/data/images/layers/*/tar; do dd if=\"$tar\" iflag=nocache count=0; done; true";
             shell::output("sh", &["-c", evict, &self.folder.join(tool.name).to_string_lossy()])?;
@@ -84,7 +88,8 @@ impl Bench {
             self.remove_all(tool)?;
             Ok(cached / FILE_BYTES as f64)
         })?;
-        // The reader's own executable is charged too.
+        // The goal allows 5 % above the ideal of 1.0, because the container's own executable also
+        // occupies page cache.
         figures.bound("page-cache-per-byte", "x", filled[0], 1.05);
         if let Some(theirs) = filled.get(1) {
             figures.ratio("page-cache-per-byte", "x", filled[0], "baseline", *theirs, None);
@@ -103,7 +108,8 @@ pub(super) fn cache_of_reader(tool: &Tool) -> Result<f64> {
     cache.ok_or_else(|| format!("memory.stat of {id} has no total_cache: {stat}"))
 }
 
-/// Measures the sides in turn for [`ROUNDS`] rounds and returns the median of each.
+/// Calls `measure` on each of the competitors in `sides` in turn, for [`ROUNDS`] rounds. Returns
+/// each competitor's median.
 pub(super) fn medians<T>(sides: &[T], measure: impl Fn(&T) -> Result<f64>) -> Result<Vec<f64>> {
     let mut values = vec![Vec::new(); sides.len()];
     for _ in 0..ROUNDS {

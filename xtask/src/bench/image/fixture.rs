@@ -1,9 +1,8 @@
-//! What the image benchmark works on: a journaled ext4 in a file, an image of this host's own
-//! files, and daemons.
+//! Fixtures for the image benchmarks: a scratch file system, a test image built from this host's
+//! files, and helper daemons.
 //!
-//! The root file system of a test machine may have no journal, which makes the creation of files
-//! ten times cheaper than it is for everyone else: both sides therefore work on a loop-mounted ext4
-//! of their own.
+//! All tools work on a loop-mounted ext4 with a journal. The test machine's own file system may
+//! have no journal, which would make file creation about ten times cheaper than on a typical host.
 
 use crate::shell::{self, Result};
 use std::net::{TcpListener, TcpStream};
@@ -11,18 +10,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Size of the file system, in bytes: enough for a handful of copies of the image; the file is
-/// sparse.
+/// Size of the sparse file that backs the scratch file system. It is enough for several copies of
+/// the test image.
 const DISK_BYTES: u64 = 12 << 30;
-/// Least size of the image's plain layers, in bytes, and least number of its files.
+/// Minimum uncompressed size of the test image, and minimum number of files in it.
 const IMAGE_BYTES: u64 = 270 << 20;
 const IMAGE_FILES: usize = 12_000;
-/// Layers of the image.
+/// Number of layers in the test image.
 const LAYERS: usize = 6;
-/// How long a daemon may take to listen.
+/// Maximum time to wait for a daemon to become ready.
 const SOON: Duration = Duration::from_secs(60);
 
-/// A journaled ext4 that goes when this is dropped.
+/// A temporary loop-mounted ext4 file system with a journal. It is unmounted and deleted on drop.
 #[derive(Debug)]
 pub(crate) struct Disk {
     folder: PathBuf,
@@ -55,7 +54,8 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // What a failed round left mounted goes first, deepest first.
+        // Unmount everything below the directory in reverse mount order, including any mounts that
+        // a failed benchmark round left behind.
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
         let mine = mounts
             .lines()
@@ -78,8 +78,8 @@ pub(crate) struct Image {
 }
 
 impl Image {
-    /// Makes an image of files of this host's `/usr`: text, programs and libraries in the
-    /// proportions people ship.
+    /// Builds the test image from files in this host's `/usr`, to get a realistic mix of text
+    /// files, programs and libraries.
     pub(crate) fn make(folder: &Path) -> Result<Self> {
         let layout = folder.join("layout");
         std::fs::create_dir_all(layout.join("blobs/sha256")).map_err(|error| format!("make the layout: {error}"))?;
@@ -130,7 +130,8 @@ impl Image {
     }
 }
 
-/// Paths of files for each layer, without the leading slash.
+/// Selects files from `/usr` for the test image. Returns one list of paths per layer, without
+/// leading slashes.
 fn choose() -> Result<Vec<Vec<String>>> {
     let found = shell::output("find", &["/usr", "-xdev", "-type", "f", "-size", "-8000k", "-printf", "%s %P\\n"])?;
     let mut files: Vec<(u64, &str)> = found
@@ -138,14 +139,16 @@ fn choose() -> Result<Vec<Vec<String>>> {
         .filter_map(|line| line.split_once(' '))
         .filter_map(|(size, path)| Some((size.parse().ok()?, path)))
         .collect();
-    // Large and small ones mixed, the same on every run.
+    // Sort by a hash of the path. This shuffles large and small files together, in the same order
+    // on every run.
     files
         .sort_by_key(|(_, path)| path.bytes().fold(0u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into())));
     let total: u64 = files.iter().map(|(size, _)| size).sum();
     if total < IMAGE_BYTES || files.len() < IMAGE_FILES {
         return Err(format!("/usr of this host has {} files with {total} bytes: too few for the image", files.len()));
     }
-    // Of many small files first, then large ones until the size is reached.
+    // Until there are enough files, skip any file that would raise the average size above twice
+    // `mean`. After that, take files of any size until the image is large enough.
     let mean = IMAGE_BYTES / u64::try_from(IMAGE_FILES).map_err(|error| error.to_string())?;
     let (mut bytes, mut chosen) = (0, Vec::new());
     for (size, path) in &files {
@@ -161,7 +164,8 @@ fn choose() -> Result<Vec<Vec<String>>> {
     Ok(chosen.chunks(chosen.len().div_ceil(LAYERS)).map(<[String]>::to_vec).collect())
 }
 
-/// A list for tar: each directory before what is in it.
+/// Returns a file list for `tar -T` with `files` and all their parent directories. Each directory
+/// is listed before its contents.
 fn with_parents(files: &[String]) -> String {
     let mut all = std::collections::BTreeSet::new();
     for file in files {
@@ -186,12 +190,12 @@ fn size(path: &str) -> Result<u64> {
     Ok(std::fs::metadata(path).map_err(|error| format!("look at {path}: {error}"))?.len())
 }
 
-/// A daemon that ends with the benchmark.
+/// A background process that is terminated on drop.
 #[derive(Debug)]
 pub(crate) struct Daemon(Child);
 
 impl Daemon {
-    /// Starts `program` and waits until `ready`.
+    /// Starts `program` and waits until `ready` returns true.
     pub(crate) fn start(program: &Path, args: &[&str], log: &Path, ready: impl Fn() -> bool) -> Result<Self> {
         let log = std::fs::File::create(log).map_err(|error| format!("make the log: {error}"))?;
         let again = log.try_clone().map_err(|error| format!("make the log: {error}"))?;
@@ -208,7 +212,8 @@ impl Daemon {
         Ok(daemon)
     }
 
-    /// CPU of it and of the children it waited for, in ms. The kernel counts in steps of 10 ms.
+    /// Returns the CPU time used by the daemon and its reaped children, in milliseconds. The
+    /// resolution is 10 ms.
     pub(crate) fn cpu_ms(&self) -> Result<f64> {
         let path = format!("/proc/{}/stat", self.0.id());
         let stat = std::fs::read_to_string(&path).map_err(|error| format!("read {path}: {error}"))?;
@@ -227,7 +232,7 @@ impl Drop for Daemon {
     }
 }
 
-/// An address of loopback that nobody uses.
+/// Returns a loopback address with a currently unused TCP port.
 pub(crate) fn free_address() -> Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0").map_err(|error| format!("listen on loopback: {error}"))?;
     Ok(listener.local_addr().map_err(|error| format!("listen on loopback: {error}"))?.to_string())

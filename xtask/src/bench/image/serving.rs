@@ -1,30 +1,32 @@
-//! A registry under load: small requests, a large upload, a large download; what counts is the
-//! server's CPU.
+//! Measures a registry server's CPU time for manifest requests, a large blob upload and a large
+//! blob download.
 
 use super::fixture::Daemon;
 use crate::shell::Result;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
-/// Small requests a round: seconds of CPU for the slower side.
+/// Number of manifest requests per measurement. This is enough to cost the slower server a few
+/// seconds of CPU time.
 const SMALL: usize = 4000;
-/// Bytes of the blob that is sent and fetched.
+/// Size of the blob that is uploaded and then downloaded.
 const BLOB_BYTES: usize = 256 << 20;
 
-/// CPU of one server for each kind of work, in ms.
+/// A registry server's CPU time for each kind of request, in milliseconds.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Load {
-    /// A thousand manifests asked for with GET.
+    /// CPU time per 1,000 manifest `GET` requests.
     pub(crate) get: f64,
-    /// A thousand asked for with HEAD.
+    /// CPU time per 1,000 manifest `HEAD` requests.
     pub(crate) head: f64,
-    /// A gigabyte sent.
+    /// CPU time per gigabyte uploaded.
     pub(crate) put: f64,
-    /// A gigabyte of blob fetched.
+    /// CPU time per gigabyte downloaded.
     pub(crate) blob: f64,
 }
 
-/// A blob of its own for each round, so that nothing is there already.
+/// Generates a pseudo-random blob. Each round gets different content, so that the registry cannot
+/// skip the upload as a duplicate.
 pub(crate) fn blob(round: u8) -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64 ^ u64::from(round);
     let mut bytes = Vec::with_capacity(BLOB_BYTES);
@@ -37,7 +39,8 @@ pub(crate) fn blob(round: u8) -> Vec<u8> {
     bytes
 }
 
-/// Takes the four figures of a server that has the image `bench:1`.
+/// Measures a registry's CPU time for manifest `GET` and `HEAD`, blob upload and blob download. The
+/// registry must already contain the image `bench:1`.
 pub(crate) fn load(server: &Daemon, address: &str, bytes: &[u8], digest: &str) -> Result<Load> {
     let mut client = Client::connect(address)?;
     let mut spent = |work: &mut dyn FnMut(&mut Client) -> Result<()>| {
@@ -46,7 +49,7 @@ pub(crate) fn load(server: &Daemon, address: &str, bytes: &[u8], digest: &str) -
         Ok::<_, String>(server.cpu_ms()? - before)
     };
     let manifest = "/v2/bench/manifests/1";
-    // Warm.
+    // Send one warm-up request and discard its timing.
     spent(&mut |client| client.ask("GET", manifest, &[]).map(drop))?;
     let get = spent(&mut |client| (0..SMALL).try_for_each(|_| client.ask("GET", manifest, &[]).map(drop)))?;
     let head = spent(&mut |client| (0..SMALL).try_for_each(|_| client.ask("HEAD", manifest, &[]).map(drop)))?;
@@ -67,7 +70,7 @@ fn count(number: usize) -> f64 {
     number as f64
 }
 
-/// One connection that is kept.
+/// A minimal HTTP client that reuses one keep-alive connection.
 struct Client {
     host: String,
     stream: BufReader<TcpStream>,
@@ -85,7 +88,8 @@ impl Client {
         })
     }
 
-    /// Asks, reads the whole answer, returns its `Location`.
+    /// Sends a request and reads the whole response. Returns the `Location` header, or an empty
+    /// string if there is none.
     fn ask(&mut self, method: &str, path: &str, body: &[u8]) -> Result<String> {
         self.exchange(method, path, body).map_err(|error| format!("{method} {path} at {}: {error}", self.host))?
     }

@@ -12,7 +12,7 @@ use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
-/// First proxy port. Each node gets its own.
+/// The first port of the latency proxy. The proxy for node `n` listens on `FIRST + n`.
 const FIRST: u16 = 20_000;
 /// Maximum number of chunks in flight per direction of a connection.
 const UNDER_WAY: usize = 1_024;

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 pub(super) const PORT: u16 = 4_700;
 /// Number of sites in the WAN scenario.
 pub(super) const SITES: usize = 5;
-/// The router's address towards each host.
+/// The router's IP address, which every host uses as its default gateway.
 const GATEWAY: &str = "169.254.77.1";
 
 /// A node's resource usage since it started.
@@ -30,11 +30,12 @@ pub(super) struct Cost {
     pub(super) wire_bytes: u64,
     pub(super) wire_packets: u64,
     pub(super) frames: u64,
-    /// Bytes sent by the repair protocol.
+    /// Bytes sent by the repair (anti-entropy) protocol, which resynchronizes the replicated table
+    /// between nodes.
     pub(super) repair_bytes: u64,
 }
 
-/// One host.
+/// A simulated host: a network namespace that runs one shoal node.
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) netns: String,
@@ -43,7 +44,7 @@ pub(super) struct Node {
     root: PathBuf,
 }
 
-/// All hosts and their switch.
+/// The simulated hosts and the router namespace (`switch`) that connects them.
 #[derive(Debug)]
 pub(super) struct Rig {
     pub(super) nodes: Vec<Node>,
@@ -80,9 +81,8 @@ impl Rig {
         let ip = |args: &str| output("ip", &args.split(' ').collect::<Vec<_>>()).map(drop);
         let switch = rig.switch.clone();
         ip(&format!("netns add {switch}"))?;
-        // A router, not a bridge: the kernel keeps at most 1,024 neighbours over all namespaces
-        // together (gc_thresh3), and 50 hosts that all know each other by their Ethernet addresses
-        // have 2,450.
+        // Connect the hosts through a router instead of a bridge. On a bridge, 50 hosts would need
+        // 2,450 ARP entries, but the kernel allows only 1,024 across all namespaces (`gc_thresh3`).
         output("ip", &["netns", "exec", &switch, "sysctl", "-qw", "net.ipv4.ip_forward=1"])?;
         ip(&format!("-n {switch} link set lo up"))?;
         for number in 1..=count {
@@ -108,8 +108,8 @@ impl Rig {
     fn clean_when_broken_off(&self, count: usize) -> Result<()> {
         let mut signals = SigSet::empty();
         [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP].into_iter().for_each(|signal| signals.add(signal));
-        // New threads inherit this mask, so only the waiting thread gets the signals. Child
-        // commands start with them unblocked.
+        // Block the signals in this thread and in all threads spawned later, so that only the
+        // cleanup thread below receives them through `sigwait`.
         signals.thread_block().map_err(|error| format!("block signals: {error}"))?;
         let pid = std::process::id();
         let (switch, folder) = (self.switch.clone(), self.folder.clone());
@@ -276,7 +276,7 @@ impl Node {
         stream.read_to_string(&mut String::new()).map(drop).map_err(|error| error.to_string())
     }
 
-    /// Sends a document and returns the answer's status line.
+    /// Sends a `POST` request to the node's API and returns the HTTP status line.
     pub(super) fn post(&self, path: &str, body: &str) -> Result<String> {
         let mut text = String::new();
         self.request("POST", path, body)?.read_to_string(&mut text).map_err(|error| error.to_string())?;

@@ -75,8 +75,8 @@ fn rules(rig: &Rig, rules: &str) -> Result<()> {
     output("ip", &["netns", "exec", &rig.switch, "nft", "-f", &file.to_string_lossy()]).map(drop)
 }
 
-/// Partitions the mesh in half, writes on both sides, and measures convergence after the partition
-/// heals (G13).
+/// Partitions the mesh in half, writes on both sides, and measures how long the nodes take to
+/// converge after the partition heals.
 fn halves(rig: &Rig, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
     let one: Vec<&str> = rig.nodes[..count / 2].iter().map(|node| node.address.as_str()).collect();

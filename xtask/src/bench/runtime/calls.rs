@@ -1,4 +1,5 @@
-//! System calls, clones and copies of one `run`, counted by strace.
+//! Uses strace to count the system calls, the new processes and threads, and the file-copy calls
+//! that one `run` makes.
 
 use super::super::figure::Figures;
 use super::tool::{Bench, Tool};
@@ -10,7 +11,8 @@ use std::process::Command;
 /// Goal for the total number of system calls in one `run`.
 const CALLS_MAX: f64 = 300.0;
 
-/// Calls by which a runtime copies its own binary.
+/// System calls that indicate that a runtime is copying its own binary, as runc does to protect it
+/// from containers.
 const COPIES: [&str; 3] = ["memfd_create(", "sendfile(", "copy_file_range("];
 
 /// Counts the system calls of each runtime.

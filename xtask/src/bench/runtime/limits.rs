@@ -1,4 +1,4 @@
-//! The smallest memory limit under which a container starts.
+//! Finds the smallest memory limit under which each runtime can start a container.
 
 use super::super::figure::Figures;
 use super::super::measured::cost;
@@ -38,7 +38,7 @@ fn smallest(bench: &Bench, tool: &Tool) -> Result<f64> {
         bench.bundle.write(&config)?;
         let id = format!("limit-{}-{}-{kib}", std::process::id(), tool.name);
         let ended = cost(&tool.run(&bench.bundle, "run", &id));
-        // Remove any container left behind by a killed runtime.
+        // Delete the container in case the runtime was OOM-killed and left it behind.
         let _ = cost(&tool.line(&bench.bundle, &["delete", "--force", &id]));
         if ended.is_err() {
             break;

@@ -10,10 +10,11 @@ use std::fs;
 /// The seccomp profile installed by Debian's container tools.
 const PROFILE: &str = "/usr/share/containers/seccomp.json";
 
-/// Goal for the extra CPU time of compiling the profile without a cache, in ms.
+/// Target for the extra CPU time that the seccomp profile adds to a container start, in
+/// milliseconds.
 const EXTRA_MAX: f64 = 0.5;
 
-/// Measures each runtime's minimum CPU time with and without the profile, and reports the
+/// Measures each runtime's minimum CPU time with and without the seccomp profile, and reports the
 /// difference.
 pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
     let Ok(text) = fs::read_to_string(PROFILE) else {
@@ -51,7 +52,8 @@ pub(super) fn take(figures: &mut Figures, bench: &Bench) -> Result<()> {
     Ok(())
 }
 
-/// Converts a docker-style profile to runtime-spec format, for amd64 without extra capabilities.
+/// Converts a docker-style seccomp profile to the OCI runtime format. Keeps only the rules that
+/// apply on amd64 and that require no capability.
 fn flatten(profile: &Value) -> Value {
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let calls: Vec<Value> = list(&profile["syscalls"])

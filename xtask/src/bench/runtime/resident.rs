@@ -59,7 +59,8 @@ fn kept(bench: &Bench, tool: &Tool) -> Result<Kept> {
     });
     let ended = super::super::measured::cost(&tool.line(&bench.bundle, &["delete", "--force", &id]));
     if ended.is_err() {
-        // The container was not deleted, so the runtime would wait for it forever.
+        // Deleting the container failed, so kill the `run` process. It would otherwise wait forever
+        // for the container to exit.
         let _ = child.kill();
     }
     let _ = child.wait();

@@ -12,7 +12,8 @@ pub(super) struct Tool {
     pub(super) path: PathBuf,
 }
 
-/// The benchmark setup for one cgroup view. The first tool is `shoal-runtime`.
+/// The runtimes and the bundle for one benchmark environment (cgroup v1, cgroup v2 or the VM). The
+/// first entry of `tools` is `shoal-runtime`.
 #[derive(Debug)]
 pub(super) struct Bench {
     pub(super) tools: Vec<Tool>,
@@ -26,7 +27,8 @@ impl Bench {
         &self.tools[0]
     }
 
-    /// Returns `goal` if `tool` is the reference runtime: crun, or runc if crun does not work.
+    /// Returns `Some(goal)` if `tool` is the runtime against which performance goals are set, and
+    /// `None` otherwise. That runtime is crun, or runc if crun is unavailable.
     pub(super) fn goal(&self, tool: &Tool, goal: f64) -> Option<f64> {
         let reference = self.tools.get(1).filter(|first| matches!(first.name, "crun" | "runc"));
         reference.is_some_and(|reference| reference.name == tool.name).then_some(goal)
@@ -58,7 +60,8 @@ impl Tool {
         self.run(bundle, "run", &format!("bench-{}-{}-{round}", std::process::id(), self.name))
     }
 
-    /// Returns the command line that runs the baseline program on the bundle's rootfs.
+    /// Returns the command line for `probe floor`, a minimal container launcher whose cost is a
+    /// lower bound for any runtime.
     pub(super) fn floor(&self, bundle: &Bundle) -> Vec<OsString> {
         let rootfs = bundle.path().join("rootfs").into_os_string();
         [self.path.clone().into(), "floor".into(), rootfs, NO_OP[0].into(), NO_OP[1].into()].into()

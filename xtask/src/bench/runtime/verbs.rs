@@ -6,7 +6,8 @@ use super::super::measured::{Cost, cost, least_and_median};
 use super::tool::{Bench, Tool, interleave};
 use crate::shell::Result;
 
-/// The commands in lifecycle order, each with its goal for the CPU time ratio.
+/// The runtime commands in lifecycle order. The number is the target for shoal's CPU time as a
+/// fraction of crun's or runc's.
 const VERBS: [(&str, Option<f64>); 6] = [
     ("create", Some(0.35)),
     ("state", Some(0.35)),
