@@ -38,7 +38,7 @@ pub enum Step {
     },
     /// Creates one mount.
     Mount(Box<mounts::Mount>),
-    /// Waits until the parent has moved this process into its cgroup.
+    /// Waits until the parent has set up the cgroup, then joins the v1 hierarchies if needed.
     Cgroup {
         /// Create a cgroup namespace afterwards.
         namespace: bool,
@@ -236,7 +236,8 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
             mount.attr.set &= !libc::MOUNT_ATTR_RDONLY;
             readonly_dev = Some(mount.destination.clone());
         }
-        if mount.is_cgroup() && !in_cgroup {
+        // Files copied into a tmpfs must count against the container's memory limit.
+        if (mount.is_cgroup() || mount.copy_up) && !in_cgroup {
             in_cgroup = true;
             steps.push(Step::Cgroup { namespace: cgroup_namespace });
         }

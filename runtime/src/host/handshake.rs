@@ -50,10 +50,10 @@ pub enum FromChild {
 pub enum ToChild {
     /// The id maps are written.
     Mapped,
-    /// The child has been placed in its cgroup. The value is the child's pid in the parent's pid
+    /// The child's cgroup is ready. The value is the child's pid in the parent's pid
     /// namespace.
     Placed(i32),
-    /// The child has been placed in its cgroup and may execute its program right after setup,
+    /// The child's cgroup is ready, and the child may execute its program right after setup,
     /// without waiting for a `Start` message. The value is the child's pid in the parent's pid
     /// namespace.
     PlacedToStart(i32),

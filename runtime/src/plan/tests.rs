@@ -354,3 +354,11 @@ fn the_plan_of_a_confined_service() {
     let spec = Spec::parse(config.to_string().as_bytes()).expect("a configuration");
     insta::assert_snapshot!(document(spec, &HostFacts::default()));
 }
+
+#[test]
+fn init_enters_its_cgroup_before_it_copies_files_into_a_tmpfs() {
+    let mut config = config();
+    config["mounts"] = json!([{"destination": "/tmp", "type": "tmpfs", "source": "tmpfs", "options": ["tmpcopyup"]}]);
+    let steps = planned(&config).expect("a plan").steps;
+    assert!(matches!(steps[2..4], [Step::Cgroup { .. }, Step::Mount(_)]), "{steps:?}");
+}
