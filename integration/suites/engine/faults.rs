@@ -418,7 +418,7 @@ fn image_store_on_overlayfs_falls_back_to_unpacked_layers() {
     // Run a container first, so that shoal caches the result "EROFS layers can be mounted". shoal
     // must not rely on that result once the image store is on overlayfs.
     let _ = place.ok("run --rm BB true");
-    let script = r#"cd "$0/data" && mkdir upper work && mount -t overlay -o lowerdir=images,upperdir=upper,workdir=work none images && exec "$@""#;
+    let script = r#"cd "$0/data" && mkdir upper work && mount -t overlay -o lowerdir=images,upperdir=upper,workdir=work none images && SHOAL_ROOT="$0" exec "$@""#;
     let run = place.cmd("run --rm BB echo ran").line();
     let outcome = integration::Cmd::new("unshare")
         .args(["-m", "sh", "-c", script])

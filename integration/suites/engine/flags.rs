@@ -32,10 +32,24 @@ fn long_resource_flags_are_applied_to_the_cgroup() {
     let place = Place::new("long");
     let _ = place.ok("run -d --name box --memory 64m --memory-reservation 32m --cpu-period 50000 --cpu-quota 25000 --cpuset-mems 0 BB sleep 1000");
     assert_eq!(place.cgroup_value("box", ("memory", "memory.limit_in_bytes"), "memory.max"), "67108864");
-    assert_eq!(place.cgroup_value("box", ("memory", "memory.soft_limit_in_bytes"), "memory.low"), "33554432");
+    if !kernel_ignores_v1_soft_limits() {
+        assert_eq!(place.cgroup_value("box", ("memory", "memory.soft_limit_in_bytes"), "memory.low"), "33554432");
+    }
     let quota = place.cgroup_value("box", ("cpu", "cpu.cfs_quota_us"), "cpu.max");
     assert!(quota == "25000" || quota == "25000 50000", "{quota}");
     assert_eq!(place.ok("exec box grep Mems_allowed_list /proc/self/status").split_whitespace().last(), Some("0"));
+}
+
+/// Returns `true` if the kernel accepts a cgroup v1 soft memory limit but discards it.
+fn kernel_ignores_v1_soft_limits() -> bool {
+    let cgroup = format!("/sys/fs/cgroup/memory/shoal-soft-limit-{}", std::process::id());
+    if std::fs::create_dir(&cgroup).is_err() {
+        return false;
+    }
+    let file = format!("{cgroup}/memory.soft_limit_in_bytes");
+    let stored = std::fs::write(&file, "33554432").and_then(|()| std::fs::read_to_string(&file));
+    std::fs::remove_dir(&cgroup).expect("the empty cgroup can be removed");
+    stored.is_ok_and(|value| value.trim() != "33554432")
 }
 
 #[test]

@@ -22,7 +22,7 @@ fn ps_prints_dockers_table_filters_and_formats() {
     let names = |flags: &str| place.ok(&format!("ps {flags} --format '{{{{.Names}}}}'"));
     assert_eq!(names("-a"), "done\nweb");
     assert_eq!(names("-a --filter status=exited"), "done");
-    place.refused("ps --filter status=gone", 1, "status is one of");
+    place.refused("ps --filter status=gone", 1, "status must be one of");
     assert_eq!(names("-a --filter exited=0"), "done");
     assert_eq!(names("-a --filter label=tier"), "done\nweb");
     assert_eq!(names("-a --filter label=tier=front"), "web");
