@@ -31,8 +31,8 @@ pub struct RootfsRequest {
     pub layers: PathBuf,
     /// SELinux label for all files in the rootfs. `None` keeps the layers' label.
     pub label: Option<String>,
-    /// True for a one-off container whose changes are deleted when it exits. Its changes are never
-    /// flushed to disk.
+    /// True for a one-off container whose changes are deleted when it exits. Its overlay skips
+    /// flushes to disk, unless it is ID-mapped or the kernel needs the mount(2) fallback.
     pub ephemeral: bool,
 }
 

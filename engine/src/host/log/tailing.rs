@@ -87,7 +87,7 @@ pub(super) fn last_lines(
     Ok(false)
 }
 
-/// Counts up to `count` lines from the end of the file. Returns the number found and the offset of
+/// Counts up to `count` lines back from offset `end`. Returns the number found and the offset of
 /// the earliest.
 fn lines_from_end(file: &fs::File, mut end: u64, count: usize) -> io::Result<(usize, u64)> {
     let (mut lines, mut first) = (0, true);

@@ -89,7 +89,7 @@ impl Uplink {
         Ok(())
     }
 
-    /// Runs `work` on a new thread inside the namespace.
+    /// Runs `work` inside the namespace.
     pub(crate) fn within<T: Send>(&self, work: impl FnOnce() -> Result<T, Error> + Send) -> Result<T, Error> {
         in_namespace(&self.netns(), work).step(|| "enter the rootless network namespace".to_owned())?
     }
