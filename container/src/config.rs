@@ -67,7 +67,6 @@ pub struct ContainerConfig {
     pub tty: bool,
     /// Keeps stdin open (`-i`).
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub interactive: bool,
     /// Starts the container in the background (`-d`).
     #[serde(default, skip_serializing_if = "is_default")]
@@ -183,7 +182,6 @@ pub struct ContainerConfig {
     pub secrets: Vec<String>,
 
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub privileged: bool,
     /// Capabilities to add (`--cap-add`).
     #[serde(default, skip_serializing_if = "is_default")]
@@ -194,18 +192,14 @@ pub struct ContainerConfig {
     /// Unparsed `--security-opt` values. The contents of a seccomp profile are in
     /// `seccomp_profile`.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub security_opt: Vec<String>,
     /// Contents of the file given with `--security-opt seccomp=FILE`, read when the container was
     /// created.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub seccomp_profile: Option<String>,
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub devices: Vec<Device>,
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub device_cgroup_rules: Vec<String>,
     /// Unparsed resource limits (`--ulimit`); see [`crate::Ulimit`].
     #[serde(default, skip_serializing_if = "is_default")]
@@ -215,23 +209,18 @@ pub struct ContainerConfig {
     pub sysctls: BTreeMap<String, String>,
     /// `--pid`: empty, `host` or `container:NAME`.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub pid: String,
     /// `--ipc`: empty, `private`, `none`, `host`, `shareable` or `container:NAME`.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub ipc: String,
     /// `--uts`: empty or `host`.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub uts: String,
     /// `--userns`: empty, `host`, `auto` or `keep-id`.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub userns: String,
     /// `--cgroupns`: empty, `private` or `host`.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub cgroupns: String,
 
     #[serde(default, skip_serializing_if = "is_default")]
@@ -241,7 +230,6 @@ pub struct ContainerConfig {
     #[serde(default)]
     pub resources: Resources,
     #[serde(default, skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub oom_score_adj: Option<i32>,
     /// Requested platform; empty for the host's platform.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -251,11 +239,11 @@ pub struct ContainerConfig {
 
 impl ContainerConfig {
     /// Returns the names of the fields that are set although cluster services do not support them.
-    /// A field is unsupported if the cluster chooses its value or if it grants access to the host.
+    /// A field is unsupported if the cluster chooses its value or if it depends on one host.
     ///
     /// When you add a field to the struct, list it here as supported or unsupported. It can be
-    /// supported if it works on every node. Nodes that run an older version keep fields they do not
-    /// know, except for fields nested in mounts and limits.
+    /// supported if it works on every node. A newly supported field also needs a
+    /// `scheduler::service::Feature`, so that older nodes do not ignore it.
     pub fn unsupported_in_services(&self) -> Vec<&'static str> {
         let Self {
             // Cluster services support the following fields.
@@ -288,10 +276,23 @@ impl ContainerConfig {
             cap_drop: _,
             ulimits: _,
             sysctls: _,
-            resources,
+            resources: _,
+            interactive: _,
+            privileged: _,
+            security_opt: _,
+            seccomp_profile: _,
+            devices: _,
+            device_cgroup_rules: _,
+            uts: _,
+            cgroupns: _,
+            oom_score_adj: _,
+            // Services support the following fields, except for values that refer to another
+            // container or to the user ids of one host.
+            pid,
+            ipc,
+            userns,
             // Services cannot set the following fields, because the cluster chooses their values.
             name,
-            interactive,
             detach,
             remove,
             restart_policy,
@@ -307,27 +308,14 @@ impl ContainerConfig {
             domainname,
             links,
             platform,
-            // Services cannot set the following fields, because they depend on a particular host or
-            // grant access to the host.
+            // Services cannot set the following fields, because they depend on a particular host.
             rootfs,
             volumes_from,
             secrets,
-            privileged,
-            security_opt,
-            seccomp_profile,
-            devices,
-            device_cgroup_rules,
-            pid,
-            ipc,
-            uts,
-            userns,
-            cgroupns,
             cgroup_parent,
-            oom_score_adj,
         } = self;
-        let mut fields = vec![
+        let fields = [
             ("name", !name.is_empty()),
-            ("interactive", *interactive),
             ("detach", *detach),
             ("remove", *remove),
             ("restart_policy", *restart_policy != RestartPolicy::No),
@@ -346,21 +334,12 @@ impl ContainerConfig {
             ("rootfs", *rootfs),
             ("volumes_from", !volumes_from.is_empty()),
             ("secrets", !secrets.is_empty()),
-            ("privileged", *privileged),
-            ("security_opt", !security_opt.is_empty()),
-            ("seccomp_profile", seccomp_profile.is_some()),
-            ("devices", !devices.is_empty()),
-            ("device_cgroup_rules", !device_cgroup_rules.is_empty()),
-            ("pid", !pid.is_empty()),
-            ("ipc", !ipc.is_empty()),
-            ("uts", !uts.is_empty()),
-            ("userns", !userns.is_empty()),
-            ("cgroupns", !cgroupns.is_empty()),
             ("cgroup_parent", !cgroup_parent.is_empty()),
-            ("oom_score_adj", oom_score_adj.is_some()),
+            ("pid", pid.starts_with("container:")),
+            ("ipc", ipc.starts_with("container:")),
+            ("userns", !matches!(userns.as_str(), "" | "host")),
+            ("mounts.anonymous", mounts.iter().any(|mount| mount.anonymous)),
         ];
-        fields.extend(mounts.iter().flat_map(unsupported_of_mount));
-        fields.push(("resources.limits", has_unsupported_limits(resources)));
         fields.into_iter().filter(|(_, is_set)| *is_set).map(|(field, _)| field).collect()
     }
 
@@ -372,39 +351,6 @@ impl ContainerConfig {
         let mask = u32::from_str_radix(text, 8).ok().filter(|mask| *mask <= 0o777 && !text.starts_with('+'));
         mask.ok_or_else(|| ParseError::new(text, "umask must be octal, from 0 to 0777"))
     }
-}
-
-fn unsupported_of_mount(mount: &Mount) -> [(&'static str, bool); 7] {
-    let Mount {
-        kind: _,
-        source: _,
-        target: _,
-        read_only: _,
-        tmpfs_bytes: _,
-        options,
-        no_copy,
-        create_source,
-        subpath,
-        anonymous,
-        driver,
-        driver_options,
-    } = mount;
-    [
-        ("mounts.options", !options.is_empty()),
-        ("mounts.no_copy", *no_copy),
-        ("mounts.create_source", *create_source),
-        ("mounts.subpath", !subpath.is_empty()),
-        ("mounts.anonymous", *anonymous),
-        ("mounts.driver", !driver.is_empty()),
-        ("mounts.driver_options", !driver_options.is_empty()),
-    ]
-}
-
-/// Returns true if any limit other than CPU, memory and process count is set.
-fn has_unsupported_limits(resources: &Resources) -> bool {
-    let Resources { reservations: Amount { .. }, limits } = resources;
-    let Limits { cpu_nanos, memory_bytes, pids, .. } = *limits;
-    *limits != Limits { cpu_nanos, memory_bytes, pids, ..Limits::default() } || pids < 0
 }
 
 /// Settings of a container on one network.
@@ -458,54 +404,39 @@ pub struct Limits {
     pub pids: i64,
     /// Limit on memory plus swap, in bytes (`--memory-swap`). -1 means unlimited.
     #[serde(skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub memory_swap: Option<i64>,
     /// `--memory-reservation` in bytes.
     #[serde(skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub memory_reservation: Option<i64>,
     #[serde(skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub memory_swappiness: Option<u64>,
     #[serde(skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub oom_kill_disable: bool,
     #[serde(skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub cpu_shares: Option<u64>,
     /// `--cpu-period` in µs.
     #[serde(skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub cpu_period: Option<u64>,
     /// `--cpu-quota` in µs.
     #[serde(skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub cpu_quota: Option<i64>,
     #[serde(skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub cpuset_cpus: String,
     #[serde(skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub cpuset_mems: String,
     #[serde(skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub blkio_weight: Option<u16>,
     /// Per-device I/O weights (`--blkio-weight-device`). Each entry holds its weight in
     /// [`DeviceRate::rate`].
     #[serde(skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub weights: Vec<DeviceRate>,
     #[serde(skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub read_bps: Vec<DeviceRate>,
     #[serde(skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub write_bps: Vec<DeviceRate>,
     #[serde(skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub read_iops: Vec<DeviceRate>,
     #[serde(skip_serializing_if = "is_default")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub write_iops: Vec<DeviceRate>,
 }
 

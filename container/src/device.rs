@@ -7,6 +7,7 @@ use std::str::FromStr;
 
 /// A host device exposed to the container.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Device {
     /// Path on the host. A directory exposes all devices in it.
     pub host: String,
@@ -38,6 +39,7 @@ impl FromStr for Device {
 
 /// A rate for one block device.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DeviceRate {
     /// Device path on the host.
     pub path: String,

@@ -63,19 +63,15 @@ pub struct Mount {
     pub tmpfs_bytes: Option<u64>,
     /// Further mount options: `rro`, `z`, `rshared`, `nosuid`, `mode=…`, …
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub options: Vec<String>,
     /// If true, a new volume is not populated with the files that the image has at the mount point.
     #[serde(default, skip_serializing_if = "Not::not")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub no_copy: bool,
     /// Creates the host path if it is missing. This is the default for `-v`, but not for `--mount`.
     #[serde(default, skip_serializing_if = "Not::not")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub create_source: bool,
     /// Path inside the volume to mount instead of the volume's root (`volume-subpath`).
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub subpath: String,
     /// True if the engine generated the volume's name. Such a volume is removed with its container.
     #[serde(default, skip_serializing_if = "Not::not")]
@@ -83,11 +79,9 @@ pub struct Mount {
     pub anonymous: bool,
     /// Volume driver (`volume-driver`).
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub driver: String,
     /// `volume-opt`, as `KEY=VALUE`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(skip))]
     pub driver_options: Vec<String>,
 }
 

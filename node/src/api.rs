@@ -6,6 +6,7 @@
 pub mod describe;
 mod drain;
 mod exec;
+mod features;
 mod feed;
 mod homes;
 mod keys;

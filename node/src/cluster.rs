@@ -10,7 +10,7 @@ use super::containers::Worker;
 use super::containers::listening::{self, Held};
 use super::journal::{self, Subject};
 use super::{Handle, Input, policy};
-use container::Protocol;
+use container::{HostPort, Protocol};
 use p2p::Mesh;
 use p2p::membership::Role;
 use p2p::mesh::{Change, Error, Refusal};
@@ -83,7 +83,13 @@ pub enum Ask {
         repository: String,
     },
     /// Report which of these ports are in use by host processes.
-    Held { ports: Vec<(u16, Protocol)> },
+    Held {
+        /// Ports on all addresses of the host.
+        ports: Vec<(u16, Protocol)>,
+        /// Ports on one address. Release 0.2.0 ignores them.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        addressed: Vec<HostPort>,
+    },
 }
 
 impl Ask {
@@ -119,9 +125,9 @@ pub(crate) async fn serve(
                         pushes.tell(&repository);
                         serde_json::to_vec(&())
                     }
-                    Ask::Held { mut ports } => {
-                        ports.truncate(LIST_MAX);
-                        serde_json::to_vec(&held_here(ports).await)
+                    Ask::Held { ports, addressed } => {
+                        let ports = ports.into_iter().map(|(port, protocol)| HostPort::any(port, protocol));
+                        serde_json::to_vec(&held_here(ports.chain(addressed).take(LIST_MAX).collect()).await)
                     }
                     Ask::Logs { id, tail, since, times, after } => {
                         let is_older = after.is_none();
@@ -210,16 +216,17 @@ pub(crate) async fn tell_pushed(mesh: &Mesh, to: &NodeId, repository: &str) {
 
 /// Asks a node, possibly this one, which of `ports` are already in use by processes on its host.
 /// Returns an empty list if the request fails.
-pub(crate) async fn ask_held(mesh: &Mesh, me: &NodeId, to: &NodeId, ports: &[(u16, Protocol)]) -> Vec<Held> {
+pub(crate) async fn ask_held(mesh: &Mesh, me: &NodeId, to: &NodeId, ports: &[HostPort]) -> Vec<Held> {
     if to == me {
         return held_here(ports.to_vec()).await;
     }
-    let ask = Ask::Held { ports: ports.to_vec() };
+    let (addressed, ports): (Vec<HostPort>, Vec<HostPort>) = ports.iter().partition(|port| port.address.is_some());
+    let ask = Ask::Held { ports: ports.iter().map(|port| (port.port, port.protocol)).collect(), addressed };
     let asked = tokio::time::timeout(HELD_WITHIN, call(mesh, to, &ask)).await;
     asked.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-async fn held_here(ports: Vec<(u16, Protocol)>) -> Vec<Held> {
+async fn held_here(ports: Vec<HostPort>) -> Vec<Held> {
     tokio::task::spawn_blocking(move || listening::held(&ports, &[])).await.unwrap_or_default()
 }
 
@@ -800,7 +807,7 @@ mod tests {
     fn readers_cannot_query_host_ports() {
         let logs = Ask::Logs { id: String::new(), tail: 1, since: None, times: false, after: None };
         assert!(logs.is_for_readers());
-        assert!(!Ask::Held { ports: vec![(22, Protocol::Tcp)] }.is_for_readers());
+        assert!(!Ask::Held { ports: vec![(22, Protocol::Tcp)], addressed: Vec::new() }.is_for_readers());
     }
 
     #[test]

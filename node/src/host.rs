@@ -4,6 +4,7 @@ use super::Options;
 use container::Amount;
 use oci::quantity::CPU_NANOS;
 use scheduler::model::NodeFacts;
+use scheduler::service::Feature;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The percentage of the host's memory that services may reserve.
@@ -24,6 +25,7 @@ pub fn facts(options: &Options) -> NodeFacts {
         arch: architecture().to_owned(),
         capacity: options.capacity.unwrap_or_else(capacity),
         version: mesh.version.clone(),
+        features: Feature::names(),
         addresses: mesh.advertise.clone(),
         overlay: None,
         images: BTreeSet::new(),

@@ -12,7 +12,7 @@ use super::port::Engine;
 use super::subnets::{candidates, is_of_mesh, is_ours, mesh6, subnet6};
 use super::tunnels::{self, Tunnels, is_local, toward};
 use super::{Clock, Handle, Options, blocking, cluster};
-use container::Protocol;
+use container::{HostPort, Protocol};
 use ipnet::Ipv4Net;
 use p2p::Mesh;
 use p2p::table::Table;
@@ -416,16 +416,16 @@ fn sweep(context: &Context) {
 /// Removes a newly published port from the configuration `next` if a host process already listens
 /// on it. Otherwise a service that publishes port 22 could lock users out of SSH. The ports in
 /// `had` are already being forwarded and are not checked.
-async fn skip_held_ports(context: &Context, next: &mut Traffic, had: &BTreeSet<(u16, Protocol)>, held: &mut Vec<Held>) {
-    let new: Vec<(u16, Protocol)> = next.ports.keys().filter(|port| !had.contains(port)).copied().collect();
+async fn skip_held_ports(context: &Context, next: &mut Traffic, had: &BTreeSet<HostPort>, held: &mut Vec<Held>) {
+    let new: Vec<HostPort> = next.ports.keys().filter(|port| !had.contains(port)).copied().collect();
     let known = held.clone();
     let found = match new.is_empty() {
         true => Vec::new(),
         false => tokio::task::spawn_blocking(move || listening::held(&new, &known)).await.unwrap_or_default(),
     };
     for port in &found {
-        next.ports.remove(&(port.port, port.protocol));
-        next.holders.remove(&(port.port, port.protocol));
+        next.ports.remove(&port.port);
+        next.holders.remove(&port.port);
     }
     for port in found.iter().filter(|port| !held.contains(port)) {
         let text = format!("{port} on this host, so this node does not forward it to the service");
@@ -537,7 +537,7 @@ mod tests {
     #[test]
     fn clients_reach_published_ports_of_this_nodes_containers_until_they_end() {
         let mut services = [service("web", "sid")];
-        let host = Port { target: 81, published: 8081, protocol: Protocol::Udp, mode: PortMode::Host };
+        let host = Port { protocol: Protocol::Udp, mode: PortMode::Host, ..Port::new(8081, 81) };
         services[0].spec.ports.push(host);
         let address = |last| IpAddr::V4(Ipv4Addr::new(10, 208, 1, last));
         let rows: Vec<InstanceRow> =

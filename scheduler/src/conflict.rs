@@ -47,7 +47,8 @@ impl LostVersion {
     /// Returns `None` if an older shoal release wrote either version, because such a release does
     /// not record the number of live members that is needed to pick a winner.
     fn open(&self, stands: &ServiceRow) -> Option<&ServiceRow> {
-        let row = self.row.as_deref()?;
+        // Never restore a version with features that this build lacks: it would lose their options.
+        let row = self.row.as_deref().filter(|row| row.accept().is_ok())?;
         let edit = row.edit();
         // When the `settled` set is full, its oldest edits are evicted. Assume that an edit older
         // than every remaining entry was resolved and then evicted.
@@ -101,6 +102,7 @@ pub fn settle<'a>(
         next.rolled_back = false;
         next.spec.template.force = most(|row| row.spec.template.force) + 1;
     }
+    next.set_version();
     next.generation = most(|row| row.generation) + 1;
     next.updated_ms = most(|row| row.updated_ms);
     next.signed = Some(next.edit());
@@ -135,6 +137,7 @@ mod tests {
         let updated_ms = 100 * generation + u64::from(seen_alive);
         ServiceRow {
             v: 1,
+            features: BTreeSet::new(),
             id: "sid".to_owned(),
             generation,
             spec: ServiceSpec::new("web", image),

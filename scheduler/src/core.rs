@@ -512,11 +512,7 @@ impl Core {
 
     fn service_changed(&mut self, row: ServiceRow) {
         let name = row.spec.name.clone();
-        let accepted = match row.v {
-            1 => row.spec.clone().accept().map_err(|error| error.to_string()),
-            other => Err(format!("unsupported row version {other}, expected 1")),
-        };
-        match accepted {
+        match row.accept() {
             Ok(service) => {
                 self.unclear.remove(&name);
                 let watch = self.watches.entry(name.clone()).or_default();

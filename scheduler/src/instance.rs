@@ -3,7 +3,7 @@
 use crate::placeholder::Values;
 use crate::port::InstanceConfig;
 use crate::route::names::domain;
-use crate::service::{PlaceholderError, PortMode};
+use crate::service::{PlaceholderError, Port, PortMode};
 use container::ContainerConfig;
 use thiserror::Error;
 
@@ -44,15 +44,7 @@ impl InstanceConfig {
             matches!(name.as_str(), "host" | "none") || Some(name.as_str()) == network || name.starts_with("container:")
         });
         container.networks.splice(0..0, network.filter(|_| !has_own).map(str::to_owned));
-        container.publish = spec
-            .ports
-            .iter()
-            .filter(|port| port.mode == PortMode::Host)
-            .map(|port| match port.published {
-                0 => format!("{}/{}", port.target, port.protocol.name()),
-                published => format!("{published}:{}/{}", port.target, port.protocol.name()),
-            })
-            .collect();
+        container.publish = spec.ports.iter().filter(|port| port.mode == PortMode::Host).map(Port::mapping).collect();
         Ok(container)
     }
 

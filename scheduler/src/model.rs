@@ -1,7 +1,7 @@
 //! The replicated rows that the scheduler reads and writes, and its view of a node.
 //!
 //! Rows are plain data stored as JSON: version 1 of the tables `service`, `instance`, `rollout`,
-//! `node-policy` and `node-facts`.
+//! `node-policy` and `node-facts`. [`crate::row_version`] describes version 2 of a service row.
 
 use crate::service::{Mode, ServiceSpec};
 use container::{Amount, HealthStatus};
@@ -20,8 +20,11 @@ pub type Ms = u64;
 /// The desired state of one service.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ServiceRow {
-    /// Format version, 1.
+    /// Format version: 2 if `features` is not empty, and otherwise 1.
     pub v: u32,
+    /// The names of the features that a node must know to act on this row.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub features: BTreeSet<String>,
     /// A random id, which changes if the service is removed and recreated.
     pub id: String,
     /// Incremented on every change of the spec.
@@ -534,6 +537,9 @@ pub struct NodeFacts {
     /// The node's shoal version.
     #[serde(default)]
     pub version: String,
+    /// The names of the service features that the node knows. Release 0.2.0 lists none.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub features: BTreeSet<String>,
     /// The addresses at which the node is reachable.
     #[serde(default)]
     pub addresses: Vec<String>,

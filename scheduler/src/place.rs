@@ -9,8 +9,8 @@ pub mod score;
 
 use crate::model::{Availability, InstanceRow, Node, NodeId, NodeLiveness, short_digest};
 use crate::random::Rng;
-use crate::service::{PortMode, Service};
-use container::Amount;
+use crate::service::{Port, PortMode, Service};
+use container::{Amount, HostPort};
 use filter::{NoFit, Obstacle};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ pub struct Used {
     /// The sum of the reservations.
     pub amount: Amount,
     /// Host ports in use.
-    pub ports: BTreeSet<(u16, container::Protocol)>,
+    pub ports: BTreeSet<HostPort>,
     /// Number of instances per service id.
     pub per_service: BTreeMap<String, u32>,
 }
@@ -30,7 +30,7 @@ impl Used {
     pub fn add(&mut self, row: &InstanceRow) {
         self.amount.cpu_nanos = self.amount.cpu_nanos.saturating_add(row.reserved.cpu_nanos);
         self.amount.memory_bytes = self.amount.memory_bytes.saturating_add(row.reserved.memory_bytes);
-        self.ports.extend(row.host_ports.iter().map(|port| (port.published, port.protocol)));
+        self.ports.extend(row.host_ports.iter().map(Port::on_host));
         *self.per_service.entry(row.service_id.clone()).or_default() += 1;
     }
 }
@@ -262,12 +262,13 @@ pub fn eligible(service: &Service, node: &Node) -> Result<(), Obstacle> {
     allowed(service, node)
 }
 
-/// Checks that a node meets all constraints of a service, regardless of the node's state.
+/// Checks that a node meets all constraints of a service and knows its features, regardless of the
+/// node's state.
 pub fn allowed(service: &Service, node: &Node) -> Result<(), Obstacle> {
-    match service.constraints.iter().find(|constraint| !constraint.holds(node)) {
-        Some(constraint) => Err(Obstacle::Constraint(constraint.to_string())),
-        None => Ok(()),
+    if let Some(constraint) = service.constraints.iter().find(|constraint| !constraint.holds(node)) {
+        return Err(Obstacle::Constraint(constraint.to_string()));
     }
+    node.missing_feature(&service.features).map_or(Ok(()), |feature| Err(Obstacle::Feature(feature)))
 }
 
 /// Checks that one more instance fits a node's free resources, host ports and replica limit.
@@ -288,7 +289,7 @@ pub fn check_resources(service: &Service, service_id: &str, node: &Node, used: &
         .spec
         .ports
         .iter()
-        .any(|port| port.mode == PortMode::Host && used.ports.contains(&(port.published, port.protocol)));
+        .any(|port| port.mode == PortMode::Host && used.ports.iter().any(|used| used.overlaps(&port.on_host())));
     if taken { Err(Obstacle::HostPort) } else { Ok(()) }
 }
 

@@ -4,7 +4,7 @@
 use crate::model::{FailureKind, InstanceRow, NodeFacts};
 use crate::route::names::Names;
 use crate::service::Service;
-use container::{HealthStatus, Protocol};
+use container::{HealthStatus, HostPort, Protocol};
 use ipnet::{Ipv4Net, Ipv6Net};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -180,9 +180,9 @@ pub struct Traffic {
     /// packets are accepted only from these addresses.
     pub members: BTreeMap<IpAddr, Ipv4Net>,
     /// Published port → address and port of the instances that take new connections.
-    pub ports: BTreeMap<(u16, Protocol), BTreeSet<(IpAddr, u16)>>,
+    pub ports: BTreeMap<HostPort, BTreeSet<(IpAddr, u16)>>,
     /// Maps each published port to the name of the service that publishes it.
-    pub holders: BTreeMap<(u16, Protocol), String>,
+    pub holders: BTreeMap<HostPort, String>,
     /// Addresses of the instances whose existing connections are kept, including instances that are
     /// shutting down. Connections to any other instance are closed.
     pub standing: BTreeSet<IpAddr>,

@@ -137,6 +137,7 @@ mod tests {
     fn service_row(spec: ServiceSpec) -> ServiceRow {
         ServiceRow {
             v: 1,
+            features: std::collections::BTreeSet::new(),
             id: "sid".to_owned(),
             generation: 1,
             spec,

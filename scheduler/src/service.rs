@@ -4,18 +4,23 @@
 //! checked here. The rest of the crate trusts the resulting [`Service`].
 
 mod expression;
+mod feature;
+mod name;
 mod placeholder;
+mod port;
 
 pub(crate) use expression::Test;
 pub use expression::{Constraint, ExpressionError, Field, Preference};
+pub use feature::Feature;
+pub use name::{NameError, check_alias, check_name, check_new_name};
 pub use placeholder::PlaceholderError;
 pub(crate) use placeholder::{Placeholder, walk};
+pub use port::{GIVEN_PORTS, Port, PortMode};
 
-use container::{ContainerConfig, Mount, MountKind, Protocol};
+use container::{ContainerConfig, Mount, MountKind};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 use thiserror::Error;
 
 /// Maximum number of replicas of one service, so that a typo cannot fill the mesh.
@@ -28,10 +33,6 @@ pub const TEXT_BYTES_MAX: usize = 65_536;
 
 /// Default time between the stop signal and SIGKILL, as in docker.
 pub const STOP_GRACE_MS: u64 = 10_000;
-
-/// The range from which a published port is assigned if the user does not specify one. Docker uses
-/// the same range.
-pub const GIVEN_PORTS: RangeInclusive<u16> = 30_000..=32_767;
 
 /// A service as the user specified it. Unknown fields are preserved, so that an older node can
 /// scale a service created by a newer one without losing settings.
@@ -54,6 +55,9 @@ pub struct ServiceSpec {
     /// addresses.
     #[serde(default, skip_serializing_if = "EndpointMode::is_default")]
     pub endpoint_mode: EndpointMode,
+    /// Additional DNS names of the service. They apply within its stack, like its short name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aliases: Vec<String>,
     /// Published ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Port>,
@@ -182,33 +186,6 @@ pub struct Placement {
     pub max_replicas_per_node: u32,
 }
 
-/// A published port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-pub struct Port {
-    /// The port inside the container.
-    pub target: u16,
-    /// The port on the host; 0 to have one assigned.
-    #[serde(default)]
-    pub published: u16,
-    /// TCP or UDP.
-    #[serde(default)]
-    pub protocol: Protocol,
-    /// The nodes on which the port is published.
-    #[serde(default)]
-    pub mode: PortMode,
-}
-
-/// The nodes on which a port is published.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum PortMode {
-    /// The port is published on every node of the mesh.
-    #[default]
-    Ingress,
-    /// The port is published only on nodes that run an instance.
-    Host,
-}
-
 /// Settings for a rolling update or a rollback.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct UpdateConfig {
@@ -292,6 +269,8 @@ pub struct Service {
     pub preferences: Vec<Preference>,
     /// A hash of the template and host ports. Instances are replaced when it changes.
     pub revision: String,
+    /// The features that a node must know to run an instance.
+    pub features: BTreeSet<Feature>,
 }
 
 impl ServiceSpec {
@@ -312,6 +291,7 @@ impl ServiceSpec {
             },
             placement: Placement::default(),
             endpoint_mode: EndpointMode::default(),
+            aliases: Vec::new(),
             ports: Vec::new(),
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
@@ -337,7 +317,8 @@ impl ServiceSpec {
             return Err(fail("replicas", format!("{replicas} is more than {REPLICAS_MAX}")));
         }
         self.check_lists().map_err(|(field, reason)| fail(field, reason))?;
-        self.check_ports().map_err(|reason| fail("ports", reason))?;
+        port::check(&self.ports, &self.template.container.networks).map_err(|reason| fail("ports", reason))?;
+        self.check_aliases().map_err(|error| fail("aliases", error.to_string()))?;
         self.check_template().map_err(|(field, reason)| fail(field, reason))?;
         for (field, config) in [("update", &self.update), ("rollback", &self.rollback)] {
             if !(0.0..=1.0).contains(&config.max_failure_ratio) {
@@ -349,8 +330,8 @@ impl ServiceSpec {
             .map_err(|reason| fail("placement.constraints", reason))?;
         let preferences = parse_all::<Preference>(&self.placement.preferences)
             .map_err(|reason| fail("placement.preferences", reason))?;
-        let revision = self.revision();
-        Ok(Service { spec: self, constraints, preferences, revision })
+        let (revision, features) = (self.revision(), self.required_features());
+        Ok(Service { spec: self, constraints, preferences, revision, features })
     }
 
     /// Validates a spec submitted by a user. Unlike [`Self::accept`], it rejects unknown and
@@ -453,6 +434,7 @@ impl ServiceSpec {
         let lists = [
             ("labels", self.labels.len()),
             ("ports", self.ports.len()),
+            ("aliases", self.aliases.len()),
             ("placement.constraints", self.placement.constraints.len()),
             ("placement.preferences", self.placement.preferences.len()),
             ("env", container.env.len()),
@@ -469,6 +451,9 @@ impl ServiceSpec {
             ("dns", container.dns.len()),
             ("dns_search", container.dns_search.len()),
             ("dns_options", container.dns_options.len()),
+            ("devices", container.devices.len()),
+            ("device_cgroup_rules", container.device_cgroup_rules.len()),
+            ("security_opt", container.security_opt.len()),
             ("logging.options", container.logging.options.len()),
         ];
         for (field, len) in lists {
@@ -493,20 +478,11 @@ impl ServiceSpec {
         Ok(())
     }
 
-    fn check_ports(&self) -> Result<(), String> {
-        let mut seen = BTreeSet::new();
-        for port in &self.ports {
-            if port.target == 0 {
-                return Err("the target port must not be 0".to_owned());
-            }
-            if port.protocol == Protocol::Sctp {
-                return Err(format!("{}/sctp: services can publish only tcp and udp", port.target));
-            }
-            if port.published != 0 && !seen.insert((port.published, port.protocol)) {
-                return Err(format!("{}/{} is published twice", port.published, port.protocol.name()));
-            }
-        }
-        Ok(())
+    fn check_aliases(&self) -> Result<(), NameError> {
+        self.aliases.iter().try_for_each(|alias| check_alias(alias))?;
+        let has_no_stack = crate::route::names::domain(self).is_empty();
+        let shadowing = self.aliases.iter().find(|alias| has_no_stack && alias.contains('.'));
+        shadowing.map_or(Ok(()), |alias| Err(NameError::DottedAlias { name: alias.clone() }))
     }
 
     fn check_template(&self) -> Result<(), (&'static str, String)> {
@@ -541,50 +517,6 @@ impl ServiceSpec {
         }
         Ok(())
     }
-}
-
-/// An error from validating the name of a service, node or other mesh object.
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum NameError {
-    /// The name has an invalid length or contains invalid characters.
-    #[error("{name:?} is not a name (letters, digits, - _ and . between letters or digits, at most 63)")]
-    Invalid { name: String },
-    /// A new service cannot have a dot in its name.
-    #[error(
-        "{name:?} is not a name for a new service (letters, digits, - and _ between letters or digits, at most 63; a dot would \
-         shadow a public DNS name)"
-    )]
-    Dotted { name: String },
-    /// A new service cannot be called `localhost`.
-    #[error("{name:?} is not a name for a new service: it is reserved for the local host")]
-    Localhost { name: String },
-}
-
-/// Validates the name of a node, site, label, mirror, stack or existing service. A name has at most
-/// 63 letters, digits, `-`, `_` or `.`, and starts and ends with a letter or digit. For a new
-/// service, use [`check_new_name`].
-pub fn check_name(name: &str) -> Result<(), NameError> {
-    let inner = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
-    let bytes = name.as_bytes();
-    let ends = [bytes.first(), bytes.last()].into_iter().all(|b| b.is_some_and(u8::is_ascii_alphanumeric));
-    if bytes.len() > 63 || !ends || !bytes.iter().copied().all(inner) {
-        return Err(NameError::Invalid { name: name.to_owned() });
-    }
-    Ok(())
-}
-
-/// Validates the name of a new service. Service names become DNS names, so in addition to
-/// [`check_name`], this rejects `localhost` and names with a dot, which could shadow a public
-/// domain.
-pub fn check_new_name(name: &str) -> Result<(), NameError> {
-    check_name(name)?;
-    if name.contains('.') {
-        return Err(NameError::Dotted { name: name.to_owned() });
-    }
-    if name.eq_ignore_ascii_case("localhost") {
-        return Err(NameError::Localhost { name: name.to_owned() });
-    }
-    Ok(())
 }
 
 fn parse_all<T: std::str::FromStr>(texts: &[String]) -> Result<Vec<T>, String>
@@ -656,7 +588,7 @@ mod tests {
         let mut spec = ServiceSpec::new("web", "a");
         spec.update.order = UpdateOrder::StartFirst;
         assert_eq!(spec.order_warning(), None);
-        spec.ports = vec![Port { target: 80, published: 8080, protocol: Protocol::Tcp, mode: PortMode::Host }];
+        spec.ports = vec![Port { mode: PortMode::Host, ..Port::new(8080, 80) }];
         assert!(spec.order_warning().unwrap().starts_with("service web uses stop-first"));
         spec.update.order = UpdateOrder::StopFirst;
         assert_eq!(spec.order_warning(), None);
@@ -684,7 +616,7 @@ mod tests {
         assert!(ServiceSpec::new("api.stripe.com", "a").accept_new().is_ok(), "an existing service can be changed");
         assert!(ServiceSpec::new("shop_web-1", "a").check_creation().is_ok());
         let mut spec = ServiceSpec::new("web", "a");
-        spec.ports = vec![Port { target: 80, published: 8080, protocol: Protocol::Tcp, mode: PortMode::Ingress }; 2];
+        spec.ports = vec![Port::new(8080, 80); 2];
         assert_eq!(spec.clone().accept().unwrap_err().reason, "8080/tcp is published twice");
         spec.ports = serde_json::from_str(r#"[{"target": 80, "protocol": "sctp"}]"#).unwrap();
         assert_eq!(spec.accept().unwrap_err().reason, "80/sctp: services can publish only tcp and udp");
@@ -731,7 +663,8 @@ mod tests {
 
     #[test]
     fn unsupported_container_fields_are_rejected_by_name() {
-        for (field, value) in [("privileged", "true"), ("pid", "\"host\""), ("remove", "true"), ("publish", "[\"80\"]")]
+        for (field, value) in
+            [("rootfs", "true"), ("pid", "\"container:a\""), ("remove", "true"), ("publish", "[\"80\"]")]
         {
             let text = format!(r#"{{"name": "web", "template": {{"image": "a", "{field}": {value}}}}}"#);
             let spec: ServiceSpec = serde_json::from_str(&text).unwrap();

@@ -8,7 +8,7 @@
 //! mark to route replies back through A, and A reverses the DNAT.
 
 use crate::network::{Create, Driver};
-use container::Protocol;
+use container::{HostPort, Protocol};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -96,7 +96,7 @@ pub struct Wanted {
     pub members: BTreeMap<IpAddr, Ipv4Net>,
     /// The backends that accept new connections, by published port. Traffic to a port without
     /// backends is left untranslated.
-    pub ports: BTreeMap<(u16, Protocol), BTreeSet<Backend>>,
+    pub ports: BTreeMap<HostPort, BTreeSet<Backend>>,
     /// Addresses of all service containers that may still have open connections. This includes
     /// containers that are stopping and accept no new ones. When a container leaves this set, its
     /// connections through published ports are terminated.
@@ -118,7 +118,9 @@ impl Wanted {
             // With no previous state, infer from the address whether this was a service container.
             // An address in another node's subnet always counts. A local address could belong to a
             // standalone container, so it counts only if a service publishes the port.
-            None if self.local.owns(container) => self.ports.contains_key(&(port, Protocol::Tcp)),
+            None if self.local.owns(container) => {
+                self.ports.keys().any(|own| own.overlaps(&HostPort::any(port, Protocol::Tcp)))
+            }
             None => self.local.shares_mesh_with(container),
         };
         !self.standing.contains(&container) && was_there()
@@ -266,7 +268,7 @@ mod tests {
             },
             peers: BTreeSet::new(),
             members: BTreeMap::new(),
-            ports: BTreeMap::from([((80, Protocol::Tcp), BTreeSet::new())]),
+            ports: BTreeMap::from([(HostPort::any(80, Protocol::Tcp), BTreeSet::new())]),
             standing: standing.iter().copied().collect(),
             published: BTreeSet::new(),
             services: Services::default(),

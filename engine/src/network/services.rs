@@ -1,12 +1,17 @@
 //! Rejects container port mappings that conflict with the ports of mesh services.
 
 use super::{Error, PortMapping};
-use container::Protocol;
+use container::HostPort;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
-/// Service names by host port and protocol.
-pub type ServicePorts = BTreeMap<(u16, Protocol), String>;
+/// Service names by host port.
+pub type ServicePorts = BTreeMap<HostPort, String>;
+
+/// Returns the name of a service whose published port overlaps `port`.
+pub(crate) fn holder(services: &ServicePorts, port: HostPort) -> Option<&String> {
+    services.iter().find(|(other, _)| other.overlaps(&port)).map(|(_, service)| service)
+}
 
 /// Fails if a mapping asks for a host port that a cluster service already publishes. A mapping with
 /// a host port range fails only if services occupy the whole range.
@@ -18,7 +23,8 @@ pub(crate) fn refuse(wanted: &[PortMapping], services: &ServicePorts) -> Result<
         else {
             continue;
         };
-        let mut holders = (low..=high).map(|port| services.get(&(port, mapping.protocol)));
+        let mut holders = (low..=high)
+            .map(|port| holder(services, HostPort { port, protocol: mapping.protocol, address: mapping.host_ip }));
         if let Some(Some(service)) = holders.next()
             && holders.all(|holder| holder.is_some())
         {

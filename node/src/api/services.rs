@@ -6,13 +6,13 @@
 use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
 use super::view::{Done, InstanceView, LogView, RouteView, RoutesView, ServiceConflict, ServiceView};
-use super::{Call, Context};
+use super::{Call, Context, features};
 use crate::cluster;
 use crate::containers::listening::Held;
 use crate::pin::pin as pin_image;
 use crate::port::Images;
 use crate::traffic;
-use container::Protocol;
+use container::HostPort;
 use hyper::Response;
 use p2p::table::{Body as RowBody, Key, Row, Table};
 use scheduler::conflict::LostVersion;
@@ -75,8 +75,9 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
     let now = context.clock.unix_ms();
     let rng = Rng::new(now ^ mix(&context.mesh.id().to_string(), &name));
     let id = context.handle.look(move |core: &Core, _| free_id(core, rng, now)).await.ok_or_else(Problem::ending)?;
-    let row = ServiceRow {
+    let mut row = ServiceRow {
         v: 1,
+        features: BTreeSet::new(),
         id,
         generation: 1,
         spec,
@@ -89,6 +90,8 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
         settled: BTreeSet::new(),
         extra: BTreeMap::new(),
     };
+    row.set_version();
+    warnings.extend(features::check_members(context, &row, None).await?);
     if call.flag("dry_run") {
         let look = move |core: &Core, now: Ms| ServiceView { warnings, ..view(core, &row, &service, now) };
         return Ok(json(200, &context.handle.look(look).await.ok_or_else(Problem::ending)?));
@@ -179,7 +182,7 @@ async fn networks_exist(context: &Context, spec: &ServiceSpec, before: &[String]
 /// process keeps the port, so the service is unreachable there.
 async fn held_ports(context: &Context, spec: &ServiceSpec, before: &[Port]) -> Result<Vec<String>, Problem> {
     let new = spec.ports.iter().filter(|port| port.mode == PortMode::Ingress && !before.contains(port));
-    let ports: Vec<(u16, Protocol)> = new.map(|port| (port.published, port.protocol)).collect();
+    let ports: Vec<HostPort> = new.map(Port::on_host).collect();
     if ports.is_empty() {
         return Ok(Vec::new());
     }
@@ -260,6 +263,9 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
     row.spec = spec;
     row.generation += 1;
     row.updated_ms = context.clock.unix_ms();
+    row.set_version();
+    warnings.extend(features::check_members(context, &row, Some(&before)).await?);
+    warnings.extend(features::widened_ports(&before.spec.ports, &row.spec.ports));
     if call.flag("dry_run") {
         let look = move |core: &Core, now: Ms| ServiceView { warnings, ..view(core, &row, &service, now) };
         return Ok(json(200, &context.handle.look(look).await.ok_or_else(Problem::ending)?));
@@ -353,7 +359,7 @@ pub(super) async fn take_lost(context: &Context, call: &Call, id: &str) -> Resul
     }
     let Ok(lost) = conflict.lost.body.parse::<ServiceRow>() else { return Ok(None) };
     let before = find(context, &conflict.key.id).await?.service;
-    let service = lost.spec.clone().accept().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
+    let service = lost.accept().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
     let row = ServiceRow {
         generation: before.generation + 1,
         spec: lost.spec,
@@ -362,8 +368,9 @@ pub(super) async fn take_lost(context: &Context, call: &Call, id: &str) -> Resul
         updated_ms: context.clock.unix_ms(),
         ..before.clone()
     };
+    let warnings = features::check_members(context, &row, Some(&before)).await?.into_iter().collect();
     let change = Change { before: &before, row: &row, service: &service };
-    commit(context, call, change, Some(RolloutState::Updating), Vec::new()).await.map(Some)
+    commit(context, call, change, Some(RolloutState::Updating), warnings).await.map(Some)
 }
 
 pub(super) async fn remove(context: &Context, call: &Call) -> Answer {
@@ -475,7 +482,12 @@ pub(super) async fn routes(context: &Context) -> Answer {
     let ports: Vec<RouteView> = table
         .ingress
         .into_iter()
-        .map(|((published, protocol), ingress)| RouteView { published, protocol, ingress })
+        .map(|(HostPort { port, protocol, address }, ingress)| RouteView {
+            published: port,
+            protocol,
+            host_ip: address,
+            ingress,
+        })
         .collect();
     Ok(json(200, &RoutesView { ports, services: table.services }))
 }
@@ -484,26 +496,26 @@ pub(super) async fn routes(context: &Context) -> Answer {
 /// port is already published by another service.
 async fn settle_ports(context: &Context, spec: &mut ServiceSpec) -> Result<(), Problem> {
     let name = spec.name.clone();
-    let look = move |core: &Core, _| -> BTreeMap<(u16, Protocol), String> {
+    let look = move |core: &Core, _| -> BTreeMap<HostPort, String> {
         let others = core.services().filter(|(row, _)| row.spec.name != name);
         others
             .flat_map(|(row, _)| row.spec.ports.iter().map(|port| (port, row.spec.name.clone())))
             .filter(|(port, _)| port.mode == PortMode::Ingress && port.published != 0)
-            .map(|(port, name)| ((port.published, port.protocol), name))
+            .map(|(port, name)| (port.on_host(), name))
             .collect()
     };
     let mut taken = context.handle.look(look).await.ok_or_else(Problem::ending)?;
     let begin = usize::try_from(mix(&spec.name, "ports")).unwrap_or(0) % GIVEN_PORTS.len();
     for port in spec.ports.iter_mut().filter(|port| port.mode == PortMode::Ingress) {
+        let holder = |port: Port| taken.iter().find(|(other, _)| other.overlaps(&port.on_host()));
         if port.published == 0 {
             let mut from_begin = GIVEN_PORTS.cycle().skip(begin).take(GIVEN_PORTS.len());
-            let free = from_begin.find(|number| !taken.contains_key(&(*number, port.protocol)));
+            let free = from_begin.find(|number| holder(Port { published: *number, ..*port }).is_none());
             port.published = free.ok_or_else(|| Problem::conflict("every port from 30000 to 32767 is taken"))?;
-        } else if let Some(other) = taken.get(&(port.published, port.protocol)) {
-            let (number, protocol) = (port.published, port.protocol.name());
-            return Err(Problem::conflict(format!("port {number}/{protocol} is published by service {other}")));
+        } else if let Some((port, other)) = holder(*port) {
+            return Err(Problem::conflict(format!("port {port} is published by service {other}")));
         }
-        taken.insert((port.published, port.protocol), spec.name.clone());
+        taken.insert(port.on_host(), spec.name.clone());
     }
     Ok(())
 }
@@ -640,17 +652,10 @@ fn lost_ports(core: &Core, row: &ServiceRow) -> Vec<String> {
     let own = age(row);
     let mut lost = Vec::new();
     for port in row.spec.ports.iter().filter(|port| port.mode == PortMode::Ingress) {
-        let same = |other: &&Port| {
-            other.mode == PortMode::Ingress && (other.published, other.protocol) == (port.published, port.protocol)
-        };
+        let same = |other: &&Port| other.mode == PortMode::Ingress && other.on_host().overlaps(&port.on_host());
         let older = core.services().map(|(other, _)| other).filter(|other| other.id != row.id && age(other) < own);
         if let Some(other) = older.into_iter().find(|other| other.spec.ports.iter().any(|port| same(&port))) {
-            lost.push(format!(
-                "port {}/{} is taken by service {}",
-                port.published,
-                port.protocol.name(),
-                other.spec.name
-            ));
+            lost.push(format!("port {} is taken by service {}", port.on_host(), other.spec.name));
         }
     }
     lost

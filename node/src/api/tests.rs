@@ -194,7 +194,7 @@ async fn only_one_of_two_concurrent_services_gets_a_port() {
     let bench = Bench::start().await;
     let request = |name: &str| {
         let mut spec = ServiceSpec::new(name, "a:1");
-        spec.ports = vec![Port { target: 80, published: 8080, protocol: Protocol::Tcp, mode: PortMode::Ingress }];
+        spec.ports = vec![Port::new(8080, 80)];
         bench.call(&[], &spec)
     };
     let (first, second) = (request("one"), request("two"));

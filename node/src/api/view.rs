@@ -463,6 +463,9 @@ pub struct RouteView {
     pub published: u16,
     /// `tcp` or `udp`.
     pub protocol: container::Protocol,
+    /// The only host address on which the port is published. Absent for all addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_ip: Option<std::net::IpAddr>,
     #[serde(flatten)]
     pub ingress: scheduler::route::table::Ingress,
 }

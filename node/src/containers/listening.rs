@@ -3,7 +3,7 @@
 
 #[cfg(feature = "engine")]
 use ::engine::host::network::is_resolver;
-use container::Protocol;
+use container::{HostPort, Protocol};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -37,8 +37,8 @@ pub fn everywhere(pid: i32, ports: &str) -> bool {
 /// A port on which a host process listens.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Held {
-    pub port: u16,
-    pub protocol: Protocol,
+    #[serde(flatten)]
+    pub port: HostPort,
     /// The process name and pid, such as `nginx (812)`, or empty if unknown.
     pub program: String,
 }
@@ -46,19 +46,20 @@ pub struct Held {
 impl fmt::Display for Held {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let program = if self.program.is_empty() { "a program" } else { &self.program };
-        write!(f, "port {}/{} is held by {program}", self.port, self.protocol.name())
+        write!(f, "port {} is held by {program}", self.port)
     }
 }
 
-/// Returns the `ports` on which host processes listen, ignoring shoal's own DNS resolvers.
+/// Returns the `ports` on which host processes listen, ignoring shoal's own DNS resolvers. A
+/// process that listens on a loopback address holds only a port that names that address.
 ///
 /// `known` is the result of a previous call. Its process names are reused, because finding the
 /// owner of a socket requires scanning all processes.
 #[must_use]
-pub fn held(ports: &[(u16, Protocol)], known: &[Held]) -> Vec<Held> {
-    let mut found: BTreeMap<(u16, Protocol), u64> = BTreeMap::new();
+pub fn held(ports: &[HostPort], known: &[Held]) -> Vec<Held> {
+    let mut found: BTreeMap<HostPort, u64> = BTreeMap::new();
     for protocol in [Protocol::Tcp, Protocol::Udp] {
-        if !ports.iter().any(|(_, other)| *other == protocol) {
+        if !ports.iter().any(|port| port.protocol == protocol) {
             continue;
         }
         let state = if protocol == Protocol::Tcp { LISTENS } else { BOUND };
@@ -66,17 +67,19 @@ pub fn held(ports: &[(u16, Protocol)], known: &[Held]) -> Vec<Held> {
             // Treat a missing file as empty, because a kernel without IPv6 has no `tcp6` or `udp6`
             // file.
             let table = std::fs::read_to_string(format!("/proc/self/net/{}{end}", protocol.name())).unwrap_or_default();
-            let wanted = sockets(&table, state).filter(|socket| ports.contains(&(socket.port, protocol)));
-            let of_programs = wanted.filter(|socket| !is_resolver(socket.address, socket.port));
-            found.extend(of_programs.map(|socket| ((socket.port, protocol), socket.inode)));
+            for socket in sockets(&table, state) {
+                let wanted = ports.iter().filter(|port| socket.holds(protocol, port));
+                let of_program = wanted.filter(|_| !is_resolver(socket.address, socket.port));
+                found.extend(of_program.map(|port| (*port, socket.inode)));
+            }
         }
     }
-    let before = |port: &(u16, Protocol)| known.iter().find(|held| (held.port, held.protocol) == *port);
+    let before = |port: &HostPort| known.iter().find(|held| held.port == *port);
     let new: BTreeSet<u64> = found.iter().filter(|(port, _)| before(port).is_none()).map(|(_, inode)| *inode).collect();
     let programs = if new.is_empty() { BTreeMap::new() } else { programs(&new) };
     let held = found.into_iter().map(|(port, inode)| {
         let program = || programs.get(&inode).cloned().unwrap_or_default();
-        before(&port).cloned().unwrap_or_else(|| Held { port: port.0, protocol: port.1, program: program() })
+        before(&port).cloned().unwrap_or_else(|| Held { port, program: program() })
     });
     held.collect()
 }
@@ -111,7 +114,7 @@ fn programs(sockets: &BTreeSet<u64>) -> BTreeMap<u64, String> {
 
 /// Returns the ports of the non-loopback sockets in `state` from a `/proc/net` table.
 fn bound(table: &str, state: &str) -> BTreeSet<u16> {
-    sockets(table, state).map(|socket| socket.port).collect()
+    sockets(table, state).filter(|socket| !socket.address.is_loopback()).map(|socket| socket.port).collect()
 }
 
 /// One line of a `/proc/net` socket table.
@@ -121,14 +124,21 @@ struct Socket {
     inode: u64,
 }
 
+impl Socket {
+    /// Returns true if publishing `port` would take connections from this socket of `protocol`.
+    fn holds(&self, protocol: Protocol, port: &HostPort) -> bool {
+        let own = HostPort { port: self.port, protocol, address: Some(self.address) };
+        own.overlaps(port) && (port.address.is_some() || !self.address.is_loopback())
+    }
+}
+
 fn sockets<'a>(table: &'a str, state: &'a str) -> impl Iterator<Item = Socket> + 'a {
     table.lines().skip(1).filter_map(move |line| {
         let words: Vec<&str> = line.split_whitespace().collect();
         let (address, port) = words.get(1)?.split_once(':')?;
         let (address, port) = (parsed(address)?, u16::from_str_radix(port, 16).ok()?);
         let inode = words.get(9).and_then(|inode| inode.parse().ok()).unwrap_or(0);
-        let counts = words.get(3) == Some(&state) && !address.is_loopback();
-        counts.then_some(Socket { address, port, inode })
+        (words.get(3) == Some(&state)).then_some(Socket { address, port, inode })
     })
 }
 
@@ -161,6 +171,15 @@ mod tests {
     }
 
     #[test]
+    fn a_loopback_listener_holds_only_its_own_address() {
+        let socket = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
+        let port = socket.local_addr().expect("it is bound").port();
+        let on = |address: &str| HostPort { port, protocol: Protocol::Tcp, address: address.parse().ok() };
+        let found = held(&["", "127.0.0.1", "127.0.0.2"].map(on), &[]);
+        assert_eq!(found.iter().map(|held| held.port).collect::<Vec<_>>(), [on("127.0.0.1")]);
+    }
+
+    #[test]
     fn a_process_that_cannot_be_read_is_not_waited_for() {
         assert!(everywhere(-1, "80/tcp"));
     }
@@ -171,9 +190,9 @@ mod tests {
         let port = socket.local_addr().expect("it is bound").port();
         let me = i32::try_from(std::process::id()).expect("a pid");
         assert!(everywhere(me, &format!("{port}/tcp")));
-        let found = held(&[(port, Protocol::Tcp), (port, Protocol::Udp)], &[]);
+        let found = held(&[HostPort::any(port, Protocol::Tcp), HostPort::any(port, Protocol::Udp)], &[]);
         let [found] = found.as_slice() else { panic!("one: {found:?}") };
-        assert_eq!((found.port, found.protocol), (port, Protocol::Tcp));
+        assert_eq!(found.port, HostPort::any(port, Protocol::Tcp));
         assert!(found.program.ends_with(&format!("({me})")), "{found}");
         drop(socket);
         assert!(!everywhere(me, &format!("{port}/tcp")));

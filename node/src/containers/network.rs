@@ -114,10 +114,10 @@ impl port::Network for Host {
         network_state.local = Some(local.clone());
         // Forward to IPv6 backends only if this host's container network has an IPv6 subnet.
         let six = local.subnet6.is_some();
-        let ports = traffic.ports.iter().map(|((port, protocol), backends)| {
+        let ports = traffic.ports.iter().map(|(published, backends)| {
             let known = backends.iter().filter(|(address, _)| address.is_ipv4() || six);
             let each = known.map(|(address, port)| Backend { address: *address, port: *port, weight: 1 });
-            ((*port, *protocol), each.collect())
+            (*published, each.collect())
         });
         let wanted = Wanted {
             local,

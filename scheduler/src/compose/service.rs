@@ -318,7 +318,7 @@ impl Reader<'_> {
     /// form.
     fn ports(&self, node: &Node, path: &str) -> Result<Vec<Port>, ComposeError> {
         if let Value::Map(entries) = &node.value {
-            let mut port = Port { target: 0, published: 0, protocol: Protocol::Tcp, mode: PortMode::Ingress };
+            let mut port = Port::new(0, 0);
             for (key, node) in entries {
                 match key.text.as_str() {
                     "target" => port.target = self.number(node)?,
@@ -641,6 +641,7 @@ fn short_ports(text: &str) -> Result<Vec<Port>, String> {
     }
     Ok((0..=target.1 - target.0)
         .map(|step| Port {
+            host_ip: None,
             target: target.0 + step,
             published: published.map_or(0, |published| published.0 + step),
             protocol,

@@ -66,8 +66,9 @@ impl Core {
 
     /// Adds the data needed for conflict resolution to a new version of a service: the number of
     /// mesh members that this node sees alive, and the earlier conflicting edits that the new
-    /// version supersedes.
+    /// version supersedes. Also sets the row's format version.
     pub fn sign(&self, row: &mut ServiceRow) {
+        row.set_version();
         let alive = self.nodes.values().filter(|node| node.liveness == NodeLiveness::Alive || node.id == self.me);
         row.seen_alive =
             u32::try_from(alive.filter(|node| !self.readers.contains(&node.id)).count()).unwrap_or(u32::MAX);

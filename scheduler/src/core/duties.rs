@@ -57,7 +57,7 @@ impl Core {
         if self.unclear.contains(&reserve.service.spec.name) {
             return Err("the node cannot parse the service's row".to_owned());
         }
-        let service = reserve.service.spec.clone().accept().map_err(|error| error.to_string())?;
+        let service = reserve.service.accept().map_err(|error| error.to_string())?;
         if let Some(known) = self.services.get(&service.spec.name)
             && known.row.id == reserve.service.id
             && known.row.generation > reserve.service.generation

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 mod ends;
 mod homes;
+mod options;
 mod partitions;
 
 /// Simulated network latency for table replication and for calls between nodes.
@@ -68,6 +69,7 @@ impl Sim {
                 site: format!("dc{}", n % 2),
                 capacity: Amount { cpu_nanos: 4_000_000_000, memory_bytes: 4 << 30, pids: 0 },
                 volumes: Some(BTreeMap::new()),
+                features: crate::service::Feature::names(),
                 ..NodeFacts::default()
             };
             sim.broadcast(|_| Event::Member { node: id(n), liveness: NodeLiveness::Alive });
@@ -97,6 +99,7 @@ impl Sim {
         let accepted = spec.clone().accept().unwrap();
         let row = ServiceRow {
             v: 1,
+            features: BTreeSet::new(),
             id: id.to_owned(),
             generation,
             spec: spec.clone(),
@@ -825,7 +828,7 @@ fn a_service_row_that_is_not_understood_leaves_its_instances_alone() {
             sim.cores[0] = Some(core);
         }
         let row = sim.cores[1].as_ref().unwrap().service("web").unwrap().0.clone();
-        let newer = ServiceRow { v: 2, generation: 2, spec: spec("b:1", 4), ..row.clone() };
+        let newer = ServiceRow { v: 3, generation: 2, spec: spec("b:1", 4), ..row.clone() };
         sim.broadcast(|_| Event::Service(Box::new(newer.clone())));
         sim.broadcast(|_| Event::ServiceUnclear("web".to_owned()));
         sim.run(60_000);

@@ -1,7 +1,7 @@
 //! Evaluates placement constraints for a node, and describes why a node cannot run a service.
 
 use crate::model::Node;
-use crate::service::{Constraint, Field, Preference, Test};
+use crate::service::{Constraint, Feature, Field, Preference, Test};
 use oci::quantity::{show_cpus, show_memory};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -110,6 +110,8 @@ pub enum Obstacle {
     Refused,
     /// The node runs an older shoal release that does not track where volumes are stored.
     Older,
+    /// The node runs a shoal release that lacks a feature which the service needs.
+    Feature(Feature),
     /// The node holds an abandoned copy of this volume.
     GivenUp(String),
 }
@@ -135,6 +137,7 @@ impl fmt::Display for Obstacle {
             Self::Unknown => f.write_str("not yet known"),
             Self::Refused => f.write_str("refused a moment ago"),
             Self::Older => f.write_str("too old a version of shoal for services with volumes"),
+            Self::Feature(feature) => write!(f, "run a version of shoal without the feature {feature} (upgrade them)"),
             Self::GivenUp(volume) => {
                 write!(f, "have old data in volume {volume} (remove it there with `shoal volume rm {volume}`)")
             }
@@ -195,6 +198,7 @@ mod tests {
         let mut node = Node { id: "id1".to_owned(), ..Node::default() };
         node.facts.name = "alpha".to_owned();
         node.facts.site = "dc1".to_owned();
+        node.facts.arch = "amd64".to_owned();
         node.facts.labels.insert("disk".to_owned(), "ssd".to_owned());
         node.facts.labels.insert("cores".to_owned(), "16".to_owned());
         node
@@ -219,6 +223,9 @@ mod tests {
             "node.labels.none != x",
             "node.hostname == 'alpha'",
             "node.role == manager",
+            "node.Labels.disk==ssd",
+            "Node.Hostname==alpha",
+            "node.platform.arch==x86_64",
         ] {
             assert!(holds(text), "{text}");
         }

@@ -47,6 +47,7 @@ pub fn domain(spec: &ServiceSpec) -> String {
 ///   unambiguous.
 /// - A legacy service with dots in its name gets only the `.mesh` name, so that it cannot shadow a
 ///   public domain.
+/// - An alias is treated like the short name `web`, but never hides a service's own name.
 ///
 /// Each name resolves to the service's virtual addresses, if it has any. With the prefix `tasks.`,
 /// it resolves to the addresses of the instances.
@@ -60,9 +61,12 @@ pub fn all<'a>(
     let services: Vec<&ServiceSpec> = services.collect();
     let stacks: BTreeSet<&str> =
         services.iter().filter_map(|spec| spec.labels.get(STACK_LABEL)).map(String::as_str).collect();
-    let taken: BTreeSet<String> = services.iter().map(|spec| spec.name.to_ascii_lowercase()).collect();
+    let unscoped = services.iter().filter(|spec| place(spec).is_none()).flat_map(|spec| &spec.aliases);
+    let taken: BTreeSet<String> =
+        services.iter().map(|spec| &spec.name).chain(unscoped).map(|name| name.to_ascii_lowercase()).collect();
     let mut names = Names::default();
     let mut short: BTreeMap<String, Vec<(&ServiceSpec, String)>> = BTreeMap::new();
+    let mut aliases = Aliases::new();
     for spec in services {
         let lower = spec.name.to_ascii_lowercase();
         names.put(&known, spec, &format!("{lower}.{DOMAIN}"), None);
@@ -71,6 +75,7 @@ pub fn all<'a>(
         if check_new_name(&lower).is_ok() {
             names.put(&known, spec, &lower, Some(&home));
         }
+        add_aliases(&mut aliases, spec, &home);
         if let Some((_, inner)) = place(spec).filter(|(_, inner)| check_new_name(inner).is_ok()) {
             let inner = inner.to_ascii_lowercase();
             names.put(&known, spec, &format!("{inner}.{}", domain(spec)), None);
@@ -84,7 +89,34 @@ pub fn all<'a>(
             names.put(&known, owner, &inner, Some(home));
         }
     }
+    for (name, owners) in aliases {
+        let home = owners[0].1.as_deref();
+        if !names.addresses.contains_key(&name) && owners.iter().all(|(_, other)| other.as_deref() == home) {
+            owners.iter().for_each(|(owner, _)| names.add(&known, owner, &name, home));
+        }
+    }
     names
+}
+
+/// Maps each DNS name that comes from an alias to the services that have it, each with the `home`
+/// argument of [`Names::put`]. Services of one stack may share an alias.
+type Aliases<'a> = BTreeMap<String, Vec<(&'a ServiceSpec, Option<String>)>>;
+
+/// Adds the DNS names for the aliases of a service. An alias with a dot gets only a name in its
+/// stack's domain, so that it cannot shadow a public domain for other stacks.
+fn add_aliases<'a>(aliases: &mut Aliases<'a>, spec: &'a ServiceSpec, home: &str) {
+    let domain = domain(spec);
+    for alias in spec.aliases.iter().map(|alias| alias.to_ascii_lowercase()).collect::<BTreeSet<_>>() {
+        let is_short = !alias.contains('.');
+        if !domain.is_empty() {
+            aliases.entry(format!("{alias}.{domain}")).or_default().push((spec, None));
+        } else if is_short {
+            aliases.entry(format!("{alias}.{DOMAIN}")).or_default().push((spec, None));
+        }
+        if is_short {
+            aliases.entry(alias).or_default().push((spec, Some(home.to_owned())));
+        }
+    }
 }
 
 /// The addresses of all services.
@@ -97,6 +129,13 @@ impl Names {
     /// Adds the DNS entries `name` and `tasks.name` for a service. `home` is the domain of the
     /// service's stack if `name` is unqualified, and `None` if `name` ends in `.mesh`.
     fn put(&mut self, known: &Known<'_>, spec: &ServiceSpec, name: &str, home: Option<&str>) {
+        self.addresses.remove(name);
+        self.addresses.remove(&format!("tasks.{name}"));
+        self.add(known, spec, name, home);
+    }
+
+    /// Like [`Self::put`], but keeps the addresses that the entries already have.
+    fn add(&mut self, known: &Known<'_>, spec: &ServiceSpec, name: &str, home: Option<&str>) {
         let backends = known.table.services.get(&spec.name).into_iter().flatten();
         let instances: Vec<IpAddr> = backends.flat_map(|backend| backend.addresses.iter().copied()).collect();
         let endpoint = known.endpoints.get(&spec.name);
@@ -105,7 +144,7 @@ impl Names {
             if let Some(home) = home {
                 self.stacks.insert(name.clone(), home.to_owned());
             }
-            self.addresses.insert(name, addresses);
+            self.addresses.entry(name).or_default().extend(addresses);
         }
     }
 }
@@ -159,6 +198,38 @@ mod tests {
         let specs = [spec("shop_db", Some("shop")), spec("blog_db", Some("blog"))];
         let names = |count| all(&RouteTable::default(), &BTreeMap::new(), specs[..count].iter()).addresses;
         assert!(names(1).contains_key("db") && !names(2).contains_key("db"));
+    }
+
+    #[test]
+    fn aliases_belong_to_their_stack_and_hide_no_service() {
+        let aliased = |name, stack, aliases: &[&str]| ServiceSpec {
+            aliases: aliases.iter().map(ToString::to_string).collect(),
+            ..spec(name, stack)
+        };
+        let specs = [
+            aliased("shop_db", Some("shop"), &["SQL", "store", "web", "db.example.com"]),
+            aliased("shop_web", Some("shop"), &["store"]),
+            aliased("blog_db", Some("blog"), &["sql"]),
+            aliased("api", None, &["rest", "api.example.com"]),
+        ];
+        let address = |last| IpAddr::from([10, 223, 0, last]);
+        let own = |(spec, last): (&ServiceSpec, u8)| (spec.name.clone(), Endpoint::from([(address(last), [].into())]));
+        let names = all(&RouteTable::default(), &specs.iter().zip(1..).map(own).collect(), specs.iter());
+        for (name, expected) in [
+            ("sql.shop.mesh", &[1][..]),
+            ("sql.blog.mesh", &[3]),
+            ("store.shop.mesh", &[1, 2]),
+            ("store", &[1, 2]),
+            ("web.shop.mesh", &[2]),
+            ("db.example.com.shop.mesh", &[1]),
+            ("rest", &[4]),
+        ] {
+            assert_eq!(names.addresses[name], expected.iter().copied().map(address).collect::<Vec<_>>(), "{name}");
+        }
+        assert_eq!((names.stacks["store"].as_str(), names.stacks["rest"].as_str()), ("shop.mesh", ""));
+        for name in ["sql", "db.example.com", "api.example.com"] {
+            assert!(!names.addresses.contains_key(name), "{name}");
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use crate::model::{InstanceRow, Node, NodeId, NodeLiveness, Path, ServiceRow};
 use crate::presence::Presence;
 use crate::service::{Port, PortMode};
-use container::Protocol;
+use container::HostPort;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,8 +39,8 @@ pub struct Ingress {
 /// The instances behind each published port and each service, used for load balancing and DNS.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RouteTable {
-    /// The route for each published port and protocol.
-    pub ingress: BTreeMap<(u16, Protocol), Ingress>,
+    /// The route for each published port. No two keys overlap.
+    pub ingress: BTreeMap<HostPort, Ingress>,
     /// Maps each service name to the healthy instances that receive its traffic, sorted by id.
     pub services: BTreeMap<String, Vec<Backend>>,
 }
@@ -134,11 +134,13 @@ pub fn build<'a>(
         let ports: Vec<&Port> =
             row.spec.ports.iter().filter(|port| port.mode == PortMode::Ingress && port.published != 0).collect();
         for port in ports {
-            table.ingress.entry((port.published, port.protocol)).or_insert_with(|| Ingress {
-                service: row.spec.name.clone(),
-                target: port.target,
-                backends: table.services.get(&row.spec.name).cloned().unwrap_or_default(),
-            });
+            let key = port.on_host();
+            let from_here = table.ingress.range(HostPort::any(key.port, key.protocol)..).map(|(other, _)| other);
+            if from_here.take_while(|other| other.port == key.port).any(|other| other.overlaps(&key)) {
+                continue;
+            }
+            let backends = table.services.get(&row.spec.name).cloned().unwrap_or_default();
+            table.ingress.insert(key, Ingress { service: row.spec.name.clone(), target: port.target, backends });
         }
     }
     table
@@ -150,12 +152,14 @@ pub(crate) mod tests {
     use crate::health::tests::row;
     use crate::model::Phase;
     use crate::service::ServiceSpec;
+    use container::Protocol;
 
     pub(crate) fn service(name: &str, id: &str, created_ms: u64) -> ServiceRow {
         let mut spec = ServiceSpec::new(name, "a");
-        spec.ports = vec![Port { target: 80, published: 8080, protocol: Protocol::Tcp, mode: PortMode::Ingress }];
+        spec.ports = vec![Port::new(8080, 80)];
         ServiceRow {
             v: 1,
+            features: BTreeSet::new(),
             id: id.to_owned(),
             generation: 1,
             spec,
@@ -186,7 +190,7 @@ pub(crate) mod tests {
         let table = build([service("web", "sid", 0)].iter(), rows.iter(), &nodes);
         let ids: Vec<&str> = table.services["web"].iter().map(|backend| backend.instance.as_str()).collect();
         assert_eq!(ids, ["1"]);
-        assert_eq!(table.ingress[&(8080, Protocol::Tcp)].backends.len(), 1);
+        assert_eq!(table.ingress[&HostPort::any(8080, Protocol::Tcp)].backends.len(), 1);
     }
 
     #[test]
@@ -216,7 +220,7 @@ pub(crate) mod tests {
         let suspect = Node { id: "b".to_owned(), liveness: NodeLiveness::Suspect, ..Node::default() };
         let nodes = BTreeMap::from([("b".to_owned(), &suspect)]);
         let table = build([service("web", "sid", 0)].iter(), [row("2", "b", Phase::Running)].iter(), &nodes);
-        assert_eq!(table.ingress[&(8080, Protocol::Tcp)].backends.len(), 1);
+        assert_eq!(table.ingress[&HostPort::any(8080, Protocol::Tcp)].backends.len(), 1);
     }
 
     #[test]
@@ -235,9 +239,20 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn services_share_a_port_only_on_different_addresses() {
+        let holders = |addresses: [&str; 3]| -> Vec<String> {
+            let mut services = [service("a", "1", 1), service("b", "2", 2), service("c", "3", 3)];
+            services.iter_mut().zip(addresses).for_each(|(row, text)| row.spec.ports[0].host_ip = text.parse().ok());
+            build(services.iter(), [].iter(), &BTreeMap::new()).ingress.into_values().map(|port| port.service).collect()
+        };
+        assert_eq!(holders(["127.0.0.1", "", "127.0.0.2"]), ["a", "c"]);
+        assert_eq!(holders(["", "127.0.0.1", "127.0.0.2"]), ["a"]);
+    }
+
+    #[test]
     fn the_older_service_keeps_a_port() {
         let services = [service("b", "1", 5), service("a", "2", 9)];
         let table = build(services.iter(), [].iter(), &BTreeMap::new());
-        assert_eq!(table.ingress[&(8080, Protocol::Tcp)].service, "b");
+        assert_eq!(table.ingress[&HostPort::any(8080, Protocol::Tcp)].service, "b");
     }
 }

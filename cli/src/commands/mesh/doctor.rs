@@ -9,7 +9,7 @@ use super::show::{Form, print_document};
 use crate::commands::Global;
 use crate::error::Error;
 use clap::Args;
-use container::Protocol;
+use container::HostPort;
 use engine::Roots;
 use node::api::view::{MemberView, MirrorView, NodeView, ServiceView};
 use node::containers::listening::{self, Held};
@@ -374,9 +374,9 @@ fn mesh(client: &Client) -> Result<Vec<Check>, Error> {
     Ok(checks)
 }
 
-fn ingress(services: &[ServiceView]) -> Vec<(u16, Protocol)> {
+fn ingress(services: &[ServiceView]) -> Vec<HostPort> {
     let all = services.iter().flat_map(|view| &view.service.spec.ports);
-    all.filter(|port| port.mode == PortMode::Ingress).map(|port| (port.published, port.protocol)).collect()
+    all.filter(|port| port.mode == PortMode::Ingress).map(scheduler::service::Port::on_host).collect()
 }
 
 /// Reports existing services whose names are no longer allowed (`localhost` or a name with a dot).
@@ -592,7 +592,7 @@ mod tests {
         assert!(mirrors(&[view("a", "refused")], nodes).what.contains("mirror m fails: refused"));
         assert!(mirrors(&[view("far", "")], nodes).what.contains("no node of far"));
         assert!(mirrors(&[], nodes).hint.is_none());
-        let held = Held { port: 80, protocol: Protocol::Tcp, program: "nginx (7)".to_owned() };
+        let held = Held { port: HostPort::any(80, container::Protocol::Tcp), program: "nginx (7)".to_owned() };
         assert!(ports(&[], &[held]).what.contains("port 80/tcp is held by nginx (7)"));
         assert!(ports(&[], &[]).hint.is_none());
     }

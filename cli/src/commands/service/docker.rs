@@ -236,7 +236,7 @@ mod tests {
     #[test]
     fn common_docker_templates_work() {
         let mut spec = ServiceSpec::new("web", "shop/web:1");
-        spec.ports = vec![Port { target: 80, published: 8080, protocol: Default::default(), mode: PortMode::Ingress }];
+        spec.ports = vec![Port::new(8080, 80)];
         spec.template.restart.delay_ms = 5_000;
         let view: ServiceView = serde_json::from_value(json!({
             "service": {"v": 1, "id": "i1", "generation": 3, "spec": spec, "created_ms": 0, "updated_ms": 0},

@@ -162,9 +162,18 @@ fn tail_of(id: &str, no_trunc: bool) -> String {
 fn ports(ports: &[Port]) -> String {
     let text = |port: &Port| {
         let host = if port.mode == PortMode::Host { " (host)" } else { "" };
-        format!("*:{}->{}/{}{host}", port.published, port.target, port.protocol.name())
+        format!("{}{host}", mapping(port))
     };
     ports.iter().map(text).collect::<Vec<_>>().join(", ")
+}
+
+/// Formats a port as `*:8080->80/tcp`, with the host address in place of `*` if it has one.
+fn mapping(port: &Port) -> String {
+    let outside = match port.host_ip {
+        Some(address) => std::net::SocketAddr::new(address, port.published).to_string(),
+        None => format!("*:{}", port.published),
+    };
+    format!("{outside}->{}/{}", port.target, port.protocol)
 }
 
 /// Lists instances.
@@ -252,11 +261,7 @@ fn print_with(output: &Output, views: &[InstanceView], pending: Vec<Entry>) -> R
                 (Phase::Failed, _) => format!("\"{}\"", row.message),
                 _ => String::new(),
             };
-            let host_ports: Vec<String> = row
-                .host_ports
-                .iter()
-                .map(|port| format!("*:{}->{}/{}", port.published, port.target, port.protocol.name()))
-                .collect();
+            let host_ports: Vec<String> = row.host_ports.iter().map(mapping).collect();
             Entry {
                 id: row.id.clone(),
                 name: view.name.clone(),
@@ -318,6 +323,9 @@ fn pretty(view: &ServiceView) {
     }
     for constraint in &spec.placement.constraints {
         println!("Constraint:   {constraint}");
+    }
+    if !spec.aliases.is_empty() {
+        println!("Aliases:      {}", spec.aliases.join(", "));
     }
     if !spec.ports.is_empty() {
         println!("Ports:        {}", ports(&spec.ports));

@@ -333,7 +333,7 @@ pub(crate) fn parse_port(text: &str) -> Result<Port, Error> {
         "udp" => Ok(Protocol::Udp),
         other => Err(bad(&format!("{other:?} is neither tcp nor udp"))),
     };
-    let mut port = Port { target: 0, published: 0, protocol: Protocol::Tcp, mode: PortMode::Ingress };
+    let mut port = Port::new(0, 0);
     if !text.contains('=') {
         let (ports, name) = text.split_once('/').unwrap_or((text, "tcp"));
         port.protocol = protocol(name)?;

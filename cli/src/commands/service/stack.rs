@@ -282,7 +282,9 @@ fn steps(
         let before = &view.service.spec;
         spec.template.force = before.template.force;
         for port in spec.ports.iter_mut().filter(|port| port.published == 0) {
-            let same = |old: &&scheduler::service::Port| (old.target, old.protocol) == (port.target, port.protocol);
+            let same = |old: &&scheduler::service::Port| {
+                (old.target, old.protocol, old.host_ip) == (port.target, port.protocol, port.host_ip)
+            };
             port.published = before.ports.iter().find(same).map_or(0, |old| old.published);
         }
         spec.extra.clone_from(&before.extra);

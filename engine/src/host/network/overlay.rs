@@ -4,25 +4,24 @@
 //! Applying is idempotent. The first call also removes obsolete state left by an earlier process.
 
 mod guard;
+mod ports;
 mod services;
 
 use super::firewall::conntrack;
 use super::sources::{LEASE, Sources};
 use crate::network::overlay::{
-    Backend, DEVICE, Local, MARK, MARK_MASK, OpenPort, Peer, RULE_PRIORITY, TABLE, TABLE_BASE, Wanted, device_address,
-    device_address6, mac, slot, source_towards_home, spread,
+    DEVICE, Local, MARK, MARK_MASK, OpenPort, Peer, RULE_PRIORITY, TABLE, TABLE_BASE, Wanted, device_address,
+    device_address6, mac, slot, source_towards_home,
 };
 use crate::network::plan::BRIDGE_PREFIX;
 use crate::network::{Error, Step};
-use container::Protocol;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use kernel::netlink::link;
 use kernel::netlink::message::Buffer;
 use kernel::netlink::route::{self, Route, Via};
 use kernel::netlink::{Family, Socket};
 use kernel::nftables::{
-    Batch, Data, Element, Hook, INET, IPV4, IPV6, Kind, R1, R2, R32, Rule, SUBSYSTEM, Type, Verdict, ct, ifname, meta,
-    octets, part,
+    Batch, Element, Hook, INET, IPV4, IPV6, Kind, R1, R2, R32, Rule, SUBSYSTEM, Type, Verdict, ct, ifname, meta, octets,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -154,7 +153,7 @@ impl Overlay {
             }
             None => (remove_stale_routes(socket, &wanted.local, device, &wanted.peers), end_lost(wanted)),
         };
-        let flows = forget_gone(before, wanted);
+        let flows = ports::forget_gone(before.map(|before| &before.ports), &wanted.ports);
         let services = services::forget_gone(before.map(|before| &before.services), &wanted.services);
         routes.and(ended).and(flows).and(services)
     }
@@ -366,21 +365,6 @@ fn is_present() -> io::Result<bool> {
     }
 }
 
-/// Returns the name of the nftables chain for a published port, such as `tcp-80`. The map of the
-/// port's IPv4 backends has the same name.
-fn chain_name(port: u16, protocol: Protocol) -> String {
-    format!("{protocol}-{port}")
-}
-
-/// Returns the name of a port's IPv6 backend map.
-fn six(chain: &str) -> String {
-    format!("{chain}-6")
-}
-
-fn key(port: u16, protocol: Protocol) -> Vec<u8> {
-    [part(&[protocol.number()]), part(&port.to_be_bytes())].concat()
-}
-
 /// Updates the table from `before` to `wanted` in one transaction. Without `before`, replaces the
 /// whole table, using conntrack zones if `zones` is set.
 fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(), Error> {
@@ -397,9 +381,7 @@ fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(),
             guard::fill(&mut batch, None, wanted);
             peers(&mut batch, &wanted.peers);
             homes(&mut batch, wanted);
-            for ((port, protocol), backends) in &wanted.ports {
-                open_port(&mut batch, *port, *protocol, backends);
-            }
+            ports::change(&mut batch, &BTreeMap::new(), &wanted.ports);
         }
         Some(before) => {
             let same_homes = before.members == wanted.members && before.peers == wanted.peers;
@@ -417,16 +399,7 @@ fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(),
                 batch.set_flush("peers");
                 peers(&mut batch, &wanted.peers);
             }
-            for ((port, protocol), backends) in &wanted.ports {
-                match before.ports.get(&(*port, *protocol)) {
-                    None => open_port(&mut batch, *port, *protocol, backends),
-                    Some(old) if old == backends => {}
-                    Some(_) => fill_port(&mut batch, *port, *protocol, backends, true),
-                }
-            }
-            for (port, protocol) in before.ports.keys().filter(|key| !wanted.ports.contains_key(key)) {
-                close_port(&mut batch, *port, *protocol);
-            }
+            ports::change(&mut batch, &before.ports, &wanted.ports);
         }
     }
     commit(batch, "change the ports of table inet shoal-mesh")?;
@@ -443,7 +416,7 @@ fn firewall(before: Option<&Wanted>, wanted: &Wanted, zones: bool) -> Result<(),
 fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
     let hook = |kind, number, priority| Some(Hook { kind, number, priority });
     batch
-        .set("ingress", Type::concat(&[Type::PROTOCOL, Type::PORT]), Kind::VerdictMap)
+        .set(ports::ON_ALL, Type::concat(&[Type::PROTOCOL, Type::PORT]), Kind::VerdictMap)
         .set("peers", Type::ETHER_ADDR, Kind::Map(Type::MARK))
         .set("homes4", Type::concat(&[Type::IPV4_ADDR, Type::IPV4_ADDR]), Kind::Set)
         .set("homes6", Type::concat(&[Type::IPV6_ADDR, Type::IPV6_ADDR]), Kind::Set)
@@ -480,9 +453,12 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
                 .ct(ct::MARK, R1)
                 .meta_set(meta::MARK, R1),
         );
+    // A port with an address of its own takes precedence over the exceptions for DNS.
+    ports::frame(batch, local);
     questions(batch, local);
     for chain in ["prerouting", "output"] {
-        let to_port = |rule: Rule| rule.meta(meta::L4PROTO, R32).transport_header(2, 2, R32 + 1).map("ingress", R1, 0);
+        let to_port =
+            |rule: Rule| rule.meta(meta::L4PROTO, R32).transport_header(2, 2, R32 + 1).map(ports::ON_ALL, R1, 0);
         batch.rule(chain, &to_port(Rule::new().family(IPV4).destined_here()));
         if local.subnet6.is_some() {
             let six = || Rule::new().family(IPV6);
@@ -601,75 +577,6 @@ fn peers(batch: &mut Batch<'_>, peers: &BTreeSet<Peer>) {
 
 /// Maximum elements per message, because a nested attribute is limited to 64 KiB.
 const ELEMENTS_MAX: usize = 500;
-
-fn open_port(batch: &mut Batch<'_>, port: u16, protocol: Protocol, backends: &BTreeSet<Backend>) {
-    let name = chain_name(port, protocol);
-    let of = |address| Kind::Map(Type::concat(&[address, Type::PORT]));
-    batch.set(&name, Type::INTEGER, of(Type::IPV4_ADDR)).set(&six(&name), Type::INTEGER, of(Type::IPV6_ADDR));
-    batch.chain(&name, None);
-    fill_port(batch, port, protocol, backends, false);
-    let jump = Element { key: key(port, protocol), data: Data::Jump(name), range_end: false };
-    batch.add("ingress", &[jump], false);
-}
-
-fn fill_port(batch: &mut Batch<'_>, port: u16, protocol: Protocol, backends: &BTreeSet<Backend>, clear: bool) {
-    let name = chain_name(port, protocol);
-    if clear {
-        batch.chain_flush(&name).set_flush(&name).set_flush(&six(&name));
-    }
-    for (family, map) in [(IPV4, name.clone()), (IPV6, six(&name))] {
-        fill_map(batch, &name, family, &map, &spread(backends, family == IPV4));
-    }
-}
-
-/// Fills the backend map of one address family and adds a rule that picks a random entry. Does
-/// nothing if there are no backends.
-fn fill_map(batch: &mut Batch<'_>, chain: &str, family: u8, map: &str, list: &[Backend]) {
-    let Ok(count @ 1..) = u32::try_from(list.len()) else { return };
-    let elements: Vec<Element> = (0u32..)
-        .zip(list)
-        .map(|(number, backend)| {
-            let value = [octets(backend.address), part(&backend.port.to_be_bytes())].concat();
-            Element::value(number.to_ne_bytes().to_vec(), value)
-        })
-        .collect();
-    for some in elements.chunks(ELEMENTS_MAX) {
-        batch.add(map, some, false);
-    }
-    // The map lookup loads the backend's address and then its port into consecutive nftables
-    // registers. The port's register therefore depends on the length of the address.
-    let port = if family == IPV4 { R32 + 1 } else { R2 };
-    batch.rule(chain, &Rule::new().family(family).random(count, R1).map(map, R1, R1).dnat(family, R1, port));
-}
-
-fn close_port(batch: &mut Batch<'_>, port: u16, protocol: Protocol) {
-    let name = chain_name(port, protocol);
-    let element = Element { key: key(port, protocol), data: Data::None, range_end: false };
-    batch.remove("ingress", &[element]).chain_flush(&name).chain_remove(&name).set_remove(&name);
-    batch.set_remove(&six(&name));
-}
-
-/// Deletes stale UDP conntrack entries for each published port whose set of backend containers has
-/// changed. Entries that point to a current backend are kept.
-///
-/// Without this, an existing UDP flow would keep going to a removed container, or to the host
-/// itself if the flow began while the port had no backend.
-fn forget_gone(before: Option<&Wanted>, wanted: &Wanted) -> Result<(), Error> {
-    let of = |wanted: &Wanted, port: u16| -> BTreeSet<IpAddr> {
-        let backends = wanted.ports.get(&(port, Protocol::Udp)).into_iter().flatten();
-        backends.map(|backend| backend.address).collect()
-    };
-    let ports = wanted.ports.keys().chain(before.into_iter().flat_map(|before| before.ports.keys()));
-    let changed: BTreeMap<u16, BTreeSet<IpAddr>> = ports
-        .filter(|(_, protocol)| *protocol == Protocol::Udp)
-        .map(|(port, _)| (*port, of(wanted, *port)))
-        .filter(|(port, backends)| before.is_none_or(|before| of(before, *port) != *backends))
-        .collect();
-    if changed.is_empty() {
-        return Ok(());
-    }
-    conntrack::forget_udp_beside(&changed).map(|_| ()).step(|| "delete conntrack entries of gone backends".to_owned())
-}
 
 /// Ends the TCP connections to containers that disappeared before this process started.
 fn end_lost(wanted: &Wanted) -> Result<(), Error> {

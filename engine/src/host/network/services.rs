@@ -8,7 +8,7 @@ use super::Networks;
 use crate::host::file::{self, Durable};
 use crate::network::{Error, ServicePorts, Step};
 use crate::process::ProcessId;
-use container::Protocol;
+use container::HostPort;
 use serde::{Deserialize, Serialize};
 use std::io;
 
@@ -25,8 +25,8 @@ struct Document {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Entry {
-    port: u16,
-    protocol: Protocol,
+    #[serde(flatten)]
+    port: HostPort,
     service: String,
 }
 
@@ -34,11 +34,7 @@ impl Networks {
     /// Records the host ports used by services. The record is valid until the calling process
     /// exits.
     pub fn set_service_ports(&self, ports: &ServicePorts) -> Result<(), Error> {
-        let entry = |((port, protocol), service): (&(u16, Protocol), &String)| Entry {
-            port: *port,
-            protocol: *protocol,
-            service: service.clone(),
-        };
+        let entry = |(port, service): (&HostPort, &String)| Entry { port: *port, service: service.clone() };
         let document = Document { version: VERSION, node: ProcessId::own(), ports: ports.iter().map(entry).collect() };
         let saved = file::save(&self.run.join(FILE), &document, Durable::No);
         saved.map_err(io::Error::other).step(|| "write the ports of services".to_owned())
@@ -49,7 +45,7 @@ impl Networks {
         let document: Option<Document> = file::load(&self.run.join(FILE)).ok();
         let ports = document.filter(|document| document.version == VERSION && document.node.alive());
         let ports = ports.map(|document| document.ports).unwrap_or_default();
-        ports.into_iter().map(|entry| ((entry.port, entry.protocol), entry.service)).collect()
+        ports.into_iter().map(|entry| (entry.port, entry.service)).collect()
     }
 }
 
@@ -59,6 +55,7 @@ mod tests {
     use crate::network::publish::parse;
     use crate::network::services::refuse;
     use crate::roots::Roots;
+    use container::Protocol;
 
     fn refused(text: &str, services: &ServicePorts) -> Option<String> {
         let wanted = parse(text).expect("a port mapping");
@@ -71,7 +68,9 @@ mod tests {
         let networks = Networks::new(&Roots::below(&folder));
         std::fs::create_dir_all(&networks.run).expect("a folder");
         assert_eq!(networks.service_ports(), ServicePorts::new());
-        let ports = ServicePorts::from([((8080, Protocol::Tcp), "web".to_owned())]);
+        let local = HostPort { address: "127.0.0.1".parse().ok(), ..HostPort::any(5432, Protocol::Tcp) };
+        let ports =
+            ServicePorts::from([(HostPort::any(8080, Protocol::Tcp), "web".to_owned()), (local, "db".to_owned())]);
         networks.set_service_ports(&ports).expect("it is written");
         let known = networks.service_ports();
         assert_eq!(known, ports);
@@ -79,9 +78,10 @@ mod tests {
             let message = refused(text, &known).unwrap_or_else(|| panic!("{text}"));
             assert!(message.contains("8080/tcp") && message.contains("service web"), "{message}");
         }
-        for text in ["8080:80/udp", "8081:80", "80", "8080-8081:80", "[::1]:8080:80"] {
+        for text in ["8080:80/udp", "8081:80", "80", "8080-8081:80", "[::1]:8080:80", "127.0.0.2:5432:80"] {
             assert_eq!(refused(text, &known), None, "{text}");
         }
+        assert!(refused("5432:80", &known).is_some() && refused("127.0.0.1:5432:80", &known).is_some());
         // A file written by a process that has exited is ignored.
         let path = networks.run.join(FILE);
         let text = std::fs::read_to_string(&path).expect("it is there");

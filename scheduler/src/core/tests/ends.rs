@@ -74,6 +74,7 @@ fn service_is_placed_after_another_fills_the_reservation_limit() {
         spec.name = name.to_owned();
         ServiceRow {
             v: 1,
+            features: std::collections::BTreeSet::new(),
             id: format!("id-of-{name}"),
             generation: 1,
             spec,

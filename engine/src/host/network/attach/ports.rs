@@ -7,6 +7,7 @@ use crate::host::network::Networks;
 use crate::host::network::resolver::redirect::only_resolvers_have;
 use crate::host::trace::timed;
 use crate::network::{Attachment, Error, PortMapping, PublishedPort, Step, plan, services};
+use container::HostPort;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use std::fs;
 use std::io;
@@ -115,9 +116,8 @@ impl Networks {
     ) -> Result<PublishedPort, Error> {
         let of_services = self.service_ports();
         for port in candidates(mapping, &attachment.container) {
-            if of_services.contains_key(&(port.host_port, port.protocol))
-                || reserve(std::slice::from_ref(&port)).is_err()
-            {
+            let on_host = HostPort { port: port.host_port, protocol: port.protocol, address: port.host_ip };
+            if services::holder(&of_services, on_host).is_some() || reserve(std::slice::from_ref(&port)).is_err() {
                 continue;
             }
             match self.publish_fixed(firewall, attachment, std::slice::from_ref(&port)) {

@@ -1,0 +1,75 @@
+//! Checks a changed service against members that run an older release. See [`Feature`] for the
+//! rules.
+
+use super::Context;
+use super::reply::Problem;
+use scheduler::core::Core;
+use scheduler::model::{Node, NodeLiveness, ServiceRow};
+use scheduler::service::{Feature, Port};
+use std::collections::BTreeSet;
+
+/// Returns a warning that names the members which will ignore `row`. Fails if one of them
+/// understands the stored row `before`, because that member would keep applying it.
+pub(super) async fn check_members(
+    context: &Context,
+    row: &ServiceRow,
+    before: Option<&ServiceRow>,
+) -> Result<Option<String>, Problem> {
+    let (name, needed, before) =
+        (row.spec.name.clone(), row.required_features(), before.map(ServiceRow::required_features));
+    let look = move |core: &Core, _| compare(core.nodes(), &name, &needed, before.as_ref());
+    context.handle.look(look).await.ok_or_else(Problem::ending)?.map_err(|text| Problem::new(422, "refused", text))
+}
+
+fn compare<'a>(
+    nodes: impl Iterator<Item = &'a Node>,
+    service: &str,
+    needed: &BTreeSet<Feature>,
+    before: Option<&BTreeSet<Feature>>,
+) -> Result<Option<String>, String> {
+    // Version 0 means that the node's facts have not arrived yet.
+    let members = nodes.filter(|node| node.facts.v != 0 && node.liveness != NodeLiveness::Left);
+    let older: Vec<(&Node, Feature)> = members.filter_map(|node| Some((node, node.missing_feature(needed)?))).collect();
+    let Some((_, feature)) = older.first() else { return Ok(None) };
+    let names = older.iter().map(|(node, _)| node.name()).collect::<Vec<_>>().join(", ");
+    let problem = format!("service {service} needs the feature {feature}, which shoal lacks on {names}");
+    if before.is_some_and(|before| older.iter().any(|(node, _)| node.missing_feature(before).is_none())) {
+        return Err(format!(
+            "{problem}: the old instances and ports would stay there; upgrade or evict these nodes, or remove the \
+             service and create it again"
+        ));
+    }
+    Ok(Some(format!(
+        "{problem}: until they are upgraded, these nodes do not run it, publish its ports or resolve its name"
+    )))
+}
+
+/// Returns a warning for each port that an update moves from one host address to all addresses.
+/// The command line of release 0.2.0 does this unasked, because it drops `host_ip`.
+pub(super) fn widened_ports<'a>(before: &'a [Port], after: &'a [Port]) -> impl Iterator<Item = String> + 'a {
+    let widened = before.iter().filter(|old| old.host_ip.is_some() && after.contains(&Port { host_ip: None, ..**old }));
+    widened.map(|old| format!("port {} is now published on all addresses", old.on_host()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_older_member_is_named_and_blocks_an_update_that_adds_a_feature() {
+        let node = |name: &str, features| {
+            let mut node = Node::default();
+            (node.facts.v, node.facts.name, node.facts.features) = (1, name.to_owned(), features);
+            node
+        };
+        let nodes = [node("fresh", Feature::names()), node("dated", BTreeSet::new())];
+        let (none, needed) = (BTreeSet::new(), BTreeSet::from([Feature::PortAddress]));
+        assert_eq!(compare(nodes.iter(), "db", &none, Some(&none)), Ok(None));
+        assert_eq!(compare(nodes[..1].iter(), "db", &needed, Some(&none)), Ok(None));
+        let problem = "service db needs the feature port-address, which shoal lacks on dated:";
+        for before in [None, Some(&needed)] {
+            assert!(compare(nodes.iter(), "db", &needed, before).unwrap().unwrap().starts_with(problem));
+        }
+        assert!(compare(nodes.iter(), "db", &needed, Some(&none)).unwrap_err().starts_with(problem));
+    }
+}
