@@ -343,6 +343,13 @@ impl Worker {
         request: InstanceConfig,
         operations: &mut mpsc::Receiver<Operation>,
     ) -> Option<Operation> {
+        let request = Arc::new(request);
+        // Check this first. Claiming a missing directory would tie the replica to this node.
+        let (port, asked) = (Arc::clone(&self.port), Arc::clone(&request));
+        if let Ok(Some(path)) = crate::spawn_blocking(move || port.missing_source(&asked)).await {
+            self.send(id, Observed::NoSource { path }).await;
+            return None;
+        }
         let (port, image) = (Arc::clone(&self.port), request.instance.image.clone());
         let present = crate::spawn_blocking(move || port.has_image(&image)).await.unwrap_or(false);
         if !present {
@@ -368,7 +375,6 @@ impl Worker {
                 return None;
             }
         }
-        let request = Arc::new(request);
         let mut failures = 0;
         loop {
             match self.claim_homes(&request).await {
@@ -501,7 +507,7 @@ impl Worker {
     }
 
     async fn send(&self, id: &str, seen: Observed) {
-        if matches!(seen, Observed::Ended { .. } | Observed::NoImage { .. }) {
+        if matches!(seen, Observed::Ended { .. } | Observed::NoImage { .. } | Observed::NoSource { .. }) {
             self.state.lock().expect("the lock is not poisoned").seen.insert(id.to_owned(), seen.clone());
         }
         self.handle.event(Event::Container { id: id.to_owned(), seen }).await;

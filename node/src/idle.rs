@@ -2,7 +2,7 @@
 
 use crate::error::{HostError, StartError};
 use crate::port::{Containers, Engine, Images, Network, ReadPart, Running, Volumes};
-use container::{LogConfig, Mount};
+use container::{ContainerConfig, Mount};
 use ipnet::{Ipv4Net, Ipv6Net};
 use oci::Digest;
 use scheduler::exec::Ask;
@@ -66,8 +66,11 @@ impl Images for Idle {
 }
 
 impl Containers for Idle {
-    fn check_logging(&self, _: &LogConfig) -> Result<(), HostError> {
+    fn check_template(&self, _: &ContainerConfig) -> Result<(), HostError> {
         Ok(())
+    }
+    fn missing_source(&self, _: &InstanceConfig) -> Option<String> {
+        None
     }
     fn start(&self, _: &InstanceConfig) -> Result<String, StartError> {
         Ok(cannot()?)

@@ -375,6 +375,7 @@ fn tell(seen: &Observed) {
             HealthStatus::None | HealthStatus::Healthy => info!(container, "runs"),
         },
         Observed::NoImage { message, .. } => warn!("failed to get the image: {message}"),
+        Observed::NoSource { path } => warn!("failed to start: {path} does not exist on this host"),
         Observed::Ended { code: Some(0), .. } => info!("ended"),
         Observed::Ended { code: Some(code), message } => warn!(code, "ended: {message}"),
         Observed::Ended { code: None, message } => info!("ended: {message}"),

@@ -5,7 +5,7 @@
 //! method may block, so call them on a blocking thread.
 
 use crate::error::{HostError, StartError};
-use container::{LogConfig, Mount};
+use container::{ContainerConfig, Mount};
 use futures::future::BoxFuture;
 use ipnet::{Ipv4Net, Ipv6Net};
 use oci::Digest;
@@ -51,8 +51,11 @@ pub trait Images: Send + Sync + 'static {
 
 /// Operations on this host's containers.
 pub trait Containers: Send + Sync + 'static {
-    /// Returns an error for log drivers and options that this host's engine does not support.
-    fn check_logging(&self, logging: &LogConfig) -> Result<(), HostError>;
+    /// Returns an error for a service's container configuration that no node's engine can run.
+    fn check_template(&self, container: &ContainerConfig) -> Result<(), HostError>;
+    /// Returns a host path that the instance needs and this host lacks, such as the source of a
+    /// bind mount.
+    fn missing_source(&self, instance: &InstanceConfig) -> Option<String>;
     /// Creates and starts a container whose image is in the store. Returns the container's id.
     fn start(&self, instance: &InstanceConfig) -> Result<String, StartError>;
     /// Sends the container its stop signal, then SIGKILL after `grace_ms`. Also succeeds if the

@@ -15,6 +15,7 @@ mod gate;
 mod homes;
 pub mod moves;
 mod nodes;
+mod sources;
 mod stewardship;
 
 pub use brake::MassFailure;

@@ -1,13 +1,15 @@
 //! Applies the restart policy: decides whether an ended instance is replaced, and after what
 //! backoff.
 
-use crate::model::{InstanceRow, Ms, Phase};
+use crate::model::{FailureKind, InstanceRow, Ms, Phase};
 use crate::service::{RestartCondition, RestartPolicy};
 
 /// Maximum restart backoff of a crash-looping replica.
 pub const BACKOFF_MS_MAX: u64 = 60_000;
 /// Maximum number of backoff doublings when the container could not even be created.
 const UNMADE_DOUBLINGS: u32 = 2;
+/// Delay before another node is tried after one lacked a host path.
+const NO_SOURCE_RETRY_MS: u64 = 2_000;
 /// Default time that an instance must run before its replica's count of consecutive failures is
 /// reset.
 pub const FORGET_AFTER_MS: u64 = 10_000;
@@ -29,6 +31,10 @@ pub enum Next {
 /// instance of the current service revision.
 #[must_use]
 pub fn after_end(policy: &RestartPolicy, last: &InstanceRow) -> Next {
+    if last.failure == Some(FailureKind::MissingSource) {
+        // The program never ran, so the restart policy does not apply.
+        return Next::After { wait_ms: NO_SOURCE_RETRY_MS, attempt: last.attempt };
+    }
     let failed = match last.phase {
         Phase::Failed => true,
         Phase::Complete => false,

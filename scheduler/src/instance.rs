@@ -4,7 +4,7 @@ use crate::placeholder::Values;
 use crate::port::InstanceConfig;
 use crate::route::names::domain;
 use crate::service::{PlaceholderError, Port, PortMode};
-use container::ContainerConfig;
+use container::{ContainerConfig, Mount};
 use thiserror::Error;
 
 /// An error from building an instance's container configuration.
@@ -37,8 +37,7 @@ impl InstanceConfig {
             *text = self.filled(text)?;
         }
         for mount in &mut container.mounts {
-            mount.source = self.filled(&mount.source)?;
-            mount.target = self.filled(&mount.target)?;
+            *mount = self.filled_mount(mount)?;
         }
         let has_own = container.networks.iter().any(|name| {
             matches!(name.as_str(), "host" | "none") || Some(name.as_str()) == network || name.starts_with("container:")
@@ -46,6 +45,17 @@ impl InstanceConfig {
         container.networks.splice(0..0, network.filter(|_| !has_own).map(str::to_owned));
         container.publish = spec.ports.iter().filter(|port| port.mode == PortMode::Host).map(Port::mapping).collect();
         Ok(container)
+    }
+
+    /// Expands the template variables in a mount's paths and driver options.
+    pub fn filled_mount(&self, mount: &Mount) -> Result<Mount, PlaceholderError> {
+        let mut mount = mount.clone();
+        for text in
+            [&mut mount.source, &mut mount.target, &mut mount.subpath].into_iter().chain(&mut mount.driver_options)
+        {
+            *text = self.filled(text)?;
+        }
+        Ok(mount)
     }
 
     /// Expands docker's template variables, such as `{{.Task.Slot}}`, in `text`.

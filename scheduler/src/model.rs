@@ -225,6 +225,8 @@ pub enum FailureKind {
     RefusedLogin,
     /// The image has no such program, or it is not executable.
     MissingProgram,
+    /// The node lacks the source of a bind mount, or a device. Another node may have it.
+    MissingSource,
     /// A failure kind written by a newer version of shoal that this version does not recognize.
     #[serde(other)]
     Other,

@@ -57,7 +57,8 @@ pub struct Placer<'a> {
     /// site).
     groups: Vec<Vec<u32>>,
     no_fit: NoFit,
-    /// Nodes that recently failed to pull the image. They are chosen only if no other node fits.
+    /// Nodes that recently failed to pull the image or lacked a host path. They are chosen only if
+    /// no other node fits.
     failing: BTreeSet<NodeId>,
     /// The image's shortened digest, if the service pins one.
     image: Option<String>,
@@ -114,8 +115,7 @@ impl<'a> Placer<'a> {
         placer
     }
 
-    /// Avoids the `failing` nodes, which recently failed to pull the image, unless no other node
-    /// fits.
+    /// Avoids the `failing` nodes unless no other node fits.
     #[must_use]
     pub fn without(mut self, failing: BTreeSet<NodeId>) -> Self {
         self.failing = failing;

@@ -43,6 +43,8 @@ pub enum Observed {
         kind: Option<FailureKind>,
         message: String,
     },
+    /// This node lacks a host path that the container needs, so no container was created.
+    NoSource { path: String },
     /// The container exited, failed to start or no longer exists.
     Ended {
         /// The exit code, when there is one.

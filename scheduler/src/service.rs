@@ -501,6 +501,13 @@ impl ServiceSpec {
             if mount.kind == MountKind::Bind && !mount.source.starts_with('/') {
                 return Err(("mounts", format!("bind source {:?} is not an absolute path", mount.source)));
             }
+            let is_of_volume = mount.no_copy
+                || !mount.subpath.is_empty()
+                || !mount.driver.is_empty()
+                || !mount.driver_options.is_empty();
+            if mount.kind != MountKind::Volume && is_of_volume {
+                return Err(("mounts", format!("{} is not a volume but has volume options", mount.target)));
+            }
         }
         if let Some(check) = &container.healthcheck {
             let known = matches!(check.test.first().map(String::as_str), Some("CMD" | "CMD-SHELL" | "NONE"));

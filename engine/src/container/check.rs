@@ -5,6 +5,7 @@ use crate::network::{self, Mode, publish, usernet};
 use container::{ContainerConfig, Endpoint, Limits, Ulimit};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::{Component, Path};
 
 /// The processors of a host.
 #[derive(Debug, Clone)]
@@ -164,6 +165,26 @@ pub(crate) fn config(config: &ContainerConfig, host: &Processors, is_users: bool
         warnings.push("--link is obsolete: the other container is only known by its alias in /etc/hosts".to_owned());
     }
     Ok(warnings)
+}
+
+/// Rejects namespace modes other than the host's and a private one.
+pub(crate) fn namespaces(config: &ContainerConfig) -> Result<(), EngineError> {
+    let modes = [("pid", &config.pid), ("ipc", &config.ipc), ("uts", &config.uts), ("cgroupns", &config.cgroupns)];
+    for (kind, mode) in modes {
+        if !matches!((kind, mode.as_str()), (_, "" | "host" | "private") | ("ipc", "shareable" | "none")) {
+            return Err(EngineError::Invalid(format!("--{kind} {mode:?}: use host or private")));
+        }
+    }
+    Ok(())
+}
+
+/// Validates the path of a directory inside a volume.
+pub(crate) fn subpath(text: &str) -> Result<&Path, EngineError> {
+    let path = Path::new(text);
+    if !path.components().all(|part| matches!(part, Component::Normal(_))) {
+        return Err(EngineError::Invalid(format!("volume-subpath {text:?} must be a relative path inside the volume")));
+    }
+    Ok(path)
 }
 
 /// Parses a unicast MAC address such as `02:42:ac:11:00:02`.

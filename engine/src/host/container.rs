@@ -21,6 +21,7 @@ mod security;
 mod slots;
 mod stop;
 mod takeover;
+mod template;
 
 pub use attach::{AttachEnd, AttachOptions, own_streams, proxy, stdin_is_terminal};
 pub use commit::CommitOptions;

@@ -8,8 +8,9 @@ use hyper::body::{Bytes, Frame};
 use hyper::header::CONTENT_TYPE;
 use serde_json::Value;
 
-/// Name of the JSON field that holds a service's environment variables as `KEY=VALUE` strings.
-const ENVIRONMENT: &str = "env";
+/// Names of the JSON fields whose `KEY=VALUE` strings may hold passwords: a service's environment
+/// variables and the options of its volumes.
+const CONFIDENTIAL: [&str; 2] = ["env", "driver_options"];
 /// Replicated tables whose rows can contain service specs, and therefore environment variables. If
 /// the body of such a row is a string instead of structured JSON, the whole body is redacted.
 const TABLES: [&str; 2] = ["service", "conflict"];
@@ -60,7 +61,7 @@ fn strip(value: &mut Value) {
             }
             for (name, value) in fields {
                 match value {
-                    Value::Array(list) if name == ENVIRONMENT => list.iter_mut().for_each(keep_name),
+                    Value::Array(list) if CONFIDENTIAL.contains(&name.as_str()) => list.iter_mut().for_each(keep_name),
                     value => strip(value),
                 }
             }

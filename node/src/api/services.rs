@@ -63,7 +63,7 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
     if context.mesh.get(Key::global(Table::SERVICE, &name)).await?.is_some() {
         return Err(Problem::conflict(format!("service {name} exists; change it with `shoal service update {name}`")));
     }
-    check_logging(context, &spec)?;
+    check_template(context, &spec)?;
     networks_exist(context, &spec, &[]).await?;
     let mut warnings = if call.off("resolve") { Vec::new() } else { pinned(context, &mut spec).await };
     // Keep concurrent requests on this node from choosing the same port.
@@ -143,9 +143,9 @@ async fn is_rollback_target(context: &Context, before: &ServiceRow, spec: &Servi
     Ok(settled && *spec != scaled)
 }
 
-/// Returns an error for a log driver or an option that this node's engine does not know.
-fn check_logging(context: &Context, spec: &ServiceSpec) -> Result<(), Problem> {
-    let checked = context.worker.port().check_logging(&spec.template.container.logging);
+/// Returns an error for container options that the engine rejects on every node.
+fn check_template(context: &Context, spec: &ServiceSpec) -> Result<(), Problem> {
+    let checked = context.worker.port().check_template(&spec.template.container);
     checked.map_err(|error| Problem::new(422, "refused", error.to_string()))
 }
 
@@ -238,11 +238,11 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
     }
     if spec.template != before.spec.template {
         spec.check_placeholders().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
+        check_template(context, &spec)?;
     }
     // Resolve the tag only if the image changed or the caller asks for it.
     let named = call.flag("resolve") || spec.template.container.image != before.spec.template.container.image;
     let mut warnings = if named && !call.off("resolve") { pinned(context, &mut spec).await } else { Vec::new() };
-    check_logging(context, &spec)?;
     networks_exist(context, &spec, &before.spec.template.container.networks).await?;
     let _one = one_at_a_time(context, &spec).await;
     settle_ports(context, &mut spec).await?;

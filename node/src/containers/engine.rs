@@ -12,7 +12,7 @@ use ::engine::container::record::Status;
 use ::engine::host::network::host_addresses;
 use ::engine::log::{Entry, Query};
 use ::engine::{Container, Engine, EngineError, Filter, Roots};
-use container::{HealthStatus, LogConfig};
+use container::{ContainerConfig, HealthStatus};
 use image::pull::PullOptions;
 use image::remote::config::Config;
 use image::remote::transport::{Identity, Limits};
@@ -172,8 +172,13 @@ impl port::Engine for Host {
 }
 
 impl Containers for Host {
-    fn check_logging(&self, logging: &LogConfig) -> Result<(), HostError> {
-        logging.check().map_err(HostError::of)
+    fn check_template(&self, container: &ContainerConfig) -> Result<(), HostError> {
+        // The length of the host name is known only after its template variables are expanded.
+        Engine::check_template(&ContainerConfig { hostname: String::new(), ..container.clone() }).map_err(HostError::of)
+    }
+
+    fn missing_source(&self, instance: &InstanceConfig) -> Option<String> {
+        Engine::missing_source(&instance.container(None).ok()?)
     }
 
     fn start(&self, instance: &InstanceConfig) -> Result<String, StartError> {

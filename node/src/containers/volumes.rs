@@ -368,7 +368,7 @@ impl port::Volumes for Host {
     fn keeps(&self, instance: &InstanceConfig, mount: &Mount) -> Result<bool, HostError> {
         let source = instance.filled(&mount.source)?;
         match mount.kind {
-            MountKind::Volume => self.engine.volumes().is_local(&source).map_err(HostError::of),
+            MountKind::Volume => self.engine.is_local_volume(&instance.filled_mount(mount)?).map_err(HostError::of),
             MountKind::Bind => ::engine::host::volume::local::is_local(source.as_ref())
                 .map_err(|cause| HostError::Folder { path: source.into(), cause }),
             MountKind::Tmpfs => Ok(false),

@@ -112,6 +112,7 @@ impl Core {
                 };
                 self.placeable().filter(|node| eligible(&known.service, node).is_ok()).all(refused)
             }
+            Some(FailureKind::MissingSource) => self.lacks_source_everywhere(known, &ended.slot),
             Some(FailureKind::Other) | None => {
                 ended.phase == Phase::Failed && after_end(&known.service.spec.template.restart, ended) == Next::Never
             }

@@ -169,18 +169,23 @@ impl Core {
             }
             return;
         }
-        // Treat a failed image pull like a container exit, but note in the instance's record that
-        // the pull was the cause.
+        // Treat a failed image pull or a missing host path like a container exit, but note the
+        // cause in the instance's record.
         let seen = match seen {
             Observed::NoImage { kind, message } => {
                 row.no_image = true;
                 row.failure = kind;
                 Observed::Ended { code: None, message }
             }
+            Observed::NoSource { path } => {
+                row.failure = Some(FailureKind::MissingSource);
+                let message = format!("{path} does not exist on the node: create it there, or add a constraint");
+                Observed::Ended { code: None, message }
+            }
             seen => seen,
         };
         match seen {
-            Observed::NoImage { .. } => {}
+            Observed::NoImage { .. } | Observed::NoSource { .. } => {}
             Observed::Preparing => advance(&mut row, Phase::Preparing),
             Observed::Starting => advance(&mut row, Phase::Starting),
             Observed::Running { container, health, addresses } => {

@@ -105,7 +105,7 @@ impl Core {
     /// `None` for a running container while no other node is reachable, because another node may
     /// still have the record.
     fn judged_at(&self, seen: &Observed) -> Option<Ms> {
-        let runs = !matches!(seen, Observed::Ended { .. } | Observed::NoImage { .. });
+        let runs = !matches!(seen, Observed::Ended { .. } | Observed::NoImage { .. } | Observed::NoSource { .. });
         let since = if runs { self.gate.heard_since } else { Some(self.begun) };
         since.map(|since| since + UNKNOWN_CONTAINER_MS)
     }

@@ -8,7 +8,8 @@ use super::homes::Affinity;
 use super::{AVOID_MS, Action, Core, Known, PENDING_MAX, Pending, RESERVE_MS_MAX};
 use crate::health::{Next, after_end};
 use crate::model::{
-    Answer, InstanceRow, Ms, Node, NodeId, NodeLiveness, Phase, Release, Reserve, RolloutRow, RolloutState, Slot,
+    Answer, FailureKind, InstanceRow, Ms, Node, NodeId, NodeLiveness, Phase, Release, Reserve, RolloutRow,
+    RolloutState, Slot,
 };
 use crate::place::{
     Placer, Used, check_resources, eligible,
@@ -350,7 +351,7 @@ impl Core {
         let mut why: Option<String> = None;
         let amount = known.service.spec.template.container.resources.reservations;
         {
-            let failing = self.without_image(known, wake);
+            let failing = &self.without_image(known, wake) | &self.without_source(known);
             let mut placer =
                 Placer::new(&known.service, &known.row.id, self.placeable(), used, &avoid).without(failing);
             let capacity = PENDING_MAX.saturating_sub(self.pending.len());
@@ -544,6 +545,9 @@ impl Core {
             .instances_of(&known.row.id)
             .filter(|row| row.phase == Phase::Failed && row.revision == known.service.revision)
             .filter(|row| row.generation >= generation)
+            .filter(|row| {
+                row.failure != Some(FailureKind::MissingSource) || self.lacks_source_everywhere(known, &row.slot)
+            })
             .map(|row| row.slot.clone())
             .collect();
         // Find the replicas whose new instance failed while the old one is still running. The

@@ -239,6 +239,11 @@ impl Sim {
             Action::Claim(row, service) => {
                 let _ = self.claim(n, &row, &service);
             }
+            // With the image `needs-N`, only node N has the host path that the service mounts.
+            Action::Start(row, _) if row.image.starts_with("needs-") && row.image != format!("needs-{n}") => {
+                let seen = Observed::NoSource { path: "/srv/data".to_owned() };
+                self.at(later, Due::Event(n, Box::new(Event::Container { id: row.id, seen })));
+            }
             Action::Start(row, service) => {
                 if !self.claim(n, &row, &service) {
                     return;

@@ -46,7 +46,10 @@ pub(super) fn check(template: &Template) -> Result<(), (&'static str, String)> {
     }
     let text = &template.container.hostname;
     walk(text, nothing).map_err(|reason| ("hostname", format!("{text}: {reason}")))?;
-    for text in template.container.mounts.iter().flat_map(|mount| [&mount.source, &mount.target]) {
+    let mounts = template.container.mounts.iter();
+    for text in
+        mounts.flat_map(|mount| [&mount.source, &mount.target, &mount.subpath].into_iter().chain(&mount.driver_options))
+    {
         walk(text, nothing).map_err(|reason| ("mounts", format!("{text}: {reason}")))?;
     }
     Ok(())

@@ -2,12 +2,14 @@
 
 use super::security::kernel;
 use super::{Container, Engine};
+use crate::container::check;
 use crate::container::mounts::{bind, tmpfs};
 use crate::container::record::Record;
 use crate::container::selinux::Labels;
 use crate::error::EngineError;
 use crate::host::rootfs::Rootfs;
 use crate::host::volume::Volumes;
+use crate::host::volume::local::has_local_storage;
 use crate::volume;
 use container::{Mount, MountKind, is_socket};
 use nix::errno::Errno;
@@ -56,18 +58,7 @@ impl Engine {
         for mount in &mut record.config.mounts {
             if mount.kind == MountKind::Volume {
                 mount.anonymous |= mount.source.is_empty();
-                if !matches!(mount.driver.as_str(), "" | "local") {
-                    return Err(EngineError::Invalid(format!(
-                        "volume driver {:?}: only local is supported",
-                        mount.driver
-                    )));
-                }
-                let options: BTreeMap<String, String> = mount
-                    .driver_options
-                    .iter()
-                    .map(|text| text.split_once('=').unwrap_or((text, "")))
-                    .map(|(key, value)| (key.to_owned(), value.to_owned()))
-                    .collect();
+                let options = volume_options(mount)?;
                 let volumes = self.volumes();
                 mount.source = volumes.obtain(&mount.source, &options, &record.id)?.name;
             }
@@ -103,6 +94,13 @@ impl Engine {
         Ok(mounts)
     }
 
+    /// Returns true if the data of a volume mount is stored only on this host. If the mount has
+    /// driver options, they decide, because the volume may not exist here yet.
+    pub fn is_local_volume(&self, mount: &Mount) -> Result<bool, EngineError> {
+        let options = volume_options(mount)?;
+        Ok(if options.is_empty() { self.volumes().is_local(&mount.source)? } else { has_local_storage(&options)? })
+    }
+
     /// Returns a handle for managing volumes.
     pub fn volumes(&self) -> Volumes {
         Volumes::new(self.roots())
@@ -123,13 +121,7 @@ impl Engine {
         if mount.subpath.is_empty() {
             return Ok(folder.to_string_lossy().into_owned());
         }
-        let inside = Path::new(&mount.subpath);
-        if !inside.components().all(|part| matches!(part, std::path::Component::Normal(_))) {
-            return Err(EngineError::Invalid(format!(
-                "volume-subpath {:?} must be a relative path inside the volume",
-                mount.subpath
-            )));
-        }
+        let inside = check::subpath(&mount.subpath)?;
         let root = Rootfs::open(&folder).map_err(EngineError::io(format!("open {}", folder.display())))?;
         let part = root
             .file(inside, OFlag::O_PATH | OFlag::O_DIRECTORY)
@@ -179,6 +171,15 @@ impl Engine {
             }
         }
     }
+}
+
+/// Returns the driver options of a volume mount. Fails if it names a driver other than `local`.
+pub(super) fn volume_options(mount: &Mount) -> Result<BTreeMap<String, String>, EngineError> {
+    if !matches!(mount.driver.as_str(), "" | "local") {
+        return Err(EngineError::Invalid(format!("volume driver {:?}: only local is supported", mount.driver)));
+    }
+    let pairs = mount.driver_options.iter().map(|text| text.split_once('=').unwrap_or((text, "")));
+    Ok(pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
 }
 
 /// Creates a directory and its parents with mode 0755, regardless of the umask.

@@ -7,6 +7,7 @@ use crate::time::{Nanos, rfc3339};
 use crate::volume::local::{stays, type_of};
 use crate::volume::options::{self, Source};
 use crate::volume::{Error, Step, Volume};
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -34,6 +35,15 @@ pub fn is_local(path: &Path) -> io::Result<bool> {
     Ok(type_of(&mountinfo, (libc::major(found.dev()), libc::minor(found.dev()))).is_none_or(stays))
 }
 
+/// Returns true if a volume with these driver options stores its data only on this host.
+pub(crate) fn has_local_storage(options: &BTreeMap<String, String>) -> Result<bool, Error> {
+    match options::parse(options)? {
+        Source::Folder => Ok(true),
+        Source::Bind { device } => is_local(&device).step(|| format!("inspect {}", device.display())),
+        Source::Mount { kind, .. } => Ok(stays(&kind)),
+    }
+}
+
 /// Returns the metadata of a path, or of its nearest existing parent.
 fn nearest(path: &Path) -> io::Result<fs::Metadata> {
     let mut last = io::Error::from(io::ErrorKind::NotFound);
@@ -54,17 +64,9 @@ impl Volumes {
     /// Fails if the volume's record or directory cannot be read.
     pub fn is_local(&self, name: &str) -> Result<bool, Error> {
         match self.find(name) {
-            Ok(volume) => self.keeps(&volume),
+            Ok(volume) => has_local_storage(&volume.options),
             Err(Error::NotFound { .. }) => Ok(true),
             Err(error) => Err(error),
-        }
-    }
-
-    fn keeps(&self, volume: &Volume) -> Result<bool, Error> {
-        match options::parse(&volume.options)? {
-            Source::Folder => Ok(true),
-            Source::Bind { device } => is_local(&device).step(|| format!("inspect {}", device.display())),
-            Source::Mount { kind, .. } => Ok(stays(&kind)),
         }
     }
 
