@@ -21,7 +21,9 @@ pub use device::{Device, DeviceRate};
 pub use health::{HealthCheck, HealthStatus};
 pub use host_port::HostPort;
 pub use logging::{LOG_TAG, LogConfig, LogError, LogNames, facility};
-pub use mount::{Mount, MountKind, SUBMOUNTS_WRITABLE, is_socket, parse_mount, parse_tmpfs, parse_volume};
+pub use mount::{
+    Mount, MountKind, SUBMOUNTS_WRITABLE, is_socket, parse_mount, parse_mount_template, parse_tmpfs, parse_volume,
+};
 pub use network::{NetworkAttachment, USER_NETWORKS};
 pub use protocol::Protocol;
 pub use restart::{RestartError, RestartPolicy};

@@ -211,6 +211,15 @@ pub(crate) fn fields(text: &str) -> Option<Vec<String>> {
 /// Reads `--mount type=bind,source=/a,target=/b,readonly`. A source that begins with `./` or `../`
 /// is relative to `folder`.
 pub fn parse_mount(text: &str, folder: &Path) -> Result<Mount, ParseError> {
+    let mount = parse_mount_template(text, folder)?;
+    if mount.kind == MountKind::Volume {
+        checked_name(text, &mount.source)?;
+    }
+    Ok(mount)
+}
+
+/// Like [`parse_mount`], but a volume's name may contain the `{{…}}` variables of a service.
+pub fn parse_mount_template(text: &str, folder: &Path) -> Result<Mount, ParseError> {
     let mut mount = Mount::default();
     let refuse = |reason: String| ParseError::new(text, reason);
     for part in &fields(text).ok_or_else(|| refuse("a quote is not closed".to_owned()))? {
@@ -272,7 +281,7 @@ pub fn parse_mount(text: &str, folder: &Path) -> Result<Mount, ParseError> {
             Err(refuse("a bind source must be an absolute path".into()))
         }
         MountKind::Tmpfs if !mount.source.is_empty() => Err(refuse("a tmpfs cannot have a source".into())),
-        MountKind::Volume => {
+        MountKind::Volume if !mount.source.contains("{{") => {
             mount.source = checked_name(text, &mount.source)?;
             Ok(mount)
         }

@@ -1,6 +1,7 @@
 //! The `service`, `node` and `stack` commands.
 
 pub(super) mod change;
+mod container_flags;
 pub(super) mod create;
 mod docker;
 pub(super) mod exec;

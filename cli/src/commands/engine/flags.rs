@@ -400,12 +400,8 @@ impl Flags {
             retries: self.health_retries.unwrap_or(0),
         };
         let mut seccomp_profile = None;
-        for option in &self.security_opt {
-            if let Some(file) = option.strip_prefix("seccomp=").or_else(|| option.strip_prefix("seccomp:"))
-                && !["unconfined", "builtin", "default"].contains(&file)
-            {
-                seccomp_profile = Some(read(Path::new(file))?);
-            }
+        for file in self.security_opt.iter().filter_map(|option| seccomp_file(option)) {
+            seccomp_profile = Some(read(Path::new(file))?);
         }
         let mut common = ContainerConfig::default();
         self.common.apply(&mut common);
@@ -504,6 +500,12 @@ impl Flags {
     }
 }
 
+/// Returns the path of the seccomp profile that a `--security-opt` value names, if any.
+pub(crate) fn seccomp_file(option: &str) -> Option<&str> {
+    let value = option.strip_prefix("seccomp")?.strip_prefix(['=', ':'])?;
+    (!["unconfined", "builtin", "default"].contains(&value)).then_some(value)
+}
+
 /// Maps a limit of 0 to `None`, because docker treats 0 as "not set".
 pub(crate) fn given<T: Default + PartialEq>(limit: Option<T>) -> Option<T> {
     limit.filter(|limit| *limit != T::default())
@@ -523,7 +525,7 @@ pub(crate) fn reason_only<T>(
 }
 
 /// Returns the directory against which relative mount paths are resolved.
-fn here() -> PathBuf {
+pub(crate) fn here() -> PathBuf {
     std::env::current_dir().unwrap_or_default()
 }
 

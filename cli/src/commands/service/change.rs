@@ -1,8 +1,9 @@
 //! `shoal service update|scale|rollback|rm`.
 
+use super::container_flags::Removals;
 use super::each;
 use super::list::warn;
-use super::options::{Shared, parse_env, parse_mount, parse_port, words};
+use super::options::{Shared, add_network, parse_env, parse_mount, parse_ports, put, words};
 use super::wait::{Wait, wait_for};
 use crate::commands::Global;
 use crate::commands::engine::flags::pair;
@@ -69,10 +70,10 @@ pub(crate) struct Update {
     /// Remove a mount by its target path
     #[arg(long, value_name = "TARGET")]
     mount_rm: Vec<String>,
-    /// Publish a port: [PUBLISHED:]TARGET[/udp]
+    /// Publish a port: [[IP:]PUBLISHED:]TARGET[/udp]
     #[arg(long, value_name = "PORT")]
     publish_add: Vec<String>,
-    /// Remove a published port, given as TARGET or PUBLISHED:TARGET
+    /// Remove a published port, given as TARGET or [IP:]PUBLISHED:TARGET
     #[arg(long, value_name = "PORT")]
     publish_rm: Vec<String>,
     /// Add a placement constraint, such as 'node.labels.disk == ssd'
@@ -87,12 +88,14 @@ pub(crate) struct Update {
     /// Remove a placement preference
     #[arg(long, value_name = "PREFERENCE")]
     placement_pref_rm: Vec<String>,
-    /// Connect the service to a network
+    /// Connect the service to a network: NAME or name=NAME,alias=ALIAS
     #[arg(long, value_name = "NETWORK")]
     network_add: Vec<String>,
     /// Disconnect the service from a network
     #[arg(long, value_name = "NETWORK")]
     network_rm: Vec<String>,
+    #[command(flatten)]
+    removals: Removals,
     #[command(flatten)]
     shared: Shared,
     #[command(flatten)]
@@ -266,42 +269,38 @@ fn change(update: &Update, spec: &mut ServiceSpec) -> Result<(), Error> {
     edit(&mut spec.placement.constraints, &update.constraint_add, &update.constraint_rm, constraint);
     let preference = |text: &String| text.parse::<Preference>().map_or_else(|_| text.clone(), |read| read.to_string());
     edit(&mut spec.placement.preferences, &update.placement_pref_add, &update.placement_pref_rm, preference);
-    edit(&mut spec.template.container.networks, &update.network_add, &update.network_rm, Clone::clone);
+    spec.template.container.networks.retain(|name| !update.network_rm.contains(name));
+    update.network_add.iter().try_for_each(|text| add_network(spec, text))?;
+    update.removals.apply(spec);
     update.shared.apply(spec)
 }
 
 /// Applies `--publish-rm` and `--publish-add`. As in docker, a mapping is identified by its
-/// published port, target port and protocol.
+/// published port, target port and protocol. It can exist once for each host address.
 fn change_ports(update: &Update, ports: &mut Vec<Port>) -> Result<(), Error> {
-    for text in &update.publish_rm {
-        let gone = parse_port(text)?;
+    let parsed = |texts: &[String]| texts.iter().map(|text| parse_ports(text)).collect::<Result<Vec<_>, _>>();
+    for gone in parsed(&update.publish_rm)?.concat() {
         let is_gone = |port: &Port| {
             let outside = gone.published == 0 || gone.published == port.published;
-            outside && (gone.target, gone.protocol) == (port.target, port.protocol)
+            let address = gone.host_ip.is_none() || gone.host_ip == port.host_ip;
+            outside && address && (gone.target, gone.protocol) == (port.target, port.protocol)
         };
         ports.retain(|port| !is_gone(port));
     }
-    for text in &update.publish_add {
-        let port = parse_port(text)?;
-        let inside = |port: &Port| (port.target, port.protocol, port.mode);
+    for port in parsed(&update.publish_add)?.concat() {
+        let inside = |port: &Port| (port.target, port.protocol, port.mode, port.host_ip);
         let has_given = |old: &Port| GIVEN_PORTS.contains(&old.published) && inside(old) == inside(&port);
         // A published port of 0 asks the mesh to pick a port. Skip such a request if the mesh has
         // already picked one for this container port.
-        if port.published != 0 || !ports.iter().any(has_given) {
-            put(ports, port, |port| (port.published, port.target, port.protocol));
+        if port.published == 0 && ports.iter().any(has_given) {
+            continue;
+        }
+        match ports.iter_mut().find(|old| old.target == port.target && old.on_host().overlaps(&port.on_host())) {
+            Some(old) => *old = port,
+            None => ports.push(port),
         }
     }
     Ok(())
-}
-
-/// Replaces the entry that has the same key, or appends `entry` if there is none. The order is
-/// preserved, because a reordered list counts as a change to the service and would restart every
-/// instance.
-fn put<T, K: PartialEq>(list: &mut Vec<T>, entry: T, key: impl Fn(&T) -> K) {
-    match list.iter_mut().find(|old| key(old) == key(&entry)) {
-        Some(old) => *old = entry,
-        None => list.push(entry),
-    }
 }
 
 /// Removes the entries in `remove` from `list` and appends the missing ones from `add`. The
@@ -430,6 +429,16 @@ mod tests {
             ("constraint", "node.site==a", "node.labels.disk==ssd"),
             ("placement-pref", "node.site", "spread=node.labels.rack"),
             ("network", "front", "back"),
+            ("publish", "127.0.0.1:8110:80", "127.0.0.2:8110:80"),
+            ("network-alias", "db", "sql"),
+            ("dns", "10.0.0.1", "fd00::1"),
+            ("dns-search", "a.example", "b.example"),
+            ("dns-option", "ndots:2", "rotate"),
+            ("host", "a:10.0.0.1", "b:10.0.0.2"),
+            ("group", "audio", "video"),
+            ("device", "/dev/fuse", "/dev/kvm"),
+            ("security-opt", "no-new-privileges", "seccomp=unconfined"),
+            ("sysctl", "net.a=1", "net.b=2"),
         ] {
             let new = ServiceSpec::new("web", "a:1");
             let one = after(&new, &format!("--{flag}-add {first}"));
@@ -455,6 +464,15 @@ mod tests {
         let new = ServiceSpec::new("web", "a:1");
         let spec = after(&new, "--constraint-add node.site==a --placement-pref-add spread=node.site");
         assert_eq!(new, after(&spec, "--constraint-rm node.site=='a' --placement-pref-rm node.site"));
+    }
+
+    #[test]
+    fn a_port_moves_to_one_address_and_privileges_can_be_taken_back() {
+        let spec = after(&ServiceSpec::new("web", "a:1"), "--publish-add 8080:80 --privileged --cap-drop CHOWN");
+        assert!(spec.template.container.privileged);
+        let spec = after(&spec, "--publish-add 127.0.0.1:8080:80 --privileged=false --cap-add CHOWN");
+        assert_eq!(spec.ports, [Port { host_ip: "127.0.0.1".parse().ok(), ..Port::new(8080, 80) }]);
+        assert!(!spec.template.container.privileged && spec.template.container.cap_drop.is_empty());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! `shoal service create`.
 
 use super::list::warn;
-use super::options::{Shared, parse_env, parse_mount, parse_port, read_env_file};
+use super::options::{Shared, add_network, parse_env, parse_mount, parse_ports, read_env_file};
 use super::wait::{Wait, wait_for};
 use crate::commands::Global;
 use crate::commands::engine::flags::pair;
@@ -44,11 +44,11 @@ pub(crate) struct Create {
     /// Add a mount: type=bind|volume|tmpfs,source=…,target=…
     #[arg(long, value_name = "MOUNT")]
     mount: Vec<String>,
-    /// Publish a port on every node: PUBLISHED:TARGET[/udp]
+    /// Publish a port on every node: [[IP:]PUBLISHED:]TARGET[/udp]
     #[arg(short, long, value_name = "PORT")]
     publish: Vec<String>,
     /// Connect to a node-local network in addition to the mesh network, or use `host` or `none`
-    /// networking
+    /// networking. Long form: name=NAME,alias=ALIAS
     #[arg(long, value_name = "NETWORK")]
     network: Vec<String>,
     /// Add a placement constraint, such as 'node.labels.disk == ssd'
@@ -57,12 +57,6 @@ pub(crate) struct Create {
     /// Add a placement preference, such as spread=node.site
     #[arg(long, value_name = "PREFERENCE")]
     placement_pref: Vec<String>,
-    /// Add a Linux capability
-    #[arg(long, value_name = "CAPABILITY")]
-    cap_add: Vec<String>,
-    /// Drop a Linux capability
-    #[arg(long, value_name = "CAPABILITY")]
-    cap_drop: Vec<String>,
     /// Do not resolve the image tag to a digest
     #[arg(long)]
     no_resolve_image: bool,
@@ -126,7 +120,7 @@ fn spec(create: &Create) -> Result<ServiceSpec, Error> {
         Mode::Replicated { replicas: create.replicas.unwrap_or(1) }
     };
     spec.labels = create.label.iter().map(|label| pair(label)).collect();
-    spec.ports = create.publish.iter().map(|port| parse_port(port)).collect::<Result<_, _>>()?;
+    spec.ports = create.publish.iter().map(|port| parse_ports(port)).collect::<Result<Vec<_>, _>>()?.concat();
     spec.placement.constraints.clone_from(&create.constraint);
     spec.placement.preferences.clone_from(&create.placement_pref);
     let template = &mut spec.template;
@@ -139,9 +133,7 @@ fn spec(create: &Create) -> Result<ServiceSpec, Error> {
     }
     template.container.labels = create.container_label.iter().map(|label| pair(label)).collect();
     template.container.mounts = create.mount.iter().map(|mount| parse_mount(mount)).collect::<Result<_, _>>()?;
-    template.container.networks.clone_from(&create.network);
-    template.container.cap_add.clone_from(&create.cap_add);
-    template.container.cap_drop.clone_from(&create.cap_drop);
+    create.network.iter().try_for_each(|text| add_network(&mut spec, text))?;
     create.shared.apply(&mut spec)?;
     Ok(spec)
 }

@@ -4,11 +4,13 @@
 //! 3339 format and durations in nanoseconds.
 
 use super::wait::state_word;
-use container::{Amount, HealthCheck, Limits, Mount};
+use crate::commands::engine::flags::pairs;
+use container::{Amount, Device, HealthCheck, Limits, Mount, MountKind};
 use node::api::view::{NodeView, ServiceView};
 use scheduler::model::{NodeLiveness, RolloutState};
 use scheduler::service::{Mode, Port, PortMode, ServiceSpec, Template, UpdateConfig};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 const MS: u64 = 1_000_000;
@@ -102,7 +104,8 @@ fn spec(spec: &ServiceSpec) -> Value {
                 "Preferences": spec.placement.preferences.iter().map(spread).collect::<Vec<_>>(),
                 "MaxReplicas": spec.placement.max_replicas_per_node,
             },
-            "Networks": spec.template.container.networks.iter().map(|name| json!({"Target": name})).collect::<Vec<_>>(),
+            "Networks": networks(spec),
+            "LogDriver": {"Name": spec.template.container.logging.driver(), "Options": spec.template.container.logging.options},
             "ForceUpdate": spec.template.force,
             "Runtime": "container",
         },
@@ -116,7 +119,19 @@ fn spec(spec: &ServiceSpec) -> Value {
     })
 }
 
+/// Lists the networks of a service. Its aliases are shown on the network `mesh`.
+fn networks(spec: &ServiceSpec) -> Vec<Value> {
+    let has_aliases = !spec.aliases.is_empty();
+    let mesh = has_aliases.then(|| json!({"Target": "mesh", "Aliases": spec.aliases}));
+    let named = spec.template.container.networks.iter().filter(|name| !has_aliases || *name != "mesh");
+    mesh.into_iter().chain(named.map(|name| json!({"Target": name}))).collect()
+}
+
+/// Returns the `ContainerSpec`. Options that docker's services lack have the names that docker
+/// gives them in the `HostConfig` of a container.
 fn container(template: &Template) -> Value {
+    let config = &template.container;
+    let device = |device: &Device| json!({"PathOnHost": device.host, "PathInContainer": device.container, "CgroupPermissions": device.access});
     let hosts = template.container.hosts.iter().filter_map(|entry| entry.split_once(':'));
     let hosts = hosts.map(|(name, address)| format!("{address} {name}"));
     json!({
@@ -140,6 +155,16 @@ fn container(template: &Template) -> Value {
         "Sysctls": template.container.sysctls,
         "TTY": template.container.tty,
         "Hosts": hosts.collect::<Vec<_>>(),
+        "DNSConfig": {"Nameservers": config.dns, "Search": config.dns_search, "Options": config.dns_options},
+        "Groups": config.group_add,
+        "OpenStdin": config.interactive,
+        "OomScoreAdj": config.oom_score_adj.unwrap_or(0),
+        "ShmSize": config.shm_size,
+        "Devices": config.devices.iter().map(device).collect::<Vec<_>>(),
+        "Privileged": config.privileged,
+        "SecurityOpt": config.security_opt,
+        "PidMode": config.pid,
+        "IpcMode": config.ipc,
     })
 }
 
@@ -151,9 +176,23 @@ fn ulimit(text: &str) -> Option<Value> {
 fn mount(mount: &Mount) -> Value {
     let mut document =
         json!({"Type": mount.kind.name(), "Source": mount.source, "Target": mount.target, "ReadOnly": mount.read_only});
-    if let Some(bytes) = mount.tmpfs_bytes {
-        document["TmpfsOptions"] = json!({"SizeBytes": bytes});
-    }
+    let is_propagation = |option: &&String| ["shared", "slave", "private"].contains(&option.trim_start_matches('r'));
+    let (key, options) = match mount.kind {
+        MountKind::Bind => {
+            let propagation = mount.options.iter().find(is_propagation).map_or("rprivate", String::as_str);
+            ("BindOptions", json!({"Propagation": propagation, "CreateMountpoint": mount.create_source}))
+        }
+        MountKind::Volume => {
+            let options: BTreeMap<String, String> = pairs(&mount.driver_options).collect();
+            let driver = json!({"Name": mount.driver, "Options": options});
+            ("VolumeOptions", json!({"NoCopy": mount.no_copy, "Subpath": mount.subpath, "DriverConfig": driver}))
+        }
+        MountKind::Tmpfs => {
+            let options: Vec<Vec<&str>> = mount.options.iter().map(|option| option.splitn(2, '=').collect()).collect();
+            ("TmpfsOptions", json!({"SizeBytes": mount.tmpfs_bytes.unwrap_or(0), "Options": options}))
+        }
+    };
+    document[key] = options;
     document
 }
 
@@ -203,12 +242,16 @@ fn virtual_ips(addresses: &[IpAddr]) -> Vec<Value> {
 
 fn ports(ports: &[Port]) -> Vec<Value> {
     let each = ports.iter().map(|port| {
-        json!({
+        let mut document = json!({
             "Protocol": port.protocol.name(),
             "TargetPort": port.target,
             "PublishedPort": port.published,
             "PublishMode": if port.mode == PortMode::Host { "host" } else { "ingress" },
-        })
+        });
+        if let Some(address) = port.host_ip {
+            document["HostIp"] = json!(address);
+        }
+        document
     });
     each.collect()
 }

@@ -1,10 +1,12 @@
 //! Docker-compatible flags shared by `service create` and `service update`, and their conversion to
 //! a service spec.
 
-use crate::commands::engine::flags::{Common, pair};
+use super::container_flags::{ContainerFlags, add};
+use crate::commands::engine::flags::{Common, here, pair};
 use crate::error::Error;
 use clap::{Args, ValueEnum};
-use container::{HealthCheck, Mount, MountKind, Protocol};
+use container::{HealthCheck, Mount, NetworkAttachment, ParseError, Protocol};
+use engine::network::{PortMapping, publish};
 use oci::quantity::{parse_bytes, parse_cpus, parse_duration_ms, parse_duration_nanos};
 use scheduler::service::{
     EndpointMode, FailureAction, Port, PortMode, RestartCondition, ServiceSpec, UpdateConfig, UpdateOrder,
@@ -16,6 +18,8 @@ use std::path::Path;
 pub(crate) struct Shared {
     #[command(flatten)]
     pub(crate) container: Common,
+    #[command(flatten)]
+    further: ContainerFlags,
     /// Host name of the service's containers
     #[arg(long)]
     pub(crate) hostname: Option<String>,
@@ -195,6 +199,7 @@ impl Shared {
             template.container.ulimits.retain(|other| other.split('=').next() != Some(limit.name.as_str()));
             template.container.ulimits.push(limit.to_string());
         }
+        self.further.apply(spec)?;
         self.apply_health(spec)?;
         set(&mut spec.placement.max_replicas_per_node, self.replicas_max_per_node);
         let endpoint_mode = self.endpoint_mode.map(|mode| match mode {
@@ -287,7 +292,18 @@ impl RolloutFlags {
     }
 }
 
-fn set<T>(field: &mut T, value: Option<T>) {
+/// Replaces the entry that has the same key, or appends `entry` if there is none. The order is
+/// preserved, because a reordered list counts as a change to the service and would restart every
+/// instance.
+pub(super) fn put<T, K: PartialEq>(list: &mut Vec<T>, entry: T, key: impl Fn(&T) -> K) {
+    match list.iter_mut().find(|old| key(old) == key(&entry)) {
+        Some(old) => *old = entry,
+        None => list.push(entry),
+    }
+}
+
+/// Overwrites `field` if a flag gave a value.
+pub(super) fn set<T>(field: &mut T, value: Option<T>) {
     if let Some(value) = value {
         *field = value;
     }
@@ -324,36 +340,39 @@ pub(crate) fn words(text: &str) -> Vec<String> {
     out
 }
 
-/// Parses `[PUBLISHED:]TARGET[/PROTOCOL]` and `published=…,target=…,protocol=…,mode=…`.
-pub(crate) fn parse_port(text: &str) -> Result<Port, Error> {
-    let bad = |reason: &str| Error::new(format!("--publish {text:?}: {reason}")).code(2);
-    let number = |text: &str| text.parse::<u16>().map_err(|_| bad(&format!("{text:?} is not a port")));
-    let protocol = |name: &str| match name {
-        "tcp" => Ok(Protocol::Tcp),
-        "udp" => Ok(Protocol::Udp),
-        other => Err(bad(&format!("{other:?} is neither tcp nor udp"))),
+/// Parses `[[IP:]PUBLISHED:]TARGET[/PROTOCOL]`, in which the ports may be ranges, and
+/// `published=…,target=…,protocol=…,mode=…,host_ip=…`.
+pub(crate) fn parse_ports(text: &str) -> Result<Vec<Port>, Error> {
+    let ports = if text.contains('=') { long_port(text).map(|port| vec![port]) } else { short_ports(text) };
+    let mut ports = ports.map_err(|reason| Error::new(format!("--publish {text:?}: {reason}")).code(2))?;
+    ports.iter_mut().filter_map(Port::drop_wildcard).for_each(|warning| eprintln!("WARNING: {warning}"));
+    Ok(ports)
+}
+
+fn short_ports(text: &str) -> Result<Vec<Port>, String> {
+    let convert = |PortMapping { host_ip, host_ports, container_port, protocol }| match host_ports.unwrap_or_default() {
+        _ if protocol == Protocol::Sctp => Err("services can publish only tcp and udp".to_owned()),
+        (first, last) if first != last => Err("name one published port for each target port".to_owned()),
+        (published, _) => Ok(Port { target: container_port, published, protocol, mode: PortMode::Ingress, host_ip }),
     };
+    publish::parse(text).map_err(|error| error.to_string())?.into_iter().map(convert).collect()
+}
+
+fn long_port(text: &str) -> Result<Port, String> {
+    let number = |text: &str| text.parse::<u16>().map_err(|_| format!("{text:?} is not a port"));
     let mut port = Port::new(0, 0);
-    if !text.contains('=') {
-        let (ports, name) = text.split_once('/').unwrap_or((text, "tcp"));
-        port.protocol = protocol(name)?;
-        match ports.split_once(':') {
-            Some((published, target)) => {
-                port.published = number(published)?;
-                port.target = number(target)?;
-            }
-            None => port.target = number(ports)?,
-        }
-        return Ok(port);
-    }
     for pair in text.split(',') {
-        match pair.split_once('=').ok_or_else(|| bad("expected KEY=VALUE pairs"))? {
+        match pair.split_once('=').ok_or("expected KEY=VALUE pairs")? {
             ("target", value) => port.target = number(value)?,
             ("published", value) => port.published = number(value)?,
-            ("protocol", value) => port.protocol = protocol(value)?,
+            ("protocol", "tcp") => port.protocol = Protocol::Tcp,
+            ("protocol", "udp") => port.protocol = Protocol::Udp,
             ("mode", "ingress") => port.mode = PortMode::Ingress,
             ("mode", "host") => port.mode = PortMode::Host,
-            (key, value) => return Err(bad(&format!("{key}={value} is not known"))),
+            ("host_ip" | "host-ip", value) => {
+                port.host_ip = Some(value.parse().map_err(|_| format!("{value:?} is not an IP address"))?);
+            }
+            (key, value) => return Err(format!("{key}={value} is not known")),
         }
     }
     Ok(port)
@@ -361,28 +380,19 @@ pub(crate) fn parse_port(text: &str) -> Result<Port, Error> {
 
 /// Parses docker's mount syntax: `type=…,source=…,target=…,readonly`.
 pub(crate) fn parse_mount(text: &str) -> Result<Mount, Error> {
-    let bad = |reason: String| Error::new(format!("--mount {text:?}: {reason}")).code(2);
-    let mut mount = Mount::default();
-    for pair in text.split(',') {
-        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        match (key, value) {
-            ("type", "bind") => mount.kind = MountKind::Bind,
-            ("type", "volume") => mount.kind = MountKind::Volume,
-            ("type", "tmpfs") => mount.kind = MountKind::Tmpfs,
-            ("source" | "src", value) => value.clone_into(&mut mount.source),
-            ("target" | "dst" | "destination", value) => value.clone_into(&mut mount.target),
-            ("readonly" | "ro", "" | "true" | "1") => mount.read_only = true,
-            ("readonly" | "ro", "false" | "0") => mount.read_only = false,
-            ("tmpfs-size", value) => {
-                mount.tmpfs_bytes = Some(parse_bytes(value).map_err(|error| bad(format!("{key}: {error}")))?)
-            }
-            (key, _) => return Err(bad(format!("{key:?} is not known"))),
-        }
-    }
-    if mount.target.is_empty() {
-        return Err(bad("a target is missing".to_owned()));
-    }
-    Ok(mount)
+    container::parse_mount_template(text, &here()).map_err(|error| Error::new(format!("--mount {error}")).code(2))
+}
+
+/// Connects a service to the network given as `NAME` or `name=NAME,alias=…`.
+pub(crate) fn add_network(spec: &mut ServiceSpec, text: &str) -> Result<(), Error> {
+    let bad = |reason: &str| Error::new(format!("--network {text:?}: {reason}")).code(2);
+    let NetworkAttachment { name, endpoint } = text.parse().map_err(|error: ParseError| bad(&error.reason))?;
+    let container::Endpoint { ip: None, ip6: None, mac: None, aliases } = endpoint.unwrap_or_default() else {
+        return Err(bad("the instances of a service cannot have a fixed address"));
+    };
+    add(&mut spec.template.container.networks, &[name]);
+    add(&mut spec.aliases, &aliases);
+    Ok(())
 }
 
 /// Parses `KEY=VALUE`. A bare `KEY` takes its value from the current environment.
@@ -410,12 +420,18 @@ mod tests {
 
     #[test]
     fn ports_parse_in_short_and_long_syntax() {
+        let parse_port = |text| parse_ports(text).map(|ports| ports[0]);
         let short = parse_port("8080:80/udp").unwrap();
         assert_eq!((short.published, short.target, short.protocol), (8080, 80, Protocol::Udp));
         let long = parse_port("published=8080,target=80,protocol=udp,mode=host").unwrap();
         assert_eq!((long.published, long.mode), (8080, PortMode::Host));
         assert_eq!(parse_port("80").unwrap().published, 0);
-        for bad in ["", "x", "80/sctp", "target=80,colour=red", "70000:80"] {
+        for text in ["127.0.0.1:8080:80", "published=8080,target=80,host_ip=127.0.0.1"] {
+            assert_eq!(parse_port(text).unwrap().on_host().to_string(), "127.0.0.1:8080/tcp");
+        }
+        assert_eq!(parse_port("0.0.0.0:8080:80").unwrap(), Port::new(8080, 80));
+        assert_eq!(parse_ports("8080-8081:80-81").unwrap(), [Port::new(8080, 80), Port::new(8081, 81)]);
+        for bad in ["", "x", "8080-8081:80", "target=80,host_ip=here", "80/sctp", "target=80,colour=red", "70000:80"] {
             assert!(parse_port(bad).is_err(), "{bad}");
         }
     }

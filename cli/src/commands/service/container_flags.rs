@@ -1,0 +1,229 @@
+//! Flags of `service create` and `service update` for name resolution, devices, privileges and
+//! namespaces. Flags that `docker service` lacks are spelled as in `docker run`.
+
+use super::options::{put, set};
+use crate::commands::engine::flags::{given, read, reason_only, seccomp_file, size};
+use crate::error::Error;
+use clap::Args;
+use container::{ContainerConfig, Device, Mount};
+use oci::quantity::{parse_bytes, parse_limit};
+use scheduler::service::ServiceSpec;
+use std::net::IpAddr;
+use std::path::Path;
+use std::str::FromStr;
+
+/// Flags that set a value or add a list entry. Unset flags leave the spec unchanged.
+#[derive(Debug, Default, Args)]
+pub(crate) struct ContainerFlags {
+    /// Add a DNS name for the service
+    #[arg(long, visible_alias = "network-alias-add", value_name = "NAME")]
+    network_alias: Vec<String>,
+    /// Add a DNS server for names that are not those of services
+    #[arg(long, visible_alias = "dns-add", value_name = "IP")]
+    dns: Vec<IpAddr>,
+    /// Add a DNS search domain
+    #[arg(long, visible_alias = "dns-search-add", value_name = "DOMAIN")]
+    dns_search: Vec<String>,
+    /// Add a resolver option to the containers' /etc/resolv.conf
+    #[arg(long, visible_alias = "dns-option-add", value_name = "OPTION")]
+    dns_option: Vec<String>,
+    /// Add an entry to the containers' /etc/hosts
+    #[arg(long, visible_alias = "add-host", value_name = "NAME:IP")]
+    host_add: Vec<String>,
+    /// Add the containers' user to a supplementary group
+    #[arg(long, visible_alias = "group-add", value_name = "GROUP")]
+    group: Vec<String>,
+    /// Mount a tmpfs: TARGET[:OPTIONS]
+    #[arg(long, value_name = "SPEC", value_parser = reason_only(container::parse_tmpfs))]
+    tmpfs: Vec<Mount>,
+    /// Size of /dev/shm
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+    shm_size: Option<u64>,
+    /// Add a device of the node to the containers: HOST[:CONTAINER[:rwm]]
+    #[arg(long, visible_alias = "device-add", value_name = "SPEC", value_parser = reason_only(Device::from_str))]
+    device: Vec<Device>,
+    /// Add a rule to the cgroup's list of allowed devices: 'TYPE MAJOR:MINOR ACCESS'
+    #[arg(long, visible_alias = "device-cgroup-rule-add", value_name = "RULE")]
+    device_cgroup_rule: Vec<String>,
+    /// Add a Linux capability
+    #[arg(long, value_name = "CAPABILITY")]
+    cap_add: Vec<String>,
+    /// Drop a Linux capability
+    #[arg(long, value_name = "CAPABILITY")]
+    cap_drop: Vec<String>,
+    /// Grant all capabilities and access to all devices, and disable seccomp
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    privileged: Option<bool>,
+    /// Set a security option, such as no-new-privileges or seccomp=FILE
+    #[arg(long, visible_alias = "security-opt-add", value_name = "OPTION")]
+    security_opt: Vec<String>,
+    /// PID namespace to use: private or host
+    #[arg(long, value_name = "MODE")]
+    pid: Option<String>,
+    /// IPC namespace to use: private or host
+    #[arg(long, value_name = "MODE")]
+    ipc: Option<String>,
+    /// UTS (host name) namespace to use: private or host
+    #[arg(long, value_name = "MODE")]
+    uts: Option<String>,
+    /// Cgroup namespace to use: private or host
+    #[arg(long, value_name = "MODE")]
+    cgroupns: Option<String>,
+    /// Adjust the OOM killer's preference for the containers, from -1000 to 1000
+    #[arg(long, value_name = "N", allow_hyphen_values = true)]
+    oom_score_adj: Option<i32>,
+    /// Limit on memory plus swap per instance (-1 for unlimited swap)
+    #[arg(long, value_name = "BYTES", allow_hyphen_values = true, value_parser = parse_limit)]
+    memory_swap: Option<i64>,
+    /// Soft memory limit per instance
+    #[arg(long, value_name = "BYTES", value_parser = size)]
+    memory_reservation: Option<i64>,
+    /// Memory swappiness of the containers, from 0 to 100 (-1 for the node's value)
+    #[arg(long, value_name = "N", allow_hyphen_values = true, value_parser = clap::value_parser!(i64).range(-1..=100))]
+    memory_swappiness: Option<i64>,
+    /// CPU shares (weight relative to other containers)
+    #[arg(long, value_name = "N")]
+    cpu_shares: Option<u64>,
+    /// CPUs the containers may run on, such as 0-2,4
+    #[arg(long, value_name = "LIST")]
+    cpuset_cpus: Option<String>,
+    /// Accepted with a warning; Linux has only one kind of isolation
+    #[arg(long, hide = true, value_parser = ["default", "process"])]
+    isolation: Option<String>,
+    /// Accepted with a warning; services reach each other on all ports
+    #[arg(long, hide = true)]
+    expose: Vec<String>,
+    /// Accepted with a warning; services find each other by name
+    #[arg(long, hide = true)]
+    link: Vec<String>,
+}
+
+impl ContainerFlags {
+    /// Applies the flags that were set to `spec`, and warns about those that have no effect.
+    pub(crate) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), Error> {
+        self.warnings().for_each(|warning| eprintln!("WARNING: {warning}"));
+        add(&mut spec.aliases, &self.network_alias);
+        let config = &mut spec.template.container;
+        add(&mut config.dns, &self.dns);
+        add(&mut config.dns_search, &self.dns_search);
+        add(&mut config.dns_options, &self.dns_option);
+        add(&mut config.hosts, &self.host_add);
+        add(&mut config.group_add, &self.group);
+        self.tmpfs.iter().for_each(|mount| put(&mut config.mounts, mount.clone(), |mount| mount.target.clone()));
+        set(&mut config.shm_size, self.shm_size);
+        set(&mut config.oom_score_adj, self.oom_score_adj.map(|score| given(Some(score))));
+        let limits = &mut config.resources.limits;
+        set(&mut limits.memory_swap, self.memory_swap.map(|bytes| given(Some(bytes))));
+        set(&mut limits.memory_reservation, self.memory_reservation.map(|bytes| given(Some(bytes))));
+        set(&mut limits.memory_swappiness, self.memory_swappiness.map(|share| u64::try_from(share).ok()));
+        set(&mut limits.cpu_shares, self.cpu_shares.map(|shares| given(Some(shares))));
+        set(&mut limits.cpuset_cpus, self.cpuset_cpus.clone());
+        self.apply_host_access(config)
+    }
+
+    fn apply_host_access(&self, config: &mut ContainerConfig) -> Result<(), Error> {
+        for device in &self.device {
+            put(&mut config.devices, device.clone(), |device| device.container.clone());
+        }
+        add(&mut config.device_cgroup_rules, &self.device_cgroup_rule);
+        // As in docker, adding a capability cancels an earlier drop, and the other way round.
+        config.cap_drop.retain(|name| !self.cap_add.contains(name));
+        config.cap_add.retain(|name| !self.cap_drop.contains(name));
+        add(&mut config.cap_add, &self.cap_add);
+        add(&mut config.cap_drop, &self.cap_drop);
+        set(&mut config.privileged, self.privileged);
+        set(&mut config.pid, self.pid.clone());
+        set(&mut config.ipc, self.ipc.clone());
+        set(&mut config.uts, self.uts.clone());
+        set(&mut config.cgroupns, self.cgroupns.clone());
+        add(&mut config.security_opt, &self.security_opt);
+        if let Some(file) = self.security_opt.iter().rev().find_map(|option| seccomp_file(option)) {
+            config.seccomp_profile = Some(read(Path::new(file))?);
+        }
+        Ok(())
+    }
+
+    fn warnings(&self) -> impl Iterator<Item = &'static str> {
+        let all = [
+            (self.isolation.is_some(), "--isolation has no effect on Linux"),
+            (!self.expose.is_empty(), "--expose has no effect: services reach each other on all ports"),
+            (!self.link.is_empty(), "--link has no effect: services find each other by name or --network-alias"),
+        ];
+        all.into_iter().filter_map(|(is_given, text)| is_given.then_some(text))
+    }
+}
+
+/// Flags of `service update` that remove list entries.
+#[derive(Debug, Default, Args)]
+pub(crate) struct Removals {
+    /// Remove an additional DNS name of the service
+    #[arg(long, value_name = "NAME")]
+    network_alias_rm: Vec<String>,
+    /// Remove a DNS server
+    #[arg(long, value_name = "IP")]
+    dns_rm: Vec<String>,
+    /// Remove a DNS search domain
+    #[arg(long, value_name = "DOMAIN")]
+    dns_search_rm: Vec<String>,
+    /// Remove a resolver option
+    #[arg(long, value_name = "OPTION")]
+    dns_option_rm: Vec<String>,
+    /// Remove entries from the containers' /etc/hosts
+    #[arg(long, value_name = "NAME[:IP]")]
+    host_rm: Vec<String>,
+    /// Remove a supplementary group
+    #[arg(long, value_name = "GROUP")]
+    group_rm: Vec<String>,
+    /// Remove a device by its path on the node or in the container
+    #[arg(long, value_name = "PATH")]
+    device_rm: Vec<String>,
+    /// Remove a rule from the cgroup's list of allowed devices
+    #[arg(long, value_name = "RULE")]
+    device_cgroup_rule_rm: Vec<String>,
+    /// Remove a security option
+    #[arg(long, value_name = "NAME[=VALUE]")]
+    security_opt_rm: Vec<String>,
+    /// Remove a kernel parameter
+    #[arg(long, value_name = "NAME")]
+    sysctl_rm: Vec<String>,
+    /// Remove a ulimit
+    #[arg(long, value_name = "NAME")]
+    ulimit_rm: Vec<String>,
+}
+
+impl Removals {
+    /// Removes the named entries from `spec`.
+    pub(crate) fn apply(&self, spec: &mut ServiceSpec) {
+        let config = &mut spec.template.container;
+        for (list, gone) in [
+            (&mut spec.aliases, &self.network_alias_rm),
+            (&mut config.dns, &self.dns_rm),
+            (&mut config.dns_search, &self.dns_search_rm),
+            (&mut config.dns_options, &self.dns_option_rm),
+            (&mut config.group_add, &self.group_rm),
+            (&mut config.device_cgroup_rules, &self.device_cgroup_rule_rm),
+        ] {
+            list.retain(|entry| !gone.contains(entry));
+        }
+        for (list, gone) in [
+            (&mut config.hosts, &self.host_rm),
+            (&mut config.security_opt, &self.security_opt_rm),
+            (&mut config.ulimits, &self.ulimit_rm),
+        ] {
+            let is_named = |entry: &str, text: &str| entry == text || entry.split([':', '=']).next() == Some(text);
+            list.retain(|entry| !gone.iter().any(|text| is_named(entry, text)));
+        }
+        config
+            .devices
+            .retain(|device| !self.device_rm.iter().any(|path| [&device.host, &device.container].contains(&path)));
+        config.sysctls.retain(|name, _| !self.sysctl_rm.iter().any(|text| text.split('=').next() == Some(name)));
+        if !config.security_opt.iter().any(|option| seccomp_file(option).is_some()) {
+            config.seccomp_profile = None;
+        }
+    }
+}
+
+/// Appends the entries that `list` does not have yet.
+pub(super) fn add(list: &mut Vec<String>, entries: &[impl ToString]) {
+    entries.iter().for_each(|entry| put(list, entry.to_string(), Clone::clone));
+}
