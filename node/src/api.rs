@@ -3,6 +3,7 @@
 //! Each endpoint requires a role. Each response carries a request id, and errors are RFC 9457
 //! problem details.
 
+mod backup;
 pub mod describe;
 mod drain;
 mod exec;
@@ -17,6 +18,7 @@ mod nodes;
 mod redact;
 mod reply;
 pub mod route;
+mod secrets;
 mod services;
 mod stream;
 pub mod tls;
@@ -37,6 +39,7 @@ use p2p::Mesh;
 use p2p::mesh::Actor;
 use reply::{Body, Problem};
 use route::Op;
+use scheduler::service::FileKind;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -322,8 +325,9 @@ async fn dispatch(
         Op::ApiTokenRevoke => keys::revoke(context, &call).await,
         Op::ConflictList => mesh::conflicts(context).await,
         Op::ConflictResolve => mesh::resolve_conflict(context, &call).await,
-        Op::Backup => mesh::backup(context).await,
-        Op::Restore => mesh::restore(context, &call).await,
+        Op::Backup => backup::without_keys(context).await,
+        Op::BackupWithKeys => backup::with_keys(context, &call).await,
+        Op::Restore => backup::restore(context, &call).await,
         Op::Rows => kv::rows(context, &call).await,
         Op::KvList => kv::list(context, &call).await,
         Op::KvGet => kv::get(context, &call).await,
@@ -345,6 +349,17 @@ async fn dispatch(
         Op::ImagePin => services::pin(context, &call).await,
         Op::Instances => services::instances(context, &call).await,
         Op::Exec => exec::begin(context, &call, Request::from_parts(parts, ())).await,
+        Op::SecretList => secrets::list(context, FileKind::Secret).await,
+        Op::SecretCreate => secrets::create(context, &call, FileKind::Secret).await,
+        Op::SecretGet => secrets::get(context, &call, FileKind::Secret).await,
+        Op::SecretUpdate => secrets::update(context, &call, FileKind::Secret).await,
+        Op::SecretRemove => secrets::remove(context, &call, FileKind::Secret).await,
+        Op::ConfigList => secrets::list(context, FileKind::Config).await,
+        Op::ConfigCreate => secrets::create(context, &call, FileKind::Config).await,
+        Op::ConfigGet => secrets::get(context, &call, FileKind::Config).await,
+        Op::ConfigUpdate => secrets::update(context, &call, FileKind::Config).await,
+        Op::ConfigRemove => secrets::remove(context, &call, FileKind::Config).await,
+        Op::ConfigData => secrets::config_data(context, &call).await,
         Op::MirrorList => mirrors::list(context).await,
         Op::MirrorAdd => mirrors::add(context, &call).await,
         Op::MirrorGet => mirrors::get(context, &call).await,

@@ -10,6 +10,8 @@ pub mod engine;
 #[cfg(feature = "engine")]
 mod exec;
 #[cfg(feature = "engine")]
+mod files;
+#[cfg(feature = "engine")]
 mod images;
 pub mod listening;
 #[cfg(feature = "engine")]
@@ -20,6 +22,7 @@ mod volumes;
 use super::blobs::{self, FetchError};
 use super::error::{HostError, StartError};
 use super::port::{Engine, Images, Volumes};
+use super::secrets::Secrets;
 use super::volumes::{VolumeError, homes};
 use super::{Handle, blocking};
 use container::HealthStatus;
@@ -83,6 +86,7 @@ pub struct Worker {
     /// Held while containers are listed and reported, so that reports are never reordered.
     listing: Arc<tokio::sync::Mutex<()>>,
     mesh: Mesh,
+    secrets: Secrets,
 }
 
 impl std::fmt::Debug for Worker {
@@ -170,7 +174,14 @@ enum Operation {
 }
 
 impl Worker {
-    pub(crate) fn new(me: NodeId, facts: NodeFacts, port: Arc<dyn Engine>, handle: Handle, mesh: Mesh) -> Self {
+    pub(crate) fn new(
+        me: NodeId,
+        facts: NodeFacts,
+        port: Arc<dyn Engine>,
+        handle: Handle,
+        mesh: Mesh,
+        secrets: Secrets,
+    ) -> Self {
         let bound = |count| Arc::new(Semaphore::new(count));
         Self {
             me,
@@ -184,7 +195,13 @@ impl Worker {
             started: Arc::default(),
             listing: Arc::default(),
             mesh,
+            secrets,
         }
+    }
+
+    /// Returns the mesh's secrets and configs.
+    pub(crate) fn secrets(&self) -> &Secrets {
+        &self.secrets
     }
 
     /// Returns the engine.
@@ -396,10 +413,26 @@ impl Worker {
                 return operation;
             }
         }
+        let files = tokio::select! {
+            biased;
+            files = self.secrets.contents(&request.service.spec.template.files) => files,
+            operation = operations.recv() => {
+                let message = "stopped while waiting for its secrets and configs".to_owned();
+                self.send(id, Observed::Ended { code: None, message }).await;
+                return operation;
+            }
+        };
+        let files = match files {
+            Ok(files) => files,
+            Err(error) => {
+                self.send(id, Observed::Ended { code: None, message: error.to_string() }).await;
+                return None;
+            }
+        };
         let Ok(permit) = self.permits.acquire().await else { return None };
         self.send(id, Observed::Starting).await;
         let port = Arc::clone(&self.port);
-        let started = blocking(move || port.start(&request)).await;
+        let started = blocking(move || port.start(&request, &files)).await;
         drop(permit);
         match started {
             // From here on, polling reports the container's state. Poll once immediately.

@@ -1,7 +1,7 @@
 //! A fake container engine for tests.
 
 use crate::error::{HostError, StartError};
-use crate::port::{Containers, Engine, Images, Network, ReadPart, Running, Volumes};
+use crate::port::{Containers, Engine, FileContent, Images, Network, ReadPart, Running, Volumes};
 use container::{ContainerConfig, Mount};
 use ipnet::{Ipv4Net, Ipv6Net};
 use oci::Digest;
@@ -72,7 +72,7 @@ impl Containers for Idle {
     fn missing_source(&self, _: &InstanceConfig) -> Option<String> {
         None
     }
-    fn start(&self, _: &InstanceConfig) -> Result<String, StartError> {
+    fn start(&self, _: &InstanceConfig, _: &[FileContent]) -> Result<String, StartError> {
         Ok(cannot()?)
     }
     fn stop(&self, _: &str, _: u64) -> Result<(), HostError> {

@@ -29,6 +29,7 @@ pub mod port;
 mod process;
 #[cfg(test)]
 mod samples;
+pub mod secrets;
 pub mod sites;
 pub mod socket;
 pub mod spool;
@@ -97,6 +98,9 @@ pub enum NodeError {
     /// The API's TLS listener could not be set up.
     #[error(transparent)]
     Api(#[from] api::tls::TlsError),
+    /// The keys for secrets could not be loaded.
+    #[error(transparent)]
+    Secrets(#[from] secrets::SecretError),
     /// A live node of the mesh already has this name.
     #[error(
         "a living node of the mesh is called {name} already; choose another: shoal mesh up --name NAME --join TOKEN"

@@ -13,6 +13,7 @@ use scheduler::exec::Ask;
 use scheduler::mirror::{Policy, Report};
 use scheduler::model::VolumeFacts;
 use scheduler::port::{InstanceConfig, Inventory, LogPart, LogQuery, Observed, Traffic, VolumeSeen};
+use scheduler::service::FileRef;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
@@ -57,7 +58,8 @@ pub trait Containers: Send + Sync + 'static {
     /// bind mount.
     fn missing_source(&self, instance: &InstanceConfig) -> Option<String>;
     /// Creates and starts a container whose image is in the store. Returns the container's id.
-    fn start(&self, instance: &InstanceConfig) -> Result<String, StartError>;
+    /// `files` are the instance's secrets and configs, which must never be written to a disk.
+    fn start(&self, instance: &InstanceConfig, files: &[FileContent]) -> Result<String, StartError>;
     /// Sends the container its stop signal, then SIGKILL after `grace_ms`. Also succeeds if the
     /// container is not running.
     fn stop(&self, container: &str, grace_ms: u64) -> Result<(), HostError>;
@@ -152,6 +154,19 @@ pub trait Network: Send + Sync + 'static {
 /// A callback that downloads a byte range of a blob from a peer. It may return only the beginning
 /// of the range, but always at least one byte.
 pub type ReadPart<'a> = &'a (dyn Fn(Digest, Range<u64>) -> BoxFuture<'a, Result<Vec<u8>, HostError>> + Send + Sync);
+
+/// A decrypted secret or config for a container.
+pub struct FileContent {
+    pub file: FileRef,
+    pub bytes: Vec<u8>,
+}
+
+impl fmt::Debug for FileContent {
+    /// Omits the value.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FileContent").field("file", &self.file).finish_non_exhaustive()
+    }
+}
 
 /// A process started in a container by exec. Its stdio descriptors are in non-blocking mode.
 pub struct Running {

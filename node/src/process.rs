@@ -6,6 +6,7 @@
 use crate::error::HostError;
 use crate::journal::Journal;
 use crate::port::{Engine, Images};
+use crate::secrets::{self, Secrets};
 use crate::volumes::Volumes;
 use crate::{
     Clock, Driver, End, Handle, INPUTS_MAX, NodeError, Options, absence, api, blobs, cluster, containers, exec,
@@ -64,6 +65,8 @@ struct Process {
     handle: Handle,
     writer: cluster::Writer,
     socket: PathBuf,
+    /// The mesh's state directory.
+    folder: PathBuf,
     /// The long-lived tasks in dependency order, with the API last.
     tasks: Supervisor,
     /// Receives a shutdown request from the API.
@@ -86,8 +89,16 @@ impl Process {
         let handle = Handle { inputs, tasks: tasks.spawner() };
         let mut facts = host::facts(&options);
         traffic::claim(&mesh, &options, &port, &me, &mut facts).await;
-        let worker =
-            containers::Worker::new(me.clone(), facts.clone(), Arc::clone(&port), handle.clone(), mesh.clone());
+        let secrets = Secrets::start(&mesh, &options.mesh.dir).await?;
+        tasks.spawn("secret keys", secrets.clone().fetch_keys());
+        let worker = containers::Worker::new(
+            me.clone(),
+            facts.clone(),
+            Arc::clone(&port),
+            handle.clone(),
+            mesh.clone(),
+            secrets,
+        );
         let changed = Arc::new(Notify::new());
         let (told_ready, mut is_ready) = tokio::sync::watch::channel(false);
 
@@ -183,7 +194,7 @@ impl Process {
             tasks.spawn("API over TLS", api::tls::serve(secure, Arc::clone(&context)));
         }
         tasks.spawn("API", api::serve(listener, context));
-        Ok(Self { mesh, me, clock, port, handle, writer, socket, tasks, ended })
+        Ok(Self { mesh, me, clock, port, handle, writer, socket, folder: options.mesh.dir, tasks, ended })
     }
 
     /// Waits for a shutdown request and returns its kind. Returns an error if a task exits
@@ -230,6 +241,9 @@ impl Process {
         if end != Some(End::Left) {
             let _ = tokio::task::spawn_blocking(move || port.rest()).await;
             return;
+        }
+        if let Err(error) = secrets::forget_keys(&self.folder) {
+            warn!("failed to delete the keys for secrets: {error}");
         }
         let removed = tokio::task::spawn_blocking(move || (clear(&*port, &me), port.unroute())).await;
         if let Ok((cleared, unrouted)) = removed {

@@ -5,6 +5,7 @@
 
 mod expression;
 mod feature;
+mod files;
 mod name;
 mod placeholder;
 mod port;
@@ -12,6 +13,7 @@ mod port;
 pub(crate) use expression::Test;
 pub use expression::{Constraint, ExpressionError, Field, Preference};
 pub use feature::Feature;
+pub use files::{FileError, FileKind, FileRef};
 pub use name::{NameError, check_alias, check_name, check_new_name};
 pub use placeholder::PlaceholderError;
 pub(crate) use placeholder::{Placeholder, walk};
@@ -122,6 +124,9 @@ pub struct Template {
     /// The container configuration used for each instance.
     #[serde(flatten)]
     pub container: ContainerConfig,
+    /// The secrets and configs that each instance gets as files.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub files: Vec<FileRef>,
     /// The policy for restarting instances that exit.
     #[serde(default)]
     pub restart: RestartPolicy,
@@ -437,6 +442,7 @@ impl ServiceSpec {
             ("aliases", self.aliases.len()),
             ("placement.constraints", self.placement.constraints.len()),
             ("placement.preferences", self.placement.preferences.len()),
+            ("files", self.template.files.len()),
             ("env", container.env.len()),
             ("args", container.args.len()),
             ("mounts", container.mounts.len()),
@@ -509,6 +515,8 @@ impl ServiceSpec {
                 return Err(("mounts", format!("{} is not a volume but has volume options", mount.target)));
             }
         }
+        files::check(&self.template.files, &container.mounts)
+            .map_err(|error| ("secrets and configs", error.to_string()))?;
         if let Some(check) = &container.healthcheck {
             let known = matches!(check.test.first().map(String::as_str), Some("CMD" | "CMD-SHELL" | "NONE"));
             if !known {

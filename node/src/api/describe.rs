@@ -3,9 +3,9 @@
 use super::reply::Problem;
 use super::route::{Op, ROUTES, Route};
 use super::view::{
-    ApiTokenAsk, ApiTokenView, ConflictView, Done, HealthView, InstanceView, KvView, LogView, MemberView, MirrorView,
-    NodePatch, NodeView, PinView, RoutesView, RowView, ServiceView, StatusView, TokenAsk, TokenMade, TokenView,
-    VolumesView,
+    ApiTokenAsk, ApiTokenView, BackupAsk, ConflictView, Done, FileChange, FileCreate, FileUpdate, FileView, HealthView,
+    InstanceView, KvView, LogView, MemberView, MirrorView, NodePatch, NodeView, PinView, RoutesView, RowView,
+    ServiceView, StatusView, TokenAsk, TokenMade, TokenView, VolumesView,
 };
 use crate::sites::SiteView;
 use crate::volumes::CopyState;
@@ -78,7 +78,9 @@ fn operation(route: &Route, shapes: &mut SchemaGenerator) -> Value {
     match route.op {
         Op::Exec => responses["101"] = json!({"description": EXEC}),
         Op::VolumeContent => responses["101"] = json!({"description": CONTENT}),
-        Op::ServiceCreate => (responses["201"], responses["200"]) = (done.clone(), done),
+        Op::ServiceCreate | Op::SecretCreate | Op::ConfigCreate => {
+            (responses["201"], responses["200"]) = (done.clone(), done)
+        }
         Op::TokenCreate | Op::ApiTokenCreate | Op::MirrorAdd => responses["201"] = done,
         _ => responses["200"] = done,
     }
@@ -127,7 +129,7 @@ fn parameter(name: &str) -> Value {
         "id" => ("string", "A unique id for this request, chosen by the caller"),
         "name" => ("string", "The name of the copy"),
         "to" => ("string", "The destination node: name, id or id prefix"),
-        "generation" => ("integer", "Fail with 409 unless the service has this generation"),
+        "generation" => ("integer", "Fail with 409 unless the service, secret or config has this generation"),
         "image" => ("string", "The image's name"),
         "node" => ("string", "Restrict to this node: name, id or id prefix"),
         "over" => ("string", "Fail with 409 unless the key has this `version` on this node; `none` requires a new key"),
@@ -137,6 +139,7 @@ fn parameter(name: &str) -> Value {
         "resolve" => ("boolean", "Pin the image's tag to its current digest (default: true)"),
         "service" => ("string", "Only instances of this service"),
         "since" => ("integer", "Only lines written after this time, in nanoseconds since 1970"),
+        "skip_stack" => ("string", "Do not update the services of this stack; the caller deploys them next"),
         "tail" => ("integer", "Number of lines from the end of each instance's log"),
         "take" => ("string", "`current` keeps the winning version, `lost` restores the losing one"),
         "times" => ("boolean", "Begin each line with its time"),
@@ -176,6 +179,9 @@ fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
         Op::ServiceLogs => json_of::<Vec<LogView>>,
         Op::ImagePin => json_of::<PinView>,
         Op::Instances => json_of::<Vec<InstanceView>>,
+        Op::SecretList | Op::ConfigList => json_of::<Vec<FileView>>,
+        Op::SecretGet | Op::ConfigGet => json_of::<FileView>,
+        Op::SecretCreate | Op::SecretUpdate | Op::ConfigCreate | Op::ConfigUpdate => json_of::<FileChange>,
         Op::MirrorList => json_of::<Vec<MirrorView>>,
         Op::MirrorAdd | Op::MirrorGet => json_of::<MirrorView>,
         Op::VolumeList => json_of::<VolumesView>,
@@ -193,12 +199,14 @@ fn answer(op: Op, shapes: &mut SchemaGenerator) -> Value {
         | Op::KvDelete
         | Op::NodePatch
         | Op::ServiceRemove
+        | Op::SecretRemove
+        | Op::ConfigRemove
         | Op::MirrorRemove
         | Op::HomeForget
         | Op::VolumeRemove
         | Op::Pushed => json_of::<Done>,
         Op::Metrics => return json!({"text/plain": {}}),
-        Op::Backup | Op::KvGet => return json!({BYTES: {}}),
+        Op::Backup | Op::BackupWithKeys | Op::ConfigData | Op::KvGet => return json!({BYTES: {}}),
         Op::Events => return json!({EVENTS: {}}),
         Op::Exec | Op::VolumeContent => return json!({}),
     };
@@ -218,6 +226,9 @@ fn ask(op: Op, shapes: &mut SchemaGenerator) -> Option<Value> {
         Op::ApiTokenCreate => json_of::<ApiTokenAsk>(shapes),
         Op::NodePatch => json_of::<NodePatch>(shapes),
         Op::ServiceCreate | Op::ServiceUpdate => json_of::<ServiceSpec>(shapes),
+        Op::SecretCreate | Op::ConfigCreate => json_of::<FileCreate>(shapes),
+        Op::SecretUpdate | Op::ConfigUpdate => json_of::<FileUpdate>(shapes),
+        Op::BackupWithKeys => json_of::<BackupAsk>(shapes),
         Op::MirrorAdd => json_of::<Policy>(shapes),
         _ => return None,
     };
@@ -235,6 +246,11 @@ fn example(op: Op) -> Value {
             "mode": {"replicated": {"replicas": 3}},
             "template": {"image": "docker.io/library/nginx:1.27"},
         }),
+        Op::SecretCreate | Op::ConfigCreate => {
+            json!({"name": "greeting", "labels": {"team": "web"}, "data": "aGVsbG8="})
+        }
+        Op::SecretUpdate | Op::ConfigUpdate => json!({"data": "aGVsbG8="}),
+        Op::BackupWithKeys => json!({"passphrase": "several random words"}),
         Op::MirrorAdd => json!({
             "v": 1,
             "name": "base",
@@ -261,6 +277,9 @@ mod tests {
         assert!(reads::<ApiTokenAsk>(Op::ApiTokenCreate));
         assert!(reads::<NodePatch>(Op::NodePatch));
         assert!(reads::<ServiceSpec>(Op::ServiceCreate));
+        assert!(reads::<FileCreate>(Op::SecretCreate));
+        assert!(reads::<FileUpdate>(Op::SecretUpdate));
+        assert!(reads::<BackupAsk>(Op::BackupWithKeys));
         assert!(reads::<Policy>(Op::MirrorAdd));
     }
 

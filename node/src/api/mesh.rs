@@ -1,4 +1,4 @@
-//! Endpoints for the mesh itself: status, members, tokens, conflicts, backup, metrics and leaving.
+//! Endpoints for the mesh itself: status, members, tokens, conflicts, metrics and leaving.
 
 use super::reply::{Body, Problem, build, json};
 use super::view::{ConflictView, Done, HealthView, MemberView, StatusView, TokenAsk, TokenMade};
@@ -203,15 +203,6 @@ pub(super) async fn resolve_conflict(context: &Context, call: &Call) -> Answer {
     };
     context.mesh.resolve_conflict(id, how, call.actor.clone()).await?;
     Ok(json(200, &Done { subject: id.to_owned(), durability: None, count: None }))
-}
-
-pub(super) async fn backup(context: &Context) -> Answer {
-    Ok(build(200, "application/octet-stream", context.mesh.backup().await?))
-}
-
-pub(super) async fn restore(context: &Context, call: &Call) -> Answer {
-    let count = context.mesh.restore(call.body.clone(), call.actor.clone()).await?;
-    Ok(json(200, &Done { subject: "backup".to_owned(), durability: None, count: Some(count) }))
 }
 
 pub(super) async fn metrics(context: &Context) -> Answer {

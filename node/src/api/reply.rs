@@ -1,5 +1,6 @@
 //! Builds HTTP responses: JSON, raw bytes, event streams and RFC 9457 problem details.
 
+use crate::secrets::SecretError;
 use crate::volumes::VolumeError;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::Response;
@@ -48,6 +49,14 @@ impl Problem {
         Self::new(503, "shutting down", "the node is shutting down; try another node")
     }
 
+    pub(crate) fn detail(&self) -> &str {
+        &self.detail
+    }
+
+    pub(crate) fn is_conflict(&self) -> bool {
+        self.status == 409
+    }
+
     /// Converts the error of a volume operation on `node`.
     pub(crate) fn of_volumes(node: &str, error: &VolumeError) -> Self {
         let detail = format!("{node}: {error}");
@@ -75,6 +84,29 @@ impl From<p2p::mesh::Error> for Problem {
             Error::Node { .. } | Error::NoConflict(_) => Self::not_found(detail),
             Error::Call { .. } => Self::new(502, "a peer did not answer", detail),
             Error::Disk { .. } | Error::Start(_) => Self::new(500, "failed", detail),
+        }
+    }
+}
+
+impl From<SecretError> for Problem {
+    fn from(error: SecretError) -> Self {
+        let detail = error.to_string();
+        match error {
+            SecretError::Mesh(error) => error.into(),
+            SecretError::NotFound { .. } => Self::not_found(detail),
+            SecretError::Exists { .. } | SecretError::Ambiguous { .. } => Self::conflict(detail),
+            SecretError::Reader => Self::new(403, "not allowed", detail),
+            SecretError::NoPassphrase => Self::new(428, "passphrase required", detail),
+            SecretError::ReadKeys { .. } | SecretError::WriteKeys { .. } => Self::new(500, "failed", detail),
+            SecretError::Name(_)
+            | SecretError::TooLarge { .. }
+            | SecretError::NoVersion { .. }
+            | SecretError::NoKey { .. }
+            | SecretError::Damaged { .. }
+            | SecretError::TooManyKeys { .. }
+            | SecretError::EmptyPassphrase
+            | SecretError::WrongPassphrase
+            | SecretError::BackupFormat => Self::new(422, "refused", detail),
         }
     }
 }

@@ -5,6 +5,7 @@
 
 use super::kv::{soon, word};
 use super::reply::{Body, Problem, json};
+use super::secrets::select_versions;
 use super::view::{Done, InstanceView, LogView, RouteView, RoutesView, ServiceConflict, ServiceView};
 use super::{Call, Context, features};
 use crate::cluster;
@@ -65,6 +66,7 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
     }
     check_template(context, &spec)?;
     networks_exist(context, &spec, &[]).await?;
+    select_versions(context, &mut spec.template.files, &[]).await?;
     let mut warnings = if call.off("resolve") { Vec::new() } else { pinned(context, &mut spec).await };
     // Keep concurrent requests on this node from choosing the same port.
     let _one = one_at_a_time(context, &spec).await;
@@ -244,6 +246,7 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
     let named = call.flag("resolve") || spec.template.container.image != before.spec.template.container.image;
     let mut warnings = if named && !call.off("resolve") { pinned(context, &mut spec).await } else { Vec::new() };
     networks_exist(context, &spec, &before.spec.template.container.networks).await?;
+    select_versions(context, &mut spec.template.files, &before.spec.template.files).await?;
     let _one = one_at_a_time(context, &spec).await;
     settle_ports(context, &mut spec).await?;
     warnings.extend(held_ports(context, &spec, &before.spec.ports).await?);
@@ -279,7 +282,8 @@ pub(super) async fn rollback(context: &Context, call: &Call) -> Answer {
     if before.previous.is_none() {
         return Err(Problem::conflict(format!("service {} has not been changed yet", before.spec.name)));
     }
-    let row = rolled_back(&before, context.clock.unix_ms());
+    let mut row = rolled_back(&before, context.clock.unix_ms());
+    select_versions(context, &mut row.spec.template.files, &[]).await?;
     let service = row.spec.clone().accept().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
     if call.flag("dry_run") {
         let look = move |core: &Core, now: Ms| view(core, &row, &service, now);

@@ -50,7 +50,8 @@ impl Bench {
             copies: Arc::default(),
             tasks: tasks.spawner(),
         };
-        let worker = Worker::new(me.clone(), facts.clone(), port, handle.clone(), mesh.clone());
+        let secrets = crate::secrets::Secrets::start(&mesh, folder.path()).await.unwrap();
+        let worker = Worker::new(me.clone(), facts.clone(), port, handle.clone(), mesh.clone(), secrets);
         let driver = Driver {
             core: Core::new(Config { me: me.clone(), seed: 1 }, clock.now()),
             clock,

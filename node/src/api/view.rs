@@ -2,6 +2,10 @@
 
 pub use crate::pin::PinView;
 
+mod secrets;
+
+pub use secrets::{BACKUP_KEYS, BackupAsk, FileChange, FileCreate, FileUpdate, FileView};
+
 use crate::capacity::HostCapacity;
 use container::Amount;
 use p2p::NodeId;

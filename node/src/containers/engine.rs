@@ -4,15 +4,16 @@
 //! Images, volumes and networking are in sibling modules.
 
 use super::cleanups::Cleanups;
+use super::files::Files;
 use super::network::{NETWORK, NetworkState};
 use super::{exec, listening, volumes};
 use crate::error::{HostError, StartError};
-use crate::port::{self, Containers, Running};
+use crate::port::{self, Containers, FileContent, Running};
 use ::engine::container::record::Status;
 use ::engine::host::network::host_addresses;
 use ::engine::log::{Entry, Query};
 use ::engine::{Container, Engine, EngineError, Filter, Roots};
-use container::{ContainerConfig, HealthStatus};
+use container::{ContainerConfig, HealthStatus, Mount};
 use image::pull::PullOptions;
 use image::remote::config::Config;
 use image::remote::transport::{Identity, Limits};
@@ -43,6 +44,7 @@ pub struct Host {
     /// Names of the volumes that contained data when [`port::Engine::inventory`] was last called.
     filled: Mutex<BTreeSet<String>>,
     cleanups: Cleanups,
+    files: Files,
 }
 
 /// Returns the failure kind if a start failed permanently because the command cannot be executed
@@ -78,6 +80,7 @@ impl Host {
             network_state: Mutex::default(),
             filled: Mutex::default(),
             cleanups: Cleanups::new(roots),
+            files: Files::new(&roots.run),
         };
         host.label_volumes()?;
         Ok(host)
@@ -136,10 +139,25 @@ impl Host {
         self.network_state().overlay.open(&each.collect()).map_err(HostError::of)
     }
 
-    /// Creates the container of an instance and returns its id.
-    fn create(&self, instance: &InstanceConfig) -> Result<String, HostError> {
+    /// Removes the secrets and configs of instances that have no container.
+    fn sweep_files(&self) {
+        self.files.sweep(|| {
+            let (containers, _) = self.engine.all().ok()?;
+            Some(
+                containers
+                    .iter()
+                    .filter_map(|container| container.record.labels().get(LABEL_INSTANCE).cloned())
+                    .collect(),
+            )
+        });
+    }
+
+    /// Creates the container of an instance and returns its id. `files` are the mounts of its
+    /// secrets and configs.
+    fn create(&self, instance: &InstanceConfig, files: Vec<Mount>) -> Result<String, HostError> {
         let network = self.network_state().network.is_some().then_some(NETWORK);
         let mut container = instance.container(network)?;
+        container.mounts.extend(files);
         // The engine rejects a CPU limit above the host's CPU count, so cap it.
         let limits = &mut container.resources.limits;
         limits.cpu_nanos = limits.cpu_nanos.min(host_cpu_nanos());
@@ -181,13 +199,16 @@ impl Containers for Host {
         Engine::missing_source(&instance.container(None).ok()?)
     }
 
-    fn start(&self, instance: &InstanceConfig) -> Result<String, StartError> {
+    fn start(&self, instance: &InstanceConfig, files: &[FileContent]) -> Result<String, StartError> {
+        let protected = self.files.protect();
+        let files = self.files.write(&instance.instance.id, files).map_err(HostError::of)?;
         // Reuse a container with this name: it was created for this instance before the node
         // restarted.
         let id = match self.engine.resolve(&instance.name) {
             Ok(id) => id,
-            Err(_) => self.create(instance)?,
+            Err(_) => self.create(instance, files)?,
         };
+        drop(protected);
         let started = self.engine.start(&id);
         started.map_err(|error| StartError { kind: kind_of_start(&error), cause: HostError::of(error) })?;
         // Ignore a failure to open the ports, because the next update of the forwarding rules opens
@@ -205,7 +226,9 @@ impl Containers for Host {
     }
 
     fn remove(&self, container: &str) -> Result<(), HostError> {
-        match self.engine.remove(container, true, true) {
+        let removed = self.engine.remove(container, true, true);
+        self.sweep_files();
+        match removed {
             Err(EngineError::NoSuchContainer { .. }) => Ok(()),
             other => other.map_err(HostError::of),
         }
@@ -216,6 +239,14 @@ impl Containers for Host {
         containers.iter().filter(|container| container.abandoned).for_each(|container| self.cleanups.begin(container));
         let is_ours =
             |container: &&Container| container.record.labels().get(LABEL_NODE).is_some_and(|owner| owner == node);
+        // Files are left over if a start has failed, or if a user has removed a container.
+        let mut leftover = self.files.instances();
+        for instance in containers.iter().filter_map(|container| container.record.config.labels.get(LABEL_INSTANCE)) {
+            leftover.remove(instance);
+        }
+        if !leftover.is_empty() {
+            self.sweep_files();
+        }
         Ok(containers
             .iter()
             .filter(is_ours)

@@ -31,12 +31,20 @@ pub enum Feature {
     ContainerOptions,
     /// Docker's other spellings in constraints, such as `node.Labels.KEY` and `x86_64`.
     ConstraintSpelling,
+    /// Secrets and configs.
+    Secrets,
 }
 
 impl Feature {
     /// The features of this build.
-    pub const ALL: &[Self] =
-        &[Self::PortAddress, Self::Aliases, Self::MountOptions, Self::ContainerOptions, Self::ConstraintSpelling];
+    pub const ALL: &[Self] = &[
+        Self::PortAddress,
+        Self::Aliases,
+        Self::MountOptions,
+        Self::ContainerOptions,
+        Self::ConstraintSpelling,
+        Self::Secrets,
+    ];
 
     /// Returns the name under which the feature is stored and shown. It must never change.
     #[must_use]
@@ -47,6 +55,7 @@ impl Feature {
             Self::MountOptions => "mount-options",
             Self::ContainerOptions => "container-options",
             Self::ConstraintSpelling => "constraint-spelling",
+            Self::Secrets => "secrets",
         }
     }
 
@@ -55,6 +64,7 @@ impl Feature {
         match self {
             Self::PortAddress => spec.ports.iter().any(|port| port.host_ip.is_some()),
             Self::Aliases => !spec.aliases.is_empty(),
+            Self::Secrets => !spec.template.files.is_empty(),
             Self::MountOptions => container.mounts.iter().any(has_mount_options),
             Self::ContainerOptions => has_container_options(container),
             Self::ConstraintSpelling => {
@@ -146,6 +156,7 @@ mod tests {
     fn each_newer_option_needs_its_feature() {
         assert_eq!(required(json!({"ports": [{"target": 80, "host_ip": "127.0.0.1"}]})), ["port-address"]);
         assert_eq!(required(json!({"aliases": ["www"]})), ["aliases"]);
+        assert_eq!(required(json!({"template": {"files": [{"kind": "config", "source": "a"}]}})), ["secrets"]);
         let mount = json!({"kind": "volume", "source": "data", "target": "/d", "no_copy": true});
         assert_eq!(required(json!({"template": {"mounts": [mount]}})), ["mount-options"]);
         for template in [

@@ -29,13 +29,16 @@ pub enum NameError {
 /// 63 letters, digits, `-`, `_` or `.`, and starts and ends with a letter or digit. For a new
 /// service, use [`check_new_name`].
 pub fn check_name(name: &str) -> Result<(), NameError> {
+    if is_name(name, 63) { Ok(()) } else { Err(NameError::Invalid { name: name.to_owned() }) }
+}
+
+/// Returns true if `name` has at most `bytes_max` letters, digits, `-`, `_` or `.`, and starts and
+/// ends with a letter or digit.
+pub(super) fn is_name(name: &str, bytes_max: usize) -> bool {
     let inner = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     let bytes = name.as_bytes();
     let ends = [bytes.first(), bytes.last()].into_iter().all(|b| b.is_some_and(u8::is_ascii_alphanumeric));
-    if bytes.len() > 63 || !ends || !bytes.iter().copied().all(inner) {
-        return Err(NameError::Invalid { name: name.to_owned() });
-    }
-    Ok(())
+    bytes.len() <= bytes_max && ends && bytes.iter().copied().all(inner)
 }
 
 /// Validates the name of a new service. Service names become DNS names, so in addition to

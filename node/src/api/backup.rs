@@ -1,0 +1,58 @@
+//! Endpoints for backup and restore.
+//!
+//! A backup is the JSON document of [`p2p::Mesh::backup`]. With a passphrase, it also has the field
+//! [`BACKUP_KEYS`], which holds the encrypted keys for secrets and configs.
+
+use super::reply::{Body, Problem, build, json};
+use super::view::{BACKUP_KEYS, BackupAsk, Done};
+use super::{Call, Context};
+use crate::journal::{self, Subject};
+use crate::secrets::LockedKeys;
+use hyper::Response;
+use serde::Deserialize;
+
+type Answer = Result<Response<Body>, Problem>;
+
+const BYTES: &str = "application/octet-stream";
+
+/// The fields of a restore request that concern the keys. The client adds the passphrase to the
+/// backup's document.
+#[derive(Deserialize)]
+struct KeyFields {
+    secret_keys: Option<LockedKeys>,
+    passphrase: Option<String>,
+}
+
+pub(super) async fn without_keys(context: &Context) -> Answer {
+    Ok(build(200, BYTES, context.mesh.backup().await?))
+}
+
+pub(super) async fn with_keys(context: &Context, call: &Call) -> Answer {
+    let BackupAsk { passphrase } = call.json()?;
+    // Read the rows first, so that the keys include those of the newest rows.
+    let document = context.mesh.backup().await?;
+    let keys = context.worker.secrets().export_keys(passphrase).await?;
+    let add_keys = move || {
+        let mut document: serde_json::Value = serde_json::from_slice(&document).expect("a backup is JSON");
+        document[BACKUP_KEYS] = serde_json::to_value(keys).expect("the value serializes to JSON");
+        document.to_string().into_bytes()
+    };
+    let document = crate::spawn_blocking(add_keys).await.map_err(|_| Problem::ending())?;
+    let text = format!("{} made a backup that includes the keys for secrets", call.actor.who);
+    journal::note("backup", Subject::Node(&context.mesh.id().to_string()), &text);
+    Ok(build(200, BYTES, document))
+}
+
+pub(super) async fn restore(context: &Context, call: &Call) -> Answer {
+    let document = call.body.clone();
+    let read = crate::spawn_blocking(move || (serde_json::from_slice::<KeyFields>(&document), document));
+    let (fields, document) = read.await.map_err(|_| Problem::ending())?;
+    let KeyFields { secret_keys, passphrase } =
+        fields.map_err(|error| Problem::new(422, "refused", format!("not a backup: {error}")))?;
+    // Import the keys first, so that a wrong passphrase changes nothing.
+    if let Some(keys) = secret_keys {
+        context.worker.secrets().import_keys(keys, passphrase).await?;
+    }
+    let count = context.mesh.restore(document, call.actor.clone()).await?;
+    Ok(json(200, &Done { subject: "backup".to_owned(), durability: None, count: Some(count) }))
+}

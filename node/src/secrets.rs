@@ -1,0 +1,316 @@
+//! Stores secrets and configs in the replicated table, encrypted and in versions.
+//!
+//! Both kinds are stored alike. `docs/guarantees.md` describes who can read them.
+
+mod cipher;
+mod error;
+mod keyring;
+mod rows;
+
+pub(crate) use cipher::LockedKeys;
+pub use error::SecretError;
+pub use keyring::forget_keys;
+pub(crate) use rows::Record;
+
+use crate::port::FileContent;
+use keyring::Keyring;
+use p2p::Mesh;
+use p2p::mesh::{self, Actor, Change, Durability};
+use p2p::table::{Body, Key, Row, Table};
+use scheduler::service::{FileKind, FileRef};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::Duration;
+use tokio::sync::mpsc::Receiver;
+use tracing::warn;
+
+/// Maximum number of key ids in a record. Older keys are fetched only when a version needs them.
+const RECORD_KEYS_MAX: usize = 8;
+/// Minimum length of an id prefix that selects a record.
+const PREFIX_MIN: usize = 4;
+/// First delay between attempts to get missing rows or keys.
+const RETRY_MIN: Duration = Duration::from_millis(100);
+/// Longest delay between attempts to fetch missing keys.
+const RETRY_MAX: Duration = Duration::from_secs(30);
+/// Maximum time that a starting instance waits for its rows and keys to reach this node.
+const ARRIVE_WITHIN: Duration = Duration::from_secs(20);
+
+/// A handle to the secrets and configs of the mesh; clones share it.
+#[derive(Debug, Clone)]
+pub(crate) struct Secrets {
+    mesh: Mesh,
+    keyring: Keyring,
+}
+
+/// A change to one secret or config. It has no `Debug`, because it holds a value.
+pub(crate) struct Edit<'a> {
+    pub(crate) kind: FileKind,
+    pub(crate) name: &'a str,
+    /// The record that the change is based on, or `None` to create one.
+    pub(crate) before: Option<&'a Record>,
+    pub(crate) labels: BTreeMap<String, String>,
+    /// The value of a new version, or `None` to keep the current version.
+    pub(crate) value: Option<&'a [u8]>,
+    pub(crate) now_ms: u64,
+}
+
+impl Edit<'_> {
+    /// Validates the change and returns the resulting record, without the key of a new version.
+    pub(crate) fn record(&self) -> Result<Record, SecretError> {
+        let Self { kind, name, before, ref labels, value, now_ms } = *self;
+        kind.check_name(name)?;
+        if let Some(value) = value.filter(|value| value.len() > kind.bytes_max()) {
+            return Err(SecretError::TooLarge { kind, name: name.to_owned(), bytes: value.len() });
+        }
+        let mut record = before.cloned().unwrap_or_else(|| Record {
+            v: rows::FORMAT,
+            id: hex::encode(rand::random::<[u8; 12]>()),
+            name: name.to_owned(),
+            labels: BTreeMap::new(),
+            generation: 0,
+            version: String::new(),
+            keys: Vec::new(),
+            created_ms: now_ms,
+            updated_ms: now_ms,
+            extra: BTreeMap::new(),
+        });
+        record.labels.clone_from(labels);
+        record.generation = record.generation.saturating_add(1);
+        record.updated_ms = now_ms;
+        if value.is_some() {
+            record.version = rows::version_id(now_ms, rand::random());
+        }
+        Ok(record)
+    }
+}
+
+impl Secrets {
+    /// Loads this node's keys from the mesh's directory `folder`, and serves them to other members.
+    pub(crate) async fn start(mesh: &Mesh, folder: &Path) -> Result<Self, SecretError> {
+        let keyring = Keyring::open(mesh.clone(), folder)?;
+        keyring.serve().await?;
+        Ok(Self { mesh: mesh.clone(), keyring })
+    }
+
+    /// Fetches the key of each record as soon as the record arrives, until the mesh stops. This
+    /// node can then decrypt every value even if it is the last one left.
+    pub(crate) async fn fetch_keys(self) {
+        // Subscribe before reading the records, so that no change is missed. The mesh closes a
+        // subscription that falls behind.
+        while let (Ok(secrets), Ok(configs)) =
+            (self.mesh.watch(Table::SECRET).await, self.mesh.watch(Table::CONFIG).await)
+        {
+            self.fetch_keys_on_changes(secrets, configs).await;
+        }
+    }
+
+    async fn fetch_keys_on_changes(&self, mut secrets: Receiver<Change>, mut configs: Receiver<Change>) {
+        let mut delay = RETRY_MIN;
+        loop {
+            while secrets.try_recv().is_ok() || configs.try_recv().is_ok() {}
+            let is_incomplete = self.check_access().await.is_ok() && self.lacks_keys().await;
+            if is_incomplete && let Err(error) = self.keyring.fetch().await {
+                warn!("failed to fetch the keys for secrets: {error}");
+            }
+            let change = tokio::select! {
+                change = secrets.recv() => change,
+                change = configs.recv() => change,
+                () = tokio::time::sleep(delay), if is_incomplete => {
+                    delay = (delay * 2).min(RETRY_MAX);
+                    continue;
+                }
+            };
+            if change.is_none() {
+                return;
+            }
+            delay = RETRY_MIN;
+        }
+    }
+
+    async fn lacks_keys(&self) -> bool {
+        for kind in FileKind::ALL {
+            let records = self.list(kind).await.unwrap_or_default();
+            if records.iter().flat_map(|record| &record.keys).any(|id| self.keyring.get(id).is_none()) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns all records of one kind, sorted by name.
+    pub(crate) async fn list(&self, kind: FileKind) -> Result<Vec<Record>, SecretError> {
+        let mut records = Vec::new();
+        for row in self.mesh.rows_with(rows::table(kind), rows::RECORDS, true).await? {
+            match Record::parse(&row) {
+                Some(record) => records.push(record),
+                None => self.mesh.quarantine(row.key, format!("not a {kind} that this version can read")).await?,
+            }
+        }
+        Ok(records)
+    }
+
+    /// Returns the record with exactly this name.
+    pub(crate) async fn get(&self, kind: FileKind, name: &str) -> Result<Option<Record>, SecretError> {
+        Ok(self.mesh.get(rows::record_key(kind, name)).await?.as_ref().and_then(Record::parse))
+    }
+
+    /// Finds a record by name, id or id prefix.
+    pub(crate) async fn find(&self, kind: FileKind, wanted: &str) -> Result<Record, SecretError> {
+        if let Some(record) = self.get(kind, wanted).await? {
+            return Ok(record);
+        }
+        let mut records = self.list(kind).await?;
+        records.retain(|record| wanted.len() >= PREFIX_MIN && record.id.starts_with(wanted));
+        match records.pop() {
+            Some(record) if records.is_empty() => Ok(record),
+            Some(_) => Err(SecretError::Ambiguous { kind, prefix: wanted.to_owned() }),
+            None => Err(SecretError::NotFound { kind, name: wanted.to_owned() }),
+        }
+    }
+
+    /// Returns true if this node has the key of the record's current version.
+    pub(crate) fn can_decrypt(&self, record: &Record) -> bool {
+        record.keys.first().is_some_and(|id| self.keyring.get(id).is_some())
+    }
+
+    /// Fails if this node is a reader.
+    pub(crate) async fn check_access(&self) -> Result<(), SecretError> {
+        self.keyring.check_access().await
+    }
+
+    /// Returns true if the version that `file` refers to exists.
+    pub(crate) async fn has_version(&self, file: &FileRef) -> Result<bool, SecretError> {
+        Ok(self.mesh.get(rows::part_key(file.kind, &file.source, &file.version, 0)).await?.is_some())
+    }
+
+    /// Decrypts one version. If this node lacks the key, it asks other members for it first.
+    pub(crate) async fn value(&self, kind: FileKind, name: &str, version: &str) -> Result<Vec<u8>, SecretError> {
+        let damaged = || SecretError::Damaged { kind, name: name.to_owned() };
+        let missing = || SecretError::NoVersion { kind, name: name.to_owned(), version: version.to_owned() };
+        let mut encrypted = Vec::new();
+        for index in 0.. {
+            let row = self.mesh.get(rows::part_key(kind, name, version, index)).await?.ok_or_else(missing)?;
+            let (count, bytes) = rows::parse_part(&row.body.0).ok_or_else(damaged)?;
+            encrypted.extend_from_slice(bytes);
+            if index + 1 >= count {
+                break;
+            }
+        }
+        let id = cipher::key_id(&encrypted).ok_or_else(damaged)?;
+        if self.keyring.get(id).is_none() {
+            self.keyring.fetch().await?;
+        }
+        let key = self.keyring.get(id).ok_or_else(|| SecretError::NoKey { kind, name: name.to_owned() })?;
+        key.decrypt(&rows::context(kind, name, version), &encrypted).ok_or_else(damaged)
+    }
+
+    /// Decrypts the files of an instance. Waits for missing rows and keys, because a service can
+    /// reach this node before them.
+    pub(crate) async fn contents(&self, files: &[FileRef]) -> Result<Vec<FileContent>, SecretError> {
+        let deadline = tokio::time::Instant::now() + ARRIVE_WITHIN;
+        let (mut contents, mut delay) = (Vec::new(), RETRY_MIN);
+        while let Some(file) = files.get(contents.len()) {
+            match self.value(file.kind, &file.source, &file.version).await {
+                Ok(bytes) => contents.push(FileContent { file: file.clone(), bytes }),
+                Err(SecretError::NoVersion { .. } | SecretError::NoKey { .. })
+                    if tokio::time::Instant::now() + delay < deadline =>
+                {
+                    tokio::time::sleep(delay).await;
+                    delay += RETRY_MIN;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(contents)
+    }
+
+    /// Writes a change: first the parts of a new version, then the record. Fails if the record has
+    /// changed since `edit.before` was read.
+    pub(crate) async fn write(&self, edit: &Edit<'_>, actor: &Actor) -> Result<(Record, Durability), SecretError> {
+        let (kind, name, mut record) = (edit.kind, edit.name, edit.record()?);
+        let mut parts = Vec::new();
+        if let Some(value) = edit.value {
+            let key = self.keyring.current().await?;
+            record.keys.retain(|id| *id != key.id());
+            record.keys.insert(0, key.id());
+            record.keys.truncate(RECORD_KEYS_MAX);
+            let bodies = rows::split(&key.encrypt(&rows::context(kind, name, &record.version), value));
+            let keys = (0..).map(|index| rows::part_key(kind, name, &record.version, index));
+            parts.extend(keys.zip(bodies));
+        }
+        let part_keys: Vec<Key> = parts.iter().map(|(key, _)| key.clone()).collect();
+        let written = self.write_rows(edit, &record, parts, actor).await;
+        // A disk error leaves open whether the record was stored, so the parts stay in that case.
+        if matches!(written, Err(mesh::Error::Changed { .. } | mesh::Error::Refused { .. })) {
+            self.delete_parts(part_keys).await;
+        }
+        Ok((record, written?))
+    }
+
+    async fn write_rows(
+        &self,
+        edit: &Edit<'_>,
+        record: &Record,
+        parts: Vec<(Key, Vec<u8>)>,
+        actor: &Actor,
+    ) -> Result<Durability, mesh::Error> {
+        let mut is_replicated = true;
+        for (key, body) in parts {
+            is_replicated &= self.mesh.put(key, body).await?.durability == Durability::Replicated;
+        }
+        let key = rows::record_key(edit.kind, edit.name);
+        let (checked, before) = (key.clone(), edit.before.cloned());
+        let is_unchanged =
+            move |get: &dyn Fn(&Key) -> Option<Row>| get(&checked).map(|row| Record::parse(&row)) == before.map(Some);
+        let body = Body::json(record).expect("the value serializes to JSON");
+        let written = self.mesh.put_if(Some(actor.clone()), key, body, is_unchanged).await?;
+        Ok(if is_replicated { written.durability } else { Durability::Local })
+    }
+
+    /// Deletes a record and all its versions.
+    pub(crate) async fn remove(&self, kind: FileKind, name: &str, actor: &Actor) -> Result<Durability, SecretError> {
+        let parts = self.part_keys(kind, name).await?;
+        let written = self.mesh.delete(rows::record_key(kind, name), Some(actor.clone())).await?;
+        self.delete_parts(parts).await;
+        Ok(written.durability)
+    }
+
+    /// Deletes the old versions of `name` that are not in `needed`.
+    pub(crate) async fn prune(&self, kind: FileKind, name: &str, needed: &BTreeSet<String>, now_ms: u64) {
+        let mut parts = self.part_keys(kind, name).await.unwrap_or_default();
+        parts.retain(|part| rows::is_obsolete(part, needed, now_ms));
+        self.delete_parts(parts).await;
+    }
+
+    async fn part_keys(&self, kind: FileKind, name: &str) -> Result<Vec<Key>, mesh::Error> {
+        let parts = self.mesh.rows_with(rows::table(kind), &rows::parts_prefix(name), true).await?;
+        Ok(parts.into_iter().map(|row| row.key).collect())
+    }
+
+    /// Deletes rows and ignores errors, because a leftover part only takes up space.
+    async fn delete_parts(&self, parts: Vec<Key>) {
+        futures::future::join_all(parts.into_iter().map(|key| self.mesh.delete(key, None))).await;
+    }
+
+    /// Returns the mesh's keys for a backup, encrypted with `passphrase`.
+    pub(crate) async fn export_keys(&self, passphrase: String) -> Result<LockedKeys, SecretError> {
+        self.keyring.fetch().await?;
+        let keys = self.keyring.all();
+        crate::spawn_blocking(move || LockedKeys::lock(&keys, &passphrase)).await.map_err(|_| mesh::Error::Stopped)?
+    }
+
+    /// Adds the keys of a backup to the mesh. The passphrase may be missing if this node already
+    /// has all of them.
+    pub(crate) async fn import_keys(&self, locked: LockedKeys, passphrase: Option<String>) -> Result<(), SecretError> {
+        self.check_access().await?;
+        let Some(passphrase) = passphrase else {
+            let has_all = locked.ids.iter().all(|id| self.keyring.get(id).is_some());
+            return if has_all { Ok(()) } else { Err(SecretError::NoPassphrase) };
+        };
+        let keys = crate::spawn_blocking(move || locked.unlock(&passphrase)).await.map_err(|_| mesh::Error::Stopped)?;
+        self.keyring.import(keys?).await
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,51 @@
+//! Errors from storing and reading secrets and configs. No message contains a value or a key.
+
+use scheduler::service::{FileError, FileKind};
+use std::path::PathBuf;
+use thiserror::Error;
+
+/// Failure of an operation on a secret, a config or the mesh's keys.
+#[derive(Debug, Error)]
+pub enum SecretError {
+    #[error(transparent)]
+    Name(#[from] FileError),
+    #[error("the value of {kind} {name} has {bytes} bytes; at most {} are allowed", kind.bytes_max())]
+    TooLarge { kind: FileKind, name: String, bytes: usize },
+    #[error("no {kind} {name}; `shoal {kind} ls` lists them")]
+    NotFound { kind: FileKind, name: String },
+    #[error("more than one {kind} has an id that begins with {prefix}")]
+    Ambiguous { kind: FileKind, prefix: String },
+    #[error("{kind} {name} exists; change it with `shoal {kind} update {name}`")]
+    Exists { kind: FileKind, name: String },
+    /// The rows of a version were removed, or have not reached this node yet.
+    #[error(
+        "this node does not have version {version} of {kind} {name}; select the current version with \
+         `shoal service update --{kind}-rm {name} --{kind}-add {name} SERVICE`"
+    )]
+    NoVersion { kind: FileKind, name: String, version: String },
+    #[error(
+        "failed to decrypt {kind} {name}: no reachable node has its key; start a node that has the key, restore a \
+         backup with its passphrase, or set the value again with `shoal {kind} update {name} FILE`"
+    )]
+    NoKey { kind: FileKind, name: String },
+    #[error("failed to decrypt {kind} {name}: its rows are damaged, or a newer version of shoal wrote them")]
+    Damaged { kind: FileKind, name: String },
+    #[error("this node is a reader, so it has no access to the values of secrets and configs; use another node")]
+    Reader,
+    #[error("the mesh has reached the limit of {most} keys for secrets")]
+    TooManyKeys { most: usize },
+    #[error("failed to read {}: {cause}; move the file away to fetch the keys from other nodes", path.display())]
+    ReadKeys { path: PathBuf, cause: std::io::Error },
+    #[error("failed to write {}: {cause}", path.display())]
+    WriteKeys { path: PathBuf, cause: std::io::Error },
+    #[error("the passphrase must not be empty")]
+    EmptyPassphrase,
+    #[error("failed to decrypt the keys in the backup: the passphrase is wrong, or the backup is damaged")]
+    WrongPassphrase,
+    #[error("the backup contains secrets or configs that this mesh cannot decrypt without the backup's passphrase")]
+    NoPassphrase,
+    #[error("the keys in the backup have an unknown format; a newer version of shoal may have written them")]
+    BackupFormat,
+    #[error(transparent)]
+    Mesh(#[from] p2p::mesh::Error),
+}

@@ -1,0 +1,210 @@
+//! Stores the keys for secrets and configs on this node, and exchanges them with other members.
+//!
+//! Keys are never in the replicated table, which readers also hold. They travel only over the
+//! mesh's authenticated and encrypted connections, between nodes that are not readers.
+//!
+//! A node encrypts only with a key that it generated itself, so nodes need not agree on a key. It
+//! generates a new one after any node has left or was evicted.
+
+use super::cipher::MeshKey;
+use super::error::SecretError;
+use crate::calls;
+use kernel::file::{Durable, replace_private};
+use p2p::membership::{Liveness, Role};
+use p2p::mesh::{self, Refusal};
+use p2p::table::Table;
+use p2p::{Mesh, NodeId};
+use rand::seq::SliceRandom;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+/// The protocol for exchanging keys. The request is a JSON list of keys that the caller offers, and
+/// the response is the list of all keys of the called node.
+const PROTOCOL: &str = "/shoal/secret-keys/1";
+/// The name of the key file in the mesh's directory.
+const FILE: &str = "secret-keys.json";
+/// Format version of the key file.
+const FORMAT: u32 = 1;
+/// Maximum number of keys. A response with this many stays below 1 MB.
+const KEYS_MAX: usize = 10_000;
+/// Number of members that are sent a new key at once. The others fetch it when they see a record
+/// that needs it.
+const OFFERS_MAX: usize = 16;
+/// Number of members that are asked for keys in one attempt.
+const REQUESTS_MAX: usize = 4;
+/// Timeout of one exchange. It is short, because a user may be waiting.
+const EXCHANGE_WITHIN: Duration = Duration::from_secs(3);
+
+/// A handle to this node's keys; clones share them.
+#[derive(Debug, Clone)]
+pub(super) struct Keyring {
+    mesh: Mesh,
+    path: PathBuf,
+    keys: Arc<Mutex<Keys>>,
+    /// Held while the file is replaced, so that concurrent additions do not overwrite each other.
+    saving: Arc<Mutex<()>>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Keys {
+    by_id: BTreeMap<String, MeshKey>,
+    own: Option<OwnKey>,
+}
+
+/// Identifies the key with which this node encrypts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct OwnKey {
+    id: String,
+    /// The node that generated the key. A host has a new node id after it joins again.
+    node: NodeId,
+    /// The number of nodes that had left or were evicted when the key was generated.
+    departed: usize,
+}
+
+/// The content of the key file.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct KeyFile {
+    v: u32,
+    keys: Vec<MeshKey>,
+    own: Option<OwnKey>,
+}
+
+/// Deletes the key file in the mesh's directory `folder`. A node does this when it leaves the mesh.
+///
+/// # Errors
+/// [`SecretError::WriteKeys`] if the file exists and cannot be deleted.
+pub fn forget_keys(folder: &Path) -> Result<(), SecretError> {
+    let path = folder.join(FILE);
+    match std::fs::remove_file(&path) {
+        Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(SecretError::WriteKeys { path, cause }),
+        _ => Ok(()),
+    }
+}
+
+impl Keyring {
+    /// Reads the key file in `folder`, if there is one.
+    pub(super) fn open(mesh: Mesh, folder: &Path) -> Result<Self, SecretError> {
+        let path = folder.join(FILE);
+        let keys = read(&path).map_err(|cause| SecretError::ReadKeys { path: path.clone(), cause })?;
+        Ok(Self { mesh, path, keys: Arc::new(Mutex::new(keys)), saving: Arc::default() })
+    }
+
+    /// Registers the handler for key exchanges. It refuses readers.
+    pub(super) async fn serve(&self) -> Result<(), mesh::Error> {
+        let keyring = self.clone();
+        let handler: mesh::Handler = Arc::new(move |peer, bytes| {
+            let keyring = keyring.clone();
+            Box::pin(async move {
+                if keyring.mesh.role(peer).await? < Role::Member {
+                    return Err(Refusal::new(format!("node {peer} is a reader")));
+                }
+                keyring.add(calls::read(&bytes)?, None).await?;
+                Ok(serde_json::to_vec(&keyring.all())?)
+            })
+        });
+        self.mesh.serve(PROTOCOL, handler).await
+    }
+
+    /// Returns the key with this id, if this node has it.
+    pub(super) fn get(&self, id: &str) -> Option<MeshKey> {
+        self.lock().by_id.get(id).cloned()
+    }
+
+    /// Returns all keys of this node.
+    pub(super) fn all(&self) -> Vec<MeshKey> {
+        self.lock().by_id.values().cloned().collect()
+    }
+
+    /// Returns the key for encrypting a new value. If there is none yet, or a departed node may
+    /// know it, generates a new key and sends it to other members.
+    pub(super) async fn current(&self) -> Result<MeshKey, SecretError> {
+        let (node, departed) = (self.mesh.id(), self.mesh.rows(Table::REVOKED).await?.len());
+        let own = self.lock().own.clone().filter(|own| (own.node, own.departed) == (node, departed));
+        if let Some(key) = own.and_then(|own| self.get(&own.id)) {
+            return Ok(key);
+        }
+        let key = MeshKey::generate();
+        self.add(vec![key.clone()], Some(OwnKey { id: key.id(), node, departed })).await?;
+        self.exchange(std::slice::from_ref(&key), OFFERS_MAX).await?;
+        Ok(key)
+    }
+
+    /// Stores the keys of a backup and sends them to other members.
+    pub(super) async fn import(&self, keys: Vec<MeshKey>) -> Result<(), SecretError> {
+        self.add(keys.clone(), None).await?;
+        self.exchange(&keys, OFFERS_MAX).await
+    }
+
+    /// Asks a few random members for their keys and stores them.
+    pub(super) async fn fetch(&self) -> Result<(), SecretError> {
+        self.exchange(&[], REQUESTS_MAX).await
+    }
+
+    /// Fails if this node is a reader.
+    pub(super) async fn check_access(&self) -> Result<(), SecretError> {
+        if self.mesh.role(self.mesh.id()).await? < Role::Member { Err(SecretError::Reader) } else { Ok(()) }
+    }
+
+    /// Sends `offered` to at most `count` live members that are not readers, and stores the keys
+    /// that they return. Members that do not answer are skipped.
+    async fn exchange(&self, offered: &[MeshKey], count: usize) -> Result<(), SecretError> {
+        self.check_access().await?;
+        let mut members = self.mesh.members().await?;
+        members.retain(|member| !member.is_self && member.role >= Role::Member && member.liveness == Liveness::Alive);
+        members.shuffle(&mut rand::rng());
+        members.truncate(count);
+        let mut requests = Vec::new();
+        for member in members {
+            let call = calls::call::<Vec<MeshKey>>(&self.mesh, member.id, PROTOCOL, &offered);
+            requests.push(tokio::time::timeout(EXCHANGE_WITHIN, call));
+        }
+        let answers = futures::future::join_all(requests).await;
+        self.add(answers.into_iter().flatten().flatten().flatten().collect(), None).await
+    }
+
+    /// Adds keys. They are on disk before they are used.
+    async fn add(&self, new: Vec<MeshKey>, own: Option<OwnKey>) -> Result<(), SecretError> {
+        let keyring = self.clone();
+        crate::spawn_blocking(move || keyring.save(new, own)).await.map_err(|_| mesh::Error::Stopped)?
+    }
+
+    fn save(&self, new: Vec<MeshKey>, own: Option<OwnKey>) -> Result<(), SecretError> {
+        let _saving = self.saving.lock().expect("the lock is not poisoned");
+        let mut keys = self.lock().clone();
+        let count = keys.by_id.len();
+        keys.by_id.extend(new.into_iter().map(|key| (key.id(), key)));
+        if keys.by_id.len() == count {
+            return Ok(());
+        }
+        if keys.by_id.len() > KEYS_MAX {
+            return Err(SecretError::TooManyKeys { most: KEYS_MAX });
+        }
+        keys.own = own.or(keys.own);
+        let file = KeyFile { v: FORMAT, keys: keys.by_id.values().cloned().collect(), own: keys.own.clone() };
+        let bytes = serde_json::to_vec(&file).expect("the value serializes to JSON");
+        replace_private(&self.path, &bytes, Durable::Named)
+            .map_err(|cause| SecretError::WriteKeys { path: self.path.clone(), cause })?;
+        *self.lock() = keys;
+        Ok(())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Keys> {
+        self.keys.lock().expect("the lock is not poisoned")
+    }
+}
+
+fn read(path: &Path) -> io::Result<Keys> {
+    let bytes = match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Keys::default()),
+        other => other?,
+    };
+    // Drop the parser's message, because it can quote a key.
+    let file = serde_json::from_slice::<KeyFile>(&bytes).ok().filter(|file| file.v == FORMAT);
+    let file = file.ok_or_else(|| io::Error::other("it is damaged, or a newer version of shoal wrote it"))?;
+    Ok(Keys { by_id: file.keys.into_iter().map(|key| (key.id(), key)).collect(), own: file.own })
+}

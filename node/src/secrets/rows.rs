@@ -1,0 +1,130 @@
+//! The rows of the tables `secret` and `config`. The module does no I/O.
+//!
+//! The row `name/NAME` holds a [`Record`]. The rows `data/NAME/VERSION/INDEX` hold one encrypted
+//! version, split into parts because a value can be larger than a row. They never change and can be
+//! read without the record, so a version stays usable if its record loses a write conflict.
+
+use p2p::table::{Key, Row, Table};
+use scheduler::service::FileKind;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Format version of records and parts.
+pub(super) const FORMAT: u8 = 1;
+/// The common prefix of the keys of all records.
+pub(super) const RECORDS: &str = "name/";
+/// Maximum number of encrypted bytes in one row, well below the table's limit of 256 KiB.
+const PART_BYTES: usize = 192 * 1024;
+/// Number of hex digits at the start of a version id that hold its creation time.
+const TIME_DIGITS: usize = 12;
+/// Minimum age of a version before it is deleted. A younger one may belong to a concurrent update
+/// whose record has not arrived yet.
+const KEEP_MS: u64 = 60_000;
+
+/// The description of a secret or config. It contains nothing that is derived from the value.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) v: u8,
+    /// A random id, which changes if the name is removed and created again.
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) labels: BTreeMap<String, String>,
+    /// Incremented on every change of the value or the labels.
+    pub(crate) generation: u64,
+    /// The id of the current version.
+    pub(crate) version: String,
+    /// The ids of the keys that encrypt the latest versions, starting with the current one.
+    pub(crate) keys: Vec<String>,
+    pub(crate) created_ms: u64,
+    pub(crate) updated_ms: u64,
+    /// Unknown fields written by a newer version, preserved unchanged.
+    #[serde(flatten)]
+    pub(crate) extra: BTreeMap<String, serde_json::Value>,
+}
+
+impl Record {
+    /// Parses a row. Returns `None` if it is malformed, has a newer format or names another key.
+    pub(super) fn parse(row: &Row) -> Option<Self> {
+        let record: Self = row.body.parse().ok()?;
+        (record.v == FORMAT && row.key.id.strip_prefix(RECORDS) == Some(&record.name)).then_some(record)
+    }
+}
+
+pub(super) fn table(kind: FileKind) -> Table {
+    match kind {
+        FileKind::Secret => Table::SECRET,
+        FileKind::Config => Table::CONFIG,
+    }
+}
+
+pub(super) fn record_key(kind: FileKind, name: &str) -> Key {
+    Key::global(table(kind), format!("{RECORDS}{name}"))
+}
+
+/// Returns the common prefix of the keys of all parts of all versions of `name`.
+pub(super) fn parts_prefix(name: &str) -> String {
+    format!("data/{name}/")
+}
+
+pub(super) fn part_key(kind: FileKind, name: &str, version: &str, index: usize) -> Key {
+    Key::global(table(kind), format!("{}{version}/{index}", parts_prefix(name)))
+}
+
+/// Returns the associated data for encryption. It keeps a ciphertext from being accepted under
+/// another name, or a secret from being read as a config.
+pub(super) fn context(kind: FileKind, name: &str, version: &str) -> String {
+    format!("{kind}/{name}/{version}")
+}
+
+/// Returns the id of a new version: the time, followed by a random number.
+pub(super) fn version_id(now_ms: u64, random: u32) -> String {
+    format!("{now_ms:0TIME_DIGITS$x}{random:08x}")
+}
+
+/// Splits an encrypted value into row bodies. Each starts with the format and the number of parts.
+pub(super) fn split(encrypted: &[u8]) -> Vec<Vec<u8>> {
+    let parts = encrypted.chunks(PART_BYTES);
+    let count = u8::try_from(parts.len()).expect("the size of a value was checked");
+    parts.map(|part| [&[FORMAT, count], part].concat()).collect()
+}
+
+/// Parses a row body into the number of parts of its version and its encrypted bytes.
+pub(super) fn parse_part(body: &[u8]) -> Option<(usize, &[u8])> {
+    match body {
+        [FORMAT, count, bytes @ ..] => Some((usize::from(*count), bytes)),
+        _ => None,
+    }
+}
+
+/// Returns true if the part with this key may be deleted: its version is old enough and not in
+/// `needed`.
+pub(super) fn is_obsolete(part: &Key, needed: &BTreeSet<String>, now_ms: u64) -> bool {
+    let Some(version) = part.id.split('/').nth(2) else { return false };
+    let created_ms = version.get(..TIME_DIGITS).and_then(|digits| u64::from_str_radix(digits, 16).ok());
+    !needed.contains(version) && created_ms.is_some_and(|created_ms| created_ms + KEEP_MS <= now_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_value_is_split_into_rows_that_fit_the_table() {
+        let value: Vec<u8> = (0..=250).cycle().take(FileKind::Config.bytes_max() + 1_024).collect();
+        let bodies = split(&value);
+        assert!(bodies.iter().all(|body| body.len() <= Table::CONFIG.body_max()));
+        let parts: Vec<_> = bodies.iter().map(|body| parse_part(body).unwrap()).collect();
+        assert!(parts.iter().all(|(count, _)| *count == bodies.len()));
+        assert!(parts.iter().flat_map(|(_, bytes)| *bytes).eq(&value));
+        assert_eq!(parse_part(&[FORMAT + 1, 1, 0]), None);
+    }
+
+    #[test]
+    fn only_old_versions_that_nothing_needs_are_obsolete() {
+        let version = version_id(5_000, 7);
+        let part = part_key(FileKind::Secret, "a", &version, 0);
+        assert!(is_obsolete(&part, &BTreeSet::new(), 5_000 + KEEP_MS));
+        assert!(!is_obsolete(&part, &BTreeSet::new(), 4_999 + KEEP_MS));
+        assert!(!is_obsolete(&part, &BTreeSet::from([version]), u64::MAX));
+    }
+}

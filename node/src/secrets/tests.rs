@@ -1,0 +1,103 @@
+//! Tests the distribution of keys between real nodes on the loopback interface.
+
+use super::*;
+use p2p::membership::Role;
+use p2p::mesh::{Config, Intent, TokenOptions};
+
+const KIND: FileKind = FileKind::Secret;
+
+struct Node {
+    secrets: Secrets,
+    folder: tempfile::TempDir,
+}
+
+impl Node {
+    async fn start(name: &str, intent: Intent) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let listen = vec!["127.0.0.1:0".to_owned()];
+        let config =
+            Config { dir: folder.path().to_owned(), name: name.to_owned(), listen, intent, ..Config::default() };
+        let secrets = Secrets::start(&Mesh::start(config).await.unwrap(), folder.path()).await.unwrap();
+        tokio::spawn(secrets.clone().fetch_keys());
+        Self { secrets, folder }
+    }
+
+    async fn admit(&self, name: &str, role: Role) -> Self {
+        let options = TokenOptions { role, ttl_ms: None, uses: None };
+        let token = self.secrets.mesh.token_create(options, Actor::default()).await.unwrap();
+        Self::start(name, Intent::Join(token)).await
+    }
+
+    async fn create(&self, name: &str, value: &[u8]) -> Record {
+        let edit = Edit { kind: KIND, name, before: None, labels: BTreeMap::new(), value: Some(value), now_ms: 1 };
+        self.secrets.write(&edit, &Actor::default()).await.unwrap().0
+    }
+
+    async fn value(&self, record: &Record) -> Result<Vec<u8>, SecretError> {
+        self.secrets.value(KIND, &record.name, &record.version).await
+    }
+}
+
+async fn eventually(condition: impl AsyncFn() -> bool) {
+    let wait = async {
+        while !condition().await {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), wait).await.expect("the condition holds within 60 s");
+}
+
+#[tokio::test]
+async fn a_joining_member_gets_the_key_from_any_member_and_a_reader_does_not() {
+    let first = Node::start("n1", Intent::ResumeOrCreate).await;
+    let value = vec![7; KIND.bytes_max()];
+    let record = first.create("large", &value).await;
+    let second = first.admit("n2", Role::Member).await;
+    eventually(async || second.secrets.can_decrypt(&record)).await;
+    eventually(async || second.value(&record).await.is_ok_and(|read| read == value)).await;
+    first.secrets.mesh.stop().await.unwrap();
+    let third = second.admit("n3", Role::Member).await;
+    eventually(async || third.value(&record).await.is_ok_and(|read| read == value)).await;
+
+    let reader = second.admit("n4", Role::Reader).await;
+    eventually(async || matches!(reader.value(&record).await, Err(SecretError::Reader))).await;
+    // A modified reader would skip its own check and ask directly.
+    let asked = reader.secrets.mesh.call(second.secrets.mesh.id(), "/shoal/secret-keys/1", b"[]".to_vec()).await;
+    assert!(asked.unwrap_err().to_string().contains("is a reader"));
+    second.create("later", b"value").await;
+    assert!(reader.secrets.keyring.all().is_empty());
+}
+
+#[tokio::test]
+async fn values_written_after_an_eviction_have_a_new_key() {
+    let first = Node::start("n1", Intent::ResumeOrCreate).await;
+    let second = first.admit("n2", Role::Member).await;
+    let old = first.create("a", b"1").await;
+    assert_eq!(first.create("b", b"2").await.keys, old.keys);
+    eventually(async || second.secrets.can_decrypt(&old)).await;
+    first.secrets.mesh.evict(second.secrets.mesh.id(), Actor::default()).await.unwrap();
+    let new = first.create("c", b"3").await;
+    let _ = second.secrets.keyring.fetch().await;
+    assert!(!second.secrets.can_decrypt(&new));
+    assert_eq!(first.value(&old).await.unwrap(), b"1");
+
+    let reopened = Keyring::open(first.secrets.mesh.clone(), first.folder.path()).unwrap();
+    assert_eq!(reopened.all().len(), 2);
+    assert_eq!(reopened.current().await.unwrap().id(), new.keys[0]);
+}
+
+#[tokio::test]
+async fn pruning_keeps_needed_versions_and_a_stale_write_leaves_no_rows() {
+    let node = Node::start("n1", Intent::ResumeOrCreate).await;
+    let old = node.create("a", b"1").await;
+    let edit =
+        Edit { kind: KIND, name: "a", before: Some(&old), labels: BTreeMap::new(), value: Some(b"2"), now_ms: 2 };
+    let (new, _) = node.secrets.write(&edit, &Actor::default()).await.unwrap();
+    assert!(node.secrets.write(&edit, &Actor::default()).await.is_err());
+    assert_eq!(node.secrets.part_keys(KIND, "a").await.unwrap().len(), 2);
+    node.secrets.prune(KIND, "a", &BTreeSet::from([new.version.clone()]), u64::MAX).await;
+    assert!(matches!(node.value(&old).await, Err(SecretError::NoVersion { .. })));
+    assert_eq!(node.value(&new).await.unwrap(), b"2");
+    node.secrets.remove(KIND, "a", &Actor::default()).await.unwrap();
+    assert_eq!(node.secrets.mesh.rows(Table::SECRET).await.unwrap(), []);
+}
