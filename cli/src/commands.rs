@@ -128,6 +128,8 @@ pub(crate) const GROUPS: &[Group] = &[
             Command::group("node", "Manage the nodes of the mesh", NODE),
             Command::group("service", "Manage services that run on the mesh", SERVICE),
             Command::group("stack", "Manage stacks of services defined in compose files", STACK),
+            Command::group("secret", "Manage secrets, such as passwords, that services get as files", SECRET),
+            Command::group("config", "Manage configuration files that services get from the mesh", CONFIG),
             Command::group("kv", "Manage the key-value store that is replicated to every node", KV),
         ],
     },
@@ -241,9 +243,10 @@ const MESH: &[Command] = &[
     command!("evict", mesh::evict(&mesh::Evict)),
     Command::group("conflicts", "Inspect and resolve conflicts between concurrent writes", CONFLICTS),
     command!("audit", mesh::audit::run(&mesh::audit::Audit)),
-    command!("backup", mesh::backup(&mesh::BackupFile))
-        .about("Back up services, keys and members to a file (for volumes, use `shoal volume export`)"),
-    command!("restore", mesh::restore(&mesh::BackupFile))
+    command!("backup", mesh::backup::backup(&mesh::backup::BackupFile)).about(
+        "Back up services, secrets, configs and the key-value store to a file (for volumes, use `shoal volume export`)",
+    ),
+    command!("restore", mesh::backup::restore(&mesh::backup::BackupFile))
         .about("Restore a backup by applying its entries to the mesh as new writes"),
     command!("doctor", mesh::doctor::run(&mesh::doctor::Doctor)),
     command!("events", mesh::status::events(&mesh::status::Events))
@@ -301,6 +304,30 @@ const STACK: &[Command] = &[
     command!("services", service::stack::services(&service::stack::One)).about("List the services of a stack"),
     command!("logs", service::stack::logs(&service::stack::Logs)),
     command!("rm" | "remove" | "down", service::stack::rm(&service::stack::Rm)),
+];
+
+const SECRET: &[Command] = &[
+    command!("create", service::secrets::secret::create(&service::secrets::Create))
+        .about("Create a secret from a file or stdin"),
+    command!("ls" | "list", service::secrets::secret::ls(&service::secrets::Ls)).about("List secrets"),
+    command!("inspect", service::secrets::secret::inspect(&service::secrets::Inspect))
+        .about("Show details of secrets, without their values"),
+    command!("update", service::secrets::secret::update(&service::secrets::Update))
+        .about("Change a secret and update the services that use it"),
+    command!("rm" | "remove", service::secrets::secret::rm(&service::secrets::Rm))
+        .about("Remove secrets that no service uses"),
+];
+
+const CONFIG: &[Command] = &[
+    command!("create", service::secrets::config::create(&service::secrets::Create))
+        .about("Create a config from a file or stdin"),
+    command!("ls" | "list", service::secrets::config::ls(&service::secrets::Ls)).about("List configs"),
+    command!("inspect", service::secrets::config::inspect(&service::secrets::Inspect))
+        .about("Show details of configs, including their values"),
+    command!("update", service::secrets::config::update(&service::secrets::Update))
+        .about("Change a config and update the services that use it"),
+    command!("rm" | "remove", service::secrets::config::rm(&service::secrets::Rm))
+        .about("Remove configs that no service uses"),
 ];
 
 const KV: &[Command] = &[

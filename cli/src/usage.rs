@@ -9,7 +9,7 @@ use std::error::Error as _;
 use std::ffi::OsString;
 
 /// Unsupported docker and podman commands, with suggested alternatives.
-const UNSUPPORTED_COMMANDS: [(&str, &str); 21] = [
+const UNSUPPORTED_COMMANDS: [(&str, &str); 19] = [
     (
         "build",
         "not supported yet: build with `buildah bud -t NAME .`, then `buildah push NAME oci-archive:FILE` and `shoal load -i FILE`",
@@ -23,8 +23,6 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 21] = [
     ),
     ("promote", "not needed: every node is a manager"),
     ("demote", "not supported: every node is a manager; `shoal node drain` keeps services away from one"),
-    ("secret", "not supported yet: mount a file (`--secret` of run), or keep the value in `shoal kv`"),
-    ("config", "not supported yet: mount a file, or keep the value in `shoal kv`"),
     ("context", "there is no daemon to connect to: --root selects a state directory, SHOAL_HOST a node's socket"),
     ("plugin", "there are no plugins"),
     ("search", "not supported: use the full image name, as in `shoal pull REGISTRY/NAME:TAG`"),

@@ -1,6 +1,7 @@
 //! The `mesh` and `kv` commands: membership, tokens, status, backups and the key-value store.
 
 pub(super) mod audit;
+pub(super) mod backup;
 pub(crate) mod client;
 pub(super) mod doctor;
 pub(super) mod kv;
@@ -8,14 +9,12 @@ pub(crate) mod lost;
 mod saved_settings;
 pub(crate) mod show;
 pub(super) mod status;
-pub(super) mod token;
+pub(crate) mod token;
 pub(super) mod up;
 
 use crate::commands::Global;
 use crate::error::Error;
-use crate::output::file::{FOR_OWNER, write_file};
 use clap::Args;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -54,15 +53,6 @@ pub(crate) struct Evict {
     node: String,
     #[command(flatten)]
     confirm: Confirm,
-}
-
-/// Arguments of `backup` and `restore`.
-#[derive(Debug, Args)]
-pub(crate) struct BackupFile {
-    /// Path of the backup file (`-` for stdin or stdout)
-    file: PathBuf,
-    #[command(flatten)]
-    at: client::HostFlag,
 }
 
 /// Prompts for confirmation unless `yes` is set. Fails if the user declines or stdin is not a
@@ -111,11 +101,12 @@ fn forget(global: &Global) -> Result<(), Error> {
         return Err(Error::new("this host is not a member of a mesh"));
     }
     let failed = |error: p2p::mesh::Error| Error::new(error.to_string());
-    let folder = p2p::disk::Folder::open(&folder).map_err(failed)?;
-    if folder.is_in_use() {
+    let state = p2p::disk::Folder::open(&folder).map_err(failed)?;
+    if state.is_in_use() {
         return Err(Error::new("the mesh directory is in use by a running node"));
     }
-    folder.forget().map_err(failed)?;
+    node::secrets::forget_keys(&folder)?;
+    state.forget().map_err(failed)?;
     eprintln!(
         "The node is not running, so only its local membership was deleted.\nOther members list it as down until you run on one of them: shoal mesh evict NAME\nService containers remain on this host (shoal ps -a).\nDisable any systemd unit that starts the node, or it will create a new mesh."
     );
@@ -151,6 +142,7 @@ fn end(global: &Global, at: &client::HostFlag, path: &str, within: Duration) -> 
 
 pub(super) fn evict(global: &Global, evict: &Evict) -> Result<ExitCode, Error> {
     let client = client::Client::new(global, &evict.confirm.at)?;
+    lost::warn_of_secrets(&client, &evict.node);
     let lost = lost::warning(&evict.node, &lost::volumes(&client, &evict.node)?);
     if let Some(lost) = &lost {
         eprintln!("{lost}");
@@ -163,31 +155,5 @@ pub(super) fn evict(global: &Global, evict: &Evict) -> Result<ExitCode, Error> {
     let done: node::api::view::Done =
         client.send("DELETE", &format!("/v1/members/{}", client::encode(&evict.node)), &[])?.json()?;
     println!("{}", done.subject);
-    Ok(ExitCode::SUCCESS)
-}
-
-pub(super) fn backup(global: &Global, file: &BackupFile) -> Result<ExitCode, Error> {
-    let client = client::Client::new(global, &file.at)?;
-    let bytes = client.send("GET", "/v1/backup", &[])?.ok()?.body;
-    if file.file.as_os_str() == "-" {
-        use std::io::Write;
-        std::io::stdout().write_all(&bytes)?;
-    } else {
-        write_file(&file.file, FOR_OWNER, |out| Ok(std::io::Write::write_all(out, &bytes)?))?;
-    }
-    Ok(ExitCode::SUCCESS)
-}
-
-pub(super) fn restore(global: &Global, file: &BackupFile) -> Result<ExitCode, Error> {
-    let bytes = if file.file.as_os_str() == "-" {
-        let mut bytes = Vec::new();
-        std::io::Read::read_to_end(&mut std::io::stdin(), &mut bytes)?;
-        bytes
-    } else {
-        std::fs::read(&file.file).map_err(|error| Error::new(format!("read {}: {error}", file.file.display())))?
-    };
-    let client = client::Client::new(global, &file.at)?;
-    let done: node::api::view::Done = client.send("POST", "/v1/restore", &bytes)?.json()?;
-    println!("{} rows written", done.count.unwrap_or(0));
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! The `service`, `node` and `stack` commands.
+//! The `service`, `node`, `stack`, `secret` and `config` commands.
 
 pub(super) mod change;
 mod container_flags;
@@ -10,6 +10,7 @@ pub(super) mod list;
 pub(super) mod logs;
 pub(super) mod node;
 mod options;
+pub(super) mod secrets;
 pub(super) mod stack;
 pub(super) mod wait;
 

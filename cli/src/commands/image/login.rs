@@ -42,7 +42,7 @@ pub(crate) fn run(_global: &Global, args: &Args) -> Result<ExitCode, Error> {
             std::io::stdin().take(64 << 10).read_to_string(&mut text)?;
             text.trim_end_matches(['\n', '\r']).to_owned()
         }
-        None => secret("Password: ")?,
+        None => ask_hidden("Password: ")?,
     };
     if user.is_empty() || password.is_empty() {
         return Err(Error::new("user and password must not be empty").code(2));
@@ -79,7 +79,7 @@ fn ask(prompt: &str) -> Result<String, Error> {
 }
 
 /// Prompts for input with terminal echo disabled.
-fn secret(prompt: &str) -> Result<String, Error> {
+pub(crate) fn ask_hidden(prompt: &str) -> Result<String, Error> {
     let stdin = std::io::stdin();
     let before = nix::sys::termios::tcgetattr(&stdin).ok();
     if let Some(before) = &before {

@@ -214,6 +214,11 @@ impl Client {
 }
 
 impl Answer {
+    /// Returns the HTTP status code.
+    pub(crate) fn status(&self) -> u16 {
+        self.status
+    }
+
     /// Converts a non-2xx response to an error with the response's `detail` as its message. HTTP
     /// 409 maps to exit code 5.
     pub(crate) fn ok(self) -> Result<Self, Error> {

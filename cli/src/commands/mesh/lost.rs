@@ -1,8 +1,11 @@
-//! Finds the volumes that would be lost by evicting a node, so that the operator can be warned.
+//! Warns the operator who evicts a node about its volumes and the secrets that it could read.
 
+use super::backup::stored;
 use super::client::{Client, encode};
 use crate::error::Error;
-use node::api::view::{NodeView, VolumesView};
+use node::api::view::{MemberView, NodeView, VolumesView};
+use p2p::membership::Role;
+use scheduler::service::FileKind;
 use std::collections::BTreeSet;
 
 /// Returns the service volumes stored only on `node`, according to the mesh's records and, if it is
@@ -18,6 +21,24 @@ pub(crate) fn volumes(client: &Client, node: &str) -> Result<Vec<String>, Error>
         names.extend(needed.map(|known| known.volume.name));
     }
     Ok(names.into_iter().collect())
+}
+
+/// Prints the secrets and configs that `node` could read: all of them, unless it is a reader.
+/// `node` is a name, an id or an id prefix.
+pub(crate) fn warn_of_secrets(client: &Client, node: &str) {
+    let members: Vec<MemberView> = client.get("/v1/members").unwrap_or_default();
+    let mut members = members.into_iter().map(|view| view.member).filter(|member| member.role != Role::Reader);
+    let Some(member) = members.find(|member| member.name == node || member.id.to_string().starts_with(node)) else {
+        return;
+    };
+    let all = stored(client);
+    for kind in FileKind::ALL {
+        let names: Vec<&str> = all.iter().filter(|(of, _)| *of == kind).map(|(_, view)| view.name.as_str()).collect();
+        if !names.is_empty() {
+            eprintln!("{} could read these {kind}s: {}.", member.name, names.join(", "));
+            eprintln!("If you do not trust it, replace them after the eviction: shoal {kind} update NAME FILE");
+        }
+    }
 }
 
 /// Returns the data loss warning for evicting `node`, or `None` if `volumes` is empty.

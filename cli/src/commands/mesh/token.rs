@@ -73,7 +73,7 @@ pub(crate) struct Revoke {
 /// Minimum length of a token ID prefix.
 const ID_LEAST: usize = 4;
 
-pub(super) fn now_ms() -> u64 {
+pub(crate) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

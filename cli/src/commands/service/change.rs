@@ -4,6 +4,7 @@ use super::container_flags::Removals;
 use super::each;
 use super::list::warn;
 use super::options::{Shared, add_network, parse_env, parse_mount, parse_ports, put, words};
+use super::secrets::references::UpdateFiles;
 use super::wait::{Wait, wait_for};
 use crate::commands::Global;
 use crate::commands::engine::flags::pair;
@@ -96,6 +97,8 @@ pub(crate) struct Update {
     network_rm: Vec<String>,
     #[command(flatten)]
     removals: Removals,
+    #[command(flatten)]
+    files: UpdateFiles,
     #[command(flatten)]
     shared: Shared,
     #[command(flatten)]
@@ -264,6 +267,7 @@ fn change(update: &Update, spec: &mut ServiceSpec) -> Result<(), Error> {
     for mount in &update.mount_add {
         put(&mut template.container.mounts, parse_mount(mount)?, |mount| mount.target.clone());
     }
+    update.files.apply(&mut template.files)?;
     change_ports(update, &mut spec.ports)?;
     let constraint = |text: &String| text.parse::<Constraint>().map_or_else(|_| text.clone(), |read| read.to_string());
     edit(&mut spec.placement.constraints, &update.constraint_add, &update.constraint_rm, constraint);

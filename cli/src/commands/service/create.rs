@@ -2,6 +2,7 @@
 
 use super::list::warn;
 use super::options::{Shared, add_network, parse_env, parse_mount, parse_ports, read_env_file};
+use super::secrets::references::CreateFiles;
 use super::wait::{Wait, wait_for};
 use crate::commands::Global;
 use crate::commands::engine::flags::pair;
@@ -60,6 +61,8 @@ pub(crate) struct Create {
     /// Do not resolve the image tag to a digest
     #[arg(long)]
     no_resolve_image: bool,
+    #[command(flatten)]
+    files: CreateFiles,
     #[command(flatten)]
     shared: Shared,
     #[command(flatten)]
@@ -133,6 +136,7 @@ fn spec(create: &Create) -> Result<ServiceSpec, Error> {
     }
     template.container.labels = create.container_label.iter().map(|label| pair(label)).collect();
     template.container.mounts = create.mount.iter().map(|mount| parse_mount(mount)).collect::<Result<_, _>>()?;
+    template.files = create.files.parse()?;
     create.network.iter().try_for_each(|text| add_network(&mut spec, text))?;
     create.shared.apply(&mut spec)?;
     Ok(spec)

@@ -8,7 +8,7 @@ use crate::commands::engine::flags::pairs;
 use container::{Amount, Device, HealthCheck, Limits, Mount, MountKind};
 use node::api::view::{NodeView, ServiceView};
 use scheduler::model::{NodeLiveness, RolloutState};
-use scheduler::service::{Mode, Port, PortMode, ServiceSpec, Template, UpdateConfig};
+use scheduler::service::{FileKind, Mode, Port, PortMode, ServiceSpec, Template, UpdateConfig};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -144,6 +144,8 @@ fn container(template: &Template) -> Value {
         "User": template.container.user,
         "Dir": template.container.workdir,
         "Mounts": template.container.mounts.iter().map(mount).collect::<Vec<_>>(),
+        "Secrets": files(template, FileKind::Secret),
+        "Configs": files(template, FileKind::Config),
         "HealthCheck": template.container.healthcheck.as_ref().map(health),
         "StopGracePeriod": template.container.stop_grace_ms.map(|ms| ms.saturating_mul(MS)),
         "StopSignal": template.container.stop_signal,
@@ -166,6 +168,22 @@ fn container(template: &Template) -> Value {
         "PidMode": config.pid,
         "IpcMode": config.ipc,
     })
+}
+
+/// Returns a template's references to secrets or to configs. Docker's id of the secret or config is
+/// left out, because a service refers to it by name.
+fn files(template: &Template, kind: FileKind) -> Vec<Value> {
+    let name_field = match kind {
+        FileKind::Secret => "SecretName",
+        FileKind::Config => "ConfigName",
+    };
+    let each = template.files.iter().filter(|file| file.kind == kind).map(|file| {
+        json!({
+            "File": {"Name": file.file_name(), "UID": file.uid.to_string(), "GID": file.gid.to_string(), "Mode": file.mode},
+            name_field: file.source,
+        })
+    });
+    each.collect()
 }
 
 fn ulimit(text: &str) -> Option<Value> {
@@ -256,8 +274,8 @@ fn ports(ports: &[Port]) -> Vec<Value> {
     each.collect()
 }
 
-fn time(ms: u64) -> Value {
-    engine::time::rfc3339(ms * MS).into()
+pub(super) fn time(ms: u64) -> Value {
+    engine::time::rfc3339(ms.saturating_mul(MS)).into()
 }
 
 /// Extracts the host and port from a multiaddr such as `/ip4/ADDR/tcp/PORT`.

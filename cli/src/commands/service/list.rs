@@ -11,6 +11,7 @@ use node::api::view::{InstanceView, ServiceView};
 use oci::quantity::show_ago;
 use scheduler::model::Phase;
 use scheduler::service::{Mode, Port, PortMode};
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -66,10 +67,7 @@ pub(crate) fn ls(global: &Global, ls: &Ls) -> Result<ExitCode, Error> {
             "name" => spec.name.contains(value),
             "id" => view.service.id.starts_with(value),
             "mode" => mode(view) == value,
-            _ => match value.split_once('=') {
-                Some((key, value)) => spec.labels.get(key).is_some_and(|label| label == value),
-                None => spec.labels.contains_key(value),
-            },
+            _ => has_label(&spec.labels, value),
         })
     });
     print_services(&ls.output, &services)
@@ -321,6 +319,9 @@ fn pretty(view: &ServiceView) {
     if !spec.template.container.args.is_empty() {
         println!("Args:         {}", spec.template.container.args.join(" "));
     }
+    for file in &spec.template.files {
+        println!("File:         {} ({} {})", file.path(), file.kind, file.source);
+    }
     for constraint in &spec.placement.constraints {
         println!("Constraint:   {constraint}");
     }
@@ -357,6 +358,20 @@ impl Filters {
 
     pub(super) fn all(&self, test: impl Fn(&str, &str) -> bool) -> bool {
         self.0.iter().all(|(key, value)| test(key, value))
+    }
+
+    /// Returns true if there is no filter with this key, or if `test` accepts the value of one.
+    pub(super) fn any_of(&self, key: &str, test: impl Fn(&str) -> bool) -> bool {
+        let mut values = self.0.iter().filter(|(given, _)| given == key).peekable();
+        values.peek().is_none() || values.any(|(_, value)| test(value))
+    }
+}
+
+/// Evaluates the filter `label=KEY` or `label=KEY=VALUE`. `wanted` is the text after `label=`.
+pub(super) fn has_label(labels: &BTreeMap<String, String>, wanted: &str) -> bool {
+    match wanted.split_once('=') {
+        Some((key, value)) => labels.get(key).is_some_and(|label| label == value),
+        None => labels.contains_key(wanted),
     }
 }
 

@@ -391,6 +391,7 @@ pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
                     format!("on that node: shoal mesh leave; if you cannot access it: shoal node rm --force {node}");
                 return Err(Error::new(format!("node {} is not down and can't be removed", view.name)).hint(hint));
             }
+            lost::warn_of_secrets(&client, &view.id);
             if let Some(lost) = lost::warning(&view.name, &lost::volumes(&client, &view.id)?) {
                 eprintln!("{lost}");
                 if !rm.dry_run {

@@ -4,7 +4,7 @@
 
 use super::list::{print_services, ps_of};
 use super::wait::{Wait, wait_for};
-use super::{each, logs};
+use super::{each, logs, secrets};
 use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Entry, Output};
@@ -139,13 +139,13 @@ pub(crate) struct Logs {
     at: HostFlag,
 }
 
-/// Remove stacks
+/// Remove stacks with their services, secrets and configs
 #[derive(Debug, Args)]
 pub(crate) struct Rm {
     /// Names of the stacks to remove
     #[arg(required = true)]
     stacks: Vec<String>,
-    /// List the services that would be removed without removing them
+    /// Show what would be removed without removing it
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -371,13 +371,17 @@ pub(crate) fn rm(global: &Global, rm: &Rm) -> Result<ExitCode, Error> {
     let client = Client::new(global, &rm.at)?;
     each(&rm.stacks, |stack| {
         let mut names = Vec::new();
-        for view in services_of(&client, stack)? {
+        let files = secrets::stack::owned_by(&client, stack)?;
+        // A deploy that failed can leave secrets or configs without any service.
+        let services = if files.is_empty() { services_of(&client, stack)? } else { of_stack(&client, stack)? };
+        for view in services {
             let name = view.service.spec.name;
             if !rm.dry_run {
                 client.send("DELETE", &format!("/v1/services/{}", encode(&name)), &[])?.json::<Done>()?;
             }
             names.push(name);
         }
+        names.extend(secrets::stack::remove(&client, files, &names, rm.dry_run)?);
         Ok(names.join("\n"))
     })
 }

@@ -1,0 +1,125 @@
+//! `shoal mesh backup` and `shoal mesh restore`.
+
+use super::client::{Client, HostFlag};
+use crate::commands::Global;
+use crate::commands::image::login::ask_hidden;
+use crate::commands::service::secrets;
+use crate::error::Error;
+use crate::output::file::{FOR_OWNER, write_file};
+use clap::Args;
+use node::api::view::{BACKUP_KEYS, BackupAsk, Done, FileView};
+use scheduler::service::FileKind;
+use serde_json::{Map, Value};
+use std::io::{IsTerminal, Read, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+/// Maximum size of a passphrase file.
+const PASSPHRASE_BYTES_MAX: u64 = 64 << 10;
+/// The HTTP status with which the node asks for the passphrase of a backup.
+const PASSPHRASE_REQUIRED: u16 = 428;
+
+/// Arguments of `backup` and `restore`.
+#[derive(Debug, Args)]
+pub(crate) struct BackupFile {
+    /// Path of the backup file (`-` for stdin or stdout)
+    file: PathBuf,
+    /// Read the passphrase that protects secrets and configs from this file (`-` for stdin)
+    /// [default: prompt if one is needed]
+    #[arg(long, value_name = "FILE")]
+    passphrase_file: Option<PathBuf>,
+    /// Omit the keys for secrets and configs; only a mesh that still has the keys can then decrypt
+    /// them
+    #[arg(long, conflicts_with = "passphrase_file")]
+    without_keys: bool,
+    #[command(flatten)]
+    at: HostFlag,
+}
+
+pub(crate) fn backup(global: &Global, args: &BackupFile) -> Result<ExitCode, Error> {
+    let client = Client::new(global, &args.at)?;
+    let passphrase = match &args.passphrase_file {
+        Some(file) => Some(read_passphrase(file)?),
+        None if args.without_keys || stored(&client).is_empty() => None,
+        None => Some(prompt_twice()?),
+    };
+    let answer = match passphrase {
+        Some(passphrase) => client.send("POST", "/v1/backup", &serde_json::to_vec(&BackupAsk { passphrase })?)?,
+        None => client.send("GET", "/v1/backup", &[])?,
+    };
+    let bytes = answer.ok()?.body;
+    if is_stdio(&args.file) {
+        std::io::stdout().write_all(&bytes)?;
+    } else {
+        write_file(&args.file, FOR_OWNER, |out| Ok(Write::write_all(out, &bytes)?))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn restore(global: &Global, args: &BackupFile) -> Result<ExitCode, Error> {
+    if is_stdio(&args.file) && args.passphrase_file.as_deref().is_some_and(is_stdio) {
+        return Err(Error::new("the backup and the passphrase cannot both come from stdin").code(2));
+    }
+    let mut document: Map<String, Value> = serde_json::from_slice(&read(&args.file, u64::MAX)?)
+        .map_err(|error| Error::new(format!("{} is not a backup: {error}", args.file.display())))?;
+    if args.without_keys {
+        document.remove(BACKUP_KEYS);
+    }
+    let client = Client::new(global, &args.at)?;
+    let mut send = |passphrase: Option<String>| {
+        document.extend(passphrase.map(|passphrase| ("passphrase".to_owned(), passphrase.into())));
+        client.send("POST", "/v1/restore", &serde_json::to_vec(&document)?)
+    };
+    let mut answer = send(args.passphrase_file.as_deref().map(read_passphrase).transpose()?)?;
+    if answer.status() == PASSPHRASE_REQUIRED {
+        answer = send(Some(prompt("Passphrase of the backup: ")?))?;
+    }
+    println!("{} rows written", answer.json::<Done>()?.count.unwrap_or(0));
+    for (kind, FileView { name, .. }) in stored(&client).into_iter().filter(|(_, view)| !view.has_key) {
+        eprintln!("WARNING: this node has no key for {kind} {name}; set it again: shoal {kind} update {name} FILE");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the mesh's secrets and configs. A node of an older version reports none.
+pub(super) fn stored(client: &Client) -> Vec<(FileKind, FileView)> {
+    let of_kind = |kind| secrets::list(client, kind).unwrap_or_default().into_iter().map(move |view| (kind, view));
+    FileKind::ALL.into_iter().flat_map(of_kind).collect()
+}
+
+fn is_stdio(file: &Path) -> bool {
+    file.as_os_str() == "-"
+}
+
+/// Reads at most `limit` bytes from a file or stdin.
+fn read(file: &Path, limit: u64) -> Result<Vec<u8>, Error> {
+    let mut bytes = Vec::new();
+    let read = match is_stdio(file) {
+        true => std::io::stdin().take(limit).read_to_end(&mut bytes),
+        false => std::fs::File::open(file).and_then(|opened| opened.take(limit).read_to_end(&mut bytes)),
+    };
+    read.map_err(|error| Error::new(format!("failed to read {}: {error}", file.display())))?;
+    Ok(bytes)
+}
+
+/// Reads a passphrase. Surrounding white space is dropped, as it is at the prompt.
+fn read_passphrase(file: &Path) -> Result<String, Error> {
+    let text = String::from_utf8(read(file, PASSPHRASE_BYTES_MAX)?);
+    Ok(text.map_err(|_| Error::new(format!("the passphrase in {} is not UTF-8", file.display())))?.trim().to_owned())
+}
+
+fn prompt(question: &str) -> Result<String, Error> {
+    if !std::io::stdin().is_terminal() {
+        let error = Error::new("the keys for secrets and configs need a passphrase, and stdin is not a terminal");
+        return Err(error.hint("use --passphrase-file FILE, or omit the keys with --without-keys").code(2));
+    }
+    ask_hidden(question)
+}
+
+fn prompt_twice() -> Result<String, Error> {
+    let passphrase = prompt("Passphrase to protect the secrets in the backup: ")?;
+    if passphrase != prompt("Repeat the passphrase: ")? {
+        return Err(Error::new("the passphrases differ"));
+    }
+    Ok(passphrase)
+}

@@ -1,0 +1,114 @@
+//! Formats secrets and configs for `ls` and `inspect`, as docker does.
+
+use super::BASE64;
+use crate::commands::mesh::show::{Entry, Output};
+use crate::commands::mesh::token::now_ms;
+use crate::commands::service::docker::time;
+use crate::commands::service::list::{Filters, has_label};
+use crate::error::Error;
+use crate::output::format::{Format, LABEL};
+use base64::Engine as _;
+use node::api::view::FileView;
+use oci::quantity::show_ago;
+use scheduler::service::FileKind;
+use serde::{Serialize, Serializer};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// The columns of `secret ls`, as template field and heading. `config ls` has no `Driver`.
+const COLUMNS: [(&str, &str); 5] =
+    [("ID", "ID"), ("Name", "NAME"), ("Driver", "DRIVER"), ("CreatedAt", "CREATED"), ("UpdatedAt", "UPDATED")];
+
+/// A secret or config as `inspect` shows it.
+#[derive(Serialize)]
+pub(super) struct Details {
+    #[serde(flatten)]
+    pub(super) view: FileView,
+    /// The value of a config; `None` for a secret.
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_base64")]
+    pub(super) data: Option<Vec<u8>>,
+}
+
+impl Details {
+    /// Returns the document of `docker secret inspect` or `docker config inspect`.
+    pub(super) fn docker(&self) -> Value {
+        let view = &self.view;
+        let mut spec = json!({"Name": view.name, "Labels": view.labels});
+        if let Some(data) = &self.data {
+            spec["Data"] = BASE64.encode(data).into();
+        }
+        json!({
+            "ID": view.id,
+            "Version": {"Index": view.generation},
+            "CreatedAt": time(view.created_ms),
+            "UpdatedAt": time(view.updated_ms),
+            "Spec": spec,
+        })
+    }
+
+    /// Returns the text of `inspect --pretty`.
+    pub(super) fn pretty(&self) -> String {
+        let view = &self.view;
+        let date = |ms| time(ms).as_str().unwrap_or_default().to_owned();
+        let mut lines = vec![format!("ID:           {}", view.id), format!("Name:         {}", view.name)];
+        if !view.labels.is_empty() {
+            lines.push("Labels:".to_owned());
+            lines.extend(view.labels.iter().map(|(key, value)| format!(" - {key}={value}")));
+        }
+        lines.push(format!("Created at:   {}", date(view.created_ms)));
+        lines.push(format!("Updated at:   {}", date(view.updated_ms)));
+        lines.push(format!("Version:      {}", view.version));
+        if !view.services.is_empty() {
+            lines.push(format!("Used by:      {}", view.services.join(", ")));
+        }
+        lines.extend(self.data.iter().map(|data| format!("Data:\n{}", String::from_utf8_lossy(data))));
+        lines.join("\n") + "\n"
+    }
+}
+
+/// Applies the `--filter` flags. As in docker, names and ids match by prefix, and one of several
+/// names or ids must match.
+pub(super) fn filtered(mut views: Vec<FileView>, filter: &[String]) -> Result<Vec<FileView>, Error> {
+    let filters = Filters::new(filter, &["id", "name", "label"])?;
+    views.retain(|view| {
+        filters.any_of("id", |prefix| view.id.starts_with(prefix))
+            && filters.any_of("name", |prefix| view.name.starts_with(prefix))
+            && filters.all(|key, label| key != "label" || has_label(&view.labels, label))
+    });
+    Ok(views)
+}
+
+/// Returns the output of `ls`.
+pub(super) fn table(kind: FileKind, output: &Output, views: &[FileView]) -> Result<String, Error> {
+    let columns: Vec<_> =
+        COLUMNS.into_iter().filter(|(field, _)| kind == FileKind::Secret || *field != "Driver").collect();
+    let rows: Vec<Value> = views.iter().map(row).collect();
+    if let Some(format) = &output.format {
+        return Ok(Format::parse(Some(format))?.render_fields(&rows, &columns, &[("Labels", "LABELS")])?);
+    }
+    let entry = |(view, row): (&FileView, &Value)| Entry {
+        id: view.id.clone(),
+        name: view.name.clone(),
+        cells: columns.iter().map(|(field, _)| row[*field].as_str().unwrap_or_default().to_owned()).collect(),
+    };
+    let headings: Vec<&str> = columns.iter().map(|(_, heading)| *heading).collect();
+    output.text(&headings, &views.iter().zip(&rows).map(entry).collect::<Vec<_>>(), views)
+}
+
+/// Returns the fields that docker offers to the templates of `ls --format`.
+fn row(view: &FileView) -> Value {
+    let ago = |ms| show_ago(Duration::from_millis(now_ms().saturating_sub(ms)));
+    json!({
+        "ID": view.id,
+        "Name": view.name,
+        "Driver": "",
+        "CreatedAt": ago(view.created_ms),
+        "UpdatedAt": ago(view.updated_ms),
+        "Labels": crate::output::labels(&view.labels),
+        LABEL: view.labels,
+    })
+}
+
+fn as_base64<S: Serializer>(data: &Option<Vec<u8>>, serializer: S) -> Result<S::Ok, S::Error> {
+    data.as_ref().map(|data| BASE64.encode(data)).serialize(serializer)
+}

@@ -1,0 +1,144 @@
+//! Manages the secrets and configs of a stack, for `stack deploy`, `stack plan` and `stack rm`.
+//!
+//! A deploy calls [`ensure`] or [`require`] for each secret and config, and then [`set_versions`]
+//! for each service before it compares the service with the deployed one.
+
+use super::{BASE64, check_size, list, send_create, send_remove, send_update};
+use crate::commands::mesh::client::{Client, encode};
+use crate::error::Error;
+use base64::Engine as _;
+use node::api::view::{FileCreate, FileUpdate, FileView};
+use scheduler::compose::STACK_LABEL;
+use scheduler::service::{FileKind, ServiceSpec};
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// A secret or config that a deploy has prepared. `Display` prints its line of the plan.
+#[derive(Debug, Clone)]
+pub(crate) struct Prepared {
+    pub(crate) kind: FileKind,
+    pub(crate) name: String,
+    /// The current version. After a dry run with a new value, no such version exists.
+    pub(crate) version: String,
+    pub(crate) outcome: Outcome,
+}
+
+/// The action that a deploy takes for one secret or config.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Create,
+    Update,
+    Unchanged,
+}
+
+impl fmt::Display for Prepared {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let action = match self.outcome {
+            Outcome::Create => "create",
+            Outcome::Update => "update",
+            Outcome::Unchanged => "unchanged",
+        };
+        write!(f, "{action:9} {} {}", self.kind, self.name)
+    }
+}
+
+/// Creates a secret or config of `stack`, updates it if its value or labels differ, or leaves it.
+/// Adds the stack's label to `labels`. The node compares the values, so no hash is stored.
+///
+/// Services outside the stack are updated to a new version at once. The caller updates those of the
+/// stack, so that they are replaced only once. An existing secret or config that does not belong to
+/// the stack is never changed; it is accepted only if it has the same value.
+#[expect(dead_code, reason = "`stack deploy` does not read secrets and configs yet")]
+pub(crate) fn ensure(
+    client: &Client,
+    stack: &str,
+    (kind, name): (FileKind, &str),
+    mut labels: BTreeMap<String, String>,
+    value: &[u8],
+    dry_run: bool,
+) -> Result<Prepared, Error> {
+    check_size(kind, name, value)?;
+    labels.insert(STACK_LABEL.to_owned(), stack.to_owned());
+    let data = BASE64.encode(value);
+    let prepared = |view: FileView, outcome| Prepared { kind, name: view.name, version: view.version, outcome };
+    let Some(existing) = find(client, kind, name)? else {
+        let created = send_create(client, kind, &FileCreate { name: name.to_owned(), labels, data }, dry_run)?;
+        return Ok(prepared(created.file, Outcome::Create));
+    };
+    let is_ours = belongs_to(&existing, stack);
+    let request = FileUpdate { labels: is_ours.then_some(labels), data: Some(data) };
+    let update = |dry_run: bool| {
+        send_update(client, kind, name, &request, &format!("skip_stack={}&dry_run={dry_run}", encode(stack)))
+    };
+    // Try a dry run first: a real request would also update services that were rolled back.
+    let planned = update(true)?;
+    match (planned.changed, is_ours) {
+        (false, _) => Ok(prepared(planned.file, Outcome::Unchanged)),
+        (true, true) => Ok(prepared(if dry_run { planned.file } else { update(false)?.file }, Outcome::Update)),
+        (true, false) => {
+            Err(Error::new(format!("{kind} {name} exists with another value and does not belong to stack {stack}"))
+                .hint(format!("mark it as `external: true`, or remove it: shoal {kind} rm {name}")))
+        }
+    }
+}
+
+/// Checks that an external secret or config exists.
+#[expect(dead_code, reason = "`stack deploy` does not read secrets and configs yet")]
+pub(crate) fn require(client: &Client, kind: FileKind, name: &str) -> Result<Prepared, Error> {
+    let Some(view) = find(client, kind, name)? else {
+        let error = Error::new(format!("external {kind} {name} does not exist"));
+        return Err(error.hint(format!("create it: shoal {kind} create {name} FILE")));
+    };
+    Ok(Prepared { kind, name: view.name, version: view.version, outcome: Outcome::Unchanged })
+}
+
+/// Sets the version of each reference in `spec` to the prepared one.
+#[expect(dead_code, reason = "`stack deploy` does not read secrets and configs yet")]
+pub(crate) fn set_versions(spec: &mut ServiceSpec, prepared: &[Prepared]) {
+    for file in &mut spec.template.files {
+        if let Some(found) = prepared.iter().find(|prepared| file.refers_to(prepared.kind, &prepared.name)) {
+            file.version.clone_from(&found.version);
+        }
+    }
+}
+
+/// Returns the secrets and configs that carry the label of `stack`.
+pub(crate) fn owned_by(client: &Client, stack: &str) -> Result<Vec<(FileKind, FileView)>, Error> {
+    let mut owned = Vec::new();
+    for kind in FileKind::ALL {
+        owned.extend(list(client, kind)?.into_iter().filter(|view| belongs_to(view, stack)).map(|view| (kind, view)));
+    }
+    Ok(owned)
+}
+
+/// Removes the secrets and configs from [`owned_by`] after the stack's `services` were removed, and
+/// returns a line for each. Keeps those that other services use, with a warning.
+pub(crate) fn remove(
+    client: &Client,
+    owned: Vec<(FileKind, FileView)>,
+    services: &[String],
+    dry_run: bool,
+) -> Result<Vec<String>, Error> {
+    let mut lines = Vec::new();
+    for (kind, FileView { name, services: mut others, .. }) in owned {
+        others.retain(|service| !services.contains(service));
+        if !others.is_empty() {
+            eprintln!("WARNING: {kind} {name} is kept, because these services use it: {}", others.join(", "));
+            continue;
+        }
+        if !dry_run {
+            send_remove(client, kind, &name, false)?;
+        }
+        lines.push(format!("{kind} {name}"));
+    }
+    Ok(lines)
+}
+
+/// Finds a secret or config by its exact name, never by an id prefix.
+fn find(client: &Client, kind: FileKind, name: &str) -> Result<Option<FileView>, Error> {
+    Ok(list(client, kind)?.into_iter().find(|view| view.name == name))
+}
+
+fn belongs_to(view: &FileView, stack: &str) -> bool {
+    view.labels.get(STACK_LABEL).is_some_and(|label| label == stack)
+}
