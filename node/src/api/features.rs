@@ -31,7 +31,8 @@ fn compare<'a>(
     let members = nodes.filter(|node| node.facts.v != 0 && node.liveness != NodeLiveness::Left);
     let older: Vec<(&Node, Feature)> = members.filter_map(|node| Some((node, node.missing_feature(needed)?))).collect();
     let Some((_, feature)) = older.first() else { return Ok(None) };
-    let names = older.iter().map(|(node, _)| node.name()).collect::<Vec<_>>().join(", ");
+    let names: BTreeSet<&str> = older.iter().map(|(node, _)| node.name()).collect();
+    let names = Vec::from_iter(names).join(", ");
     let problem = format!("service {service} needs the feature {feature}, which shoal lacks on {names}");
     if before.is_some_and(|before| older.iter().any(|(node, _)| node.missing_feature(before).is_none())) {
         return Err(format!(

@@ -1,5 +1,5 @@
-//! Removes the values of environment variables from responses to read-only callers. All successful
-//! responses pass through here, so a new endpoint cannot leak them.
+//! Removes the values of environment variables and volume options from responses to read-only
+//! callers. All successful responses pass through here, so a new endpoint cannot leak them.
 
 use super::reply::Body;
 use http_body_util::BodyExt;
@@ -89,7 +89,8 @@ mod tests {
 
     #[tokio::test]
     async fn readers_see_names_of_variables_and_no_values() {
-        let spec = json!({"template": {"image": "a", "env": ["PASSWORD=hunter2", "EMPTY="]}});
+        let mounts = json!([{"driver_options": ["o=username=ann,password=hunter2"]}]);
+        let spec = json!({"template": {"image": "a", "env": ["PASSWORD=hunter2", "EMPTY="], "mounts": mounts}});
         let service = json!({"service": {"spec": spec, "previous": spec}});
         let packed = json!({"table": "conflict", "body": "…PASSWORD=hunter2…"});
         let said = text(reply::json(200, &json!([service, packed]))).await;

@@ -7,6 +7,7 @@ use crate::container::apparmor;
 use crate::container::check::{self, Processors};
 use crate::container::security::{Confinement, Security};
 use crate::error::EngineError;
+use crate::volume::check_name;
 use crate::volume::options::{self, Source};
 use container::{ContainerConfig, MountKind};
 use std::path::Path;
@@ -22,6 +23,10 @@ impl Engine {
         for mount in config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume) {
             options::parse(&volume_options(mount)?)?;
             check::subpath(&mount.subpath)?;
+            // A name with template variables is checked when a node has expanded them.
+            if !mount.source.is_empty() && !mount.source.contains("{{") {
+                check_name(&mount.source)?;
+            }
         }
         Ok(())
     }
