@@ -23,6 +23,8 @@ mod logs;
 mod mirrors;
 #[path = "mesh/openapi.rs"]
 mod openapi;
+#[path = "mesh/options.rs"]
+mod options;
 #[path = "mesh/paths.rs"]
 mod paths;
 #[path = "mesh/rig.rs"]
