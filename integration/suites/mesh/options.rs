@@ -59,8 +59,7 @@ fn a_port_with_an_address_is_open_only_there() {
         }
     }
 
-    // A neighbour sends a datagram for 127.0.0.1 to the node. No reply could return, so the
-    // service's log is the evidence.
+    // A neighbour sends a datagram for 127.0.0.1 to the node. It must not even reach the service.
     let route =
         "ip address flush dev lo; echo 1 >/proc/sys/net/ipv4/conf/eth0/route_localnet; ip route add 127.0.0.1 via";
     let _ = mesh.client.cmd("sh").args(["-ec", &format!("{route} {}", first.address)]).ok();
