@@ -38,11 +38,10 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 19] = [
 ];
 
 /// Unsupported docker and podman flags, with an explanation or alternative.
-const UNSUPPORTED_FLAGS: [(&str, &str); 18] = [
+const UNSUPPORTED_FLAGS: [(&str, &str); 17] = [
     ("-H", "there is no daemon to connect to: SHOAL_HOST names another node's socket"),
     ("-c", "there is no daemon to connect to: --root selects a state directory, SHOAL_HOST a node's socket"),
     ("--context", "there is no daemon to connect to: --root selects a state directory, SHOAL_HOST a node's socket"),
-    ("--gpus", "not supported yet: pass the devices with --device"),
     ("--link", "not supported: containers on a network from `shoal network create` reach each other by name"),
     ("--isolation", "only for Windows"),
     ("--platform-os", "only for Windows"),
@@ -266,8 +265,8 @@ mod tests {
     fn unsupported_docker_commands_and_flags_get_alternatives() {
         let verb = said(&["shoal", "swarm", "init"]);
         assert!(verb.contains("shoal mesh up") && !verb.contains("'start'"), "{verb}");
-        let flag = said(&["shoal", "run", "--gpus", "all", "image"]);
-        assert!(flag.contains("--device") && !flag.contains("as a value"), "{flag}");
+        let flag = said(&["shoal", "run", "--pod", "all", "image"]);
+        assert!(flag.contains("--network") && !flag.contains("as a value"), "{flag}");
         for (verb, _) in super::UNSUPPORTED_COMMANDS {
             assert!(definition().try_get_matches_from(["shoal", verb]).is_err(), "{verb} is here");
         }

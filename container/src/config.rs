@@ -3,7 +3,7 @@
 //! It comes from the command line, a compose file, a service or the API. The engine stores and
 //! applies it, and `inspect` prints it.
 
-use crate::{Device, DeviceRate, HealthCheck, LogConfig, Mount, ParseError, RestartPolicy};
+use crate::{Device, DeviceRate, DeviceRequest, HealthCheck, LogConfig, Mount, ParseError, RestartPolicy};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -201,6 +201,9 @@ pub struct ContainerConfig {
     pub devices: Vec<Device>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub device_cgroup_rules: Vec<String>,
+    /// GPUs and other CDI devices (`--gpus`, `--device vendor.com/class=name`).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub device_requests: Vec<DeviceRequest>,
     /// Unparsed resource limits (`--ulimit`); see [`crate::Ulimit`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub ulimits: Vec<String>,
@@ -274,6 +277,7 @@ impl ContainerConfig {
             shm_size: _,
             cap_add: _,
             cap_drop: _,
+            device_requests: _,
             ulimits: _,
             sysctls: _,
             resources: _,

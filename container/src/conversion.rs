@@ -223,6 +223,7 @@ pub fn spec(config: &ContainerConfig, resolved: &Resolved) -> Result<Spec, Conve
         seccomp_profile: _,
         devices: _,
         device_cgroup_rules: _,
+        device_requests: _,
         pid: _,
         ipc: _,
         uts: _,

@@ -4,6 +4,7 @@
 //! stores and applies. [`conversion`] turns it into an OCI runtime spec. This crate never reads
 //! files, clocks or the environment.
 
+mod cdi;
 mod config;
 pub mod conversion;
 mod device;
@@ -16,6 +17,10 @@ mod protocol;
 mod restart;
 mod ulimit;
 
+pub use cdi::{
+    DeviceCatalog, DeviceNames, DeviceOption, DeviceRequest, DeviceSelection, DeviceShortage, SelectedDevices,
+    check_cdi_name,
+};
 pub use config::{Amount, ContainerConfig, Endpoint, FOREVER, Limits, Resources};
 pub use device::{Device, DeviceRate};
 pub use health::{HealthCheck, HealthStatus};

@@ -81,6 +81,10 @@ pub enum EngineError {
     #[cfg(feature = "client")]
     #[error(transparent)]
     Conversion(#[from] container::conversion::ConversionError),
+    /// A requested GPU or other CDI device could not be added.
+    #[cfg(feature = "client")]
+    #[error(transparent)]
+    Cdi(#[from] crate::cdi::CdiError),
     /// The logging configuration is invalid.
     #[error(transparent)]
     Log(#[from] LogError),

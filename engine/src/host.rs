@@ -2,6 +2,8 @@
 
 #[cfg(feature = "client")]
 pub mod apparmor;
+#[cfg(feature = "client")]
+pub mod cdi;
 pub mod cgroup;
 pub mod clock;
 #[cfg(feature = "client")]

@@ -30,6 +30,7 @@ pub fn facts(options: &Options) -> NodeFacts {
         overlay: None,
         images: BTreeSet::new(),
         networks: None,
+        devices: container::DeviceCatalog::default(),
         volumes: None,
         absence: None,
         host_addresses: BTreeSet::new(),

@@ -258,7 +258,8 @@ fn apply_inventory(facts: &mut NodeFacts, inventory: Inventory) -> bool {
     let addresses: BTreeSet<IpAddr> = inventory.addresses.into_iter().take(ADDRESSES_MAX).collect();
     let mut changed = facts.images != images || facts.networks != networks;
     changed |= facts.volumes != volumes || facts.host_addresses != addresses;
-    (facts.images, facts.networks) = (images, networks);
+    changed |= facts.devices != inventory.devices;
+    (facts.images, facts.networks, facts.devices) = (images, networks, inventory.devices);
     (facts.volumes, facts.host_addresses) = (volumes, addresses);
     changed
 }

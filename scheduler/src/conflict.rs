@@ -92,7 +92,9 @@ pub fn settle<'a>(
     // majority of the mesh alive, there was no partition, because only one side can have a
     // majority.
     let fewest = all().map(ServiceRow::alive).min().unwrap_or_default();
-    let anew = usize::try_from(fewest).is_ok_and(|fewest| fewest * 2 <= members);
+    let was_partitioned = usize::try_from(fewest).is_ok_and(|fewest| fewest * 2 <= members);
+    // Recreating the tasks of a job would run its completed tasks again.
+    let anew = was_partitioned && !winner.spec.mode.is_job();
     let most = |of: fn(&ServiceRow) -> u64| all().map(of).max().unwrap_or_default();
     let mut next = winner.clone();
     if anew {

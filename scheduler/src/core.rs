@@ -13,6 +13,7 @@ mod conflicts;
 mod duties;
 mod gate;
 mod homes;
+pub mod jobs;
 pub mod moves;
 mod nodes;
 mod sources;
@@ -261,6 +262,9 @@ struct Watch {
     /// Nodes that recently refused an instance of this service, each with the time until which the
     /// scheduler skips it.
     avoid: BTreeMap<NodeId, Ms>,
+    /// The results of a job that this node has seen. They restore a rollout row that a concurrent
+    /// write has replaced.
+    results: jobs::Results,
 }
 
 /// The scheduler state machine of one node. See the module documentation.
@@ -640,6 +644,9 @@ impl Core {
             on_node.amount.cpu_nanos = on_node.amount.cpu_nanos.saturating_add(pending.amount.cpu_nanos);
             on_node.amount.memory_bytes = on_node.amount.memory_bytes.saturating_add(pending.amount.memory_bytes);
             *on_node.per_service.entry(pending.service_id.clone()).or_default() += 1;
+            if let (Some(known), Some(node)) = (self.services.get(&pending.service), self.nodes.get(&pending.node)) {
+                on_node.reserve_devices(&known.service, node);
+            }
         }
         used
     }

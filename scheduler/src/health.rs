@@ -82,6 +82,7 @@ pub(crate) mod tests {
             image: "a".to_owned(),
             reserved: container::Amount::default(),
             host_ports: Vec::new(),
+            devices: Vec::new(),
             phase,
             health: HealthStatus::None,
             attempt: 0,

@@ -4,7 +4,7 @@ use crate::placeholder::Values;
 use crate::port::InstanceConfig;
 use crate::route::names::domain;
 use crate::service::{PlaceholderError, Port, PortMode};
-use container::{ContainerConfig, Mount};
+use container::{ContainerConfig, DeviceRequest, Mount};
 use thiserror::Error;
 
 /// An error from building an instance's container configuration.
@@ -38,6 +38,11 @@ impl InstanceConfig {
         }
         for mount in &mut container.mounts {
             *mount = self.filled_mount(mount)?;
+        }
+        // The node chose the devices for requests with a count when it accepted the instance.
+        container.device_requests.retain(|request| !request.is_counted());
+        if !self.instance.devices.is_empty() {
+            container.device_requests.push(DeviceRequest::named(self.instance.devices.clone()));
         }
         let has_own = container.networks.iter().any(|name| {
             matches!(name.as_str(), "host" | "none") || Some(name.as_str()) == network || name.starts_with("container:")

@@ -4,7 +4,7 @@
 //! `node-policy` and `node-facts`. [`crate::row_version`] describes version 2 of a service row.
 
 use crate::service::{Mode, ServiceSpec};
-use container::{Amount, HealthStatus};
+use container::{Amount, DeviceCatalog, HealthStatus};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -114,9 +114,9 @@ impl Slot {
     /// replica count for a replicated service, or a node for a global one.
     #[must_use]
     pub fn belongs_to(&self, mode: Mode) -> bool {
-        match (self, mode) {
-            (Self::Number(number), Mode::Replicated { replicas }) => *number < replicas,
-            (Self::Node(_), Mode::Global) => true,
+        match (self, mode.replicas()) {
+            (Self::Number(number), Some(replicas)) => *number < replicas,
+            (Self::Node(_), None) => true,
             _ => false,
         }
     }
@@ -260,6 +260,9 @@ pub struct InstanceRow {
     /// The host ports that the instance occupies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<crate::service::Port>,
+    /// The full names of the CDI devices that are reserved for the instance.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub devices: Vec<String>,
     /// The current lifecycle phase.
     pub phase: Phase,
     /// The result of the health check.
@@ -345,6 +348,9 @@ pub struct RolloutRow {
     /// because an instance's own record is deleted when its node leaves the mesh.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub done: BTreeSet<Slot>,
+    /// Tasks of a job that have failed for good at this revision. Its completed tasks are in `done`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub failed: BTreeSet<Slot>,
 }
 
 /// The state of a rolling update, named as in docker.
@@ -555,6 +561,9 @@ pub struct NodeFacts {
     /// The names of the node's container networks; absent if not reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub networks: Option<BTreeSet<String>>,
+    /// The host's GPUs and other CDI devices.
+    #[serde(default, skip_serializing_if = "DeviceCatalog::is_empty")]
+    pub devices: DeviceCatalog,
     /// The non-empty named volumes stored locally on this host. A very long list is truncated.
     ///
     /// Older shoal releases omit this field. They do not track volume locations, so replicas with

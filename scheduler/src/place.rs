@@ -21,17 +21,25 @@ pub struct Used {
     pub amount: Amount,
     /// Host ports in use.
     pub ports: BTreeSet<HostPort>,
+    /// The full names of the reserved CDI devices.
+    pub devices: BTreeSet<String>,
     /// Number of instances per service id.
     pub per_service: BTreeMap<String, u32>,
 }
 
 impl Used {
-    /// Adds an active instance's reserved resources and host ports to the totals.
+    /// Adds an active instance's reserved resources, devices and host ports to the totals.
     pub fn add(&mut self, row: &InstanceRow) {
         self.amount.cpu_nanos = self.amount.cpu_nanos.saturating_add(row.reserved.cpu_nanos);
         self.amount.memory_bytes = self.amount.memory_bytes.saturating_add(row.reserved.memory_bytes);
         self.ports.extend(row.host_ports.iter().map(Port::on_host));
+        self.devices.extend(row.devices.iter().cloned());
         *self.per_service.entry(row.service_id.clone()).or_default() += 1;
+    }
+
+    /// Adds the devices that `node` will reserve for one more instance of `service`.
+    pub fn reserve_devices(&mut self, service: &Service, node: &Node) {
+        self.devices.extend(choose_devices(service, node, &self.devices).unwrap_or_default());
     }
 }
 
@@ -41,6 +49,7 @@ impl Used {
 struct Candidate<'a> {
     node: &'a Node,
     free: Amount,
+    reserved_devices: BTreeSet<String>,
     count: u32,
     groups: Vec<usize>,
     full: bool,
@@ -110,7 +119,8 @@ impl<'a> Placer<'a> {
                 groups.push(group);
             }
             let free = score::free(&node.facts.capacity, &used.amount);
-            placer.candidates.push(Candidate { node, free, count, groups, full: false });
+            let reserved_devices = used.devices.clone();
+            placer.candidates.push(Candidate { node, free, reserved_devices, count, groups, full: false });
         }
         placer
     }
@@ -161,7 +171,8 @@ impl<'a> Placer<'a> {
         let barred = self.candidates.iter().filter(|candidate| !candidate.full);
         barred.filter_map(|candidate| but.get(&candidate.node.id)).for_each(|obstacle| no_fit.count(obstacle.clone()));
         for candidate in self.candidates.iter().filter(|candidate| candidate.full) {
-            let used = Used { per_service: BTreeMap::from([(String::new(), candidate.count)]), ..Used::default() };
+            let per_service = BTreeMap::from([(String::new(), candidate.count)]);
+            let used = Used { per_service, devices: candidate.reserved_devices.clone(), ..Used::default() };
             let mut node = candidate.node.clone();
             node.facts.capacity = candidate.free;
             let obstacle = check_resources(self.service, "", &node, &used).err().unwrap_or(Obstacle::HostPort);
@@ -214,7 +225,10 @@ impl<'a> Placer<'a> {
         let host_port = self.service.spec.ports.iter().any(|port| port.mode == PortMode::Host && port.published != 0);
         let lacks =
             candidate.free.cpu_nanos < requested.cpu_nanos || candidate.free.memory_bytes < requested.memory_bytes;
-        candidate.full = one_each || host_port || lacks;
+        let devices = choose_devices(self.service, candidate.node, &candidate.reserved_devices);
+        candidate.reserved_devices.extend(devices.unwrap_or_default());
+        let lacks_devices = choose_devices(self.service, candidate.node, &candidate.reserved_devices).is_err();
+        candidate.full = one_each || host_port || lacks || lacks_devices;
     }
 }
 
@@ -281,6 +295,7 @@ pub fn check_resources(service: &Service, service_id: &str, node: &Node, used: &
     if requested.cpu_nanos > free.cpu_nanos {
         return Err(Obstacle::Cpu { need: requested.cpu_nanos, free: free.cpu_nanos });
     }
+    choose_devices(service, node, &used.devices)?;
     let most = service.spec.placement.max_replicas_per_node;
     if most != 0 && used.per_service.get(service_id).copied().unwrap_or(0) >= most {
         return Err(Obstacle::MaxReplicas(most));
@@ -291,6 +306,13 @@ pub fn check_resources(service: &Service, service_id: &str, node: &Node, used: &
         .iter()
         .any(|port| port.mode == PortMode::Host && used.ports.iter().any(|used| used.overlaps(&port.on_host())));
     if taken { Err(Obstacle::HostPort) } else { Ok(()) }
+}
+
+/// Checks that a node has the CDI devices of one more instance, and returns those that the instance
+/// must reserve. Only requests for a count reserve devices.
+pub fn choose_devices(service: &Service, node: &Node, reserved: &BTreeSet<String>) -> Result<Vec<String>, Obstacle> {
+    let selected = node.facts.devices.select(&service.spec.template.container.device_requests, reserved);
+    selected.map(|selected| selected.counted).map_err(Obstacle::Devices)
 }
 
 /// Checks, on the chosen node itself, that it can accept one more instance.

@@ -90,6 +90,8 @@ pub struct Inventory {
     /// Digests of the named images in the host's store.
     pub images: Vec<String>,
     pub networks: Vec<String>,
+    /// GPUs and other CDI devices.
+    pub devices: container::DeviceCatalog,
     /// Named volumes whose data exists on this host alone.
     pub volumes: Vec<String>,
     /// Addresses of the host's interfaces, without link-local ones and those of container bridges.

@@ -3,7 +3,7 @@
 
 use crate::model::{AbsenceKind, Availability, InstanceRow, Ms, Node, NodeLiveness, Phase, ServiceRow, Slot};
 use crate::place::{allowed, filter::Obstacle};
-use crate::service::{Mode, Service};
+use crate::service::Service;
 use std::collections::BTreeMap;
 
 /// The effect of a node's state on the instances that it runs.
@@ -69,9 +69,9 @@ impl SlotView<'_> {
 /// for a global service.
 #[must_use]
 pub fn wanted<'a>(service: &Service, nodes: impl Iterator<Item = &'a Node>) -> Vec<Slot> {
-    match service.spec.mode {
-        Mode::Replicated { replicas } => (0..replicas).map(Slot::Number).collect(),
-        Mode::Global => nodes
+    match service.spec.replicas() {
+        Some(replicas) => (0..replicas).map(Slot::Number).collect(),
+        None => nodes
             .filter(|node| matches!(node.liveness, NodeLiveness::Alive | NodeLiveness::Suspect))
             .filter(|node| node.policy.availability != Availability::Drain && node.facts.v != 0)
             .filter(|node| !node.announces(AbsenceKind::Reboot))

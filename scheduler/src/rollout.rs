@@ -141,6 +141,7 @@ pub fn rolled_back(row: &ServiceRow, now: Ms) -> ServiceRow {
         if std::mem::discriminant(&next.spec.mode) == std::mem::discriminant(&mode) {
             next.spec.mode = mode;
         }
+        next.spec.number_job_run(&row.spec);
     }
     next.rolled_back = true;
     next.generation += 1;
@@ -246,6 +247,7 @@ mod tests {
                 started_ms: 0,
                 changed_ms: 0,
                 done: BTreeSet::new(),
+                failed: BTreeSet::new(),
             };
             step(&Facts {
                 service: &self.service,

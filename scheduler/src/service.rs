@@ -6,6 +6,7 @@
 mod expression;
 mod feature;
 mod files;
+mod job;
 mod name;
 mod placeholder;
 mod port;
@@ -100,7 +101,7 @@ impl EndpointMode {
 
 /// The replication mode of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub enum Mode {
     /// A fixed number of replicas.
     Replicated {
@@ -109,6 +110,16 @@ pub enum Mode {
     },
     /// One instance on every eligible node.
     Global,
+    /// A job with a fixed number of tasks, each of which runs until it succeeds.
+    ReplicatedJob {
+        /// The number of tasks that must complete.
+        completions: u32,
+        /// Maximum number of tasks that run at a time; 0 for no limit.
+        #[serde(default)]
+        max_concurrent: u32,
+    },
+    /// A job with one task on every eligible node, including nodes that join later.
+    GlobalJob,
 }
 
 impl Default for Mode {
@@ -316,7 +327,7 @@ impl ServiceSpec {
             .image
             .parse::<oci::Reference>()
             .map_err(|error| fail("image", format!("{:?}: {error}", self.template.container.image)))?;
-        if let Mode::Replicated { replicas } = self.mode
+        if let Some(replicas) = self.replicas()
             && replicas > REPLICAS_MAX
         {
             return Err(fail("replicas", format!("{replicas} is more than {REPLICAS_MAX}")));
@@ -385,14 +396,11 @@ impl ServiceSpec {
     /// Returns the number of replicas, or `None` for a global service.
     #[must_use]
     pub fn replicas(&self) -> Option<u32> {
-        match self.mode {
-            Mode::Replicated { replicas } => Some(replicas),
-            Mode::Global => None,
-        }
+        self.mode.replicas()
     }
 
     /// Returns whether the old and new instance of a replica must not run at the same time, because
-    /// they would need the same host port or write to the same volume.
+    /// they would need the same host port, write to the same volume or do the same task of a job.
     ///
     /// A writable bind mount counts only if the service has a single replica. A service with
     /// several replicas must already cope with concurrent writers.
@@ -407,7 +415,7 @@ impl ServiceSpec {
             MountKind::Bind => !mount.read_only && single,
             MountKind::Tmpfs => false,
         };
-        host_port || self.template.container.mounts.iter().any(writes)
+        self.mode.is_job() || host_port || self.template.container.mounts.iter().any(writes)
     }
 
     /// Returns the effective update order, which is `stop-first` if instances must not overlap.
@@ -419,6 +427,9 @@ impl ServiceSpec {
     /// Returns a warning if updates or rollbacks ask for `start-first` but will run `stop-first`.
     #[must_use]
     pub fn order_warning(&self) -> Option<String> {
+        if self.mode.is_job() {
+            return self.job_warning();
+        }
         let overridden = |config: &UpdateConfig| self.order(config) != config.order;
         let reason = "the old and the new instance would share a host port or a writable mount";
         (overridden(&self.update) || overridden(&self.rollback))
@@ -449,6 +460,7 @@ impl ServiceSpec {
             ("networks", container.networks.len()),
             ("cap_add", container.cap_add.len()),
             ("cap_drop", container.cap_drop.len()),
+            ("device_requests", container.device_requests.len()),
             ("ulimits", container.ulimits.len()),
             ("sysctls", container.sysctls.len()),
             ("hosts", container.hosts.len()),
@@ -517,6 +529,9 @@ impl ServiceSpec {
         }
         files::check(&self.template.files, &container.mounts)
             .map_err(|error| ("secrets and configs", error.to_string()))?;
+        for request in &container.device_requests {
+            request.check().map_err(|error| ("device_requests", error.to_string()))?;
+        }
         if let Some(check) = &container.healthcheck {
             let known = matches!(check.test.first().map(String::as_str), Some("CMD" | "CMD-SHELL" | "NONE"));
             if !known {

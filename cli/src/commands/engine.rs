@@ -11,7 +11,7 @@ pub(super) mod exec;
 pub(crate) mod flags;
 pub(super) mod healthcheck;
 pub(super) mod info;
-pub(super) mod inspect;
+pub(crate) mod inspect;
 pub(super) mod lifecycle;
 pub(super) mod logs;
 mod ports;
@@ -64,6 +64,7 @@ pub(crate) fn explain(error: EngineError) -> Error {
         EngineError::NoSource { path } => {
             Some(format!("create it with `mkdir -p {path}`, or bind it with `-v {path}:…`, which creates it"))
         }
+        EngineError::Cdi(error) => Some(error.hint().to_owned()),
         EngineError::Image { missing: true, .. } => {
             Some("`shoal images` lists images; `shoal pull` fetches one".to_owned())
         }

@@ -172,6 +172,7 @@ fn view(core: &Core, node: &Node, me: &str, addresses: Vec<String>) -> NodeView 
         reader: core.is_reader(&node.id),
         arch: node.facts.arch.clone(),
         capacity: node.facts.capacity,
+        devices: node.facts.devices.clone(),
         reserved,
         instances,
         version: node.facts.version.clone(),

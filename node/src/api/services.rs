@@ -42,6 +42,8 @@ const TAIL_MAX: usize = 10_000;
 
 const GUARANTEE: &str = "available: runs the requested replicas, briefly more while duplicates stop; \
     during a network partition, each side runs up to that many";
+const JOB_GUARANTEE: &str = "at least once: a task that is known to have completed is not started again; \
+    a task can run twice if its node fails or the network is partitioned";
 
 pub(super) async fn list(context: &Context) -> Answer {
     let cluster = context.mesh.cluster().to_string();
@@ -216,6 +218,7 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
     if spec.name != before.spec.name {
         return Err(Problem::bad_request("a service cannot be renamed; create a new one"));
     }
+    spec.check_mode_change(&before.spec).map_err(|error| Problem::new(422, "refused", error.to_string()))?;
     if let Some(wanted) = call.query.get("generation")
         && *wanted != before.generation.to_string()
     {
@@ -251,6 +254,7 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
     settle_ports(context, &mut spec).await?;
     warnings.extend(held_ports(context, &spec, &before.spec.ports).await?);
     warnings.extend(spec.order_warning());
+    spec.number_job_run(&before.spec);
     let accept =
         |spec: &ServiceSpec| spec.clone().accept().map_err(|error| Problem::new(422, "refused", error.to_string()));
     let (service, old) = (accept(&spec)?, accept(&before.spec)?);
@@ -322,7 +326,8 @@ async fn commit(
 ) -> Answer {
     let Change { before, row, service } = change;
     let name = row.spec.name.clone();
-    if let Some(state) = state {
+    // A job has no rolling updates. Its rollout row holds its results and is the scheduler's alone.
+    if let Some(state) = state.filter(|_| !row.spec.mode.is_job()) {
         let rollout = RolloutRow {
             v: 1,
             service_id: row.id.clone(),
@@ -333,6 +338,7 @@ async fn commit(
             started_ms: row.updated_ms,
             changed_ms: row.updated_ms,
             done: BTreeSet::new(),
+            failed: BTreeSet::new(),
         };
         let (mesh, key) = (context.mesh.clone(), Key::global(Table::ROLLOUT, &name));
         let body = RowBody::json(&rollout).expect("the value serializes to JSON");
@@ -361,8 +367,9 @@ pub(super) async fn take_lost(context: &Context, call: &Call, id: &str) -> Resul
     if conflict.key.table != Table::SERVICE || conflict.lost.deleted || conflict.stands.is_none() {
         return Ok(None);
     }
-    let Ok(lost) = conflict.lost.body.parse::<ServiceRow>() else { return Ok(None) };
+    let Ok(mut lost) = conflict.lost.body.parse::<ServiceRow>() else { return Ok(None) };
     let before = find(context, &conflict.key.id).await?.service;
+    lost.spec.number_job_run(&before.spec);
     let service = lost.accept().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
     let row = ServiceRow {
         generation: before.generation + 1,
@@ -602,6 +609,8 @@ fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) -> ServiceVie
         .filter(|instance| instance.revision == service.revision)
         .map(|instance| &instance.slot)
         .collect();
+    let job = core.job_status(&row.spec.name);
+    let rollout = core.rollout(&row.spec.name).filter(|rollout| rollout.service_id == row.id && job.is_none());
     ServiceView {
         service: row.clone(),
         revision: service.revision.clone(),
@@ -609,10 +618,11 @@ fn view(core: &Core, row: &ServiceRow, service: &Service, now: Ms) -> ServiceVie
         wanted,
         current: current.len(),
         finished: core.finished(&row.spec.name).iter().filter(|slot| !current.contains(slot)).count(),
-        rollout: core.rollout(&row.spec.name).filter(|rollout| rollout.service_id == row.id).cloned(),
+        job,
+        rollout: rollout.cloned(),
         no_fit: core.no_fit(&row.spec.name),
         causes: core.causes(&row.spec.name, now),
-        guarantee: GUARANTEE.to_owned(),
+        guarantee: if job.is_some() { JOB_GUARANTEE } else { GUARANTEE }.to_owned(),
         durability: None,
         warnings: Vec::new(),
         lost_ports: lost_ports(core, row),

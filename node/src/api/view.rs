@@ -7,10 +7,11 @@ mod secrets;
 pub use secrets::{BACKUP_KEYS, BackupAsk, FileChange, FileCreate, FileUpdate, FileView};
 
 use crate::capacity::HostCapacity;
-use container::Amount;
+use container::{Amount, DeviceCatalog};
 use p2p::NodeId;
 use p2p::table::{Scope, Version};
 use scheduler::core::causes::Cause;
+use scheduler::core::jobs::JobStatus;
 use scheduler::mirror::{Policy, State};
 use scheduler::model::{Absence, InstanceRow, NodeLiveness, Path, RolloutRow, ServiceRow};
 use scheduler::port::VolumeSeen;
@@ -39,6 +40,9 @@ pub struct ServiceView {
     /// Number of replicas that ran to completion and will not be restarted.
     #[serde(default)]
     pub finished: usize,
+    /// The progress of a job. Absent for other services.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub job: Option<JobStatus>,
     /// The progress of the latest update.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub rollout: Option<RolloutRow>,
@@ -94,7 +98,10 @@ impl ServiceView {
     /// (or has run to completion), and no surplus instance is still serving.
     #[must_use]
     pub fn converged(&self) -> bool {
-        self.current + self.finished == self.wanted && self.running == self.current
+        match self.job {
+            Some(job) => job.completed == job.total && self.running == 0,
+            None => self.current + self.finished == self.wanted && self.running == self.current,
+        }
     }
 }
 
@@ -169,6 +176,9 @@ pub struct NodeView {
     pub capacity: Amount,
     /// The resources currently reserved on the node.
     pub reserved: Amount,
+    /// The node's GPUs and other CDI devices.
+    #[serde(default, skip_serializing_if = "DeviceCatalog::is_empty")]
+    pub devices: DeviceCatalog,
     /// Number of instances that have not ended.
     pub instances: usize,
     /// The node's shoal version.

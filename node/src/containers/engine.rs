@@ -184,6 +184,7 @@ impl port::Engine for Host {
             networks: networks.into_iter().map(|network| network.name).collect(),
             volumes: volumes::with_data(&self.engine, &mut self.filled.lock().expect("the lock is not poisoned"))
                 .ok()?,
+            devices: engine::host::cdi::registry().catalog(),
             addresses: host_addresses().ok()?,
         })
     }

@@ -126,6 +126,7 @@ impl Reader<'_> {
                 seccomp_profile: _,
                 devices: _,
                 device_cgroup_rules: _,
+                device_requests: _,
                 pid: _,
                 ipc: _,
                 uts: _,

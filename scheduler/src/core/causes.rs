@@ -43,7 +43,8 @@ impl Core {
         let unplaced = self.no_fit(name).map(|text| {
             let runs =
                 |slot: &Slot| self.instances_of(&known.row.id).any(|row| row.slot == *slot && !row.phase.ended());
-            let empty: Vec<&Slot> = slots.iter().filter(|slot| !runs(slot)).collect();
+            let open = self.open_slots(known);
+            let empty: Vec<&Slot> = open.iter().filter(|slot| !finished.contains(slot) && !runs(slot)).collect();
             let hopeless = empty.iter().any(|slot| !self.can_ever_fit(known, slot));
             Cause { text, count: empty.len().max(1), node: None, age_ms: 0, hopeless }
         });
@@ -114,7 +115,7 @@ impl Core {
             }
             Some(FailureKind::MissingSource) => self.lacks_source_everywhere(known, &ended.slot),
             Some(FailureKind::Other) | None => {
-                ended.phase == Phase::Failed && after_end(&known.service.spec.template.restart, ended) == Next::Never
+                ended.phase == Phase::Failed && after_end(&known.service.spec.restart_policy(), ended) == Next::Never
             }
         }
     }

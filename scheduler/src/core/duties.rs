@@ -6,7 +6,7 @@
 use super::homes::Affinity;
 use super::{Action, Core, HISTORY_MAX, Known, LocalInstance};
 use crate::model::{Answer, FailureKind, InstanceRow, Ms, Phase, Release, Reserve, Slot};
-use crate::place::{Used, admit};
+use crate::place::{Used, admit, choose_devices};
 use crate::port::Observed;
 use crate::presence::Presence;
 use crate::reconcile::{NodeEffect, standing};
@@ -70,8 +70,12 @@ impl Core {
             used.add(row);
         }
         admit(&service, &reserve.service.id, node, &used).map_err(|obstacle| obstacle.to_string())?;
+        let devices = choose_devices(&service, node, &used.devices).map_err(|obstacle| obstacle.to_string())?;
         let me = self.me.clone();
         let known = Known { row: reserve.service.clone(), service };
+        if self.has_result(&known, &reserve.slot) {
+            return Err("this task of the job has already ended".to_owned());
+        }
         match self.affinity(&known, &reserve.slot) {
             Affinity::Free(but) => but.get(&me).map_or(Ok(()), |obstacle| Err(obstacle.to_string()))?,
             Affinity::At(node, volume) if node != me => return Err(format!("volume {volume} is on another node")),
@@ -108,6 +112,7 @@ impl Core {
             image: service.spec.template.container.image.clone(),
             reserved: service.spec.template.container.resources.reservations,
             host_ports,
+            devices,
             phase: Phase::Reserved,
             health: HealthStatus::None,
             attempt: reserve.attempt,
@@ -210,10 +215,13 @@ impl Core {
                 // starts here too. That record is missing if an older shoal release started the
                 // instance.
                 self.claim_homes(&row);
+                let is_task = self.is_current_task(&row);
                 let own = self.own.entry(id.to_owned()).or_default();
                 row.ran_ms = own.running_since.map_or(row.ran_ms, |since| now - since);
                 row.exit_code = code;
-                let ordered = row.phase == Phase::Stopping;
+                // A task of a job that succeeds before its stop signal is due has done its work.
+                let in_time = is_task && code == Some(0) && own.stop_at.is_some_and(|at| at > now);
+                let ordered = row.phase == Phase::Stopping && !in_time;
                 let failing = own.failing.take();
                 row.phase = match (&failing, ordered, code) {
                     (Some(_), _, _) => Phase::Failed,
@@ -371,13 +379,17 @@ impl Core {
         let own = self.own.entry(row.id.clone()).or_default();
         own.orphan_since = None;
         own.reserved_with = None;
-        let wanted = match (&row.slot, known.service.spec.mode) {
-            (Slot::Number(number), Mode::Replicated { replicas }) => *number < replicas,
-            (Slot::Node(node), Mode::Global) => *node == self.me,
+        let wanted = match (&row.slot, known.service.spec.replicas()) {
+            (Slot::Number(number), Some(replicas)) => *number < replicas,
+            (Slot::Node(node), None) => *node == self.me,
             _ => false,
         };
         if !wanted {
             return Some("the service was scaled down".to_owned());
+        }
+        let is_outdated = row.revision != known.service.revision && row.generation <= known.row.generation;
+        if is_outdated && known.service.spec.mode.is_job() {
+            return Some("the job was started again".to_owned());
         }
         if let Some(reason) = self.away(&known, row) {
             let task = row.slot.task_name(&row.service);
@@ -483,14 +495,16 @@ impl Core {
         for id in mine.iter().rev() {
             let Some(row) = self.instances.get(id).filter(|row| row.phase.ended()) else { continue };
             let known = self.services.get(&row.service).filter(|known| known.row.id == row.service_id);
-            let beyond = match (&row.slot, known.map(|known| known.service.spec.mode)) {
-                (Slot::Number(number), Some(Mode::Replicated { replicas })) => *number >= replicas,
+            let beyond = match (&row.slot, known.map(|known| known.service.spec.replicas())) {
+                (Slot::Number(number), Some(Some(replicas))) => *number >= replicas,
                 (_, None) => !self.unclear.contains(&row.service),
                 _ => false,
             };
             let count = kept.entry((&row.service_id, row.slot.clone())).or_default();
             *count += 1;
-            if beyond || *count > HISTORY_MAX {
+            // The row of a completed task keeps the job from running that task again.
+            let is_result = row.phase == Phase::Complete && self.is_current_task(row);
+            if beyond || (*count > HISTORY_MAX && !is_result) {
                 drop.insert(id.clone());
             }
         }

@@ -48,10 +48,10 @@ const HOPELESS_MS: u64 = 2_000;
 
 /// The earliest of several requested wake-up times.
 #[derive(Debug, Default)]
-struct Wake(Option<Ms>);
+pub(super) struct Wake(Option<Ms>);
 
 impl Wake {
-    fn at(&mut self, at: Ms) {
+    pub(super) fn at(&mut self, at: Ms) {
         self.0 = Some(self.0.map_or(at, |before| before.min(at)));
     }
 }
@@ -70,7 +70,7 @@ impl Core {
         let alive = self.nodes.values().filter(places).map(|node| &node.id);
         let Some(rank) = rank(&known.row.id, &self.me, alive) else { return };
         let rank = u64::try_from(rank).unwrap_or(u64::MAX);
-        let wanted = wanted(&known.service, self.placeable());
+        let wanted = self.open_slots(&known);
         let rows: Vec<_> = self.instances_of(&known.row.id).cloned().collect();
         let ended_at = |row: &InstanceRow| self.ended_seen.get(&row.id).copied().unwrap_or(now);
         let stands = |row: &InstanceRow| self.standing_of(&known.service, row);
@@ -97,7 +97,11 @@ impl Core {
         let progress_at = self.watches.get(name).map_or(now, |watch| watch.progress_at);
         let turn_at = progress_at.saturating_add(rank.saturating_mul(ROLLOUT_PATIENCE_MS));
         let turn_at = turn_at.max(contest.unwrap_or_default());
-        let starts = if now >= turn_at {
+        let starts = if known.service.spec.mode.is_job() {
+            self.hold_back_tasks(&known, &slots, &pending, &mut missing, &mut wake);
+            self.record_results(&known, rank, &mut wake);
+            Vec::new()
+        } else if now >= turn_at {
             let ended = newly_done(&known, &slots, &wanted, &pending);
             let starts = self.advance(&known, rollout.as_ref(), &slots, &wanted, &pending, order, &mut wake);
             self.remember_done(&known, ended);
@@ -122,7 +126,7 @@ impl Core {
     #[must_use]
     pub fn no_fit(&self, name: &str) -> Option<String> {
         let known = self.services.get(name)?;
-        let wanted = wanted(&known.service, self.placeable());
+        let wanted = self.open_slots(known);
         let used = self.used();
         let avoid = BTreeSet::new();
         let has_one = |slot: &Slot| {
@@ -133,7 +137,7 @@ impl Core {
             // If the restart policy forbids restarting this replica, it needs no node and must not
             // be reported as unschedulable.
             let last = self.last_end(known, slot);
-            last.is_some_and(|last| after_end(&known.service.spec.template.restart, last) == Next::Never)
+            last.is_some_and(|last| after_end(&known.service.spec.restart_policy(), last) == Next::Never)
         };
         let done = self.done(known);
         let ended = |slot: &Slot| done.is_some_and(|done| done.contains(slot));
@@ -197,6 +201,7 @@ impl Core {
                 started_ms: self.now,
                 changed_ms: self.now,
                 done: BTreeSet::new(),
+                failed: BTreeSet::new(),
             },
         };
         if ended.is_subset(&row.done) {
@@ -211,8 +216,13 @@ impl Core {
     #[must_use]
     pub fn finished(&self, name: &str) -> BTreeSet<Slot> {
         let Some(known) = self.services.get(name) else { return BTreeSet::new() };
+        if known.service.spec.mode.is_job() {
+            let mut completed = self.completed_tasks(known);
+            completed.retain(|slot| slot.belongs_to(known.service.spec.mode));
+            return completed;
+        }
         let mut finished = self.done(known).cloned().unwrap_or_default();
-        let restart = &known.service.spec.template.restart;
+        let restart = &known.service.spec.restart_policy();
         let last = |row: &&InstanceRow| row.revision == known.service.revision && row.phase.ended();
         for row in self.instances_of(&known.row.id).filter(last).filter(|row| after_end(restart, row) == Next::Never) {
             match row.phase {
@@ -276,7 +286,7 @@ impl Core {
     /// must not be restarted.
     fn again(&self, known: &Known, view: &SlotView<'_>, wake: &mut Wake) -> Option<u32> {
         let Some(last) = view.ended else { return Some(0) };
-        match after_end(&known.service.spec.template.restart, last) {
+        match after_end(&known.service.spec.restart_policy(), last) {
             Next::Never => None,
             Next::After { wait_ms, attempt } => {
                 // If the last instance was lost because its node went down, the application did not
@@ -388,6 +398,10 @@ impl Core {
                         on_node.amount.cpu_nanos = on_node.amount.cpu_nanos.saturating_add(amount.cpu_nanos);
                         on_node.amount.memory_bytes = on_node.amount.memory_bytes.saturating_add(amount.memory_bytes);
                         *on_node.per_service.entry(known.row.id.clone()).or_default() += 1;
+                        self.nodes
+                            .get(&node)
+                            .into_iter()
+                            .for_each(|node| on_node.reserve_devices(&known.service, node));
                         chosen.push((slot, attempt, node));
                     }
                     Err(no_fit) => {
@@ -627,7 +641,7 @@ impl Core {
             if !empty || !view.stopping.is_empty() || pending.contains(*slot) {
                 return false;
             }
-            let ended = |last| matches!(after_end(&known.service.spec.template.restart, last), Next::Never);
+            let ended = |last| matches!(after_end(&known.service.spec.restart_policy(), last), Next::Never);
             let done = self.done(known).is_some_and(|done| done.contains(*slot));
             done || view.ended.is_some_and(ended) || waits_in_vain(slot)
         };
@@ -668,6 +682,7 @@ impl Core {
                 started_ms: rollout.map_or(self.now, |row| row.started_ms),
                 changed_ms: self.now,
                 done,
+                failed: BTreeSet::new(),
             };
             self.note("rollout", &name, format!("{state:?} {message}").trim_end().to_owned());
             self.rollouts.insert(name.clone(), row.clone());
@@ -700,7 +715,7 @@ fn newly_done(
     wanted: &[Slot],
     pending: &BTreeSet<Slot>,
 ) -> BTreeSet<Slot> {
-    let restart = &known.service.spec.template.restart;
+    let restart = &known.service.spec.restart_policy();
     let ended = |slot: &&Slot| {
         let view = &slots[*slot];
         let empty = [&view.current, &view.outdated, &view.leaving, &view.stopping].into_iter().all(Vec::is_empty);

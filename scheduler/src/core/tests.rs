@@ -123,6 +123,7 @@ impl Sim {
                 started_ms: self.now,
                 changed_ms: self.now,
                 done: BTreeSet::new(),
+                failed: BTreeSet::new(),
             };
             self.broadcast(|_| Event::Rollout(spec.name.clone(), rollout.clone()));
         }
@@ -529,6 +530,7 @@ fn rollout_row_without_a_service_update_eventually_completes() {
         started_ms: 0,
         changed_ms: 0,
         done: BTreeSet::new(),
+        failed: BTreeSet::new(),
     };
     sim.broadcast(|_| Event::Rollout("web".to_owned(), row.clone()));
     sim.run(60_000);
@@ -1012,6 +1014,7 @@ fn early_rollout_row_does_not_start_a_second_rollout() {
         started_ms: sim.now,
         changed_ms: sim.now,
         done: BTreeSet::new(),
+        failed: BTreeSet::new(),
     };
     sim.broadcast(|_| Event::Rollout("web".to_owned(), rollout.clone()));
     sim.run(500);

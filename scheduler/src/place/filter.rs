@@ -2,6 +2,7 @@
 
 use crate::model::Node;
 use crate::service::{Constraint, Feature, Field, Preference, Test};
+use container::DeviceShortage;
 use oci::quantity::{show_cpus, show_memory};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -88,6 +89,8 @@ pub enum Obstacle {
         /// Billionths of a CPU free.
         free: u64,
     },
+    /// The node lacks a CDI device, or too few are free.
+    Devices(DeviceShortage),
     /// The node has reached `max_replicas_per_node`.
     MaxReplicas(u32),
     /// A required host port is in use on the node.
@@ -125,6 +128,14 @@ impl fmt::Display for Obstacle {
             }
             Self::Cpu { need, free } => {
                 write!(f, "short of cpu (need {}, best free {})", show_cpus(*need), show_cpus(*free))
+            }
+            Self::Devices(DeviceShortage::NoGpu { driver }) if driver.is_empty() => {
+                f.write_str("have no CDI file for a GPU")
+            }
+            Self::Devices(DeviceShortage::NoGpu { driver }) => write!(f, "have no CDI file for a GPU of {driver}"),
+            Self::Devices(DeviceShortage::Unknown { name }) => write!(f, "have no CDI device {name}"),
+            Self::Devices(DeviceShortage::TooFew { kind, need, free }) => {
+                write!(f, "short of {kind} (need {need}, free {free})")
             }
             Self::MaxReplicas(most) => write!(f, "already run {most} of it (max_replicas_per_node)"),
             Self::HostPort => f.write_str("have the host port taken"),

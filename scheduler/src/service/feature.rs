@@ -33,6 +33,10 @@ pub enum Feature {
     ConstraintSpelling,
     /// Secrets and configs.
     Secrets,
+    /// The modes `replicated-job` and `global-job`.
+    Jobs,
+    /// Requests for GPUs and other CDI devices.
+    DeviceRequests,
 }
 
 impl Feature {
@@ -44,6 +48,8 @@ impl Feature {
         Self::ContainerOptions,
         Self::ConstraintSpelling,
         Self::Secrets,
+        Self::Jobs,
+        Self::DeviceRequests,
     ];
 
     /// Returns the name under which the feature is stored and shown. It must never change.
@@ -56,6 +62,8 @@ impl Feature {
             Self::ContainerOptions => "container-options",
             Self::ConstraintSpelling => "constraint-spelling",
             Self::Secrets => "secrets",
+            Self::Jobs => "jobs",
+            Self::DeviceRequests => "device-requests",
         }
     }
 
@@ -65,6 +73,8 @@ impl Feature {
             Self::PortAddress => spec.ports.iter().any(|port| port.host_ip.is_some()),
             Self::Aliases => !spec.aliases.is_empty(),
             Self::Secrets => !spec.template.files.is_empty(),
+            Self::Jobs => spec.mode.is_job(),
+            Self::DeviceRequests => !container.device_requests.is_empty(),
             Self::MountOptions => container.mounts.iter().any(has_mount_options),
             Self::ContainerOptions => has_container_options(container),
             Self::ConstraintSpelling => {
@@ -157,6 +167,8 @@ mod tests {
         assert_eq!(required(json!({"ports": [{"target": 80, "host_ip": "127.0.0.1"}]})), ["port-address"]);
         assert_eq!(required(json!({"aliases": ["www"]})), ["aliases"]);
         assert_eq!(required(json!({"template": {"files": [{"kind": "config", "source": "a"}]}})), ["secrets"]);
+        assert_eq!(required(json!({"mode": "global-job"})), ["jobs"]);
+        assert_eq!(required(json!({"template": {"device_requests": [{}]}})), ["device-requests"]);
         let mount = json!({"kind": "volume", "source": "data", "target": "/d", "no_copy": true});
         assert_eq!(required(json!({"template": {"mounts": [mount]}})), ["mount-options"]);
         for template in [

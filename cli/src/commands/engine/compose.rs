@@ -87,6 +87,7 @@ fn service(record: &Record) -> Value {
         seccomp_profile: _,
         devices: _,
         device_cgroup_rules: _,
+        device_requests: _,
         ulimits: _,
         sysctls: _,
         pid: _,

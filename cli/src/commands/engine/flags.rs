@@ -2,8 +2,8 @@
 
 use crate::error::Error;
 use container::{
-    Amount, ContainerConfig, DeviceRate, Endpoint, HealthCheck, Limits, LogConfig, Mount, NetworkAttachment,
-    ParseError, Resources,
+    Amount, ContainerConfig, DeviceOption, DeviceRate, DeviceRequest, Endpoint, HealthCheck, Limits, LogConfig, Mount,
+    NetworkAttachment, ParseError, Resources,
 };
 use oci::quantity::{QuantityError, parse_bytes, parse_cpus, parse_duration_nanos, parse_limit};
 use std::collections::BTreeMap;
@@ -233,9 +233,13 @@ pub(crate) struct Flags {
     /// Grant all capabilities and access to all devices, and disable seccomp
     #[arg(long)]
     privileged: bool,
-    /// Add a host device to the container: HOST[:CONTAINER[:rwm]]
-    #[arg(long, value_name = "SPEC", value_parser = reason_only(container::Device::from_str))]
-    device: Vec<container::Device>,
+    /// Add a host device to the container: HOST[:CONTAINER[:rwm]], or a CDI device such as
+    /// vendor.com/class=name
+    #[arg(long, value_name = "SPEC", value_parser = reason_only(DeviceOption::from_str))]
+    device: Vec<DeviceOption>,
+    /// Add GPUs that a CDI file describes: all, a count, or '"device=0,1"'
+    #[arg(long, value_name = "REQUEST", value_parser = reason_only(DeviceRequest::from_str))]
+    gpus: Vec<DeviceRequest>,
     /// Add a rule to the cgroup's list of allowed devices: 'TYPE MAJOR:MINOR ACCESS'
     #[arg(long, value_name = "RULE")]
     device_cgroup_rule: Vec<String>,
@@ -403,6 +407,7 @@ impl Flags {
         for file in self.security_opt.iter().filter_map(|option| seccomp_file(option)) {
             seccomp_profile = Some(read(Path::new(file))?);
         }
+        let (devices, cdi_devices) = DeviceOption::split(self.device);
         let mut common = ContainerConfig::default();
         self.common.apply(&mut common);
         Ok(ContainerConfig {
@@ -461,7 +466,8 @@ impl Flags {
             cap_drop: split_commas(&self.cap_drop),
             security_opt: self.security_opt,
             seccomp_profile,
-            devices: self.device,
+            devices,
+            device_requests: [self.gpus, cdi_devices].concat(),
             device_cgroup_rules: self.device_cgroup_rule,
             ulimits: self.ulimit.iter().map(ToString::to_string).collect(),
             sysctls: pairs(&self.sysctl).collect(),

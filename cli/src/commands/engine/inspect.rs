@@ -208,6 +208,7 @@ fn host_config(config: &ContainerConfig) -> Value {
         security_opt,
         devices,
         device_cgroup_rules,
+        device_requests,
         ulimits,
         sysctls,
         pid,
@@ -288,7 +289,21 @@ fn host_config(config: &ContainerConfig) -> Value {
     if !annotations.is_empty() {
         document["Annotations"] = json!(annotations);
     }
+    let requests: Vec<Value> = device_requests.iter().map(device_request).collect();
+    document["DeviceRequests"] = if requests.is_empty() { Value::Null } else { requests.into() };
     document
+}
+
+/// Converts a request for devices to docker's `DeviceRequest`.
+pub(crate) fn device_request(request: &container::DeviceRequest) -> Value {
+    let container::DeviceRequest { driver, selection, capabilities } = request;
+    let (count, ids) = match selection {
+        container::DeviceSelection::All => (-1, None),
+        container::DeviceSelection::Count(count) => (i64::from(*count), None),
+        container::DeviceSelection::Ids(ids) => (0, Some(ids)),
+    };
+    let capabilities = (!capabilities.is_empty()).then_some([capabilities]);
+    json!({"Driver": driver, "Count": count, "DeviceIDs": ids, "Capabilities": capabilities, "Options": {}})
 }
 
 /// Extra data for `inspect` output that is not stored with the container and must be looked up on

@@ -33,7 +33,10 @@ pub(crate) struct Update {
     /// New number of replicas
     #[arg(long, value_name = "N")]
     replicas: Option<u32>,
-    /// Replace all instances even if nothing has changed
+    /// Maximum number of tasks of a replicated job that run at a time (0 for all)
+    #[arg(long, value_name = "N")]
+    max_concurrent: Option<u32>,
+    /// Replace all instances even if nothing has changed, or run a job again
     #[arg(long)]
     force: bool,
     /// Abandon the volumes on a node that is down and restart its replicas elsewhere with empty
@@ -244,6 +247,11 @@ fn change(update: &Update, spec: &mut ServiceSpec) -> Result<(), Error> {
     if let Some(replicas) = update.replicas {
         replicated(spec, replicas)?;
     }
+    match (update.max_concurrent, &mut spec.mode) {
+        (Some(most), Mode::ReplicatedJob { completions: _, max_concurrent }) => *max_concurrent = most,
+        (Some(_), _) => return Err(Error::new("--max-concurrent can only be used with a replicated job").code(2)),
+        (None, _) => {}
+    }
     let template = &mut spec.template;
     if let Some(image) = &update.image {
         template.container.image.clone_from(image);
@@ -320,11 +328,11 @@ fn edit(list: &mut Vec<String>, add: &[String], remove: &[String], plain: impl F
 
 fn replicated(spec: &mut ServiceSpec, replicas: u32) -> Result<(), Error> {
     match &mut spec.mode {
-        Mode::Replicated { replicas: current } => {
+        Mode::Replicated { replicas: current } | Mode::ReplicatedJob { completions: current, max_concurrent: _ } => {
             *current = replicas;
             Ok(())
         }
-        Mode::Global => {
+        Mode::Global | Mode::GlobalJob => {
             Err(Error::new(format!("{} is global: it runs one instance per node and cannot be scaled", spec.name)))
         }
     }

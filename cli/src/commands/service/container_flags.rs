@@ -5,7 +5,7 @@ use super::options::{put, set};
 use crate::commands::engine::flags::{given, read, reason_only, seccomp_file, size};
 use crate::error::Error;
 use clap::Args;
-use container::{ContainerConfig, Device, Mount};
+use container::{ContainerConfig, DeviceOption, DeviceRequest, DeviceSelection, Mount};
 use oci::quantity::{parse_bytes, parse_limit};
 use scheduler::service::ServiceSpec;
 use std::net::IpAddr;
@@ -39,9 +39,14 @@ pub(crate) struct ContainerFlags {
     /// Size of /dev/shm
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     shm_size: Option<u64>,
-    /// Add a device of the node to the containers: HOST[:CONTAINER[:rwm]]
-    #[arg(long, visible_alias = "device-add", value_name = "SPEC", value_parser = reason_only(Device::from_str))]
-    device: Vec<Device>,
+    /// Add a device of the node to the containers: HOST[:CONTAINER[:rwm]], or a CDI device such as
+    /// vendor.com/class=name
+    #[arg(long, visible_alias = "device-add", value_name = "SPEC", value_parser = reason_only(DeviceOption::from_str))]
+    device: Vec<DeviceOption>,
+    /// Give each instance GPUs: a count reserves them, while all or '"device=0,1"' shares them.
+    /// Replaces the service's earlier request, and 0 removes it
+    #[arg(long, value_name = "REQUEST", value_parser = reason_only(DeviceRequest::from_str))]
+    gpus: Vec<DeviceRequest>,
     /// Add a rule to the cgroup's list of allowed devices: 'TYPE MAJOR:MINOR ACCESS'
     #[arg(long, visible_alias = "device-cgroup-rule-add", value_name = "RULE")]
     device_cgroup_rule: Vec<String>,
@@ -122,8 +127,16 @@ impl ContainerFlags {
     }
 
     fn apply_host_access(&self, config: &mut ContainerConfig) -> Result<(), Error> {
-        for device in &self.device {
-            put(&mut config.devices, device.clone(), |device| device.container.clone());
+        if !self.gpus.is_empty() {
+            let asked = self.gpus.iter().filter(|request| request.selection != DeviceSelection::Count(0));
+            config.device_requests.retain(DeviceRequest::is_named);
+            config.device_requests.splice(0..0, asked.cloned());
+        }
+        for device in self.device.iter().cloned() {
+            match device {
+                DeviceOption::Path(device) => put(&mut config.devices, device, |device| device.container.clone()),
+                DeviceOption::Cdi(request) => put(&mut config.device_requests, request, Clone::clone),
+            }
         }
         add(&mut config.device_cgroup_rules, &self.device_cgroup_rule);
         // As in docker, adding a capability cancels an earlier drop, and the other way round.
@@ -174,7 +187,7 @@ pub(crate) struct Removals {
     /// Remove a supplementary group
     #[arg(long, value_name = "GROUP")]
     group_rm: Vec<String>,
-    /// Remove a device by its path on the node or in the container
+    /// Remove a device by its path on the node or in the container, or by its CDI name
     #[arg(long, value_name = "PATH")]
     device_rm: Vec<String>,
     /// Remove a rule from the cgroup's list of allowed devices
@@ -216,6 +229,13 @@ impl Removals {
         config
             .devices
             .retain(|device| !self.device_rm.iter().any(|path| [&device.host, &device.container].contains(&path)));
+        config.device_requests.retain_mut(|request| match (request.is_named(), &mut request.selection) {
+            (true, DeviceSelection::Ids(names)) => {
+                names.retain(|name| !self.device_rm.contains(name));
+                !names.is_empty()
+            }
+            _ => true,
+        });
         config.sysctls.retain(|name, _| !self.sysctl_rm.iter().any(|text| text.split('=').next() == Some(name)));
         if !config.security_opt.iter().any(|option| seccomp_file(option).is_some()) {
             config.seccomp_profile = None;

@@ -21,12 +21,16 @@ pub(crate) struct Create {
     /// Name of the service [default: derived from the image name]
     #[arg(long)]
     name: Option<String>,
-    /// Run a fixed number of instances (replicated) or one on every node (global)
+    /// Run a fixed number of instances (replicated) or one on every node (global). The instances
+    /// of a job run until they succeed, and are not started again
     #[arg(long, value_enum, default_value_t = ModeName::Replicated)]
     mode: ModeName,
-    /// Number of instances to run [default: 1]
+    /// Number of instances to run, or of tasks that a replicated job must complete [default: 1]
     #[arg(long, value_name = "N", conflicts_with = "global")]
     replicas: Option<u32>,
+    /// Maximum number of tasks of a replicated job that run at a time [default: all]
+    #[arg(long, value_name = "N")]
+    max_concurrent: Option<u32>,
     /// Run one instance on every node (short for --mode global)
     #[arg(long)]
     global: bool,
@@ -83,6 +87,8 @@ pub(crate) struct Create {
 enum ModeName {
     Replicated,
     Global,
+    ReplicatedJob,
+    GlobalJob,
 }
 
 /// Creates the service.
@@ -111,17 +117,7 @@ fn spec(create: &Create) -> Result<ServiceSpec, Error> {
         None => name_of(&create.image),
     };
     let mut spec = ServiceSpec::new(&name, &create.image);
-    spec.mode = if create.global || create.mode == ModeName::Global {
-        if create.replicas.is_some() {
-            return Err(Error::new(
-                "--replicas cannot be used with a global service, which runs one instance per node",
-            )
-            .code(2));
-        }
-        Mode::Global
-    } else {
-        Mode::Replicated { replicas: create.replicas.unwrap_or(1) }
-    };
+    spec.mode = mode(create)?;
     spec.labels = create.label.iter().map(|label| pair(label)).collect();
     spec.ports = create.publish.iter().map(|port| parse_ports(port)).collect::<Result<Vec<_>, _>>()?.concat();
     spec.placement.constraints.clone_from(&create.constraint);
@@ -140,6 +136,29 @@ fn spec(create: &Create) -> Result<ServiceSpec, Error> {
     create.network.iter().try_for_each(|text| add_network(&mut spec, text))?;
     create.shared.apply(&mut spec)?;
     Ok(spec)
+}
+
+fn mode(create: &Create) -> Result<Mode, Error> {
+    let refuse = |text: &str| Err(Error::new(text).code(2));
+    let name = match (create.mode, create.global) {
+        (ModeName::ReplicatedJob, true) => return refuse("--global cannot be used with --mode replicated-job"),
+        (ModeName::Replicated, true) => ModeName::Global,
+        (name, _) => name,
+    };
+    match (name, create.replicas, create.max_concurrent) {
+        // As in docker, `--max-concurrent` alone also sets the number of tasks.
+        (ModeName::ReplicatedJob, replicas, most) => Ok(Mode::ReplicatedJob {
+            completions: replicas.or_else(|| most.filter(|most| *most > 0)).unwrap_or(1),
+            max_concurrent: most.unwrap_or(0),
+        }),
+        (_, _, Some(_)) => refuse("--max-concurrent can only be used with --mode replicated-job"),
+        (ModeName::Replicated, replicas, None) => Ok(Mode::Replicated { replicas: replicas.unwrap_or(1) }),
+        (_, Some(_), None) => {
+            refuse("--replicas cannot be used with a global service, which runs one instance per node")
+        }
+        (ModeName::Global, None, None) => Ok(Mode::Global),
+        (ModeName::GlobalJob, None, None) => Ok(Mode::GlobalJob),
+    }
 }
 
 /// Derives a service name from the last component of the image name plus four pseudo-random hex

@@ -5,6 +5,7 @@
 
 use super::wait::state_word;
 use crate::commands::engine::flags::pairs;
+use crate::commands::engine::inspect::device_request;
 use container::{Amount, Device, HealthCheck, Limits, Mount, MountKind};
 use node::api::view::{NodeView, ServiceView};
 use scheduler::model::{NodeLiveness, RolloutState};
@@ -112,6 +113,11 @@ fn spec(spec: &ServiceSpec) -> Value {
         "Mode": match spec.mode {
             Mode::Replicated { replicas } => json!({"Replicated": {"Replicas": replicas}}),
             Mode::Global => json!({"Global": {}}),
+            Mode::ReplicatedJob { completions, max_concurrent: _ } => json!({"ReplicatedJob": {
+                "MaxConcurrent": spec.mode.max_concurrent().unwrap_or(completions),
+                "TotalCompletions": completions,
+            }}),
+            Mode::GlobalJob => json!({"GlobalJob": {}}),
         },
         "UpdateConfig": update(&spec.update),
         "RollbackConfig": update(&spec.rollback),
@@ -163,6 +169,7 @@ fn container(template: &Template) -> Value {
         "OomScoreAdj": config.oom_score_adj.unwrap_or(0),
         "ShmSize": config.shm_size,
         "Devices": config.devices.iter().map(device).collect::<Vec<_>>(),
+        "DeviceRequests": config.device_requests.iter().map(device_request).collect::<Vec<_>>(),
         "Privileged": config.privileged,
         "SecurityOpt": config.security_opt,
         "PidMode": config.pid,

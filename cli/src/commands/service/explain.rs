@@ -38,7 +38,10 @@ pub(crate) fn run(global: &Global, explain: &Explain) -> Result<ExitCode, Error>
 /// Returns the lines of the report.
 fn lines(view: &ServiceView, instances: &[InstanceView]) -> Vec<String> {
     let name = &view.service.spec.name;
-    let mut out = vec![format!("{name}: {}/{} running, {} up to date", view.running, view.wanted, view.current)];
+    let mut out = vec![match view.job {
+        Some(job) => format!("{name}: {}, {} running", super::wait::job_progress(job), view.running),
+        None => format!("{name}: {}/{} running, {} up to date", view.running, view.wanted, view.current),
+    }];
     // Nodes that run an older version leave `causes` empty. In that case, print `no_fit`, the
     // message that explains why a replica cannot be scheduled.
     out.extend(view.no_fit.clone().filter(|_| view.causes.is_empty()));

@@ -1,7 +1,7 @@
 //! `shoal service ls|ps|inspect`, with docker-compatible output.
 
 use super::docker;
-use super::wait::state_word;
+use super::wait::{job_progress, state_word};
 use crate::commands::Global;
 use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Entry, Inspection, Output, short};
@@ -10,7 +10,7 @@ use clap::Args;
 use node::api::view::{InstanceView, ServiceView};
 use oci::quantity::show_ago;
 use scheduler::model::Phase;
-use scheduler::service::{Mode, Port, PortMode};
+use scheduler::service::{Port, PortMode};
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -90,12 +90,7 @@ fn services_text(output: &Output, services: &[ServiceView]) -> Result<String, Er
                 tail_of(&view.service.id, output.no_trunc),
                 view.service.spec.name.clone(),
                 mode(view).to_owned(),
-                format!(
-                    "{}/{}{}",
-                    view.running,
-                    view.wanted,
-                    if view.conflicts.is_empty() { "" } else { " (conflict)" }
-                ),
+                format!("{}{}", replicas(view), if view.conflicts.is_empty() { "" } else { " (conflict)" }),
                 shown_image(&view.service.spec.template.container.image, output.no_trunc),
                 ports(&view.service.spec.ports),
             ],
@@ -145,10 +140,18 @@ fn shown_image(image: &str, no_trunc: bool) -> String {
 }
 
 fn mode(view: &ServiceView) -> &'static str {
-    match view.service.spec.mode {
-        Mode::Replicated { .. } => "replicated",
-        Mode::Global => "global",
-    }
+    view.service.spec.mode.name()
+}
+
+/// Formats the column `REPLICAS` as docker does: `2/3`, or `0/1 (1/1 completed)` for a job.
+fn replicas(view: &ServiceView) -> String {
+    let Some(job) = view.job else { return format!("{}/{}", view.running, view.wanted) };
+    let mode = view.service.spec.mode;
+    let at_a_time = match mode.max_concurrent().or_else(|| mode.replicas()) {
+        Some(most) => most.to_string(),
+        None => job.total.saturating_sub(job.completed + job.failed).to_string(),
+    };
+    format!("{}/{at_a_time} ({})", view.running, job_progress(job))
 }
 
 /// Shortens an ID to its last 12 characters. The first characters encode a timestamp, so they are
@@ -378,6 +381,7 @@ pub(super) fn has_label(labels: &BTreeMap<String, String>, wanted: &str) -> bool
 #[cfg(test)]
 mod tests {
     use super::*;
+    use scheduler::service::Mode;
 
     #[test]
     fn a_pinned_image_is_shown_by_its_tag() {

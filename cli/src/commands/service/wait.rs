@@ -9,6 +9,7 @@ use clap::Args;
 use node::api::view::ServiceView;
 use oci::quantity::{parse_duration_ms, show_duration};
 use scheduler::core::causes::Cause;
+use scheduler::core::jobs::JobStatus;
 use scheduler::model::RolloutState;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -161,6 +162,16 @@ impl Progress {
         let name = &self.name;
         let lasts_for = |since: &mut Option<Instant>, time| now.duration_since(*since.get_or_insert(now)) >= time;
         let lasts = |since: &mut Option<Instant>| lasts_for(since, STEADY);
+        match view.job {
+            Some(_) if view.converged() => return Ok(Verdict::Done),
+            Some(job) if job.failed > 0 => {
+                let why = view.causes.iter().find(|cause| cause.hopeless);
+                let why = why.map_or_else(String::new, |cause| format!(" ({})", told(cause)));
+                return Err(Error::new(format!("job {name} failed: {}{why}", job_progress(job)))
+                    .hint(format!("to run it again: shoal service update --force {name}")));
+            }
+            _ => {}
+        }
         let state = view.rollout.as_ref().map(|rollout| rollout.state);
         // If the service is in its desired state and no update was seen running, a "paused" state
         // is left over from an earlier update and is ignored.
@@ -229,7 +240,17 @@ fn failed_of(view: &ServiceView) -> Option<String> {
     view.rollout.as_ref().map(|rollout| rollout.message.clone()).filter(|message| !message.is_empty())
 }
 
+/// Formats the results of a job, such as `2/5 completed, 1 failed`.
+pub(super) fn job_progress(job: JobStatus) -> String {
+    let JobStatus { total, completed, failed } = job;
+    let failed = if failed == 0 { String::new() } else { format!(", {failed} failed") };
+    format!("{completed}/{total} completed{failed}")
+}
+
 fn progress(view: &ServiceView) -> String {
+    if let Some(job) = view.job {
+        return format!("{}, {} running", job_progress(job), view.running);
+    }
     let mut line = format!("{}/{} running", view.current, view.wanted);
     if view.running > view.current {
         line.push_str(&format!(", {} more", view.running - view.current));

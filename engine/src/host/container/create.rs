@@ -188,6 +188,7 @@ fn check(config: &ContainerConfig) -> Result<Vec<String>, EngineError> {
         }
         super::mounts::has_source(mount)?;
     }
+    crate::host::cdi::check(&config.device_requests)?;
     Ok(warnings)
 }
 

@@ -160,6 +160,7 @@ impl Engine {
             linux.sysctl.retain(|name, _| given(name) || !crate::host::netns::DEFAULTS.contains(&name.as_str()));
         }
         self.shared_memory(container, &prepared.labels, &mut spec)?;
+        crate::host::cdi::add_devices(&config.device_requests, &mut spec)?;
         Ok(spec)
     }
 

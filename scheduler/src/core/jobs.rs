@@ -1,0 +1,194 @@
+//! Jobs: services whose tasks run to completion.
+//!
+//! A run of a job is one revision of its template. The results of a run only grow: each node merges
+//! the instance rows, the job's rollout row and the results that it saw earlier. The steward writes
+//! the merged results back to the rollout row, which outlives the nodes that ran the tasks.
+
+use super::stewardship::Wake;
+use super::{Action, Core, Known};
+use crate::health::{Next, after_end};
+use crate::model::{Availability, InstanceRow, Ms, Node, Phase, RolloutRow, RolloutState, Slot};
+use crate::reconcile::{SlotView, wanted};
+use crate::steward::PATIENCE_MS;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Time after its start for which a node schedules no tasks of jobs that existed before. The node's
+/// tables may lack tasks that completed while it was away, and it fetches them in this time.
+const CATCH_UP_MS: Ms = 5_000;
+/// Number of results of a global job above which those of former members are dropped. This keeps
+/// the rollout row below the size limit of rows.
+const NODE_RESULTS_MAX: usize = 4_000;
+
+/// The progress of a job's current run.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct JobStatus {
+    /// Number of tasks in the run.
+    pub total: usize,
+    /// Number of tasks that exited with code 0.
+    pub completed: usize,
+    /// Number of tasks that failed and that the restart policy does not start again.
+    pub failed: usize,
+}
+
+/// The tasks of one run of a job that are never started again.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Results {
+    service_id: String,
+    revision: String,
+    completed: BTreeSet<Slot>,
+    failed: BTreeSet<Slot>,
+}
+
+impl Results {
+    fn has(&self, slot: &Slot) -> bool {
+        self.completed.contains(slot) || self.failed.contains(slot)
+    }
+}
+
+impl Core {
+    /// Returns the progress of a job, or `None` if the service is not a job.
+    #[must_use]
+    pub fn job_status(&self, name: &str) -> Option<JobStatus> {
+        let known = self.services.get(name).filter(|known| known.service.spec.mode.is_job())?;
+        let Results { completed, failed, .. } = self.results(known);
+        let mut tasks: BTreeSet<Slot> = self.job_slots(known).into_iter().collect();
+        // The task of a global job still counts after its node has gone.
+        tasks.extend(completed.iter().chain(&failed).filter(|slot| matches!(slot, Slot::Node(_))).cloned());
+        Some(JobStatus {
+            total: tasks.len(),
+            completed: tasks.intersection(&completed).count(),
+            failed: tasks.intersection(&failed).count(),
+        })
+    }
+
+    /// Returns the slots that should have an instance now. For a job, these are the first
+    /// `max_concurrent` tasks without a result, so that all nodes choose the same ones.
+    pub(super) fn open_slots(&self, known: &Known) -> Vec<Slot> {
+        if !known.service.spec.mode.is_job() {
+            return wanted(&known.service, self.placeable());
+        }
+        let results = self.results(known);
+        self.job_slots(known).into_iter().filter(|slot| !results.has(slot)).take(concurrency(known)).collect()
+    }
+
+    /// Returns the tasks of a job that exited with code 0.
+    pub(super) fn completed_tasks(&self, known: &Known) -> BTreeSet<Slot> {
+        self.results(known).completed
+    }
+
+    /// Returns true if `slot` is a task of a job and must not be started again.
+    pub(super) fn has_result(&self, known: &Known, slot: &Slot) -> bool {
+        known.service.spec.mode.is_job() && self.results(known).has(slot)
+    }
+
+    /// Removes the tasks from `missing` that a job may not start yet.
+    pub(super) fn hold_back_tasks(
+        &self,
+        known: &Known,
+        slots: &BTreeMap<Slot, SlotView<'_>>,
+        pending: &BTreeSet<Slot>,
+        missing: &mut BTreeMap<Slot, u32>,
+        wake: &mut Wake,
+    ) {
+        let caught_up_at = self.settled_since().unwrap_or(self.now).saturating_add(CATCH_UP_MS);
+        if known.row.created_ms < self.begun && self.now < caught_up_at {
+            wake.at(caught_up_at);
+            missing.clear();
+        }
+        // Tasks of an earlier run or of a higher limit may still run outside the open slots.
+        let is_busy = |(slot, view): &(&Slot, &SlotView<'_>)| {
+            let instances = [&view.current, &view.outdated, &view.leaving, &view.stopping];
+            pending.contains(slot) || instances.iter().any(|rows| !rows.is_empty())
+        };
+        let room = concurrency(known).saturating_sub(slots.iter().filter(is_busy).count());
+        while missing.len() > room {
+            missing.pop_last();
+        }
+    }
+
+    /// Remembers a job's results, and writes them to its rollout row if the row lacks some. A node
+    /// waits in proportion to its `rank` before it writes.
+    pub(super) fn record_results(&mut self, known: &Known, rank: u64, wake: &mut Wake) {
+        let (name, results) = (&known.row.spec.name, self.results(known));
+        let watch = self.watches.entry(name.clone()).or_default();
+        watch.results = results.clone();
+        let turn_at = watch.progress_at.saturating_add(rank.saturating_mul(PATIENCE_MS));
+        let stored = self.rollouts.get(name).filter(|row| row.service_id == known.row.id);
+        let current = stored.filter(|row| row.revision == known.service.revision);
+        // A row of a later generation belongs to a change that has not been replicated here yet.
+        let is_ahead = current.is_none() && stored.is_some_and(|row| row.generation > known.row.generation);
+        let is_recorded = match current {
+            Some(row) => results.completed.is_subset(&row.done) && results.failed.is_subset(&row.failed),
+            None => results.completed.is_empty() && results.failed.is_empty(),
+        };
+        if is_ahead || is_recorded {
+            return;
+        }
+        if self.now < turn_at {
+            return wake.at(turn_at);
+        }
+        let row = RolloutRow {
+            v: 1,
+            service_id: results.service_id,
+            revision: results.revision,
+            generation: current.map_or(known.row.generation, |row| row.generation),
+            state: RolloutState::Completed,
+            message: String::new(),
+            started_ms: current.map_or(self.now, |row| row.started_ms),
+            changed_ms: self.now,
+            done: results.completed,
+            failed: results.failed,
+        };
+        self.rollouts.insert(name.clone(), row.clone());
+        self.actions.push_back(Action::PutRollout(name.clone(), row));
+    }
+
+    /// Returns true if `row` is a task of a job's current run.
+    pub(super) fn is_current_task(&self, row: &InstanceRow) -> bool {
+        self.services.get(&row.service).is_some_and(|known| {
+            known.service.spec.mode.is_job() && known.row.id == row.service_id && known.service.revision == row.revision
+        })
+    }
+
+    /// Returns the slots of all tasks of a job. A global job does not wait for a paused node.
+    fn job_slots(&self, known: &Known) -> Vec<Slot> {
+        let is_active = |node: &&Node| node.policy.availability == Availability::Active;
+        wanted(&known.service, self.placeable().filter(is_active))
+    }
+
+    /// Merges the results of a job's current run from all sources.
+    fn results(&self, known: &Known) -> Results {
+        let (name, id, revision) = (&known.row.spec.name, &known.row.id, &known.service.revision);
+        let seen = self.watches.get(name).map(|watch| &watch.results);
+        let seen = seen.filter(|seen| seen.service_id == *id && seen.revision == *revision);
+        let empty = || Results { service_id: id.clone(), revision: revision.clone(), ..Results::default() };
+        let Results { service_id, revision, mut completed, mut failed } = seen.cloned().unwrap_or_else(empty);
+        if let Some(row) = self.rollouts.get(name).filter(|row| row.service_id == *id && row.revision == revision) {
+            completed.extend(row.done.iter().cloned());
+            failed.extend(row.failed.iter().cloned());
+        }
+        let policy = known.service.spec.restart_policy();
+        for row in self.instances_of(id).filter(|row| row.revision == revision) {
+            match row.phase {
+                Phase::Complete => drop(completed.insert(row.slot.clone())),
+                Phase::Failed if after_end(&policy, row) == Next::Never => drop(failed.insert(row.slot.clone())),
+                _ => {}
+            }
+        }
+        // A task can run on both sides of a partition. One success is enough.
+        failed.retain(|slot| !completed.contains(slot));
+        if completed.len() + failed.len() > NODE_RESULTS_MAX {
+            let is_kept = |slot: &Slot| !matches!(slot, Slot::Node(node) if !self.nodes.contains_key(node));
+            completed.retain(is_kept);
+            failed.retain(is_kept);
+        }
+        Results { service_id, revision, completed, failed }
+    }
+}
+
+/// Returns the number of tasks that a job may run at a time.
+fn concurrency(known: &Known) -> usize {
+    known.service.spec.mode.max_concurrent().and_then(|most| usize::try_from(most).ok()).unwrap_or(usize::MAX)
+}
