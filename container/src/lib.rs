@@ -13,6 +13,7 @@ mod host_port;
 mod logging;
 mod mount;
 mod network;
+pub mod port;
 mod protocol;
 mod restart;
 mod ulimit;
