@@ -4,6 +4,7 @@
 //! add a command, add a row here and a file under `commands/`.
 
 pub(crate) mod about;
+pub(crate) mod compose;
 pub(crate) mod engine;
 pub(crate) mod image;
 pub(crate) mod mesh;
@@ -85,6 +86,7 @@ pub(crate) const GROUPS: &[Group] = &[
             command!("export", engine::copy::export(&engine::copy::ExportArgs)),
             command!("commit", engine::copy::commit(&engine::copy::CommitArgs)),
             command!("events", engine::events::run(&engine::events::Args)),
+            Command::group("compose", "Run the services of a compose file on this host", COMPOSE),
             Command::group("container", "Manage containers", CONTAINER),
             Command::group("healthcheck", "Run container health checks", HEALTHCHECK),
             Command::group("generate", "Generate systemd units, compose files and AppArmor profiles", GENERATE),
@@ -161,6 +163,8 @@ const CONTAINER: &[Command] = containers![
     command!("prune", engine::container::run(&engine::container::PruneArgs)),
     command!("cleanup", engine::container::cleanup(&engine::container::CleanupArgs)).hidden(),
 ];
+
+const COMPOSE: &[Command] = &[command!("config" | "convert", compose::config::run(&compose::config::Args))];
 
 const HEALTHCHECK: &[Command] = &[command!("run", engine::healthcheck::run(&engine::healthcheck::Args))];
 

@@ -14,20 +14,22 @@ use std::path::{Path, PathBuf};
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("kernel", &[]),
     ("oci", &[]),
+    ("yaml", &[]),
     ("container", &["oci"]),
+    ("compose", &["oci", "yaml", "container"]),
     ("runtime", &["kernel", "oci"]),
     ("image", &["kernel", "oci"]),
     ("p2p", &["kernel", "oci"]),
-    ("engine", &["kernel", "oci", "container", "image"]),
-    ("scheduler", &["oci", "container"]),
+    ("engine", &["kernel", "oci", "yaml", "container", "image"]),
+    ("scheduler", &["oci", "container", "compose"]),
     ("node", &["kernel", "oci", "container", "p2p", "engine", "image", "scheduler"]),
-    ("cli", &["kernel", "oci", "container", "image", "engine", "p2p", "scheduler", "node"]),
+    ("cli", &["kernel", "oci", "yaml", "container", "compose", "image", "engine", "p2p", "scheduler", "node"]),
     ("cli/runtime", &["oci", "runtime"]),
     ("cli/monitor", &["oci", "engine"]),
     ("tests", &["oci", "container", "runtime", "image", "engine", "p2p", "scheduler", "node"]),
     ("integration", &[]),
     ("integration/probe", &[]),
-    ("xtask", &[]),
+    ("xtask", &["yaml"]),
 ];
 
 /// Directories that may contain `unsafe` code: the `kernel` crate, the runtime's code between fork
@@ -209,7 +211,7 @@ fn every_public_item_is_used() {
 
 /// Directories whose code must not use files, sockets, processes, clocks, threads or the
 /// environment.
-const PURE: &[&str] = &["oci/src/", "container/src/", "scheduler/src/", "engine/src/"];
+const PURE: &[&str] = &["oci/src/", "yaml/src/", "container/src/", "compose/src/", "scheduler/src/", "engine/src/"];
 /// Path prefix of the only engine module that may call the operating system.
 const ENGINE_HOST: &str = "engine/src/host";
 

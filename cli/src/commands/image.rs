@@ -11,7 +11,7 @@ pub(super) mod mirror;
 pub(super) mod mount;
 pub(super) mod pull;
 pub(super) mod push;
-mod registry_args;
+pub(crate) mod registry_args;
 pub(super) mod rmi;
 pub(super) mod save;
 pub(super) mod serve;

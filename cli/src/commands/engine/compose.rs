@@ -318,7 +318,7 @@ mod tests {
         let (document, left) = document(&[record]);
         assert_eq!(left, ["web: not in the file: privileged"]);
         assert_eq!(document["services"]["web"]["x-mesh"], json!({"umask": "0027"}));
-        let text = serde_yaml_ng::to_string(&document).unwrap();
+        let text = yaml::to_string(&document).unwrap();
         let files = |_: &std::path::Path| Err(std::io::ErrorKind::NotFound.into());
         let read = scheduler::compose::parse("f", &text, Some("s"), std::path::Path::new("/"), &|_| None, &files);
         let read = read.unwrap_or_else(|error| panic!("{error}\n{text}"));

@@ -132,7 +132,7 @@ pub(crate) fn compose(global: &Global, args: &ComposeArgs) -> Result<ExitCode, E
     let find = |name: &String| engine.find(name).map(|container| *container.record).map_err(explain);
     let (document, left) = compose::document(&args.containers.iter().map(find).collect::<Result<Vec<_>, _>>()?);
     super::warn(&left);
-    print!("{}", serde_yaml_ng::to_string(&document)?);
+    print!("{}", yaml::to_string(&document)?);
     Ok(ExitCode::SUCCESS)
 }
 

@@ -58,6 +58,19 @@ impl RegistryArgs {
     }
 }
 
+/// Returns the options of a pull without flags: the host's registries, logins and policy.
+pub(crate) fn default_pull_options() -> Result<image::pull::PullOptions, Error> {
+    let flags = RegistryArgs { authfile: None, creds: None, tls_verify: true, cert_dir: None };
+    Ok(image::pull::PullOptions {
+        platform: None,
+        all_platforms: false,
+        identity: flags.identity(),
+        limits: limits(),
+        policy: policy(None)?,
+        config: flags.config()?,
+    })
+}
+
 /// Returns the registry client's default [`Limits`], with a callback that prints each retry to
 /// stderr.
 pub(crate) fn limits() -> Limits {

@@ -181,7 +181,7 @@ pub(crate) fn print_document<T: Serialize>(form: Form, value: &T) -> Result<(), 
 /// Serializes a value as YAML.
 fn yaml<T: Serialize + ?Sized>(value: &T) -> Result<String, Error> {
     // Convert to JSON first, so that YAML and JSON output have the same fields.
-    Ok(serde_yaml_ng::to_string(&serde_json::to_value(value)?)?)
+    Ok(yaml::to_string(&serde_json::to_value(value)?)?)
 }
 
 /// Formats the status of a node that announced a stop or reboot, including how long ago it did so.

@@ -163,7 +163,7 @@ pub(crate) fn plan(global: &Global, plan: &Plan) -> Result<ExitCode, Error> {
 
 pub(crate) fn config(_global: &Global, config: &Config) -> Result<ExitCode, Error> {
     let (_, specs) = read(&config.file.path()?, config.stack.as_deref())?;
-    print!("{}", serde_yaml_ng::to_string(&specs)?);
+    print!("{}", yaml::to_string(&specs)?);
     Ok(ExitCode::SUCCESS)
 }
 

@@ -1,0 +1,168 @@
+//! Translates the keys that one host handles differently from a mesh: names, networks, ports,
+//! restarts, and secrets that are files on the host.
+
+use super::Keys;
+use crate::Report;
+use crate::model::{FileReference, FileSource, Project, Service, ServiceNetwork};
+use container::{Amount, ContainerConfig, Endpoint, Mount, MountKind, RestartPolicy};
+use std::cmp::Reverse;
+
+impl Project {
+    /// Returns the name of a service's container: `container_name`, or `PROJECT-SERVICE-NUMBER`.
+    /// Numbers start at 1.
+    #[must_use]
+    pub fn container_name(&self, service: &str, number: u32) -> String {
+        let known = self.services.get(service).or_else(|| self.disabled.get(service));
+        let own = known.map(|service| service.container_name.clone()).filter(|name| !name.is_empty());
+        own.unwrap_or_else(|| format!("{}-{service}-{number}", self.name))
+    }
+
+    /// Returns the configuration of container `number` of the service `name`, on one host.
+    ///
+    /// The caller adds the `com.docker.compose.*` labels, the content of a seccomp profile, and the
+    /// secrets and configs that come from `environment` or `content`.
+    pub fn container(&self, name: &str, service: &Service, number: u32, report: &mut Report) -> ContainerConfig {
+        let mut config = self.template(name, service, report);
+        let keys = &mut Keys { name, service, report };
+        config.name = self.container_name(name, number);
+        config.detach = true;
+        config.interactive = service.stdin_open;
+        config.restart_policy = restart_policy(keys);
+        config.publish = service.ports.iter().map(crate::model::Port::flag).collect();
+        config.expose.clone_from(&service.expose);
+        config.mac = Some(service.mac_address.clone()).filter(|address| !address.is_empty());
+        for namespace in [&mut config.pid, &mut config.ipc, &mut config.uts] {
+            *namespace = self.namespace(namespace);
+        }
+        config.volumes_from = service.volumes_from.iter().map(|from| self.volumes_from(from)).collect();
+        self.connect(&mut config, keys);
+        // A single host reserves nothing. As in docker, reserved memory becomes the soft limit.
+        let Amount { memory_bytes, .. } = std::mem::take(&mut config.resources.reservations);
+        if memory_bytes > 0 {
+            config.resources.limits.memory_reservation = memory_bytes.try_into().ok();
+        }
+        for secret in &service.secrets {
+            config.mounts.extend(file_mount("secrets", secret, self.secrets.get(&secret.source), keys));
+        }
+        for file in &service.configs {
+            config.mounts.extend(file_mount("configs", file, self.configs.get(&file.source), keys));
+        }
+        config
+    }
+
+    /// Replaces `service:NAME` with the first container of that service.
+    fn namespace(&self, mode: &str) -> String {
+        let container = |service| format!("container:{}", self.container_name(service, 1));
+        mode.strip_prefix("service:").map_or_else(|| mode.to_owned(), container)
+    }
+
+    /// Translates `SERVICE[:MODE]` or `container:NAME[:MODE]` to `NAME[:MODE]`.
+    fn volumes_from(&self, from: &str) -> String {
+        match (from.strip_prefix("container:"), from.split_once(':')) {
+            (Some(container), _) => container.to_owned(),
+            (None, Some((service, mode))) => format!("{}:{mode}", self.container_name(service, 1)),
+            (None, None) => self.container_name(from, 1),
+        }
+    }
+
+    fn connect(&self, config: &mut ContainerConfig, keys: &mut Keys<'_>) {
+        let service = keys.service;
+        let link = |text: &String, container: &dyn Fn(&str) -> String| {
+            let (name, alias) = text.split_once(':').unwrap_or((text, text));
+            format!("{}:{alias}", container(name))
+        };
+        // On a shared network, a service already answers to its name. Only an alias needs a link.
+        let links = service.links.iter().filter(|link| link.contains(':') || !service.network_mode.is_empty());
+        config.links = links.map(|text| link(text, &|service| self.container_name(service, 1))).collect();
+        config.links.extend(service.external_links.iter().map(|text| link(text, &str::to_owned)));
+        if !service.network_mode.is_empty() {
+            config.networks = vec![self.namespace(&service.network_mode)];
+            return;
+        }
+        let mut networks: Vec<_> =
+            service.networks.iter().map(|(key, own)| (key, own.clone().unwrap_or_default())).collect();
+        // The first network provides the default route and gets the service's `mac_address`.
+        networks.sort_by_key(|(_, own)| Reverse((own.gw_priority, own.priority)));
+        for (key, own) in networks {
+            let name = self.networks.get(key).map_or(key, |network| &network.name).clone();
+            if !["host", "none", "bridge"].contains(&name.as_str()) {
+                let mut endpoint = endpoint(own, keys);
+                endpoint.mac = endpoint.mac.or_else(|| config.mac.take());
+                config.endpoints.insert(name.clone(), endpoint);
+            }
+            config.networks.push(name);
+        }
+    }
+}
+
+fn endpoint(network: ServiceNetwork, keys: &mut Keys<'_>) -> Endpoint {
+    let ServiceNetwork {
+        aliases,
+        ipv4_address,
+        ipv6_address,
+        mac_address,
+        driver_opts,
+        interface_name,
+        link_local_ips,
+        gw_priority: _,
+        priority: _,
+        extensions: _,
+        origin,
+    } = network;
+    let subject = format!("services.{}.networks", keys.name);
+    let unsupported = [
+        ("driver_opts", driver_opts.len()),
+        ("interface_name", interface_name.len()),
+        ("link_local_ips", link_local_ips.len()),
+    ];
+    for (key, _) in unsupported.into_iter().filter(|(_, length)| *length > 0) {
+        keys.report.error(origin.of(key), format!("{subject}: {key} is not supported"));
+    }
+    let given = |text: String| Some(text).filter(|text| !text.is_empty());
+    Endpoint {
+        ip: given(ipv4_address).and_then(|text| keys.report.check(origin.of("ipv4_address"), &subject, text.parse())),
+        ip6: given(ipv6_address).and_then(|text| keys.report.check(origin.of("ipv6_address"), &subject, text.parse())),
+        aliases: [keys.name.to_owned()].into_iter().chain(aliases).collect(),
+        mac: given(mac_address),
+    }
+}
+
+/// Returns the policy of `deploy.restart_policy`, or else that of `restart`.
+fn restart_policy(keys: &mut Keys<'_>) -> RestartPolicy {
+    let service = keys.service;
+    let (key, text) = match service.deploy.as_ref().and_then(|deploy| deploy.restart_policy.as_ref()) {
+        None => ("restart", service.restart.clone()),
+        Some(policy) if policy.condition == "on-failure" => {
+            ("deploy", format!("on-failure:{}", policy.max_attempts.unwrap_or(0)))
+        }
+        Some(policy) => ("deploy", policy.condition.clone()),
+    };
+    match text.as_str() {
+        "none" => RestartPolicy::No,
+        "any" => RestartPolicy::Always,
+        text => keys.check(key, text.parse()).unwrap_or_default(),
+    }
+}
+
+/// Returns a read-only bind mount for a secret or config that is a file on the host. `kind` is
+/// `secrets` or `configs`.
+fn file_mount(
+    kind: &str,
+    reference: &FileReference,
+    source: Option<&FileSource>,
+    keys: &mut Keys<'_>,
+) -> Option<Mount> {
+    let source = source?;
+    if source.external || !source.driver.is_empty() || !source.template_driver.is_empty() {
+        let reason = "is external or has a driver; on one host, give it a file or a variable";
+        keys.fail(kind, format!("{} {reason}", reference.source));
+    }
+    if source.file.is_empty() {
+        return None;
+    }
+    if !reference.uid.is_empty() || !reference.gid.is_empty() || reference.mode.is_some() {
+        keys.warn(kind, "uid, gid and mode have no effect, because the file is mounted from the host");
+    }
+    let target = reference.path(kind == "secrets");
+    Some(Mount { kind: MountKind::Bind, source: source.file.clone(), target, read_only: true, ..Mount::default() })
+}

@@ -1,0 +1,33 @@
+//! Reads compose files into a [`Project`], as docker compose 2.40 reads them.
+//!
+//! [`load`] finds the files, expands variables, merges overrides, follows `include` and `extends`,
+//! fills in defaults and checks the result. It does not stop at the first problem: every error and
+//! warning goes into a [`Report`], with file, line and column. [`Project::container`] then turns a
+//! service into the configuration of a container.
+//!
+//! The crate does no I/O. The caller passes the environment and a function that reads files.
+
+mod check;
+mod convert;
+mod dotenv;
+mod load;
+pub mod model;
+mod normalize;
+mod options;
+mod path;
+mod print;
+mod read;
+mod report;
+mod select;
+mod variable;
+
+pub use load::{documents, load};
+pub use model::{Project, Service};
+pub use options::{Environment, Options, ReadFile, STDIN};
+pub use report::{Diagnostic, Report};
+pub use select::SelectError;
+pub use variable::{Variable, variables};
+pub use yaml::Place;
+
+#[cfg(test)]
+mod tests;

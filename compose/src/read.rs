@@ -1,0 +1,168 @@
+//! Reads YAML nodes into the types of the model.
+//!
+//! Reading and merging are one operation: [`Merge::merge`] lays a node over the value that earlier
+//! files left. Scalars replace the old value, mappings merge key by key, and lists grow. The first
+//! file is laid over default values. Source: the Compose specification, chapter "Merge".
+
+pub(crate) mod forms;
+mod section;
+mod values;
+pub(crate) mod words;
+
+pub use section::Origin;
+pub(crate) use section::{EXTENSIONS, Section, is_unset, keywords, merge_keys, sections};
+pub(crate) use values::{Item, append, merge_entries};
+
+use crate::{Environment, Report, path};
+use std::fmt::Display;
+use std::path::PathBuf;
+use yaml::{Node, Place, Value};
+
+/// A type that can be read from a compose file.
+pub(crate) trait Merge: Default {
+    /// Lays `node` over `self`. Problems go to the reader's report, and leave `self` usable.
+    fn merge(&mut self, node: &Node, reader: &mut Reader<'_>);
+}
+
+/// The context in which the nodes of one file are read.
+pub(crate) struct Reader<'a> {
+    pub(crate) report: &'a mut Report,
+    pub(crate) environment: &'a Environment,
+    /// The folder against which relative paths are resolved.
+    pub(crate) folder: PathBuf,
+    /// True if an earlier file was read into the same values. An empty key then changes nothing.
+    pub(crate) is_override: bool,
+    /// The keys that lead to the current node, such as `services`, `web`, `ports`.
+    pub(crate) keys: Vec<String>,
+}
+
+impl Reader<'_> {
+    /// Lays the `node` of `key` over `value` with the function `merge`, after applying the tags
+    /// `!reset` and `!override`.
+    pub(crate) fn apply<T: Default>(
+        &mut self,
+        key: &str,
+        value: &mut T,
+        node: &Node,
+        merge: impl FnOnce(&mut T, &Node, &mut Self),
+    ) {
+        if matches!(node.tag.as_deref(), Some("reset" | "override")) {
+            *value = T::default();
+        }
+        if !is_reset(node) {
+            self.keys.push(key.to_owned());
+            merge(value, node, self);
+            self.keys.pop();
+        }
+    }
+
+    /// Reads `node` into a new value.
+    pub(crate) fn read<T: Merge>(&mut self, node: &Node) -> T {
+        let mut value = T::default();
+        value.merge(node, self);
+        value
+    }
+
+    /// Reports an error about the current key. Only the first error at a position is kept, because
+    /// later ones follow from it.
+    pub(crate) fn fail(&mut self, place: &Place, reason: impl Display) {
+        if !self.report.has_error_at(place) {
+            self.report.error(place, self.message(reason));
+        }
+    }
+
+    pub(crate) fn warn(&mut self, place: &Place, reason: impl Display) {
+        self.report.warn(place, self.message(reason));
+    }
+
+    fn message(&self, reason: impl Display) -> String {
+        if self.keys.is_empty() { reason.to_string() } else { format!("{}: {reason}", self.keys.join(".")) }
+    }
+
+    /// Reports that `node` is not of the expected `kind`, such as "a list".
+    pub(crate) fn expected(&mut self, node: &Node, kind: &str) {
+        let found = match node.value {
+            Value::Null if self.is_override => return,
+            Value::Null => "nothing",
+            Value::Bool(_) | Value::Int(_) | Value::Octal(_) | Value::Float(_) if kind == "a string" => {
+                return self.fail(&node.place, "expected a string; put the value in quotes");
+            }
+            Value::Bool(_) => "a boolean",
+            Value::Int(_) | Value::Octal(_) | Value::Float(_) => "a number",
+            Value::Text(_) => "a string",
+            Value::List(_) => "a list",
+            Value::Map(_) => "a mapping",
+        };
+        self.fail(&node.place, format!("expected {kind}, found {found}"));
+    }
+
+    /// Returns the text of a string, or reports that `node` is none.
+    pub(crate) fn text<'n>(&mut self, node: &'n Node) -> Option<&'n str> {
+        if node.text().is_none() {
+            self.expected(node, "a string");
+        }
+        node.text()
+    }
+
+    /// Returns a string, number or boolean as text, or reports that `node` is none of these.
+    pub(crate) fn scalar(&mut self, node: &Node) -> Option<String> {
+        match &node.value {
+            Value::Text(text) => return Some(text.clone()),
+            Value::Bool(value) => return Some(value.to_string()),
+            Value::Int(value) => return Some(value.to_string()),
+            Value::Octal(value) => return Some(value.to_string()),
+            Value::Float(value) => return Some(values::show_float(*value)),
+            Value::Null | Value::List(_) | Value::Map(_) => self.expected(node, "a string or a number"),
+        }
+        None
+    }
+
+    /// Parses a scalar with `parse`, and reports its error.
+    pub(crate) fn parse<T, E: Display>(&mut self, node: &Node, parse: impl FnOnce(&str) -> Result<T, E>) -> Option<T> {
+        let text = self.scalar(node)?;
+        parse(&text).map_err(|error| self.fail(&node.place, format!("invalid value {text:?}: {error}"))).ok()
+    }
+
+    /// Returns the items of a list, or reports that `node` is none.
+    pub(crate) fn list<'n>(&mut self, node: &'n Node) -> &'n [Node] {
+        let Value::List(nodes) = &node.value else {
+            self.expected(node, "a list");
+            return &[];
+        };
+        nodes
+    }
+
+    /// Returns the entries of a mapping, or reports that `node` is none.
+    pub(crate) fn entries<'n>(&mut self, node: &'n Node) -> Vec<Entry<'n>> {
+        let Value::Map(entries) = &node.value else {
+            self.expected(node, "a mapping");
+            return Vec::new();
+        };
+        entries
+            .iter()
+            .map(|(key, node)| Entry { key: key.text().unwrap_or_default(), place: &key.place, node })
+            .collect()
+    }
+
+    /// Resolves a path on the host against the file's folder. A leading `~` stands for `$HOME`.
+    pub(crate) fn path(&self, text: &str) -> String {
+        let path = match (text.strip_prefix('~'), self.environment.get("HOME")) {
+            (Some(rest), Some(home)) => path::join(home.as_ref(), rest.trim_start_matches('/')),
+            _ => path::join(&self.folder, text),
+        };
+        path.to_string_lossy().into_owned()
+    }
+}
+
+/// One entry of a mapping.
+pub(crate) struct Entry<'a> {
+    pub(crate) key: &'a str,
+    /// The position of the key.
+    pub(crate) place: &'a Place,
+    pub(crate) node: &'a Node,
+}
+
+/// Returns true if `node` has the tag `!reset`, which removes the value of earlier files.
+pub(crate) fn is_reset(node: &Node) -> bool {
+    node.tag.as_deref() == Some("reset")
+}

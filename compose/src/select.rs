@@ -1,0 +1,76 @@
+//! Narrows a project to the services and resources that a command acts on.
+
+use crate::model::{MountType, Project};
+use crate::report::suggestion;
+use std::collections::BTreeSet;
+
+/// A service named on the command line is not in the project.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("no such service: {name}{hint}")]
+pub struct SelectError {
+    pub name: String,
+    hint: String,
+}
+
+impl Project {
+    /// Disables each service that has profiles, unless one of them is among `profiles` or among the
+    /// profiles of the services `named` on the command line.
+    pub(crate) fn apply_profiles(&mut self, mut profiles: Vec<String>, named: &[String]) {
+        let is_enabled = |own: &[String], active: &[String]| {
+            own.is_empty() || active.iter().any(|profile| profile == "*" || own.contains(profile))
+        };
+        for service in named.iter().filter_map(|name| self.services.get(name)) {
+            if !is_enabled(&service.profiles, &profiles) {
+                profiles.extend_from_slice(&service.profiles);
+            }
+        }
+        let all = std::mem::take(&mut self.services);
+        (self.services, self.disabled) =
+            all.into_iter().partition(|(_, service)| is_enabled(&service.profiles, &profiles));
+    }
+
+    /// Keeps the services `names`, and with `dependencies` also every service that they depend on.
+    /// The others move to [`Self::disabled`] and are removed from `depends_on`. An empty `names`
+    /// keeps all services.
+    ///
+    /// # Errors
+    /// Fails if a name is not an enabled service.
+    pub fn select(&mut self, names: &[String], dependencies: bool) -> Result<(), SelectError> {
+        if let Some(name) = names.iter().find(|name| !self.services.contains_key(*name)) {
+            let hint = suggestion(name, self.services.keys().map(String::as_str));
+            return Err(SelectError { name: name.clone(), hint });
+        }
+        if names.is_empty() {
+            return Ok(());
+        }
+        let (mut kept, mut queue) = (BTreeSet::new(), names.to_vec());
+        while let Some(name) = queue.pop() {
+            if let Some(service) = self.services.get(&name)
+                && kept.insert(name)
+                && dependencies
+            {
+                queue.extend(service.depends_on.keys().cloned());
+            }
+        }
+        self.disabled.extend(self.services.extract_if(.., |name, _| !kept.contains(name)));
+        for service in self.services.values_mut() {
+            service.depends_on.retain(|name, _| kept.contains(name));
+        }
+        Ok(())
+    }
+
+    /// Removes the networks, volumes, secrets, configs and models that no enabled service uses.
+    pub fn remove_unused_resources(&mut self) {
+        let services = || self.services.values();
+        let volumes = || services().flat_map(|service| &service.volumes);
+        let build_secrets = || services().filter_map(|service| service.build.as_ref()).flat_map(|build| &build.secrets);
+        let secrets = || services().flat_map(|service| &service.secrets).chain(build_secrets());
+        self.networks.retain(|key, _| services().any(|service| service.networks.contains_key(key)));
+        self.models.retain(|key, _| services().any(|service| service.models.contains_key(key)));
+        self.volumes
+            .retain(|key, _| volumes().any(|mount| mount.kind == Some(MountType::Volume) && mount.source == *key));
+        self.secrets.retain(|key, _| secrets().any(|secret| secret.source == *key));
+        self.configs
+            .retain(|key, _| services().flat_map(|service| &service.configs).any(|config| config.source == *key));
+    }
+}

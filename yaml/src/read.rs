@@ -1,0 +1,193 @@
+//! Builds the tree from the events of the YAML parser. The size of the text, the nesting depth and
+//! the expansion of aliases are limited.
+
+use crate::{Error, Node, Place, Value, scalar};
+use granit_parser::{ErrorKind, Event, Marker, Parser, ScalarStyle, ScanError, StrInput, Tag};
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Maximum size of a text.
+const BYTES_MAX: usize = 4 << 20;
+/// Maximum nesting depth, aliases included. It bounds the recursion of code that walks the tree.
+const DEPTH_MAX: usize = 64;
+/// Maximum memory that the values of one text may take. Without a limit, a few lines of aliases can
+/// expand to billions of values.
+const TREE_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of missing spaces that [`parse`] inserts. Each one costs another pass.
+const REPAIRS_MAX: usize = 64;
+
+/// Parses every document in `text`. `file` is the name that positions show.
+///
+/// # Errors
+/// Fails at the first syntax error or duplicate key, and if the text is too large or too deep.
+pub fn parse(file: &str, text: &str) -> Result<Vec<Node>, Error> {
+    let file: Arc<str> = file.into();
+    if text.len() > BYTES_MAX {
+        let reason = format!("the file is larger than {} MiB", BYTES_MAX >> 20);
+        return Err(Error { place: Place { file, line: 1, column: 1 }, reason });
+    }
+    let mut text = Cow::Borrowed(text.trim_start_matches('\u{feff}'));
+    let mut repairs = 0;
+    loop {
+        let parser = Parser::new_from_str(&text);
+        let result = Reader { file: file.clone(), parser, anchors: BTreeMap::new(), bytes: 0 }.documents();
+        let error = match result {
+            Ok(documents) => return Ok(documents),
+            Err(Failure::Invalid(error)) => return Err(error),
+            Err(Failure::Syntax(error)) => error,
+        };
+        match missing_space(&text, &error).filter(|_| repairs < REPAIRS_MAX) {
+            Some(offset) => text.to_mut().insert(offset, ' '),
+            None => return Err(Error { place: place(&file, error.marker()), reason: error.info() }),
+        }
+        repairs += 1;
+    }
+}
+
+/// Returns the byte offset at which a space would mend `error`. go-yaml accepts two forms for which
+/// YAML 1.2 needs a space: a comment right after a quote or bracket, and `*alias:` as a key.
+fn missing_space(text: &str, error: &ScanError) -> Option<usize> {
+    let (offset, _) = text.char_indices().nth(error.marker().index())?;
+    let word = text[offset..].split(char::is_whitespace).next()?;
+    match error.kind() {
+        ErrorKind::UnknownAnchor if word.starts_with('*') => Some(offset + word.strip_suffix(':')?.len()),
+        _ if word.starts_with('#') && text[..offset].ends_with(['"', '\'', ']', '}']) => Some(offset),
+        _ => None,
+    }
+}
+
+fn place(file: &Arc<str>, marker: &Marker) -> Place {
+    Place { file: file.clone(), line: marker.line(), column: marker.col() + 1 }
+}
+
+enum Failure {
+    Syntax(ScanError),
+    Invalid(Error),
+}
+
+fn invalid(place: &Place, reason: impl Into<String>) -> Failure {
+    Failure::Invalid(Error { place: place.clone(), reason: reason.into() })
+}
+
+struct Reader<'a> {
+    file: Arc<str>,
+    parser: Parser<'a, StrInput<'a>>,
+    anchors: BTreeMap<usize, Node>,
+    /// The memory that all nodes built or copied so far take.
+    bytes: usize,
+}
+
+impl<'a> Reader<'a> {
+    fn documents(mut self) -> Result<Vec<Node>, Failure> {
+        let mut documents = Vec::new();
+        while let Some(next) = self.parser.next() {
+            let (event, span) = next.map_err(Failure::Syntax)?;
+            if event.is_node() {
+                documents.push(self.node(event, place(&self.file, &span.start), 0)?);
+            }
+        }
+        Ok(documents)
+    }
+
+    /// Returns the next event inside a list or mapping, or `None` at its end.
+    fn next(&mut self) -> Result<Option<(Event<'a>, Place)>, Failure> {
+        let next = self.parser.next().transpose().map_err(Failure::Syntax)?;
+        Ok(next.filter(|(event, _)| event.is_node()).map(|(event, span)| (event, place(&self.file, &span.start))))
+    }
+
+    fn node(&mut self, event: Event<'a>, place: Place, depth: usize) -> Result<Node, Failure> {
+        if let Some(id) = event.alias_id() {
+            let node = self.anchors.get(&id).cloned();
+            let node = node.ok_or_else(|| invalid(&place, "an alias is used inside its own anchor"))?;
+            self.charge_tree(&node, &place, depth)?;
+            return Ok(node);
+        }
+        self.charge(event.scalar().map_or(0, |(text, _)| text.len()), &place, depth)?;
+        let value = match (&event, event.scalar()) {
+            (_, Some((text, ScalarStyle::Plain { .. }))) if event.tag().and_then(Tag::core_suffix) != Some("str") => {
+                scalar::resolve(text)
+            }
+            (_, Some((text, _))) => Value::Text(text.to_owned()),
+            (Event::SequenceStart { .. }, None) => Value::List(self.list(depth + 1)?),
+            (_, None) => Value::Map(self.map(depth + 1)?),
+        };
+        let tag = event.tag().filter(|tag| tag.handle() == "!").map(|tag| tag.suffix().to_owned());
+        let node = Node { place, tag, value };
+        if let Some(id) = event.anchor_id() {
+            self.charge_tree(&node, &node.place, depth)?;
+            self.anchors.insert(id, node.clone());
+        }
+        Ok(node)
+    }
+
+    fn list(&mut self, depth: usize) -> Result<Vec<Node>, Failure> {
+        let mut nodes = Vec::new();
+        while let Some((event, place)) = self.next()? {
+            nodes.push(self.node(event, place, depth)?);
+        }
+        Ok(nodes)
+    }
+
+    fn map(&mut self, depth: usize) -> Result<Vec<(Node, Node)>, Failure> {
+        let (mut entries, mut merged, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+        while let Some((event, place)) = self.next()? {
+            let is_merge = matches!(event.scalar(), Some(("<<", ScalarStyle::Plain { .. })));
+            let written = event.scalar().map(|(text, _)| text.to_owned());
+            let key = self.node(event, place.clone(), depth)?;
+            let name = written.or_else(|| key.text().map(str::to_owned));
+            let name = name.ok_or_else(|| invalid(&place, "a key must be a string"))?;
+            let (event, value_place) = self.next()?.ok_or_else(|| invalid(&place, "the key has no value"))?;
+            let node = self.node(event, value_place, depth)?;
+            if !seen.insert(name.clone()) {
+                return Err(invalid(&place, format!("duplicate key {name}")));
+            }
+            match is_merge {
+                true => merged = merge_sources(node)?,
+                false => entries.push((Node { place, tag: None, value: Value::Text(name) }, node)),
+            }
+        }
+        // The mapping's own keys win over merged ones, and earlier sources win over later ones.
+        entries.extend(merged.into_iter().filter(|(key, _)| seen.insert(key.text().unwrap_or_default().to_owned())));
+        Ok(entries)
+    }
+
+    /// Counts one node with `text_bytes` of text against the limits.
+    fn charge(&mut self, text_bytes: usize, place: &Place, depth: usize) -> Result<(), Failure> {
+        self.bytes += size_of::<Node>() + text_bytes;
+        if depth > DEPTH_MAX {
+            return Err(invalid(place, format!("values are nested deeper than {DEPTH_MAX} levels")));
+        }
+        if self.bytes > TREE_BYTES_MAX {
+            return Err(invalid(place, format!("the values and aliases expand to over {} MiB", TREE_BYTES_MAX >> 20)));
+        }
+        Ok(())
+    }
+
+    /// Counts a copy of `node` and of everything in it against the limits.
+    fn charge_tree(&mut self, node: &Node, place: &Place, depth: usize) -> Result<(), Failure> {
+        self.charge(node.text().map_or(0, str::len) + node.tag.as_ref().map_or(0, String::len), place, depth)?;
+        let mut child = |node| self.charge_tree(node, place, depth + 1);
+        match &node.value {
+            Value::List(nodes) => nodes.iter().try_for_each(child),
+            Value::Map(entries) => entries.iter().try_for_each(|(key, node)| child(key).and_then(|()| child(node))),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns the entries that `<<: *base` or `<<: [*first, *second]` brings in.
+fn merge_sources(node: Node) -> Result<Vec<(Node, Node)>, Failure> {
+    let sources = match node.value {
+        Value::List(nodes) => nodes,
+        _ => vec![node],
+    };
+    let mut all = Vec::new();
+    for source in sources {
+        match source.value {
+            Value::Map(entries) => all.extend(entries),
+            _ => return Err(invalid(&source.place, "<< needs a mapping or a list of mappings")),
+        }
+    }
+    Ok(all)
+}
