@@ -3,6 +3,7 @@
 //! [`Project::template`] translates the keys that mean the same on one host and on a mesh.
 //! [`Project::container`] adds those that one host handles in its own way.
 
+mod devices;
 mod host;
 mod limits;
 mod mounts;
@@ -54,7 +55,6 @@ impl Project {
             cgroup_parent,
             command,
             device_cgroup_rules,
-            devices,
             dns,
             dns_opt,
             dns_search,
@@ -86,7 +86,7 @@ impl Project {
             userns_mode,
             uts,
             working_dir,
-            // `Self::image`, `limits` and `mounts` translate these keys.
+            // `Self::image` and the modules `devices`, `limits` and `mounts` translate these keys.
             image: _,
             blkio_config: _,
             cpu_period: _,
@@ -94,6 +94,7 @@ impl Project {
             cpu_shares: _,
             cpus: _,
             cpuset: _,
+            devices: _,
             gpus: _,
             mem_limit: _,
             mem_reservation: _,
@@ -148,6 +149,7 @@ impl Project {
             origin: _,
         } = service;
         report_unsupported(keys);
+        let (devices, device_requests) = devices::devices(keys);
         ContainerConfig {
             image: self.image(name, service),
             args: command.clone().unwrap_or_default(),
@@ -178,7 +180,8 @@ impl Project {
             cap_add: cap_add.clone(),
             cap_drop: cap_drop.clone(),
             security_opt: security_opt.clone(),
-            devices: devices.iter().filter_map(|device| keys.check("devices", device_flag(device).parse())).collect(),
+            devices,
+            device_requests,
             device_cgroup_rules: device_cgroup_rules.clone(),
             ulimits: ulimits.iter().map(|(name, limit)| ulimit_flag(name, *limit)).collect(),
             sysctls: sysctls.clone(),
@@ -271,16 +274,6 @@ fn health_check(check: &model::HealthCheck) -> HealthCheck {
 
 fn log_config(logging: &model::Logging) -> LogConfig {
     LogConfig { driver: logging.driver.clone(), options: logging.options.clone() }
-}
-
-/// Returns a device in the syntax of `run --device`.
-fn device_flag(device: &model::DeviceMapping) -> String {
-    let model::DeviceMapping { source, target, permissions, extensions: _, origin: _ } = device;
-    match permissions.as_str() {
-        "" | "rwm" if source == target => source.clone(),
-        "" | "rwm" => format!("{source}:{target}"),
-        _ => format!("{source}:{target}:{permissions}"),
-    }
 }
 
 /// Returns a limit in the syntax of `run --ulimit`.
