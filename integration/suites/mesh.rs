@@ -29,6 +29,8 @@ mod options;
 mod paths;
 #[path = "mesh/rig.rs"]
 mod rig;
+#[path = "mesh/secrets.rs"]
+mod secrets;
 #[path = "mesh/services.rs"]
 mod services;
 #[path = "mesh/stacks.rs"]

@@ -16,6 +16,9 @@ fn get(node: &Node, path: &str) -> String {
 /// Calls the GET endpoints and validates the responses. The mesh must run a service named `web`.
 pub(crate) fn are_as_described(node: &Node) {
     let document: Value = serde_json::from_str(&get(node, "/v1/openapi.json")).expect("it is JSON");
+    for kind in ["secret", "config"] {
+        let _ = node.shoal([kind, "create", "web", "-"]).input("value").ok();
+    }
     let mut looked_at = 0;
     for (pattern, calls) in document["paths"].as_object().expect("calls by path") {
         // Skip the endpoints that need the name of an existing mirror or image. Also skip
