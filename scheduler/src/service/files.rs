@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use thiserror::Error;
 
-/// Maximum length of the name of a secret or config. It leaves room for a stack's name as prefix.
+/// Maximum length of the name of a secret or config. Stacks add their name as a prefix.
 const NAME_BYTES_MAX: usize = 128;
 /// Maximum length of a version id.
 const VERSION_BYTES_MAX: usize = 64;
