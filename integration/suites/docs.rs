@@ -125,6 +125,7 @@ documents! {
     other_engines_runtime: "docs/how-to/runtime-of-other-engines.md",
     without_root: "docs/how-to/rootless.md",
     backup_and_restore: "docs/how-to/backup.md",
+    secrets_and_configs: "docs/how-to/secrets.md",
     a_database_kept: "docs/how-to/data-of-services.md",
     a_deploy_followed: "docs/how-to/follow-a-deploy.md",
     the_api: "docs/how-to/use-the-api.md",
