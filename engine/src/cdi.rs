@@ -125,3 +125,6 @@ impl Registry {
         Ok(edits)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -29,7 +29,7 @@ impl CdiFile {
     pub fn parse(text: &str, is_json: bool) -> Result<Self, String> {
         let file: Self = match is_json {
             true => serde_json::from_str(text).map_err(|error| error.to_string())?,
-            false => serde_json::from_str(text).map_err(|error| error.to_string())?,
+            false => yaml::from_str(text).map_err(|error| error.to_string())?,
         };
         file.check().map(|()| file)
     }
