@@ -14,9 +14,12 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Time after its start for which a node schedules no tasks of jobs that existed before. The node's
-/// tables may lack tasks that completed while it was away, and it fetches them in this time.
+/// Time for which a node schedules no tasks of a job that it has learned of late. The node's tables
+/// may lack tasks that completed while it was away, and it fetches them in this time.
 const CATCH_UP_MS: Ms = 5_000;
+/// A service row that arrives this long after it was written was not received by broadcast. The
+/// node was stopped or cut off at that time.
+const LATE_MS: Ms = 2_000;
 /// Number of results of a global job above which those of former members are dropped. This keeps
 /// the rollout row below the size limit of rows.
 const NODE_RESULTS_MAX: usize = 4_000;
@@ -92,9 +95,8 @@ impl Core {
         missing: &mut BTreeMap<Slot, u32>,
         wake: &mut Wake,
     ) {
-        let caught_up_at = self.settled_since().unwrap_or(self.now).saturating_add(CATCH_UP_MS);
-        if known.row.created_ms < self.begun && self.now < caught_up_at {
-            wake.at(caught_up_at);
+        if let Some(at) = self.caught_up_at(known).filter(|at| *at > self.now) {
+            wake.at(at);
             missing.clear();
         }
         // Tasks of an earlier run or of a higher limit may still run outside the open slots.
@@ -150,6 +152,14 @@ impl Core {
         self.services.get(&row.service).is_some_and(|known| {
             known.service.spec.mode.is_job() && known.row.id == row.service_id && known.service.revision == row.revision
         })
+    }
+
+    /// Returns the time from which this node trusts its results of a job, or `None` if it has
+    /// followed the job from the start.
+    fn caught_up_at(&self, known: &Known) -> Option<Ms> {
+        let learned_at = self.watches.get(&known.row.spec.name)?.changed_at;
+        let is_late = known.row.updated_ms < self.begun || learned_at > known.row.updated_ms.saturating_add(LATE_MS);
+        is_late.then(|| learned_at.max(self.settled_since().unwrap_or(self.now)).saturating_add(CATCH_UP_MS))
     }
 
     /// Returns the slots of all tasks of a job. A global job does not wait for a paused node.

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 mod ends;
 mod homes;
+mod jobs;
 mod options;
 mod partitions;
 

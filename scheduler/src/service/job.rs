@@ -106,6 +106,16 @@ mod tests {
     }
 
     #[test]
+    fn a_long_run_does_not_reset_the_attempts_of_a_task() {
+        use crate::health::{Next, after_end, tests::row};
+        let mut spec = job("a");
+        spec.template.restart.max_attempts = 1;
+        let mut last = row("1", "a", crate::model::Phase::Failed);
+        (last.attempt, last.ran_ms) = (1, 3_600_000);
+        assert_eq!(after_end(&spec.restart_policy(), &last), Next::Never);
+    }
+
+    #[test]
     fn a_job_keeps_its_mode() {
         let service = ServiceSpec::new("job", "a");
         assert!(job("a").check_mode_change(&service).is_err() && service.check_mode_change(&job("a")).is_err());

@@ -12,7 +12,7 @@ fn once(image: &str, replicas: u32) -> ServiceSpec {
 }
 
 /// Evicts node `n`: removes it from the member list and deletes its instance records.
-fn evict(sim: &mut Sim, n: usize) {
+pub(super) fn evict(sim: &mut Sim, n: usize) {
     sim.kill(n);
     let rows: Vec<String> =
         sim.cores.iter().flatten().flat_map(|core| core.instances()).map(|row| row.id.clone()).collect();
