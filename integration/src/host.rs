@@ -51,6 +51,7 @@ impl Host {
             .arg("--")
             .arg(program)
             .env("SHOAL_ROOT", self.root())
+            .env("SHOAL_CDI_DIRS", self.root().join("cdi"))
     }
 
     /// Returns a command that runs `shoal` on this host.

@@ -5,6 +5,8 @@
 
 #[path = "engine/case.rs"]
 mod case;
+#[path = "engine/cdi.rs"]
+mod cdi;
 #[path = "engine/config.rs"]
 mod config;
 #[path = "engine/copy.rs"]

@@ -13,6 +13,8 @@ mod homes;
 mod hosts;
 #[path = "mesh/isolation.rs"]
 mod isolation;
+#[path = "mesh/jobs.rs"]
+mod jobs;
 #[path = "mesh/lifecycle.rs"]
 mod lifecycle;
 #[path = "mesh/load.rs"]

@@ -1,0 +1,49 @@
+//! Tests jobs, and services that reserve CDI devices.
+
+use crate::rig::{IMAGE, Mesh, Node, PATIENCE};
+use integration::{Cmd, eventually};
+use serde_json::json;
+
+/// Builds `shoal service create`, with a shell script as the command.
+fn create(node: &Node, flags: &str, script: &str) -> Cmd {
+    let flags = flags.split(' ').chain(["--stop-grace-period", "0s", IMAGE, "sh", "-c", script]);
+    node.shoal(["service", "create"].into_iter().chain(flags)).deadline(2 * PATIENCE)
+}
+
+fn replicas(node: &Node, name: &str) -> String {
+    node.shoal(["service", "ls", "-f", &format!("name={name}"), "--format", "{{.Replicas}}"]).ok().trim().to_owned()
+}
+
+#[test]
+fn jobs_run_to_completion_and_replicas_get_distinct_gpus() {
+    let mesh = Mesh::with(&[&[], &[]]);
+    let (first, second) = (&mesh.nodes[0], &mesh.nodes[1]);
+    let gpu = |name: &str| json!({"name": name, "containerEdits": {"env": [format!("GPU={name}")]}});
+    let file = json!({"cdiVersion": "0.5.0", "kind": "acme.com/gpu", "devices": [gpu("0"), gpu("1")]});
+    std::fs::create_dir(first.host.root().join("cdi")).expect("the scratch folder is writable");
+    std::fs::write(first.host.root().join("cdi/acme.json"), file.to_string()).expect("the folder is writable");
+    let tasks = |name: &str| first.shoal(["service", "ps", "-q", name]).ok().lines().count();
+
+    let _ = create(first, "--name batch --mode replicated-job --replicas 3 --max-concurrent 2", "true").ok();
+    assert_eq!((replicas(first, "batch").as_str(), tasks("batch")), ("0/2 (3/3 completed)", 3));
+    let _ = create(first, "--name each --mode global-job", "true").ok();
+    assert_eq!(replicas(first, "each"), "0/0 (2/2 completed)");
+    let failed = create(first, "--name bad --mode replicated-job --restart-condition none", "exit 3").run();
+    assert!(failed.expect_code(1).stderr.contains("job bad failed: 0/1 completed, 1 failed"));
+
+    let _ = second.shoal(["mesh", "down"]).ok();
+    second.up(None);
+    eventually("the second node knows the GPUs", PATIENCE, || {
+        second.json(&["node", "ls"]).to_string().contains("acme.com/gpu").then_some(())
+    });
+    let _ = create(second, "--name train --gpus 1 --replicas 3 --detach", "echo gpu=$GPU; sleep 1000").ok();
+    eventually("two replicas have different GPUs", PATIENCE, || {
+        let logs = first.shoal(["service", "logs", "train"]).run().stdout;
+        (logs.contains("gpu=0") && logs.contains("gpu=1")).then_some(())
+    });
+    let why = first.shoal(["service", "explain", "train"]).run().stdout;
+    assert!(why.contains("1 have no CDI file for a GPU, 1 short of acme.com/gpu (need 1, free 0)"), "{why}");
+
+    let _ = first.shoal(["service", "update", "--force", "batch"]).deadline(2 * PATIENCE).ok();
+    assert_eq!((tasks("batch"), tasks("each"), tasks("bad")), (6, 2, 1), "only the forced job ran again");
+}
