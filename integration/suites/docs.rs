@@ -130,6 +130,7 @@ documents! {
     a_deploy_followed: "docs/how-to/follow-a-deploy.md",
     the_api: "docs/how-to/use-the-api.md",
     from_other_tools: "docs/how-to/coming-from-other-tools.md",
+    gpus: "docs/how-to/gpus-and-devices.md",
     prometheus: "docs/how-to/prometheus.md",
     graylog: "docs/how-to/graylog.md",
 }
