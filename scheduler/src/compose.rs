@@ -17,8 +17,7 @@ use std::io;
 use std::path::Path;
 use thiserror::Error;
 
-/// The service label that holds the stack name. It is docker's label, so existing tools find it.
-pub const STACK_LABEL: &str = "com.docker.stack.namespace";
+pub use crate::service::STACK_LABEL;
 
 /// An error in a compose file, with its position.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

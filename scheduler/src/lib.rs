@@ -22,6 +22,6 @@ pub mod reconcile;
 pub mod relocate;
 pub mod rollout;
 pub mod route;
-pub mod row_version;
+mod row_version;
 pub mod service;
 pub mod steward;

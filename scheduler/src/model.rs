@@ -1,7 +1,7 @@
 //! The replicated rows that the scheduler reads and writes, and its view of a node.
 //!
 //! Rows are plain data stored as JSON: version 1 of the tables `service`, `instance`, `rollout`,
-//! `node-policy` and `node-facts`. [`crate::row_version`] describes version 2 of a service row.
+//! `node-policy` and `node-facts`. `row_version.rs` describes version 2 of a service row.
 
 use crate::service::{Mode, ServiceSpec};
 use container::{Amount, DeviceCatalog, HealthStatus};

@@ -15,7 +15,7 @@ pub(crate) use expression::Test;
 pub use expression::{Constraint, ExpressionError, Field, Preference};
 pub use feature::Feature;
 pub use files::{FileError, FileKind, FileRef};
-pub use name::{NameError, check_alias, check_name, check_new_name};
+pub use name::{DOMAIN, NameError, STACK_LABEL, check_alias, check_name, check_new_name};
 pub use placeholder::PlaceholderError;
 pub(crate) use placeholder::{Placeholder, walk};
 pub use port::{GIVEN_PORTS, Port, PortMode};
@@ -436,6 +436,14 @@ impl ServiceSpec {
             .then(|| format!("service {} uses stop-first instead of start-first: {reason}", self.name))
     }
 
+    /// Returns the service's stack and its name within the stack, such as `shop` and `web` for
+    /// `shop_web`. Without the label [`STACK_LABEL`], the name is split at the first `_`.
+    pub(crate) fn stack_and_name(&self) -> Option<(&str, &str)> {
+        let Some(stack) = self.labels.get(STACK_LABEL) else { return self.name.split_once('_') };
+        let inner = self.name.strip_prefix(stack.as_str()).and_then(|rest| rest.strip_prefix('_'));
+        Some((stack.as_str(), inner.unwrap_or(&self.name)))
+    }
+
     /// Hashes the template and the host-mode ports.
     fn revision(&self) -> String {
         let host_ports: Vec<&Port> = self.ports.iter().filter(|port| port.mode == PortMode::Host).collect();
@@ -498,7 +506,7 @@ impl ServiceSpec {
 
     fn check_aliases(&self) -> Result<(), NameError> {
         self.aliases.iter().try_for_each(|alias| check_alias(alias))?;
-        let has_no_stack = crate::route::names::domain(self).is_empty();
+        let has_no_stack = self.stack_and_name().is_none();
         let shadowing = self.aliases.iter().find(|alias| has_no_stack && alias.contains('.'));
         shadowing.map_or(Ok(()), |alias| Err(NameError::DottedAlias { name: alias.clone() }))
     }

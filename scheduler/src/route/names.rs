@@ -1,15 +1,11 @@
 //! Builds the DNS names of services (`web`, `tasks.web`, `web.shop.mesh`) and their addresses,
 //! which each node's resolver serves.
 
-use crate::compose::STACK_LABEL;
 use crate::route::endpoint::Endpoint;
 use crate::route::table::RouteTable;
-use crate::service::{ServiceSpec, check_new_name};
+use crate::service::{DOMAIN, STACK_LABEL, ServiceSpec, check_new_name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-
-/// The domain under which every service of the mesh has its name.
-pub const DOMAIN: &str = "mesh";
 
 /// The DNS names of all services, in lower case.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -24,20 +20,11 @@ pub struct Names {
     pub stacks: BTreeMap<String, String>,
 }
 
-/// Returns a service's stack and its name within the stack, such as `shop` and `web` for
-/// `shop_web`. The stack comes from the service's `STACK_LABEL` label. Without that label, the name
-/// is split at the first `_`.
-fn place(spec: &ServiceSpec) -> Option<(&str, &str)> {
-    let Some(stack) = spec.labels.get(STACK_LABEL) else { return spec.name.split_once('_') };
-    let inner = spec.name.strip_prefix(stack.as_str()).and_then(|rest| rest.strip_prefix('_'));
-    Some((stack.as_str(), inner.unwrap_or(&spec.name)))
-}
-
 /// Returns the DNS search domain for a service's containers, `STACK.mesh`. Returns an empty string
 /// for a service outside any stack.
 #[must_use]
 pub fn domain(spec: &ServiceSpec) -> String {
-    place(spec).map(|(stack, _)| format!("{stack}.{DOMAIN}").to_ascii_lowercase()).unwrap_or_default()
+    spec.stack_and_name().map(|(stack, _)| format!("{stack}.{DOMAIN}").to_ascii_lowercase()).unwrap_or_default()
 }
 
 /// Returns the DNS names of all services.
@@ -61,7 +48,7 @@ pub fn all<'a>(
     let services: Vec<&ServiceSpec> = services.collect();
     let stacks: BTreeSet<&str> =
         services.iter().filter_map(|spec| spec.labels.get(STACK_LABEL)).map(String::as_str).collect();
-    let unscoped = services.iter().filter(|spec| place(spec).is_none()).flat_map(|spec| &spec.aliases);
+    let unscoped = services.iter().filter(|spec| spec.stack_and_name().is_none()).flat_map(|spec| &spec.aliases);
     let taken: BTreeSet<String> =
         services.iter().map(|spec| &spec.name).chain(unscoped).map(|name| name.to_ascii_lowercase()).collect();
     let mut names = Names::default();
@@ -70,13 +57,13 @@ pub fn all<'a>(
     for spec in services {
         let lower = spec.name.to_ascii_lowercase();
         names.put(&known, spec, &format!("{lower}.{DOMAIN}"), None);
-        let of_stack = place(spec).filter(|(stack, _)| stacks.contains(stack));
+        let of_stack = spec.stack_and_name().filter(|(stack, _)| stacks.contains(stack));
         let home = if of_stack.is_some() { domain(spec) } else { String::new() };
         if check_new_name(&lower).is_ok() {
             names.put(&known, spec, &lower, Some(&home));
         }
         add_aliases(&mut aliases, spec, &home);
-        if let Some((_, inner)) = place(spec).filter(|(_, inner)| check_new_name(inner).is_ok()) {
+        if let Some((_, inner)) = spec.stack_and_name().filter(|(_, inner)| check_new_name(inner).is_ok()) {
             let inner = inner.to_ascii_lowercase();
             names.put(&known, spec, &format!("{inner}.{}", domain(spec)), None);
             short.entry(inner).or_default().push((spec, home));

@@ -2,6 +2,11 @@
 
 use thiserror::Error;
 
+/// The domain under which every service of the mesh has its name.
+pub const DOMAIN: &str = "mesh";
+/// The label that holds the name of a service's stack, as in docker.
+pub const STACK_LABEL: &str = "com.docker.stack.namespace";
+
 /// An error from validating the name of a service, node or other mesh object.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum NameError {
@@ -61,7 +66,7 @@ pub fn check_alias(name: &str) -> Result<(), NameError> {
     let lower = name.to_ascii_lowercase();
     let is_reserved = lower == "localhost"
         || lower.starts_with("tasks.")
-        || lower.rsplit_once('.').is_some_and(|(_, last)| last == crate::route::names::DOMAIN);
+        || lower.rsplit_once('.').is_some_and(|(_, last)| last == DOMAIN);
     if is_reserved || name.len() > 253 || name.split('.').any(|label| check_name(label).is_err()) {
         return Err(NameError::Alias { name: name.to_owned() });
     }
