@@ -151,7 +151,7 @@ pub(crate) fn boot(global: &Global, _args: &BootArgs) -> Result<ExitCode, Error>
     for container in damaged {
         eprintln!("WARNING: container {container}");
     }
-    let mut failed = false;
+    let (mut failed, mut pending) = (false, Vec::new());
     for container in containers.iter().rev() {
         let state = &container.state;
         if container.abandoned {
@@ -183,19 +183,39 @@ pub(crate) fn boot(global: &Global, _args: &BootArgs) -> Result<ExitCode, Error>
             }
             continue;
         }
-        if !wanted || state.status.is_active() || state.started == 0 {
-            continue;
-        }
-        match engine.start(container.id()) {
-            Ok(warnings) => {
-                super::warn(&warnings);
-                println!("{}", container.name());
-            }
-            Err(error) => {
-                explain(error).report();
-                failed = true;
-            }
+        if wanted && !state.status.is_active() && state.started != 0 {
+            pending.push(container);
         }
     }
+    for error in start_all(&engine, pending) {
+        explain(error).report();
+        failed = true;
+    }
     Ok(ExitCode::from(u8::from(failed)))
+}
+
+/// Starts containers in order, prints their names, and returns the errors.
+///
+/// A container that links to a newer one, or joins its namespaces, fails until that one runs. Such
+/// containers are tried again as long as others succeed.
+fn start_all(engine: &engine::Engine, mut pending: Vec<&engine::Container>) -> Vec<engine::EngineError> {
+    let mut errors = Vec::new();
+    loop {
+        let (count, mut blocked) = (pending.len(), Vec::new());
+        for container in pending {
+            match engine.start(container.id()) {
+                Ok(warnings) => {
+                    super::warn(&warnings);
+                    println!("{}", container.name());
+                }
+                Err(error @ engine::EngineError::State { .. }) => blocked.push((container, error)),
+                Err(error) => errors.push(error),
+            }
+        }
+        if blocked.len() == count {
+            errors.extend(blocked.into_iter().map(|(_, error)| error));
+            return errors;
+        }
+        pending = blocked.into_iter().map(|(container, _)| container).collect();
+    }
 }
