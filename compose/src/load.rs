@@ -63,11 +63,6 @@ fn project_name(
     environment: &Environment,
     report: &mut Report,
 ) -> String {
-    let normalize = |name: &str| {
-        let mut name = name.to_ascii_lowercase();
-        name.retain(|letter| letter.is_ascii_alphanumeric() || "_-".contains(letter));
-        name.trim_start_matches(['_', '-']).to_owned()
-    };
     let in_file = documents.iter().rev().find_map(|document| document.root.get("name")?.text());
     // Problems with variables in `name` are reported later, when the whole file is expanded.
     let lookup = |name: &str| environment.get(name).cloned();
@@ -77,14 +72,33 @@ fn project_name(
         return options.name.clone().or(in_file).unwrap_or_default();
     }
     let name = given.unwrap_or_else(|| {
-        let of_folder = || normalize(&folder.file_name().unwrap_or_default().to_string_lossy());
-        in_file.map(|name| normalize(&name)).filter(|name| !name.is_empty()).unwrap_or_else(of_folder)
+        let of_folder = || normalize_name(&folder.file_name().unwrap_or_default().to_string_lossy());
+        in_file.map(|name| normalize_name(&name)).filter(|name| !name.is_empty()).unwrap_or_else(of_folder)
     });
-    if name.is_empty() || name != normalize(&name) {
-        let rule = "use lowercase letters, digits, '-' and '_', start with a letter or digit, and set it with -p";
-        report.error(&Place::default(), format!("invalid project name {name:?}: {rule}"));
+    if let Err(message) = check_project_name(&name) {
+        report.error(&Place::default(), message);
     }
     name
+}
+
+/// Checks the name of a project.
+///
+/// # Errors
+/// Returns a message for the user if the name is not valid.
+pub fn check_project_name(name: &str) -> Result<(), String> {
+    let rule = "use lowercase letters, digits, '-' and '_', start with a letter or digit, and set it with -p";
+    if name.is_empty() || name != normalize_name(name) {
+        Err(format!("invalid project name {name:?}: {rule}"))
+    } else {
+        Ok(())
+    }
+}
+
+/// Makes a project name from `name` by dropping the characters that are not allowed.
+fn normalize_name(name: &str) -> String {
+    let mut name = name.to_ascii_lowercase();
+    name.retain(|letter| letter.is_ascii_alphanumeric() || "_-".contains(letter));
+    name.trim_start_matches(['_', '-']).to_owned()
 }
 
 sections! {

@@ -83,6 +83,16 @@ pub(crate) fn read_env_files(project: &mut Project, files: Files<'_>, skip_env_f
     }
 }
 
+impl Project {
+    /// Parses the `text` of an env file that is given on the command line. `file` names it in
+    /// messages.
+    pub fn variables_of(&self, file: &str, text: &str, report: &mut Report) -> Environment {
+        let mut variables = Environment::new();
+        dotenv::parse(file, text, &|name| self.environment.get(name).cloned(), &mut variables, report);
+        variables
+    }
+}
+
 fn read_all(
     list: &[EnvFile],
     lookup: crate::variable::Lookup<'_>,

@@ -11,6 +11,17 @@ pub(crate) struct Words {
     pub(crate) cut_at: Option<char>,
 }
 
+/// Splits a command line into arguments, as for a `command` that is written as one string.
+///
+/// # Errors
+/// Fails if a quote is not closed, or if the line has an unquoted shell operator.
+pub fn split_command(line: &str) -> Result<Vec<String>, &'static str> {
+    match split(line)? {
+        Words { words, cut_at: None } => Ok(words),
+        Words { .. } => Err("shell operators need a shell, as in sh -c '…'"),
+    }
+}
+
 pub(crate) fn split(line: &str) -> Result<Words, &'static str> {
     let (mut words, mut word, mut cut_at) = (Vec::new(), None::<String>, None);
     // The character that ends the current quotation or substitution.
