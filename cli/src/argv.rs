@@ -26,6 +26,30 @@ pub(crate) fn names(words: &[OsString]) -> impl Iterator<Item = &str> {
     })
 }
 
+/// Returns the subcommands that `words` name, each with the index of the argument after its name.
+/// Unlike [`names`], this skips the values of flags between the names, as in `compose -f FILE up`.
+pub(crate) fn subcommands<'a>(definition: &'a Command, words: &[OsString]) -> Vec<(&'a Command, usize)> {
+    let (mut command, mut found, mut at) = (definition, Vec::new(), 0);
+    while let Some(word) = words.get(at).and_then(|word| word.to_str()) {
+        at += 1;
+        if word.len() > 1 && word.starts_with('-') {
+            at += usize::from(takes_the_next(definition, command, word) == Some(true));
+            continue;
+        }
+        let Some(below) = command.find_subcommand(word) else { break };
+        command = below;
+        found.push((below, at));
+    }
+    found
+}
+
+/// Returns the flags that are accepted after a subcommand: the global ones, and those that a group
+/// such as `compose` passes on to its subcommands.
+fn inherited(definition: &Command) -> impl Iterator<Item = &Arg> {
+    let of_groups = definition.get_subcommands().flat_map(Command::get_arguments);
+    definition.get_arguments().chain(of_groups).filter(|arg| arg.is_global_set())
+}
+
 /// Normalizes boolean flags and inserts `--` before a trailing container command. `words` are the
 /// arguments without the program name.
 pub(crate) fn normalize(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
@@ -41,6 +65,9 @@ pub(crate) fn normalize(definition: &Command, words: Vec<OsString>) -> Vec<OsStr
 fn switched(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
     let (mut command, mut out) = (definition, Vec::with_capacity(words.len()));
     let mut words = words.into_iter();
+    // The index in `out` of the first argument of `command`. Earlier flags have other meanings: `-f`
+    // is `--file` before `compose logs` and `--follow` after it.
+    let mut first = 0;
     while let Some(word) = words.next() {
         let Some(text) = word.to_str() else {
             out.push(word);
@@ -48,9 +75,8 @@ fn switched(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
         };
         if text.len() > 1 && text.starts_with('-') && text != "--" {
             if let Some((name, on, same)) = switch(definition, command, text) {
-                out.retain(|earlier: &OsString| {
-                    !earlier.to_str().is_some_and(|earlier| same.iter().any(|name| name == earlier))
-                });
+                let own = out.split_off(first).into_iter();
+                out.extend(own.filter(|earlier: &OsString| !same.iter().any(|name| earlier == name.as_str())));
                 if on {
                     out.push(name.into());
                 }
@@ -65,6 +91,9 @@ fn switched(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
             }
         } else {
             let below = command.has_subcommands().then(|| command.find_subcommand(text));
+            if matches!(below, Some(Some(_))) {
+                first = out.len() + 1;
+            }
             let ends = text == "--"
                 || match below {
                     Some(below) => below.map(|below| command = below).is_none(),
@@ -90,7 +119,7 @@ fn switch(definition: &Command, command: &Command, word: &str) -> Option<(String
         "0" | "f" | "F" | "false" | "FALSE" | "False" => false,
         _ => return None,
     };
-    let everywhere = definition.get_arguments().filter(|arg| arg.is_global_set());
+    let everywhere = inherited(definition);
     let names = |arg: &Arg| -> Vec<String> {
         let long = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
         let short = arg.get_short_and_visible_aliases().unwrap_or_default();
@@ -129,7 +158,7 @@ fn command_start(definition: &Command, words: &[OsString]) -> Option<usize> {
 /// if the flag is unknown.
 pub(crate) fn takes_the_next(definition: &Command, command: &Command, word: &str) -> Option<bool> {
     let find = |wanted: &dyn Fn(&Arg) -> bool| {
-        let everywhere = definition.get_arguments().filter(|arg| arg.is_global_set());
+        let everywhere = inherited(definition);
         command.get_arguments().chain(everywhere).find(|arg| wanted(arg))
     };
     if let Some(long) = word.strip_prefix("--") {
@@ -179,6 +208,8 @@ mod tests {
             ("create --name -x image --rm", "create --name -x image -- --rm"),
             ("exec -it box -d", "exec -it box -- -d"),
             ("service create --replicas 2 image --mode", "service create --replicas 2 image -- --mode"),
+            ("compose -f a -p run run --dry-run -p 80 web -f", "compose -f a -p run run --dry-run -p 80 web -- -f"),
+            ("compose exec -T -e A=b web sh -c x", "compose exec -T -e A=b web -- sh -c x"),
             ("run image -- x", "run image -- -- x"),
         ] {
             assert_eq!(read(line), expected);
@@ -212,6 +243,7 @@ mod tests {
             // `--detach=false` restores the default, so both it and the earlier `-d` are removed.
             ("service scale -d --detach=false web=2", "service scale web=2"),
             ("service scale --wait=false web=2", "service scale --wait=false web=2"),
+            ("compose -f a.yaml logs -f --follow=false", "compose -f a.yaml logs"),
             ("rm box --force=true", "rm box --force"),
             ("run --sig-proxy=false image", "run --sig-proxy=false image"),
         ] {

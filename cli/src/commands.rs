@@ -18,13 +18,16 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 /// Options accepted by every command.
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub(crate) struct Global {
     /// Store all state and configuration in this directory (data/, run/, config.toml)
     #[arg(long, global = true, env = "SHOAL_ROOT", hide_env_values = true, value_name = "DIR", display_order = 990)]
     pub(crate) root: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) log: Log,
+    /// The flags between `compose` and its subcommand. They are unset for all other commands.
+    #[arg(skip)]
+    pub(crate) compose: compose::Flags,
 }
 
 /// Exit code that `run`, `create` and `exec` return when shoal itself fails. As in Docker, 125 lets
@@ -86,7 +89,7 @@ pub(crate) const GROUPS: &[Group] = &[
             command!("export", engine::copy::export(&engine::copy::ExportArgs)),
             command!("commit", engine::copy::commit(&engine::copy::CommitArgs)),
             command!("events", engine::events::run(&engine::events::Args)),
-            Command::group("compose", "Run the services of a compose file on this host", COMPOSE),
+            Command::group("compose", "Run the services of a compose file on this host", COMPOSE).with_compose_flags(),
             Command::group("container", "Manage containers", CONTAINER),
             Command::group("healthcheck", "Run container health checks", HEALTHCHECK),
             Command::group("generate", "Generate systemd units, compose files and AppArmor profiles", GENERATE),
@@ -164,7 +167,40 @@ const CONTAINER: &[Command] = containers![
     command!("cleanup", engine::container::cleanup(&engine::container::CleanupArgs)).hidden(),
 ];
 
-const COMPOSE: &[Command] = &[command!("config" | "convert", compose::config::run(&compose::config::Args))];
+const COMPOSE: &[Command] = &[
+    command!("up", compose::up::up(&compose::up::Up)),
+    command!("down", compose::down::run(&compose::down::Args)),
+    command!("ps", compose::ps::ps(&compose::ps::Ps)),
+    command!("logs", compose::logs::run(&compose::logs::Args)),
+    command!("exec", compose::exec::exec(compose::exec::Exec)),
+    command!("run", compose::run::run(&compose::run::Args)),
+    command!("config" | "convert", compose::config::run(&compose::config::Args)),
+    command!("create", compose::up::create(&compose::up::Create)),
+    command!("start", compose::lifecycle::start(&compose::lifecycle::Services))
+        .about("Start the existing containers of services"),
+    command!("stop", compose::lifecycle::stop(&compose::lifecycle::Stop)),
+    command!("restart", compose::lifecycle::restart(&compose::lifecycle::Restart)),
+    command!("kill", compose::lifecycle::kill(&compose::lifecycle::Kill)),
+    command!("pause", compose::lifecycle::pause(&compose::lifecycle::Services))
+        .about("Pause the containers of services"),
+    command!("unpause", compose::lifecycle::unpause(&compose::lifecycle::Services))
+        .about("Resume the paused containers of services"),
+    command!("rm", compose::lifecycle::rm(&compose::lifecycle::Rm)),
+    command!("wait", compose::lifecycle::wait(&compose::lifecycle::Wait)),
+    command!("scale", compose::up::scale(&compose::up::Scale)),
+    command!("pull", compose::images::pull(&compose::images::PullArgs)),
+    command!("push", compose::images::push(&compose::images::PushArgs)),
+    command!("images", compose::ps::images(&compose::ps::Images)),
+    command!("ls", compose::ps::ls(&compose::ps::Ls)),
+    command!("top", compose::observe::top(&compose::lifecycle::Services)).about("Show the processes of services"),
+    command!("stats", compose::observe::stats(&compose::observe::Stats)),
+    command!("port", compose::observe::port(&compose::observe::Port)),
+    command!("events", compose::observe::events(&compose::observe::Events)),
+    command!("cp", compose::exec::cp(&compose::exec::Cp)),
+    command!("version", compose::observe::version(&compose::observe::Version)),
+    command!("build", compose::unsupported::build(&compose::unsupported::Args)).hidden(),
+    command!("watch", compose::unsupported::watch(&compose::unsupported::Args)).hidden(),
+];
 
 const HEALTHCHECK: &[Command] = &[command!("run", engine::healthcheck::run(&engine::healthcheck::Args))];
 
@@ -380,6 +416,8 @@ pub(crate) struct Command {
     exit_code: Option<u8>,
     /// `true` if the command initializes logging itself.
     own_log: bool,
+    /// `true` if [`compose::Flags`] are accepted between this command and its subcommand.
+    compose_flags: bool,
     /// The handler, or `None` if a subcommand is required.
     action: Option<Action>,
     commands: &'static [Self],
@@ -406,6 +444,7 @@ impl Command {
             hidden: false,
             exit_code: None,
             own_log: false,
+            compose_flags: false,
             action: Some(Action { arguments, run }),
             commands: &[],
         }
@@ -419,6 +458,7 @@ impl Command {
             hidden: false,
             exit_code: None,
             own_log: false,
+            compose_flags: false,
             action: None,
             commands,
         }
@@ -445,6 +485,10 @@ impl Command {
         Self { own_log: true, ..self }
     }
 
+    const fn with_compose_flags(self) -> Self {
+        Self { compose_flags: true, ..self }
+    }
+
     /// Returns the clap definition of this command and its subcommands.
     pub(crate) fn definition(&self) -> clap::Command {
         let command = clap::Command::new(self.name);
@@ -454,6 +498,7 @@ impl Command {
                 .subcommands(self.commands.iter().map(Self::definition))
                 .subcommand_negates_reqs(true)
                 .args_conflicts_with_subcommands(true),
+            None if self.compose_flags => with_commands(compose::Flags::augment_args(command), self.commands.iter()),
             None => with_commands(command, self.commands.iter()),
         };
         let command = command.visible_aliases(self.aliases.iter().copied()).hide(self.hidden);
@@ -464,6 +509,9 @@ impl Command {
     }
 
     fn run(&self, global: &Global, mut matches: ArgMatches) -> Result<ExitCode, Error> {
+        let flags = self.compose_flags.then(|| compose::Flags::from_arg_matches(&matches)).transpose()?;
+        let with_flags = flags.map(|compose| Global { compose, ..global.clone() });
+        let global = with_flags.as_ref().unwrap_or(global);
         if let Some((name, matches)) = matches.remove_subcommand() {
             let below = self.commands.iter().find(|command| command.name == name);
             return below.ok_or_else(no_command)?.run(global, matches);

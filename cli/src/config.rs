@@ -114,51 +114,42 @@ impl Config {
         definition: &Command,
         matches: &ArgMatches,
     ) -> Option<Vec<OsString>> {
-        let (mut path, mut command, mut matches) = (Vec::new(), definition, matches);
-        while let Some((name, below)) = matches.subcommand() {
-            command = command.find_subcommand(name)?;
-            path.push(command.get_name().to_owned());
+        let (mut path, mut matches) = (Vec::new(), matches);
+        let (mut out, mut copied) = (Vec::new(), 0);
+        for (command, at) in crate::argv::subcommands(definition, words) {
+            let Some((_, below)) = matches.subcommand() else { break };
             matches = below;
+            // `shoal container run` uses the same defaults as `shoal run`.
+            if path == ["container"] && definition.find_subcommand(command.get_name()).is_some() {
+                path.clear();
+            }
+            path.push(command.get_name().to_owned());
+            // The flags of `image mirror` conflict with its subcommands. Those of `compose` do not.
+            if matches.subcommand().is_none() || !command.is_args_conflicts_with_subcommands_set() {
+                out.extend_from_slice(&words[std::mem::replace(&mut copied, at)..at]);
+                out.extend(self.unset(&path, command, matches));
+            }
         }
-        let at = end_of_verb(words, path.len())?;
-        // `shoal container run` uses the same defaults as `shoal run`.
-        if path.len() > 1 && path[0] == "container" && definition.find_subcommand(&path[1]).is_some() {
-            path.remove(0);
-        }
-        let mut put_in = Vec::new();
-        for ((verb, long), values) in self.flags.iter().filter(|((verb, _), _)| *verb == path) {
-            let flag = command.get_arguments().find(|arg| arg.get_long() == Some(long))?;
-            debug_assert!(!verb.is_empty(), "a flag belongs to a command");
-            let given = matches.value_source(flag.get_id().as_str());
+        out.extend_from_slice(&words[copied..]);
+        (out.len() > words.len()).then_some(out)
+    }
+
+    /// Returns the defaults of the command at `path` for the flags that `matches` lacks.
+    fn unset(&self, path: &[String], command: &Command, matches: &ArgMatches) -> Vec<OsString> {
+        let mut words = Vec::new();
+        for ((_, long), values) in self.flags.iter().filter(|((verb, _), _)| verb == path) {
+            let flag = command.get_arguments().find(|arg| arg.get_long() == Some(long));
+            let given = flag.and_then(|flag| matches.value_source(flag.get_id().as_str()));
             if matches!(given, Some(ValueSource::CommandLine | ValueSource::EnvVariable)) {
                 continue;
             }
-            put_in.extend(values.iter().map(|value| match value {
+            words.extend(values.iter().map(|value| match value {
                 Some(value) => format!("--{long}={value}").into(),
                 None => OsString::from(format!("--{long}")),
             }));
         }
-        if put_in.is_empty() {
-            return None;
-        }
-        Some(words[..at].iter().cloned().chain(put_in).chain(words[at..].iter().cloned()).collect())
+        words
     }
-}
-
-/// Returns the index just after the first `depth` subcommand names in `words`.
-fn end_of_verb(words: &[OsString], depth: usize) -> Option<usize> {
-    let (mut at, mut left) = (0, depth);
-    while left > 0 {
-        let word = words.get(at)?.to_str()?;
-        at += 1;
-        match word {
-            // Skip the flag's value.
-            flag if crate::argv::GLOBAL.contains(&flag) => at += 1,
-            flag if flag.starts_with('-') => {}
-            _ => left -= 1,
-        }
-    }
-    Some(at)
 }
 
 fn names(arg: &Arg, name: &str) -> bool {

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 /// A failed command: one message, its causes, hints, and the exit code.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Error {
     message: String,
     /// Underlying causes, outermost first.
@@ -59,6 +59,11 @@ impl Error {
     pub(crate) fn code(mut self, code: u8) -> Self {
         self.code = code;
         self
+    }
+
+    /// Returns the main message, without causes and hints.
+    pub(crate) fn message(&self) -> &str {
+        &self.message
     }
 
     /// Returns `true` for a conflict (exit code 5), such as a concurrent modification.

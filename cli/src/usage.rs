@@ -9,14 +9,13 @@ use std::error::Error as _;
 use std::ffi::OsString;
 
 /// Unsupported docker and podman commands, with suggested alternatives.
-const UNSUPPORTED_COMMANDS: [(&str, &str); 19] = [
+const UNSUPPORTED_COMMANDS: [(&str, &str); 18] = [
     (
         "build",
         "not supported yet: build with `buildah bud -t NAME .`, then `buildah push NAME oci-archive:FILE` and `shoal load -i FILE`",
     ),
     ("buildx", "not supported yet: build with `buildah bud`, then `shoal load`"),
     ("builder", "not supported yet: build with `buildah bud`, then `shoal load`"),
-    ("compose", "`shoal stack deploy -c compose.yaml NAME` runs compose files on a mesh, which can be a single node"),
     (
         "swarm",
         "`shoal mesh up` creates a mesh, `shoal mesh up --join TOKEN` joins one; there are no dedicated managers",
@@ -38,11 +37,12 @@ const UNSUPPORTED_COMMANDS: [(&str, &str); 19] = [
 ];
 
 /// Unsupported docker and podman flags, with an explanation or alternative.
-const UNSUPPORTED_FLAGS: [(&str, &str); 17] = [
+const UNSUPPORTED_FLAGS: [(&str, &str); 18] = [
     ("-H", "there is no daemon to connect to: SHOAL_HOST names another node's socket"),
     ("-c", "there is no daemon to connect to: --root selects a state directory, SHOAL_HOST a node's socket"),
     ("--context", "there is no daemon to connect to: --root selects a state directory, SHOAL_HOST a node's socket"),
     ("--link", "not supported: containers on a network from `shoal network create` reach each other by name"),
+    ("--compatibility", "not supported: `deploy` limits always apply, and `container_name` sets any name"),
     ("--isolation", "only for Windows"),
     ("--platform-os", "only for Windows"),
     ("--config", "not supported yet: mount a file"),
@@ -88,13 +88,8 @@ pub(crate) fn report(error: clap::Error, words: &[OsString]) {
 fn explained(mut error: clap::Error, words: &[OsString]) -> clap::error::Error<Format> {
     let mut definition = crate::definition();
     definition.build();
-    let mut command = &mut definition;
-    for word in crate::argv::names(words) {
-        if command.find_subcommand(word).is_none() {
-            break;
-        }
-        command = command.find_subcommand_mut(word).expect("it was found");
-    }
+    let command =
+        &mut crate::argv::subcommands(&definition, words).last().map_or(&definition, |(last, _)| last).clone();
     let hint = unsupported_hint(&error).map(str::to_owned).or_else(|| adding(&error, command));
     if let Some(hint) = hint {
         for kind in SUGGESTIONS {

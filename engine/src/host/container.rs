@@ -27,6 +27,7 @@ pub use attach::{AttachEnd, AttachOptions, own_streams, proxy, stdin_is_terminal
 pub use commit::CommitOptions;
 pub use copy::CopyOptions;
 pub use create::Created;
+pub use images::FoundImage;
 pub use launch::{Launch, Streams};
 pub use list::Listed;
 pub use read::{Change, Sample};
@@ -60,7 +61,7 @@ const SETTLE_POLL: Duration = Duration::from_millis(2);
 
 /// A handle for managing the containers in one pair of data and run directories ([`Roots`]). It is
 /// cheap to open and needs no cleanup.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Engine {
     roots: Roots,
     boot_id: String,

@@ -1,6 +1,6 @@
 //! `shoal compose config`: prints a project in canonical form, or lists its parts.
 
-use super::files::{self, ProjectFlags};
+use super::files;
 use crate::commands::Global;
 use crate::commands::image::open_store;
 use crate::commands::image::registry_args::{self, block_on};
@@ -17,8 +17,6 @@ use std::process::ExitCode;
 /// Check the compose files and print the merged project
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    #[command(flatten)]
-    project: ProjectFlags,
     /// Output format
     #[arg(long, value_enum)]
     format: Option<Format>,
@@ -86,7 +84,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         skip_env_files: args.no_env_resolution,
         skip_consistency: args.no_consistency,
         skip_normalization: args.no_normalize,
-        ..args.project.options(&args.names)?
+        ..global.compose.project.options(&args.names)?
     };
     let text = match args.no_interpolate || args.variables {
         true => as_written(args, &options)?,
@@ -103,7 +101,7 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
 fn merged(global: &Global, args: &Args, options: &Options) -> Result<String, Error> {
     let mut project = files::load_with(options, |project, _| project)?;
     project.select(&args.names, true)?;
-    if !args.project.all_resources {
+    if !global.compose.project.all_resources {
         project.remove_unused_resources();
     }
     if args.resolve_image_digests || args.lock_image_digests {

@@ -4,7 +4,7 @@ use super::{explain, open};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::file::{FOR_ALL, write_file};
-use engine::{CommitOptions, CopyOptions};
+use engine::{CommitOptions, CopyOptions, Engine};
 use oci::Reference;
 use oci::quantity::show_size;
 use std::io::{BufWriter, IsTerminal, Write};
@@ -111,8 +111,8 @@ pub(crate) struct CpArgs {
 }
 
 /// The source or destination of `cp`.
-#[derive(Debug, PartialEq, Eq)]
-enum End<'a> {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum End<'a> {
     Container(&'a str, &'a Path),
     Host(&'a Path),
     Stream,
@@ -121,7 +121,7 @@ enum End<'a> {
 impl<'a> End<'a> {
     /// Parses an argument as docker does: `a:b` is a container path unless it starts with `/` or
     /// `.`.
-    fn parse(text: &'a str) -> Self {
+    pub(crate) fn parse(text: &'a str) -> Self {
         match text.split_once(':') {
             _ if text == "-" => Self::Stream,
             Some((name, path)) if !name.is_empty() && !text.starts_with(['/', '.']) => {
@@ -130,12 +130,35 @@ impl<'a> End<'a> {
             _ => Self::Host(Path::new(text)),
         }
     }
+
+    /// Replaces the container of a container path. Other ends are returned unchanged.
+    pub(crate) fn in_container(self, container: &'a str) -> Self {
+        match self {
+            Self::Container(_, path) => Self::Container(container, path),
+            Self::Host(_) | Self::Stream => self,
+        }
+    }
 }
 
 pub(crate) fn cp(global: &Global, args: &CpArgs) -> Result<ExitCode, Error> {
     let engine = open(global)?;
     let options = CopyOptions { archive: args.archive, follow: args.follow_link };
-    let bytes = match (End::parse(&args.source), End::parse(&args.destination)) {
+    let bytes = transfer(&engine, End::parse(&args.source), End::parse(&args.destination), options)?;
+    // Like docker, print a summary for interactive users.
+    if let Some(bytes) = bytes.filter(|_| !args.quiet && std::io::stderr().is_terminal()) {
+        eprintln!("Successfully copied {} to {}", show_size(bytes), args.destination);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Copies files and returns their size in bytes, or `None` if they were written to stdout.
+pub(crate) fn transfer(
+    engine: &Engine,
+    source: End<'_>,
+    destination: End<'_>,
+    options: CopyOptions,
+) -> Result<Option<u64>, Error> {
+    let bytes = match (source, destination) {
         (End::Container(name, path), End::Host(to)) => engine.copy_out(name, path, to, options),
         (End::Host(from), End::Container(name, path)) => engine.copy_in(name, from, path, options),
         (End::Container(name, path), End::Stream) => {
@@ -143,7 +166,7 @@ pub(crate) fn cp(global: &Global, args: &CpArgs) -> Result<ExitCode, Error> {
                 return Err(Error::new("refusing to write a tar archive to a terminal").hint("redirect stdout"));
             }
             engine.copy_out_tar(name, path, options, BufWriter::new(std::io::stdout())).map_err(explain)?;
-            return Ok(ExitCode::SUCCESS);
+            return Ok(None);
         }
         (End::Stream, End::Container(name, path)) => engine.copy_in_tar(name, std::io::stdin(), path),
         (End::Container(..), End::Container(..)) => {
@@ -153,12 +176,7 @@ pub(crate) fn cp(global: &Global, args: &CpArgs) -> Result<ExitCode, Error> {
         }
         _ => return Err(Error::new("must specify at least one container source").hint("CONTAINER:PATH").code(1)),
     };
-    let bytes = bytes.map_err(explain)?;
-    // Like docker, print a summary for interactive users.
-    if !args.quiet && std::io::stderr().is_terminal() {
-        eprintln!("Successfully copied {} to {}", show_size(bytes), args.destination);
-    }
-    Ok(ExitCode::SUCCESS)
+    bytes.map(Some).map_err(explain)
 }
 
 #[cfg(test)]

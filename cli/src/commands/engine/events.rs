@@ -4,6 +4,7 @@ use super::open;
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::template::Template;
+use engine::Engine;
 use engine::event::Event;
 use engine::host::events;
 use serde_json::json;
@@ -19,6 +20,13 @@ pub(crate) struct Args {
     /// Output format: json or a Go template
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
+    #[command(flatten)]
+    period: Period,
+}
+
+/// Flags that limit events to a period of time.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Period {
     /// Show events since this time
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
@@ -34,14 +42,6 @@ const KINDS: [&str; 4] = ["container", "image", "network", "volume"];
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    let now = engine::host::clock::now();
-    let time = |text: &Option<String>| match text {
-        None => Ok(None),
-        Some(text) => engine::host::clock::parse_local(text, now)
-            .map(Some)
-            .ok_or_else(|| Error::new(format!("{text:?} is not a valid time"))),
-    };
-    let (since, until) = (time(&args.since)?, time(&args.until)?);
     let filters: Vec<(&str, &str)> = args
         .filter
         .iter()
@@ -60,6 +60,26 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         None | Some("json" | "{{json .}}") => None,
         Some(text) => Some(Template::parse(text)?),
     };
+    stream(&engine, &args.period, &mut |event| match fits(event, &filters) {
+        true => print(event, args.format.as_deref(), template.as_ref()),
+        false => Ok(()),
+    })
+}
+
+/// Calls `handle` for each event in `period`, until the period ends or stdout is closed.
+pub(crate) fn stream(
+    engine: &Engine,
+    period: &Period,
+    handle: &mut dyn FnMut(&Event) -> Result<(), Error>,
+) -> Result<ExitCode, Error> {
+    let now = engine::host::clock::now();
+    let time = |text: &Option<String>| match text {
+        None => Ok(None),
+        Some(text) => engine::host::clock::parse_local(text, now)
+            .map(Some)
+            .ok_or_else(|| Error::new(format!("{text:?} is not a valid time"))),
+    };
+    let (since, until) = (time(&period.since)?, time(&period.until)?);
     let file = events::file(&engine.roots().run);
     // Start watching before the first read, so that no event written in between is missed.
     let watcher = events::Watcher::new(&engine.roots().run)?;
@@ -70,8 +90,8 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     loop {
         for event in follower.news()? {
             let in_time = event.time >= from && until.is_none_or(|until| event.time <= until);
-            if in_time && fits(&event, &filters) {
-                print(&event, args.format.as_deref(), template.as_ref())?;
+            if in_time {
+                handle(&event)?;
             }
         }
         if crate::output::closed() {

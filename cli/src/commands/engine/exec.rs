@@ -3,7 +3,7 @@
 use super::{explain, open};
 use crate::commands::Global;
 use crate::error::Error;
-use engine::{EngineError, ExecOptions};
+use engine::{Engine, EngineError, ExecOptions};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -74,7 +74,12 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
         privileged: args.privileged,
         detach_keys: engine::container::detach_keys(&args.detach_keys).map_err(explain)?,
     };
-    let code = engine.exec(&args.container, &options).map_err(|error| match error {
+    execute(&engine, &args.container, &options)
+}
+
+/// Runs a command in a container and returns the command's exit code.
+pub(crate) fn execute(engine: &Engine, container: &str, options: &ExecOptions) -> Result<ExitCode, Error> {
+    let code = engine.exec(container, options).map_err(|error| match error {
         EngineError::Start { code, .. } => explain(error).code(code),
         other => explain(other),
     })?;

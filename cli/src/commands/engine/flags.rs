@@ -403,10 +403,7 @@ impl Flags {
             start_interval: self.health_start_interval.unwrap_or(0),
             retries: self.health_retries.unwrap_or(0),
         };
-        let mut seccomp_profile = None;
-        for file in self.security_opt.iter().filter_map(|option| seccomp_file(option)) {
-            seccomp_profile = Some(read(Path::new(file))?);
-        }
+        let seccomp_profile = seccomp_profile(&self.security_opt, Path::new(""))?;
         let (devices, cdi_devices) = DeviceOption::split(self.device);
         let mut common = ContainerConfig::default();
         self.common.apply(&mut common);
@@ -533,6 +530,13 @@ pub(crate) fn reason_only<T>(
 /// Returns the directory against which relative mount paths are resolved.
 pub(crate) fn here() -> PathBuf {
     std::env::current_dir().unwrap_or_default()
+}
+
+/// Reads the file of the last `seccomp=FILE` among security options. A relative path starts at
+/// `folder`.
+pub(crate) fn seccomp_profile(options: &[String], folder: &Path) -> Result<Option<String>, Error> {
+    let last = options.iter().rev().find_map(|option| seccomp_file(option));
+    last.map(|file| read(&folder.join(file))).transpose()
 }
 
 /// Parses a byte size as `i64`, the type that the OCI runtime specification uses.

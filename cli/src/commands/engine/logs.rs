@@ -34,20 +34,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    let now = engine::host::clock::now();
-    let time = |flag: &str, text: &Option<String>| match text {
-        None => Ok(None),
-        Some(text) => engine::host::clock::parse_local(text, now).map(Some).ok_or_else(|| {
-            Error::new(format!("invalid value for --{flag}: {text:?} is not a valid time"))
-                .hint("use 2026-01-02T15:04:05, unix seconds, or a duration such as 10m")
-        }),
-    };
-    let query = Query {
-        // Like docker, treat any non-numeric value as "all".
-        tail: args.tail.parse().ok(),
-        since: time("since", &args.since)?,
-        until: time("until", &args.until)?,
-    };
+    let query = query(&args.tail, args.since.as_deref(), args.until.as_deref())?;
     let mut output = Output::default();
     let mut details = String::new();
     if args.details {
@@ -82,6 +69,20 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
         _ => Ok(ExitCode::SUCCESS),
     }
+}
+
+/// Parses the values of `--tail`, `--since` and `--until`.
+pub(crate) fn query(tail: &str, since: Option<&str>, until: Option<&str>) -> Result<Query, Error> {
+    let now = engine::host::clock::now();
+    let time = |flag: &str, text: Option<&str>| match text {
+        None => Ok(None),
+        Some(text) => engine::host::clock::parse_local(text, now).map(Some).ok_or_else(|| {
+            Error::new(format!("invalid value for --{flag}: {text:?} is not a valid time"))
+                .hint("use 2026-01-02T15:04:05, unix seconds, or a duration such as 10m")
+        }),
+    };
+    // Like docker, treat any non-numeric tail as "all".
+    Ok(Query { tail: tail.parse().ok(), since: time("since", since)?, until: time("until", until)? })
 }
 
 /// Buffers lines for stdout and stderr, and keeps their order across the two streams.

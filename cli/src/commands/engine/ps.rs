@@ -42,7 +42,7 @@ pub(crate) struct Args {
     size: bool,
 }
 
-pub(super) const COLUMNS: [Column; 7] = [
+pub(crate) const COLUMNS: [Column; 7] = [
     Column { field: "ID", heading: "CONTAINER ID" },
     Column { field: "Image", heading: "IMAGE" },
     Column { field: "Command", heading: "COMMAND" },
@@ -52,7 +52,7 @@ pub(super) const COLUMNS: [Column; 7] = [
     Column { field: "Names", heading: "NAMES" },
 ];
 
-const MORE: [Column; 7] = [
+pub(crate) const MORE: [Column; 7] = [
     Column { field: "Size", heading: "SIZE" },
     Column { field: "CreatedAt", heading: "CREATED AT" },
     Column { field: "State", heading: "STATE" },

@@ -63,15 +63,7 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
     let stdin = if args.attach.is_empty() { interactive } else { interactive && wants("stdin") };
     let made = create(global, &engine, &config, &how)?;
     if args.detach {
-        match engine.start(&made.id) {
-            Ok(warnings) => warn(&warnings),
-            Err(error) => {
-                println!("{}", made.id);
-                return failed(&engine, &made.id, config.remove, error);
-            }
-        }
-        println!("{}", made.id);
-        return Ok(ExitCode::SUCCESS);
+        return detached(&engine, &made.id, config.remove);
     }
     let mut streams = engine::own_streams(stdin, tty);
     (streams.stdout, streams.stderr) = (wants("stdout"), wants("stderr"));
@@ -84,8 +76,15 @@ pub(crate) fn run(global: &Global, args: Args) -> Result<ExitCode, Error> {
     finish(&engine, launch, &options)
 }
 
+/// Starts a new container in the background and prints its id. `remove` is true for `--rm`.
+pub(crate) fn detached(engine: &Engine, id: &str, remove: bool) -> Result<ExitCode, Error> {
+    let started = engine.start(id).map(|warnings| warn(&warnings));
+    println!("{id}");
+    started.map(|()| ExitCode::SUCCESS).or_else(|error| failed(engine, id, remove, error))
+}
+
 /// Returns the error for a failed start, after removing the container if `--rm` was given.
-fn failed(engine: &Engine, id: &str, remove: bool, error: EngineError) -> Result<ExitCode, Error> {
+pub(crate) fn failed(engine: &Engine, id: &str, remove: bool, error: EngineError) -> Result<ExitCode, Error> {
     let code = match &error {
         EngineError::Start { code, .. } => *code,
         _ => 125,

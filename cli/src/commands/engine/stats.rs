@@ -14,9 +14,18 @@ use std::time::Duration;
 /// Show live resource usage of containers
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
+    #[command(flatten)]
+    flags: Flags,
+    /// Container names or IDs [default: all running containers]
+    containers: Vec<String>,
+}
+
+/// Flags shared by `stats` and `compose stats`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Flags {
     /// Include stopped containers
     #[arg(short, long)]
-    all: bool,
+    pub(crate) all: bool,
     /// Output format: table, json or a Go template
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
@@ -26,8 +35,6 @@ pub(crate) struct Args {
     /// Do not truncate IDs
     #[arg(long)]
     no_trunc: bool,
-    /// Container names or IDs [default: all running containers]
-    containers: Vec<String>,
 }
 
 const COLUMNS: [Column; 8] = [
@@ -46,13 +53,21 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let engine = open(global)?;
-    let format = Format::parse(args.format.as_deref())?;
-    let choose = || -> Result<Vec<Container>, Error> {
+    show(&engine, &args.flags, &|| {
         if args.containers.is_empty() {
-            return Ok(engine.list(args.all, None, &Filter::default()).map_err(explain)?.containers);
+            return Ok(engine.list(args.flags.all, None, &Filter::default()).map_err(explain)?.containers);
         }
         args.containers.iter().map(|name| engine.find(name).map_err(explain)).collect()
-    };
+    })
+}
+
+/// Prints the resource usage of the containers that `choose` returns, once per [`PERIOD`].
+pub(crate) fn show(
+    engine: &Engine,
+    args: &Flags,
+    choose: &dyn Fn() -> Result<Vec<Container>, Error>,
+) -> Result<ExitCode, Error> {
+    let format = Format::parse(args.format.as_deref())?;
     let mut before: Vec<(String, Sample)> =
         choose()?.iter().map(|container| (container.record.id.clone(), engine.sample(container))).collect();
     loop {
@@ -65,21 +80,21 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
             .zip(&samples)
             .map(|(container, (id, sample))| {
                 let earlier = before.iter().find(|(known, _)| known == id).map(|(_, sample)| *sample);
-                row(&engine, container, *sample, earlier, args.no_trunc)
+                row(container, *sample, earlier, args.no_trunc)
             })
             .collect();
         if !args.no_stream && std::io::stdout().is_terminal() {
             print!("\x1b[2J\x1b[H");
         }
         print!("{}", format.render(&rows, &COLUMNS, &[])?);
-        if args.no_stream {
+        if args.no_stream || crate::output::closed() {
             return Ok(ExitCode::SUCCESS);
         }
         before = samples;
     }
 }
 
-fn row(_engine: &Engine, container: &Container, now: Sample, before: Option<Sample>, no_trunc: bool) -> Value {
+fn row(container: &Container, now: Sample, before: Option<Sample>, no_trunc: bool) -> Value {
     let before = before.unwrap_or(now);
     let elapsed = now.time.saturating_sub(before.time).max(1) as f64;
     let cpu = now.usage.cpu_ns.saturating_sub(before.usage.cpu_ns) as f64 / elapsed * 100.0;

@@ -4,6 +4,7 @@ use super::{explain, open};
 use crate::commands::Global;
 use crate::error::Error;
 use crate::output::table::aligned_to;
+use engine::{Container, Engine};
 use std::fs;
 use std::process::ExitCode;
 
@@ -33,16 +34,22 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     if !container.state.status.is_active() {
         return Err(Error::new(format!("container {} is not running", container.name())));
     }
-    let columns = columns(&args.options)?;
+    print!("{}", aligned_to(WIDTH_MIN, &table(&engine, &container, &args.options)?));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns a row of headings and a row for each process of a container. `options` are those of
+/// `ps`.
+pub(crate) fn table(engine: &Engine, container: &Container, options: &[String]) -> Result<Vec<Vec<String>>, Error> {
+    let columns = columns(options)?;
     let mut rows = vec![columns.iter().map(|column| heading(column).to_owned()).collect::<Vec<_>>()];
-    for pid in engine.processes(&container) {
+    for pid in engine.processes(container) {
         // Skip processes that exited after the list was read.
         if let Some(process) = Process::read(pid) {
             rows.push(columns.iter().map(|column| process.cell(column)).collect());
         }
     }
-    print!("{}", aligned_to(WIDTH_MIN, &rows));
-    Ok(ExitCode::SUCCESS)
+    Ok(rows)
 }
 
 /// Minimum column width, as in `docker top`.

@@ -129,13 +129,13 @@ fn rows(
 }
 
 /// Returns the image's uncompressed size in bytes if known, and its compressed size otherwise.
-pub(super) fn size(store: &Store, image: &ImageRecord) -> u64 {
+pub(crate) fn size(store: &Store, image: &ImageRecord) -> u64 {
     let plain: Option<Vec<u64>> = store.plain_sizes(image).ok().and_then(|sizes| sizes.into_iter().collect());
     plain.map_or_else(|| image.packed_size(), |sizes| sizes.iter().sum())
 }
 
 /// Returns the image's creation time in nanoseconds since the Unix epoch, or 0 if unknown.
-pub(super) fn created(config: &ImageConfig) -> i128 {
+pub(crate) fn created(config: &ImageConfig) -> i128 {
     config
         .created
         .as_deref()
@@ -144,7 +144,7 @@ pub(super) fn created(config: &ImageConfig) -> i128 {
 }
 
 /// Returns the time elapsed since `created` (nanoseconds since the Unix epoch).
-pub(super) fn age(created: i128) -> Duration {
+pub(crate) fn age(created: i128) -> Duration {
     Duration::from_nanos(u64::try_from(i128::from(engine::host::clock::now()) - created).unwrap_or(0))
 }
 

@@ -54,7 +54,7 @@ pub(crate) struct Create {
     name: String,
 }
 
-fn driver(text: &str) -> Result<Driver, String> {
+pub(crate) fn driver(text: &str) -> Result<Driver, String> {
     match text {
         "bridge" => Ok(Driver::Bridge),
         "macvlan" => Ok(Driver::Macvlan),

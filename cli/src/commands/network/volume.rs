@@ -239,7 +239,7 @@ pub(crate) fn document(volumes: &Volumes, volume: &Volume) -> Value {
 }
 
 /// Records a volume event for `shoal events`.
-fn happened(engine: &Engine, action: &str, name: &str) {
+pub(crate) fn happened(engine: &Engine, action: &str, name: &str) {
     engine.happened("volume", action, name, [("driver".to_owned(), "local".to_owned())].into());
 }
 

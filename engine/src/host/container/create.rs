@@ -95,7 +95,7 @@ impl Engine {
         data: &Path,
         id: &str,
         config: &ContainerConfig,
-        image: super::images::Found,
+        image: super::FoundImage,
     ) -> Result<String, EngineError> {
         let swept =
             || EngineError::Invalid("the new container was removed by a concurrent cleanup: try again".to_owned());
@@ -128,7 +128,7 @@ impl Engine {
         data: &Path,
         id: &str,
         config: &ContainerConfig,
-        image: super::images::Found,
+        image: super::FoundImage,
     ) -> Result<Record, EngineError> {
         let mut record = Record {
             version: RECORD_VERSION,

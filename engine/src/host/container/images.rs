@@ -23,10 +23,10 @@ const SHIFTED: &str = "shifted";
 
 /// The image data needed to create a container.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Found {
+pub struct FoundImage {
     /// The digest of the image configuration.
-    pub(super) id: String,
-    pub(super) defaults: ImageDefaults,
+    pub id: String,
+    pub defaults: ImageDefaults,
 }
 
 impl Engine {
@@ -52,7 +52,7 @@ impl Engine {
     }
 
     /// Finds the image of a container in the store.
-    pub(super) fn image_of(&self, config: &ContainerConfig) -> Result<Found, EngineError> {
+    pub fn image_of(&self, config: &ContainerConfig) -> Result<FoundImage, EngineError> {
         if config.rootfs {
             let path = Path::new(&config.image);
             if !path.is_absolute() || !path.is_dir() {
@@ -61,7 +61,7 @@ impl Engine {
                     config.image
                 )));
             }
-            return Ok(Found::default());
+            return Ok(FoundImage::default());
         }
         let store = self.images()?;
         let failed = |error| image_error(&format!("find the image {}", config.image), error);
@@ -71,7 +71,7 @@ impl Engine {
             has_processor(&config.image, is.as_ref(), &Platform::host())?;
         }
         let config = store.config(&record).map_err(failed)?.config;
-        Ok(Found { id: record.id.to_string(), defaults: defaults(config) })
+        Ok(FoundImage { id: record.id.to_string(), defaults: defaults(config) })
     }
 
     /// Returns the diff ids of an image's layers, bottom first, or `None` if it is not stored

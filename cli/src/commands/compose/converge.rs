@@ -1,0 +1,219 @@
+//! Creates, recreates and removes containers until they match the compose file. Nothing is started.
+
+use super::images::{Images, Pull};
+use super::lifecycle::Timeout;
+use super::member::{Member, of_service};
+use super::parallel::{self, locked};
+use super::session::{OneOffs, Session};
+use super::template::Template;
+use super::{images, resources};
+use crate::commands::engine::{explain, warn};
+use crate::error::Error;
+use compose::graph::{Direction, Graph};
+use compose::labels;
+use compose::plan::{self, Action, Existing, Recreate, Wanted};
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Mutex;
+
+/// The options of [`run`].
+#[derive(Debug)]
+pub(super) struct Options<'a> {
+    /// The services that the user named, or none for the whole project.
+    pub(super) named: &'a [String],
+    /// The policy for the named services.
+    pub(super) recreate: Recreate,
+    /// The policy for the dependencies of the named services.
+    pub(super) recreate_dependencies: Recreate,
+    /// If true, a recreated container gets new anonymous volumes.
+    pub(super) renew_volumes: bool,
+    pub(super) remove_orphans: bool,
+    /// If true, a volume whose options have changed is recreated without a prompt.
+    pub(super) yes: bool,
+    pub(super) timeout: Timeout,
+    pub(super) pull: Pull,
+}
+
+impl Options<'_> {
+    /// Returns the options of a command without flags for these settings.
+    pub(super) fn standard() -> Self {
+        Self {
+            named: &[],
+            recreate: Recreate::Changed,
+            recreate_dependencies: Recreate::Changed,
+            renew_volumes: false,
+            remove_orphans: false,
+            yes: false,
+            timeout: Timeout::default(),
+            pull: Pull::default(),
+        }
+    }
+}
+
+/// The result of [`run`].
+#[derive(Debug)]
+pub(super) struct Converged {
+    /// The containers of the services.
+    pub(super) members: Vec<Member>,
+    pub(super) images: Images,
+}
+
+/// Brings the containers of the services in `graph` in line with the compose file. Images, networks
+/// and volumes are provided for all services of `needed`, which includes `graph`.
+pub(super) fn run(
+    session: &Session<'_>,
+    graph: &Graph,
+    needed: &Graph,
+    options: &Options<'_>,
+) -> Result<Converged, Error> {
+    Template::check_all(session, needed)?;
+    let resources = resources::Needed::of(session, needed)?;
+    resources.check_external(session)?;
+    let images = images::provide(session, needed, &options.pull)?;
+    let lock = session.lock()?;
+    let existing = session.members()?;
+    handle_orphans(session, &existing, options)?;
+    let existing = match resources.provide(session, options.yes)? {
+        resources::Effect::None => existing,
+        resources::Effect::ContainersStopped => session.members()?,
+    };
+    let first_ids = existing.iter().rev().filter(|member| !member.is_one_off());
+    let first_ids = first_ids.map(|member| (member.service.clone(), member.id().to_owned())).collect();
+    let converger = Converger {
+        session,
+        graph,
+        options,
+        images: &images,
+        existing: &existing,
+        first_ids: Mutex::new(first_ids),
+        stopped: Mutex::default(),
+        planned: Mutex::default(),
+    };
+    parallel::in_order(graph, Direction::DependenciesFirst, |service| converger.service(service))?;
+    let planned = std::mem::take(&mut *locked(&converger.planned));
+    let members = if session.progress.dry_run { planned } else { session.members_of(graph, OneOffs::Exclude)? };
+    drop(lock);
+    Ok(Converged { members, images })
+}
+
+/// Removes or names the containers that no service of the compose file accounts for.
+fn handle_orphans(session: &Session<'_>, members: &[Member], options: &Options<'_>) -> Result<(), Error> {
+    let orphans: Vec<&Member> = members.iter().filter(|member| session.is_orphan(member)).collect();
+    if session.removes_orphans(options.remove_orphans) {
+        return parallel::each(&orphans, |member| session.stop_and_remove(member, options.timeout, false));
+    }
+    if !orphans.is_empty() && !session.is_enabled("COMPOSE_IGNORE_ORPHANS") {
+        let names = orphans.iter().map(|member| member.name()).collect::<Vec<_>>().join(" ");
+        warn(&[format!(
+            "Found orphan containers ([{names}]) for this project. If you removed or renamed this service in your \
+             compose file, you can run this command with the --remove-orphans flag to clean it up."
+        )]);
+    }
+    Ok(())
+}
+
+struct Converger<'a> {
+    session: &'a Session<'a>,
+    graph: &'a Graph,
+    options: &'a Options<'a>,
+    images: &'a Images,
+    /// The project's containers before any change.
+    existing: &'a [Member],
+    /// The id of the first replica of each service, for services that share its namespaces.
+    first_ids: Mutex<BTreeMap<String, String>>,
+    /// The ids of containers that were stopped because a dependency was recreated.
+    stopped: Mutex<HashSet<String>>,
+    /// The containers that the services have afterwards. In a dry run, some do not exist.
+    planned: Mutex<Vec<Member>>,
+}
+
+impl Converger<'_> {
+    fn service(&self, service: &str) -> Result<(), Error> {
+        let first_ids = locked(&self.first_ids).clone();
+        let template = Template::of(self.session, service, self.images, &first_ids)?;
+        let mut members = of_service(self.existing, service);
+        members.retain(|member| !member.is_one_off());
+        let is_named = self.options.named.is_empty() || self.options.named.iter().any(|name| name == service);
+        let wanted = Wanted {
+            replicas: self.session.replicas(service)?,
+            hash: &template.hash,
+            image_id: &template.image.id,
+            recreate: if is_named { self.options.recreate } else { self.options.recreate_dependencies },
+        };
+        let actions = plan::actions(&wanted, &members.iter().map(|member| existing(member)).collect::<Vec<_>>());
+        // Remove first, because a surplus container may hold a name that a new one needs.
+        let (removals, others): (Vec<Action>, Vec<Action>) =
+            actions.into_iter().partition(|action| matches!(action, Action::Remove(_)));
+        for actions in [removals, others] {
+            parallel::each(&actions, |action| self.apply(&template, &members, *action))?;
+        }
+        let planned = locked(&self.planned);
+        let first = of_service(&planned, service).into_iter().min_by_key(|member| member.number);
+        let mut first_ids = locked(&self.first_ids);
+        match first {
+            Some(first) => first_ids.insert(service.to_owned(), first.id().to_owned()),
+            None => first_ids.remove(service),
+        };
+        Ok(())
+    }
+
+    fn apply(&self, template: &Template<'_>, members: &[&Member], action: Action) -> Result<(), Error> {
+        let member = match action {
+            Action::Remove(index) => return self.session.stop_and_remove(members[index], self.options.timeout, false),
+            Action::Keep(index) => self.keep(members[index]),
+            Action::Recreate(index) => self.recreate(template, members[index])?,
+            Action::Create(number) => template.create(template.replica(number), ["Creating", "Created"], None)?,
+        };
+        locked(&self.planned).push(member);
+        Ok(())
+    }
+
+    fn keep(&self, member: &Member) -> Member {
+        if member.is_up() && !locked(&self.stopped).contains(member.id()) {
+            self.session.progress.report("Container", member.name(), "Running");
+        }
+        member.clone()
+    }
+
+    /// Replaces a container. The old one is stopped only after the new one has been created, so an
+    /// invalid change leaves it running.
+    fn recreate(&self, template: &Template<'_>, old: &Member) -> Result<Member, Error> {
+        let mut config = template.replica(old.number.unwrap_or(1));
+        if !self.options.renew_volumes {
+            plan::inherit_volumes(
+                &old.container.record.config.mounts,
+                &mut config.mounts,
+                &template.image.defaults.volumes,
+            );
+        }
+        let remove_old = || {
+            self.stop_dependants(&old.service)?;
+            if !locked(&self.stopped).contains(old.id()) {
+                self.session.stop_silently(old, self.options.timeout)?;
+            }
+            self.session.limited(|| self.session.engine.remove(old.id(), true, false)).map_err(explain)
+        };
+        template.create(config, ["Recreate", "Recreated"], Some(&remove_old))
+    }
+
+    /// Stops the services that depend on `service` with `restart: true`. They start again with the
+    /// rest of the project.
+    fn stop_dependants(&self, service: &str) -> Result<(), Error> {
+        let dependants = self.graph.with_restarted(&[service.to_owned()]).without(service);
+        parallel::in_order(&dependants, Direction::DependantsFirst, |dependant| {
+            let mut running = of_service(self.existing, dependant);
+            running.retain(|member| {
+                member.is_active() && !member.is_one_off() && locked(&self.stopped).insert(member.id().to_owned())
+            });
+            parallel::each(&running, |member| self.session.stop(member, self.options.timeout))
+        })
+    }
+}
+
+fn existing(member: &Member) -> Existing<'_> {
+    Existing {
+        number: member.number.unwrap_or(1),
+        hash: member.label(labels::CONFIG_HASH),
+        image_id: &member.container.record.image_id,
+        is_draft: plan::is_draft_name(member.name()),
+    }
+}

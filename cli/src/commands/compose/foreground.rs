@@ -1,0 +1,280 @@
+//! `compose up` without `--detach`: prints the containers' output, and stops them on Ctrl-C.
+
+use super::lifecycle::{Timeout, exit_code};
+use super::member::Member;
+use super::order;
+use super::parallel::{self, locked};
+use super::printer::{PrefixFlags, Printer, Printers, RESCAN, Starts};
+use super::session::{OneOffs, Session};
+use crate::commands::engine::explain;
+use crate::error::Error;
+use compose::graph::Graph;
+use engine::host::monitor::client::Received;
+use engine::log::Lines;
+use engine::monitor::protocol::{Kind, Reply};
+use engine::{Engine, EngineError, Launch, Streams};
+use std::collections::{BTreeSet, HashSet};
+use std::process::ExitCode;
+use std::sync::Mutex;
+use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::thread::Scope;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Exit code after Ctrl-C: 128 + SIGINT.
+const INTERRUPTED: i32 = 130;
+/// Capacity of the message queue. A full queue only makes the sending thread wait.
+const MESSAGES_MAX: usize = 64;
+
+/// The exits of a container that stop the whole project.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Abort {
+    Never,
+    OnFailure,
+    OnExit,
+}
+
+/// The options of a foreground `up`.
+#[derive(Debug)]
+pub(super) struct Options {
+    /// The services whose output is printed.
+    pub(super) attached: BTreeSet<String>,
+    pub(super) abort: Abort,
+    pub(super) exit_code_from: Option<String>,
+    pub(super) timeout: Timeout,
+    pub(super) prefix: PrefixFlags,
+    pub(super) timestamps: bool,
+}
+
+impl Options {
+    /// Returns true if the command waits for the containers of `service` to exit.
+    fn watches(&self, service: &str) -> bool {
+        self.attached.is_empty() || self.attached.contains(service) || self.exit_code_from.as_deref() == Some(service)
+    }
+}
+
+/// A message to the main loop.
+enum Message {
+    /// SIGINT or SIGTERM was received.
+    Interrupt,
+    /// The thread that starts or stops the project has finished.
+    Finished(Result<(), Error>),
+    Exited {
+        service: String,
+        code: i32,
+    },
+    /// The connection to the monitor of the container with this id has ended.
+    Disconnected(String),
+}
+
+/// The activity of the command's worker thread.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Starting,
+    Running,
+    Stopping,
+    Stopped,
+}
+
+struct Foreground<'a> {
+    session: &'a Session<'a>,
+    graph: &'a Graph,
+    options: &'a Options,
+    printers: Mutex<Printers>,
+    /// The ids of the containers that this command is attached to, or is about to start.
+    watched: Mutex<HashSet<String>>,
+    sender: SyncSender<Message>,
+}
+
+/// Starts `members` and stays attached until they have exited or the user interrupts.
+pub(super) fn run(
+    session: &Session<'_>,
+    graph: &Graph,
+    members: &[Member],
+    options: &Options,
+) -> Result<ExitCode, Error> {
+    let attached: Vec<Member> =
+        members.iter().filter(|member| options.attached.contains(&member.service)).cloned().collect();
+    println!("Attaching to {}", attached.iter().map(Member::short_name).collect::<Vec<_>>().join(", "));
+    let (sender, messages) = mpsc::sync_channel(MESSAGES_MAX);
+    forward_signals(sender.clone())?;
+    let printers = Mutex::new(Printers::new(session, options.prefix, options.timestamps, &attached));
+    let foreground = Foreground { session, graph, options, printers, watched: Mutex::default(), sender };
+    let starts = Starts::from_now(session)?;
+    foreground.attach_to_running()?;
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let started = order::start(session, graph, members, &|member| foreground.launch(member));
+            foreground.sender.send(Message::Finished(started)).ok();
+        });
+        foreground.supervise(scope, messages, starts).inspect_err(|_| session.cancel())
+    })
+}
+
+impl Foreground<'_> {
+    /// The main loop. It returns when no watched container runs and no start or stop is under way.
+    fn supervise<'scope>(
+        &'scope self,
+        scope: &'scope Scope<'scope, '_>,
+        messages: Receiver<Message>,
+        mut starts: Starts,
+    ) -> Result<ExitCode, Error> {
+        let mut stage = Stage::Starting;
+        // The exit code is set as soon as there is a reason to stop the project.
+        let (mut code, mut chosen_code, mut interrupts) = (None, None, 0);
+        loop {
+            let mut rescan = starts.any()?;
+            match messages.recv_timeout(RESCAN) {
+                Ok(Message::Interrupt) => {
+                    interrupts += 1;
+                    code.get_or_insert(INTERRUPTED);
+                    match interrupts {
+                        1 => eprintln!("Gracefully Stopping... press Ctrl+C again to force"),
+                        _ => self.kill()?,
+                    }
+                }
+                Ok(Message::Exited { service, code: own }) => {
+                    if self.options.exit_code_from.as_ref() == Some(&service) {
+                        chosen_code.get_or_insert(own);
+                    }
+                    let aborts =
+                        self.options.abort == Abort::OnExit || self.options.abort == Abort::OnFailure && own != 0;
+                    if aborts && code.is_none() {
+                        eprintln!("Aborting on container exit...");
+                        code = Some(own);
+                    }
+                }
+                Ok(Message::Disconnected(id)) => rescan |= locked(&self.watched).remove(&id),
+                Ok(Message::Finished(result)) if stage == Stage::Stopping => stage = result.map(|()| Stage::Stopped)?,
+                Ok(Message::Finished(Err(error))) if code.is_none() => return Err(error),
+                Ok(Message::Finished(_)) => (stage, rescan) = (Stage::Running, true),
+                Err(_) => {}
+            }
+            if code.is_some() {
+                self.session.cancel();
+            }
+            match stage {
+                Stage::Running if code.is_some() => {
+                    stage = Stage::Stopping;
+                    scope.spawn(|| {
+                        let stopped = order::stop(self.session, self.graph, self.options.timeout);
+                        self.sender.send(Message::Finished(stopped)).ok();
+                    });
+                }
+                Stage::Running if rescan => self.attach_to_running()?,
+                _ => {}
+            }
+            if matches!(stage, Stage::Running | Stage::Stopped) && locked(&self.watched).is_empty() {
+                return Ok(exit_code(chosen_code.or(code).unwrap_or(0)));
+            }
+        }
+    }
+
+    /// Starts a container. A watched container is attached first, so that no output is lost.
+    fn launch(&self, member: &Member) -> Result<Vec<String>, EngineError> {
+        let engine = &self.session.engine;
+        if !self.options.watches(&member.service) {
+            return engine.start(member.id());
+        }
+        match engine.start_attached(member.id(), self.streams(member)) {
+            Ok(mut launch) => {
+                let warnings = std::mem::take(&mut launch.warnings);
+                self.watch(member, launch, true);
+                Ok(warnings)
+            }
+            // Another command may have started the container. It is attached later in that case.
+            Err(EngineError::State { .. }) => engine.start(member.id()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Attaches to watched containers that other commands have started.
+    fn attach_to_running(&self) -> Result<(), Error> {
+        for member in self.session.members_of(self.graph, OneOffs::Exclude)? {
+            if member.is_up() && self.options.watches(&member.service) && !locked(&self.watched).contains(member.id()) {
+                // Attaching fails if the container has exited since it was listed.
+                if let Ok(launch) = self.session.engine.attach(member.id(), self.streams(&member)) {
+                    self.watch(&member, launch, false);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn streams(&self, member: &Member) -> Streams {
+        let printed = self.options.attached.contains(&member.service);
+        Streams { stdin: false, stdout: printed, stderr: printed, size: None }
+    }
+
+    /// Starts a thread that relays the container's output and exits. `cleans_up` is true if this
+    /// command started the container and must therefore release its resources.
+    fn watch(&self, member: &Member, mut launch: Launch, cleans_up: bool) {
+        locked(&self.watched).insert(member.id().to_owned());
+        let printer = locked(&self.printers).printer(member);
+        let (engine, member, sender): (Engine, _, _) =
+            (self.session.engine.clone(), member.clone(), self.sender.clone());
+        std::thread::spawn(move || {
+            relay(&member, &mut launch, &printer, &sender);
+            if cleans_up && let Err(error) = engine.after_end(launch) {
+                explain(error).report();
+            }
+            sender.send(Message::Disconnected(member.id().to_owned())).ok();
+        });
+    }
+
+    /// Kills all containers, without waiting for `--parallel` permits that a slow stop may hold.
+    fn kill(&self) -> Result<(), Error> {
+        let mut members = self.session.members_of(self.graph, OneOffs::Exclude)?;
+        members.retain(Member::is_active);
+        parallel::each(&members, |member| {
+            let kill = || self.session.engine.stop(member.id(), Some("KILL"), Some(0));
+            self.session.progress.step("Container", member.name(), ["Killing", "Killed"], kill).map_err(explain)
+        })
+    }
+}
+
+/// Prints a container's output and reports its exits, until it has exited for the last time.
+fn relay(member: &Member, launch: &mut Launch, printer: &Printer, sender: &SyncSender<Message>) {
+    // Ignore a closed stdout. The container would block if its output were no longer read.
+    let mut print = |text: &[u8]| _ = printer.write(&mut std::io::stdout(), engine::host::clock::now(), text);
+    let (mut stdout, mut stderr) = (Lines::default(), Lines::default());
+    while let Ok(Some(received)) = launch.client.receive() {
+        match received {
+            Received::Output(Kind::Stderr, bytes) => stderr.push(&bytes, &mut print),
+            Received::Output(_, bytes) => stdout.push(&bytes, &mut print),
+            Received::Reply(Reply::Exited { code, last }) => {
+                stdout.finish(&mut print);
+                stderr.finish(&mut print);
+                println!("{} exited with code {code}{}", member.short_name(), if last { "" } else { " (restarting)" });
+                sender.send(Message::Exited { service: member.service.clone(), code }).ok();
+                if last {
+                    return;
+                }
+            }
+            Received::Reply(_) => {}
+        }
+    }
+}
+
+/// Sends [`Message::Interrupt`] for each SIGINT and SIGTERM. This uses handlers and not a blocked
+/// signal mask, because the monitors of the containers would inherit the mask.
+fn forward_signals(sender: SyncSender<Message>) -> Result<(), Error> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let (mut interrupt, mut terminate) = {
+        let _context = runtime.enter();
+        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
+    };
+    std::thread::spawn(move || {
+        loop {
+            runtime.block_on(async {
+                tokio::select! {
+                    _ = interrupt.recv() => {}
+                    _ = terminate.recv() => {}
+                }
+            });
+            if sender.send(Message::Interrupt).is_err() {
+                return;
+            }
+        }
+    });
+    Ok(())
+}

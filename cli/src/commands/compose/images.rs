@@ -1,0 +1,266 @@
+//! The images of a project: `compose pull` and `push`, pull policies, and `down --rmi`.
+
+use super::lifecycle::Services;
+use super::member::Member;
+use super::parallel;
+use super::progress::Style;
+use super::session::Session;
+use super::source::{Policy, ServiceImage};
+use crate::commands::Global;
+use crate::commands::engine::{explain, warn};
+use crate::error::Error;
+use compose::graph::Graph;
+use container::ContainerConfig;
+use engine::{EngineError, FoundImage};
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::ExitCode;
+
+/// The local image of each service.
+pub(super) type Images = BTreeMap<String, FoundImage>;
+
+/// Flags that control how `up`, `create` and `run` get images.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub(crate) struct Pull {
+    /// When to pull images [default: the service's pull_policy]
+    #[arg(long, value_name = "POLICY", value_parser = ["always", "missing", "never", "policy"])]
+    pull: Option<String>,
+    /// Do not print the progress of pulls
+    #[arg(long)]
+    quiet_pull: bool,
+    /// Fail if a service has a `build` section, because shoal cannot build images yet
+    #[arg(long)]
+    build: bool,
+    /// Use an existing image even if the service has `pull_policy: build`
+    #[arg(long, conflicts_with = "build")]
+    no_build: bool,
+    /// Accepted for docker compatibility; shoal prints no build output
+    #[arg(long, hide = true)]
+    quiet_build: bool,
+}
+
+/// Download the images of services
+#[derive(Debug, clap::Args)]
+pub(crate) struct PullArgs {
+    /// Skip services that have a `build` section
+    #[arg(long)]
+    ignore_buildable: bool,
+    /// Succeed even if some images cannot be downloaded
+    #[arg(long)]
+    ignore_pull_failures: bool,
+    /// Also download the images of the services that the named ones depend on
+    #[arg(long)]
+    include_deps: bool,
+    /// Download every image (always) or only those that are not stored locally (missing)
+    #[arg(long, value_parser = ["always", "missing"])]
+    policy: Option<String>,
+    /// Do not print progress
+    #[arg(short, long)]
+    quiet: bool,
+    #[command(flatten)]
+    names: Services,
+}
+
+/// Upload the images of services that have both `build` and `image`
+#[derive(Debug, clap::Args)]
+pub(crate) struct PushArgs {
+    /// Succeed even if some images cannot be uploaded
+    #[arg(long)]
+    ignore_push_failures: bool,
+    /// Also upload the images of the services that the named ones depend on
+    #[arg(long)]
+    include_deps: bool,
+    /// Do not print progress
+    #[arg(short, long)]
+    quiet: bool,
+    #[command(flatten)]
+    names: Services,
+}
+
+/// Returns the local images of the services in `graph`, after pulling those that their policy asks
+/// for.
+pub(super) fn provide(session: &Session<'_>, graph: &Graph, flags: &Pull) -> Result<Images, Error> {
+    let services = of_services(session, graph, flags.pull.as_deref())?;
+    let mut found: BTreeMap<(&str, &str), Option<FoundImage>> = BTreeMap::new();
+    let mut pulls: BTreeMap<(&str, &str), &ServiceImage> = BTreeMap::new();
+    for image in &services {
+        if !found.contains_key(&image.key()) {
+            found.insert(image.key(), find(session, image)?);
+        }
+        let is_stored = found[&image.key()].is_some();
+        if image.build.is_some() && flags.build {
+            return Err(image.not_built("--build asks to build it"));
+        }
+        match image.policy {
+            Policy::Build if is_stored && !flags.no_build => {
+                warn(&[format!(
+                    "service {}: shoal cannot build images, and uses the existing {}",
+                    image.service, image.name
+                )]);
+            }
+            Policy::Always if image.is_named => _ = pulls.insert(image.key(), image),
+            Policy::Default | Policy::Missing if image.is_named && !is_stored => _ = pulls.insert(image.key(), image),
+            _ if is_stored => {}
+            _ if image.build.is_some() => return Err(image.not_built("it is not stored locally")),
+            _ => {
+                return Err(Error::new(format!(
+                    "image {} of service {} is not stored locally",
+                    image.name, image.service
+                ))
+                .hint(format!("its pull policy forbids a download; run `shoal pull {}`", image.name)));
+            }
+        }
+    }
+    parallel::each(&pulls.values().collect::<Vec<_>>(), |image| {
+        match transfer(session, "pull", image, flags.quiet_pull) {
+            Err(_) if image.build.is_some() && found[&image.key()].is_some() => Ok(()),
+            Err(error) if image.build.is_some() => Err(image.not_built(error.message())),
+            other => other,
+        }
+    })?;
+    for (key, image) in pulls {
+        found.insert(key, find(session, image)?);
+    }
+    // An image can still be missing in a dry run. It then gets an empty id.
+    Ok(services.iter().map(|image| (image.service.clone(), found[&image.key()].clone().unwrap_or_default())).collect())
+}
+
+/// Returns the images of the services in `graph`. `policy` overrides their pull policies.
+fn of_services(session: &Session<'_>, graph: &Graph, policy: Option<&str>) -> Result<Vec<ServiceImage>, Error> {
+    let of_service = |service| {
+        let image = session.files()?.image(service)?;
+        let policy = policy.filter(|text| *text != "policy").map_or(image.policy, Policy::parse);
+        Ok(ServiceImage { policy, ..image })
+    };
+    graph.services().map(of_service).collect()
+}
+
+fn find(session: &Session<'_>, image: &ServiceImage) -> Result<Option<FoundImage>, Error> {
+    let config =
+        ContainerConfig { image: image.name.clone(), platform: image.platform.clone(), ..ContainerConfig::default() };
+    match session.engine.image_of(&config) {
+        Ok(found) => Ok(Some(found)),
+        Err(EngineError::Image { missing: true, .. }) => Ok(None),
+        Err(error) => Err(explain(error)),
+    }
+}
+
+/// Runs `shoal pull` or `shoal push` for an image. Their own progress is not shown, because several
+/// of them run at once.
+fn transfer(session: &Session<'_>, verb: &str, image: &ServiceImage, quiet: bool) -> Result<(), Error> {
+    let mut progress = session.progress;
+    if quiet {
+        progress.style = Style::Quiet;
+    }
+    let mut command = session.shoal()?;
+    command.args([verb, "--quiet"]);
+    if verb == "pull" && !image.platform.is_empty() {
+        command.arg(format!("--platform={}", image.platform));
+    }
+    command.args(["--", &image.name]);
+    progress.step(
+        "Image",
+        &image.name,
+        if verb == "pull" { ["Pulling", "Pulled"] } else { ["Pushing", "Pushed"] },
+        || {
+            let output = session.limited(|| command.output())?;
+            if output.status.success() {
+                return Ok(());
+            }
+            let reason = String::from_utf8_lossy(&output.stderr);
+            Err(Error::new(format!("failed to {verb} {}: {}", image.name, reason.trim().trim_start_matches("shoal: "))))
+        },
+    )
+}
+
+pub(crate) fn pull(global: &Global, args: &PullArgs) -> Result<ExitCode, Error> {
+    let session = Session::load(global, &args.names.services)?;
+    let graph = session.selection(&args.names.services, !args.include_deps);
+    let mut images = Vec::new();
+    for image in of_services(&session, &graph, args.policy.as_deref())? {
+        let skipped = match image.policy {
+            _ if !image.is_named => "No image to be pulled",
+            _ if args.ignore_buildable && image.build.is_some() => "Image can be built",
+            Policy::Never | Policy::Build => "The pull policy forbids it",
+            Policy::Missing if find(&session, &image)?.is_some() => "Image is already present locally",
+            _ => {
+                images.push(image);
+                continue;
+            }
+        };
+        if !args.quiet {
+            session.progress.report("Image", &image.name, &format!("Skipped - {skipped}"));
+        }
+    }
+    transfer_all(&session, "pull", images, args.quiet, &|image| args.ignore_pull_failures || image.build.is_some())
+}
+
+pub(crate) fn push(global: &Global, args: &PushArgs) -> Result<ExitCode, Error> {
+    let session = Session::load(global, &args.names.services)?;
+    let graph = session.selection(&args.names.services, !args.include_deps);
+    let (images, skipped): (Vec<_>, Vec<_>) =
+        of_services(&session, &graph, None)?.into_iter().partition(|image| image.is_named && image.build.is_some());
+    for image in skipped.iter().filter(|_| !args.quiet) {
+        session.progress.report("Image", &image.name, "Skipped - The service needs both `build` and `image`");
+    }
+    transfer_all(&session, "push", images, args.quiet, &|_| args.ignore_push_failures)
+}
+
+/// Transfers each distinct image once. A failure is only a warning if `may_fail` returns true.
+fn transfer_all(
+    session: &Session<'_>,
+    verb: &str,
+    mut images: Vec<ServiceImage>,
+    quiet: bool,
+    may_fail: &(dyn Fn(&ServiceImage) -> bool + Sync),
+) -> Result<ExitCode, Error> {
+    images.sort_by(|a, b| a.key().cmp(&b.key()));
+    images.dedup_by(|a, b| a.key() == b.key());
+    parallel::each(&images, |image| match transfer(session, verb, image, quiet) {
+        Err(error) if may_fail(image) => {
+            warn(&[error.message().to_owned()]);
+            Ok(())
+        }
+        other => other,
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Removes the images of the services in `graph` (`down --rmi`). Unless `all` is set, only images
+/// named after their service are removed. `removed` are the containers that the services had.
+pub(super) fn remove(session: &Session<'_>, graph: &Graph, removed: &[Member], all: bool) -> Result<(), Error> {
+    let names: BTreeSet<String> = if session.source.is_some() {
+        of_services(session, graph, None)?
+            .into_iter()
+            .filter(|image| all || !image.is_named)
+            .map(|image| image.name)
+            .collect()
+    } else {
+        let is_local =
+            |member: &Member| member.container.record.image == format!("{}-{}", member.project, member.service);
+        let members = removed.iter().filter(|member| graph.contains(&member.service) && (all || is_local(member)));
+        members.map(|member| member.container.record.image.clone()).collect()
+    };
+    let store = session.engine.images().map_err(explain)?;
+    for name in names.iter().filter(|name| store.find(name).is_ok()) {
+        session.progress.report("Image", name, "Removing");
+        if session.progress.dry_run {
+            continue;
+        }
+        let output = session.shoal()?.args(["rmi", "--", name]).output()?;
+        let status = match output.status.code() {
+            Some(0) => "Removed",
+            Some(CONFLICT) => "Resource is still in use",
+            _ => {
+                return Err(Error::new(format!(
+                    "failed to remove {name}: {}",
+                    String::from_utf8_lossy(&output.stderr).trim()
+                )));
+            }
+        };
+        session.progress.report("Image", name, status);
+    }
+    Ok(())
+}
+
+/// The exit code of `shoal rmi` for an image that containers use.
+const CONFLICT: i32 = 5;

@@ -1,0 +1,82 @@
+//! The containers of a project, as identified by their `com.docker.compose.*` labels.
+
+use crate::commands::engine::{explain, warn};
+use crate::error::Error;
+use compose::labels;
+use engine::container::record::Status;
+use engine::{Container, Engine};
+
+/// A container that belongs to a project.
+#[derive(Debug, Clone)]
+pub(super) struct Member {
+    pub(super) container: Container,
+    pub(super) project: String,
+    pub(super) service: String,
+    /// The replica number, from 1. `None` for a one-off container, which `compose run` creates.
+    pub(super) number: Option<u32>,
+}
+
+impl Member {
+    /// Returns `None` if the container belongs to no project. Labels inherited from the image do
+    /// not count, because an image can claim any project.
+    pub(super) fn of(container: Container) -> Option<Self> {
+        let label = |key: &str| container.record.config.labels.get(key).cloned();
+        let (project, service) = (label(labels::PROJECT)?, label(labels::SERVICE)?);
+        let number = match label(labels::ONE_OFF).as_deref() {
+            Some("True") => None,
+            _ => Some(label(labels::NUMBER)?.parse().ok()?),
+        };
+        Some(Self { container, project, service, number })
+    }
+
+    /// Returns the containers of all projects, sorted by service and replica number.
+    pub(super) fn all(engine: &Engine) -> Result<Vec<Self>, Error> {
+        let (containers, damaged) = engine.all().map_err(explain)?;
+        warn(&damaged.iter().map(|text| format!("container {text}")).collect::<Vec<_>>());
+        let mut members: Vec<Self> = containers.into_iter().filter_map(Self::of).collect();
+        members.sort_by_cached_key(|member| (member.service.clone(), member.is_one_off(), member.number));
+        Ok(members)
+    }
+
+    pub(super) fn id(&self) -> &str {
+        self.container.id()
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.container.name()
+    }
+
+    /// Returns the name that prefixes log lines: `web-1` for the container `app-web-1`.
+    pub(super) fn short_name(&self) -> &str {
+        let rest = self.name().strip_prefix(&self.project).and_then(|rest| rest.strip_prefix(['-', '_']));
+        rest.filter(|rest| rest.starts_with(&self.service)).unwrap_or_else(|| self.name())
+    }
+
+    /// Returns the value of a label, or an empty string if it is not set.
+    pub(super) fn label(&self, key: &str) -> &str {
+        self.container.record.config.labels.get(key).map_or("", String::as_str)
+    }
+
+    pub(super) fn status(&self) -> Status {
+        self.container.state.status
+    }
+
+    /// Returns true if the container is running, paused or waiting for a restart.
+    pub(super) fn is_active(&self) -> bool {
+        self.status().is_active()
+    }
+
+    /// Returns true if the container runs under its monitor, so that it needs no start.
+    pub(super) fn is_up(&self) -> bool {
+        self.container.monitored && matches!(self.status(), Status::Running | Status::Restarting)
+    }
+
+    pub(super) fn is_one_off(&self) -> bool {
+        self.number.is_none()
+    }
+}
+
+/// Returns the members that belong to `service`.
+pub(super) fn of_service<'a>(members: &'a [Member], service: &str) -> Vec<&'a Member> {
+    members.iter().filter(|member| member.service == service).collect()
+}

@@ -1,0 +1,129 @@
+//! Starts and stops services in dependency order, and waits for the conditions of `depends_on`.
+
+use super::lifecycle::Timeout;
+use super::member::{Member, of_service};
+use super::parallel;
+use super::session::{OneOffs, Session};
+use crate::commands::engine::{explain, warn};
+use crate::error::Error;
+use compose::graph::{Direction, Graph};
+use compose::readiness::{Goal, Observed, Phase, Readiness};
+use engine::container::record::Status;
+use engine::{Container, EngineError};
+use std::time::{Duration, Instant};
+
+/// Shortest and longest pause between two reads of a container's state. The pause is a twentieth of
+/// the time waited so far, so polling adds at most 5 % to a wait.
+const POLL_MIN: Duration = Duration::from_millis(2);
+const POLL_MAX: Duration = Duration::from_millis(100);
+
+/// A function that starts a container and returns the engine's warnings.
+pub(super) type Launcher<'a> = &'a (dyn Fn(&Member) -> Result<Vec<String>, EngineError> + Sync);
+
+/// Starts those of `members` that are not running. Each service waits for its dependencies.
+pub(super) fn start(
+    session: &Session<'_>,
+    graph: &Graph,
+    members: &[Member],
+    launch: Launcher<'_>,
+) -> Result<(), Error> {
+    parallel::in_order(graph, Direction::DependenciesFirst, |service| {
+        let mut stopped = of_service(members, service);
+        stopped.retain(|member| !member.is_up());
+        let started = await_dependencies(session, graph, members, service)
+            .and_then(|()| parallel::each(&stopped, |member| session.start(member, launch)));
+        // After a failure, end the waits of other services, which could take minutes.
+        started.inspect_err(|_| session.cancel())
+    })
+}
+
+/// Stops the containers of the services in `graph`, dependants before their dependencies.
+pub(super) fn stop(session: &Session<'_>, graph: &Graph, timeout: Timeout) -> Result<(), Error> {
+    let mut members = session.members_of(graph, OneOffs::Exclude)?;
+    members.retain(Member::is_active);
+    parallel::in_order(graph, Direction::DependantsFirst, |service| {
+        parallel::each(&of_service(&members, service), |member| session.stop(member, timeout))
+    })
+}
+
+/// Waits until the dependencies of `service` meet their conditions. An optional dependency that
+/// fails causes only a warning.
+pub(super) fn await_dependencies(
+    session: &Session<'_>,
+    graph: &Graph,
+    members: &[Member],
+    service: &str,
+) -> Result<(), Error> {
+    let awaited: Vec<_> = graph
+        .dependencies(service)
+        .filter_map(|(name, dependency)| Some((name, Goal::of(dependency.condition)?, dependency.required)))
+        .collect();
+    parallel::each(&awaited, |(name, goal, required)| {
+        match (await_goal(session, &of_service(members, name), *goal), required) {
+            (Ok(()), _) => Ok(()),
+            (Err(error), true) => {
+                session.cancel();
+                Err(error.context(format!("dependency {name:?} failed to start")))
+            }
+            (Err(error), false) => {
+                warn(&[format!("optional dependency {name:?} failed to start: {}", error.message())]);
+                Ok(())
+            }
+        }
+    })
+}
+
+/// Waits until every service of `graph` is running, healthy or complete (`up --wait`).
+pub(super) fn await_project(session: &Session<'_>, graph: &Graph, members: &[Member]) -> Result<(), Error> {
+    parallel::each(&graph.services().collect::<Vec<_>>(), |service| {
+        let goal = if graph.is_awaited_to_complete(service) { Goal::Completed } else { Goal::RunningOrHealthy };
+        await_goal(session, &of_service(members, service), goal).inspect_err(|_| session.cancel())
+    })
+}
+
+/// Waits until all `members` have reached `goal`. Returns early, without an error, if the command
+/// is cancelled.
+fn await_goal(session: &Session<'_>, members: &[&Member], goal: Goal) -> Result<(), Error> {
+    let reached = if goal == Goal::Completed { "Exited" } else { "Healthy" };
+    for member in members {
+        let report = |status| session.progress.report("Container", member.name(), status);
+        report("Waiting");
+        if session.progress.dry_run || poll(session, member, goal).inspect_err(|_| report("Error"))? {
+            report(reached);
+        }
+    }
+    Ok(())
+}
+
+/// Returns true once the container has reached `goal`, or false if the command was cancelled.
+fn poll(session: &Session<'_>, member: &Member, goal: Goal) -> Result<bool, Error> {
+    let began = Instant::now();
+    let failed = |reason: &str| {
+        Error::new(format!("container {} {reason}", member.name()))
+            .hint(format!("`shoal logs {}` shows its output", member.name()))
+    };
+    while !session.is_cancelled() {
+        match goal.check(&observe(&session.engine.load(member.id()).map_err(explain)?)) {
+            Readiness::Reached => return Ok(true),
+            Readiness::Failed(reason) => return Err(failed(&reason.to_string())),
+            Readiness::Pending if session.deadline.is_some_and(|end| Instant::now() >= end) => {
+                return Err(failed("did not become ready within --wait-timeout"));
+            }
+            Readiness::Pending => std::thread::sleep((began.elapsed() / 20).clamp(POLL_MIN, POLL_MAX)),
+        }
+    }
+    Ok(false)
+}
+
+fn observe(container: &Container) -> Observed {
+    let state = &container.state;
+    let phase = match state.status {
+        Status::Created | Status::Paused => Phase::Idle,
+        Status::Running => {
+            Phase::Running(Duration::from_nanos(engine::host::clock::now().saturating_sub(state.started)))
+        }
+        Status::Restarting => Phase::Restarting(state.restart_count),
+        Status::Exited | Status::Dead | Status::Removing => Phase::Exited(state.exit_code),
+    };
+    Observed { phase, health: state.health.as_ref().map(|health| health.status) }
+}

@@ -1,0 +1,266 @@
+//! The networks and volumes of a project: checking, creating, recreating and removing them.
+
+use super::lifecycle::Timeout;
+use super::member::Member;
+use super::parallel;
+use super::session::Session;
+use super::source::{self, Resource, Source, VolumeSettings};
+use super::template::hash;
+use crate::commands::engine::container::confirmed;
+use crate::commands::engine::warn;
+use crate::commands::network::volume::happened;
+use crate::error::Error;
+use compose::graph::Graph;
+use compose::labels;
+use container::MountKind;
+use engine::{network, volume};
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+
+/// The networks and volumes that some services use.
+#[derive(Debug)]
+pub(super) struct Needed {
+    networks: Vec<Resource<network::Create>>,
+    volumes: Vec<Resource<VolumeSettings>>,
+}
+
+/// The effect that providing networks and volumes had on containers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Effect {
+    None,
+    /// Containers were stopped or removed, because their network or volume was recreated.
+    ContainersStopped,
+}
+
+impl Needed {
+    /// Collects the networks and volumes of the services in `graph`.
+    pub(super) fn of(session: &Session<'_>, graph: &Graph) -> Result<Self, Error> {
+        let (source, only) = (session.files()?, Some(graph).filter(|_| !session.global.compose.project.all_resources));
+        let networks = source.networks(only).map(source::network).collect::<Result<_, _>>()?;
+        Ok(Self { networks, volumes: source.volumes(only).map(source::volume).collect::<Result<_, _>>()? })
+    }
+
+    /// Fails if a network or volume that is declared as external does not exist.
+    pub(super) fn check_external(&self, session: &Session<'_>) -> Result<(), Error> {
+        let missing = |kind: &str, name: &str| {
+            Error::new(format!("{kind} {name} declared as external, but could not be found"))
+                .hint(format!("create it with `shoal {kind} create {name}`"))
+        };
+        for name in self.networks.iter().filter(|network| network.settings.is_none()).map(|network| &network.name) {
+            if !matches!(name.as_str(), "host" | "none") && find_network(session, name)?.is_none() {
+                return Err(missing("network", name));
+            }
+        }
+        for name in self.volumes.iter().filter(|volume| volume.settings.is_none()).map(|volume| &volume.name) {
+            find_volume(session, name)?.ok_or_else(|| missing("volume", name))?;
+        }
+        Ok(())
+    }
+
+    /// Creates the missing networks and volumes, and recreates those whose settings have changed.
+    /// `yes` allows recreating a volume without a prompt.
+    pub(super) fn provide(&self, session: &Session<'_>, yes: bool) -> Result<Effect, Error> {
+        let mut effect = Effect::None;
+        for Resource { key, name, settings } in &self.networks {
+            let Some(settings) = settings else { continue };
+            let failed = |error: Error| error.context(format!("failed to create network {name}"));
+            effect = effect.max(provide_network(session, key, settings).map_err(failed)?);
+        }
+        for Resource { key, name, settings } in &self.volumes {
+            let Some(settings) = settings else { continue };
+            let failed = |error: Error| error.context(format!("failed to create volume {name}"));
+            effect = effect.max(provide_volume(session, key, name, settings, yes).map_err(failed)?);
+        }
+        Ok(effect)
+    }
+}
+
+fn provide_network(session: &Session<'_>, key: &str, settings: &network::Create) -> Result<Effect, Error> {
+    let network::Create { name, driver, subnets, gateways, ranges, reserved, internal, ipv6, no_ipv4, labels, options } =
+        settings;
+    let hash = hash(&(driver, subnets, gateways, ranges, reserved, internal, ipv6, no_ipv4, labels, options))?;
+    let mut effect = Effect::None;
+    if let Some(found) = find_network(session, name)? {
+        if !is_ours(session, "network", name, &found.labels)
+            || found.labels.get(labels::CONFIG_HASH).is_none_or(|own| *own == hash)
+        {
+            return Ok(effect);
+        }
+        let mut attached = session.members()?;
+        attached.retain(|member| member.is_active() && member.container.record.config.networks.contains(name));
+        check_replaceable(session, &found, &attached)?;
+        parallel::each(&attached, |member| session.stop(member, Timeout::default()))?;
+        session.progress.step("Network", name, ["Removing", "Removed"], || remove_network(session, name))?;
+        effect = Effect::ContainersStopped;
+    }
+    let request =
+        network::Create { labels: with_labels(session, labels, (labels::NETWORK, key), hash), ..settings.clone() };
+    session.progress.step("Network", name, ["Creating", "Created"], || {
+        session.engine.networks().create(&request).map(|network| session.engine.network_event(&network, "create", None))
+    })?;
+    Ok(effect)
+}
+
+/// Fails if a container other than `ours` is attached to a network that has to be recreated.
+fn check_replaceable(session: &Session<'_>, network: &network::Network, ours: &[Member]) -> Result<(), Error> {
+    let members = session.engine.networks().members(network)?;
+    match members.iter().find(|member| ours.iter().all(|own| own.id() != member.attachment.container)) {
+        Some(other) => {
+            Err(Error::new(format!("its settings have changed, but container {} is attached to it", other.name))
+                .hint("stop or disconnect that container first"))
+        }
+        None => Ok(()),
+    }
+}
+
+fn provide_volume(
+    session: &Session<'_>,
+    key: &str,
+    name: &str,
+    settings: &VolumeSettings,
+    yes: bool,
+) -> Result<Effect, Error> {
+    let VolumeSettings { options, labels } = settings;
+    let mut effect = Effect::None;
+    if let Some(found) = find_volume(session, name)? {
+        if !is_ours(session, "volume", name, &found.labels) || found.options == *options {
+            return Ok(effect);
+        }
+        let change = format!("The driver options of volume {name} have changed. Recreating it deletes its data.");
+        if !(yes || std::io::stdin().is_terminal() && confirmed(&change)?) {
+            warn(&[format!("{change} The volume is kept; use --yes to recreate it.")]);
+            return Ok(effect);
+        }
+        let mut users = session.members()?;
+        users.retain(|member| {
+            member
+                .container
+                .record
+                .config
+                .mounts
+                .iter()
+                .any(|mount| mount.kind == MountKind::Volume && mount.source == name)
+        });
+        parallel::each(&users, |member| session.stop_and_remove(member, Timeout::default(), false))?;
+        session.progress.step("Volume", name, ["Removing", "Removed"], || remove_volume(session, name))?;
+        effect = Effect::ContainersStopped;
+    }
+    let labels = with_labels(session, labels, (labels::VOLUME, key), hash(&(options, labels))?);
+    session.progress.step("Volume", name, ["Creating", "Created"], || {
+        session.engine.volumes().create(name, options, &labels).map(|_| happened(&session.engine, "create", name))
+    })?;
+    Ok(effect)
+}
+
+/// Returns true if an existing network or volume belongs to this project, and warns if it does not.
+fn is_ours(session: &Session<'_>, kind: &str, name: &str, labels: &BTreeMap<String, String>) -> bool {
+    let is_ours = labels.get(labels::PROJECT) == Some(&session.name);
+    if !is_ours {
+        let project = &session.name;
+        warn(&[format!(
+            "{kind} {name} exists but was not created for project {project}; set `external: true` to use it"
+        )]);
+    }
+    is_ours
+}
+
+/// Adds the compose labels to the labels of a network or volume. `key` is the label that holds its
+/// key in the compose file, with that key.
+fn with_labels(
+    session: &Session<'_>,
+    own: &BTreeMap<String, String>,
+    key: (&str, &str),
+    hash: String,
+) -> BTreeMap<String, String> {
+    let mut all = own.clone();
+    let added = [(labels::PROJECT, session.name.as_str()), (labels::VERSION, labels::COMPATIBLE_VERSION), key];
+    all.extend(added.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    all.insert(labels::CONFIG_HASH.to_owned(), hash);
+    all
+}
+
+/// Removes the project's networks, or `only` those of some services. Returns how many it found.
+pub(super) fn remove_networks(session: &Session<'_>, only: Option<&Graph>) -> Result<usize, Error> {
+    let networks = session.engine.networks().list()?;
+    let owned = owned(session, networks.iter().map(|network| (&network.name, &network.labels)), |source| {
+        source
+            .networks(only)
+            .filter(|(_, network)| !network.external)
+            .map(|(_, network)| network.name.clone())
+            .collect()
+    });
+    remove_all(session, "Network", &owned, |name| match remove_network(session, name) {
+        Err(network::Error::InUse { .. }) => Ok(false),
+        Ok(()) | Err(network::Error::NotFound { .. }) => Ok(true),
+        Err(error) => Err(error.into()),
+    })
+}
+
+/// Removes the project's volumes, or `only` those of some services. Returns how many it found.
+pub(super) fn remove_volumes(session: &Session<'_>, only: Option<&Graph>) -> Result<usize, Error> {
+    if only.is_some() && session.source.is_none() {
+        warn(&["named volumes are kept: without a compose file, their services are unknown".to_owned()]);
+        return Ok(0);
+    }
+    let volumes = session.engine.volumes().list()?;
+    let owned = owned(session, volumes.iter().map(|volume| (&volume.name, &volume.labels)), |source| {
+        source.volumes(only).filter(|(_, volume)| !volume.external).map(|(_, volume)| volume.name.clone()).collect()
+    });
+    remove_all(session, "Volume", &owned, |name| match remove_volume(session, name) {
+        Err(volume::Error::InUse { .. }) => Ok(false),
+        Ok(()) | Err(volume::Error::NotFound { .. }) => Ok(true),
+        Err(error) => Err(error.into()),
+    })
+}
+
+/// Returns the names of those objects that carry the project's label. If there is a compose file,
+/// they must also be among the names that `declared` returns for it.
+fn owned<'a>(
+    session: &Session<'_>,
+    objects: impl Iterator<Item = (&'a String, &'a BTreeMap<String, String>)>,
+    declared: impl FnOnce(&Source) -> Vec<String>,
+) -> Vec<&'a String> {
+    let declared = session.source.as_ref().map(declared);
+    let labelled =
+        objects.filter(|(_, labels)| labels.get(labels::PROJECT) == Some(&session.name)).map(|(name, _)| name);
+    labelled.filter(|name| declared.as_ref().is_none_or(|declared| declared.contains(name))).collect()
+}
+
+/// Removes and reports each of `names`. `remove` returns false if the object is still in use.
+fn remove_all(
+    session: &Session<'_>,
+    kind: &str,
+    names: &[&String],
+    remove: impl Fn(&str) -> Result<bool, Error>,
+) -> Result<usize, Error> {
+    for name in names {
+        session.progress.report(kind, name, "Removing");
+        let is_removed = session.progress.dry_run || remove(name)?;
+        session.progress.report(kind, name, if is_removed { "Removed" } else { "Resource is still in use" });
+    }
+    Ok(names.len())
+}
+
+fn remove_network(session: &Session<'_>, name: &str) -> Result<(), network::Error> {
+    session.engine.networks().remove(name).map(|network| session.engine.network_event(&network, "destroy", None))
+}
+
+fn remove_volume(session: &Session<'_>, name: &str) -> Result<(), volume::Error> {
+    session.engine.volumes().remove(name).map(|_| happened(&session.engine, "destroy", name))
+}
+
+fn find_network(session: &Session<'_>, name: &str) -> Result<Option<network::Network>, Error> {
+    match session.engine.networks().find(name) {
+        Ok(network) => Ok(Some(network)),
+        Err(network::Error::NotFound { .. }) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn find_volume(session: &Session<'_>, name: &str) -> Result<Option<volume::Volume>, Error> {
+    match session.engine.volumes().find(name) {
+        Ok(volume) => Ok(Some(volume)),
+        Err(volume::Error::NotFound { .. }) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}

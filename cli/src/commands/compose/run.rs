@@ -1,0 +1,213 @@
+//! `compose run`: a one-off container of a service.
+
+use super::converge::{self, Converged, Options};
+use super::exec::{Terminal, detach_keys};
+use super::images::Pull;
+use super::member::Member;
+use super::progress::Style;
+use super::session::{OneOffs, Session};
+use super::source::Hook;
+use super::template::Template;
+use super::{files, order};
+use crate::commands::Global;
+use crate::commands::engine::attach::finish;
+use crate::commands::engine::run::{detached, failed};
+use crate::commands::engine::{flags, warn};
+use crate::error::Error;
+use compose::labels;
+use container::{ContainerConfig, MountKind, RestartPolicy};
+use engine::AttachOptions;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+/// Run a one-off command in a new container of a service
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Do not start the services that this one depends on
+    #[arg(long)]
+    no_deps: bool,
+    /// Do not print progress
+    #[arg(short, long)]
+    quiet: bool,
+    /// Remove containers of services that are not in the compose file
+    #[arg(long)]
+    remove_orphans: bool,
+    #[command(flatten)]
+    pull: Pull,
+    #[command(flatten)]
+    overrides: Overrides,
+    /// Service name
+    service: String,
+    /// Command to run, with its arguments [default: the service's command]
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    command: Vec<String>,
+}
+
+/// Flags that override the settings of the service.
+#[derive(Debug, clap::Args)]
+struct Overrides {
+    /// Add a Linux capability
+    #[arg(long, value_name = "CAPABILITY")]
+    cap_add: Vec<String>,
+    /// Drop a Linux capability
+    #[arg(long, value_name = "CAPABILITY")]
+    cap_drop: Vec<String>,
+    /// Run the container in the background and print its ID
+    #[arg(short, long)]
+    detach: bool,
+    /// Override the entrypoint; the value is split into words as in a shell
+    #[arg(long, value_name = "COMMAND")]
+    entrypoint: Option<String>,
+    /// Set an environment variable
+    #[arg(short, long, value_name = "NAME[=VALUE]")]
+    env: Vec<String>,
+    /// Read environment variables from a file
+    #[arg(long, value_name = "FILE")]
+    env_from_file: Vec<PathBuf>,
+    /// Set a label on the container
+    #[arg(short, long, value_name = "KEY=VALUE")]
+    label: Vec<String>,
+    /// Name of the container [default: PROJECT-SERVICE-run-RANDOM]
+    #[arg(long)]
+    name: Option<String>,
+    /// Publish a port of the container on the host
+    #[arg(short, long, value_name = "[IP:][HOST:]CONTAINER[/PROTOCOL]")]
+    publish: Vec<String>,
+    /// Remove the container when it exits
+    #[arg(long)]
+    rm: bool,
+    /// Publish the ports of the service
+    #[arg(short = 'P', long, conflicts_with = "publish")]
+    service_ports: bool,
+    /// Make the container reachable under the service's name and network aliases
+    #[arg(long)]
+    use_aliases: bool,
+    /// User to run the command as: NAME|ID[:GROUP]
+    #[arg(short, long)]
+    user: Option<String>,
+    /// Mount a volume or a host path
+    #[arg(short, long, value_name = "[SOURCE:]TARGET[:OPTIONS]")]
+    volume: Vec<String>,
+    /// Working directory inside the container
+    #[arg(short, long, value_name = "DIR")]
+    workdir: Option<String>,
+    #[command(flatten)]
+    terminal: Terminal,
+}
+
+pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
+    let service = std::slice::from_ref(&args.service);
+    let mut session = Session::load(global, service)?;
+    if args.quiet {
+        session.progress.style = Style::Quiet;
+    }
+    let needed = session.selection(service, args.no_deps);
+    let dependencies = needed.clone().without(&args.service);
+    let options = Options { remove_orphans: args.remove_orphans, pull: args.pull.clone(), ..Options::standard() };
+    let Converged { members, images } = converge::run(&session, &dependencies, &needed, &options)?;
+    let existing = session.members_of(&session.graph, OneOffs::Exclude)?;
+    let first_ids =
+        existing.iter().chain(&members).rev().map(|member| (member.service.clone(), member.id().to_owned()));
+    let template = Template::of(&session, &args.service, &images, &first_ids.collect())?;
+    let config = args.overrides.apply(&session, template.one_off(), &args.command)?;
+    order::start(&session, &dependencies, &members, &|member| session.engine.start(member.id()))?;
+    order::await_dependencies(&session, &needed, &members, &args.service)?;
+    let member = template.create(config, ["Creating", "Created"], None)?;
+    if session.progress.dry_run { Ok(ExitCode::SUCCESS) } else { start(&session, &member) }
+}
+
+/// Starts the container and, unless it is detached, relays its streams until it exits.
+fn start(session: &Session<'_>, member: &Member) -> Result<ExitCode, Error> {
+    let (engine, config) = (&session.engine, &member.container.record.config);
+    if config.detach {
+        let code = detached(engine, member.id(), config.remove)?;
+        return session.run_hooks(member, Hook::PostStart).map(|()| code);
+    }
+    let options =
+        AttachOptions { stdin: config.interactive, tty: config.tty, signals: true, detach_keys: detach_keys()? };
+    let launch = match engine.start_attached(member.id(), engine::own_streams(options.stdin, options.tty)) {
+        Ok(launch) => launch,
+        Err(error) => return failed(engine, member.id(), config.remove, error),
+    };
+    warn(&launch.warnings);
+    // A short command may have exited before its hooks could run, so a failure is only a warning.
+    if let Err(error) = session.run_hooks(member, Hook::PostStart) {
+        warn(&[error.message().to_owned()]);
+    }
+    finish(engine, launch, &options)
+}
+
+impl Overrides {
+    fn apply(
+        &self,
+        session: &Session<'_>,
+        mut config: ContainerConfig,
+        command: &[String],
+    ) -> Result<ContainerConfig, Error> {
+        let Self {
+            cap_add,
+            cap_drop,
+            detach,
+            entrypoint,
+            env,
+            env_from_file,
+            label,
+            name,
+            publish,
+            rm,
+            service_ports,
+            use_aliases,
+            user,
+            volume,
+            workdir,
+            terminal,
+        } = self;
+        let project = &session.files()?.project;
+        config.cap_add.retain(|capability| !cap_drop.contains(capability));
+        config.cap_drop.retain(|capability| !cap_add.contains(capability));
+        config.cap_add.extend_from_slice(cap_add);
+        config.cap_drop.extend_from_slice(cap_drop);
+        (config.detach, config.remove, config.restart_policy) = (*detach, *rm, RestartPolicy::No);
+        (config.interactive, config.tty) = (terminal.interactive, terminal.has_tty());
+        if let Some(entrypoint) = entrypoint {
+            config.entrypoint = Some(
+                compose::split_command(entrypoint).map_err(|reason| Error::new(format!("--entrypoint: {reason}")))?,
+            );
+        }
+        if entrypoint.is_some() || !command.is_empty() {
+            config.args = command.to_vec();
+        }
+        for file in env_from_file {
+            let mut report = compose::Report::default();
+            let variables = project.variables_of(&file.to_string_lossy(), &flags::read(file)?, &mut report);
+            config
+                .env
+                .extend(files::finish(&report, Some(variables))?.iter().map(|(name, value)| format!("{name}={value}")));
+        }
+        config.env.extend(env.iter().map(|entry| session.with_value(entry.clone())));
+        for (key, value) in label.iter().map(|text| text.split_once('=').unwrap_or((text, ""))) {
+            if !(key.starts_with(labels::PREFIX) && config.labels.contains_key(key)) {
+                config.labels.insert(key.to_owned(), value.to_owned());
+            }
+        }
+        if !service_ports {
+            config.publish.clone_from(publish);
+        }
+        if !use_aliases {
+            config.network_aliases.clear();
+            config.endpoints.values_mut().for_each(|endpoint| endpoint.aliases.clear());
+        }
+        for (field, value) in [(&mut config.name, name), (&mut config.user, user), (&mut config.workdir, workdir)] {
+            value.iter().for_each(|value| field.clone_from(value));
+        }
+        for text in volume {
+            let mut mount = container::parse_volume(text, &std::env::current_dir()?)?;
+            if let Some(declared) = project.volumes.get(&mount.source).filter(|_| mount.kind == MountKind::Volume) {
+                mount.source.clone_from(&declared.name);
+            }
+            config.mounts.retain(|own| own.target != mount.target);
+            config.mounts.push(mount);
+        }
+        Ok(config)
+    }
+}

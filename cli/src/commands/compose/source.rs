@@ -1,0 +1,318 @@
+//! A project's compose files, translated into the engine's terms.
+
+use super::files::{self, ProjectFlags};
+use super::unsupported::build_hint;
+use crate::commands::engine::flags;
+use crate::commands::network::create::driver;
+use crate::error::Error;
+use compose::graph::Graph;
+use compose::model::{self, FileReference, FileSource, MountType};
+use compose::{Project, Report, Service};
+use container::ContainerConfig;
+use engine::network;
+use std::collections::{BTreeMap, BTreeSet};
+use std::str::FromStr;
+
+/// A loaded project.
+#[derive(Debug)]
+pub(super) struct Source {
+    pub(super) project: Project,
+}
+
+/// The moment at which a hook runs.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Hook {
+    PostStart,
+    PreStop,
+}
+
+impl Hook {
+    /// Returns the key in the compose file.
+    pub(super) fn key(self) -> &'static str {
+        match self {
+            Self::PostStart => "post_start",
+            Self::PreStop => "pre_stop",
+        }
+    }
+}
+
+/// A secret or config whose content comes from a variable or from the compose file.
+#[derive(Debug, serde::Serialize)]
+pub(super) struct InlineFile {
+    /// The absolute path in the container.
+    pub(super) path: String,
+    pub(super) content: String,
+    pub(super) uid: u32,
+    pub(super) gid: u32,
+    pub(super) mode: u32,
+}
+
+/// A `pull_policy`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Policy {
+    /// `compose pull` always downloads the image, and other commands do so if it is missing.
+    Default,
+    Missing,
+    Always,
+    Never,
+    Build,
+}
+
+impl Policy {
+    /// Parses a policy. Periodic policies such as `daily` count as the default.
+    pub(super) fn parse(text: &str) -> Self {
+        match text {
+            "missing" => Self::Missing,
+            "always" => Self::Always,
+            "never" => Self::Never,
+            "build" => Self::Build,
+            _ => Self::Default,
+        }
+    }
+}
+
+/// The image of a service.
+#[derive(Debug)]
+pub(super) struct ServiceImage {
+    pub(super) service: String,
+    pub(super) name: String,
+    pub(super) platform: String,
+    /// False if the service has no `image`, so that the name is derived from the project.
+    pub(super) is_named: bool,
+    pub(super) policy: Policy,
+    /// The arguments of `buildah bud` for the service's `build` section, if it has one.
+    pub(super) build: Option<String>,
+}
+
+impl ServiceImage {
+    /// Returns the name and platform, which are equal for services that share an image.
+    pub(super) fn key(&self) -> (&str, &str) {
+        (&self.name, &self.platform)
+    }
+
+    /// Returns the error for an image that would have to be built for this `reason`.
+    pub(super) fn not_built(&self, reason: &str) -> Error {
+        // buildah would put a short name into the registry `localhost`.
+        let full = self.name.parse::<oci::Reference>().map_or_else(|_| self.name.clone(), |name| name.to_string());
+        Error::new(reason)
+            .context(format!(
+                "service {} needs the image {}, and shoal cannot build images yet",
+                self.service, self.name
+            ))
+            .hint(build_hint(&full, self.build.as_deref().unwrap_or(".")))
+    }
+}
+
+/// A top-level network or volume.
+#[derive(Debug)]
+pub(super) struct Resource<T> {
+    /// The key in the compose file.
+    pub(super) key: String,
+    /// The name on the host.
+    pub(super) name: String,
+    /// The settings to create it with, or `None` if it is external.
+    pub(super) settings: Option<T>,
+}
+
+/// The settings of a volume.
+#[derive(Debug)]
+pub(super) struct VolumeSettings {
+    pub(super) options: BTreeMap<String, String>,
+    pub(super) labels: BTreeMap<String, String>,
+}
+
+impl Source {
+    /// Reads the compose files. The profiles of the named `services` are enabled.
+    pub(super) fn load(flags: &ProjectFlags, services: &[String]) -> Result<Self, Error> {
+        Ok(Self { project: files::load_with(&flags.options(services)?, |project, _| project)? })
+    }
+
+    pub(super) fn service(&self, name: &str) -> Result<&Service, Error> {
+        self.project.services.get(name).ok_or_else(|| Error::new(format!("no such service: {name}")))
+    }
+
+    /// Reports all problems that keep the services in `graph` from running on one host.
+    pub(super) fn check(&self, graph: &Graph) -> Result<(), Error> {
+        let mut report = Report::default();
+        for name in graph.services() {
+            self.project.container(name, self.service(name)?, 1, &mut report);
+        }
+        files::finish(&report, Some(()))
+    }
+
+    /// Returns the configuration that the containers of a service share. Call [`Self::check`]
+    /// first. References to other services use the container ids in `first_ids`.
+    pub(super) fn container(&self, name: &str, first_ids: &BTreeMap<String, String>) -> Result<ContainerConfig, Error> {
+        let mut config = self.project.container(name, self.service(name)?, 1, &mut Report::default());
+        config.seccomp_profile = flags::seccomp_profile(&config.security_opt, &self.project.folder)?;
+        // Named volumes are created before their containers, with the options and the labels.
+        config.mounts.iter_mut().for_each(|mount| mount.driver_options.clear());
+        for (service, id) in first_ids {
+            compose::plan::refer_by_id(&mut config, &self.project.container_name(service, 1), id);
+        }
+        Ok(config)
+    }
+
+    /// Returns the secrets and configs of a service that are not files on the host.
+    pub(super) fn inline_files(&self, name: &str) -> Result<Vec<InlineFile>, Error> {
+        let (project, service) = (&self.project, self.service(name)?);
+        let secrets = service.secrets.iter().map(|file| (file, project.secrets.get(&file.source), true));
+        let configs = service.configs.iter().map(|file| (file, project.configs.get(&file.source), false));
+        let inline = secrets.chain(configs).filter_map(|(file, source, is_secret)| {
+            source.filter(|source| source.file.is_empty()).map(|source| self.inline_file(file, source, is_secret))
+        });
+        inline.collect()
+    }
+
+    fn inline_file(&self, file: &FileReference, source: &FileSource, is_secret: bool) -> Result<InlineFile, Error> {
+        let content = match source.environment.as_str() {
+            "" => &source.content,
+            variable => self.project.environment.get(variable).ok_or_else(|| {
+                Error::new(format!("environment variable {variable:?} required by {:?} is not set", file.source))
+            })?,
+        };
+        let id = |key, text: &str| if text.is_empty() { Ok(0) } else { parse(key, text) };
+        let (uid, gid, mode) = (id("uid", &file.uid)?, id("gid", &file.gid)?, file.mode.map_or(0o444, |mode| mode.0));
+        Ok(InlineFile { path: file.path(is_secret), content: content.clone(), uid, gid, mode })
+    }
+
+    /// Returns the arguments of `shoal exec` for each of a service's hooks.
+    pub(super) fn hooks(&self, name: &str, moment: Hook, container: &str) -> Vec<Vec<String>> {
+        let hooks = self.project.services.get(name).into_iter().flat_map(|service| match moment {
+            Hook::PostStart => &service.post_start,
+            Hook::PreStop => &service.pre_stop,
+        });
+        let arguments = |hook: &model::Hook| {
+            let model::Hook { command, user, privileged, working_dir, environment, extensions: _, origin: _ } = hook;
+            let mut words = vec![format!("--user={user}"), format!("--workdir={working_dir}")];
+            words.extend(privileged.then(|| "--privileged".to_owned()));
+            words.extend(environment.iter().filter_map(|(name, value)| {
+                Some(format!("--env={name}={}", value.as_ref().or_else(|| self.project.environment.get(name))?))
+            }));
+            words.push(container.to_owned());
+            words.extend(command.iter().flatten().cloned());
+            words
+        };
+        hooks.map(arguments).collect()
+    }
+
+    pub(super) fn image(&self, name: &str) -> Result<ServiceImage, Error> {
+        let service = self.service(name)?;
+        Ok(ServiceImage {
+            service: name.to_owned(),
+            name: self.project.image(name, service),
+            platform: service.platform.clone(),
+            is_named: !service.image.is_empty(),
+            policy: Policy::parse(&service.pull_policy),
+            build: service.build.as_ref().map(build_arguments),
+        })
+    }
+
+    /// Returns the top-level networks, or `only` those that some services use.
+    pub(super) fn networks(&self, only: Option<&Graph>) -> impl Iterator<Item = (&String, &model::Network)> {
+        let used: BTreeSet<&String> = self.services_in(only).flat_map(|service| service.networks.keys()).collect();
+        self.project.networks.iter().filter(move |(key, _)| only.is_none() || used.contains(key))
+    }
+
+    /// Returns the top-level volumes, or `only` those that some services use.
+    pub(super) fn volumes(&self, only: Option<&Graph>) -> impl Iterator<Item = (&String, &model::Volume)> {
+        let mounts = self.services_in(only).flat_map(|service| &service.volumes);
+        let used: BTreeSet<&String> =
+            mounts.filter(|mount| mount.kind == Some(MountType::Volume)).map(|mount| &mount.source).collect();
+        self.project.volumes.iter().filter(move |(key, _)| only.is_none() || used.contains(key))
+    }
+
+    fn services_in(&self, graph: Option<&Graph>) -> impl Iterator<Item = &Service> {
+        graph.into_iter().flat_map(Graph::services).filter_map(|name| self.project.services.get(name))
+    }
+}
+
+/// Translates a top-level network.
+pub(super) fn network((key, network): (&String, &model::Network)) -> Result<Resource<network::Create>, Error> {
+    let failed = |error: Error| error.context(format!("failed to create network {}", network.name));
+    let settings = (!network.external).then(|| network_settings(network)).transpose().map_err(failed)?;
+    Ok(Resource { key: key.clone(), name: network.name.clone(), settings })
+}
+
+fn network_settings(network: &model::Network) -> Result<network::Create, Error> {
+    // Every network on one host is attachable.
+    let model::Network {
+        name,
+        driver: kind,
+        driver_opts,
+        ipam,
+        internal,
+        labels,
+        enable_ipv4,
+        enable_ipv6,
+        external: _,
+        attachable: _,
+        extensions: _,
+        origin: _,
+    } = network;
+    let model::Ipam { driver: ipam_driver, config, options, extensions: _, origin: _ } = ipam;
+    if !matches!(ipam_driver.as_str(), "" | "default") || !options.is_empty() {
+        return Err(Error::new("ipam.driver and ipam.options are not supported"));
+    }
+    let unsupported = |reason| {
+        let hint = (kind == "overlay").then(|| "use `shoal stack deploy` to run the file on several hosts".to_owned());
+        Error::new(format!("driver {kind}: {reason}")).maybe_hint(hint)
+    };
+    let mut settings = network::Create {
+        name: name.clone(),
+        driver: if kind.is_empty() { network::Driver::Bridge } else { driver(kind).map_err(unsupported)? },
+        subnets: Vec::new(),
+        gateways: Vec::new(),
+        ranges: Vec::new(),
+        reserved: BTreeMap::new(),
+        internal: *internal,
+        ipv6: *enable_ipv6 == Some(true),
+        no_ipv4: *enable_ipv4 == Some(false),
+        labels: labels.clone(),
+        options: driver_opts.clone(),
+    };
+    for model::IpamPool { subnet, gateway, ip_range, aux_addresses, extensions: _, origin: _ } in config {
+        if !subnet.is_empty() {
+            settings.subnets.push(parse("subnet", subnet)?);
+        }
+        if !gateway.is_empty() {
+            settings.gateways.push(parse("gateway", gateway)?);
+        }
+        if !ip_range.is_empty() {
+            settings.ranges.push(parse("ip_range", ip_range)?);
+        }
+        for (host, address) in aux_addresses {
+            settings.reserved.insert(host.clone(), parse("aux_addresses", address)?);
+        }
+    }
+    Ok(settings)
+}
+
+/// Translates a top-level volume.
+pub(super) fn volume((key, volume): (&String, &model::Volume)) -> Result<Resource<VolumeSettings>, Error> {
+    let model::Volume { name, driver, driver_opts, external, labels, extensions: _, origin: _ } = volume;
+    if !external && !matches!(driver.as_str(), "" | "local") {
+        return Err(Error::new(format!("failed to create volume {name}: driver {driver} is not supported"))
+            .hint("the driver local can mount NFS and other file systems with driver_opts"));
+    }
+    let settings = (!external).then(|| VolumeSettings { options: driver_opts.clone(), labels: labels.clone() });
+    Ok(Resource { key: key.clone(), name: name.clone(), settings })
+}
+
+/// Returns the main arguments of `buildah bud` for a `build` section. The values of build arguments
+/// are left out, because they may be secret.
+fn build_arguments(build: &model::Build) -> String {
+    let mut words: Vec<String> = build.args.keys().map(|name| format!("--build-arg {name}=…")).collect();
+    if !matches!(build.dockerfile.as_str(), "" | "Dockerfile") {
+        words.push(format!("-f {}", std::path::Path::new(&build.context).join(&build.dockerfile).display()));
+    }
+    if !build.target.is_empty() {
+        words.push(format!("--target {}", build.target));
+    }
+    words.push(build.context.clone());
+    words.join(" ")
+}
+
+fn parse<T: FromStr<Err: std::fmt::Display>>(key: &str, text: &str) -> Result<T, Error> {
+    text.parse().map_err(|error| Error::new(format!("invalid {key} {text:?}: {error}")))
+}

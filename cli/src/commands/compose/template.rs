@@ -1,0 +1,183 @@
+//! Creates containers from a service: their names, labels, configuration hash and inline files.
+
+use super::images::Images;
+use super::member::Member;
+use super::session::Session;
+use super::source::InlineFile;
+use crate::commands::engine::{explain, warn};
+use crate::error::Error;
+use compose::graph::Graph;
+use compose::{labels, plan};
+use container::ContainerConfig;
+use engine::container::record::{Record, State};
+use engine::{Container, EngineError, FoundImage};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+/// Everything that the containers of one service have in common.
+#[derive(Debug)]
+pub(super) struct Template<'a> {
+    session: &'a Session<'a>,
+    service: &'a str,
+    config: ContainerConfig,
+    files: Vec<InlineFile>,
+    pub(super) image: FoundImage,
+    /// The hash of `config` and `files`. A container with another hash is outdated.
+    pub(super) hash: String,
+}
+
+impl<'a> Template<'a> {
+    /// Fails if the containers of a service in `graph` cannot be created. This needs no image.
+    pub(super) fn check_all(session: &Session<'_>, graph: &Graph) -> Result<(), Error> {
+        session.files()?.check(graph)?;
+        graph
+            .services()
+            .try_for_each(|service| Self::check(session, service).map_err(|error| of_service(service, error)))
+    }
+
+    fn check(session: &Session<'_>, service: &str) -> Result<(), Error> {
+        let source = session.files()?;
+        let config = source.container(service, &BTreeMap::new())?;
+        if session.replicas(service)? > 1 && !source.service(service)?.container_name.is_empty() {
+            return Err(Error::new("a service with container_name can have only one container"));
+        }
+        if !source.inline_files(service)?.is_empty() && config.read_only {
+            return Err(Error::new("a read-only service can use only secrets and configs that have a `file`"));
+        }
+        match session.engine.check_but_image(&config) {
+            // The project's networks may not have been created yet.
+            Ok(()) | Err(EngineError::Network(engine::network::Error::NotFound { .. })) => Ok(()),
+            Err(error) => Err(explain(error)),
+        }
+    }
+
+    /// Builds the template of a service. `first_ids` holds a container id for each service whose
+    /// namespaces or volumes this one may share. The ids are part of the hash, so that a container
+    /// is recreated with the container whose namespace it has joined.
+    pub(super) fn of(
+        session: &'a Session<'a>,
+        service: &'a str,
+        images: &Images,
+        first_ids: &BTreeMap<String, String>,
+    ) -> Result<Self, Error> {
+        let source = session.files()?;
+        let (mut config, files) = (source.container(service, first_ids)?, source.inline_files(service)?);
+        let hash = hash(&(&config, &files))?;
+        let image = images.get(service).cloned().unwrap_or_default();
+        config.labels.extend(source.project.labels(service));
+        config.labels.insert(labels::CONFIG_HASH.to_owned(), hash.clone());
+        config.labels.insert(labels::IMAGE.to_owned(), image.id.clone());
+        Ok(Self { session, service, config, files, image, hash })
+    }
+
+    /// Returns the configuration of the replica with this number.
+    pub(super) fn replica(&self, number: u32) -> ContainerConfig {
+        let mut config = self.config.clone();
+        config.name = self
+            .session
+            .source
+            .as_ref()
+            .map(|source| source.project.container_name(self.service, number))
+            .unwrap_or_default();
+        config.labels.insert(labels::NUMBER.to_owned(), number.to_string());
+        config.labels.insert(labels::ONE_OFF.to_owned(), "False".to_owned());
+        config
+    }
+
+    /// Returns the configuration of a container for `compose run`.
+    pub(super) fn one_off(&self) -> ContainerConfig {
+        let mut config = self.config.clone();
+        let slug = engine::host::random::new_id();
+        config.name = format!("{}-{}-run-{}", self.session.name, self.service, &slug[..12]);
+        config.labels.insert(labels::SLUG.to_owned(), slug);
+        config.labels.insert(labels::ONE_OFF.to_owned(), "True".to_owned());
+        config
+    }
+
+    /// Creates a container and reports it with `words`. `remove_old` removes the container that it
+    /// replaces. In a dry run, the result describes a container that does not exist.
+    pub(super) fn create(
+        &self,
+        config: ContainerConfig,
+        words: [&str; 2],
+        remove_old: Option<&dyn Fn() -> Result<(), Error>>,
+    ) -> Result<Member, Error> {
+        let name = config.name.clone();
+        let mut created = None;
+        let create = || self.create_complete(&config, remove_old).map(|container| created = Some(container));
+        let failed = |error: Error| error.context(format!("failed to create container {name}"));
+        self.session.progress.step("Container", &name, words, create).map_err(failed)?;
+        Member::of(created.unwrap_or_else(|| imagined(config)))
+            .ok_or_else(|| failed(Error::new("its compose labels are invalid")))
+    }
+
+    /// Creates a container with its inline files. If that takes several steps, the container has a
+    /// draft name until the last one, so that the next `up` replaces it after an interruption.
+    fn create_complete(
+        &self,
+        config: &ContainerConfig,
+        remove_old: Option<&dyn Fn() -> Result<(), Error>>,
+    ) -> Result<Container, Error> {
+        let engine = &self.session.engine;
+        let is_draft = remove_old.is_some() || !self.files.is_empty();
+        let mut first = config.clone();
+        if is_draft {
+            first.name = plan::draft_name(&config.name, u32::from_be_bytes(engine::host::random::bytes()));
+        }
+        let created = self.session.limited(|| engine.create(&first)).map_err(explain)?;
+        warn(&created.warnings);
+        if is_draft {
+            let prepared = self.copy_files(&created.id).and_then(|()| remove_old.map_or(Ok(()), |remove| remove()));
+            if prepared.is_err() {
+                // Inherited volumes survive this, because the old container still uses them.
+                engine.remove(&created.id, true, true).ok();
+            }
+            prepared?;
+            engine.rename(&created.id, &config.name).map_err(explain)?;
+        }
+        engine.load(&created.id).map_err(explain)
+    }
+
+    /// Writes the inline files into the container's file system, as docker compose does.
+    fn copy_files(&self, id: &str) -> Result<(), Error> {
+        if self.files.is_empty() {
+            return Ok(());
+        }
+        let mut archive = tar::Builder::new(Vec::new());
+        for InlineFile { path, content, uid, gid, mode } in &self.files {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(content.len() as u64);
+            header.set_uid((*uid).into());
+            header.set_gid((*gid).into());
+            header.set_mode(*mode);
+            header.set_mtime(engine::host::clock::now() / 1_000_000_000);
+            archive.append_data(&mut header, path.trim_start_matches('/'), content.as_bytes())?;
+        }
+        let bytes = archive.into_inner()?;
+        let copy = || self.session.engine.copy_in_tar(id, bytes.as_slice(), Path::new("/"));
+        self.session.limited(copy).map(drop).map_err(explain)
+    }
+}
+
+fn of_service(service: &str, error: Error) -> Error {
+    error.context(format!("failed to create service {service}"))
+}
+
+/// Returns the SHA-256 of the JSON form of `value`, in hexadecimal.
+pub(super) fn hash(value: &impl serde::Serialize) -> Result<String, Error> {
+    Ok(oci::Digest::sha256(&serde_json::to_vec(value)?).hex())
+}
+
+/// Returns the container that a dry run would have created.
+fn imagined(config: ContainerConfig) -> Container {
+    let record =
+        Box::new(Record { id: engine::host::random::new_id(), name: config.name.clone(), config, ..Record::default() });
+    Container {
+        record,
+        state: State::created(),
+        data: PathBuf::new(),
+        run: PathBuf::new(),
+        monitored: false,
+        abandoned: false,
+    }
+}

@@ -1,0 +1,214 @@
+//! `compose up`, `create` and `scale`.
+
+use super::converge::{self, Options};
+use super::foreground::{self, Abort};
+use super::images::Pull;
+use super::lifecycle::{Services, Timeout};
+use super::order;
+use super::printer::PrefixFlags;
+use super::session::Session;
+use super::unsupported;
+use crate::commands::Global;
+use crate::error::Error;
+use compose::graph::Graph;
+use compose::plan::Recreate;
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+/// Create the containers of services without starting them
+#[derive(Debug, clap::Args)]
+pub(crate) struct Create {
+    /// Recreate containers even if their configuration and image have not changed
+    #[arg(long)]
+    force_recreate: bool,
+    /// Keep existing containers even if their configuration or image has changed
+    #[arg(long, conflicts_with = "force_recreate")]
+    no_recreate: bool,
+    /// Remove containers of services that are not in the compose file
+    #[arg(long)]
+    remove_orphans: bool,
+    /// Override the number of replicas of a service (can be repeated)
+    #[arg(long, value_name = "SERVICE=N", value_parser = replicas)]
+    scale: Vec<(String, u32)>,
+    /// Do not prompt before recreating a volume whose driver options have changed
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    pull: Pull,
+    #[command(flatten)]
+    names: Services,
+}
+
+/// Create and start the containers of services
+#[derive(Debug, clap::Args)]
+pub(crate) struct Up {
+    /// Run the containers in the background
+    #[arg(short, long, conflicts_with = "Attached")]
+    detach: bool,
+    /// Run in the background, and wait until all services are running or healthy
+    #[arg(long, conflicts_with = "Attached")]
+    wait: bool,
+    /// Fail if the services are not running or healthy after this many seconds
+    #[arg(long, value_name = "SECONDS")]
+    wait_timeout: Option<u32>,
+    /// Do not start the services that the named ones depend on
+    #[arg(long)]
+    no_deps: bool,
+    /// Create the containers but do not start them
+    #[arg(long)]
+    no_start: bool,
+    /// Also recreate the containers of the services that the named ones depend on
+    #[arg(long, conflicts_with = "no_recreate")]
+    always_recreate_deps: bool,
+    /// Recreate containers with new anonymous volumes
+    #[arg(short = 'V', long, conflicts_with = "no_recreate")]
+    renew_anon_volumes: bool,
+    /// Do not print the output of this service (can be repeated)
+    #[arg(long, value_name = "SERVICE")]
+    no_attach: Vec<String>,
+    /// Prefix each line of output with a timestamp
+    #[arg(long)]
+    timestamps: bool,
+    /// Not supported: shoal does not watch source files
+    #[arg(short, long, hide = true)]
+    watch: bool,
+    /// Not supported: shoal has no interactive menu
+    #[arg(long, hide = true)]
+    menu: bool,
+    #[command(flatten)]
+    attached: Attached,
+    #[command(flatten)]
+    prefix: PrefixFlags,
+    #[command(flatten)]
+    timeout: Timeout,
+    #[command(flatten)]
+    create: Create,
+}
+
+/// Flags that need a foreground `up`.
+#[derive(Debug, clap::Args)]
+struct Attached {
+    /// Stop all containers when any of them exits
+    #[arg(long)]
+    abort_on_container_exit: bool,
+    /// Stop all containers when any of them exits with a code other than 0
+    #[arg(long, conflicts_with = "abort_on_container_exit")]
+    abort_on_container_failure: bool,
+    /// Exit with the code of this service (implies --abort-on-container-exit)
+    #[arg(long, value_name = "SERVICE")]
+    exit_code_from: Option<String>,
+    /// Print the output of only this service (can be repeated)
+    #[arg(long, value_name = "SERVICE")]
+    attach: Vec<String>,
+    /// Also print the output of the services that the named ones depend on
+    #[arg(long, conflicts_with = "attach")]
+    attach_dependencies: bool,
+}
+
+/// Set the number of replicas of services
+#[derive(Debug, clap::Args)]
+pub(crate) struct Scale {
+    /// Do not start the services that the named ones depend on
+    #[arg(long)]
+    no_deps: bool,
+    /// Services and their numbers of replicas
+    #[arg(required = true, value_name = "SERVICE=N", value_parser = replicas)]
+    scale: Vec<(String, u32)>,
+}
+
+fn replicas(text: &str) -> Result<(String, u32), &'static str> {
+    let parsed = text.split_once('=').and_then(|(service, count)| Some((service.to_owned(), count.parse().ok()?)));
+    parsed.ok_or("expected a service and a number, such as web=3")
+}
+
+impl Create {
+    fn options(&self) -> Options<'_> {
+        let unforced = if self.no_recreate { Recreate::Never } else { Recreate::Changed };
+        Options {
+            named: &self.names.services,
+            recreate: if self.force_recreate { Recreate::Always } else { unforced },
+            recreate_dependencies: unforced,
+            remove_orphans: self.remove_orphans,
+            yes: self.yes,
+            pull: self.pull.clone(),
+            ..Options::standard()
+        }
+    }
+}
+
+pub(crate) fn create(global: &Global, args: &Create) -> Result<ExitCode, Error> {
+    let session = Session::load(global, &args.names.services)?.scaled(&args.scale)?;
+    let graph = session.graph.with_dependencies(&args.names.services);
+    converge::run(&session, &graph, &graph, &args.options())?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn scale(global: &Global, args: &Scale) -> Result<ExitCode, Error> {
+    let names: Vec<String> = args.scale.iter().map(|(service, _)| service.clone()).collect();
+    let session = Session::load(global, &names)?.scaled(&args.scale)?;
+    let graph = session.selection(&names, args.no_deps);
+    let members = converge::run(&session, &graph, &graph, &Options::standard())?.members;
+    order::start(&session, &graph, &members, &|member| session.engine.start(member.id()))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) fn up(global: &Global, args: &Up) -> Result<ExitCode, Error> {
+    if args.watch {
+        return Err(unsupported::cannot_watch());
+    }
+    if args.menu {
+        return Err(Error::new("--menu is not supported").hint("use Ctrl-C to stop the project, or -d to detach"));
+    }
+    let names = &args.create.names.services;
+    let mut session = Session::load(global, names)?.scaled(&args.create.scale)?;
+    let graph = session.selection(names, args.no_deps);
+    if graph.services().next().is_none() {
+        return Err(Error::new("no service selected").hint("name a service, or enable its profile with --profile"));
+    }
+    let attached = foreground_options(&session, &graph, args)?;
+    let mut options =
+        Options { renew_volumes: args.renew_anon_volumes, timeout: args.timeout, ..args.create.options() };
+    if args.renew_anon_volumes {
+        options.recreate = Recreate::Always;
+    }
+    if args.always_recreate_deps {
+        options.recreate_dependencies = Recreate::Always;
+    }
+    let members = converge::run(&session, &graph, &graph, &options)?.members;
+    if args.no_start {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let timeout = args.wait_timeout.filter(|seconds| *seconds > 0);
+    session.deadline = timeout.map(|seconds| Instant::now() + Duration::from_secs(seconds.into()));
+    if !args.detach && !args.wait && !session.progress.dry_run {
+        return foreground::run(&session, &graph, &members, &attached);
+    }
+    order::start(&session, &graph, &members, &|member| session.engine.start(member.id()))?;
+    if args.wait {
+        order::await_project(&session, &graph, &members)?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn foreground_options(session: &Session<'_>, graph: &Graph, args: &Up) -> Result<foreground::Options, Error> {
+    let Attached { abort_on_container_exit, abort_on_container_failure, exit_code_from, attach, attach_dependencies } =
+        &args.attached;
+    if let Some(service) = attach.iter().chain(exit_code_from).find(|service| !graph.contains(service)) {
+        return Err(Error::new(format!("service {service:?} is not among the services that this command starts")));
+    }
+    let by_default = if *attach_dependencies { graph.clone() } else { graph.only(&args.create.names.services) };
+    let mut attached: BTreeSet<String> = attach.iter().cloned().collect();
+    if attach.is_empty() {
+        attached.extend(by_default.services().filter(|service| session.attaches(service)).map(str::to_owned));
+    }
+    attached.retain(|service| !args.no_attach.contains(service));
+    let abort = match (*abort_on_container_failure, *abort_on_container_exit || exit_code_from.is_some()) {
+        (true, _) => Abort::OnFailure,
+        (false, true) => Abort::OnExit,
+        (false, false) => Abort::Never,
+    };
+    let exit_code_from = exit_code_from.clone();
+    let (timeout, prefix, timestamps) = (args.timeout, args.prefix, args.timestamps);
+    Ok(foreground::Options { attached, abort, exit_code_from, timeout, prefix, timestamps })
+}
