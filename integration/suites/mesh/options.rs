@@ -116,7 +116,6 @@ fn containers_get_the_options_of_their_service() {
     assert!(resolve("sql.").len() == 1 && resolve("sql.") == resolve("db."), "{:?}", resolve("sql."));
 
     for (flags, message) in [
-        ("--mount src=vol,dst=/v,volume-driver=cloud", "only local is supported"),
         ("--mount src=vol,dst=/v,volume-opt=type=nfs", "missing device"),
         ("--mount src=v,dst=/v", "too short"),
         ("--security-opt colour=red", "--security-opt"),

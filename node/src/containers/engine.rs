@@ -197,7 +197,7 @@ impl Containers for Host {
     }
 
     fn missing_source(&self, instance: &InstanceConfig) -> Option<String> {
-        Engine::missing_source(&instance.container(None).ok()?)
+        self.engine.missing_source(&instance.container(None).ok()?)
     }
 
     fn start(&self, instance: &InstanceConfig, files: &[FileContent]) -> Result<String, StartError> {

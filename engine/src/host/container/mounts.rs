@@ -58,9 +58,13 @@ impl Engine {
         for mount in &mut record.config.mounts {
             if mount.kind == MountKind::Volume {
                 mount.anonymous |= mount.source.is_empty();
-                let options = volume_options(mount)?;
-                let volumes = self.volumes();
-                mount.source = volumes.obtain(&mount.source, &options, &record.id)?.name;
+                if self.lacks_plugin_volume(mount) {
+                    return Err(EngineError::Invalid(format!(
+                        "volume driver {:?}: only local is supported; create the volume {:?} first, for example on NFS",
+                        mount.driver, mount.source
+                    )));
+                }
+                mount.source = self.volumes().obtain(&mount.source, &volume_options(mount), &record.id)?.name;
             }
         }
         self.label_volumes(record)
@@ -97,8 +101,16 @@ impl Engine {
     /// Returns true if the data of a volume mount is stored only on this host. If the mount has
     /// driver options, they decide, because the volume may not exist here yet.
     pub fn is_local_volume(&self, mount: &Mount) -> Result<bool, EngineError> {
-        let options = volume_options(mount)?;
+        let options = volume_options(mount);
         Ok(if options.is_empty() { self.volumes().is_local(&mount.source)? } else { has_local_storage(&options)? })
+    }
+
+    /// Returns true if a mount names the driver of a volume plugin, and its volume does not exist.
+    ///
+    /// shoal runs no plugins. Creating such a volume on the local disk would put the data elsewhere
+    /// than the user asked, so the user must create the volume and choose its storage.
+    pub(super) fn lacks_plugin_volume(&self, mount: &Mount) -> bool {
+        names_plugin(mount) && self.volumes().find(&mount.source).is_err()
     }
 
     /// Returns a handle for managing volumes.
@@ -173,13 +185,15 @@ impl Engine {
     }
 }
 
-/// Returns the driver options of a volume mount. Fails if it names a driver other than `local`.
-pub(super) fn volume_options(mount: &Mount) -> Result<BTreeMap<String, String>, EngineError> {
-    if !matches!(mount.driver.as_str(), "" | "local") {
-        return Err(EngineError::Invalid(format!("volume driver {:?}: only local is supported", mount.driver)));
-    }
-    let pairs = mount.driver_options.iter().map(|text| text.split_once('=').unwrap_or((text, "")));
-    Ok(pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect())
+fn names_plugin(mount: &Mount) -> bool {
+    mount.kind == MountKind::Volume && !matches!(mount.driver.as_str(), "" | "local")
+}
+
+/// Returns the options of a volume mount for the `local` driver. A plugin's options are left out.
+pub(super) fn volume_options(mount: &Mount) -> BTreeMap<String, String> {
+    let options = mount.driver_options.iter().filter(|_| !names_plugin(mount));
+    let pairs = options.map(|text| text.split_once('=').unwrap_or((text, "")));
+    pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
 /// Creates a directory and its parents with mode 0755, regardless of the umask.

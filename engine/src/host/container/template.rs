@@ -21,7 +21,7 @@ impl Engine {
         let host = Confinement { profile: apparmor::Default::Off, has_apparmor: true, kernel: kernel() };
         Security::parse(config, host)?;
         for mount in config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume) {
-            options::parse(&volume_options(mount)?)?;
+            options::parse(&volume_options(mount))?;
             check::subpath(&mount.subpath)?;
             // A name with template variables is checked when a node has expanded them.
             if !mount.source.is_empty() && !mount.source.contains("{{") {
@@ -33,11 +33,15 @@ impl Engine {
 
     /// Returns the first host path that the container needs and this host lacks: the source of a
     /// bind mount, the directory behind a volume, or a device.
-    pub fn missing_source(config: &ContainerConfig) -> Option<String> {
+    /// Also names a missing volume that would need a plugin.
+    pub fn missing_source(&self, config: &ContainerConfig) -> Option<String> {
+        if let Some(mount) = config.mounts.iter().find(|mount| self.lacks_plugin_volume(mount)) {
+            return Some(format!("volume {} (shoal has no plugin {})", mount.source, mount.driver));
+        }
         if let Some(mount) = config.mounts.iter().find(|mount| has_source(mount).is_err()) {
             return Some(mount.source.clone());
         }
-        let folders = config.mounts.iter().filter_map(|mount| match options::parse(&volume_options(mount).ok()?) {
+        let folders = config.mounts.iter().filter_map(|mount| match options::parse(&volume_options(mount)) {
             Ok(Source::Bind { device }) => Some(device.display().to_string()),
             _ => None,
         });
