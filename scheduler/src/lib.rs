@@ -4,7 +4,6 @@
 //! nodes deterministically. [`core::Core`] makes the decisions for one node, and the `node` crate
 //! carries them out.
 
-pub mod compose;
 pub mod conflict;
 pub mod core;
 pub mod exec;
@@ -24,4 +23,5 @@ pub mod rollout;
 pub mod route;
 mod row_version;
 pub mod service;
+pub mod stack;
 pub mod steward;

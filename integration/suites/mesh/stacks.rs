@@ -50,10 +50,10 @@ fn a_stack_is_deployed_named_reached_and_removed() {
     // A compose file with an unsupported key must be rejected with the key's line and column, and
     // no service may be created.
     for (text, place) in [
-        ("services:\n  web:\n    image: a\n    gpus: all\n", ":4:5: "),
+        ("services:\n  web:\n    image: a\n    cgroup_parent: x\n", ":4:5: "),
         ("services:\n  web:\n    image: a\n    deploy:\n      replicsa: 2\n", ":5:7: "),
         ("services:\n  web:\n    image: a\n    ports:\n      - {target: 80, publish: 1}\n", ":5:22: "),
-        ("services:\n  web:\n    image: a\nsecrets: {key: {}}\n", ":4:1: "),
+        ("services:\n  web:\n    image: a\nsecrets: {key: {}}\n", ":4:16: "),
     ] {
         write(text);
         let out = deploy(&[]).expect_failure();
@@ -277,4 +277,54 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
     }
     let out = first.shoal(["stack", "ps", "shop"]).run().expect_failure();
     assert!(out.stderr.contains("no stack shop"), "{}", out.stderr);
+}
+
+#[test]
+fn a_stack_brings_its_secrets_and_configs_and_a_new_value_rolls_the_service() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let scratch = Scratch::new("stack-files");
+    let write = |name: &str, text: &str| std::fs::write(scratch.join(name), text).expect("the folder is writable");
+    let stack = |verb: &str| node.shoal(["stack", verb, "shop"]).folder(scratch.path()).deadline(SLOW);
+    write(".env", &format!("IMAGE={IMAGE}\n"));
+    write("password.txt", "one");
+    write(
+        "compose.yaml",
+        "services:
+  web: {image: $IMAGE, command: sleep 1000, stop_grace_period: 0s, secrets: [password], configs: [site]}
+secrets: {password: {file: password.txt}}
+configs: {site: {content: ' and a config'}}",
+    );
+    write("compose.override.yaml", "services: {web: {deploy: {update_config: {monitor: 100ms}}}}");
+    let files = || node.shoal(["service", "exec", "shop_web", "cat", "/run/secrets/password", "/site"]).ok();
+
+    stack("deploy").arg("--wait").ok();
+    assert_eq!(files(), "one and a config");
+    stack("plan").run().expect_code(0);
+
+    write("password.txt", "two");
+    let plan = stack("plan").run().expect_code(10).stdout;
+    assert_eq!(plan, "update    secret shop_password\nunchanged config shop_site\nupdate    shop_web\n");
+    stack("deploy").arg("--wait").ok();
+    assert_eq!(files(), "two and a config");
+
+    stack("rm").ok();
+    assert_eq!(node.shoal(["secret", "ls", "-q"]).ok(), "");
+}
+
+#[test]
+fn a_volume_with_a_plugin_driver_is_used_only_where_it_exists() {
+    let mesh = Mesh::with(&[&[]]);
+    let node = &mesh.nodes[0];
+    let file = format!(
+        "services: {{db: {{image: '{IMAGE}', command: sleep 1000, stop_grace_period: 0s, volumes: ['data:/data']}}}}
+volumes: {{data: {{driver: cloud, driver_opts: {{size: 1}}}}}}"
+    );
+    let deploy = |stack: &str| node.shoal(["stack", "deploy", "--wait", "-c", "-", stack]).input(&*file).deadline(SLOW);
+    let refused = deploy("one").run().expect_failure().stderr;
+    assert!(refused.contains("volume one_data (shoal has no plugin cloud) does not exist"), "{refused}");
+    assert!(!node.shoal(["volume", "ls", "-q"]).ok().contains("one_data"));
+
+    node.shoal(["volume", "create", "two_data"]).ok();
+    deploy("two").ok();
 }

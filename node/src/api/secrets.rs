@@ -7,9 +7,9 @@ use super::{Call, Context, services};
 use crate::secrets::{Edit, Record, SecretError, Secrets};
 use base64::Engine as _;
 use hyper::Response;
-use scheduler::compose::STACK_LABEL;
 use scheduler::core::Core;
 use scheduler::model::{RolloutState, ServiceRow};
+use scheduler::service::STACK_LABEL;
 use scheduler::service::{FileKind, FileRef, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 

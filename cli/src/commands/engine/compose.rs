@@ -319,11 +319,14 @@ mod tests {
         assert_eq!(left, ["web: not in the file: privileged"]);
         assert_eq!(document["services"]["web"]["x-mesh"], json!({"umask": "0027"}));
         let text = yaml::to_string(&document).unwrap();
-        let files = |_: &std::path::Path| Err(std::io::ErrorKind::NotFound.into());
-        let read = scheduler::compose::parse("f", &text, Some("s"), std::path::Path::new("/"), &|_| None, &files);
-        let read = read.unwrap_or_else(|error| panic!("{error}\n{text}"));
-        assert_eq!(read.warnings, [""; 0]);
-        let shown = format!("{:?}", read.services);
+        let options = compose::Options { current_dir: "/shop".into(), files: vec!["f".into()], ..Default::default() };
+        let read = |path: &std::path::Path| {
+            if path.ends_with("f") { Ok(text.clone()) } else { Err(std::io::ErrorKind::NotFound.into()) }
+        };
+        let mut report = compose::Report::default();
+        let project = compose::load(&options, &read, &mut report).unwrap();
+        let shown = format!("{:?}", project.container("web", &project.services["web"], 1, &mut report));
+        assert_eq!(report, compose::Report::default(), "{text}");
         for part in [
             "nginx:1",
             "echo $HOME",

@@ -2,7 +2,9 @@
 //!
 //! A stack is the set of services that share the same stack label.
 
-use super::list::{print_services, ps_of};
+mod file;
+
+use super::list::{print_services, ps_of, warn};
 use super::wait::{Wait, wait_for};
 use super::{each, logs, secrets};
 use crate::commands::Global;
@@ -10,11 +12,12 @@ use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Entry, Output};
 use crate::error::Error;
 use clap::{Args, ValueEnum};
+use container::ContainerConfig;
+use file::File;
 use node::api::view::{Done, PinView, ServiceView};
-use scheduler::compose::{self, STACK_LABEL};
+use scheduler::service::STACK_LABEL;
 use scheduler::service::ServiceSpec;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 /// Policy for resolving image tags to digests, with the same values as in docker.
@@ -26,28 +29,6 @@ enum ResolveImage {
     Changed,
     /// Never resolve tags
     Never,
-}
-
-#[derive(Debug, Args)]
-struct File {
-    /// Path of the compose file, or `-` for stdin [default: compose.yaml, compose.yml,
-    /// docker-compose.yaml or docker-compose.yml]
-    #[arg(short = 'c', long = "compose-file", value_name = "FILE")]
-    file: Option<PathBuf>,
-}
-
-/// Default compose file names, in order of preference.
-const FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
-
-impl File {
-    fn path(&self) -> Result<PathBuf, Error> {
-        let there = || FILES.iter().map(PathBuf::from).find(|file| file.exists());
-        self.file.clone().or_else(there).ok_or_else(|| {
-            Error::new(format!("no compose file found (looked for {})", FILES.join(", ")))
-                .hint("name the file: -c FILE")
-                .code(2)
-        })
-    }
 }
 
 /// Create or update the services of a compose file
@@ -154,16 +135,18 @@ pub(crate) struct Rm {
 
 pub(crate) fn plan(global: &Global, plan: &Plan) -> Result<ExitCode, Error> {
     let client = Client::new(global, &plan.at)?;
-    let (name, specs) = read(&plan.file.path()?, plan.stack.as_deref())?;
-    let steps = steps(&client, &name, specs, plan.prune, plan.resolve_image)?;
+    let mut stack = plan.file.read(plan.stack.as_deref())?;
+    let files = file::store(&client, &mut stack, true)?;
+    let steps = steps(&client, &stack.name, stack.services, plan.prune, plan.resolve_image)?;
+    files.iter().for_each(|file| println!("{file}"));
     steps.iter().for_each(|step| println!("{step}"));
-    let changes = steps.iter().any(|step| !matches!(step, Step::Same(_)));
+    let changes = steps.iter().any(|step| !matches!(step, Step::Same(_)))
+        || files.iter().any(|file| file.outcome != secrets::stack::Outcome::Unchanged);
     Ok(if changes { ExitCode::from(10) } else { ExitCode::SUCCESS })
 }
 
 pub(crate) fn config(_global: &Global, config: &Config) -> Result<ExitCode, Error> {
-    let (_, specs) = read(&config.file.path()?, config.stack.as_deref())?;
-    print!("{}", yaml::to_string(&specs)?);
+    print!("{}", yaml::to_string(&config.file.read(config.stack.as_deref())?.services)?);
     Ok(ExitCode::SUCCESS)
 }
 
@@ -183,35 +166,6 @@ pub(crate) fn logs(global: &Global, some: &Logs) -> Result<ExitCode, Error> {
     let client = Client::new(global, &some.at)?;
     let names = services_of(&client, &some.stack)?.into_iter().map(|view| view.service.spec.name);
     logs::print(&client, &names.collect::<Vec<_>>(), &some.which)
-}
-
-/// Returns a hint for an unreadable compose file, suggesting another one in the same directory if
-/// there is one.
-fn instead_of(file: &Path) -> String {
-    let found = FILES.iter().map(|name| file.with_file_name(name)).find(|path| path != file && path.is_file());
-    match found {
-        Some(path) => format!("there is {}: name it with -c", path.display()),
-        None => "-c names the compose file, - reads it from standard input".to_owned(),
-    }
-}
-
-/// Parses a compose file into a stack name and services. `stack` overrides the name in the file.
-fn read(file: &Path, stack: Option<&str>) -> Result<(String, Vec<ServiceSpec>), Error> {
-    let (shown, text) = if file.as_os_str() == "-" {
-        ("<stdin>".to_owned(), std::io::read_to_string(std::io::stdin())?)
-    } else {
-        let text = std::fs::read_to_string(file).map_err(|error| {
-            Error::new(format!("failed to read {}: {error}", file.display())).hint(instead_of(file))
-        })?;
-        (file.display().to_string(), text)
-    };
-    let folder = std::path::absolute(
-        file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or_else(|| Path::new(".")),
-    )?;
-    let environment = |name: &str| std::env::var(name).ok();
-    let parsed = compose::parse(&shown, &text, stack, &folder, &environment, &|path| std::fs::read_to_string(path))?;
-    parsed.warnings.iter().for_each(|warning| eprintln!("WARNING: {warning}"));
-    Ok((parsed.stack, parsed.services))
 }
 
 /// The action that a deploy takes for one service.
@@ -287,6 +241,7 @@ fn steps(
             };
             port.published = before.ports.iter().find(same).map_or(0, |old| old.published);
         }
+        keep_order(&mut spec.template.container, &before.template.container);
         spec.extra.clone_from(&before.extra);
         spec.template.extra.clone_from(&before.template.extra);
         out.push(if spec == *before {
@@ -301,10 +256,24 @@ fn steps(
     Ok(out)
 }
 
+/// Takes over the order of the deployed lists that only differ in their order. Release 0.2.0 kept
+/// the order of the file, and sorting the lists alone must not replace every instance.
+fn keep_order(new: &mut ContainerConfig, deployed: &ContainerConfig) {
+    let lists =
+        [(&mut new.env, &deployed.env), (&mut new.ulimits, &deployed.ulimits), (&mut new.hosts, &deployed.hosts)];
+    for (new, deployed) in lists {
+        if new.len() == deployed.len() && new.iter().all(|entry| deployed.contains(entry)) {
+            new.clone_from(deployed);
+        }
+    }
+}
+
 pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<ExitCode, Error> {
     let client = Client::new(global, &deploy.at)?;
-    let (stack, specs) = read(&deploy.file.path()?, deploy.stack.as_deref())?;
-    let steps = steps(&client, &stack, specs, deploy.prune, deploy.resolve_image)?;
+    let mut stack = deploy.file.read(deploy.stack.as_deref())?;
+    let files = file::store(&client, &mut stack, deploy.dry_run)?;
+    files.iter().for_each(|file| println!("{file}"));
+    let steps = steps(&client, &stack.name, stack.services, deploy.prune, deploy.resolve_image)?;
     let mut names = Vec::new();
     for step in &steps {
         println!("{step}");
@@ -313,12 +282,16 @@ pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<ExitCode, Error
         }
         match step {
             Step::Create(spec) => {
-                client.send("POST", "/v1/services?resolve=0", &serde_json::to_vec(spec)?)?.json::<ServiceView>()?;
+                warn(
+                    &client
+                        .send("POST", "/v1/services?resolve=0", &serde_json::to_vec(spec)?)?
+                        .json::<ServiceView>()?,
+                );
                 names.push(spec.name.clone());
             }
             Step::Update(spec, generation) => {
                 let path = format!("/v1/services/{}?generation={generation}&resolve=0", encode(&spec.name));
-                client.send("PUT", &path, &serde_json::to_vec(spec)?)?.json::<ServiceView>()?;
+                warn(&client.send("PUT", &path, &serde_json::to_vec(spec)?)?.json::<ServiceView>()?);
                 names.push(spec.name.clone());
             }
             Step::Same(name) => names.push(name.clone()),

@@ -8,7 +8,7 @@ use crate::commands::mesh::client::{Client, encode};
 use crate::error::Error;
 use base64::Engine as _;
 use node::api::view::{FileCreate, FileUpdate, FileView};
-use scheduler::compose::STACK_LABEL;
+use scheduler::service::STACK_LABEL;
 use scheduler::service::{FileKind, ServiceSpec};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -48,7 +48,6 @@ impl fmt::Display for Prepared {
 /// Services outside the stack are updated to a new version at once. The caller updates those of the
 /// stack, so that they are replaced only once. An existing secret or config that does not belong to
 /// the stack is never changed; it is accepted only if it has the same value.
-#[expect(dead_code, reason = "`stack deploy` does not read secrets and configs yet")]
 pub(crate) fn ensure(
     client: &Client,
     stack: &str,
@@ -83,7 +82,6 @@ pub(crate) fn ensure(
 }
 
 /// Checks that an external secret or config exists.
-#[expect(dead_code, reason = "`stack deploy` does not read secrets and configs yet")]
 pub(crate) fn require(client: &Client, kind: FileKind, name: &str) -> Result<Prepared, Error> {
     let Some(view) = find(client, kind, name)? else {
         let error = Error::new(format!("external {kind} {name} does not exist"));
@@ -93,7 +91,6 @@ pub(crate) fn require(client: &Client, kind: FileKind, name: &str) -> Result<Pre
 }
 
 /// Sets the version of each reference in `spec` to the prepared one.
-#[expect(dead_code, reason = "`stack deploy` does not read secrets and configs yet")]
 pub(crate) fn set_versions(spec: &mut ServiceSpec, prepared: &[Prepared]) {
     for file in &mut spec.template.files {
         if let Some(found) = prepared.iter().find(|prepared| file.refers_to(prepared.kind, &prepared.name)) {

@@ -1,0 +1,142 @@
+//! Translates one service of a compose project.
+
+use super::{Keys, deploy, files, network};
+use crate::service::{RestartCondition, RestartPolicy, STACK_LABEL, STOP_GRACE_MS, ServiceSpec};
+use compose::model::{Project, Service, VolumeOptions};
+use container::{ContainerConfig, HealthCheck};
+
+/// Docker's defaults for a health check, which the spec of a service states explicitly.
+const CHECK_NANOS: u64 = 30_000_000_000;
+const CHECK_RETRIES: u32 = 3;
+
+pub(super) fn spec(project: &Project, name: &str, service: &Service, keys: &mut Keys<'_>) -> ServiceSpec {
+    let mut spec = ServiceSpec::new(&format!("{}_{name}", project.name), "");
+    spec.template.container = container(project, name, service, keys);
+    spec.template.files = files::references(project, service, keys);
+    spec.template.restart = restart(&service.restart, keys);
+    spec.ports = network::ports(service, keys);
+    spec.aliases = network::aliases(project, name, service);
+    deploy::apply(service, &mut spec, keys);
+    if let Some(lost_after) = service.mesh.as_ref().and_then(|mesh| mesh.lost_after) {
+        spec.lost_after_ms = lost_after.millis();
+    }
+    // The mesh fetches the image for each node's own platform, so `platform` selects the nodes.
+    let platform = std::mem::take(&mut spec.template.container.platform);
+    if let Some(platform) = Some(platform).filter(|text| !text.is_empty())
+        && let Some(platform) = keys.check("platform", platform.parse::<oci::Platform>())
+    {
+        spec.placement.constraints.push(format!("node.platform.os == {}", platform.os));
+        spec.placement.constraints.push(format!("node.platform.arch == {}", platform.architecture));
+    }
+    spec.labels.insert(STACK_LABEL.to_owned(), project.name.clone());
+    report_keys_of_one_host(service, keys);
+    spec
+}
+
+/// Runs the checks that a node would run on the finished spec.
+pub(super) fn validate(spec: &ServiceSpec, keys: &mut Keys<'_>) {
+    for field in spec.template.container.unsupported_in_services() {
+        keys.fail(key_of(field), "not supported in services");
+    }
+    if let Err(error) = spec.check_placeholders().and_then(|()| spec.clone().accept()) {
+        keys.fail(key_of(&error.field), error.reason);
+    }
+    if let Some(warning) = spec.order_warning() {
+        keys.report.warn(keys.origin.of("deploy"), warning);
+    }
+}
+
+/// Returns the compose key that sets a field of the spec.
+fn key_of(field: &str) -> &str {
+    match field.split('.').next().unwrap_or(field) {
+        "userns" => "userns_mode",
+        "mounts" => "volumes",
+        "env" => "environment",
+        "args" => "command",
+        "aliases" => "networks",
+        "replicas" | "placement" | "resources" | "update" | "rollback" => "deploy",
+        key => key,
+    }
+}
+
+fn container(project: &Project, name: &str, service: &Service, keys: &mut Keys<'_>) -> ContainerConfig {
+    let mut config = project.template(name, service, keys.report);
+    config.interactive = service.stdin_open;
+    config.networks = network::networks(project, service, keys);
+    config.stop_grace_ms.get_or_insert(STOP_GRACE_MS);
+    config.labels.insert(STACK_LABEL.to_owned(), project.name.clone());
+    if let Some(HealthCheck { interval, timeout, retries, .. }) = &mut config.healthcheck {
+        for nanos in [interval, timeout].into_iter().filter(|nanos| **nanos == 0) {
+            *nanos = CHECK_NANOS;
+        }
+        *retries = if *retries == 0 { CHECK_RETRIES } else { *retries };
+    }
+    for volume in &service.volumes {
+        // The short form creates a missing folder on one host. On a mesh, that would give the
+        // service an empty folder on every node that lacks it, so only an explicit key does.
+        let is_explicit = volume.bind.as_ref().is_some_and(|bind| bind.origin.has("create_host_path"));
+        let target = volume.target.trim_start_matches('/');
+        for mount in config.mounts.iter_mut().filter(|mount| mount.target.trim_start_matches('/') == target) {
+            mount.create_source &= is_explicit;
+        }
+        if volume.origin.has("volume") && volume.volume == Some(VolumeOptions::default()) {
+            keys.below("volumes", &volume.origin).warn("volume", "has no effect, because it is empty");
+        }
+    }
+    config
+}
+
+/// Translates `restart`, the short form of `deploy.restart_policy`. Without it, a service always
+/// restarts.
+fn restart(text: &str, keys: &mut Keys<'_>) -> RestartPolicy {
+    let policy = if text.is_empty() { None } else { keys.check("restart", text.parse()) };
+    let (condition, max_attempts) = match policy {
+        Some(container::RestartPolicy::No) => (RestartCondition::None, 0),
+        Some(container::RestartPolicy::OnFailure { max }) => (RestartCondition::OnFailure, max),
+        Some(container::RestartPolicy::Always | container::RestartPolicy::UnlessStopped) | None => {
+            (RestartCondition::Any, 0)
+        }
+    };
+    RestartPolicy { condition, max_attempts, ..RestartPolicy::default() }
+}
+
+/// Reports the keys that only have a meaning on one host.
+fn report_keys_of_one_host(service: &Service, keys: &mut Keys<'_>) {
+    let has_image = !service.image.is_empty();
+    let pulls = !["never", "build"].contains(&service.pull_policy.as_str());
+    let harmless = [
+        ("attach", service.attach.is_some(), "`stack deploy` prints no logs"),
+        ("build", service.build.is_some() && has_image, "the nodes pull the image"),
+        ("container_name", !service.container_name.is_empty(), "instances are named STACK_SERVICE.SLOT"),
+        ("depends_on", keys.origin.has("depends_on"), "services do not wait for each other"),
+        ("develop", service.develop.is_some(), "`stack deploy` watches no files"),
+        ("expose", !service.expose.is_empty(), "services reach all of each other's ports"),
+        ("links", !service.links.is_empty(), "services find each other by name and by the link's alias"),
+        ("pull_policy", !service.pull_policy.is_empty() && pulls, "--resolve-image decides when tags are looked up"),
+        (
+            "pull_refresh_after",
+            !service.pull_refresh_after.is_empty(),
+            "--resolve-image decides when tags are looked up",
+        ),
+    ];
+    for (key, _, reason) in harmless.into_iter().filter(|(_, is_set, _)| *is_set) {
+        keys.warn(key, format!("not needed in a stack: {reason}"));
+    }
+    let other_node = "the other service may run on another node";
+    let is_shared = |mode: &str| mode.starts_with("service:");
+    let refused = [
+        ("build", service.build.is_some() && !has_image, "build and push the image, and name it with `image`"),
+        ("external_links", !service.external_links.is_empty(), "use the other service's name"),
+        ("ipc", is_shared(&service.ipc), other_node),
+        ("mac_address", !service.mac_address.is_empty(), "the mesh assigns addresses"),
+        ("pid", is_shared(&service.pid), other_node),
+        ("post_start", !service.post_start.is_empty(), "run the command from the entrypoint"),
+        ("pre_stop", !service.pre_stop.is_empty(), "run the command when the stop signal arrives"),
+        ("pull_policy", !pulls, "a node pulls an image that it lacks"),
+        ("uts", is_shared(&service.uts), other_node),
+        ("volumes_from", !service.volumes_from.is_empty(), other_node),
+    ];
+    for (key, _, reason) in refused.into_iter().filter(|(_, is_set, _)| *is_set) {
+        keys.fail(key, format!("not supported in services: {reason}"));
+    }
+}
