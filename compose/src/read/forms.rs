@@ -20,7 +20,7 @@ pub(crate) fn one_or_many<T: Item>(list: &mut Vec<T>, node: &Node, reader: &mut 
     }
 }
 
-/// Reads a list whose items may be numbers.
+/// Reads a list of strings or numbers. Numbers become strings.
 pub(crate) fn scalars(list: &mut Vec<String>, node: &Node, reader: &mut Reader<'_>) {
     append(list, reader.list(node).iter().filter_map(|node| reader.scalar(node)));
 }
@@ -46,7 +46,7 @@ pub(crate) fn path(path: &mut String, node: &Node, reader: &mut Reader<'_>) {
     }
 }
 
-/// Reads a mapping of options whose values may be numbers.
+/// Reads a mapping whose values are strings or numbers. Numbers become strings.
 pub(crate) fn options(map: &mut BTreeMap<String, String>, node: &Node, reader: &mut Reader<'_>) {
     merge_entries(map, node, reader, scalar);
 }

@@ -1,0 +1,2 @@
+services: {db: {image: "db:$TAG", volumes: ["./init:/init", "data:/data"]}}
+volumes: {data: }
