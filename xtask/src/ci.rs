@@ -2,7 +2,7 @@
 
 use crate::shell::Result;
 use crate::view::View;
-use crate::{build, counts, failures, shell, soak, suite};
+use crate::{build, corpus, counts, failures, shell, soak, suite};
 use std::process::Command;
 use std::time::Instant;
 
@@ -21,6 +21,11 @@ pub(crate) fn run() -> Result<()> {
     step("build", build::checked)?;
     step("hermetic", || hermetic(&[]))?;
     step("oracle", oracle)?;
+    if let Some(folder) =
+        shell::top().join(corpus::CI_FOLDER).to_str().filter(|path| std::path::Path::new(path).is_dir())
+    {
+        step("corpus", || corpus::run(&[folder.to_owned()]))?;
+    }
     step("integration", suites)?;
     step("soak", || soak::run(&["runtime".to_owned(), "--ci".to_owned()]))?;
     step("demo", demo)

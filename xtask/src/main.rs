@@ -1,10 +1,11 @@
 //! Development and CI tasks, run as `cargo xtask COMMAND`.
 //!
-//! This crate depends on no other workspace crate. It builds and runs the binaries as a user would.
+//! This crate builds and runs the binaries as a user would. Of the workspace, it links only `yaml`.
 
 mod bench;
 mod build;
 mod ci;
+mod corpus;
 mod counts;
 mod dist;
 mod docs;
@@ -27,11 +28,12 @@ const HELP: &str = "cargo xtask COMMAND
   test [FILTER…]        hermetic tests, then integration tests on the release binaries
   ci                    format, lints, build, every test, the demo; must pass before a push
   demo [--keep]         run the demo
-  bench NAME [--json F] runtime | image | engine | mesh, compared with other tools
+  bench NAME [--json F] runtime | image | engine | compose | mesh, compared with other tools
                         (runtime: --view v1|v2|vm, --vm adds a virtual machine, --build-youki)
                         (engine run|ps|data and image pull|unpack|serve run one part; image
                         --without-sha hashes without SHA instructions; SHOAL_BASELINE=DIR
                         adds an older build to runtime and engine)
+  corpus FOLDER         compare `shoal compose config` with docker compose on every YAML file below FOLDER
   soak NAME [--count N] run a CI test with many more iterations (attacks: --minutes M ends it sooner, --write)
   sim --seeds N         the simulator over N seeds (--seed S replays one; --nodes K; --services); --inject CLASS|all: inject
                         a bug and show the checkers' reports; --figures [N]: mesh benchmark results
@@ -63,6 +65,7 @@ fn main() -> ExitCode {
         Some("ci") => ci::run(),
         Some("demo") => shell::run("./demo", rest),
         Some("bench") => bench::run(rest),
+        Some("corpus") => corpus::run(rest),
         Some("soak") => soak::run(rest),
         Some("fuzz") => fuzz::run(rest),
         Some("sim") => shell::cargo(&["run", "--release", "--quiet", "-p", "tests", "--bin", "sim", "--"], rest),

@@ -5,6 +5,7 @@
 //! temporary directory. The cgroup2 mount of a hybrid hierarchy is hidden, because podman cannot
 //! start containers with it. `--quick` reduces the workloads to a tenth.
 
+mod compose;
 mod data;
 
 use super::figure::Figures;
@@ -44,6 +45,10 @@ const IMAGE: &str = "localhost/bench:1";
 pub(super) fn run(args: &[String]) -> Result<()> {
     if std::env::var_os(INSIDE).is_none() {
         return enter(args);
+    }
+    // Adopt daemonized processes, so that the compose benchmark can add up their CPU time.
+    if args.first().is_some_and(|part| part == "compose") {
+        nix::sys::prctl::set_child_subreaper(true).map_err(|error| format!("become a subreaper: {error}"))?;
     }
     let mut figures = Figures::default();
     let bench = Bench::make(args.iter().any(|arg| arg == "--quick"))?;
@@ -251,6 +256,9 @@ impl Bench {
         }
         if self.docker.is_none() {
             figures.unmeasured("docker", "docker is not installed or its daemon starts no container here");
+        }
+        if part == "compose" {
+            return self.compose(figures);
         }
         let all = !["run", "ps", "data"].contains(&part);
         if all || part == "run" {

@@ -83,7 +83,7 @@ pub(crate) fn measured(args: &[String]) -> ExitCode {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "seconds of CPU lie far below 2^52")]
-fn ms(time: TimeVal) -> f64 {
+pub(crate) fn ms(time: TimeVal) -> f64 {
     time.tv_sec() as f64 * 1e3 + time.tv_usec() as f64 / 1e3
 }
 
