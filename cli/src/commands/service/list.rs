@@ -384,6 +384,22 @@ mod tests {
     use scheduler::service::Mode;
 
     #[test]
+    fn replicas_of_a_job_show_its_results() {
+        let shown = |mode: serde_json::Value| {
+            let spec = serde_json::json!({"name": "batch", "mode": mode, "template": {"image": "a"}});
+            let view = serde_json::json!({
+                "service": {"v": 2, "id": "sid", "generation": 1, "spec": spec, "created_ms": 0, "updated_ms": 0},
+                "revision": "r", "running": 1, "wanted": 5, "current": 1, "guarantee": "",
+                "job": {"total": 5, "completed": 3, "failed": 1},
+            });
+            replicas(&serde_json::from_value(view).expect("a view"))
+        };
+        let job = serde_json::json!({"replicated-job": {"completions": 5, "max_concurrent": 2}});
+        assert_eq!(shown(job), "1/2 (3/5 completed, 1 failed)");
+        assert_eq!(shown("global-job".into()), "1/1 (3/5 completed, 1 failed)");
+    }
+
+    #[test]
     fn a_pinned_image_is_shown_by_its_tag() {
         assert_eq!(shown_image("a.b:5000/x:1@sha256:ab", false), "a.b:5000/x:1");
         assert_eq!(shown_image("a.b:5000/x:1@sha256:ab", true), "a.b:5000/x:1@sha256:ab");
