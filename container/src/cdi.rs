@@ -227,7 +227,7 @@ fn check_cdi_kind(text: &str) -> Result<(), ParseError> {
     }
 }
 
-/// Returns true if `text` consists of letters and digits, with `inner` characters only between them.
+/// Returns true if `text` is letters and digits, with `inner` characters only between them.
 fn is_word(text: &str, inner: &str) -> bool {
     const BYTES_MAX: usize = 253;
     let plain = |c: char| c.is_ascii_alphanumeric();

@@ -5,7 +5,7 @@ mod edits;
 mod file;
 
 pub use edits::{Edits, HostNode};
-pub use file::CdiFile;
+pub(crate) use file::CdiFile;
 
 use container::{DeviceCatalog, DeviceNames, DeviceRequest, DeviceShortage, SelectedDevices};
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,7 +58,7 @@ pub struct Registry {
 impl Registry {
     /// Adds the files of one folder. Their devices replace those of folders that were added
     /// earlier. A device that two files of the folder describe is unusable.
-    pub fn add_folder(&mut self, files: Vec<(PathBuf, Result<CdiFile, String>)>) {
+    pub(crate) fn add_folder(&mut self, files: Vec<(PathBuf, Result<CdiFile, String>)>) {
         let mut origins: BTreeMap<String, PathBuf> = BTreeMap::new();
         for (path, file) in files {
             let file = match file {

@@ -348,7 +348,8 @@ pub struct RolloutRow {
     /// because an instance's own record is deleted when its node leaves the mesh.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub done: BTreeSet<Slot>,
-    /// Tasks of a job that have failed for good at this revision. Its completed tasks are in `done`.
+    /// Tasks of a job that failed at this revision and are not retried. The completed tasks are in
+    /// `done`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub failed: BTreeSet<Slot>,
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 /// A valid CDI file: devices of one kind.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct CdiFile {
+pub(crate) struct CdiFile {
     cdi_version: String,
     pub(super) kind: String,
     pub(super) devices: Vec<CdiDevice>,
@@ -26,7 +26,7 @@ pub(super) struct CdiDevice {
 
 impl CdiFile {
     /// Parses a file in JSON or YAML. The error is the reason why the file is invalid.
-    pub fn parse(text: &str, is_json: bool) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str, is_json: bool) -> Result<Self, String> {
         let file: Self = match is_json {
             true => serde_json::from_str(text).map_err(|error| error.to_string())?,
             false => yaml::from_str(text).map_err(|error| error.to_string())?,

@@ -104,8 +104,8 @@ impl Core {
             let instances = [&view.current, &view.outdated, &view.leaving, &view.stopping];
             pending.contains(slot) || instances.iter().any(|rows| !rows.is_empty())
         };
-        let room = concurrency(known).saturating_sub(slots.iter().filter(is_busy).count());
-        while missing.len() > room {
+        let allowed = concurrency(known).saturating_sub(slots.iter().filter(is_busy).count());
+        while missing.len() > allowed {
             missing.pop_last();
         }
     }

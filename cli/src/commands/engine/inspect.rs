@@ -267,7 +267,7 @@ fn host_config(config: &ContainerConfig) -> Value {
         "GroupAdd": group_add, "IpcMode": if ipc.is_empty() { "private" } else { ipc },
         "OomScoreAdj": oom_score_adj.unwrap_or(0), "PidMode": pid, "Privileged": privileged,
         "PublishAllPorts": publish_all, "ReadonlyRootfs": read_only, "SecurityOpt": security_opt,
-        "UTSMode": uts, "UsernsMode": userns, "Isolation": "", "VolumeDriver": "", "DeviceRequests": null,
+        "UTSMode": uts, "UsernsMode": userns, "Isolation": "", "VolumeDriver": "",
         "ShmSize": if *shm_size == 0 { container::conversion::DEFAULT_SHM_BYTES } else { *shm_size },
         "Runtime": "shoal-runtime", "Init": init, "CgroupParent": cgroup_parent,
         "Memory": limits.memory_bytes, "MemorySwap": limits.memory_swap.map_or_else(|| json!(limits.memory_bytes.saturating_mul(2)), Value::from),
