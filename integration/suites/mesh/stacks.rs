@@ -59,6 +59,12 @@ fn a_stack_is_deployed_named_reached_and_removed() {
         let out = deploy(&[]).expect_failure();
         assert!(out.stderr.contains(&format!("{path}{place}")), "{text}: {}", out.stderr);
     }
+    // Options that the engine rejects must also be found before the first service is created.
+    write(
+        "services: {app: {image: a}, db: {image: a, volumes: ['data:/data']}}\nvolumes: {data: {driver_opts: {size: 1}}}",
+    );
+    let out = deploy(&[]).expect_failure();
+    assert!(out.stderr.contains("service shop_db") && out.stderr.contains("volume shop_data"), "{}", out.stderr);
     assert!(!first.shoal(["service", "ls"]).ok().contains("shop_"));
 
     let compose = |version: &str, more: &str| {

@@ -192,8 +192,7 @@ impl port::Engine for Host {
 
 impl Containers for Host {
     fn check_template(&self, container: &ContainerConfig) -> Result<(), HostError> {
-        // The length of the host name is known only after its template variables are expanded.
-        Engine::check_template(&ContainerConfig { hostname: String::new(), ..container.clone() }).map_err(HostError::of)
+        Engine::check_template(container).map_err(HostError::of)
     }
 
     fn missing_source(&self, instance: &InstanceConfig) -> Option<String> {

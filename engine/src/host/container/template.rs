@@ -16,12 +16,15 @@ impl Engine {
     /// Rejects a configuration that no host can run. Nothing here depends on the processors, files
     /// or security modules of this host, because the container may run on another one.
     pub fn check_template(config: &ContainerConfig) -> Result<(), EngineError> {
+        // The length of the host name is known only after its template variables are expanded.
+        let config = &ContainerConfig { hostname: String::new(), ..config.clone() };
         check::config(config, &Processors { count: usize::MAX, online: String::new() }, false)?;
         check::namespaces(config)?;
         let host = Confinement { profile: apparmor::Default::Off, has_apparmor: true, kernel: kernel() };
         Security::parse(config, host)?;
         for mount in config.mounts.iter().filter(|mount| mount.kind == MountKind::Volume) {
-            options::parse(&volume_options(mount))?;
+            options::parse(&volume_options(mount))
+                .map_err(|error| EngineError::Invalid(format!("volume {}: {error}", mount.source)))?;
             check::subpath(&mount.subpath)?;
             // A name with template variables is checked when a node has expanded them.
             if !mount.source.is_empty() && !mount.source.contains("{{") {

@@ -6,6 +6,7 @@ use crate::commands::mesh::client::Client;
 use crate::commands::service::secrets::stack::{Prepared, ensure, require, set_versions};
 use crate::error::Error;
 use compose::Options;
+use engine::Engine;
 use scheduler::stack::{Stack, StackFile, StackFileSource, Unencrypted};
 use std::path::PathBuf;
 
@@ -42,10 +43,14 @@ impl File {
         let options = Options { any_name: true, ..flags.options(&[])? };
         let (folder, mut stack) =
             load_with(&options, |project, report| (project.folder.clone(), Stack::new(project, unencrypted, report)))?;
-        for container in stack.services.iter_mut().map(|spec| &mut spec.template.container) {
+        for spec in &mut stack.services {
+            let container = &mut spec.template.container;
             let profile = container.security_opt.iter().rev().find_map(|option| seccomp_file(option));
             container.seccomp_profile =
                 profile.map(|file| read(&folder.join(file)).map_err(|error| error.code(1))).transpose()?;
+            // The node repeats this check, but by then it has created the services before this one.
+            Engine::check_template(container)
+                .map_err(|error| Error::from(error).context(format!("service {} cannot run", spec.name)).code(1))?;
         }
         Ok(stack)
     }
