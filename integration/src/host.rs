@@ -1,5 +1,6 @@
 //! Simulated hosts, each with its own network namespace and `SHOAL_ROOT`. A [`Lan`] connects them.
 
+use crate::overlay::OverlayRoot;
 use crate::{Cmd, Scratch, binaries};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -12,6 +13,7 @@ static NEXT: AtomicU32 = AtomicU32::new(0);
 pub struct Host {
     /// Name of the network namespace, unique on this machine.
     pub netns: String,
+    overlay: Option<OverlayRoot>,
     scratch: Scratch,
     shoal: PathBuf,
 }
@@ -21,7 +23,7 @@ impl Host {
     pub fn new(what: &str) -> Self {
         let netns = format!("sh{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let _ = Cmd::new("ip").args(["netns", "add", &netns]).ok();
-        let host = Self { netns, scratch: Scratch::new(what), shoal: binaries::folder().join("shoal") };
+        let host = Self { netns, overlay: None, scratch: Scratch::new(what), shoal: binaries::folder().join("shoal") };
         let _ = host.cmd("ip").args(["link", "set", "lo", "up"]).ok();
         host
     }
@@ -30,6 +32,16 @@ impl Host {
     #[must_use]
     pub fn with_binaries(mut self, folder: &Path) -> Self {
         self.shoal = folder.join("shoal");
+        self
+    }
+
+    /// Gives the host a mount namespace in which it sees a copy of this machine's files. Its
+    /// commands may then write anywhere. Only [`Self::root`], the binaries and the folders in
+    /// `shared` are the real ones.
+    #[must_use]
+    pub fn with_private_files(mut self, shared: &[&Path]) -> Self {
+        let binaries = self.shoal.parent().expect("a program is in a folder");
+        self.overlay = Some(OverlayRoot::new(&[&[self.root(), binaries], shared].concat()));
         self
     }
 
@@ -48,6 +60,7 @@ impl Host {
     pub fn cmd(&self, program: impl AsRef<std::ffi::OsStr>) -> Cmd {
         Cmd::new("nsenter")
             .arg(format!("--net={}", self.netns_path().display()))
+            .args(self.overlay.as_ref().map(OverlayRoot::nsenter_flag))
             .arg("--")
             .arg(program)
             .env("SHOAL_ROOT", self.root())

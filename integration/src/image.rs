@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 const LAYER: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 
 /// Builds an OCI archive layer by layer.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Builder {
     name: String,
     blobs: BTreeMap<String, Vec<u8>>,

@@ -10,6 +10,7 @@ pub mod command;
 pub mod deadline;
 pub mod host;
 pub mod image;
+mod overlay;
 pub mod scratch;
 pub mod user;
 

@@ -3,6 +3,8 @@
 //! Covers joining and leaving, replicated keys, service routing, DNS, image transfer between peers,
 //! node failures and updates under load.
 
+#[path = "mesh/corpus.rs"]
+mod corpus;
 #[path = "mesh/data.rs"]
 mod data;
 #[path = "mesh/faults.rs"]

@@ -97,6 +97,13 @@ pub(crate) const COUNTS: &[Count] = &[
         variable: Some("SHOAL_LOAD_KILLS"),
     },
     Count {
+        name: "corpus",
+        round: "applications, and as many stack files, of the compose corpus, run with stand-in images (--only TEXT)",
+        ci: 1,
+        soak: 100,
+        variable: Some("SHOAL_CORPUS_FILES"),
+    },
+    Count {
         name: "upgrade",
         round: "runs of updates and kills under load on two current nodes and one older node (--from COMMIT)",
         ci: 0,

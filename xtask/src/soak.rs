@@ -42,6 +42,7 @@ pub(crate) fn run(args: &[String]) -> Result<()> {
         "load" => load(number, counts::of("kills")?.soak),
         "kills" => load(0, number),
         "data" => data(number, args),
+        "corpus" => corpus(number, args),
         "upgrade" => upgrade(number, args),
         "sim" => sim::run(number, args),
         _ => Err(format!("soak test {name} has no runner")),
@@ -84,6 +85,18 @@ fn data(rounds: u32, args: &[String]) -> Result<()> {
     command.env("SHOAL_DATA_ROUNDS", rounds.to_string()).env("SHOAL_BIN_DIR", shell::bin_dir());
     if let Some(seed) = crate::bench::value(args, "--seed") {
         command.env("SHOAL_DATA_SEED", seed);
+    }
+    shell::status(command)
+}
+
+/// Runs at most `files` applications and `files` stack files of the corpus in `SHOAL_CORPUS`.
+/// `--only TEXT` selects the files whose path contains the text.
+fn corpus(files: u32, args: &[String]) -> Result<()> {
+    let mut command = Command::new(suite::binary("mesh")?);
+    command.args(["corpus::", "--nocapture", "--test-threads", "1"]);
+    command.env("SHOAL_CORPUS_FILES", files.to_string()).env("SHOAL_BIN_DIR", shell::bin_dir());
+    if let Some(text) = crate::bench::value(args, "--only") {
+        command.env("SHOAL_CORPUS_ONLY", text);
     }
     shell::status(command)
 }

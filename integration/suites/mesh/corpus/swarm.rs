@@ -1,0 +1,117 @@
+//! Deploys each swarm stack file of the corpus on three new nodes, and counts the running replicas.
+
+use super::project::{NAME, PLACEHOLDER, Project};
+use super::{Checked, check_each, entries, errors, folder, items, output, stand_in, text};
+use crate::rig::{self, Mesh};
+use integration::Host;
+use std::path::Path;
+use std::time::Duration;
+
+/// The share of files, in percent, that must run.
+const GOAL_PERCENT: usize = 90;
+/// The flag without which `stack deploy` refuses a network that asks for encryption.
+const ALLOW_UNENCRYPTED: &str = "--allow-unencrypted";
+/// Timeout of `stack deploy --wait`. The first health check of some services runs after a minute.
+const WAIT: Duration = Duration::from_secs(150);
+
+/// A stack whose replicas all run.
+struct Deployed {
+    replicas: usize,
+    needs_flag: bool,
+}
+
+#[test]
+fn swarm_stacks_run_all_their_replicas() {
+    let Some(corpus) = folder() else { return };
+    let index = std::fs::read_to_string(corpus.join("FILES.tsv")).expect("the index is readable");
+    let rows = index.lines().filter_map(|row| row.strip_suffix("\tswarm"));
+    let files: Vec<String> = rows.map(|row| row.replacen('/', "+", 1).replace('\t', "/")).collect();
+    let describe = |Deployed { replicas, needs_flag }: &Deployed| match needs_flag {
+        true => format!("{replicas} replicas, only with {ALLOW_UNENCRYPTED}"),
+        false => format!("{replicas} replicas"),
+    };
+    let files: Vec<&str> = files.iter().map(String::as_str).collect();
+    let results = check_each(&files, |file| deploy(&corpus, file), describe);
+    let share = |count: usize| format!("{count} of {} ({} %)", results.len(), count * 100 / results.len().max(1));
+    let passed = results.iter().flatten().count();
+    let without_flag = results.iter().flatten().filter(|stack| !stack.needs_flag).count();
+    println!("stacks: {} run with {ALLOW_UNENCRYPTED}, {} without it", share(passed), share(without_flag));
+    assert!(passed * 100 >= results.len() * GOAL_PERCENT, "{GOAL_PERCENT} % of the stacks must run");
+}
+
+fn deploy(corpus: &Path, file: &str) -> Checked<Deployed> {
+    let image_folder = rig::archive().parent().expect("a file is in a folder");
+    let node = |_| (Host::new("node").with_private_files(&[image_folder]), &[][..]);
+    let mesh = Mesh::of((0..3).map(node).collect());
+    let host = &mesh.nodes[0].host;
+    let project = Project::copy(corpus, file, host)?;
+    prepare(&mesh, &project)?;
+    // The other nodes get the images from the first one.
+    stand_in::load(host, &project)?;
+
+    let timeout = format!("{}s", WAIT.as_secs());
+    let args = ["stack", "deploy", "-c", project.file_name(), "--wait", "--wait-timeout", &timeout, NAME];
+    let command = project.shoal(host, &args).deadline(WAIT + rig::PATIENCE);
+    let mut outcome = command.attempt()?;
+    let needs_flag = !outcome.status.success() && outcome.stderr.contains(ALLOW_UNENCRYPTED);
+    if needs_flag {
+        outcome = command.arg(ALLOW_UNENCRYPTED).attempt()?;
+    }
+    if !outcome.status.success() {
+        return Err(errors(&outcome));
+    }
+    Ok(Deployed { replicas: count_replicas(&mesh, &project)?, needs_flag })
+}
+
+/// Creates the files, volumes, node labels, secrets and configs that the stack expects. External
+/// networks need no command, because a network of a mesh exists as soon as a service names it.
+fn prepare(mesh: &Mesh, project: &Project) -> Checked<()> {
+    // shoal has no volume plugins, and uses an existing volume of the same name instead.
+    let volumes = entries(&project.model["volumes"]).map(|(_, volume)| volume);
+    let of_plugins = volumes.filter(|volume| !["", "local"].contains(&text(&volume["driver"])));
+    let volumes: Vec<&str> =
+        of_plugins.map(|volume| text(&volume["name"])).chain(project.external("volumes")).collect();
+    let constraints = project.services().flat_map(|(_, service)| items(&service["deploy"]["placement"]["constraints"]));
+    let mut labels: Vec<String> = constraints.filter_map(|constraint| required_label(text(constraint))).collect();
+    labels.sort();
+    labels.dedup();
+    for node in &mesh.nodes {
+        project.create_files(&node.host, true)?;
+        for volume in &volumes {
+            let _ = output(&node.shoal(["volume", "create", volume]))?;
+        }
+        for label in &labels {
+            let _ = output(&node.shoal(["node", "update", "--label-add", label, "self"]))?;
+        }
+    }
+    for (section, command) in [("secrets", "secret"), ("configs", "config")] {
+        for name in project.external(section) {
+            let _ = output(&mesh.nodes[0].shoal([command, "create", name, "-"]).input(PLACEHOLDER))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns `KEY=VALUE` for the constraint `node.labels.KEY == VALUE`.
+fn required_label(constraint: &str) -> Option<String> {
+    let (field, value) = constraint.split_once("==")?;
+    let (prefix, key) = field.trim().split_at_checked("node.labels.".len())?;
+    prefix.eq_ignore_ascii_case("node.labels.").then(|| format!("{key}={}", value.trim()))
+}
+
+/// Checks that the nodes run as many containers as the file asks for, and returns their number.
+fn count_replicas(mesh: &Mesh, project: &Project) -> Checked<usize> {
+    let list = ["ps", "--filter", "status=running", "--format", r#"{{.Label "shoal.service"}}"#];
+    let running = mesh.nodes.iter().map(|node| output(&node.shoal(list))).collect::<Checked<String>>()?;
+    for (name, service) in project.services() {
+        let expected = match text(&service["deploy"]["mode"]) {
+            "global" => mesh.nodes.len() as u64,
+            _ => service["deploy"]["replicas"].as_u64().unwrap_or(1),
+        };
+        let found = running.lines().filter(|line| *line == format!("{NAME}_{name}")).count();
+        if found as u64 != expected {
+            return Err(format!("`stack deploy --wait` succeeded, but {name} runs {found} of {expected} replicas"));
+        }
+    }
+    Ok(running.lines().count())
+}
