@@ -218,6 +218,7 @@ services:
     secrets: [file, {source: variable, target: token, uid: "5", mode: 0400}]
     configs: [{source: inline, target: /etc/app/inline.conf}]
   sidecar: {<<: *idle, restart: unless-stopped, network_mode: "service:web"}
+  linked: {<<: *idle, restart: always, links: ["web:www"]}
 "#;
 
 fn start_with_secrets(app: &App) {
@@ -243,7 +244,8 @@ fn secrets_and_configs_come_from_files_variables_and_content() {
 fn a_project_comes_back_after_a_reboot() {
     let app = App::of_shoal("reboot", SECRETS);
     start_with_secrets(&app);
-    app.ok("up -d --force-recreate");
+    // This leaves `linked` older than the container that it links to.
+    app.ok("up -d --force-recreate web sidecar");
     // Imitate a reboot: no process runs, and the saved states are from another boot.
     let folders = std::fs::read_dir(app.host.root().join("data/containers")).expect("containers exist").flatten();
     let files = folders.map(|folder| folder.path().join("state.json"));
@@ -308,7 +310,7 @@ fn a_changed_network_is_recreated_and_an_invalid_change_keeps_the_old_container(
         "network",
         r#"
 services:
-  web: {<<: *idle, working_dir: "${FOLDER:-/}"}
+  web: {<<: *idle, cap_add: ["${CAPABILITY:-CHOWN}"]}
 networks: {default: {ipam: {config: [{subnet: "10.${NET:-77}.0.0/24"}]}}}
 "#,
     );
@@ -316,6 +318,6 @@ networks: {default: {ipam: {config: [{subnet: "10.${NET:-77}.0.0/24"}]}}}
     let _ = app.cmd("up -d").env("NET", "78").run().expect_success();
     assert_eq!(app.sh("web", "hostname -i"), "10.78.0.2");
     let before = app.ok("ps -q");
-    let _ = app.cmd("up -d").env("NET", "78").env("FOLDER", "relative").run().expect_code(1);
+    let _ = app.cmd("up -d").env("NET", "78").env("CAPABILITY", "NOSUCH").run().expect_code(1);
     assert_eq!((app.ok("ps -q"), app.ok("ps -aq")), (before.clone(), before));
 }

@@ -4,7 +4,7 @@ use super::images::{Images, Pull};
 use super::lifecycle::Timeout;
 use super::member::{Member, of_service};
 use super::parallel::{self, locked};
-use super::session::{OneOffs, Session};
+use super::session::{OneOffs, Session, unless_gone};
 use super::template::Template;
 use super::{images, resources};
 use crate::commands::engine::{explain, warn};
@@ -65,33 +65,29 @@ pub(super) fn run(
     needed: &Graph,
     options: &Options<'_>,
 ) -> Result<Converged, Error> {
-    Template::check_all(session, needed)?;
+    session.files()?.check(needed)?;
     let resources = resources::Needed::of(session, needed)?;
     resources.check_external(session)?;
     let images = images::provide(session, needed, &options.pull)?;
-    let lock = session.lock()?;
+    let _lock = session.lock()?;
     let existing = session.members()?;
+    let converger = Converger::new(session, graph, options, &images, &existing);
+    // Most runs change nothing. They need no threads, and no checks of what they would create.
+    let is_unchanged = converger.is_unchanged();
+    if !is_unchanged || graph != needed {
+        Template::check_all(session, needed)?;
+    }
     handle_orphans(session, &existing, options)?;
-    let existing = match resources.provide(session, options.yes)? {
-        resources::Effect::None => existing,
-        resources::Effect::ContainersStopped => session.members()?,
+    let members = match resources.provide(session, options.yes)? {
+        resources::Effect::None if is_unchanged => {
+            let kept = existing.iter().filter(|member| graph.contains(&member.service) && !member.is_one_off());
+            kept.map(|member| converger.keep(member)).collect()
+        }
+        resources::Effect::None => converger.converge()?,
+        resources::Effect::ContainersStopped => {
+            Converger::new(session, graph, options, &images, &session.members()?).converge()?
+        }
     };
-    let first_ids = existing.iter().rev().filter(|member| !member.is_one_off());
-    let first_ids = first_ids.map(|member| (member.service.clone(), member.id().to_owned())).collect();
-    let converger = Converger {
-        session,
-        graph,
-        options,
-        images: &images,
-        existing: &existing,
-        first_ids: Mutex::new(first_ids),
-        stopped: Mutex::default(),
-        planned: Mutex::default(),
-    };
-    parallel::in_order(graph, Direction::DependenciesFirst, |service| converger.service(service))?;
-    let planned = std::mem::take(&mut *locked(&converger.planned));
-    let members = if session.progress.dry_run { planned } else { session.members_of(graph, OneOffs::Exclude)? };
-    drop(lock);
     Ok(Converged { members, images })
 }
 
@@ -126,10 +122,52 @@ struct Converger<'a> {
     planned: Mutex<Vec<Member>>,
 }
 
-impl Converger<'_> {
-    fn service(&self, service: &str) -> Result<(), Error> {
-        let first_ids = locked(&self.first_ids).clone();
-        let template = Template::of(self.session, service, self.images, &first_ids)?;
+/// The changes that one service needs.
+struct ServicePlan<'a> {
+    template: Template<'a>,
+    /// The existing replicas, to which the actions refer by index.
+    members: Vec<&'a Member>,
+    actions: Vec<Action>,
+}
+
+impl<'a> Converger<'a> {
+    fn new(
+        session: &'a Session<'a>,
+        graph: &'a Graph,
+        options: &'a Options<'a>,
+        images: &'a Images,
+        existing: &'a [Member],
+    ) -> Self {
+        let first_ids = Mutex::new(first_ids(existing));
+        Self {
+            session,
+            graph,
+            options,
+            images,
+            existing,
+            first_ids,
+            stopped: Mutex::default(),
+            planned: Mutex::default(),
+        }
+    }
+
+    /// Returns true if every service already has exactly the containers that it should have.
+    fn is_unchanged(&self) -> bool {
+        let keeps_all = |plan: ServicePlan<'_>| plan.actions.iter().all(|action| matches!(action, Action::Keep(_)));
+        self.graph.services().all(|service| self.plan(service).is_ok_and(keeps_all))
+    }
+
+    /// Applies the plans of all services and returns their containers.
+    fn converge(&self) -> Result<Vec<Member>, Error> {
+        parallel::in_order(self.graph, Direction::DependenciesFirst, |service| self.service(service))?;
+        if self.session.progress.dry_run {
+            return Ok(locked(&self.planned).clone());
+        }
+        self.session.members_of(self.graph, OneOffs::Exclude)
+    }
+
+    fn plan<'b>(&'b self, service: &'b str) -> Result<ServicePlan<'b>, Error> {
+        let template = Template::of(self.session, service, self.images, &locked(&self.first_ids))?;
         let mut members = of_service(self.existing, service);
         members.retain(|member| !member.is_one_off());
         let is_named = self.options.named.is_empty() || self.options.named.iter().any(|name| name == service);
@@ -140,6 +178,11 @@ impl Converger<'_> {
             recreate: if is_named { self.options.recreate } else { self.options.recreate_dependencies },
         };
         let actions = plan::actions(&wanted, &members.iter().map(|member| existing(member)).collect::<Vec<_>>());
+        Ok(ServicePlan { template, members, actions })
+    }
+
+    fn service(&self, service: &str) -> Result<(), Error> {
+        let ServicePlan { template, members, actions } = self.plan(service)?;
         // Remove first, because a surplus container may hold a name that a new one needs.
         let (removals, others): (Vec<Action>, Vec<Action>) =
             actions.into_iter().partition(|action| matches!(action, Action::Remove(_)));
@@ -161,7 +204,7 @@ impl Converger<'_> {
             Action::Remove(index) => return self.session.stop_and_remove(members[index], self.options.timeout, false),
             Action::Keep(index) => self.keep(members[index]),
             Action::Recreate(index) => self.recreate(template, members[index])?,
-            Action::Create(number) => template.create(template.replica(number), ["Creating", "Created"], None)?,
+            Action::Create(number) => template.create(template.replica(number), Some(["Creating", "Created"]), None)?,
         };
         locked(&self.planned).push(member);
         Ok(())
@@ -190,9 +233,9 @@ impl Converger<'_> {
             if !locked(&self.stopped).contains(old.id()) {
                 self.session.stop_silently(old, self.options.timeout)?;
             }
-            self.session.limited(|| self.session.engine.remove(old.id(), true, false)).map_err(explain)
+            unless_gone(self.session.limited(|| self.session.engine.remove(old.id(), true, false))).map_err(explain)
         };
-        template.create(config, ["Recreate", "Recreated"], Some(&remove_old))
+        template.create(config, Some(["Recreate", "Recreated"]), Some(&remove_old))
     }
 
     /// Stops the services that depend on `service` with `restart: true`. They start again with the
@@ -207,6 +250,12 @@ impl Converger<'_> {
             parallel::each(&running, |member| self.session.stop(member, self.options.timeout))
         })
     }
+}
+
+/// Returns the id of the first replica of each service. `members` must be sorted by replica number.
+pub(super) fn first_ids(members: &[Member]) -> BTreeMap<String, String> {
+    let replicas = members.iter().rev().filter(|member| !member.is_one_off());
+    replicas.map(|member| (member.service.clone(), member.id().to_owned())).collect()
 }
 
 fn existing(member: &Member) -> Existing<'_> {

@@ -3,7 +3,6 @@
 use super::lifecycle::Services;
 use super::member::Member;
 use super::parallel;
-use super::progress::Style;
 use super::session::Session;
 use super::source::{Policy, ServiceImage};
 use crate::commands::Global;
@@ -12,6 +11,7 @@ use crate::error::Error;
 use compose::graph::Graph;
 use container::ContainerConfig;
 use engine::{EngineError, FoundImage};
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 
@@ -83,8 +83,8 @@ pub(super) fn provide(session: &Session<'_>, graph: &Graph, flags: &Pull) -> Res
     let mut found: BTreeMap<(&str, &str), Option<FoundImage>> = BTreeMap::new();
     let mut pulls: BTreeMap<(&str, &str), &ServiceImage> = BTreeMap::new();
     for image in &services {
-        if !found.contains_key(&image.key()) {
-            found.insert(image.key(), find(session, image)?);
+        if let Entry::Vacant(entry) = found.entry(image.key()) {
+            entry.insert(find(session, image)?);
         }
         let is_stored = found[&image.key()].is_some();
         if image.build.is_some() && flags.build {
@@ -147,10 +147,7 @@ fn find(session: &Session<'_>, image: &ServiceImage) -> Result<Option<FoundImage
 /// Runs `shoal pull` or `shoal push` for an image. Their own progress is not shown, because several
 /// of them run at once.
 fn transfer(session: &Session<'_>, verb: &str, image: &ServiceImage, quiet: bool) -> Result<(), Error> {
-    let mut progress = session.progress;
-    if quiet {
-        progress.style = Style::Quiet;
-    }
+    let progress = session.progress.quiet_if(quiet);
     let mut command = session.shoal()?;
     command.args([verb, "--quiet"]);
     if verb == "pull" && !image.platform.is_empty() {
@@ -166,8 +163,14 @@ fn transfer(session: &Session<'_>, verb: &str, image: &ServiceImage, quiet: bool
             if output.status.success() {
                 return Ok(());
             }
-            let reason = String::from_utf8_lossy(&output.stderr);
-            Err(Error::new(format!("failed to {verb} {}: {}", image.name, reason.trim().trim_start_matches("shoal: "))))
+            // Keep only the last message. Earlier ones report retries.
+            let text = format!("\n{}", String::from_utf8_lossy(&output.stderr));
+            let message = text.rsplit("\nshoal: ").next().unwrap_or_default().trim();
+            Err(Error::new(if message.is_empty() {
+                format!("failed to {verb} {}: {}", image.name, output.status)
+            } else {
+                message.to_owned()
+            }))
         },
     )
 }

@@ -27,6 +27,10 @@ pub(super) fn start(
     members: &[Member],
     launch: Launcher<'_>,
 ) -> Result<(), Error> {
+    if members.iter().all(Member::is_up) {
+        // There is nothing to start, so the conditions can be checked without a thread per service.
+        return graph.services().try_for_each(|service| await_dependencies(session, graph, members, service));
+    }
     parallel::in_order(graph, Direction::DependenciesFirst, |service| {
         let mut stopped = of_service(members, service);
         stopped.retain(|member| !member.is_up());

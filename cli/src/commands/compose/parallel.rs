@@ -8,6 +8,8 @@ use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
 /// Maximum number of threads that [`each`] starts. Stopping a container is mostly waiting, so this
 /// is far above the number of processors.
 const THREADS_MAX: usize = 64;
+/// Maximum number of services for [`in_order`], which starts a thread for each.
+const SERVICES_MAX: usize = 2000;
 
 /// Calls `work` for every service of `graph`, each as soon as its predecessors in `direction` have
 /// succeeded. If `work` fails, the services that come after the failed one are skipped.
@@ -16,6 +18,11 @@ pub(super) fn in_order(
     direction: Direction,
     work: impl Fn(&str) -> Result<(), Error> + Sync,
 ) -> Result<(), Error> {
+    if graph.services().count() > SERVICES_MAX {
+        return Err(
+            Error::new(format!("a command can act on at most {SERVICES_MAX} services")).hint("name the services")
+        );
+    }
     let predecessors = graph.predecessors(direction);
     let succeeded: BTreeMap<&str, OnceLock<bool>> = predecessors.keys().map(|name| (*name, OnceLock::new())).collect();
     let errors = Mutex::new(Vec::new());

@@ -24,6 +24,11 @@ pub(super) struct Progress {
 }
 
 impl Progress {
+    /// Returns a copy that prints nothing if `quiet` is true.
+    pub(super) fn quiet_if(self, quiet: bool) -> Self {
+        Self { style: if quiet { Style::Quiet } else { self.style }, ..self }
+    }
+
     /// Reports that the object `name` of type `kind`, such as `Network`, has reached `status`.
     pub(super) fn report(self, kind: &str, name: &str, status: &str) {
         let id = format!("{kind} {name}");

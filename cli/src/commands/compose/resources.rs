@@ -86,8 +86,7 @@ fn provide_network(session: &Session<'_>, key: &str, settings: &network::Create)
         {
             return Ok(effect);
         }
-        let mut attached = session.members()?;
-        attached.retain(|member| member.is_active() && member.container.record.config.networks.contains(name));
+        let attached = running_on(session, name)?;
         check_replaceable(session, &found, &attached)?;
         parallel::each(&attached, |member| session.stop(member, Timeout::default()))?;
         session.progress.step("Network", name, ["Removing", "Removed"], || remove_network(session, name))?;
@@ -99,6 +98,18 @@ fn provide_network(session: &Session<'_>, key: &str, settings: &network::Create)
         session.engine.networks().create(&request).map(|network| session.engine.network_event(&network, "create", None))
     })?;
     Ok(effect)
+}
+
+/// Returns the project's running containers that are attached to a network, or that share the
+/// network namespace of such a container.
+fn running_on(session: &Session<'_>, network: &str) -> Result<Vec<Member>, Error> {
+    let mut members = session.members()?;
+    let uses = |member: &Member, mode: &str| member.container.record.config.networks.iter().any(|own| own == mode);
+    let attached = members.iter().filter(|member| uses(member, network));
+    let modes: Vec<String> =
+        attached.map(|member| format!("container:{}", member.id())).chain([network.to_owned()]).collect();
+    members.retain(|member| member.is_active() && modes.iter().any(|mode| uses(member, mode)));
+    Ok(members)
 }
 
 /// Fails if a container other than `ours` is attached to a network that has to be recreated.

@@ -4,8 +4,7 @@ use super::converge::{self, Converged, Options};
 use super::exec::{Terminal, detach_keys};
 use super::images::Pull;
 use super::member::Member;
-use super::progress::Style;
-use super::session::{OneOffs, Session};
+use super::session::Session;
 use super::source::Hook;
 use super::template::Template;
 use super::{files, order};
@@ -98,21 +97,16 @@ struct Overrides {
 pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     let service = std::slice::from_ref(&args.service);
     let mut session = Session::load(global, service)?;
-    if args.quiet {
-        session.progress.style = Style::Quiet;
-    }
+    session.progress = session.progress.quiet_if(args.quiet);
     let needed = session.selection(service, args.no_deps);
     let dependencies = needed.clone().without(&args.service);
     let options = Options { remove_orphans: args.remove_orphans, pull: args.pull.clone(), ..Options::standard() };
     let Converged { members, images } = converge::run(&session, &dependencies, &needed, &options)?;
-    let existing = session.members_of(&session.graph, OneOffs::Exclude)?;
-    let first_ids =
-        existing.iter().chain(&members).rev().map(|member| (member.service.clone(), member.id().to_owned()));
-    let template = Template::of(&session, &args.service, &images, &first_ids.collect())?;
+    let template = Template::of(&session, &args.service, &images, &converge::first_ids(&session.members()?))?;
     let config = args.overrides.apply(&session, template.one_off(), &args.command)?;
     order::start(&session, &dependencies, &members, &|member| session.engine.start(member.id()))?;
     order::await_dependencies(&session, &needed, &members, &args.service)?;
-    let member = template.create(config, ["Creating", "Created"], None)?;
+    let member = template.create(config, session.progress.dry_run.then_some(["Creating", "Created"]), None)?;
     if session.progress.dry_run { Ok(ExitCode::SUCCESS) } else { start(&session, &member) }
 }
 

@@ -23,6 +23,8 @@ use std::time::Instant;
 /// Default number of containers that are created, started or removed at once. Removing a container
 /// can take about 60 file descriptors, and the usual limit is 1024.
 const PARALLEL: usize = 12;
+/// Maximum number of containers of one service. A mistyped number must not exhaust the memory.
+const REPLICAS_MAX: u32 = 10_000;
 
 /// Selects whether containers created by `compose run` are included.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -127,7 +129,12 @@ impl<'a> Session<'a> {
 
     /// Returns the number of containers that a service should have.
     pub(super) fn replicas(&self, service: &str) -> Result<u32, Error> {
-        self.scale.get(service).map_or_else(|| Ok(self.files()?.service(service)?.replicas()), |count| Ok(*count))
+        let in_file = self.files()?.service(service)?.replicas();
+        let count = self.scale.get(service).copied().unwrap_or(in_file);
+        if count > REPLICAS_MAX {
+            return Err(Error::new(format!("{count} replicas are more than the limit of {REPLICAS_MAX}")));
+        }
+        Ok(count)
     }
 
     /// Returns true if the compose file asks for at least one container of `service`.
@@ -351,7 +358,7 @@ impl<'a> Session<'a> {
 }
 
 /// Treats a container that another command has removed as stopped and removed.
-fn unless_gone(result: Result<(), EngineError>) -> Result<(), EngineError> {
+pub(super) fn unless_gone(result: Result<(), EngineError>) -> Result<(), EngineError> {
     match result {
         Err(EngineError::NoSuchContainer { .. }) => Ok(()),
         other => other,

@@ -124,7 +124,13 @@ pub(super) struct VolumeSettings {
 impl Source {
     /// Reads the compose files. The profiles of the named `services` are enabled.
     pub(super) fn load(flags: &ProjectFlags, services: &[String]) -> Result<Self, Error> {
-        Ok(Self { project: files::load_with(&flags.options(services)?, |project, _| project)? })
+        let mut project = files::load_with(&flags.options(services)?, |project, _| project)?;
+        if let Some(platform) = project.environment.get("DOCKER_DEFAULT_PLATFORM") {
+            for service in project.services.values_mut().filter(|service| service.platform.is_empty()) {
+                service.platform.clone_from(platform);
+            }
+        }
+        Ok(Self { project })
     }
 
     pub(super) fn service(&self, name: &str) -> Result<&Service, Error> {
@@ -143,12 +149,13 @@ impl Source {
     /// Returns the configuration that the containers of a service share. Call [`Self::check`]
     /// first. References to other services use the container ids in `first_ids`.
     pub(super) fn container(&self, name: &str, first_ids: &BTreeMap<String, String>) -> Result<ContainerConfig, Error> {
-        let mut config = self.project.container(name, self.service(name)?, 1, &mut Report::default());
+        let service = self.service(name)?;
+        let mut config = self.project.container(name, service, 1, &mut Report::default());
         config.seccomp_profile = flags::seccomp_profile(&config.security_opt, &self.project.folder)?;
         // Named volumes are created before their containers, with the options and the labels.
         config.mounts.iter_mut().for_each(|mount| mount.driver_options.clear());
-        for (service, id) in first_ids {
-            compose::plan::refer_by_id(&mut config, &self.project.container_name(service, 1), id);
+        for (other, id) in service.depends_on.keys().filter_map(|other| first_ids.get_key_value(other)) {
+            compose::plan::refer_by_id(&mut config, &self.project.container_name(other, 1), id);
         }
         Ok(config)
     }

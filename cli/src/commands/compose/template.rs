@@ -27,9 +27,8 @@ pub(super) struct Template<'a> {
 }
 
 impl<'a> Template<'a> {
-    /// Fails if the containers of a service in `graph` cannot be created. This needs no image.
+    /// Fails if the containers of a service in `graph` cannot be created.
     pub(super) fn check_all(session: &Session<'_>, graph: &Graph) -> Result<(), Error> {
-        session.files()?.check(graph)?;
         graph
             .services()
             .try_for_each(|service| Self::check(session, service).map_err(|error| of_service(service, error)))
@@ -44,6 +43,8 @@ impl<'a> Template<'a> {
         if !source.inline_files(service)?.is_empty() && config.read_only {
             return Err(Error::new("a read-only service can use only secrets and configs that have a `file`"));
         }
+        // The engine would notice an unknown capability only when the container starts.
+        container::conversion::capability::effective(config.privileged, &config.cap_add, &config.cap_drop)?;
         match session.engine.check_but_image(&config) {
             // The project's networks may not have been created yet.
             Ok(()) | Err(EngineError::Network(engine::network::Error::NotFound { .. })) => Ok(()),
@@ -94,19 +95,24 @@ impl<'a> Template<'a> {
         config
     }
 
-    /// Creates a container and reports it with `words`. `remove_old` removes the container that it
-    /// replaces. In a dry run, the result describes a container that does not exist.
+    /// Creates a container and reports it with `words`, if given. `remove_old` removes the
+    /// container that it replaces. In a dry run, the result describes a container that does not
+    /// exist.
     pub(super) fn create(
         &self,
         config: ContainerConfig,
-        words: [&str; 2],
+        words: Option<[&str; 2]>,
         remove_old: Option<&dyn Fn() -> Result<(), Error>>,
     ) -> Result<Member, Error> {
         let name = config.name.clone();
         let mut created = None;
         let create = || self.create_complete(&config, remove_old).map(|container| created = Some(container));
         let failed = |error: Error| error.context(format!("failed to create container {name}"));
-        self.session.progress.step("Container", &name, words, create).map_err(failed)?;
+        self.session
+            .progress
+            .quiet_if(words.is_none())
+            .step("Container", &name, words.unwrap_or_default(), create)
+            .map_err(failed)?;
         Member::of(created.unwrap_or_else(|| imagined(config)))
             .ok_or_else(|| failed(Error::new("its compose labels are invalid")))
     }
@@ -125,12 +131,12 @@ impl<'a> Template<'a> {
             first.name = plan::draft_name(&config.name, u32::from_be_bytes(engine::host::random::bytes()));
         }
         let created = self.session.limited(|| engine.create(&first)).map_err(explain)?;
-        warn(&created.warnings);
+        warn(&created.warnings.iter().map(|text| format!("{}: {text}", config.name)).collect::<Vec<_>>());
         if is_draft {
             let prepared = self.copy_files(&created.id).and_then(|()| remove_old.map_or(Ok(()), |remove| remove()));
             if prepared.is_err() {
-                // Inherited volumes survive this, because the old container still uses them.
-                engine.remove(&created.id, true, true).ok();
+                // Keep the anonymous volumes of a replacement, because they may hold inherited data.
+                engine.remove(&created.id, true, remove_old.is_none()).ok();
             }
             prepared?;
             engine.rename(&created.id, &config.name).map_err(explain)?;
