@@ -65,8 +65,8 @@ pub(crate) fn normalize(definition: &Command, words: Vec<OsString>) -> Vec<OsStr
 fn switched(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
     let (mut command, mut out) = (definition, Vec::with_capacity(words.len()));
     let mut words = words.into_iter();
-    // The index in `out` of the first argument of `command`. Earlier flags have other meanings: `-f`
-    // is `--file` before `compose logs` and `--follow` after it.
+    // The index in `out` of the first argument of `command`. Earlier flags have other meanings:
+    // `-f` is `--file` before `compose logs` and `--follow` after it.
     let mut first = 0;
     while let Some(word) = words.next() {
         let Some(text) = word.to_str() else {

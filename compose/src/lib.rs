@@ -28,7 +28,7 @@ mod report;
 mod select;
 mod variable;
 
-pub use load::{check_project_name, documents, load};
+pub use load::{ProjectNameError, check_project_name, documents, load};
 pub use model::{Project, Service};
 pub use options::{Environment, Options, ReadFile, STDIN};
 pub use read::words::split_command;

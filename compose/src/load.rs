@@ -75,23 +75,26 @@ fn project_name(
         let of_folder = || normalize_name(&folder.file_name().unwrap_or_default().to_string_lossy());
         in_file.map(|name| normalize_name(&name)).filter(|name| !name.is_empty()).unwrap_or_else(of_folder)
     });
-    if let Err(message) = check_project_name(&name) {
-        report.error(&Place::default(), message);
+    if let Err(error) = check_project_name(&name) {
+        report.error(&Place::default(), error.to_string());
     }
     name
 }
 
+/// A project name that is empty or has characters that are not allowed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "invalid project name {0:?}: use lowercase letters, digits, '-' and '_', start with a letter or digit, and set it \
+     with -p"
+)]
+pub struct ProjectNameError(String);
+
 /// Checks the name of a project.
 ///
 /// # Errors
-/// Returns a message for the user if the name is not valid.
-pub fn check_project_name(name: &str) -> Result<(), String> {
-    let rule = "use lowercase letters, digits, '-' and '_', start with a letter or digit, and set it with -p";
-    if name.is_empty() || name != normalize_name(name) {
-        Err(format!("invalid project name {name:?}: {rule}"))
-    } else {
-        Ok(())
-    }
+/// Fails if the name is not valid.
+pub fn check_project_name(name: &str) -> Result<(), ProjectNameError> {
+    if name.is_empty() || name != normalize_name(name) { Err(ProjectNameError(name.to_owned())) } else { Ok(()) }
 }
 
 /// Makes a project name from `name` by dropping the characters that are not allowed.

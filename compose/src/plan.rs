@@ -31,8 +31,8 @@ pub struct Existing<'a> {
     pub number: u32,
     pub hash: &'a str,
     pub image_id: &'a str,
-    /// True if an interrupted command left the container under its [`draft_name`].
-    pub is_draft: bool,
+    /// True if an interrupted command left the container half removed, or under its [`draft_name`].
+    pub is_incomplete: bool,
 }
 
 /// A change to one container. Existing containers are given by their index in the input.
@@ -53,13 +53,13 @@ pub enum Action {
 pub fn actions(wanted: &Wanted<'_>, existing: &[Existing<'_>]) -> Vec<Action> {
     let Wanted { replicas, hash, image_id, recreate } = *wanted;
     let is_outdated = |container: &Existing<'_>| match recreate {
-        _ if container.is_draft => true,
+        _ if container.is_incomplete => true,
         Recreate::Changed => container.hash != hash || container.image_id != image_id,
         Recreate::Always => true,
         Recreate::Never => false,
     };
     let mut by_preference: Vec<(usize, &Existing<'_>)> = existing.iter().enumerate().collect();
-    by_preference.sort_by_key(|(_, container)| (container.is_draft, is_outdated(container), container.number));
+    by_preference.sort_by_key(|(_, container)| (container.is_incomplete, is_outdated(container), container.number));
     let (mut numbers, mut actions) = (BTreeSet::new(), Vec::new());
     for (index, container) in by_preference {
         let stays = numbers.len() < replicas as usize && numbers.insert(container.number);
@@ -123,7 +123,7 @@ mod tests {
     use super::Action::{Create, Keep, Remove};
     use super::*;
 
-    const CURRENT: Existing<'_> = Existing { number: 1, hash: "new", image_id: "image", is_draft: false };
+    const CURRENT: Existing<'_> = Existing { number: 1, hash: "new", image_id: "image", is_incomplete: false };
 
     fn plan(replicas: u32, recreate: Recreate, existing: &[Existing<'_>]) -> Vec<Action> {
         actions(&Wanted { replicas, hash: "new", image_id: "image", recreate }, existing)
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn a_draft_of_an_interrupted_command_is_never_kept() {
-        let draft = Existing { is_draft: true, ..CURRENT };
+        let draft = Existing { is_incomplete: true, ..CURRENT };
         assert_eq!(plan(1, Recreate::Never, &[draft]), [Action::Recreate(0)]);
         let old = Existing { hash: "old", ..CURRENT };
         assert_eq!(plan(2, Recreate::Changed, &[draft, old]), [Action::Recreate(1), Remove(0), Create(2)]);

@@ -305,6 +305,17 @@ fn concurrent_ups_create_each_container_once() {
 }
 
 #[test]
+fn up_replaces_what_an_interrupted_command_left_behind() {
+    let app = App::of_shoal("killed", "services:\n  db: *idle\n  web: *idle\n");
+    app.ok("create");
+    let _ = app.host.shoal(["rename", "killed-db-1", "killed-db-1.draft-0000abcd"]).ok();
+    let state = app.host.root().join("data/containers").join(app.ok("ps -aq web")).join("state.json");
+    std::fs::write(state, r#"{"version":1,"status":"removing"}"#).expect("the scratch folder is writable");
+    app.ok("up -d");
+    assert_eq!(app.states(), "killed-db-1:running killed-web-1:running");
+}
+
+#[test]
 fn a_changed_network_is_recreated_and_an_invalid_change_keeps_the_old_container() {
     let app = App::of_shoal(
         "network",

@@ -62,7 +62,7 @@ impl Flags {
         let Some(name) = self.project.project_name.clone().filter(|_| self.project.file.is_empty()) else {
             return Ok(None);
         };
-        compose::check_project_name(&name).map_err(Error::new)?;
+        compose::check_project_name(&name)?;
         Ok(Some(name))
     }
 }

@@ -12,6 +12,7 @@ use crate::error::Error;
 use compose::graph::{Direction, Graph};
 use compose::labels;
 use compose::plan::{self, Action, Existing, Recreate, Wanted};
+use engine::container::record::Status;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Mutex;
 
@@ -263,6 +264,6 @@ fn existing(member: &Member) -> Existing<'_> {
         number: member.number.unwrap_or(1),
         hash: member.label(labels::CONFIG_HASH),
         image_id: &member.container.record.image_id,
-        is_draft: plan::is_draft_name(member.name()),
+        is_incomplete: plan::is_draft_name(member.name()) || member.status() == Status::Removing,
     }
 }

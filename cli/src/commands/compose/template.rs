@@ -135,7 +135,7 @@ impl<'a> Template<'a> {
         if is_draft {
             let prepared = self.copy_files(&created.id).and_then(|()| remove_old.map_or(Ok(()), |remove| remove()));
             if prepared.is_err() {
-                // Keep the anonymous volumes of a replacement, because they may hold inherited data.
+                // Keep the anonymous volumes of a replacement: they may hold inherited data.
                 engine.remove(&created.id, true, remove_old.is_none()).ok();
             }
             prepared?;
