@@ -236,6 +236,10 @@ impl Loader<'_> {
                 is_override = true;
             }
             (service.extends, service.origin.place) = (None, place.clone());
+            // The default context is the project's folder, even if `build` came from another file.
+            if let Some(build) = service.build.as_mut().filter(|build| build.context.is_empty()) {
+                build.context = scope.folder.to_string_lossy().into_owned();
+            }
         }
     }
 

@@ -72,9 +72,6 @@ fn build(build: &mut Build, node: &Node, reader: &mut Reader<'_>) {
         Some(_) => context(&mut build.context, node, reader),
         None => merge_keys(build, node, reader),
     }
-    if build.context.is_empty() {
-        build.context = reader.path(".");
-    }
 }
 
 fn context(context: &mut String, node: &Node, reader: &mut Reader<'_>) {

@@ -109,7 +109,8 @@ fn short_form(mount: &mut ServiceVolume, text: &str, node: &Node, reader: &mut R
         mount.bind.get_or_insert_default().create_host_path = true;
     } else {
         mount.kind = Some(MountType::Volume);
-        mount.volume.get_or_insert_default();
+        // docker compose prints an empty `volume` for every such entry but the shortest ones.
+        mount.volume = (text.len() > 2).then(VolumeOptions::default);
     }
     for option in options.split(',') {
         match option {
