@@ -139,11 +139,11 @@ macro_rules! sections {
 macro_rules! keywords {
     ($(
         $(#[$meta:meta])*
-        pub enum $name:ident { $first:ident = $first_word:literal, $($variant:ident = $word:literal,)* }
+        $visibility:vis enum $name:ident { $first:ident = $first_word:literal, $($variant:ident = $word:literal,)* }
     )*) => {$(
         $(#[$meta])*
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
-        pub enum $name {
+        $visibility enum $name {
             #[default]
             #[serde(rename = $first_word)]
             $first,
