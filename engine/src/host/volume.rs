@@ -340,9 +340,10 @@ impl Volumes {
                 // The kernel's NFS client takes an address, not a name.
                 let data = if kind.starts_with("nfs") { resolve_address(&data) } else { data };
                 if !is_mounted(&path).step(|| format!("stat {}", path.display()))? {
+                    // Leave the options out of the error, because they can hold a password.
                     mount(Some(device.as_str()), &path, Some(kind.as_str()), flags, Some(data.as_str()))
                         .map_err(io::Error::from)
-                        .step(|| format!("mount volume {}: {kind} {device} with {data:?}", volume.name))?;
+                        .step(|| format!("mount volume {}: {kind} {device}", volume.name))?;
                 }
             }
         }
