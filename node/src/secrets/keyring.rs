@@ -8,15 +8,17 @@
 
 use super::cipher::MeshKey;
 use super::error::SecretError;
+use super::rows::{self, Record};
 use crate::calls;
 use kernel::file::{Durable, replace_private};
 use p2p::membership::{Liveness, Role};
 use p2p::mesh::{self, Refusal};
-use p2p::table::Table;
+use p2p::table::{Key, Table};
 use p2p::{Mesh, NodeId};
 use rand::seq::SliceRandom;
+use scheduler::service::FileKind;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -30,7 +32,7 @@ const FILE: &str = "secret-keys.json";
 /// Format version of the key file.
 const FORMAT: u32 = 1;
 /// Maximum number of keys. A response with this many stays below 1 MB.
-const KEYS_MAX: usize = 10_000;
+pub(super) const KEYS_MAX: usize = 10_000;
 /// Number of members that are sent a new key at once. The others fetch it when they see a record
 /// that needs it.
 const OFFERS_MAX: usize = 16;
@@ -104,7 +106,13 @@ impl Keyring {
                     return Err(Refusal::new(format!("node {peer} is a reader")));
                 }
                 keyring.add(calls::read(&bytes)?, None).await?;
-                Ok(serde_json::to_vec(&keyring.all())?)
+                // The connection of an evicted node stays open for a moment. Take the keys before
+                // this check, so that they include no key that was generated after the eviction.
+                let keys = keyring.all();
+                if keyring.mesh.get(Key::global(Table::REVOKED, peer.to_string())).await?.is_some() {
+                    return Err(Refusal::new(format!("node {peer} is no longer a member")));
+                }
+                Ok(serde_json::to_vec(&keys)?)
             })
         });
         self.mesh.serve(PROTOCOL, handler).await
@@ -170,10 +178,23 @@ impl Keyring {
     /// Adds keys. They are on disk before they are used.
     async fn add(&self, new: Vec<MeshKey>, own: Option<OwnKey>) -> Result<(), SecretError> {
         let keyring = self.clone();
-        crate::spawn_blocking(move || keyring.save(new, own)).await.map_err(|_| mesh::Error::Stopped)?
+        let in_use = self.keys_in_use().await?;
+        crate::spawn_blocking(move || keyring.save(new, own, &in_use)).await.map_err(|_| mesh::Error::Stopped)?
     }
 
-    fn save(&self, new: Vec<MeshKey>, own: Option<OwnKey>) -> Result<(), SecretError> {
+    /// Returns the ids of the keys that the records of secrets and configs name.
+    async fn keys_in_use(&self) -> Result<BTreeSet<String>, SecretError> {
+        let mut ids = BTreeSet::new();
+        for kind in FileKind::ALL {
+            let rows = self.mesh.rows_with(rows::table(kind), rows::RECORDS, true).await?;
+            ids.extend(rows.iter().filter_map(Record::parse).flat_map(|record| record.keys));
+        }
+        Ok(ids)
+    }
+
+    /// Writes the key file. At the limit, it drops the keys that are not `in_use`, so that a member
+    /// cannot block new keys by sending many useless ones.
+    fn save(&self, new: Vec<MeshKey>, own: Option<OwnKey>, in_use: &BTreeSet<String>) -> Result<(), SecretError> {
         let _saving = self.saving.lock().expect("the lock is not poisoned");
         let mut keys = self.lock().clone();
         let count = keys.by_id.len();
@@ -181,10 +202,13 @@ impl Keyring {
         if keys.by_id.len() == count {
             return Ok(());
         }
+        keys.own = own.or(keys.own);
+        if keys.by_id.len() > KEYS_MAX {
+            keys.by_id.retain(|id, _| in_use.contains(id) || keys.own.as_ref().is_some_and(|own| own.id == *id));
+        }
         if keys.by_id.len() > KEYS_MAX {
             return Err(SecretError::TooManyKeys { most: KEYS_MAX });
         }
-        keys.own = own.or(keys.own);
         let file = KeyFile { v: FORMAT, keys: keys.by_id.values().cloned().collect(), own: keys.own.clone() };
         let bytes = serde_json::to_vec(&file).expect("the value serializes to JSON");
         replace_private(&self.path, &bytes, Durable::Named)

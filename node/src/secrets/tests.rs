@@ -87,6 +87,19 @@ async fn values_written_after_an_eviction_have_a_new_key() {
 }
 
 #[tokio::test]
+async fn useless_keys_from_a_member_do_not_block_a_new_key() {
+    let first = Node::start("n1", Intent::ResumeOrCreate).await;
+    let second = first.admit("n2", Role::Member).await;
+    let old = first.create("a", b"1").await;
+    let useless = (1..keyring::KEYS_MAX).map(|_| cipher::MeshKey::generate()).collect();
+    first.secrets.keyring.import(useless).await.unwrap();
+    first.secrets.mesh.evict(second.secrets.mesh.id(), Actor::default()).await.unwrap();
+    let new = first.create("b", b"2").await;
+    assert_eq!(first.value(&old).await.unwrap(), b"1");
+    assert_eq!(first.value(&new).await.unwrap(), b"2");
+}
+
+#[tokio::test]
 async fn pruning_keeps_needed_versions_and_a_stale_write_leaves_no_rows() {
     let node = Node::start("n1", Intent::ResumeOrCreate).await;
     let old = node.create("a", b"1").await;
