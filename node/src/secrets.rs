@@ -292,9 +292,15 @@ impl Secrets {
         futures::future::join_all(parts.into_iter().map(|key| self.mesh.delete(key, None))).await;
     }
 
-    /// Returns the mesh's keys for a backup, encrypted with `passphrase`.
+    /// Returns the mesh's keys for a backup, encrypted with `passphrase`. Fails if a backup with
+    /// these keys could not restore every secret and config.
     pub(crate) async fn export_keys(&self, passphrase: String) -> Result<LockedKeys, SecretError> {
         self.keyring.fetch().await?;
+        for kind in FileKind::ALL {
+            if let Some(record) = self.list(kind).await?.into_iter().find(|record| !self.can_decrypt(record)) {
+                return Err(SecretError::NoKey { kind, name: record.name });
+            }
+        }
         let keys = self.keyring.all();
         crate::spawn_blocking(move || LockedKeys::lock(&keys, &passphrase)).await.map_err(|_| mesh::Error::Stopped)?
     }

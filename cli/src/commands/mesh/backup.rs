@@ -40,7 +40,7 @@ pub(crate) fn backup(global: &Global, args: &BackupFile) -> Result<ExitCode, Err
     let client = Client::new(global, &args.at)?;
     let passphrase = match &args.passphrase_file {
         Some(file) => Some(read_passphrase(file)?),
-        None if args.without_keys || stored(&client).is_empty() => None,
+        None if args.without_keys || stored(&client)?.is_empty() => None,
         None => Some(prompt_twice()?),
     };
     let answer = match passphrase {
@@ -75,16 +75,19 @@ pub(crate) fn restore(global: &Global, args: &BackupFile) -> Result<ExitCode, Er
         answer = send(Some(prompt("Passphrase of the backup: ")?))?;
     }
     println!("{} rows written", answer.json::<Done>()?.count.unwrap_or(0));
-    for (kind, FileView { name, .. }) in stored(&client).into_iter().filter(|(_, view)| !view.has_key) {
+    for (kind, FileView { name, .. }) in stored(&client)?.into_iter().filter(|(_, view)| !view.has_key) {
         eprintln!("WARNING: this node has no key for {kind} {name}; set it again: shoal {kind} update {name} FILE");
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Returns the mesh's secrets and configs. A node of an older version reports none.
-pub(super) fn stored(client: &Client) -> Vec<(FileKind, FileView)> {
-    let of_kind = |kind| secrets::list(client, kind).unwrap_or_default().into_iter().map(move |view| (kind, view));
-    FileKind::ALL.into_iter().flat_map(of_kind).collect()
+pub(super) fn stored(client: &Client) -> Result<Vec<(FileKind, FileView)>, Error> {
+    let mut all = Vec::new();
+    for kind in FileKind::ALL {
+        all.extend(secrets::list_if_supported(client, kind)?.into_iter().map(|view| (kind, view)));
+    }
+    Ok(all)
 }
 
 fn is_stdio(file: &Path) -> bool {

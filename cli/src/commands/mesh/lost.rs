@@ -31,7 +31,10 @@ pub(crate) fn warn_of_secrets(client: &Client, node: &str) {
     let Some(member) = members.find(|member| member.name == node || member.id.to_string().starts_with(node)) else {
         return;
     };
-    let all = stored(client);
+    let Ok(all) = stored(client) else {
+        eprintln!("WARNING: failed to list the secrets and configs; {} could read all of them", member.name);
+        return;
+    };
     for kind in FileKind::ALL {
         let names: Vec<&str> = all.iter().filter(|(of, _)| *of == kind).map(|(_, view)| view.name.as_str()).collect();
         if !names.is_empty() {

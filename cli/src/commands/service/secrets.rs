@@ -127,6 +127,12 @@ pub(crate) fn list(client: &Client, kind: FileKind) -> Result<Vec<FileView>, Err
     client.get(&format!("/v1/{kind}s"))
 }
 
+/// Lists the secrets or configs. A node of an older version lacks the route and so has none.
+pub(crate) fn list_if_supported(client: &Client, kind: FileKind) -> Result<Vec<FileView>, Error> {
+    let answer = client.send("GET", &format!("/v1/{kind}s"), &[])?;
+    if answer.status() == 404 { Ok(Vec::new()) } else { answer.json() }
+}
+
 fn create(kind: FileKind, global: &Global, create: &Create) -> Result<ExitCode, Error> {
     let Create { name, file, label, driver, template_driver, dry_run, at } = create;
     if driver.is_some() {

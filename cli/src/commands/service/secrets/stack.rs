@@ -103,7 +103,12 @@ pub(crate) fn set_versions(spec: &mut ServiceSpec, prepared: &[Prepared]) {
 pub(crate) fn owned_by(client: &Client, stack: &str) -> Result<Vec<(FileKind, FileView)>, Error> {
     let mut owned = Vec::new();
     for kind in FileKind::ALL {
-        owned.extend(list(client, kind)?.into_iter().filter(|view| belongs_to(view, stack)).map(|view| (kind, view)));
+        owned.extend(
+            super::list_if_supported(client, kind)?
+                .into_iter()
+                .filter(|view| belongs_to(view, stack))
+                .map(|view| (kind, view)),
+        );
     }
     Ok(owned)
 }
