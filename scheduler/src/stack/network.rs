@@ -1,7 +1,7 @@
 //! Translates the networks, aliases and ports of a compose project.
 //!
 //! The mesh has a single network on which all services reach each other, and a stack creates no
-//! others. Of the networks in a file, only the host's network changes a service.
+//! others. Of the networks in a file, only `host` and `none` change a service.
 
 use super::{Keys, Unencrypted};
 use crate::service::{Port, PortMode};
@@ -10,6 +10,8 @@ use compose::model::{self, Ipam, Network, Project, Service, ServiceNetwork};
 
 /// The name of the host's network. Swarm files declare it as an external network.
 const HOST: &str = "host";
+/// The name of the network that connects to nothing.
+const NONE: &str = "none";
 
 /// Reports the settings of the project's networks that the mesh does not apply.
 pub(super) fn check(project: &Project, unencrypted: Unencrypted, report: &mut Report) {
@@ -20,8 +22,7 @@ pub(super) fn check(project: &Project, unencrypted: Unencrypted, report: &mut Re
             &mut Keys { section: format!("networks.{key}"), origin: &network.origin, report },
         );
     }
-    // Services on the host's network are left out, because docker does not isolate them either.
-    let on_mesh = |service: &Service| !service.networks.is_empty() && !is_on_host_network(project, service);
+    let on_mesh = |service: &Service| !service.networks.is_empty() && outside_mesh(project, service).is_none();
     let services: Vec<_> = project.services.iter().filter(|(_, service)| on_mesh(service)).collect();
     let mut pairs =
         services.iter().enumerate().flat_map(|(index, one)| services[..index].iter().map(move |other| (other, one)));
@@ -43,7 +44,7 @@ fn check_network(network: &Network, unencrypted: Unencrypted, keys: &mut Keys<'_
         labels,
         enable_ipv4,
         enable_ipv6,
-        name: _,
+        name,
         external: _,
         extensions: _,
         origin: _,
@@ -70,6 +71,7 @@ fn check_network(network: &Network, unencrypted: Unencrypted, keys: &mut Keys<'_
     }
     let harmless = [
         ("attachable", *attachable),
+        ("driver", driver == HOST && name != HOST),
         ("driver_opts", driver_opts.keys().any(|key| key != "encrypted")),
         ("enable_ipv6", *enable_ipv6 == Some(true)),
         ("ipam", *ipam != Ipam::default()),
@@ -80,9 +82,10 @@ fn check_network(network: &Network, unencrypted: Unencrypted, keys: &mut Keys<'_
     }
 }
 
-fn is_on_host_network(project: &Project, service: &Service) -> bool {
-    let is_host = |key: &String| project.networks.get(key).is_some_and(|network| network.name == HOST);
-    service.network_mode == HOST || service.networks.keys().any(is_host)
+/// Returns `host` or `none` if the service names that network, as its mode or among its networks.
+fn outside_mesh(project: &Project, service: &Service) -> Option<&'static str> {
+    let names = || service.networks.keys().filter_map(|key| project.networks.get(key)).map(|network| &network.name);
+    [NONE, HOST].into_iter().find(|mode| service.network_mode == *mode || names().any(|name| name == mode))
 }
 
 /// Returns the networks of a service's containers. An empty list selects the mesh's network.
@@ -91,13 +94,11 @@ pub(super) fn networks(project: &Project, service: &Service, keys: &mut Keys<'_>
         check_attachment(own, &mut keys.below(&format!("networks.{key}"), &own.origin));
     }
     match service.network_mode.as_str() {
-        _ if is_on_host_network(project, service) => return vec![HOST.to_owned()],
-        "none" => return vec!["none".to_owned()],
-        "" => {}
+        "" | HOST | NONE => {}
         "bridge" | "default" => keys.warn("network_mode", "has no effect: instances join the mesh's network"),
         _ => keys.fail("network_mode", "not supported in services: use host or none, or leave the key out"),
     }
-    Vec::new()
+    outside_mesh(project, service).map(str::to_owned).into_iter().collect()
 }
 
 fn check_attachment(attachment: &ServiceNetwork, keys: &mut Keys<'_>) {

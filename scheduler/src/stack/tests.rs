@@ -148,6 +148,13 @@ fn a_port_keeps_the_address_of_the_file() {
 }
 
 #[test]
+fn a_network_named_none_isolates_the_service() {
+    let (stack, _) =
+        accepted("services: {a: {image: a, networks: [off]}}\nnetworks: {off: {external: true, name: none}}");
+    assert_eq!(stack.services[0].template.container.networks, ["none"]);
+}
+
+#[test]
 fn an_encrypted_network_needs_the_consent_of_the_user() {
     let text = "services: {a: {image: a}}\nnetworks: {default: {driver_opts: {encrypted: ''}}}";
     assert!(translate(text, Unencrypted::Refuse).1[0].contains("--allow-unencrypted"));
