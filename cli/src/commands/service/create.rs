@@ -97,6 +97,7 @@ pub(crate) fn run(global: &Global, create: Create) -> Result<ExitCode, Error> {
     let spec = spec(&create)?;
     spec.check_creation()?;
     spec.clone().accept_new()?;
+    super::list::warn_of_missing_sources(&spec, &create.at);
     let resolve = if create.no_resolve_image { "?resolve=0" } else { "?resolve=1" };
     let path = format!("/v1/services{resolve}{}", if create.dry_run { "&dry_run=1" } else { "" });
     let view: ServiceView = client.send("POST", &path, &serde_json::to_vec(&spec)?)?.json()?;

@@ -7,10 +7,11 @@ use crate::commands::mesh::client::{Client, HostFlag, encode};
 use crate::commands::mesh::show::{Entry, Inspection, Output, short};
 use crate::error::Error;
 use clap::Args;
+use container::MountKind;
 use node::api::view::{InstanceView, ServiceView};
 use oci::quantity::show_ago;
 use scheduler::model::Phase;
-use scheduler::service::{Port, PortMode};
+use scheduler::service::{Port, PortMode, ServiceSpec};
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -122,6 +123,19 @@ pub(super) fn conflicts(view: &ServiceView) -> impl Iterator<Item = String> {
              compare: shoal mesh conflicts show {id}; acknowledge: shoal mesh conflicts resolve {id}"
         )
     })
+}
+
+/// Names each source of a bind mount that this host lacks, before any instance of `spec` starts.
+/// This is only a warning, because other nodes may have the path.
+pub(crate) fn warn_of_missing_sources(spec: &ServiceSpec, at: &HostFlag) {
+    let binds =
+        spec.template.container.mounts.iter().filter(|mount| mount.kind == MountKind::Bind && !mount.create_source);
+    // A path with a placeholder is only known once an instance has been placed.
+    for path in binds.map(|mount| &mount.source).filter(|path| at.is_here() && !path.contains("{{")) {
+        if std::fs::exists(path).is_ok_and(|exists| !exists) {
+            eprintln!("WARNING: this node lacks {path}; {} only starts on nodes that have it", spec.name);
+        }
+    }
 }
 
 /// Prints the warnings that the node returned for a change.

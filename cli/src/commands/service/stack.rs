@@ -4,7 +4,7 @@
 
 mod file;
 
-use super::list::{print_services, ps_of, warn};
+use super::list::{print_services, ps_of, warn, warn_of_missing_sources};
 use super::wait::{Wait, wait_for};
 use super::{each, logs, secrets};
 use crate::commands::Global;
@@ -271,6 +271,7 @@ fn keep_order(new: &mut ContainerConfig, deployed: &ContainerConfig) {
 pub(crate) fn deploy(global: &Global, deploy: &Deploy) -> Result<ExitCode, Error> {
     let client = Client::new(global, &deploy.at)?;
     let mut stack = deploy.file.read(deploy.stack.as_deref())?;
+    stack.services.iter().for_each(|spec| warn_of_missing_sources(spec, &deploy.at));
     let files = file::store(&client, &mut stack, deploy.dry_run)?;
     files.iter().for_each(|file| println!("{file}"));
     let steps = steps(&client, &stack.name, stack.services, deploy.prune, deploy.resolve_image)?;
