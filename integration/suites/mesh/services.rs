@@ -164,13 +164,12 @@ fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
     repeats_are_followed(&mesh.nodes[2], "polite");
     let deaf = ["sh", "-c", "trap '' TERM; while :; do sleep 0.1; done"];
     let _ = create(&mesh, 0, "deaf", &["--stop-grace-period", "1s"], &deaf).expect_success();
-    for (name, code) in [("polite", 0), ("deaf", 137)] {
+    for name in ["polite", "deaf"] {
         let began = Instant::now();
         let _ = first.shoal(["service", "scale", &format!("{name}=0"), "--wait"]).deadline(SLOW).ok();
         // Check only how long the stop took. The container's exit code is no longer available,
         // because scaling to zero deletes both the container and its instance record.
         assert!(began.elapsed() < Duration::from_secs(12), "{name} took {:?}", began.elapsed());
-        let _ = code;
     }
     let _ = first.shoal(["service", "rm", "crash", "once", "absent", "polite", "deaf"]).ok();
 
