@@ -50,7 +50,8 @@ use std::time::Duration;
 /// A container as loaded from disk.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Container {
-    /// Configuration and names. Boxed to make sorting and filtering lists of containers cheap.
+    /// The container's id, name and configuration. Boxed to keep `Container` small, so that lists
+    /// of containers are cheap to sort and filter.
     pub record: Box<Record>,
     pub state: State,
     /// The persistent directory, `data/containers/ID`.
@@ -60,8 +61,8 @@ pub struct Container {
     /// True if the container's monitor (the process that supervises it) is alive. The container is
     /// then starting, running or has just exited.
     pub monitored: bool,
-    /// True if the container's monitor process was killed and `shoal container cleanup` has not yet
-    /// cleaned up after it.
+    /// True if the process that supervises the container (its monitor) was killed, and
+    /// `shoal container cleanup` has not yet run for the container.
     pub abandoned: bool,
 }
 

@@ -43,7 +43,8 @@ pub enum EngineError {
     /// The container failed to start.
     #[error("{message}")]
     Start {
-        /// The exit code for `run`: 125, 126 or 127.
+        /// The exit code for `shoal run`: 127 if the command was not found, 126 if it is not
+        /// executable, and 125 for other failures.
         code: u8,
         message: String,
     },

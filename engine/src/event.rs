@@ -4,9 +4,9 @@ use crate::time::Nanos;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Size limit for one line of the event log. Long attributes are removed from larger events. The
-/// log has a limited size, so a container with huge labels would otherwise push out all other
-/// events.
+/// Maximum size of one line in the event log. A larger event is written without its long
+/// attributes. Otherwise a container with huge labels could fill the size-limited log and displace
+/// all other events.
 pub(crate) const LINE_BYTES_MAX: usize = 64 << 10;
 
 /// The format version of an event log line.
@@ -29,7 +29,8 @@ pub struct Event {
     pub attributes: BTreeMap<String, String>,
 }
 
-/// Returns a copy of the event without oversized or excess attributes.
+/// Returns a copy of the event that fits in one line of the event log. Long attributes are dropped.
+/// If more than 32 remain, only `name`, `image`, `exitCode` and `signal` are kept.
 pub(crate) fn short(event: &Event) -> Event {
     let mut event = event.clone();
     let fits = |text: &str| text.len() <= LINE_BYTES_MAX / 64;

@@ -85,8 +85,8 @@ impl Lines {
         }
         self.held.extend_from_slice(later);
         if self.held.len() >= LINE_BYTES_MAX {
-            // If the buffer ends in an incomplete UTF-8 character, hold those bytes back for the
-            // next call.
+            // The buffered line has reached the size limit, so emit it. If it ends in the middle of
+            // a UTF-8 character, keep those bytes for the next piece.
             let rest = self.held.split_off(boundary(&self.held, self.held.len()));
             out(&std::mem::replace(&mut self.held, rest));
         }

@@ -37,13 +37,13 @@ pub enum Error {
     /// The prefix matches several network ids.
     #[error("network id {name} is ambiguous: {count} networks begin with it")]
     Ambiguous { name: String, count: usize },
-    /// The name is taken.
+    /// A network with this name already exists.
     #[error("network with name {name} already exists")]
     Exists { name: String },
     /// The request is invalid or conflicts with existing state.
     #[error("{reason}")]
     Invalid { reason: String },
-    /// Containers are still attached.
+    /// The network cannot be removed because containers are still attached to it.
     #[error("network {name} has active endpoints: {containers}; stop or disconnect them first")]
     InUse {
         name: String,
@@ -59,7 +59,7 @@ pub enum Error {
     /// The wanted address is held by another container.
     #[error("address {address} is already in use on network {network} by container {holder}")]
     AddressTaken { address: IpAddr, network: String, holder: String },
-    /// The subnet is full.
+    /// Every address in the network's subnet is already assigned.
     #[error("no free address left in {subnet} of network {network}")]
     Exhausted { network: String, subnet: IpNet },
     /// A host port is taken by another container.
@@ -67,7 +67,8 @@ pub enum Error {
     PortTaken {
         /// The port as `ADDRESS:PORT/PROTOCOL`.
         port: String,
-        /// The name of the container that uses the port, or "another program's rule".
+        /// The name of the container that already publishes the port. If no such container is
+        /// known, this is the text "another program's rule".
         holder: String,
     },
     /// A host port is used by a mesh service.
@@ -193,7 +194,8 @@ pub struct Attach {
     pub domain: String,
     /// Upstream DNS servers (`--dns`).
     pub dns: Vec<IpAddr>,
-    /// Routes default traffic through this network. Set for the container's first network.
+    /// True if the container's default route should use this network. Set for only one of the
+    /// container's networks.
     pub default_route: bool,
     /// Ports to publish (`-p`, `-P`). Set for only one of the container's networks.
     pub ports: Vec<PortMapping>,
@@ -217,7 +219,7 @@ pub struct Attachment {
     pub interface: String,
     /// Name of the host end of the veth pair. Empty for macvlan networks.
     pub host_interface: String,
-    /// The hardware address.
+    /// The MAC address of the container's interface.
     pub mac: String,
     /// Addresses with their prefix lengths, IPv4 first.
     pub addresses: Vec<IpNet>,

@@ -61,8 +61,8 @@ fn last_cpu(list: &str) -> Option<u32> {
     list.split([',', '-']).map(|number| number.trim().parse().ok()).max().flatten()
 }
 
-/// Rejects address and alias options. Called for network modes in which the container gets no
-/// address of its own.
+/// Rejects options that set the container's address or network aliases. Call this for network
+/// modes, such as `host`, in which the container has no address of its own.
 fn reject_address_options(config: &ContainerConfig) -> Result<(), EngineError> {
     let said = |given: fn(&Endpoint) -> bool| config.endpoints.values().any(given);
     let given = [

@@ -58,8 +58,8 @@ impl<'a> Keys<'a> {
         Some(out)
     }
 
-    /// Returns the bytes that were held back because they match the start of the detach sequence.
-    /// Call this at the end of input so that they are not lost.
+    /// Returns the input bytes that were buffered because they could be the start of the detach key
+    /// sequence. Call this at the end of input, so that those bytes still reach the container.
     pub(crate) fn rest(&mut self) -> &'a [u8] {
         &self.keys[..std::mem::take(&mut self.matched)]
     }

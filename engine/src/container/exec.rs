@@ -55,8 +55,9 @@ impl ExecOptions {
         Ok(process)
     }
 
-    /// Sets the process's capabilities: all if privileged, the bounding set for root, and none
-    /// otherwise.
+    /// Sets the effective and permitted capabilities of an `exec` process. With `--privileged` it
+    /// gets all capabilities. Otherwise a root process gets those in its bounding set, and any
+    /// other process gets none.
     pub(crate) fn grant(&self, process: &mut Process) -> Result<(), EngineError> {
         if let Some(capabilities) = &mut process.capabilities {
             if self.privileged {

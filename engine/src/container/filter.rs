@@ -140,7 +140,7 @@ pub(crate) struct Known {
     /// The layers of each image named in an `ancestor=` condition, base layer first. `None` if the
     /// image is not stored locally.
     ancestors: HashMap<String, Option<Vec<Digest>>>,
-    /// The layers of the containers' images, by id.
+    /// A cache that maps an image id to the layers of that image.
     images: HashMap<String, Option<Vec<Digest>>>,
 }
 
@@ -179,7 +179,8 @@ fn one(
     let (record, state) = (&container.record, &container.state);
     Ok(match key {
         "id" => record.id.starts_with(value),
-        // docker prefixes names with a slash, so match both with and without it.
+        // docker's API shows a container named `web` as `/web`, and users write patterns for either
+        // form. Match the pattern against both.
         "name" => known
             .names
             .get(value)

@@ -63,7 +63,7 @@ pub(crate) mod stored {
 pub struct Entry {
     pub start: Nanos,
     pub end: Nanos,
-    /// 0 healthy, 1 unhealthy, -1 timed out.
+    /// The probe's exit code: 0 means healthy, 1 unhealthy, and -1 that the probe timed out.
     pub exit_code: i32,
     /// The probe's output, truncated to [`OUTPUT_BYTES_MAX`].
     pub output: String,

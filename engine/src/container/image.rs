@@ -44,8 +44,9 @@ pub(crate) fn defaults(config: ExecutionConfig) -> ImageDefaults {
 /// Converts an image's health check. Negative values are treated as unset.
 fn check(health: Healthcheck) -> HealthCheck {
     let nanos = |value: i64| u64::try_from(value).unwrap_or(0);
-    // Enforce a minimum interval so that an image cannot overload the host. The work of starting a
-    // health probe does not count against the container's resource limits.
+    // Enforce a minimum interval between health probes. The work of starting a probe is done on the
+    // host, outside the container's resource limits, so an image with a tiny interval could
+    // overload the host.
     let bounded = |value: i64| match nanos(value) {
         0 => 0,
         value => value.max(INTERVAL_NS_MIN),
@@ -70,15 +71,16 @@ pub(crate) fn likeness(given: &str, known: &str) -> Option<usize> {
     let (short, base) = (untagged(given), untagged(known));
     let last = |name: &str| name.rsplit('/').next().unwrap_or_default().to_owned();
     if last(&short) == last(&base) {
-        // The names differ only in tag or prefix.
+        // The two image names have the same last path component, so treat them as a close match.
         return Some(1);
     }
     let distance = distance(&short, &base);
-    // Allow two edits, because swapping two letters counts as two.
+    // Accept an edit distance of up to 2, so that a name with two swapped letters still matches.
     (distance <= 2 && distance * 2 < last(&short).len()).then_some(distance + 1)
 }
 
-/// Applies the container's `run` options to the image configuration.
+/// Copies the options that the container was created with, such as its environment and entrypoint,
+/// into the image configuration `config`.
 pub(crate) fn changed(config: &mut ExecutionConfig, record: &Record) -> Result<(), EngineError> {
     let container = &record.config;
     for entry in &container.env {
@@ -102,7 +104,8 @@ pub(crate) fn changed(config: &mut ExecutionConfig, record: &Record) -> Result<(
     }
     config.labels.extend(container.labels.clone());
     config.exposed_ports.extend(exposed(container)?.into_iter().map(|port| (port, json!({}))));
-    // Only anonymous volumes go into the image. Named volumes are specific to this host.
+    // Declare the mount points of the container's anonymous volumes as volumes of the new image.
+    // Leave out named volumes, because they exist only on this host.
     let anonymous = container.mounts.iter().filter(|mount| mount.anonymous);
     config.volumes.extend(anonymous.map(|mount| (mount.target.clone(), json!({}))));
     if !container.stop_signal.is_empty() {

@@ -62,7 +62,8 @@ pub(crate) fn resources(limits: &Limits, numbers: Numbers<'_>) -> Result<LinuxRe
     let memory = LinuxMemory {
         limit: memory_limit,
         reservation: *memory_reservation,
-        // Like docker, allow as much swap as memory if only memory is limited.
+        // If no swap limit was given, allow as much swap as memory, as docker does. The `swap`
+        // field counts memory plus swap, so it is twice the memory limit.
         swap: memory_swap.or_else(|| memory_limit.map(|memory| memory.saturating_mul(2))),
         swappiness: *memory_swappiness,
         disable_oom_killer: oom_kill_disable.then_some(true),

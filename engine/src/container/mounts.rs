@@ -36,8 +36,9 @@ pub(crate) fn bind(mount: &Mount, source: &str, kernel: (u32, u32)) -> SpecMount
     options.push(if mount.options.iter().any(|option| option == "bind") { "bind" } else { "rbind" }.to_owned());
     for option in &mount.options {
         match option.as_str() {
-            // Do not pass these options on to the runtime. `cached` and `delegated` have no effect
-            // on Linux, and shoal applies the others separately.
+            // Leave these options out of the runtime spec. `bind` or `rbind` was already added
+            // above, and `cached` and `delegated` have no effect on Linux. The engine itself
+            // handles the rest.
             "z" | "Z" | "bind" | "rbind" | "cached" | "delegated" | SUBMOUNTS_WRITABLE => {}
             _ => options.push(option.clone()),
         }
@@ -46,8 +47,8 @@ pub(crate) fn bind(mount: &Mount, source: &str, kernel: (u32, u32)) -> SpecMount
         options.push("rprivate".to_owned());
     }
     if mount.read_only {
-        // Like docker 25 and later, make submounts read-only too, so that no host file system is
-        // left writable by accident.
+        // In a read-only bind mount, make the file systems mounted below the source read-only too,
+        // as docker 25 and later do. This needs a recent kernel, and the user can opt out.
         let alone = |option: &String| option == "bind" || option == SUBMOUNTS_WRITABLE;
         let whole = kernel >= SINCE_RRO && !mount.options.iter().any(alone);
         options.push(if whole { "rro" } else { "ro" }.to_owned());

@@ -36,7 +36,7 @@ pub const STATE_VERSION: u32 = 1;
 pub struct Record {
     /// The format version; see [`RECORD_VERSION`].
     pub version: u32,
-    /// 64 hexadecimal digits.
+    /// The container id: 64 hexadecimal digits.
     pub id: String,
     /// The container's name, unique on this host.
     pub name: String,
@@ -142,7 +142,8 @@ impl Status {
         }
     }
 
-    /// Returns true if a container with this status should have a running monitor.
+    /// Returns true if a container with this status should have a live monitor, the process that
+    /// supervises it.
     pub fn is_active(self) -> bool {
         matches!(self, Self::Running | Self::Paused | Self::Restarting)
     }
@@ -174,12 +175,13 @@ pub struct State {
     pub error: String,
     /// Number of restarts by the restart policy.
     pub restart_count: u32,
-    /// Failure history that determines the delay before the next restart.
+    /// The recent failures of the container, from which the delay before its next restart is
+    /// computed.
     pub backoff: Backoff,
-    /// True after `stop` or `kill`. The `unless-stopped` policy then does not start the container
-    /// at boot.
+    /// True if the user stopped the container with `stop` or `kill`. The `unless-stopped` restart
+    /// policy then does not start it at boot.
     pub stopped_by_hand: bool,
-    /// `None` if no health check is running.
+    /// The results of the container's health check, or `None` if no health check is running.
     pub health: Option<Health>,
     /// Unknown fields from newer versions, preserved on rewrite.
     #[serde(flatten)]
@@ -192,7 +194,8 @@ impl State {
         Self { version: STATE_VERSION, ..Self::default() }
     }
 
-    /// Corrects a stored state that is stale because the host rebooted or the monitor died.
+    /// Corrects a saved state that is out of date because the host rebooted or the container's
+    /// monitor (its supervising process) died.
     ///
     /// `monitored` is true if the monitor is alive. `lives` checks whether the container's init
     /// process is alive.
@@ -207,13 +210,13 @@ impl State {
         }
         if same_boot && lives(self.process) {
             "its monitor was killed: restart it with `shoal restart`".clone_into(&mut self.error);
-            // Clear the health status. It is stale, because the dead monitor process was the one
-            // that ran the health checks.
+            // Clear the health status. The monitor process ran the health checks, so the status has
+            // not been updated since that process died.
             self.health = None;
             return self;
         }
-        // If the container was waiting to restart after an error, keep that error. It is more
-        // informative than the generic message below.
+        // The container is no longer running. If it was waiting to restart after an error, keep
+        // that error message, because it says more than the generic one set below.
         let is_told = same_boot && self.status == Status::Restarting && !self.error.is_empty();
         self.status = Status::Exited;
         if self.exit_code == 0 {
@@ -236,7 +239,8 @@ impl Record {
         labels
     }
 
-    /// Returns the attributes that are written beside each line of the log.
+    /// Returns the extra key-value pairs to store with each line of the container's log. The
+    /// logging options select them, for example from the container's labels and environment.
     pub fn log_attributes(&self) -> BTreeMap<String, String> {
         let named = LogNames { id: &self.id, name: &self.name, image: &self.image, image_id: &self.image_id };
         let env = container::conversion::environment(&self.defaults.env, &self.config.env, "", false);

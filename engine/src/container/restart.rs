@@ -11,8 +11,8 @@ pub const PAUSE_MAX_MS: u64 = 60_000;
 /// A run at least this long resets the restart backoff, as documented by docker.
 pub const GOOD_RUN_MS: u64 = 10_000;
 
-/// Restart backoff of one container. It is stored in the container's state so that it survives the
-/// death of the monitor.
+/// The state from which a container's next restart delay is computed. It is saved in `state.json`,
+/// so that the delay keeps growing even if the container's monitor process is replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Backoff {

@@ -52,8 +52,9 @@ impl Security {
                     }
                     return Err(EngineError::Invalid(format!("--security-opt {text}: this host has no AppArmor")));
                 }
-                // Only validate the SELinux `label=` option here; `selinux.rs` applies it. This
-                // way, an invalid value is reported even on hosts without SELinux.
+                // Parse the SELinux `label=` option and discard the result, so that an invalid
+                // value is reported even on hosts without SELinux. The option is applied elsewhere,
+                // in `selinux.rs`.
                 ("label", part) => {
                     Labels::new(&Contexts::default(), 0, &[part])
                         .map_err(|error| EngineError::Invalid(format!("--security-opt {error}")))?;

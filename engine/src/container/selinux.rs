@@ -10,13 +10,14 @@ use std::path::Path;
 
 /// Number of SELinux categories in the container policy: c0 to c1023.
 const CATEGORIES: u32 = 1024;
-/// Number of category pairs available to containers. The last pair is reserved for the files of
-/// containers that run without SELinux separation.
+/// Number of SELinux category pairs (such as `c1,c2`) that can be assigned to containers. One more
+/// pair exists, but it is reserved for the files of containers that SELinux does not confine.
 pub(crate) const PAIRS: u32 = CATEGORIES * (CATEGORIES - 1) / 2 - 1;
 /// The SELinux level of files shared by all containers.
 const SHARED: &str = "s0";
 
-/// Host directories that must not be relabelled, because the host might no longer boot.
+/// Host directories whose SELinux label must never be changed for a container, because the host
+/// might then fail to boot.
 const KEPT: [&str; 28] = [
     "/",
     "/bin",
@@ -47,7 +48,8 @@ const KEPT: [&str; 28] = [
     "/var/run",
     "/var/tmp",
 ];
-/// Directory trees in which nothing may be relabelled: kernel file systems and boot files.
+/// Host directory trees in which no SELinux label may be changed for a container: kernel file
+/// systems and boot files.
 const KEPT_WHOLE: [&str; 4] = ["/boot", "/dev", "/proc", "/sys"];
 
 /// The SELinux labels of one container.
@@ -124,8 +126,9 @@ impl Labels {
         Ok(Self { process: Some(process.to_string()), files: Some(files.to_string()) })
     }
 
-    /// Returns the labels for a container without SELinux separation. Its processes inherit the
-    /// caller's label, but its files stay inaccessible to confined containers.
+    /// Returns the SELinux labels for a container that SELinux does not confine. Its processes
+    /// inherit the caller's label. Its files get a reserved category pair, so that confined
+    /// containers cannot access them.
     pub(crate) fn separate_from_none(contexts: &Contexts) -> Result<Self, String> {
         let mut files = Label::parse(&contexts.file)?;
         files.set("level", &level(PAIRS));
@@ -145,8 +148,8 @@ pub(crate) fn same_type(one: &str, other: &str) -> bool {
     Label::parse(one).is_ok_and(|one| Label::parse(other).is_ok_and(|other| one.0[2] == other.0[2]))
 }
 
-/// Returns the level for the category pair with index `pair`: `s0:c0,c1`, `s0:c0,c2`, …
-/// `s0:c1022,c1023`.
+/// Converts the index of an SELinux category pair to an SELinux level. Index 0 is `s0:c0,c1`, index
+/// 1 is `s0:c0,c2`, and the last index is `s0:c1022,c1023`.
 fn level(pair: u32) -> String {
     let (mut first, mut rest) = (0, pair % (PAIRS + 1));
     while rest >= CATEGORIES - 1 - first {

@@ -161,8 +161,9 @@ impl Engine {
         self.load_as(id, true)
     }
 
-    /// Loads a container. `has_run` says whether the container may have a run directory. If it is
-    /// false, the monitor's lock file in that directory is not checked.
+    /// Loads a container by its full id. Pass `has_run = false` if the container is known to have
+    /// no directory under `run/containers`. This skips the check of the monitor's lock file in that
+    /// directory.
     fn load_as(&self, id: &str, has_run: bool) -> Result<Container, EngineError> {
         let data = self.roots.container_data(id);
         let record = match Record::load(&data.join("record.json")) {
@@ -180,16 +181,18 @@ impl Engine {
         };
         let mut state = read()?;
         let run = self.roots.container_run(id);
-        // A monitor process holds a lock file while it is alive. Monitors started by older shoal
-        // versions have no such file, so check their PID instead.
+        // Find out whether the container's monitor process is alive by testing the lock file that
+        // it holds. Monitors of older shoal versions have no lock file, so fall back to checking
+        // the saved PID.
         let monitored = has_run
             .then(|| lock::held(&run))
             .flatten()
             .unwrap_or_else(|| state.status.is_active() && state.boot_id == self.boot_id && state.monitor.alive());
         if monitored != state.status.is_active() {
-            // The state disagrees with whether the monitor is alive, so load it again. The monitor
-            // may have saved a new state and exited since the first read. `State::load` also checks
-            // the run directory, where the state is saved when the data disk is full.
+            // The saved status contradicts the monitor check: for example, it says "running" but
+            // the monitor is gone. The monitor may have saved a new state and exited after our
+            // first read, so read the state again. `State::load` also looks in the run directory,
+            // where the monitor saves the state when the data disk is full.
             state = State::load(&data, &run).or_else(|_| read())?;
         }
         let abandoned = !monitored && state.status.is_active() && state.boot_id == self.boot_id;
@@ -259,8 +262,9 @@ impl Engine {
             .into_iter()
             .zip(&ids)
             .filter_map(|(loaded, id)| {
-                // Do not report a container as damaged if its `record.json` is missing. Another
-                // command is creating or removing it.
+                // Report a container that failed to load as damaged, unless the error is
+                // `NoSuchContainer`. That error means that `record.json` is missing because another
+                // command is creating or removing the container.
                 if let Err(error) = &loaded
                     && !matches!(**error, EngineError::NoSuchContainer { .. })
                 {

@@ -18,7 +18,8 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 
-/// Maximum directory depth. Each level keeps descriptors open.
+/// Maximum directory depth of a copy. It is limited because the copy keeps file descriptors open
+/// for each level.
 const DEPTH_MAX: usize = 200;
 /// Maximum number of attempts to replace a file that another process keeps recreating.
 const REPLACE_MAX: usize = 8;
@@ -40,9 +41,9 @@ pub(crate) struct Merge<'a> {
     pub(crate) owners: Owners<'a>,
     /// Copy all extended attributes, not only `user.*`.
     pub(crate) attributes: bool,
-    /// Inode numbers of source directories that were created implicitly while unpacking a tar
-    /// archive. Their owner and mode are only defaults, so they are not applied to a target
-    /// directory that already exists.
+    /// Inode numbers of the source directories that a tar archive did not list, and that were
+    /// created only as parents of its entries. Their owner and mode are arbitrary, so they are not
+    /// copied to a target directory that already exists.
     pub(crate) implied: &'a BTreeSet<u64>,
 }
 
@@ -121,7 +122,8 @@ impl<'a> Copier<'a> {
         if itself { self.finish(from, to, &fstat(from)?) } else { Ok(()) }
     }
 
-    /// Copies one entry; the last part of `path` is its new name.
+    /// Copies the directory entry `name` from `from` into `to`. The last component of `path` is the
+    /// name of the copy.
     fn entry(
         &mut self,
         from: BorrowedFd<'_>,
@@ -132,7 +134,7 @@ impl<'a> Copier<'a> {
         let new = path.last().cloned().unwrap_or_default();
         let new = new.as_os_str();
         let stat = match fstatat(from, name, AtFlags::AT_SYMLINK_NOFOLLOW) {
-            // The entry was deleted during the copy.
+            // Another process deleted this file after we listed its directory, so skip it.
             Err(Errno::ENOENT) if path.len() > 1 => return Ok(()),
             other => other?,
         };
@@ -233,7 +235,8 @@ impl<'a> Copier<'a> {
                 other => return Ok(other?),
             }
             match unlinkat(to, new, UnlinkatFlags::NoRemoveDir) {
-                // A file that is mounted (`/etc/hosts`) cannot be replaced, only rewritten.
+                // The target file is a mount point, such as a container's `/etc/hosts`, and cannot
+                // be replaced. Truncate it and write into it instead.
                 Err(Errno::EBUSY) => {
                     let fd = openat(to, new, flags | OFlag::O_TRUNC | OFlag::O_NONBLOCK, Mode::empty())?;
                     let regular = SFlag::from_bits_truncate(fstat(&fd)?.st_mode) & SFlag::S_IFMT == SFlag::S_IFREG;
@@ -263,7 +266,8 @@ impl<'a> Copier<'a> {
             other => other?,
         };
         for name in names {
-            // Never copy overlayfs attributes or the SELinux label.
+            // Skip overlayfs's internal attributes and the SELinux label. They describe where the
+            // source file is stored, and would be wrong for the copy.
             let foreign = [&b"trusted.overlay."[..], b"user.overlay.", b"security.selinux"];
             let wanted = self.attributes || name.to_bytes().starts_with(b"user.");
             if !wanted || foreign.iter().any(|prefix| name.to_bytes().starts_with(prefix)) {
@@ -283,7 +287,8 @@ impl<'a> Copier<'a> {
         let (user, group) = (self.owners)(stat.st_uid, stat.st_gid);
         fchownat(to, name, Some(Uid::from_raw(user)), Some(Gid::from_raw(group)), AtFlags::AT_SYMLINK_NOFOLLOW)?;
         if has_mode {
-            // Use a descriptor for chmod: the name could be replaced with a symlink to a host file.
+            // Open the new node and chmod it through its descriptor. A chmod by name is unsafe,
+            // because a container could first replace the node with a symlink to a host file.
             let node = openat(to, name, OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?;
             if SFlag::from_bits_truncate(fstat(&node)?.st_mode) & SFlag::S_IFMT == SFlag::S_IFLNK {
                 return Err(Errno::ELOOP.into());
@@ -301,23 +306,23 @@ impl<'a> Copier<'a> {
 fn content(source: &mut File, target: &mut File) -> io::Result<u64> {
     let length = source.metadata()?.len();
     let (mut copied, mut offset) = (0, 0);
-    // Copy only the data regions, skipping holes. If the reported length is 0, fall through to the
-    // plain copy after the loop, because files such as those in /proc have content despite that
-    // length.
+    // Copy only the data regions of the file and skip its holes. A file that reports length 0 can
+    // still have content, as in /proc, so leave such a file to the plain copy after the loop.
     loop {
         if length == 0 {
             break;
         }
         let start = match lseek(&*source, offset, Whence::SeekData) {
             Ok(start) => start,
-            // The rest of the file is a hole.
+            // ENXIO from `SEEK_DATA` means that the rest of the source is a hole. Extend the target
+            // to the same length.
             Err(Errno::ENXIO) => {
                 if target.metadata()?.len() < length {
                     target.set_len(length)?;
                 }
                 return Ok(copied);
             }
-            // The file system does not support `SEEK_DATA`.
+            // The file system does not support `SEEK_DATA`, so fall back to a plain copy.
             Err(Errno::EINVAL | Errno::EOPNOTSUPP) => break,
             Err(error) => return Err(error.into()),
         };

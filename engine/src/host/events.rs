@@ -45,7 +45,8 @@ pub fn append(file: &Path, event: &Event) -> io::Result<()> {
         line = serde_json::to_vec(&short(event))?;
     }
     line.push(b'\n');
-    // Mode 0600, because events contain the command lines of `exec` and of health checks.
+    // Make the event log readable only by its owner. Events contain the command lines of `exec` and
+    // of health checks, which may include secrets.
     let open = || fs::OpenOptions::new().create(true).append(true).mode(0o600).open(file);
     let mut handle = open()?;
     if handle.metadata()?.len() > FILE_BYTES_MAX {
@@ -55,8 +56,8 @@ pub fn append(file: &Path, event: &Event) -> io::Result<()> {
     handle.write_all(&line)
 }
 
-/// Rotates the event log, unless another process has already done so. In that case the path `file`
-/// no longer refers to the inode that `handle` has open.
+/// Renames the event log `file` to `.1`. Does nothing if `file` is no longer the inode that
+/// `handle` has open, because another process has then already rotated the log.
 fn rotate(file: &Path, handle: &fs::File) -> io::Result<()> {
     let _lock =
         Flock::lock(handle.try_clone()?, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
@@ -89,7 +90,8 @@ impl Watcher {
     /// Blocks until the directory changes or the timeout expires. `None` waits forever.
     pub fn wait(&self, timeout: Option<Duration>) -> io::Result<()> {
         let timeout = timeout.map_or(PollTimeout::NONE, |timeout| {
-            // Round up, since waking early would only cause another wait.
+            // Round the timeout up to whole milliseconds. Waking before the deadline would only
+            // make the caller wait again.
             let ms = i32::try_from(timeout.as_millis() + 1).unwrap_or(i32::MAX);
             PollTimeout::try_from(ms).unwrap_or(PollTimeout::MAX)
         });
@@ -107,8 +109,8 @@ impl Watcher {
 #[derive(Debug)]
 pub struct Follower {
     file: PathBuf,
-    /// The current log file. `before` is the previous, rotated file. It is still read because a
-    /// process that opened it before the rotation may append to it.
+    /// The current event log and our read offset in it. The field `before` holds the previous,
+    /// rotated log, to which a process that opened it before the rotation may still append.
     current: Option<Place>,
     before: Option<Place>,
 }
@@ -127,9 +129,9 @@ impl Follower {
     pub fn new(file: &Path, history: bool) -> io::Result<Self> {
         let mut follower = Self { file: file.to_owned(), current: Place::open(file)?, before: None };
         if history {
-            // Open the rotated file after the current one, so that a rotation between the two opens
-            // cannot make us miss the current file. Both opens then return the same file, and the
-            // inode check drops the duplicate.
+            // Open the rotated log (`.1`) only after the current log. If the log is rotated between
+            // the two opens, we get the same file twice instead of missing one. The inode
+            // comparison drops that duplicate.
             let known = follower.current.as_ref().map(|place| place.inode);
             follower.before = Place::open(&older(file))?.filter(|place| Some(place.inode) != known);
         } else if let Some(place) = &mut follower.current {
@@ -155,7 +157,9 @@ impl Follower {
                 && skipped.inode != before.inode
                 && self.current.as_ref().is_some_and(|current| current.inode != skipped.inode)
             {
-                // The log was rotated twice since the last read.
+                // The event log was rotated twice since the last read, so `.1` is now a file that
+                // we have never opened. Finish reading the older file that we still hold, then
+                // switch to the new `.1`.
                 before.read(&mut events)?;
                 self.before = Some(skipped);
             }

@@ -29,8 +29,9 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
         }
     };
     let pid = Pid::from_raw(i32::try_from(child.id()).expect("PIDs fit in 22 bits"));
-    // Make the child the terminal's foreground process group. Otherwise it would be stopped by
-    // SIGTTIN when it reads from the terminal.
+    // Block all signals so that the loop below can receive them synchronously. Then make the child
+    // the terminal's foreground process group, because it would otherwise be stopped by SIGTTIN
+    // when it reads from the terminal.
     let signals = SigSet::all();
     signals.thread_block().ok();
     nix::unistd::tcsetpgrp(std::io::stdin(), pid).ok();

@@ -27,7 +27,8 @@ pub fn pin(file: &Path, groups: Option<u32>) -> io::Result<()> {
         if let Some(groups) = groups {
             let range = format!("0 {}", groups.saturating_sub(1).min(GROUP_MAX));
             for (name, value) in DEFAULTS.iter().zip(["0", range.as_str()]) {
-                // Best effort: the container also runs without these sysctls.
+                // Ignore a failure to set the sysctl. The container still runs, but its
+                // unprivileged users may be unable to ping or to bind low ports.
                 fs::write(format!("/proc/sys/{}", name.replace('.', "/")), value).ok();
             }
         }
@@ -57,7 +58,8 @@ pub fn pin_of(process: ProcessId, kind: &str, file: &Path) -> io::Result<bool> {
 /// Unmounts a pinned namespace and removes its file.
 pub fn unpin(file: &Path) -> io::Result<()> {
     match umount2(file, MntFlags::MNT_DETACH) {
-        // Already unmounted or missing counts as success.
+        // EINVAL means that the file is not mounted, and ENOENT that it does not exist. Either way
+        // there is nothing to unmount.
         Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => {}
         Err(error) => return Err(error.into()),
     }

@@ -47,7 +47,8 @@ pub struct Networks {
     /// path, so that two engines on one host tend to pick different subnets. It is 0 for
     /// `/var/lib/shoal`.
     pub(crate) salt: u64,
-    /// In rootless mode, the network namespace that holds the bridges.
+    /// In rootless mode, the separate network namespace in which the networks' bridges are created.
+    /// `None` when running as root.
     pub(crate) uplink: Option<Uplink>,
 }
 
@@ -118,7 +119,8 @@ impl Networks {
     /// a different version of shoal.
     pub fn keep(&self, network: &Network) -> Result<(), Error> {
         let folder = self.run_folder(&network.id);
-        // Prevent concurrent removal of the network.
+        // Lock the network so that it cannot be removed while we set up its bridge and DNS
+        // resolver.
         let _held = self.hold(network)?;
         self.prepare(network)?;
         let write = || -> io::Result<()> {

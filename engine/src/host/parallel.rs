@@ -1,8 +1,10 @@
 //! An order-preserving parallel map over a slice.
 
-/// Up to this many items, extra threads bring no speedup.
+/// Slices with at most this many items are processed on the calling thread, because extra threads
+/// would bring no speedup.
 const ALONE: usize = 64;
-/// Maximum number of threads. More would only wait for the file system.
+/// Maximum number of worker threads. The work consists of reading files, so more threads would only
+/// wait for the file system.
 const THREADS_MAX: usize = 8;
 
 /// Applies `work` to every item, in parallel if there are many, and returns the results in order.

@@ -63,7 +63,8 @@ const OOM_SCORE: &str = "/proc/self/oom_score_adj";
 /// Lowers this process's `oom_score_adj` to `score` if permitted. Child processes inherit the
 /// value.
 pub fn protect_from_oom(score: i32) {
-    // A negative score usually needs CAP_SYS_RESOURCE, so fall back to 0.
+    // Try the requested score first and then 0, and stop at the first that can be written. A
+    // negative score usually needs CAP_SYS_RESOURCE. The score is never raised.
     let _ =
         [score, 0].iter().find(|score| own_oom_score() > **score && fs::write(OOM_SCORE, score.to_string()).is_ok());
 }

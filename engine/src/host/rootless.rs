@@ -46,7 +46,7 @@ pub fn enter(roots: &Roots, monitor: &Path) -> Result<Vec<String>, EngineError> 
         return Ok(Vec::new());
     }
     let step = |step: &'static str| move |error: io::Error| EngineError::io(step)(error);
-    // Get the host uid before entering the namespace.
+    // Read the user's uid now, before this process enters the user namespace in which it has uid 0.
     let uid = crate::host::roots::rootless().unwrap_or_default();
     let mut folders = fs::DirBuilder::new();
     folders.recursive(true).mode(0o700);
@@ -83,7 +83,8 @@ pub fn enter(roots: &Roots, monitor: &Path) -> Result<Vec<String>, EngineError> 
         Ok(())
     });
     entered.map_err(step("enter the user's namespaces"))?;
-    // Entering the mount namespace reset the working directory to `/`.
+    // Restore the working directory, which `setns` reset to `/` when we entered the mount
+    // namespace.
     std::env::set_current_dir(cwd).map_err(step("return to the working directory"))?;
     Ok(warnings)
 }
@@ -166,7 +167,7 @@ mod tests {
         fs::set_permissions(&own, fs::Permissions::from_mode(0o755)).unwrap();
         symlink(&own, scratch.join("link")).unwrap();
         assert!(private(&scratch.join("link")).unwrap_err().to_string().contains("is not a directory"));
-        // Only root can chown to another user.
+        // Check that a directory owned by another user is rejected. Setting that up needs root.
         if nix::unistd::geteuid().is_root() {
             std::os::unix::fs::chown(&own, Some(12345), None).unwrap();
             assert!(private(&own).unwrap_err().to_string().contains("belongs to user 12345"));

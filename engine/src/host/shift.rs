@@ -11,7 +11,8 @@ use oci::spec::LinuxIdMapping;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
-/// Maximum directory depth. Each level keeps descriptors open.
+/// Maximum directory depth of the recursive chown. It is limited because the walk keeps file
+/// descriptors open for each level.
 const DEPTH_MAX: usize = 200;
 /// The extended attribute for file capabilities, which chown clears.
 const CAPABILITY: &std::ffi::CStr = c"security.capability";

@@ -56,7 +56,8 @@ pub fn hold() -> io::Result<()> {
         match nix::unistd::read(&stdin, &mut bytes) {
             Err(nix::Error::EAGAIN | nix::Error::EINTR) => {}
             Ok(count) if count > 0 => {}
-            // The slave side of the pty is closed.
+            // Reading from the pty master fails or returns 0 once the program has closed its
+            // terminal, so there is nothing left to keep open.
             _ => return Ok(()),
         }
     }

@@ -16,7 +16,8 @@ pub(crate) fn timed<T>(step: &str, work: impl FnOnce() -> T) -> T {
     let begun = Instant::now();
     let done = work();
     let line = format!("{step} {}\n", begun.elapsed().as_nanos());
-    // Tracing is best effort.
+    // Append the timing to the trace file. Ignore errors, so that tracing never makes the traced
+    // step fail.
     fs::OpenOptions::new()
         .create(true)
         .append(true)

@@ -107,7 +107,8 @@ pub fn main(arguments: &[std::ffi::OsString]) -> io::Result<()> {
         return Ok(());
     }
     if mounts {
-        // Receive later mounts from the host, but do not propagate ours to it.
+        // Make all mounts in the new namespace slaves. Mounts that the host makes later then appear
+        // here, but ours do not appear on the host.
         mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)?;
     }
     nix::unistd::setsid()?;

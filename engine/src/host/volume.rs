@@ -125,14 +125,15 @@ impl Volumes {
             let lock = File::create(draft.join("lock"))?;
             let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
             if !volume.maker.is_empty() {
-                // Register the container as a user before the volume becomes visible. If this
-                // command is killed, the cleanup of that container (`forget`) can then still find
-                // the volume.
+                // Register the creating container as a user of the volume before the volume becomes
+                // visible. If this command is killed, `forget` then finds the volume through that
+                // entry and can remove it.
                 fs::create_dir(draft.join("users"))?;
                 File::create(draft.join("users").join(&volume.maker))?;
             }
             fs::create_dir(draft.join("_data"))?;
-            // All users in the container need access, regardless of our umask.
+            // Set mode 0755 explicitly, so that every user in the container can enter the volume
+            // whatever our umask is.
             fs::set_permissions(draft.join("_data"), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
             fs::write(draft.join("volume.json"), serde_json::to_vec_pretty(volume)?)?;
             File::open(draft.join("volume.json"))?.sync_all()?;
@@ -141,7 +142,8 @@ impl Volumes {
         };
         let written = write();
         if written.is_err() {
-            // Ignore errors: a leftover temporary directory only wastes space.
+            // Creating the volume failed, so remove its temporary directory. Ignore errors, because
+            // a leftover directory only wastes space.
             let _ = remove_tree(&draft);
         }
         written.step(|| format!("write the record of volume {}", volume.name))
@@ -189,7 +191,8 @@ impl Volumes {
         for _ in 0..OBTAIN_MAX {
             let volume = self.create_for(name, options, &BTreeMap::new(), container)?;
             match self.acquire(&volume, container) {
-                // The volume was removed between the two steps; retry.
+                // Another command removed the volume after we found or created it, but before we
+                // registered the container as its user. Try again.
                 Err(Error::NotFound { .. }) => {}
                 other => return other.map(|()| volume),
             }
@@ -295,7 +298,8 @@ impl Volumes {
                         remove_tree(&path).step(step)?;
                     }
                 }
-                // This half-removed volume has already lost its lock file. Finish removing it.
+                // This directory is the remainder of an interrupted volume removal that had already
+                // deleted the lock file. Finish removing it.
                 Err(_) if old => remove_tree(&path).step(step)?,
                 // This half-created volume has no lock file yet, so a command may still be creating
                 // it. Remove the directory only if it is empty.
@@ -337,7 +341,8 @@ impl Volumes {
             Source::Mount { kind, device, options } => {
                 let _lock = self.lock(&volume.name)?;
                 let (flags, data) = flags_and_data(&options);
-                // The kernel's NFS client takes an address, not a name.
+                // For NFS, resolve the server's host name in the mount options, because the kernel
+                // accepts only an IP address.
                 let data = if kind.starts_with("nfs") { resolve_address(&data) } else { data };
                 if !is_mounted(&path).step(|| format!("stat {}", path.display()))? {
                     // Leave the options out of the error, because they can hold a password.
@@ -379,7 +384,8 @@ impl Volumes {
         let fill = |place: &Path| copy::tree(from.as_fd(), File::open(place)?.as_fd(), &owners);
         if own {
             fs::create_dir(&draft).and_then(|()| fill(&draft)).step(step)?;
-            // Keep the SELinux label that an earlier container may have given the empty volume.
+            // The staging directory now holds the volume's future content. Give it the SELinux
+            // label of the empty volume, which an earlier container may have set.
             let label = label::Contexts::host().and_then(|_| label::of(&to));
             label.map_or(Ok(()), |label| label::give(&draft, &label)).step(step)?;
             fs::rename(&draft, &whole).and_then(|()| move_in(&whole, &to)).step(step)?;
@@ -433,7 +439,8 @@ impl Volumes {
                     names.push(volume.name);
                     bytes += size;
                 }
-                // The volume gained a user or was removed since the check.
+                // Skip this volume: since we found it unused, a container has started using it or
+                // another command has removed it.
                 Err(Error::InUse { .. } | Error::NotFound { .. }) => {}
                 Err(error) => return Err(error),
             }

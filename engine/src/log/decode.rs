@@ -16,8 +16,8 @@ fn from_json(line: &[u8], entry: &mut Entry) -> Option<()> {
     from_plain_json(line, entry).or_else(|| from_any_json(line, entry))
 }
 
-/// Decodes a record in the exact layout that the monitor writes, without allocating. Returns `None`
-/// for any other layout, such as a record with attributes.
+/// Decodes a `json-file` log record without allocating, provided that it has exactly the layout
+/// that shoal writes. Returns `None` for any other layout, such as a record with attributes.
 fn from_plain_json(line: &[u8], entry: &mut Entry) -> Option<()> {
     let line = line.strip_prefix(br#"{"log":""#)?.strip_suffix(b"\"}\n")?;
     let (line, time) = line.split_last_chunk::<RFC3339_BYTES>()?;

@@ -36,7 +36,8 @@ pub struct Entry {
     pub time: Nanos,
     /// The text as the container wrote it.
     pub text: Vec<u8>,
-    /// True if log rotation may have deleted entries before this one before they could be read.
+    /// True if some entries that preceded this one may be missing, because log rotation deleted
+    /// their file before it was read.
     pub after_gap: bool,
 }
 
@@ -44,9 +45,10 @@ pub struct Entry {
 /// its string form as an opaque token.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Position {
-    /// The file's inode, which rotation does not change.
+    /// The inode number of the log file. It identifies the file even after rotation has renamed it.
     pub(crate) inode: u64,
-    /// Time of the file's first record, used to detect inode reuse.
+    /// The timestamp of the log file's first record. It distinguishes the file from a later one
+    /// that reuses the same inode number.
     pub(crate) first: Nanos,
     /// Byte offset of the next record.
     pub(crate) offset: u64,
@@ -107,7 +109,7 @@ pub(crate) struct Kept {
     bytes: usize,
     tail: usize,
     bytes_max: usize,
-    /// True if lines were dropped because of `bytes_max`.
+    /// True if older lines were dropped to stay within `bytes_max`.
     pub(crate) too_large: bool,
 }
 

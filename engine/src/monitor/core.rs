@@ -88,7 +88,7 @@ struct Run {
     kill_at: Option<Instant>,
     /// The deadline set by `--timeout`.
     expires: Option<Instant>,
-    /// `None` without a health check.
+    /// The state of the health probes, or `None` if the container has no health check.
     probing: Option<Probing>,
 }
 
@@ -226,7 +226,7 @@ impl Core {
             since: now.clock,
             activity: Activity::Running,
             kill_at: None,
-            // A timeout that overflows the clock never expires.
+            // If `--timeout` is so large that the deadline overflows, set no deadline.
             expires: self.config.timeout.and_then(|timeout| now.clock.checked_add(timeout)),
             probing,
         });
@@ -234,7 +234,8 @@ impl Core {
         self.emit("start", &[]);
         self.actions.push_back(Action::Broadcast(Reply::Started { pid: process.pid }));
         if self.state.stopped_by_hand {
-            // A stop request arrived during the start.
+            // A client asked to stop the container while it was still starting, so kill it now that
+            // it has a process.
             self.kill();
         }
     }
@@ -244,7 +245,8 @@ impl Core {
         self.state.finished = now.time;
         self.state.exit_code = i32::from(if code == 0 { 127 } else { code });
         self.actions.push_back(Action::Broadcast(Reply::Failed { code, message }));
-        // Never retry a failed first start: the user sees the error directly.
+        // Apply the restart policy only if the container has run before. If its very first start
+        // fails, the user who started it gets the error instead.
         let again = if self.state.started == 0 { None } else { self.pause_before_restart(Duration::ZERO) };
         match again {
             Some(pause) => self.restart_in(now, pause),
@@ -308,14 +310,16 @@ impl Core {
                     if grace == Some(Duration::ZERO) { SIGKILL } else { signal.unwrap_or(self.config.stop_signal) };
                 self.send(signal);
             }
-            // No process is running, so just cancel the pending start.
+            // The container is waiting to be started or restarted and has no process to stop. Just
+            // cancel that start.
             RunState::Created | RunState::Restarting { .. } => self.end(),
             RunState::Starting | RunState::Ended => {}
         }
     }
 
     fn signal(&mut self, client: ClientId, signal: i32) {
-        // As in docker, a terminating signal counts as a manual stop.
+        // SIGKILL, SIGTERM and the container's stop signal count as a manual stop, as in docker.
+        // The restart policy then does not restart the container.
         let ends = [SIGKILL, SIGTERM, self.config.stop_signal].contains(&signal);
         if ends {
             self.stopped_by_hand();
@@ -337,8 +341,8 @@ impl Core {
     fn send(&mut self, signal: i32) {
         self.actions.push_back(Action::Signal(signal));
         let is_paused = matches!(&self.life, RunState::Alive(run) if run.activity == Activity::Paused);
-        // Also resume the container if a client has only announced a pause, because the pause may
-        // already have taken effect.
+        // Resume the container if it is paused, and also if a client has announced that it is about
+        // to pause it. That client may have done so already without telling us yet.
         if is_paused || !self.freezers.is_empty() {
             self.actions.push_back(Action::Thaw);
         }
@@ -378,7 +382,8 @@ impl Core {
             }
         }
         if remaining == 0 && matches!(self.life, RunState::Created) {
-            // The launching command died before it requested the start.
+            // The last client disconnected before requesting the start, so the command that
+            // launched this monitor has died. The container will never be started.
             self.life = RunState::Ended;
         }
     }

@@ -37,9 +37,11 @@ pub struct Plan {
     pub tty: bool,
     /// The initial terminal size as (rows, columns).
     pub size: Option<(u16, u16)>,
-    /// Stdin is a pipe that clients can write to, not `/dev/null`.
+    /// If true, the container's stdin is a pipe that attached clients can write to. Otherwise it is
+    /// `/dev/null`.
     pub stdin: bool,
-    /// Close stdin when the attached client disconnects or ends its input.
+    /// If true, the container's stdin is closed when an attached client disconnects or ends its
+    /// input.
     pub stdin_once: bool,
     pub log: LogConfig,
     /// Attributes added to every log line.
@@ -57,8 +59,8 @@ pub struct Plan {
     pub ports: Vec<crate::network::PublishedPort>,
     /// Host ports that the monitor proxies to the container.
     pub forwards: Vec<crate::network::publish::Forward>,
-    /// True for a rootless container. The host cannot route to it, so the port proxy connects from
-    /// inside its network namespace (the file `netns`).
+    /// True for a rootless container. The host has no route to such a container, so the proxy for
+    /// published ports must connect to it from inside the container's network namespace.
     pub is_users: bool,
     /// The directory `run/networks`, in which the monitor finds the DNS resolver of each network.
     /// If the path is empty, the monitor supervises no resolvers.
@@ -89,8 +91,8 @@ pub struct Join {
 impl Plan {
     /// Sets the reserved `ports` and proxied `forwards` from the current network attachments.
     pub fn take_ports(&mut self, attachments: &[Attachment]) {
-        // Do not reserve the ports of the default rootless network, because pasta or slirp4netns
-        // binds them.
+        // Leave out the ports of an attachment that uses pasta or slirp4netns (rootless
+        // networking). That program binds the host ports itself, so the monitor must not.
         let held = attachments.iter().filter(|one| !usernet::is_one(one));
         self.ports = held.flat_map(|one| one.ports.clone()).collect();
         let forwards = |one: &Attachment| match self.is_users {

@@ -1,7 +1,7 @@
 //! Identifies the processes that belong to a health probe, so that all of them can be killed. They
 //! either run in a dedicated cgroup, or inherit a unique `RLIMIT_LOCKS` value that serves as a tag.
 
-/// The name of the probe's cgroup, a child of the container's.
+/// The name of the cgroup in which health probes run. It is a child of the container's cgroup.
 pub(crate) const GROUP: &str = "shoal-probe";
 
 /// The cgroup v1 controllers under which a health probe's cgroup can be created, in order of
@@ -70,8 +70,9 @@ mod tests {
         let hybrid = "5:pids:/shoal/ff/0123abcd\n3:cpu,cpuacct:/x\n1:name=systemd:/\n0::/shoal/ff/0123abcd\n";
         assert_eq!(find(hybrid, &["pids", "cpu"]), Some((Some("pids"), "/shoal/ff/0123abcd".into())));
         assert_eq!(find("0::/parent/shoal-0123abcd\n", &[]), Some((None, "/parent/shoal-0123abcd".into())));
-        // A cgroup that is not named after the container must not be returned. For example, a
-        // container without its own cgroup runs in that of the user's session.
+        // If no cgroup in the list is named after the container, the result must be `None`. For
+        // example, a rootless container without a cgroup of its own runs in the cgroup of the
+        // user's login session.
         for other in ["0::/user.slice/session-1.scope\n", "0::/shoal/0123abcdef\n", "4:freezer:/\n0::/0123abcd\n", ""] {
             assert_eq!(find(other, &["freezer"]), None, "{other}");
         }

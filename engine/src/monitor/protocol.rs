@@ -60,8 +60,9 @@ pub enum Request {
     Start,
     /// Attach this client to the selected streams.
     Attach { stdin: bool, stdout: bool, stderr: bool },
-    /// This client will clean up after the container's final exit. If it disconnects before sending
-    /// [`Request::Cleaned`], the monitor cleans up instead.
+    /// Promises that this client will release the container's resources after its final exit. If
+    /// the client disconnects before sending [`Request::Cleaned`], the monitor releases them
+    /// instead.
     CleanupIsMine,
     /// The client has finished the cleanup.
     Cleaned,
@@ -119,7 +120,8 @@ pub enum Reply {
     },
     /// The container did not start.
     Failed {
-        /// The exit code for `run`: 125, 126 or 127, or 0 if unknown.
+        /// The exit code for `shoal run`: 127 if the command was not found, 126 if it is not
+        /// executable, 125 for other failures, or 0 if the cause is unknown.
         code: u8,
         message: String,
     },

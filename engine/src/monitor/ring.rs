@@ -3,9 +3,10 @@
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Direction {
-    /// From a monitor to the one that it watches.
+    /// Towards the next higher container id, which is the direction in which monitors watch each
+    /// other.
     On,
-    /// From a monitor to the one that watches it.
+    /// Towards the next lower container id, and so to the monitor that watches this one.
     Back,
 }
 
@@ -18,7 +19,8 @@ pub(crate) fn step(
     direction: Direction,
     ids: impl Iterator<Item = String>,
 ) -> Option<String> {
-    // Ids below `own` sort last, because the ring wraps around to reach them.
+    // Sort key for walking the ids in a circle: first the ids above `own`, then, after wrapping
+    // around, those below it.
     let place = |id: &str| (id < own, id.to_owned());
     let others = ids.filter(|id| id != own);
     match direction {

@@ -60,7 +60,7 @@ pub(crate) struct Query {
     pub(crate) class: u16,
     /// Offset of the end of the question section.
     question_end: usize,
-    /// Recursion desired.
+    /// The RD (recursion desired) flag of the query's header.
     recursion: bool,
     /// The UDP payload size advertised by the client; `None` without EDNS.
     pub(crate) edns: Option<usize>,
@@ -213,8 +213,9 @@ pub(crate) fn reply(message: &[u8], query: &Query, answer: &Answer, bytes: usize
         out.extend_from_slice(&[0, 0, 41, high, low, 0, 0, 0, 0, 0, 0]);
         out[11] = 1;
     }
-    // Set the header flags QR, AA, TC and RD (copied from the query), then RA and the response
-    // code.
+    // Fill in the DNS header flags. Byte 2 holds QR (response), AA (authoritative), TC (truncated)
+    // and the query's RD (recursion desired). Byte 3 holds RA (recursion available) and the
+    // response code.
     out[2] = 0x80 | 0x04 | (u8::from(truncated) << 1) | u8::from(query.recursion);
     out[3] = 0x80 | code as u8;
     out[6..8].copy_from_slice(&records.to_be_bytes());

@@ -25,7 +25,7 @@ struct Entry {
     /// The container's DNS domain. When the container looks up `NAME`, `NAME.DOMAIN` is tried
     /// first.
     domain: String,
-    /// True if this network gives the container a gateway.
+    /// True if this network gives the container a default gateway, and so a route to the outside.
     outward: bool,
     /// Upstream servers that replace the host's (`--dns`).
     dns: Vec<IpAddr>,
@@ -44,9 +44,9 @@ struct Services {
 }
 
 impl Services {
-    /// Returns the stack that a container with this DNS domain belongs to. A stack is identified by
-    /// its domain, so the result is `domain` itself, or an empty string if no stack uses that
-    /// domain.
+    /// Returns the compose stack that a container with the DNS domain `domain` belongs to. Stacks
+    /// are identified by their domain, so this returns `domain` if some stack uses it, and an empty
+    /// string otherwise.
     fn stack<'a>(&self, domain: &'a str) -> &'a str {
         if self.domains.contains(domain) { domain } else { "" }
     }
@@ -213,9 +213,9 @@ impl Names {
             Some(addresses) => Some((addresses, true)),
             None => Some((self.last(home, client, name)?, false)),
         };
-        // If the query comes from the host, look up `tasks.NAME` first, which lists the addresses
-        // of the service's containers. The plain name gives the service's virtual IP, and the host
-        // cannot connect to that.
+        // The plain service name resolves to a virtual IP that only containers can connect to. If
+        // the query comes from the host instead, try `tasks.NAME` first, which resolves to the
+        // addresses of the service's containers.
         let instances = if self.knows(home, client) { None } else { look(&format!("tasks.{}", query.name)) };
         let Some((addresses, is_first)) = instances.or_else(|| look(&query.name)) else { return Outcome::Unknown };
         let outcome = if is_first { Outcome::Answer } else { Outcome::Fallback };
@@ -301,7 +301,8 @@ impl Names {
                 return Outcome::Answer(Answer::Name(entry.canonical.clone()));
             }
         }
-        // Do not forward reverse lookups for unused addresses of this network.
+        // No container has this address. If it lies in one of this network's subnets, answer
+        // NXDOMAIN, because upstream DNS servers cannot know it either.
         if subnets.iter().any(|subnet| subnet.contains(&address)) {
             Outcome::Answer(Answer::Negative(Code::NxDomain))
         } else {

@@ -22,7 +22,7 @@ pub const OVERHEAD_BYTES: u32 = 50;
 /// Base value of the conntrack mark that records which peer node forwarded a connection. The top
 /// byte identifies the mark as shoal's. The low 12 bits hold the index of the peer's subnet.
 pub(crate) const MARK: u32 = 0x5a00_0000;
-/// The bits of a mark that shoal uses.
+/// The bits of a conntrack or packet mark that shoal uses: the top byte and the low 12 bits.
 pub(crate) const MARK_MASK: u32 = 0xff00_0fff;
 /// Base id of the routing tables that send replies back through the peer node that forwarded a
 /// connection. A peer's table id is this value plus the index of the peer's subnet.
@@ -48,9 +48,9 @@ pub struct Local {
     pub bridge: String,
     /// The VXLAN network identifier, below 2^24.
     pub vni: u32,
-    /// The UDP port.
+    /// The UDP port of the VXLAN tunnels.
     pub port: u16,
-    /// The MTU of the underlay, in bytes.
+    /// The MTU of the physical network between the hosts, in bytes.
     pub mtu: u32,
 }
 
@@ -87,7 +87,7 @@ pub type OpenPort = (IpAddr, Protocol, u16);
 /// The complete desired state of the overlay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wanted {
-    /// This node.
+    /// The overlay network settings of this node.
     pub local: Local,
     /// The other nodes that are alive.
     pub peers: BTreeSet<Peer>,
@@ -209,8 +209,9 @@ pub(crate) fn source_towards_home(local: &Local, ipv4: bool) -> Option<IpAddr> {
     if ipv4 {
         return Some(device_address(local.subnet).into());
     }
-    // Use the subnet's network address although it is not assigned to any interface. This works
-    // because conntrack reverses the SNAT on replies before they are routed.
+    // For IPv6, use the network address of this node's subnet as the SNAT address. No interface has
+    // that address, but none needs it: conntrack restores the original address in replies before
+    // they are routed.
     local.subnet6.map(|subnet| subnet.network().into())
 }
 

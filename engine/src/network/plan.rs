@@ -68,14 +68,15 @@ pub fn free_subnet4(taken: &[IpNet], default: bool, salt: u64) -> Option<Ipv4Net
     let free = |net: &Ipv4Net| !taken.iter().any(|other| overlap(&IpNet::V4(*net), other));
     let offset = |count: u64| u32::try_from(salt % count).unwrap_or_default();
     if default {
-        // The candidates are 10.92.0.0/16, followed by 10.200.0.0/16 to 10.206.0.0/16.
+        // The default network gets 10.92.0.0/16 or one of 10.200.0.0/16 to 10.206.0.0/16. The list
+        // holds the second byte of each.
         let choices = [92u8, 200, 201, 202, 203, 204, 205, 206];
         return (0..8u32)
             .map(|step| choices[((offset(8) + step) % 8) as usize])
             .filter_map(|second| Ipv4Net::new(Ipv4Addr::new(10, second, 0, 0), 16).ok())
             .find(free);
     }
-    // 10.93.0.0/24 to 10.95.255.0/24: 768 networks.
+    // Other networks get one of the 768 subnets from 10.93.0.0/24 to 10.95.255.0/24.
     (0..768u32)
         .map(|step| (offset(768) + step) % 768)
         .filter_map(|number| {

@@ -48,8 +48,8 @@ pub struct Forward {
     pub protocol: Protocol,
     /// The container's address and port.
     pub target: SocketAddr,
-    /// True if another shoal process has bound the port on the wildcard address, so that the port
-    /// must be shared.
+    /// True if another shoal process has already bound this port on the wildcard address. The proxy
+    /// must then set `SO_REUSEADDR` to bind it on a specific address too.
     #[serde(default)]
     pub beside: bool,
 }

@@ -48,7 +48,7 @@ pub struct Subnet {
 pub struct Network {
     /// Format version.
     pub version: u32,
-    /// 64 hexadecimal digits.
+    /// The network's id: 64 hexadecimal digits.
     pub id: String,
     /// The name, unique on this host.
     pub name: String,

@@ -205,7 +205,9 @@ pub(crate) fn share(
     let mut numbers = HashSet::new();
     for port in ports {
         let addresses = port.host_addresses();
-        // pasta can forward each host port only once, regardless of the address.
+        // Give a port to pasta only if pasta has its IP family enabled and does not have this port
+        // number yet. pasta can forward each port number only once, even on different host
+        // addresses.
         let takes = addresses.iter().any(has) && numbers.insert((port.protocol, port.host_port));
         if takes {
             taken.push(port);

@@ -1,7 +1,7 @@
 //! Classifies file system types as local and persistent, shared (such as NFS) or volatile (such as
 //! tmpfs).
 
-/// File systems that other hosts see as well.
+/// Types of network and cluster file systems, whose data other hosts can access too.
 const SHARED: &[&str] = &[
     "9p",
     "afs",

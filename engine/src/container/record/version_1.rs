@@ -33,7 +33,8 @@ pub(super) fn config(legacy: Value) -> serde_json::Result<ContainerConfig> {
     if let Some(Value::Object(mut limits)) = fields.remove("resources") {
         for (old, new) in [("memory", "memory_bytes"), ("nano_cpus", "cpu_nanos"), ("pids", "pids")] {
             let value = limits.remove(old).and_then(|value| value.as_i64());
-            // For `pids`, 0 meant unlimited in version 1. Now 0 means unset and -1 unlimited.
+            // In version 1, a `pids` limit of 0 or less meant unlimited. In the current format 0
+            // means "not set", so convert such values to -1, which means unlimited.
             let value = value.map(|value| if old == "pids" && value <= 0 { -1 } else { value });
             limits.insert(new.to_owned(), json!(value.unwrap_or(0)));
         }

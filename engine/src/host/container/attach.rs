@@ -39,7 +39,8 @@ pub enum AttachEnd {
     },
     /// The user pressed the detach keys.
     Detached,
-    /// The monitor closed the connection without reporting an exit.
+    /// The container's monitor process closed the connection without reporting that the container
+    /// exited.
     Lost,
 }
 
@@ -85,7 +86,8 @@ impl Engine {
         let _promise = CleanupGuard(launch.client);
         let id = launch.container.id();
         match self.load(id) {
-            // Skip the cleanup, because another command has started the container again.
+            // Another command has already started the container again, so its resources are in use
+            // and must not be released.
             Ok(container) if container.state.status.is_active() => return Ok(()),
             Ok(container) => self.settle(&container),
             Err(EngineError::NoSuchContainer { .. }) => return Ok(()),
@@ -149,7 +151,8 @@ fn carry(client: &mut Client, options: &AttachOptions, signals: &SignalFd) -> io
             PollFd::new(client.stream().as_fd(), PollFlags::POLLIN | more),
             PollFd::new(signals.as_fd(), PollFlags::POLLIN),
         ];
-        // Backpressure: stop reading stdin while data for the monitor is still queued.
+        // Do not read more from stdin while earlier input is still waiting to be sent to the
+        // container's monitor process. This keeps the queue small.
         let can_read = reading && !client.is_waiting();
         if can_read {
             polled.push(PollFd::new(stdin.as_fd(), PollFlags::POLLIN));
@@ -279,7 +282,8 @@ pub(super) fn terminal(
         if can_read {
             polled.push(PollFd::new(stdin.as_fd(), PollFlags::POLLIN));
         }
-        // After the process has exited, only drain the remaining output.
+        // Once the process has exited (`over`), poll without blocking. We then only read the output
+        // that is still buffered in the pty.
         let timeout = if over { PollTimeout::ZERO } else { PollTimeout::NONE };
         match poll(&mut polled, timeout) {
             Ok(_) | Err(nix::Error::EINTR) => {}
@@ -293,7 +297,8 @@ pub(super) fn terminal(
                 Ok(count) if count > 0 => write_whole(&mut stdout, &bytes[..count])?,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && !over => {}
-                // EIO means that the slave side of the pty is closed.
+                // The pty has no more output. Usually the read failed with EIO, which means that
+                // the program has closed its terminal.
                 _ => break false,
             }
             match other.write(&typed) {

@@ -39,9 +39,9 @@ impl Engine {
         let root = self.rootfs(container)?;
         // Export file owners as seen inside the container, not their mapped host ids.
         let first = self.first_id(container);
-        // Open the rootfs directory so that it stays readable even if another command unmounts it.
-        // The container's lock can then be released, and a slow export does not block other
-        // commands.
+        // Keep a descriptor of the rootfs directory, so that it stays readable even if another
+        // command unmounts it. This lets us release the container's lock before writing the
+        // archive, so a slow export does not block other commands.
         let held = std::fs::File::open(&root).map_err(step())?;
         self.event(&container.record, "export", &[]);
         let (container, active) = (container.id().to_owned(), locked.is_active());
@@ -74,8 +74,8 @@ impl Engine {
             return self.commit_frozen(&container, options);
         }
         let thaw = match self.freeze(container.id()) {
-            // Freezing needs a cgroup, which a rootless container may lack. Commit without pausing,
-            // as rootless podman does.
+            // Pausing the container failed. Pausing needs a cgroup, and a rootless container may
+            // have none. Commit without pausing, as rootless podman does.
             Err(EngineError::Runtime { .. }) if crate::host::roots::rootless().is_some() => {
                 return self.commit_frozen(&container, options);
             }

@@ -13,7 +13,8 @@ use container::Endpoint;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Timeout for the monitor to acknowledge a network change.
+/// How long to wait for a container's monitor process to acknowledge that the container joined or
+/// left a network.
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Name of a marker file that exists in a container's data directory while `network connect` runs.
@@ -96,8 +97,9 @@ impl Engine {
     pub fn network_disconnect(&self, network: &str, container: &str, force: bool) -> Result<(), EngineError> {
         let networks = self.networks();
         if network == "none" && own_networks(&self.find(container)?)?.is_empty() {
-            // Succeed without doing anything. Scripts written for docker disconnect a container
-            // from `none` first, because docker requires that before `network connect`.
+            // The container is on no network, so disconnecting it from `none` succeeds and does
+            // nothing. docker requires this step before `network connect`, so existing scripts
+            // perform it.
             return Ok(());
         }
         let network = networks.find(network)?;
@@ -134,7 +136,8 @@ impl Engine {
         locked.save_record()?;
         tell(&locked.container);
         self.network_event(&network, "disconnect", Some(locked.container.id()));
-        // Update `hosts` and `resolv.conf` last, so that the disconnect holds even if this fails.
+        // Rewrite the container's `hosts` and `resolv.conf` last. If that fails, the disconnect has
+        // already been completed and saved.
         if locked.is_active() { self.update_network_files(&locked.container, &before, &kept) } else { Ok(()) }
     }
 
@@ -152,7 +155,8 @@ impl Engine {
         Ok(networks.rename(attachment, container.name())?)
     }
 
-    /// Returns the index of the attachment that has the default route and the published ports.
+    /// Returns the index in `attachments` of the network that carries the container's default route
+    /// and published ports. This is the first network that is not internal.
     fn way_out(&self, attachments: &[Attachment]) -> Result<Option<usize>, EngineError> {
         let networks = self.networks();
         let internal = |attachment: &Attachment| networks.find(&attachment.network_id).map(|network| network.internal);

@@ -110,8 +110,9 @@ impl End<'_> {
             if !((follow || self.is_directory()) && spot.is(SFlag::S_IFLNK)) {
                 return Ok(spot);
             }
-            // Follow the symlink. If its target is absolute, `join` discards `folder`, and the next
-            // iteration resolves the target from `self.root`.
+            // The path is a symlink, so continue with its target. A relative target is joined to
+            // the link's directory. An absolute target replaces the path, and is resolved inside
+            // `self.root` like any other.
             path = folder.join(readlinkat(&spot.parent, spot.name.as_os_str())?);
         }
         Err(Errno::ELOOP.into())
@@ -221,9 +222,9 @@ impl Engine {
         sweep_drafts(&container.data);
         let draft = container.data.join(format!("{DRAFT}{}", std::process::id()));
         fs::create_dir(&draft).map_err(EngineError::io(format!("create {}", draft.display())))?;
-        // Lock the staging directory so that a concurrent `cp` does not remove it as a leftover. If
-        // it is removed just before the lock is taken, this copy fails with an error and does no
-        // damage.
+        // Lock the staging directory, because a concurrent `cp` deletes unlocked staging
+        // directories as leftovers. If that happens before we get the lock, this copy just fails
+        // with an error.
         let held = File::open(&draft).and_then(|folder| folder.lock().map(|()| folder));
         let _held = held.map_err(EngineError::io(format!("lock {}", draft.display())))?;
         let copied = unpack(&draft, input).and_then(|(folder, implied)| {
@@ -272,7 +273,9 @@ impl Engine {
         if container.state.status.is_active() && container.state.process.alive() {
             let root = Rootfs::open(Path::new(&format!("/proc/{}/root", container.state.process.pid)))
                 .map_err(EngineError::io(format!("open the root of container {name}")))?;
-            // Check again after opening, in case the PID was reused.
+            // We opened `/proc/PID/root` by PID. Check that the container's process is still alive,
+            // because otherwise the PID, and so the opened root, could belong to an unrelated
+            // process.
             if container.state.process.alive() {
                 return work(&root).map_err(step());
             }
@@ -281,8 +284,8 @@ impl Engine {
         if locked.is_active() {
             return Err(locked.container.state_error("is being started or stopped: try again"));
         }
-        // When only reading, `in_stopped` releases the container's lock as soon as the rootfs is
-        // open, so that a slow copy does not block other commands.
+        // The container is stopped. If `work` only reads, `in_stopped` releases the container's
+        // lock once the rootfs is open, so that a slow copy does not block other commands.
         let done = self.in_stopped(locked, writes, work);
         self.release_unused(container.id())?;
         done?.map_err(step())
@@ -455,7 +458,8 @@ mod tests {
         let scratch = scratch("links");
         let source = scratch.join("given");
         fs::write(&source, "given").unwrap();
-        // Absolute and `..` symlinks resolve inside the root, where their targets do not exist.
+        // `/out` is an absolute symlink and `/up` a symlink through `..`. Both must resolve inside
+        // the container's root, where their targets do not exist, so the copies fail.
         assert!(to(&scratch, "/out/file", &source).is_err());
         assert!(to(&scratch, "/up/file", &source).is_err());
         assert!(!scratch.join("host/file").exists());
@@ -483,7 +487,8 @@ mod tests {
         let copied = scratch.join("root/tmp/tree");
         assert_eq!(fs::read_to_string(copied.join("twin")).unwrap(), "new");
         assert!(copied.join("link").is_symlink());
-        // Copy the tree over the first copy, then copy only its contents.
+        // Copy the directory again, merging it with the existing copy. Then copy `source/.`, which
+        // must copy only the directory's contents.
         to(&scratch, "/tmp", &source).unwrap();
         to(&scratch, "/tmp", &source.join(".")).unwrap();
         assert!(!copied.join("tree").exists() && scratch.join("root/tmp/twin").exists());

@@ -85,7 +85,8 @@ impl Engine {
             }
             *given = name;
         }
-        // Parse again to detect a network that was given both by name and by id.
+        // Validate the network list again. Now that ids are replaced with names, this detects a
+        // network that was given once by name and once by id.
         Mode::parse(&config.networks)?;
         Ok(config)
     }
@@ -100,8 +101,9 @@ impl Engine {
         let swept =
             || EngineError::Invalid("the new container was removed by a concurrent cleanup: try again".to_owned());
         fs::File::create(data.join("lock")).map_err(|_| swept())?;
-        // Hold the container's lock until `record.json` is written. Otherwise, other commands would
-        // consider the half-created container abandoned and could take its name.
+        // Hold the container's lock until `record.json` is written. Other commands treat an
+        // unlocked container without that file as the leftover of a killed `create`, and may delete
+        // it or reuse its name.
         let lock = lock_file(data).map_err(|_| swept())?;
         if lock.metadata().map_or(0, |meta| meta.nlink()) == 0 {
             return Err(swept());
@@ -140,8 +142,8 @@ impl Engine {
             defaults: image.defaults,
             ..Record::default()
         };
-        // Fail if neither the image nor the user specifies a command. Check this first, so that no
-        // container name has to be released again.
+        // Fail if neither the image nor the user specifies a command. Check this before claiming
+        // the container's name, so that a failure leaves no name to release.
         record.argv()?;
         record.name = self.claim_name(&config.name, id)?;
         let saved = self

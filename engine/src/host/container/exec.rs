@@ -95,7 +95,9 @@ impl Engine {
             let record = &container.record;
             let given = [&record.defaults.env, &record.config.env, &options.env];
             if !given.into_iter().flatten().any(|entry| entry.starts_with("HOME=")) {
-                // The current `HOME` was generated for the container's default user, so replace it.
+                // Neither the image nor the user set `HOME`, so its value is the home directory of
+                // the container's default user. Replace it with the home directory of the user
+                // given with `exec --user`.
                 process.env.retain(|entry| !entry.starts_with("HOME="));
                 process.env.push(format!("HOME={}", account.home));
             }
@@ -122,10 +124,11 @@ impl Engine {
         Ok(command)
     }
 
-    /// Starts a detached process as a child of the monitor, which reports its exit. If the monitor
-    /// is unreachable or too old, the process runs unsupervised.
+    /// Asks the container's monitor process to start a background `exec` process and to report its
+    /// exit. If the monitor is unreachable or too old for this request, starts the process
+    /// directly, and its exit is not reported.
     ///
-    /// With `tty`, the pty master is sent to the `console` socket in `folder`.
+    /// With `tty`, the runtime sends the pty master to the Unix socket `console` in `folder`.
     fn exec_detached(&self, container: &Container, folder: &Path, tty: bool, id: &str) -> Result<(), EngineError> {
         let name = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let asked = Client::connect(&container.run).and_then(|mut client| {
@@ -137,8 +140,8 @@ impl Engine {
             Ok(ReplyOutcome::Received(Reply::Failed { .. })) => {
                 Err(EngineError::Start { code: 0, message: String::new() })
             }
-            // After a timeout, fail instead of starting the process ourselves. The monitor may
-            // still act on the request, and the process would then run twice.
+            // The monitor did not answer in time. Fail instead of starting the process ourselves:
+            // the monitor may still act on the request later, and the process would then run twice.
             Ok(ReplyOutcome::TimedOut) => {
                 Err(container.state_error("cannot start a process: its monitor does not answer"))
             }
@@ -168,7 +171,8 @@ impl Engine {
         command.arg("--pid-file").arg(folder.join("pid")).arg(container.id());
         let pipes = pipes::Pipes::lay(&mut command, options.interactive).map_err(EngineError::io("create pipes"))?;
         let mut child = command.spawn().map_err(EngineError::io("execute the runtime"))?;
-        // Dropping the command closes our copies of the child's pipe ends.
+        // `command` still owns the pipe ends that the child inherited. Drop it to close them, so
+        // that we see end of file when the child exits.
         drop(command);
         let status = pipes.carry(&mut child).map_err(EngineError::io("forward the program's output"))?;
         use std::os::unix::process::ExitStatusExt;
@@ -280,7 +284,8 @@ fn exec_folder(run: &Path) -> io::Result<(PathBuf, fs::File)> {
         }
     }
     let name = format!("{FOLDER}{:08x}", u32::from_be_bytes(random::bytes()));
-    // Use a temporary name until the directory is locked, so that no other exec removes it.
+    // Create the directory under a temporary name, lock it, and only then rename it. A concurrent
+    // `exec` deletes any unlocked `exec-*` directory as a leftover.
     let (draft, folder) = (run.join(format!(".{name}")), run.join(&name));
     fs::create_dir(&draft)?;
     let held = fs::File::open(&draft)?;

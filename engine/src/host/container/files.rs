@@ -31,8 +31,8 @@ impl Engine {
             // `resolv.conf`.
             Mode::Container(name) => {
                 let other = self.find(name)?;
-                // Fall back to the run directory, where older shoal versions stored `hosts` and the
-                // other generated files.
+                // Use the other container's `hosts`, `hostname` and `resolv.conf`. They are in its
+                // data directory, or in its run directory if an older shoal version started it.
                 if other.data.join("hosts").exists() { other.data } else { other.run }
             }
             _ => {
@@ -128,7 +128,8 @@ impl Engine {
     }
 }
 
-/// Maximum size read from a file that a container can write to.
+/// Maximum number of bytes to read from a file that the container can modify, such as its
+/// `/etc/hosts`.
 const HELD_BYTES_MAX: u64 = 64 << 10;
 
 /// Reads a container-writable file. Returns `None` if it is unreadable, too large or not UTF-8.
@@ -155,7 +156,8 @@ fn host_resolver() -> String {
 fn write(folder: &Path, name: &str, text: &str) -> Result<(), EngineError> {
     let path = folder.join(name);
     let written = fs::write(&path, text).and_then(|()| {
-        // Every user in the container must be able to read it, regardless of our umask.
+        // Set mode 0644 explicitly, so that every user in the container can read the file whatever
+        // our umask is.
         fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o644))
     });
     written.map_err(EngineError::io(format!("write {}", path.display())))

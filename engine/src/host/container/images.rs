@@ -115,8 +115,9 @@ impl Engine {
         }
         let io = |error| EngineError::io(step())(error);
         if begun.exists() {
-            // An earlier chown pass was interrupted. The container has never run, so discard its
-            // writable layer and start over.
+            // An earlier attempt to chown the whole rootfs for the user namespace was interrupted.
+            // The container has never run, so its writable layer holds no user data. Discard the
+            // layer and start over.
             rootfs::release(&store, &request).map_err(failed)?;
             for name in ["upper", "work", SHIFTING] {
                 image::store::remove_tree(&request.dir.join(name)).map_err(io)?;
@@ -133,7 +134,8 @@ impl Engine {
                 return Ok(made);
             }
         }
-        // Id-mapped mounts are unsupported or not permitted, so chown every file once.
+        // An id-mapped mount is not possible here. Instead, chown every file of the rootfs to the
+        // ids of the container's user namespace. This is needed only once per container.
         let made = plain()?;
         fs::write(&begun, "").map_err(io)?;
         let root = fs::File::open(&made.path).map_err(io)?;

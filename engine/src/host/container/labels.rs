@@ -15,8 +15,8 @@ use std::path::Path;
 /// The allocator of SELinux category pairs.
 pub(super) const CATEGORIES: Slots = Slots { kind: "categories", count: PAIRS, what: "SELinux category pairs" };
 
-/// Subdirectory of the run directory with one marker file for each AppArmor or SELinux setup hint
-/// that was printed. It ensures that each hint appears only once per boot.
+/// Name of the subdirectory of the run directory that records which AppArmor and SELinux setup
+/// hints have been printed, with one marker file per hint. This limits each hint to once per boot.
 const HINTS: &str = "hints";
 
 impl Engine {

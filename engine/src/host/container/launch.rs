@@ -56,9 +56,11 @@ impl Engine {
         self.launch(locked, None).map(|launch| launch.warnings)
     }
 
-    /// Locks a container so that the caller can start it. A container that is still running after
-    /// its monitor process died is stopped first. Returns `None` if the restart policy has then
-    /// already started the container again.
+    /// Locks a container so that the caller can start it.
+    ///
+    /// If the container is still running although its monitor process has died, it is first stopped
+    /// and its restart policy is applied. Returns `None` if that policy restarts it, because the
+    /// caller then has nothing to start.
     fn lock_monitored(&self, name: &str) -> Result<Option<Locked>, EngineError> {
         let locked = self.lock(name)?;
         let alone = locked.container.abandoned && locked.container.state.status.is_active();
@@ -90,7 +92,8 @@ impl Engine {
         if locked.container.monitored {
             return Err(locked.container.state_error("is being started by another command"));
         }
-        // Release resources left by a killed monitor, a reboot or a failed start.
+        // Release any mounts and network addresses that the previous run left behind, for example
+        // after a killed monitor process, a reboot or a failed start.
         self.release_resources(&locked.container)?;
         let former = locked.container.state.clone();
         let mut warnings = Vec::new();
@@ -107,9 +110,9 @@ impl Engine {
                 // Ignore a cleanup failure, so that the user sees why the start failed. A later
                 // command retries the cleanup.
                 self.release_resources(&locked.container).ok();
-                // Record the failed start. If the container has run before, set its status to
-                // `exited` and not `created`, because restart policies are not applied to `created`
-                // containers at boot.
+                // Record the failed start. A container that has never run keeps the status
+                // `created`. Any other gets `exited`, so that its restart policy still applies at
+                // the next boot.
                 let former = if former.started == 0 { State::created() } else { former };
                 let status = if former.started == 0 { Status::Created } else { Status::Exited };
                 let exit_code = match &error {
@@ -151,9 +154,9 @@ impl Engine {
         mounts.extend(self.mounts(container, &rootfs, &labels)?);
         mounts.extend(self.secret_mounts(container)?);
         if self.mapped_from(container) > 0 {
-            // The container has a user namespace. Use id-mapped mounts for secrets and for files in
-            // shoal's own directories, so that files owned by the host's root appear owned by the
-            // container's root. The user's bind mounts are left unmapped.
+            // The container has its own user namespace, in which files owned by the host's root
+            // would be inaccessible. Use id-mapped mounts for secrets and for shoal's own files, so
+            // that they appear owned by the container's root. The user's bind mounts stay unmapped.
             let (uids, gids) = self.id_mappings(container)?;
             let roots = [&self.roots.data, &self.roots.run];
             let own = |source: &String| roots.iter().any(|root| std::path::Path::new(source).starts_with(root));
@@ -249,8 +252,8 @@ impl Engine {
         let groups = others.then(|| super::prepare::ids_known("gid_map"));
         netns::pin(&file, groups).map_err(EngineError::io("create a network namespace"))?;
         let by_process = usernet::wanted(&config.networks)?;
-        // Bring up the loopback interface here only if `networks.attach` will not be called below,
-        // because that call does it too.
+        // Bring up the loopback interface if the container joins no bridge network. Otherwise
+        // `networks.attach` does it below.
         if names.is_empty() || by_process.is_some() {
             loopback(&file)?;
         }
@@ -264,9 +267,9 @@ impl Engine {
         let mut attachments: Vec<Attachment> = Vec::new();
         for (at, network) in found.iter().enumerate() {
             let first = at == 0;
-            // The first non-internal network gets the default route and the published ports. If all
-            // networks are internal, use the first network anyway, so that `attach` warns the user
-            // that `-p` has no effect.
+            // The first network that is not internal gets the default route and the published
+            // ports. If all are internal, choose the first anyway, so that attaching to it produces
+            // the warning that `-p` has no effect.
             let leads_out = outward.unwrap_or(0) == at;
             let own = match config.endpoints.get(&network.name) {
                 Some(own) => own.clone(),
@@ -309,7 +312,8 @@ impl Engine {
     ) -> Result<(), EngineError> {
         let config = &container.record.config;
         let ports = settle(&self.ports(container)?, container.id())?;
-        // Bind the ports briefly to report conflicts with host programs early.
+        // Bind the published host ports and release them right away. This reports a port that
+        // another program uses before the rootless network helper is started.
         drop(reserve(&ports)?);
         let connected = usernet::start(wanted, &container.run, netns, &ports)?;
         let mut attachment = attachment(container.id(), connected, ports);
@@ -430,9 +434,9 @@ impl Engine {
         }
         ask(&Request::Start)?;
         let program = self.monitor()?;
-        // Take the lock that signals a live monitor before spawning the monitor, and let the
-        // monitor inherit it. Other commands then see the container as monitored without a gap,
-        // even if this command is killed.
+        // A container counts as monitored while its `monitor.lock` is held. Take that lock now and
+        // let the new monitor process inherit it. The lock is then held during the monitor's
+        // startup, even if this command is killed.
         let lock = lock::take(&container.run)
             .map_err(EngineError::io("take the monitor's lock"))?
             .ok_or_else(|| container.state_error("has a monitor already"))?;
@@ -455,8 +459,8 @@ impl Engine {
             // waiting for a restart, and the new monitor will start it after the restart delay.
             Some(Reply::Started { .. } | Reply::Exited { last: false, .. }) => Ok(client),
             Some(Reply::Failed { code, message }) => {
-                // Tell the monitor to skip its cleanup, because our caller releases the container's
-                // resources.
+                // The start failed, and our caller releases the container's resources. Send
+                // `Cleaned` so that the monitor does not release them too.
                 client.send(&Request::Cleaned).ok();
                 let code = if code == 0 { self.start_code(spec) } else { code };
                 Err(EngineError::Start { code, message })
@@ -491,8 +495,8 @@ fn parse<T: std::str::FromStr>(text: &str, flag: &str) -> Result<T, EngineError>
     text.parse().map_err(|_| EngineError::Invalid(format!("{flag} {text:?}: not an address")))
 }
 
-/// Resolves the syslog server's host name to an IP address, because the monitor cannot resolve
-/// names.
+/// Returns a copy of the logging configuration in which the syslog server's host name is replaced
+/// by its IP address. The monitor process, which writes the log, cannot do DNS lookups.
 fn numeric(config: &LogConfig) -> Result<LogConfig, EngineError> {
     use std::net::ToSocketAddrs;
     let mut config = config.clone();

@@ -123,8 +123,8 @@ impl Engine {
     /// with the image's files.
     fn volume(&self, container: &Container, rootfs: &Path, mount: &Mount) -> Result<String, EngineError> {
         let volumes = self.volumes();
-        // Recreate the volume if it was force-removed, and register this container as its user
-        // again.
+        // Register the container as a user of the volume. The volume normally exists since
+        // `create`, but is created again here if it was removed by force.
         let volume = volumes.obtain(&mount.source, &BTreeMap::new(), container.id())?;
         let folder = volumes.prepare(&volume)?;
         if !mount.no_copy && !container.data.join(FILLED).exists() {
@@ -222,8 +222,11 @@ pub(super) fn has_source(mount: &Mount) -> Result<(), EngineError> {
 }
 
 /// Bind-mounts `part`, an open subdirectory of a volume, under the container's run directory and
-/// returns the mount point. The runtime is given this mount point instead of the subdirectory's
-/// path, because another container that uses the volume could swap the subdirectory for a symlink.
+/// returns the mount point.
+///
+/// The OCI runtime is given this mount point instead of the subdirectory's own path. That path is
+/// unsafe: another container that uses the volume could replace the subdirectory with a symlink to
+/// a host directory before the runtime mounts it.
 fn pin(run: &Path, part: &OwnedFd) -> io::Result<PathBuf> {
     let pins = run.join(PINS);
     fs::create_dir_all(&pins)?;

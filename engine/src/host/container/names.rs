@@ -59,8 +59,9 @@ impl Names {
         if !is_taken(&first) {
             return first.map(|()| Claim::Ours);
         }
-        // The name file exists, but its container may be gone. Take a lock before replacing the
-        // file, because two commands doing so at once could delete each other's new file.
+        // The name is already registered, but possibly to a container that no longer exists. Take a
+        // lock before replacing such a stale name file. Without the lock, two commands could both
+        // find it stale, and the second would delete the file that the first has just created.
         let lock = fs::File::create(self.folder.join(TAKEOVER))?;
         let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
         loop {
@@ -105,8 +106,8 @@ impl Names {
         }
         let path = self.folder.join(name);
         let remove = || -> io::Result<()> {
-            // Check again under the lock, so that a name that a new container has just claimed is
-            // not removed.
+            // The name looked stale. Take the lock and check again before removing it, because a
+            // new container may have claimed the name in the meantime.
             let lock = fs::File::create(self.folder.join(TAKEOVER))?;
             let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
             match is_dead().map_err(io::Error::other)? {

@@ -33,14 +33,15 @@ pub(super) const USER_IDS: Slots = Slots { kind: "userns", count: 16_000, what: 
 /// Maximum number of device nodes when `--device` names a directory.
 const DEVICES_MAX: usize = 4096;
 
-/// Host resources that were set up for a container and that its runtime spec refers to.
+/// The rootfs, network namespace and mounts that were set up for a container. Its OCI runtime spec
+/// refers to them.
 #[derive(Debug, Default)]
 pub(super) struct Prepared {
     /// The root file system's path.
     pub(super) rootfs: String,
     /// The network namespace's file; `None` for the host's.
     pub(super) netns: Option<String>,
-    /// Volumes, binds, tmpfs, generated files.
+    /// The container's volumes, bind mounts, tmpfs mounts and generated files such as `/etc/hosts`.
     pub(super) mounts: Vec<Mount>,
     /// SELinux labels; empty on hosts without SELinux.
     pub(super) labels: Labels,
@@ -137,8 +138,8 @@ impl Engine {
             device_rules,
             resources: resources(&config.resources.limits, &block_device)?,
             oom_score_adj: config.oom_score_adj.or_else(default_oom_score),
-            // In rootless mode, leave the path empty so that the runtime picks a cgroup the user
-            // may write to.
+            // In rootless mode without `--cgroup-parent`, leave the cgroup path empty. The OCI
+            // runtime then picks a cgroup that the user is allowed to write to.
             cgroups_path: match crate::host::roots::rootless() {
                 Some(_) if config.cgroup_parent.is_empty() => String::new(),
                 _ => self.cgroup_of(&container.record),
@@ -147,15 +148,16 @@ impl Engine {
         };
         let mut spec = conversion::spec(config, &resolved)?;
         if config.privileged || config.cap_add.iter().any(|name| name.eq_ignore_ascii_case("all")) {
-            // All capabilities were requested. Keep only those in this process's bounding set,
-            // because the runtime fails if asked for a capability that it cannot grant.
+            // The container asks for all capabilities (`--privileged` or `--cap-add ALL`). Keep
+            // only those in this process's bounding set, because the OCI runtime fails if asked for
+            // a capability that it cannot grant.
             let capabilities = spec.process.as_mut().and_then(|process| process.capabilities.as_mut());
             capabilities.into_iter().for_each(within_bound);
         }
         if let Some(linux) = spec.linux.as_mut().filter(|_| own_users) {
-            // Remove the default network sysctls from the spec unless the user gave them
-            // explicitly. For a container in a user namespace, shoal has already set them while
-            // creating the network namespace.
+            // A container in its own user namespace may not set network sysctls, so shoal set the
+            // default ones when it created the network namespace. Remove them from the runtime
+            // spec, unless the user gave them with `--sysctl`.
             let given = |name: &String| config.sysctls.contains_key(name);
             linux.sysctl.retain(|name, _| given(name) || !crate::host::netns::DEFAULTS.contains(&name.as_str()));
         }
@@ -304,9 +306,10 @@ impl Engine {
                 let Some(user) = crate::host::roots::rootless() else {
                     return Err(EngineError::Invalid("--userns keep-id is for users other than root".to_owned()));
                 };
-                // Map the user's own id to the same number inside the container, and fill the other
-                // container ids with subordinate ids. The mapping is relative to shoal's rootless
-                // user namespace, in which the user is id 0 and the subordinate ids start at 1.
+                // `--userns keep-id`: give the user the same id inside the container as on the
+                // host, and map all other container ids to the user's subordinate ids
+                // (`/etc/subuid`). The "host" side of these mappings is shoal's rootless user
+                // namespace, where the user has id 0 and the subordinate ids start at 1.
                 let keep = |id: u32, known: u32| {
                     let below = id.min(known - 1);
                     let above = known - 1 - below;
@@ -423,7 +426,8 @@ fn add_device(
         for path in entries {
             let skip = ["pts", "shm", "mqueue", "console", "fd", "stdin", "stdout", "stderr", "ptmx"];
             let Some(name) = path.file_name().and_then(|name| name.to_str()) else { continue };
-            // Do not follow symlinks, which could lead out of the directory.
+            // Use `symlink_metadata` so that symlinks are skipped. They could point to devices
+            // outside the directory given with `--device`.
             let Ok(meta) = fs::symlink_metadata(&path) else { continue };
             let kind = meta.file_type();
             if skip.contains(&name) || !(kind.is_dir() || kind.is_char_device() || kind.is_block_device()) {

@@ -53,7 +53,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Reads a part of a container's log: see [`Query::part`].
+    /// Reads one size-limited batch of lines from a container's log. See [`Query::part`] for how
+    /// the batch is chosen.
     pub fn log_part(
         &self,
         name: &str,
@@ -129,7 +130,8 @@ impl Engine {
         let mut locked = self.lock(name)?;
         let config = &mut locked.container.record.config;
         change(&mut config.resources.limits);
-        // Validate now rather than at the next start, which may be weeks away.
+        // Validate the new limits now, even if the container is stopped. Otherwise a mistake would
+        // surface only at its next start.
         crate::container::check::limits(&config.resources.limits, &super::create::processors())?;
         if let Some(policy) = restart {
             if config.remove && policy != container::RestartPolicy::No {
@@ -285,7 +287,8 @@ fn interface_bytes(text: &str) -> (u64, u64) {
     })
 }
 
-/// Writes updated limits to `config.json`, so that they survive a restart by the monitor.
+/// Writes updated resource limits to the container's `config.json`. The monitor process reuses that
+/// file when it restarts the container, so the old limits would otherwise come back.
 fn keep_for_restarts(container: &Container, changed: oci::spec::LinuxResources) -> Result<(), EngineError> {
     let path = container.run.join("config.json");
     let mut spec: oci::spec::Spec = crate::host::file::load(&path)?;

@@ -42,11 +42,12 @@ impl Engine {
         if unsaved() {
             container.state.save(&container.data, &container.run, Durable::Yes).ok();
         }
-        // When the data disk is full, the container's state is saved in the run directory instead.
-        // Do not remove that directory while it holds the only up-to-date copy.
+        // If the data disk is full, the container's latest state exists only in its run directory.
+        // Keep that directory until the state has been saved to the data disk.
         if first.is_ok() && !unsaved() {
-            // Remove the run directory last, because its presence tells a later call that this
-            // cleanup did not finish.
+            // Remove the container's run directory only after all other cleanup steps have
+            // succeeded. As long as it exists, later commands know that the cleanup must be
+            // repeated.
             first =
                 remove_folder(&container.run).map_err(EngineError::io(format!("remove {}", container.run.display())));
         }
@@ -62,8 +63,8 @@ impl Engine {
         let networks = self.networks();
         let record = container.data.join("network.json");
         let mut attachments = self.attachments(container);
-        // Skip the default rootless network. It needs no detaching, because its pasta or
-        // slirp4netns process was stopped above.
+        // Skip the attachment for pasta or slirp4netns (rootless networking). Stopping that helper
+        // process above has already disconnected the container.
         attachments.retain(|attachment| !crate::network::usernet::is_one(attachment));
         let mut left = Vec::new();
         for attachment in &attachments {
@@ -77,9 +78,10 @@ impl Engine {
                 left.push(attachment.clone());
             }
         }
-        // If a command crashed after attaching a network but before saving `network.json`, the
-        // container may own addresses that the file does not list. Finding them takes a scan of all
-        // address leases, so scan only if the file appears to be incomplete.
+        // `network.json` lists the container's networks, but a command may have crashed after
+        // allocating an IP address and before saving that file. Such addresses can be found only by
+        // scanning all address leases. The scan is slow, so do it only if the file appears to be
+        // incomplete.
         let connecting = container.data.join(super::connect::CONNECTING);
         let own = &container.record.config.networks;
         let wanted = match (Mode::parse(own), usernet::wanted(own)) {
@@ -147,8 +149,9 @@ impl Engine {
         if force {
             match self.find(name) {
                 Err(EngineError::File(damage)) if !damage.is_missing() => return self.remove_damaged(name),
-                // Kill the container before taking its lock, because another command may hold the
-                // lock until the container has stopped.
+                // Kill the container before taking its lock. Another command may be holding the
+                // lock while it waits for the container to stop, and `rm --force` must not wait for
+                // that.
                 Ok(container) if container.monitored && container.state.status.is_active() => {
                     killing = self.kill_at_once(&container);
                 }
@@ -214,7 +217,8 @@ impl Engine {
     pub(super) fn remove_locked(&self, mut locked: Locked, volumes: bool) -> Result<(), EngineError> {
         locked.container.state.status = Status::Removing;
         match file::save(&locked.container.data.join("state.json"), &locked.container.state, Durable::No) {
-            // On a full disk, continue without saving the state, since the removal frees space.
+            // If the disk is too full to save the `Removing` status, remove the container anyway.
+            // The user may be removing it to free space.
             Err(error) if error.is_full() => {}
             saved => saved?,
         }
@@ -256,8 +260,9 @@ impl Engine {
             if data.join("record.json").exists() {
                 continue;
             }
-            // Skip the directory if it is locked, because a `create` or `rm` is then still working
-            // on it. The lock file may not exist, so create it if needed.
+            // A container directory without `record.json` is a leftover, unless a running `create`
+            // or `rm` holds its lock. Try to take the lock, creating the lock file if it is
+            // missing, and skip the directory if that fails.
             let file = fs::OpenOptions::new().write(true).create(true).truncate(false).open(data.join("lock"));
             let Ok(file) = file else { continue };
             let Ok(_lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else { continue };
@@ -279,8 +284,8 @@ impl Engine {
     }
 }
 
-/// Maximum number of attempts to remove a container's directory. Each concurrent
-/// [`Engine::sweep_folders`] can make one attempt fail by recreating the lock file.
+/// Maximum number of attempts to remove a container's directory. An attempt fails if a concurrent
+/// [`Engine::sweep_folders`] creates a new lock file in the directory just after it was emptied.
 const REMOVALS_MAX: usize = 64;
 
 /// Removes a container's data directory, ignoring missing files.
@@ -357,7 +362,8 @@ mod tests {
             fs::write(data.join("record.json"), "{}").unwrap();
             fs::write(data.join("lock"), "").unwrap();
             std::thread::scope(|scope| {
-                // Imitate `sweep_folders`, which creates a missing lock file.
+                // This thread acts like a concurrent `sweep_folders`: it creates the container's
+                // lock file again while the directory is being removed.
                 scope.spawn(|| {
                     while data.join("record.json").exists() {}
                     for _ in 0..8 {

@@ -49,8 +49,9 @@ impl Engine {
             let path = folder.join(slot.to_string());
             match fs::OpenOptions::new().write(true).create_new(true).open(&path) {
                 Ok(mut file) => file.write_all(container.id().as_bytes()).map_err(step())?,
-                // This index is taken. Try the next one, unless an earlier, interrupted command
-                // claimed it for this same container.
+                // The file for this index exists, so the index is allocated. Try the next one,
+                // unless the file names this same container, which happens if an earlier command
+                // was interrupted.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                     if fs::read_to_string(&path).ok().as_deref() != Some(container.id()) {
                         continue;
@@ -71,8 +72,8 @@ impl Engine {
     pub(super) fn release_slots(&self, container: &Container) {
         for slots in [USER_IDS, CATEGORIES] {
             if let Some(slot) = slots.of(container) {
-                // Ignore a failed removal. At worst, one of the pool's thousands of indexes stays
-                // allocated.
+                // Ignore a failure to delete the allocation file. At worst, one of thousands of
+                // user id ranges or SELinux category pairs is never reused.
                 fs::remove_file(self.roots.data.join(slots.kind).join(slot.to_string())).ok();
             }
         }

@@ -14,12 +14,14 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Timeout for a monitor to release its lock after reporting the container's exit.
+/// How long to wait for a container's monitor process to finish and release its lock file after it
+/// has reported the container's exit.
 const SETTLE: Duration = Duration::from_secs(5);
-/// How long to wait for a monitor process to exit after telling it that its container has been
-/// cleaned up.
+/// How long to wait for a container's monitor process to exit after telling it that the container's
+/// resources have been released.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for a new monitor to start listening on its socket.
+/// How long to wait for a container's newly started monitor process to listen on its control
+/// socket.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a reply from a container's monitor process. `stop` waits this long in
 /// addition to the stop timeout, then considers the monitor hung and kills it.
@@ -27,9 +29,10 @@ pub(super) const ANSWER: Duration = Duration::from_secs(10);
 /// How long `stop` waits for a monitor process that is suspended by SIGSTOP or a debugger. After
 /// that, it kills the monitor and stops the container directly.
 const STOPPED: Duration = Duration::from_secs(2);
-/// Interval between checks on a monitor that has not replied.
+/// Interval at which a command that waits for a reply from a container's monitor process wakes up
+/// to check its deadline.
 const ANSWER_POLL: Duration = Duration::from_millis(200);
-/// Interval between attempts to connect to a monitor.
+/// Interval between attempts to connect to the control socket of a container's monitor process.
 const CONNECT_POLL: Duration = Duration::from_millis(2);
 
 impl Engine {
@@ -50,7 +53,8 @@ impl Engine {
             answered = Some(heard);
         }
         let mut locked = match self.lock(container.id()) {
-            // Another command removed the container once it had stopped.
+            // Another command, such as the `--rm` cleanup, removed the container after it stopped.
+            // The stop has succeeded.
             Err(EngineError::NoSuchContainer { .. }) => return Ok(()),
             other => other?,
         };
@@ -61,13 +65,15 @@ impl Engine {
             locked.save_state()?;
         }
         let promise = match (locked.is_active(), answered) {
-            // The container was already stopped. Just release any resources left from its last run.
+            // The container is not running and this command did not ask its monitor to stop it.
+            // Just release any resources left from its last run.
             (false, None) => return self.release_resources(&locked.container),
             (false, Some(promise)) => promise,
-            // The container stopped, and another command has already restarted it.
+            // The monitor stopped the container as requested. It is running only because another
+            // command has started it again since, so leave it alone.
             (true, Some(Some(_))) => return Ok(()),
-            // The monitor process died while stopping the container, and the container has since
-            // been restarted with a new monitor. Stop it again.
+            // The monitor process died before completing our stop request, and the container now
+            // runs under a new monitor. Send the stop request to that one.
             (true, Some(None)) if locked.container.state.monitor != container.state.monitor => {
                 self.stop_locked(&locked.container, signal, timeout)?
             }
@@ -127,10 +133,12 @@ impl Engine {
         let speak = || EngineError::io(format!("send a request to the monitor of {}", container.name()));
         let asked =
             client.send(&Request::CleanupIsMine).and_then(|()| client.send(&Request::Stop { signal, timeout_ms }));
-        // The monitor may be exiting right now. Ignore a closed socket and read its final replies.
+        // Sending the stop request fails if the monitor process is already exiting. Ignore that
+        // error, because the monitor's last replies can still be read from the socket.
         unless_gone(asked).map_err(speak())?;
         if container.state.status == Status::Paused {
-            // Resume first: a frozen process cannot handle signals.
+            // The container is paused. Resume it, because frozen processes cannot handle the stop
+            // signal.
             match self.runtime_command(container, "resume") {
                 Err(error) if lock::held(&container.run) == Some(true) && !self.is_thawed(container) => {
                     return Err(error);
@@ -183,12 +191,14 @@ impl Engine {
         false
     }
 
-    /// Waits until the monitor has finished and no longer writes the container's files.
+    /// Waits until the container's monitor process has finished and no longer writes the
+    /// container's state files.
     pub(super) fn settle(&self, container: &Container) {
         if lock::held(&container.run).is_some() {
             lock::await_free(&container.run, SETTLE);
         } else if let Some(handle) = container.state.monitor.open() {
-            // Monitors of older versions hold no lock, so wait for the process to exit.
+            // The container has no `monitor.lock` because an older shoal version started it. Wait
+            // for the monitor process to exit instead of waiting for the lock.
             let patience = u16::try_from(SETTLE.as_millis()).unwrap_or(u16::MAX);
             poll(&mut [PollFd::new(handle.as_fd(), PollFlags::POLLIN)], PollTimeout::from(patience)).ok();
         }
@@ -207,14 +217,16 @@ impl Engine {
         if now.monitored
             && let Some(handle) = now.state.monitor.open()
         {
-            // The monitor holds its lock but does not respond, so kill it.
+            // The container's monitor process is alive but did not answer the stop request. Kill
+            // it, so that we can stop the container directly.
             kernel::process::pidfd_send_signal(handle.as_fd(), libc::SIGKILL).ok();
             lock::await_free(&container.run, SETTLE);
         } else if !now.state.status.is_active() {
             return Ok(());
         }
-        // Stop the container gracefully only if its monitor was already dead. If the monitor was
-        // hung, we have already waited for it, so send SIGKILL right away.
+        // If the monitor process was already dead, stop the container gracefully. If the monitor
+        // was hung instead, the stop timeout has already been spent waiting for it, so send SIGKILL
+        // right away.
         let asked = !now.monitored && timeout_ms != Some(0);
         let exit_code = 128 + self.end_process(&now, asked, signal, timeout_ms)?;
         let mut state = now.state;
@@ -263,7 +275,8 @@ impl Engine {
         let signal = signal(signal_text)?;
         let container = self.find(name)?;
         if container.state.status == Status::Restarting && [libc::SIGKILL, stop_signal(&container)?].contains(&signal) {
-            // There is no process to signal between restarts, so cancel the pending restart.
+            // The container is waiting to be restarted, so it has no process to signal. Stop it
+            // instead, which cancels the restart.
             self.stop(container.id(), None, Some(0))?;
             self.event(&container.record, "kill", &[("signal", &signal.to_string())]);
             return Ok(());
@@ -278,14 +291,15 @@ impl Engine {
                         ReplyOutcome::Received(_)
                             if signal == libc::SIGKILL && container.state.status == Status::Running =>
                         {
-                            // Like docker, wait so that the next command sees the container as
-                            // exited.
+                            // After a SIGKILL, wait for the container to exit, as `docker kill`
+                            // does. The user's next command then sees it as exited.
                             await_end(&mut client);
                             Ok(true)
                         }
                         ReplyOutcome::Received(_) => Ok(true),
                         ReplyOutcome::Closed => Ok(false),
-                        // The monitor is suspended or hung, so signal the process directly.
+                        // The container's monitor process did not answer, so it is suspended or
+                        // hung. Send the signal to the container's init process directly.
                         ReplyOutcome::TimedOut => container.state.process.signal(signal).map(|()| true),
                     }
                 })
@@ -357,9 +371,9 @@ impl Engine {
         // versions reject the request; continue without this safeguard in that case.
         client.send(&Request::ThawAfterMe).map_err(speak())?;
         client.reply_within(ANSWER).map_err(speak())?;
-        // The monitor unpauses the container when this connection closes. Let the runtime's `pause`
-        // process inherit the connection, so that the unpause cannot come before the pause if we
-        // are killed now.
+        // The monitor unpauses the container when the last copy of this connection closes. Pass a
+        // copy to the `shoal-runtime pause` process. Otherwise, if this command were killed now,
+        // the monitor could unpause before the runtime pauses, and the container would stay frozen.
         let held = client.stream().try_clone().map_err(speak())?;
         self.runtime_command_with(container, "pause", Stdio::from(OwnedFd::from(held)))?;
         client.send(&Request::Paused { paused: true }).map_err(speak())?;
@@ -372,7 +386,8 @@ impl Engine {
     pub(super) fn thaw(&self, name: &str, mut client: Client) -> Result<(), EngineError> {
         let locked = self.lock(name)?;
         if locked.container.state.status != Status::Paused {
-            // The container was resumed or has exited in the meantime.
+            // Nothing is left to do, because the container has been resumed or has exited since it
+            // was paused.
             return Ok(());
         }
         self.runtime_command(&locked.container, "resume")?;
@@ -387,8 +402,8 @@ impl Engine {
     pub fn unpause(&self, name: &str) -> Result<(), EngineError> {
         let locked = self.lock(name)?;
         match (locked.container.state.status, self.runtime_command(&locked.container, "resume")) {
-            // A successful `resume` is accepted even if the saved status is not `Paused`, because a
-            // full disk may have prevented saving that status.
+            // The runtime resumed the container, so it really was paused. Ignore the saved status:
+            // it may not say `Paused` if the disk was full when the container was paused.
             (_, Ok(())) => {}
             (Status::Paused, Err(error)) => return Err(error),
             _ => return Err(locked.container.state_error("is not paused")),
@@ -400,7 +415,8 @@ impl Engine {
 
     fn tell_paused(&self, container: &Container, paused: bool) -> Result<(), EngineError> {
         if !container.monitored {
-            // The monitor is dead, so write the state ourselves.
+            // The container's monitor process normally saves the status in `state.json`. It is
+            // dead, so save the status here.
             let status = if paused { Status::Paused } else { Status::Running };
             let state = State { status, ..container.state.clone() };
             return Ok(state.save(&container.data, &container.run, crate::host::file::Durable::No)?);
@@ -465,7 +481,8 @@ pub(super) struct CleanupGuard(pub(super) Client);
 impl Drop for CleanupGuard {
     fn drop(&mut self) {
         if self.0.send(&Request::Cleaned).is_ok() {
-            // Wait for the monitor to exit, so that this command leaves no process behind.
+            // The monitor process exits after receiving `Cleaned`. Wait until it closes the
+            // connection, so that it is gone by the time this command returns.
             while let Ok(ReplyOutcome::Received(_)) = self.0.reply_within(EXIT_TIMEOUT) {}
         }
     }
@@ -493,8 +510,8 @@ fn await_end(client: &mut Client) {
     }
 }
 
-/// Returns an error if the monitor refused to record that the container is paused. The caller need
-/// not undo the pause, because a monitor that refuses also resumes the container.
+/// Returns an error if `word`, the monitor's reply to a pause notification, is a refusal. A monitor
+/// that refuses also resumes the container, so the caller need not undo the pause.
 fn refused(container: &Container, word: &ReplyOutcome) -> Result<(), EngineError> {
     match word {
         ReplyOutcome::Received(Reply::Refused { message }) => Err(container.state_error(message.clone())),
@@ -502,8 +519,8 @@ fn refused(container: &Container, word: &ReplyOutcome) -> Result<(), EngineError
     }
 }
 
-/// Connects to the monitor, retrying while it starts up. Returns `None` if it is absent or
-/// unreachable.
+/// Connects to the container's monitor process, retrying while that process starts up. Returns
+/// `None` if there is no monitor or it cannot be reached.
 fn reach(container: &Container) -> Option<Client> {
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     loop {

@@ -10,8 +10,8 @@ use crate::error::EngineError;
 use crate::host::clock::now;
 use crate::host::file::Durable;
 
-/// The exit code recorded when the real one is lost. It is non-zero so that `on-failure` restarts
-/// the container.
+/// The exit code recorded for a container whose real exit code was lost because its monitor process
+/// was killed. It is non-zero, so that the `on-failure` policy restarts the container.
 pub(super) const LOST_CODE: i32 = 255;
 
 impl Engine {
@@ -20,8 +20,8 @@ impl Engine {
     ///
     /// If this function is interrupted, the next `container cleanup` finishes the work.
     pub(super) fn take_over(&self, mut locked: Locked) -> Result<Option<Locked>, EngineError> {
-        // Read the state directly from disk. The copy in `locked` may already have been changed to
-        // `Exited` because the monitor is dead.
+        // Read the state as the dead monitor last saved it. The copy in `locked` is unsuitable,
+        // because loading a container without a live monitor may rewrite its status to `Exited`.
         let mut state = State::load(&locked.container.data, &locked.container.run)?;
         // Stop the container and record its exit. Skip this if the status is `Restarting`, because
         // the old monitor has then already recorded the exit.
@@ -46,8 +46,8 @@ impl Engine {
         }
         let id = locked.container.id().to_owned();
         locked.container.state = state.clone();
-        // Launch a new monitor right away. It waits for the restart delay before it starts the
-        // container.
+        // The restart policy wants the container restarted. Launch its new monitor process right
+        // away; the monitor itself waits out the restart delay.
         match self.launch(locked, None) {
             Ok(_) => Ok(None),
             Err(error) => {

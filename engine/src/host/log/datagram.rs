@@ -65,8 +65,8 @@ impl Socket {
 pub(super) struct Sender {
     target: Target,
     socket: Socket,
-    /// True if the last send timed out on a full queue. While this is set, lines that do not fit in
-    /// the queue are dropped without waiting.
+    /// True if the last send timed out because the logging daemon's socket queue was full. While
+    /// this is set, later sends do not wait: a line is dropped at once if the queue is still full.
     stuck: bool,
     lost: u64,
 }
@@ -103,7 +103,8 @@ impl Sender {
                 }
                 return false;
             }
-            // Reconnect: a restarted daemon has a new socket at the same address.
+            // The send failed, perhaps because the logging daemon was restarted. Reconnect, since a
+            // restarted daemon has a new socket at the same address.
             Err(_) => match Socket::connect(&self.target) {
                 Ok(socket) => {
                     self.socket = socket;

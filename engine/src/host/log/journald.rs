@@ -44,7 +44,8 @@ impl Writer {
             };
             let line = piece.strip_suffix(b"\n").unwrap_or(piece);
             let told = |lost: u64| packet(4, format!("{lost} lines were lost").as_bytes());
-            // Keep sending the remaining lines after a failure.
+            // If sending this line to journald fails, remember the error but continue with the
+            // remaining lines.
             let sent = self.sender.send(&packet(priority, line), told);
             done = done.and(sent);
         }

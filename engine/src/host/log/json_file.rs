@@ -16,7 +16,8 @@ pub struct Writer {
     attributes: String,
 }
 
-/// The buffer is flushed at this size to bound memory use.
+/// Encoded log records are written to the file once this many bytes have accumulated, to bound
+/// memory use.
 const BATCH_BYTES: usize = 32 * 1024;
 
 impl Writer {

@@ -16,8 +16,8 @@ use std::time::Duration;
 /// Maximum size of one encoded record in a log file. A record holds up to 16 KiB of container
 /// output, and JSON escaping can make that six times larger.
 const RAW_LINE_BYTES_MAX: u64 = 128 * 1024;
-/// Number of log records to read in addition to the requested number of lines. A long line is
-/// stored as several records, and this margin usually avoids having to read the file again.
+/// Number of extra log records to read for `--tail`. A long line is stored as several records, so N
+/// lines can take more than N records. This margin usually avoids a second pass over the file.
 const PIECES_SPARE: usize = 64;
 /// How long to wait for the rest of a partially logged line. Long lines are stored as several
 /// records, and the container may not have written the last one yet.
@@ -106,9 +106,9 @@ impl Query {
                     Ok(true)
                 })?;
             }
-            // Reading may have started in the middle of a long line, so the first stdout line and
-            // the first stderr line may be truncated. Require two lines more than `tail` to allow
-            // for that, and otherwise retry from further back.
+            // Reading may have started in the middle of a long line, so the first line of stdout
+            // and the first line of stderr may both be incomplete. Accept the result only if there
+            // were two lines to spare. Otherwise try again from an earlier position.
             if !more || tail == 0 || count >= tail.saturating_add(2) {
                 return Ok(last);
             }
@@ -179,9 +179,9 @@ impl Query {
                 return Ok(());
             }
             match &notice {
-                // Create the inotify watch only now that we need to wait, because closing a watch
-                // takes milliseconds and would slow down a plain `logs`. Then loop once more
-                // without waiting, to read lines written before the watch existed.
+                // Create the inotify watch lazily, because closing one takes milliseconds and a
+                // plain `logs` never needs it. Do not wait on the new watch yet: read the log once
+                // more, since lines written before the watch existed trigger no event.
                 None => {
                     let changes = libc::IN_MODIFY | libc::IN_MOVED_TO | libc::IN_CREATE | libc::IN_DELETE;
                     notice = Some(kernel::descriptor::watch(data, changes));
@@ -232,7 +232,8 @@ impl Last {
     }
 }
 
-/// Reads the lines after a position, oldest first, until they hold `bytes_max` bytes.
+/// Reads the log lines that follow the position `after`, oldest first, up to about `bytes_max`
+/// bytes.
 fn behind(path: &Path, decode: Decode, max_file: u32, after: Position, bytes_max: usize) -> io::Result<Part> {
     let (mut files, met) = tailing::newer(path, max_file, Some(after.inode))?;
     let mut part = Part { next: after, ..Part::default() };
@@ -293,9 +294,9 @@ fn finish(
             break;
         }
         std::thread::sleep(PIECE_LOOK);
-        // Read records only until the unfinished line is complete, and leave later records for the
-        // next query. This can take many records, because stdout and stderr are interleaved in the
-        // file.
+        // Read records only until the unfinished line is complete, and leave later ones for the
+        // next query. Several reads may be needed, because records of the other stream (stdout or
+        // stderr) can lie between the pieces of the line.
         for _ in 0..PIECES_SPARE {
             let Some(mut entry) = joiner.waits_since(0).then(|| reader.next(decode)).transpose()?.flatten() else {
                 break;
@@ -346,7 +347,7 @@ fn drain(
 pub(super) struct Reader {
     file: BufReader<fs::File>,
     inode: u64,
-    /// The time of the file's first record, 0 while it has none.
+    /// The timestamp of the log file's first record, or 0 if the file has no record yet.
     first: Nanos,
     /// Byte offset of the next record.
     offset: u64,
@@ -387,7 +388,8 @@ impl Reader {
                 self.file.consume(end + 1);
                 (end + 1, decoded)
             } else {
-                // The record continues beyond the buffer.
+                // The read buffer holds only the start of the next record, so collect the whole
+                // record in a temporary buffer.
                 let mut line = Vec::new();
                 let count = (&mut self.file).take(RAW_LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
                 if line.last() != Some(&b'\n') && (count as u64) < RAW_LINE_BYTES_MAX {
@@ -398,10 +400,12 @@ impl Reader {
             };
             let is_first = self.offset == 0;
             self.offset += count as u64;
-            // Skip damaged records, which a full disk or a power failure can leave.
+            // Return the record only if it could be decoded. A full disk or a power failure can
+            // leave damaged records, and those are skipped.
             if decoded.is_some() {
-                // Remember the timestamp of the file's first record, because a `Position` uses it
-                // to identify the file. `Reader::new` could not set it if the file was still empty.
+                // If this is the first record of the file, remember its timestamp. A `Position`
+                // identifies a log file by that timestamp and the inode. `Reader::new` could not
+                // read the timestamp if the file was empty then.
                 self.first = if is_first { entry.time } else { self.first };
                 return Ok(true);
             }

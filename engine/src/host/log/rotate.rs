@@ -65,7 +65,8 @@ impl File {
 
     fn rotate(&mut self) -> io::Result<()> {
         if self.max_file == 1 {
-            // Only one file is allowed, so replace it with an empty one.
+            // `max-file` is 1, so no rotated copy is kept. Delete the full log file; a new one is
+            // created below.
             fs::remove_file(&self.path)?;
         } else {
             for number in (1..self.max_file - 1).rev() {

@@ -43,7 +43,8 @@ impl Writer {
             // Builds the warning that tells the syslog daemon how many lines were dropped while it
             // was unavailable.
             let told = |lost: u64| packet(4, format!("{lost} lines were lost").as_bytes());
-            // Keep sending the remaining lines after a failure.
+            // If sending this line to syslog fails, remember the error but continue with the
+            // remaining lines.
             let sent = self.sender.send(&packet(severity, line), told);
             done = done.and(sent);
         }

@@ -24,7 +24,8 @@ pub(super) fn newer(path: &Path, max_file: u32, known: Option<u64>) -> io::Resul
         let name = if number == 0 { path.to_owned() } else { rotate::numbered(path, number) };
         let file = match fs::File::open(&name) {
             Ok(file) => file,
-            // A rotation in progress can leave a gap in the numbering, so keep looking.
+            // This numbered log file is missing, which can happen briefly while a rotation renames
+            // the files. Older files may still exist, so keep looking.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(error),
         };
@@ -96,7 +97,8 @@ fn lines_from_end(file: &fs::File, mut end: u64, count: usize) -> io::Result<(us
         let mut block = vec![0; usize::try_from(end - start).unwrap_or(0)];
         file.read_exact_at(&mut block, start)?;
         for (at, _) in block.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n') {
-            // The last newline only terminates the last complete line, so do not count it.
+            // We scan backwards, so the first newline found is the end of the last line. It does
+            // not mark the start of a line, so do not count it.
             if first {
                 first = false;
             } else {
@@ -125,7 +127,8 @@ pub(super) fn skip_before(file: &mut fs::File, decode: Decode, since: Nanos) -> 
     }
     file.seek(SeekFrom::Start(low))?;
     if low > 0 {
-        // Advance to the next line start. The skipped line is older than `since`.
+        // The binary search ended in the middle of a line. That line is older than `since`, so skip
+        // to the start of the next one.
         let mut byte = [0];
         let mut reader = io::BufReader::new(&*file);
         let mut passed = 0;

@@ -235,7 +235,8 @@ fn stuck_syslog_drops_lines_and_gets_the_count_on_recovery() {
         let count = daemon.recv(&mut bytes).unwrap();
         String::from_utf8_lossy(&bytes[..count]).into_owned()
     };
-    // This overflows any socket queue, so a blocking writer would hang here.
+    // Write more lines than the socket queue can hold while the daemon is not reading. A writer
+    // that blocks would hang here.
     let flood: String = (0..100_000).map(|number| format!("{number}\n")).collect();
     assert!(writer.write(Stream::Stdout, T0, flood.as_bytes()).is_err(), "the loss is reported");
     assert_eq!(received(&daemon), "<30>t: 0");
@@ -254,7 +255,7 @@ fn stuck_syslog_drops_lines_and_gets_the_count_on_recovery() {
     let told = received(&daemon);
     assert!(told.starts_with("<28>t: ") && told.ends_with("lines were lost"), "{told}");
     assert_eq!(received(&daemon), "<30>t: again");
-    // Restart the daemon.
+    // Simulate a restart of the logging daemon by closing and recreating its socket.
     drop(daemon);
     std::fs::remove_file(&path).unwrap();
     assert!(writer.write(Stream::Stdout, T0, b"nobody\n").is_err());
@@ -276,7 +277,8 @@ fn a_long_line_stays_whole() {
         let (folder, config) = (Folder::new(), config(driver, &[("max-size", "40k"), ("max-file", "9")]));
         let mut writer = Writer::open(&config, &folder.0, &Origin::default()).unwrap();
         let long = long_line();
-        // Feed the line in chunks, as from a pipe, with a stderr line in between.
+        // Write the long stdout line in chunks, as it would arrive from a pipe, and insert a stderr
+        // line between two chunks.
         let mut lines = Lines::default();
         for (at, part) in long.as_bytes().chunks(5_001).enumerate() {
             lines.push(part, &mut |text| writer.write(Stream::Stdout, T0 + at as u64, text).unwrap());
@@ -332,7 +334,8 @@ fn reading_resumes_at_a_position_despite_identical_lines() {
         assert_eq!(part.entries.len(), 2);
         (got, next) = (got + 2, part.next);
     }
-    // A gap is reported when lines were rotated away.
+    // Write so much that rotation deletes lines that have not been read. The next read must report
+    // a gap.
     write(500);
     let part = query(0).part(&config, &folder.0, Some(next), 1 << 20).unwrap();
     assert!(part.gap && part.entries.len() > 30, "{}", part.entries.len());

@@ -37,7 +37,8 @@ pub(super) struct Ends {
 /// A failure to start the container.
 #[derive(Debug)]
 pub(super) struct StartError {
-    /// The exit code for `run`: 125, 126 or 127, or 0 if unknown.
+    /// The exit code for `shoal run`: 127 if the command was not found, 126 if it is not
+    /// executable, 125 for other failures, or 0 if the cause is unknown.
     pub(super) code: u8,
     pub(super) message: String,
 }
@@ -122,7 +123,8 @@ pub(super) fn start(plan: &Plan) -> Result<Child, StartError> {
         .trim()
         .parse()
         .map_err(|_| StartError { code: 125, message: "the runtime wrote no PID".into() })?;
-    // As subreaper we have adopted the process, so its PID cannot be reused until we reap it.
+    // Opening the container's process by PID is safe. The monitor is a subreaper and has become its
+    // parent, so the PID cannot be reused until the monitor reaps it.
     let handle = kernel::process::pidfd_open(pid)?;
     let process = ProcessId::of(pid).unwrap_or(ProcessId { pid, start: 0 });
     if let Some(listener) = listener {
@@ -209,14 +211,15 @@ struct LogLine {
 pub(super) fn reap(process: ProcessId) -> i32 {
     match kernel::process::wait_child(process.pid, 0) {
         Ok(Some((_, code))) => code,
-        // The process was not reparented to us, so its exit code is unavailable.
+        // The container's process is not our child, so its exit code is unavailable. Report 255.
         _ => 255,
     }
 }
 
-/// Reaps exited child processes, except for the PIDs in `keep`, whose exit codes other code
-/// collects. Stops and returns false on reaching an exited process in `keep`. Call this again after
-/// that process has been reaped.
+/// Reaps exited child processes, except those in `keep`, whose exit codes are collected elsewhere.
+///
+/// Returns false if it stopped early because the next exited child is in `keep`. In that case, call
+/// it again after that child has been reaped.
 pub(super) fn reap_orphans(keep: &[i32]) -> bool {
     while let Ok(Some(pid)) = kernel::process::ended_child() {
         if keep.contains(&pid) || kernel::process::wait_child(pid, libc::WNOHANG).is_err() {

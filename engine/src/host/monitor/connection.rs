@@ -5,7 +5,8 @@ use crate::monitor::protocol::{self, Kind, Reply, Request};
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 
-/// When this much output is queued for a client, the monitor stops reading from the container.
+/// When this many bytes of output are queued for a slow client, the monitor stops reading the
+/// container's output until the client catches up.
 pub(super) const WAITING_BYTES_MAX: usize = 256 * 1024;
 
 /// A client connected to the monitor.
@@ -20,7 +21,8 @@ pub(super) struct Connection {
     pub(super) stderr: bool,
     /// True if the client is attached to stdin.
     pub(super) stdin: bool,
-    /// True if the client will clean up after the container exits.
+    /// True if the client has promised to release the container's resources after it exits, so that
+    /// the monitor need not.
     pub(super) cleans_up: bool,
     /// The id of the exec whose start the client is waiting for.
     pub(super) exec: Option<String>,
@@ -109,13 +111,15 @@ impl Connection {
                     Ok(_) if !self.greeted => return Err(io::Error::other("no greeting")),
                     Ok(request) => {
                         if let Request::Attach { stdin, .. } = request {
-                            // Mark the client as attached to stdin right away. Stdin frames may
-                            // follow in the same buffer, and this loop would otherwise reject them.
+                            // Apply the `stdin` flag of the attach request here, before the monitor
+                            // handles the request. The same buffer may already contain stdin data,
+                            // which this loop rejects from a client that is not attached.
                             self.stdin = stdin;
                         }
                         frames.push(Incoming::Request(request));
                     }
-                    // Probably a request from a newer client. Reject it but keep the connection.
+                    // The request could not be parsed, probably because it comes from a newer shoal
+                    // version. Refuse it, but keep the connection open.
                     Err(_) => self.reply(&Reply::Refused { message: "this monitor is older than the command".into() }),
                 },
                 Kind::Stdin if self.stdin => frames.push(Incoming::Stdin(bytes.to_vec())),

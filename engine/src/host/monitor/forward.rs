@@ -31,16 +31,18 @@ const PORTS_A_THREAD: usize = 200;
 /// Maximum number of ports that one monitor proxies. Ports beyond this limit are bound so that no
 /// other program takes them, but their traffic is not proxied.
 pub(super) const FORWARDS_MAX: usize = 64 * PORTS_A_THREAD;
-/// Maximum connections per thread. A new connection evicts the one that has been idle longest.
+/// Maximum number of TCP connections per proxy thread. At the limit, a new connection replaces the
+/// one that has been idle longest.
 const PAIRS_MAX: usize = 256;
 /// Maximum number of connections accepted on a port per iteration of the poll loop, so that a flood
 /// of new connections cannot starve existing ones.
 const ACCEPTED_MAX: usize = 32;
-/// Maximum UDP clients per thread. A new client evicts the one that has been idle longest.
+/// Maximum number of UDP clients per proxy thread. At the limit, a new client replaces the one that
+/// has been idle longest.
 const CLIENTS_MAX: usize = 256;
 /// Idle timeout for UDP clients, equal to the kernel's conntrack timeout for unreplied flows.
 const SILENT: Duration = Duration::from_secs(30);
-/// Buffer limit per direction of a connection.
+/// Maximum number of bytes that the proxy buffers for each direction of a TCP connection.
 const WAITING_BYTES_MAX: usize = 32 * 1024;
 /// The thread's stack, in bytes.
 const STACK_BYTES: usize = 128 * 1024;
@@ -127,7 +129,8 @@ pub(super) fn lead(forwards: &[Forward], inside: Option<&Path>) -> Result<Vec<Pr
 pub(super) struct ProxyThread {
     stop: Option<OwnedFd>,
     thread: Option<JoinHandle<()>>,
-    /// The read end of the `stop` pipe, which the thread polls.
+    /// The read end of the pipe that stops the proxy thread. The thread polls it and exits when the
+    /// write end, `stop`, is closed.
     _over: Arc<OwnedFd>,
 }
 
@@ -157,12 +160,13 @@ impl ProxyThread {
 impl Drop for ProxyThread {
     fn drop(&mut self) {
         drop(self.stop.take());
-        // The thread blocks only in `poll`, so it exits as soon as the pipe closes.
+        // This join returns promptly: the proxy thread blocks only in `poll`, and closing the
+        // `stop` pipe wakes it up.
         self.thread.take().map(JoinHandle::join);
     }
 }
 
-/// One direction of a connection.
+/// The buffer and state for one direction of a proxied TCP connection.
 #[derive(Debug, Default)]
 struct Half {
     waiting: Vec<u8>,
@@ -197,7 +201,8 @@ impl Half {
         }
         if self.ended && self.waiting.is_empty() && !self.told {
             self.told = true;
-            // The peer may already have closed the connection.
+            // Pass the end of the stream on to the receiving socket. Ignore errors, because its
+            // peer may already have closed the connection.
             to.shutdown(Shutdown::Write).ok();
         }
         Ok(())
@@ -220,7 +225,8 @@ impl Pair {
         let family = if target.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
         let fd = socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None)?;
         match connect(fd.as_raw_fd(), &SockaddrStorage::from(target)) {
-            // A failed connect is reported by the first read or write.
+            // The connect is non-blocking. If it fails later, the first read or write on the socket
+            // returns the error.
             Ok(()) | Err(nix::Error::EINPROGRESS) => {}
             Err(error) => return Err(error.into()),
         }
@@ -240,8 +246,9 @@ impl Pair {
         self.there.told && self.back.told
     }
 
-    /// Marks the connection as closed. It is removed from `ProxyLoop::pairs` only at the end of the
-    /// loop iteration, because pending poll events refer to connections by index.
+    /// Marks the connection as finished in both directions. It stays in `ProxyLoop::pairs` until
+    /// the end of the current loop iteration, because poll events that are still unhandled refer to
+    /// connections by their index in that list.
     fn end(&mut self) {
         (self.there.told, self.back.told) = (true, true);
     }
@@ -349,7 +356,8 @@ impl ProxyLoop {
                         let open = self.pairs.iter_mut().filter(|pair| !pair.is_over());
                         open.min_by_key(|pair| pair.last).into_iter().for_each(Pair::end);
                     }
-                    // If the container is unreachable, the client connection is dropped.
+                    // If connecting to the container fails, `Pair::new` adds nothing to the list,
+                    // and the client's connection is closed.
                     self.pairs.extend(Pair::new(client, *target));
                 }
             }
@@ -368,7 +376,8 @@ impl ProxyLoop {
                         },
                     };
                     client.last = Instant::now();
-                    // Ignore errors: UDP may drop datagrams.
+                    // Forward the datagram to the container. Ignore errors, because UDP does not
+                    // guarantee delivery.
                     client.socket.send(&buffer[..count]).ok();
                 }
             }
@@ -447,7 +456,8 @@ mod tests {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let (address, carrying) = carried(Protocol::Tcp, server.local_addr().unwrap());
         let mut client = TcpStream::connect(address).unwrap();
-        // The container closes its side while the client stays connected.
+        // Close the server's side of the proxied connection while the client stays connected. The
+        // client must see end of file.
         drop(server.accept().unwrap());
         assert_eq!(client.read(&mut [0]).unwrap(), 0);
         assert!(reserve::bind(address.ip(), address.port(), Protocol::Tcp).is_err(), "it is held");
@@ -459,7 +469,8 @@ mod tests {
     fn ports_are_spread_over_threads_and_conflicts_are_reported() {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let target = server.local_addr().unwrap();
-        // Use addresses that no other test binds.
+        // Listen on loopback addresses that no other test uses, so that tests running in parallel
+        // do not conflict.
         let forward = |number: usize| {
             let [_, _, high, low] = u32::try_from(number).unwrap().to_be_bytes();
             Forward { listen: ([127, 91, high, low], 18_091).into(), protocol: Protocol::Tcp, target, beside: false }

@@ -38,7 +38,7 @@ pub fn held(run: &Path) -> Option<bool> {
     Some(i32::from(lock.l_type) != libc::F_UNLCK)
 }
 
-/// A write lock on the whole file.
+/// Returns the `flock` struct that describes a write lock on a whole file.
 fn whole() -> libc::flock {
     let short = |number: i32| i16::try_from(number).expect("the kernel's constants are small");
     libc::flock { l_type: short(libc::F_WRLCK), l_whence: short(libc::SEEK_SET), l_start: 0, l_len: 0, l_pid: 0 }

@@ -18,7 +18,8 @@ pub(super) struct Oom {
 }
 
 impl Oom {
-    /// Watches a cgroup; `None` where there is no memory controller.
+    /// Starts watching the cgroup at `path` for OOM kills. Returns `None` if it has no memory
+    /// controller.
     pub(super) fn watch(path: &str) -> Option<Self> {
         let folder = cgroup::folder("memory", path);
         let v1 = || -> io::Result<OwnedFd> {

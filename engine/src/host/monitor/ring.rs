@@ -28,33 +28,37 @@ const SOON: Duration = Duration::from_millis(100);
 const AGAIN: Duration = Duration::from_secs(5);
 /// Maximum number of `shoal container cleanup` processes that one monitor runs at the same time.
 const CLEANUPS_MAX: usize = 16;
-/// The parent of all run directories, relative to the monitor's working directory.
+/// The directory that contains the run directories of all containers. The path is relative to the
+/// monitor's working directory, which is its own container's run directory.
 const ALL: &str = "..";
 
-/// A monitor's progress in joining the ring in which monitors watch each other.
+/// How far this monitor process is in joining the ring. In the ring, each container's monitor
+/// watches the next one in order of container id, to notice if it is killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum Place {
-    /// The monitor is not in the ring, because its container has not been started yet.
+    /// This monitor does not yet take part in the ring of monitors that watch each other, because
+    /// its container has not been started.
     #[default]
     Outside,
     /// The monitor is joining, but has not yet asked the previous monitor in the ring to watch it.
     New,
-    /// The monitor has joined the ring.
+    /// This monitor has joined the ring: it has asked the previous monitor to watch it.
     Member,
 }
 
-/// The state with which one monitor watches the next monitor in container id order, and cleans up
-/// if that one is killed.
+/// One monitor's part in the ring of monitors. It watches the monitor of the container with the
+/// next id, and runs `container cleanup` for that container if its monitor is killed.
 #[derive(Debug, Default)]
 pub(super) struct Ring {
     place: Place,
-    /// A pidfd of the next monitor.
+    /// A pidfd of the monitor process that this monitor watches: the next one in order of container
+    /// id.
     next: Option<OwnedFd>,
     cleanups: Vec<Cleanup>,
     /// The time at which to search again for the next monitor to watch.
     pub(super) due: Option<Instant>,
-    /// The connection on which this monitor asked the previous one in the ring to watch it. It
-    /// stays open until the reply arrives.
+    /// The connection over which this monitor sent its "watch me" request to the monitor that
+    /// precedes it in order of container id. It stays open until the reply arrives.
     told: Option<OwnedFd>,
 }
 
@@ -65,7 +69,7 @@ struct Cleanup {
     process: ProcessId,
     /// A pidfd of the process; `None` after it has exited.
     handle: Option<OwnedFd>,
-    /// Earliest time for a retry.
+    /// The earliest time at which a failed cleanup may be run again.
     again: Instant,
 }
 
@@ -76,8 +80,8 @@ enum Found {
     Alive(OwnedFd),
     /// The monitor died while its container was active.
     Killed,
-    /// The monitor needs neither watching nor a cleanup. It has either exited normally, or is still
-    /// starting and will notify us when it joins the ring.
+    /// The other monitor is neither running normally nor was it killed. It has either exited
+    /// cleanly, or is still starting and will send a notification when it is ready to be watched.
     Neither,
 }
 
@@ -88,8 +92,8 @@ impl Ring {
         self.next.iter().chain(self.cleanups.iter().filter_map(|cleanup| cleanup.handle.as_ref())).map(AsFd::as_fd)
     }
 
-    /// Returns the socket on which a reply from the previous monitor in the ring is expected, if
-    /// any.
+    /// Returns the socket on which this monitor awaits the reply to its "watch me" request, if one
+    /// is pending. The request went to the monitor with the preceding container id.
     pub(super) fn told(&self) -> Option<BorrowedFd<'_>> {
         self.told.as_ref().map(AsFd::as_fd)
     }
@@ -110,11 +114,13 @@ impl Ring {
         }
     }
 
-    /// Handles a notification that a monitor has joined or left the ring directly after this one.
+    /// Handles a notification that another monitor has started or exited, and that this monitor
+    /// precedes it in order of container id. This monitor may then have to watch a different one.
     pub(super) fn joined(&mut self, plan: &Plan) {
         match self.place {
-            // This monitor has not joined the ring, so it cannot watch the sender. Forward the
-            // notification to the previous monitor in the ring.
+            // This monitor does not watch others yet, because its container has not started. Pass
+            // the notification on to the nearest monitor with a preceding container id, so that
+            // that one watches the sender.
             Place::Outside => self.told = walk(&plan.id, Direction::Back).find_map(|id| tell(&id)),
             Place::New | Place::Member => self.changed(),
         }
@@ -136,8 +142,8 @@ impl Ring {
         self.due = Some(self.due.map_or(time, |due| due.min(time)));
     }
 
-    /// Walks the ring to the next live monitor and starts watching it. Runs `container cleanup` for
-    /// every container on the way whose monitor was killed.
+    /// Finds the next live monitor in order of container id and starts watching it. For each
+    /// container passed on the way whose monitor was killed, runs `container cleanup`.
     pub(super) fn look(&mut self, plan: &Plan) {
         self.due = None;
         self.next = None;
@@ -163,8 +169,8 @@ impl Ring {
         }
     }
 
-    /// Leaves the ring and tells the previous monitor to watch another one. The caller must keep
-    /// the returned connection open so that the previous monitor can read the message.
+    /// Tells the monitor that watches this one to watch another instead, because this one is about
+    /// to exit. The caller must keep the returned connection open so that the message can be read.
     pub(super) fn leave(self, plan: &Plan) -> Option<OwnedFd> {
         if self.place == Place::Outside {
             return None;
@@ -187,8 +193,8 @@ impl Ring {
             self.cleanups.remove(former);
         }
         if self.cleanups.iter().filter(|cleanup| cleanup.handle.is_some()).count() >= CLEANUPS_MAX {
-            // Too many cleanups are running. Skip this container; it is tried again when one of
-            // them exits.
+            // The limit on concurrent `container cleanup` processes is reached. Skip this container
+            // for now. It is found again by the search that runs when one of those processes exits.
             return;
         }
         match clean_up(&id) {
@@ -225,7 +231,8 @@ fn find(plan: &Plan, id: &str, boot_id: &str) -> Found {
         return Found::Neither;
     }
     match (state.monitor.open(), held) {
-        // Monitors of older versions have no lock file.
+        // The other monitor is alive if its process exists and it holds its lock file. `None` is
+        // accepted too, because monitors of older shoal versions have no lock file.
         (Some(handle), Some(true) | None) => Found::Alive(handle),
         (None, Some(true)) => Found::Neither,
         (_, Some(false)) | (None, None) => Found::Killed,

@@ -82,8 +82,9 @@ pub fn main(arguments: &[std::ffi::OsString]) -> Result<(), MonitorError> {
         return Err(MonitorError::Version { version: plan.version });
     }
     let launcher = io::stdin().as_fd().try_clone_to_owned().map_err(step("take descriptor 0"))?;
-    // Duplicate the lock on descriptor 1 as a close-on-exec descriptor. If a child process
-    // inherited the lock, this monitor would still appear to be alive after it exits.
+    // Descriptor 1 is the locked `monitor.lock`, which tells other commands that this monitor is
+    // alive. Duplicate it as a close-on-exec descriptor. A child that inherited it would keep the
+    // lock held after the monitor has exited.
     let lock = io::stdout().as_fd().try_clone_to_owned().map_err(step("take descriptor 1"))?;
     kernel::process::daemonize().map_err(step("start a new session"))?;
     let null = fs::OpenOptions::new().read(true).write(true).open("/dev/null").map_err(step("open /dev/null"))?;
@@ -97,7 +98,8 @@ pub fn main(arguments: &[std::ffi::OsString]) -> Result<(), MonitorError> {
     listener.set_nonblocking(true).map_err(step("listen"))?;
     let cleanup = Monitor::new(plan, listener, UnixStream::from(launcher))?.run(lock);
     if let Some((program, arguments)) = cleanup.as_deref().and_then(<[String]>::split_first) {
-        // Exec instead of spawning, to avoid an extra process.
+        // The monitor has nothing left to do, so replace this process with the cleanup command
+        // instead of spawning a child.
         return Err(step("execute the cleanup")(Command::new(program).args(arguments).exec()));
     }
     Ok(())
@@ -119,10 +121,11 @@ struct Monitor {
     probe_remains: Option<Leftovers>,
     /// Becomes readable when a child process exits.
     children: BorrowedFd<'static>,
-    /// True if exited orphans may still need reaping.
+    /// True if some adopted child processes may have exited and not been reaped yet.
     orphans: bool,
     oom: Option<Oom>,
-    /// Port reservations and proxies, held from the first start until the final exit.
+    /// The sockets that reserve the container's published host ports, and the threads that proxy
+    /// some of them. They are held from the container's first start until its final exit.
     ports: Option<(Reservation, Vec<ProxyThread>)>,
     names: Resolvers,
     ring: Ring,
@@ -171,14 +174,15 @@ impl Monitor {
             self.wait();
         }
         let Self { connections, listener, log, ports, plan, ring, .. } = self;
-        // Release everything before reporting the exit, because a client may immediately restart
-        // the container on the same ports.
+        // Close the control socket, the log and the published ports before telling clients that the
+        // container has exited. A client may start the container again at once, and the new monitor
+        // needs the same ports.
         fs::remove_file(SOCKET).ok();
         drop((listener, log, ports));
         drop(lock);
-        // Sending the remaining output to slow clients can take long, and we watch no other monitor
-        // in the meantime. So leave the ring of monitors now, and let the previous monitor take
-        // over the watching.
+        // Each monitor watches one other monitor to notice if it is killed. We stop doing that
+        // while we send the remaining output, which can take long with slow clients. So if clients
+        // are connected, hand the watching over to the preceding monitor now.
         let told = if connections.is_empty() { None } else { ring.leave(&plan) };
         let clean_up = || {
             // Spawn the cleanup command and ignore errors. If it does not run, a later `start` or
@@ -231,8 +235,9 @@ impl Monitor {
         self.reap_orphans(ready.children);
         self.timers();
         if !self.core.is_over() {
-            // Flush queued output to the clients. Once the container has exited for the last time,
-            // `deliver` does this instead.
+            // Write queued output to the clients, and collect the ids of those that have
+            // disconnected. After the container's final exit, `deliver` sends the remaining output
+            // instead.
             let gone =
                 self.connections.iter_mut().filter_map(|connection| (!connection.flush()).then_some(connection.id));
             let gone = gone.collect();
@@ -258,7 +263,8 @@ impl Monitor {
             Action::Start => return Some(self.start()),
             Action::Signal(signal) => {
                 if let Some(child) = &self.child {
-                    // Ignore errors: the process may have just exited.
+                    // Ignore a failure to signal the container's process, because it may have just
+                    // exited.
                     kernel::process::pidfd_send_signal(child.handle.as_fd(), signal).ok();
                 }
             }
@@ -303,7 +309,8 @@ impl Monitor {
 
     fn accept(&mut self) {
         while let Ok((stream, _)) = self.listener.accept() {
-            // Ignore errors: the client may already have disconnected.
+            // Register the accepted connection as a client. Ignore errors, because the client may
+            // already have disconnected.
             self.connect(stream).ok();
             if self.connections.len() >= CLIENTS_MAX {
                 break;
@@ -344,7 +351,7 @@ impl Monitor {
 
     fn handle(&mut self, at: usize, frame: Incoming) {
         let request = match frame {
-            // Discard input for a container that has no stdin.
+            // Discard the input, because this client is not attached to the container's stdin.
             Incoming::Stdin(_) if !self.connections[at].stdin => return,
             Incoming::Stdin(bytes) if bytes.is_empty() => {
                 // An empty frame ends this client's input. Close the container's stdin only if
@@ -566,7 +573,7 @@ impl Monitor {
             id: self.plan.id.clone(),
             attributes,
         };
-        // Ignore errors, because a failure to log an event must not affect the container.
+        // Ignore errors, because a failure to write the event log must not affect the container.
         events::append(&self.plan.events, &event).ok();
     }
 }

@@ -18,8 +18,8 @@ pub fn host_addresses() -> io::Result<BTreeSet<IpAddr>> {
     Ok(outward(&links, &addresses).map(|(_, found)| found.address).collect())
 }
 
-/// Pairs addresses with their interfaces and leaves out loopback, the overlay's device and
-/// container bridges.
+/// Pairs each of the host's IP addresses with its interface. Skips the interfaces that do not lead
+/// to other machines directly: loopback, the VXLAN overlay device and container bridges.
 pub(crate) fn outward<'a>(
     links: &'a [Link],
     addresses: &'a [HostAddress],

@@ -50,8 +50,8 @@ impl Networks {
                 reason: format!("network {} is a macvlan network, which requires root", network.name),
             });
         }
-        // Choose the host ports now, because free host ports cannot be detected from inside the
-        // rootless network namespace.
+        // In rootless mode, choose free host ports before entering the network namespace that holds
+        // the bridges. From inside it, we could not see which ports are in use on the host.
         let ports = settle(&request.ports, &request.container)?.iter().map(PublishedPort::wanted).collect();
         let request = Attach { ports, ..request.clone() };
         let attachment = self.make(|| self.attach_here(network, &request))?;
@@ -128,8 +128,9 @@ impl Networks {
         if network.driver == Driver::Bridge && !network.internal {
             out.ports = self.publish_here(out, &request.ports)?;
             if self.uplink.is_none() {
-                // Bind the ports and release them again, to fail early if a host program already
-                // uses one. The container's monitor process binds them permanently later.
+                // Bind the published host ports and release them again, to fail early if another
+                // program uses one. The container's monitor process later binds them for as long as
+                // the container runs.
                 drop(reserve(&out.ports)?);
             }
         } else if !request.ports.is_empty() {
@@ -140,8 +141,9 @@ impl Networks {
             return Ok(());
         }
         match self.resolve(network) {
-            // Only warn if the resolver cannot start. This network needs it only to forward queries
-            // for external names, so the container can still run.
+            // Failing to start shoal's DNS resolver is only a warning here. On this network it
+            // would not resolve container names, only forward queries to the host's DNS servers, so
+            // the container can run without it.
             Err(error) if stands_in => {
                 out.warnings.push(format!(
                     "the host's name servers are on its loopback, where containers cannot reach them: use --dns ({error})"
@@ -244,7 +246,8 @@ impl Networks {
         let run = self.run_folder(&attachment.network_id);
         let members = run.join("members");
         let member = members.join(format!("{}.json", attachment.container));
-        // Remove the temporary file of an interrupted rename.
+        // The container's member file is written under a temporary name and then renamed. Remove
+        // the temporary file too, in case that write was interrupted.
         let _ = fs::remove_file(members.join(format!(".{}", attachment.container)));
         let unlinked = self.undo(|| {
             let unpublished = self.unpublish(attachment, &attachment.ports);
@@ -270,8 +273,9 @@ impl Networks {
         let none_on = |network: &Network| self.members(network).is_ok_and(|members| members.is_empty());
         uplink.close(|| {
             let idle = self.list().ok().filter(|networks| networks.iter().all(none_on));
-            // Stop the resolvers. A leftover resolver would keep listening in the old namespace,
-            // where new containers cannot reach it.
+            // Stop the DNS resolvers of all networks before the rootless network namespace is
+            // removed. A surviving resolver would keep listening in the old namespace, where new
+            // containers cannot reach it.
             idle.iter().flatten().for_each(|network| resolver::end(&self.run_folder(&network.id)));
             idle.is_some()
         });
@@ -312,8 +316,8 @@ impl Networks {
         if !resolver::redirect::is_left(&run) || resolver::lives(&run) || !self.members(network)?.is_empty() {
             return Ok(());
         }
-        // Skip the cleanup if the network is locked. That means a container is being attached, and
-        // it will need the DNS redirect again.
+        // Keep the firewall's DNS redirect if another process holds the network's lock. That
+        // process is attaching a container, which will need the redirect.
         let Some(_alone) = self.hold_alone(network)? else { return Ok(()) };
         let gateways = network.subnets.iter().map(|subnet| subnet.gateway);
         self.undo(|| {
@@ -369,8 +373,8 @@ impl Networks {
         })
     }
 
-    /// Restores the bridges and firewall elements of these attachments, for example after
-    /// `nft flush ruleset`. Returns any warnings.
+    /// Recreates the bridges and firewall entries that these container attachments need, for
+    /// example after `nft flush ruleset`. Returns any warnings.
     pub fn reload(&self, attachments: &[Attachment]) -> Result<Vec<String>, Error> {
         let networks = self.list()?;
         let on_one = |one: &Attachment| networks.iter().any(|network| network.id == one.network_id);

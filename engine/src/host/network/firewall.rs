@@ -36,7 +36,8 @@ pub(crate) struct ForeignDrop {
 }
 
 impl ForeignDrop {
-    /// Returns the commands that the user can run to allow container traffic.
+    /// Returns the firewall commands that the user can run to let container traffic through this
+    /// chain. `prefix` is the name prefix of shoal's bridges.
     pub(crate) fn remedy(&self, prefix: &str) -> Vec<String> {
         if self.input {
             let questions = |protocol: &str| match (self.chain.as_str(), self.table.as_str()) {
@@ -74,7 +75,8 @@ impl Firewall {
         Self::with(Socket::open(Family::Netfilter)?)
     }
 
-    /// Opens nf_tables, or returns `None` if the table is missing or outdated.
+    /// Connects to nf_tables. Returns `None` if the table `inet shoal` is missing or was created by
+    /// an older shoal version.
     pub(crate) fn present() -> io::Result<Option<Self>> {
         let mut firewall = Self { socket: Socket::open(Family::Netfilter)? };
         Ok(firewall.current()?.then_some(firewall))
@@ -159,8 +161,8 @@ impl Firewall {
         self.commit(batch)
     }
 
-    /// Returns true if the table still has the entry that `keep_apart` added for this host
-    /// interface when it blocked forwarding. The entry is lost when the table is recreated.
+    /// Returns true if the nftables table still blocks forwarding for this host interface, as set
+    /// up by `keep_apart`. The block is lost when the table is recreated.
     pub(crate) fn knows_apart(&mut self, interface: &str) -> io::Result<bool> {
         let apart = ForeignInterfaces { all: vec![interface.to_owned()], from: Vec::new() };
         let [.., (set, pairs)] = apart_elements(&apart, false);
@@ -219,8 +221,8 @@ impl Firewall {
                 .filter(|(_, data)| targets.iter().any(|target| data.get(..length) == Some(&octets(*target))))
                 .map(|(key, _)| nftables::Element::key(key))
                 .collect();
-            // Use one transaction per key, so that a concurrent removal of one key does not fail
-            // the rest.
+            // Delete each port mapping in its own transaction. If another process has already
+            // deleted one of them, only that transaction fails.
             for element in gone {
                 let mut batch = Batch::new(TABLE);
                 batch.remove(map, &[element]);

@@ -57,8 +57,8 @@ impl Leases {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         fs::create_dir_all(&self.folder)?;
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        // Write a temporary file and hard-link it into place, so that readers never see an empty
-        // lease.
+        // Write the container id to a temporary file, which is later hard-linked under the leased
+        // IP address as its name. Other processes therefore never see an empty lease file.
         let draft = self.folder.join(format!(".{}-{number}-{container}", std::process::id()));
         fs::write(&draft, container)?;
         let taken = match wanted {
@@ -90,9 +90,10 @@ impl Leases {
         let candidates = || plan::candidates(subnet, range, reserved.clone(), last);
         for address in candidates() {
             if self.link(draft, address)? {
-                // Record the address, so that the next search starts after it. No lock is needed,
-                // because a wrong value only costs a few extra attempts. The file is overwritten
-                // without truncation, because truncation would make ext4 flush it to disk on close.
+                // Save the leased address in a hint file, so that the next search for a free
+                // address starts after it. No lock is needed, because a wrong hint only makes that
+                // search a little longer. Overwrite the file without truncating it, because ext4
+                // flushes a truncated file to disk on close.
                 let mut file = File::options().write(true).create(true).truncate(false).open(&hint)?;
                 file.write_all(format!("{address:<45}").as_bytes())?;
                 return Ok(address);
@@ -122,8 +123,8 @@ impl Leases {
         let _lock = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
         match self.holder(address)? {
             Some(holder) if holder == container => return Ok(true),
-            // The container that holds the lease has no directory, so it has been removed. Delete
-            // its stale lease.
+            // This IP address is leased to a container that no longer exists, since its directory
+            // is gone. Delete the stale lease.
             Some(holder) if !holder.is_empty() && !self.containers.join(&holder).exists() => self.remove(address)?,
             Some(_) => return Ok(false),
             None => {}

@@ -38,14 +38,15 @@ const OPENED_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub struct Overlay {
     applied: Option<Wanted>,
-    /// Ports opened by [`Overlay::open`] that are not yet in the desired state, and when they were
-    /// opened.
+    /// Container ports that [`Overlay::open`] has opened in the firewall but that have not yet been
+    /// passed to [`Overlay::apply`], each with the time at which it was opened.
     opened: BTreeMap<OpenPort, Instant>,
     /// Addresses of removed containers whose TCP connections still have to be terminated with
     /// [`end_connections`].
     gone: BTreeSet<IpAddr>,
     sources: Sources,
-    /// True if the kernel turned out not to support conntrack zones.
+    /// True if the kernel has rejected nftables rules that use conntrack zones, so that the rules
+    /// are now built without them.
     unzoned: bool,
 }
 
@@ -80,8 +81,8 @@ impl Overlay {
         commit(batch, "open ports of a container in table inet shoal-mesh")
     }
 
-    /// Returns true if the container may still serve connections, according to the last
-    /// [`Self::apply`].
+    /// Returns true if the service container with this address still exists and may have open
+    /// connections, according to the state last passed to [`Self::apply`].
     pub fn is_standing(&self, container: IpAddr) -> bool {
         self.applied.as_ref().is_some_and(|applied| applied.standing.contains(&container))
     }
@@ -125,8 +126,8 @@ impl Overlay {
         if refused.is_none() {
             self.applied = Some(wanted.clone());
         }
-        // The new state is now in effect. If removing the old routes and conntrack entries fails,
-        // return the error but do not roll back.
+        // The new routes and firewall rules are now in effect. If removing the old routes and
+        // conntrack entries fails, return the error but keep the new ones.
         let cleaned = self.clean_up(&mut socket, device, before.as_ref(), wanted);
         refused.map_or(cleaned, Err)
     }
@@ -173,7 +174,8 @@ impl Overlay {
         }
         self.applied = None;
         let done = self.make(&wanted);
-        // Keep the desired state, so that the next call retries after a failure.
+        // If `make` failed, `self.applied` is still `None`. Put the desired state back, so that the
+        // next call of this function tries again to recreate the nftables table.
         self.applied.get_or_insert(wanted);
         done.map(|()| true)
     }
@@ -231,8 +233,9 @@ fn settings6() -> io::Result<()> {
 /// those clients uses a different interface.
 fn settings() -> io::Result<()> {
     let read = |name: &str| fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter")).unwrap_or_default();
-    // The kernel uses the higher of the `all` and per-device values. If `all` enables the filter,
-    // loose mode (2) is the most permissive choice.
+    // For reverse path filtering, the kernel uses the higher of `all/rp_filter` and the device's
+    // own value. If `all` is 0, the filter can be turned off for the overlay device. Otherwise
+    // loose mode (2) is the most permissive setting available.
     let value = if read("all").trim() == "0" { "0" } else { "2" };
     fs::write(format!("/proc/sys/net/ipv4/conf/{DEVICE}/rp_filter"), value)?;
     fs::write("/proc/sys/net/ipv4/ip_forward", "1")
@@ -247,8 +250,9 @@ fn loopback() -> io::Result<()> {
     fs::write(format!("/proc/sys/net/ipv4/conf/{DEVICE}/route_localnet"), "1")
 }
 
-/// Returns the routes to a peer's containers, and the return routes for connections that arrived
-/// through that peer.
+/// Returns the routes through the VXLAN tunnel to one peer node. Some lead to the peer's container
+/// subnets. The others are default routes in a routing table for that peer, used for replies to
+/// connections that the peer forwarded to this node.
 fn routes(local: &Local, device: u32, peer: &Peer) -> Vec<Route> {
     let via = |gateway| Via::Tunnel { id: u64::from(local.vni), remote: peer.underlay, local: peer.local, gateway };
     let via4 = via(IpAddr::V4(device_address(peer.subnet)));
@@ -275,8 +279,9 @@ fn gateways(peer: &Peer) -> impl Iterator<Item = IpAddr> {
     std::iter::once(IpAddr::V4(device_address(peer.subnet))).chain(six)
 }
 
-/// Returns the policy routing rules that send replies back through a peer, one per address family
-/// in use.
+/// Returns the policy routing rules for replies to connections that a peer node forwarded to this
+/// node. They send packets with that peer's mark to the peer's routing table. There is one rule per
+/// IP version in use.
 fn back_rules<'a>(local: &'a Local, peer: &Peer) -> impl Iterator<Item = route::Rule<'a>> + use<'a> {
     let slot = slot(peer.subnet);
     let families = if peer.subnet6.is_some() { &[false, true][..] } else { &[false] };
@@ -325,7 +330,9 @@ fn remove_stale_routes(socket: &mut Socket, local: &Local, device: u32, peers: &
         let wanted = match destination {
             _ if is_back => keep.iter().any(|net| TABLE_BASE + slot(*net) == table),
             IpNet::V4(subnet) => keep.contains(&subnet) || subnet.prefix_len() == 32,
-            // Keep the link routes that the kernel added itself.
+            // Keep the IPv6 routes to current peers. Also keep routes outside the unique local
+            // range (fc00::/7), such as the link-local route, because the kernel added those
+            // itself.
             IpNet::V6(subnet) => keep6.contains(&subnet) || !subnet.network().is_unique_local(),
         };
         if !wanted {
@@ -430,11 +437,12 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
     let from = |name: &[u8]| Rule::new().meta(meta::IIFNAME, R1).equals(R1, name);
     const NEW: u32 = 8;
     if zones {
-        // Put the connections from each peer node in a separate conntrack zone. A client may
-        // connect to two nodes from the same source port, and both nodes may forward to the same
-        // container. Without zones, conntrack would confuse the two connections. With zones, the
-        // kernel gives the second one a different source port. The zone id is the low 16 bits of
-        // the peer's packet mark.
+        // Keep the connections from each peer node in a separate conntrack zone, identified by the
+        // low 16 bits of the peer's packet mark.
+        //
+        // A client may connect to two nodes from the same source port, and both may forward it to
+        // the same container here. Without zones, conntrack would treat the two connections as one.
+        // With zones, it tracks both and gives the second a different source port.
         batch
             .chain("zone", hook("filter", 0, -300))
             .rule("zone", &from(&device).link_header(6, 6, R1).map("peers", R1, R1).ct_zone_of_origin(R1));
@@ -479,7 +487,8 @@ fn frame(batch: &mut Batch<'_>, local: &Local, zones: bool) {
     let loopback =
         |rule: Rule| rule.family(IPV4).network_header(12, 4, R1).mask(R1, &[255, 0, 0, 0]).equals(R1, &[127, 0, 0, 0]);
     batch.rule("postrouting", &loopback(Rule::new().meta(meta::OIFNAME, R1).equals(R1, &device)).masquerade());
-    // Apply source NAT to outbound traffic, but not to traffic between containers.
+    // Apply source NAT only to container traffic that leaves the cluster. `leaves` excludes packets
+    // to the overlay device or the local bridge, which go to other containers.
     let leaves =
         |rule: Rule| rule.meta(meta::OIFNAME, R1).differs(R1, &device).meta(meta::OIFNAME, R1).differs(R1, &bridge);
     let mut out = |family, (offset, length), subnet: IpNet, sources| {
@@ -575,7 +584,8 @@ fn peers(batch: &mut Batch<'_>, peers: &BTreeSet<Peer>) {
     }
 }
 
-/// Maximum elements per message, because a nested attribute is limited to 64 KiB.
+/// Maximum number of nftables set elements in one netlink message. The elements share one nested
+/// attribute, and netlink limits an attribute to 64 KiB.
 const ELEMENTS_MAX: usize = 500;
 
 /// Ends the TCP connections to containers that disappeared before this process started.

@@ -44,15 +44,16 @@ fn bind_as(address: IpAddr, port: u16, protocol: Protocol, beside: bool) -> io::
     let place = SockaddrStorage::from(SocketAddr::new(address, port));
     let mut bound = bind_fd(fd.as_raw_fd(), &place);
     if bound == Err(Errno::EADDRINUSE) && protocol == Protocol::Tcp {
-        // Retry with `SO_REUSEADDR`, because the port may only be blocked by TIME_WAIT connections
-        // of a server that has exited. The first attempt omits the option, because it would let
-        // other programs that set it bind the reserved port too.
+        // The port seems to be in use, but possibly only by TIME_WAIT connections of a server that
+        // has exited. Retry with `SO_REUSEADDR`, which ignores those. The option is not set from
+        // the start, because other programs that also set it could then bind our reserved port.
         setsockopt(&fd, ReuseAddr, &true)?;
         bound = bind_fd(fd.as_raw_fd(), &place);
     }
     match bound {
         Ok(()) => Ok(Some(fd)),
-        // This address family is disabled on the host.
+        // Binding the wildcard address fails this way if its IP version is disabled on the host, so
+        // there is nothing to reserve.
         Err(Errno::EADDRNOTAVAIL) if address.is_unspecified() => Ok(None),
         Err(error) => Err(error.into()),
     }

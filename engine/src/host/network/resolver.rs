@@ -53,7 +53,8 @@ struct Config {
     /// forwarded.
     #[serde(default = "yes")]
     names: bool,
-    /// Upstream servers to use if the host's servers are unreachable from the network's namespace.
+    /// DNS servers to forward queries to instead of the host's. Set when the host's servers cannot
+    /// be reached from the network namespace in which the resolver runs.
     #[serde(default)]
     beyond: Vec<IpAddr>,
 }
@@ -88,9 +89,9 @@ pub(crate) fn ensure(network: &Network, folder: &Path, beyond: Option<IpAddr>) -
     let what = || format!("start the resolver of network {}", network.name);
     match lock(folder, FlockArg::LockExclusiveNonblock).step(what)? {
         None => return Ok(()),
-        // The lock was free, so no resolver is running. Release it for the resolver that we are
-        // about to start. If another process starts one at the same time, the resolver that fails
-        // to get the lock exits.
+        // A running resolver holds this lock, so getting it shows that none is running. Release it
+        // so that the resolver we start next can take it. If another process starts one at the same
+        // time, whichever resolver loses the race for the lock exits.
         Some(lock) => drop(lock),
     }
     let path = folder.join("resolver.json");
@@ -144,7 +145,8 @@ pub(crate) fn end(folder: &Path) {
 /// resolver from before an upgrade would run for as long as the host has containers.
 pub(crate) fn end_outdated(folder: &Path) {
     let Ok(process) = crate::host::file::load::<ProcessId>(&folder.join(PROCESS)) else { return };
-    // `/proc/PID/exe` refers to the original executable even after that file has been replaced.
+    // Compare the resolver's running executable with the installed one. `/proc/PID/exe` still
+    // refers to the old file after an upgrade has replaced it.
     if process.alive() && are_different(Path::new(&format!("/proc/{}/exe", process.pid)), &program()) {
         process.end(TIMEOUT);
     }
@@ -224,8 +226,9 @@ pub fn main(arguments: &[OsString]) -> Result<(), Error> {
         redirect::close(&folder, config.listen.iter().copied()).ok();
         drop(server);
         drop(held);
-        // Check for containers once more after releasing the lock. A container that attached while
-        // we held the lock assumed that this resolver was running, and would be left without DNS.
+        // Check for attached containers once more after releasing the resolver lock. A container
+        // that was attached during our shutdown saw the lock held and did not start a new resolver.
+        // If there is one, resume serving, because it would otherwise have no DNS.
         if !is_needed(&folder) {
             break;
         }
@@ -284,8 +287,8 @@ struct Shared {
 enum Next {
     /// Send this reply.
     Reply(Vec<u8>),
-    /// Forward to these servers, or to the host's if the list is empty. The second field is a
-    /// fallback reply, used if no server knows the name.
+    /// Forward the query to these DNS servers, or to the host's if the list is empty. The second
+    /// field is the reply to send if no server knows the name.
     Forward(Vec<IpAddr>, Option<Vec<u8>>),
     /// Ignore the message.
     Drop,
@@ -319,7 +322,8 @@ impl Shared {
             Outcome::Unknown => None,
         };
         let next = if !self.is_container(client) {
-            // Never forward queries from the host itself, which could create a loop.
+            // The query comes from the host itself. Do not forward it to the host's DNS servers,
+            // because they might send it back to this resolver in a loop.
             Next::Reply(fallback.unwrap_or_else(|| dns::failure(message, &query, Code::Refused)))
         } else {
             match names.upstreams(&self.config.network_id, client) {
@@ -346,7 +350,8 @@ fn is_of_this_host(address: IpAddr) -> bool {
 /// The event sources that `poll` reported as ready.
 #[derive(Debug)]
 struct Ready {
-    /// True if inotify reported a change to the files that define container or service names.
+    /// True if inotify reported a change to the files from which the resolver loads container and
+    /// service names.
     names: bool,
     /// Indices of the UDP sockets that have queries waiting.
     sockets: Vec<usize>,
@@ -372,7 +377,8 @@ struct Server {
 impl Server {
     fn open(config: &Config, folder: &Path) -> Result<Self, Error> {
         let mut names = Names::default();
-        // Watching starts before the files are read, so that no change is missed.
+        // Start the inotify watch on the files that define container names before reading them, so
+        // that no change in between is missed.
         let watch = Watch::open(folder, &mut names).step(|| format!("watch {}", folder.display()))?;
         let (mut udp, mut tcp, mut redirects) = (Vec::new(), Vec::new(), Vec::new());
         for address in &config.listen {

@@ -24,10 +24,11 @@ pub(crate) const LEASE: Duration = Duration::from_secs(60);
 /// `LEASE`, so one missed renewal does not make them expire.
 const RENEW_EVERY: Duration = Duration::from_secs(20);
 
-/// Fixed source addresses, keyed by interface name and address family (true for IPv4).
+/// The SNAT address for outgoing container traffic on each host interface. The key is the interface
+/// name and the address family (true for IPv4).
 type Fixed = BTreeMap<(String, bool), IpAddr>;
 
-/// The source addresses that this process wrote last, and the time of that write.
+/// The SNAT addresses that this process last wrote to nftables, and the time of that write.
 #[derive(Debug, Default)]
 pub(crate) struct Sources {
     fixed: Fixed,
@@ -148,7 +149,8 @@ mod tests {
         assert_eq!(after[&eth0], moved[0].address);
         assert_eq!(lost(&found, &after, &moved), BTreeSet::from([addresses[0].address]));
         assert!(lost(&found, &found, &[]).is_empty());
-        // Adding a second address does not break connections from the first.
+        // If eth0 gains a second address, the first must not be reported as lost, because that
+        // would terminate its connections.
         let both = [addresses[0], moved[0]];
         assert!(lost(&found, &fixed(&found, &links, &both), &both).is_empty());
     }

@@ -18,7 +18,8 @@ use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Maximum attempts to create the namespace while other processes keep removing it.
+/// Maximum number of attempts to create the rootless network namespace. An attempt fails if another
+/// process removes the namespace at the same time.
 const TURNS_MAX: usize = 16;
 
 /// A handle to an engine's rootless network namespace.
@@ -94,8 +95,8 @@ impl Uplink {
         in_namespace(&self.netns(), work).step(|| "enter the rootless network namespace".to_owned())?
     }
 
-    /// Removes the namespace if it is unlocked and `idle` returns true. Errors are ignored; a later
-    /// call tries again.
+    /// Removes the rootless network namespace if no other process has locked it and `idle` returns
+    /// true. Errors are ignored, because a later call tries again.
     pub(crate) fn close(&self, idle: impl FnOnce() -> bool) {
         if let Ok(_alone) = self.lock(FlockArg::LockExclusiveNonblock)
             && idle()

@@ -26,7 +26,7 @@ const LEAVING: &str = "leaving";
 /// Name of the file in a volume's directory that is locked while the volume is being exported.
 const READING: &str = "reading";
 /// Name of the marker file in a volume that was received from another node and has not been used
-/// yet. It contains a string with which the sending node identifies the transferred data.
+/// yet. The file contains the identifier that the sending node gave to the transferred data.
 const ARRIVED: &str = "arrived";
 /// Name prefix of the temporary files that store a volume's data while it is being received from
 /// another node.
@@ -322,7 +322,8 @@ fn unpack(folder: &Path, input: impl Read + Send) -> io::Result<()> {
         let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}")).unwrap_or_default();
         io::Error::other(format!("{error}{cause}"))
     })?;
-    // Read to the end of the stream, because `input` may report corruption only there.
+    // Read to the end of the stream even though the tar archive is complete. `input` may verify a
+    // checksum, and can report corrupt data only at its end.
     let mut tail = reader.into_inner();
     let _ = io::copy(&mut tail, &mut io::sink())?;
     if tail.zeros < TAR_BLOCK_BYTES {

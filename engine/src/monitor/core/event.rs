@@ -30,8 +30,8 @@ pub struct Config {
     pub timeout: Option<Duration>,
     /// The container's health check. `None` if it has none or the check is disabled.
     pub health: Option<HealthCheck>,
-    /// True if this monitor replaces a killed one. It then starts the container after the restart
-    /// delay.
+    /// True if this monitor process replaces one that was killed. It then starts the container only
+    /// after the restart delay.
     pub takes_over: bool,
 }
 
@@ -46,7 +46,8 @@ pub enum Event {
     Started(ProcessId),
     /// [`Action::Start`] failed.
     NotStarted {
-        /// The exit code for `run`: 125, 126 or 127, or 0 if unknown.
+        /// The exit code for `shoal run`: 127 if the command was not found, 126 if it is not
+        /// executable, 125 for other failures, or 0 if the cause is unknown.
         code: u8,
         message: String,
     },

@@ -83,12 +83,13 @@ impl Pipes {
             over |= ready.ended;
         }
         let status = child.wait()?;
-        // Report a write error only after the process has exited.
+        // Return any error from writing the process's output. It was held back until now, so that
+        // the process is always waited for.
         failed.map(|()| status)
     }
 
-    /// Polls the streams and the process's pidfd. Once the process has exited (`over`), checks only
-    /// for remaining output, without blocking.
+    /// Calls `poll` on the relayed streams and on the pidfd of the exec process. Once that process
+    /// has exited (`over`), checks only for remaining output and does not block.
     fn ready(&self, ended: &OwnedFd, over: bool, hungry: bool) -> io::Result<Ready> {
         let mut polled: Vec<PollFd<'_>> =
             self.outputs.iter().map(|(from, _)| PollFd::new(from.as_fd(), PollFlags::POLLIN)).collect();
@@ -129,7 +130,8 @@ impl Pipes {
                 Ok(0) => return Ok(false),
                 Ok(count) => waiting.extend_from_slice(&block[..count]),
                 Err(error) if is_later(&error) => return Ok(true),
-                // Treat a read error as end of input; the program may not need input at all.
+                // Treat an error reading our stdin as end of input instead of failing the `exec`,
+                // because the program may not need any input.
                 Err(_) => return Ok(false),
             }
         }
@@ -150,8 +152,8 @@ struct Ready {
     input: bool,
 }
 
-/// Forwards one block of output. Returns false at end of output or on error; the caller then closes
-/// the pipe.
+/// Copies one block of the process's output from `from` to `to`. Returns false at end of output or
+/// on error, in which case the caller closes the pipe.
 fn pass_on(from: &mut File, to: &mut File, block: &mut [u8], failed: &mut io::Result<()>) -> bool {
     match from.read(block) {
         Ok(0) => false,

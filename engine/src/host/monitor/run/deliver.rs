@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 /// blocked. It is harmless if both end up running it.
 pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Sends the remaining output to all clients, and waits for any client that promised to clean up
-/// the exited container.
+/// Sends the remaining output to all clients. If a client has promised to release the exited
+/// container's resources, also waits for it to confirm that.
 ///
-/// Calls `clean_up` if `timeout` passes before a client has confirmed the cleanup. Returns true if
-/// nobody has cleaned up, in which case the caller must do it.
+/// Calls `clean_up` if no confirmation arrives within `timeout`. Returns true if the resources have
+/// been released neither by a client nor by `clean_up`; the caller must then release them.
 pub(super) fn deliver(mut connections: Vec<Connection>, timeout: Duration, clean_up: impl FnOnce()) -> bool {
     let (mut cleaned, due) = (false, Instant::now() + timeout);
     let mut clean_up = Some(clean_up);
@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn monitor_cleans_up_after_a_suspended_client_times_out() {
-        // Test a stalled client both without and with pending output.
+        // Test a client that never reads or replies, once with no output queued for it and once
+        // with 2 MB.
         for bytes in [0, 2_000_000] {
             let (mut connection, client) = pair(bytes);
             connection.cleans_up = true;
@@ -127,7 +128,8 @@ mod tests {
         connection.stdin = true;
         connection.cleans_up = true;
         let monitor = std::thread::spawn(move || deliver(vec![connection], CLEANUP_TIMEOUT, || {}));
-        // Write more than the socket buffer holds before reading anything.
+        // Send more stdin data than the socket buffer holds before reading any output. This would
+        // deadlock if the monitor stopped reading from the client.
         client.send_stdin(&vec![1; 2_000_000]).unwrap();
         let mut read = 0;
         let code = loop {

@@ -43,14 +43,16 @@ struct Running {
 }
 
 impl Execs {
-    /// Returns descriptors that become readable when [`Monitor::execs_progress`] has work.
+    /// Returns the pidfds to poll. One becomes readable when an exec process, or the runtime that
+    /// is starting one, exits. Call [`Monitor::execs_progress`] then.
     pub(super) fn handles(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         let starting = self.starting.iter().map(|exec| exec.handle.as_fd());
         starting.chain(self.running.iter().map(|exec| exec.handle.as_fd()))
     }
 
-    /// Returns true while the runtime is starting an exec process. The monitor must not reap
-    /// unknown children during that time, because one of them may be the new process.
+    /// Returns true while the OCI runtime is starting an exec process. During that time the monitor
+    /// must not reap unknown children: one of them may be the new process, whose exit code would
+    /// then be lost.
     pub(super) fn is_any_starting(&self) -> bool {
         !self.starting.is_empty()
     }
@@ -120,18 +122,21 @@ impl Monitor {
                     self.execs.running.push(exec);
                     continue;
                 }
-                // No exit code is available, so report death by SIGKILL. The process is being
-                // killed along with the container, or other code has already reaped it.
+                // The exec process's exit code is unavailable, either because it is being killed
+                // along with the container or because it was already reaped. Report it as killed by
+                // SIGKILL.
                 _ => 128 + libc::SIGKILL,
             };
             self.event("exec_die", &[("execID", exec.id), ("exitCode", code.to_string())]);
         }
     }
 
-    /// Starts watching an exec process, which we adopted when the runtime exited.
+    /// Starts watching the process that the OCI runtime has started for `exec`. That process became
+    /// a child of the monitor, a subreaper, when the runtime exited.
     fn watch(&mut self, exec: &Starting) {
         let pid = fs::read_to_string(exec.folder.join("pid")).ok().and_then(|text| text.trim().parse().ok());
-        // The PID cannot be reused until we reap the process.
+        // Opening the exec process by PID is safe. It is our child, so its PID cannot be reused
+        // until we reap it.
         if let Some(pid) = pid
             && let Ok(handle) = kernel::process::pidfd_open(pid)
         {

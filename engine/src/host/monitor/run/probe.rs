@@ -13,9 +13,11 @@ use std::os::fd::OwnedFd;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Maximum 4 KiB reads of probe output per loop iteration, enough to empty a pipe.
+/// Maximum number of 4 KiB reads from a health probe's output pipe in one iteration of the poll
+/// loop. This is enough to empty a full pipe.
 const PROBE_READS_MAX: usize = 16;
-/// Initial delay before checking that killed processes are gone. It doubles on each retry.
+/// How long to wait after killing a health probe's leftover processes before checking that they are
+/// gone. The delay doubles with each retry.
 const ENDS: Duration = Duration::from_millis(5);
 /// Maximum delay between attempts to kill a health probe's leftover processes. A process that
 /// survives this long is stuck in the kernel, so the monitor gives up until the next probe has
@@ -56,7 +58,8 @@ impl Leftovers {
 }
 
 impl Probe {
-    /// Kills the runtime process and all processes of the probe.
+    /// Kills a health probe: both the `shoal-runtime exec` process that started it and all of the
+    /// probe's processes in the container.
     pub(super) fn kill(&mut self) {
         // Kill the OCI runtime process first, so that it cannot start the probe command after we
         // have killed the probe's processes.
@@ -114,7 +117,8 @@ impl Monitor {
         let Some(probe) = &mut self.probe else { return };
         let ended = probe.child.try_wait();
         let mut buffer = [0u8; 4096];
-        // Limit the reads so that a probe that writes endlessly cannot starve the loop.
+        // Read the health probe's output, but only a limited amount per call. A probe that writes
+        // endlessly would otherwise keep the monitor's poll loop from doing anything else.
         for _ in 0..PROBE_READS_MAX {
             let Ok(count @ 1..) = nix::unistd::read(&probe.output, &mut buffer) else { break };
             let space = health::OUTPUT_BYTES_MAX.saturating_sub(probe.text.len());

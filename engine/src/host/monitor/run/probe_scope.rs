@@ -30,7 +30,8 @@ pub(super) enum ProbeScope {
     /// The processes in a dedicated cgroup.
     Group {
         folder: PathBuf,
-        /// The controller of the v1 hierarchy; `None` on cgroup v2.
+        /// The cgroup v1 controller in whose hierarchy the probe's cgroup was created, or `None` on
+        /// cgroup v2.
         controller: Option<&'static str>,
     },
     /// The processes whose `RLIMIT_LOCKS` has this value. The value is only a tag that child
@@ -56,7 +57,9 @@ impl ProbeScope {
             _ => {}
         }
         let made = Self::Group { folder, controller };
-        // A child of a threaded cgroup cannot hold whole processes, so require type `domain`.
+        // On cgroup v2, use the new cgroup only if its `cgroup.type` is `domain`. If the container
+        // has made its own cgroup threaded, child cgroups get another type and processes cannot be
+        // moved into them.
         let is_usable = match &made {
             Self::Group { folder, controller: None } => {
                 fs::read_to_string(folder.join("cgroup.type")).is_ok_and(|kind| kind.trim() == "domain")
@@ -134,7 +137,8 @@ fn kill_all(list: impl Fn() -> Vec<i32>) -> bool {
             break;
         }
         for process in new {
-            // Ignore errors: the process may have just exited.
+            // Suspend the process so that it cannot fork any more. Ignore errors, because it may
+            // have just exited.
             process.signal(libc::SIGSTOP).ok();
             known.insert((process.pid, process.start));
         }

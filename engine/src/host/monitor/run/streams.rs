@@ -111,7 +111,8 @@ impl Monitor {
                 }
             });
             if let Some(error) = failed {
-                // A full disk must not stop the container. Record the error in its state instead.
+                // Writing the container's log failed, for example on a full disk. Record the error
+                // in the container's state and let it keep running.
                 self.tell(Event::WriteFailed { message: format!("write the log: {error}") });
             }
         }
@@ -135,7 +136,7 @@ impl Monitor {
                 match poll(&mut polled, PollTimeout::from(20u8)) {
                     Ok(0) => break,
                     Ok(_) => {}
-                    // Interrupted by SIGCHLD.
+                    // `poll` was interrupted by a signal such as SIGCHLD. Try again.
                     Err(_) => continue,
                 }
                 if !self.pump(stream) {
@@ -161,7 +162,8 @@ impl Monitor {
                 Ok(count) => drop(self.streams.stdin.drain(..count)),
                 Err(nix::Error::EAGAIN) => return,
                 Err(nix::Error::EINTR) => {}
-                // The container has closed its input.
+                // The write failed because the container has closed its stdin. Discard the queued
+                // input.
                 Err(_) => {
                     self.streams.stdin.clear();
                     child.io.stdin = None;

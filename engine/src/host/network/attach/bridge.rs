@@ -18,7 +18,8 @@ const LINK_LOCAL: Ipv6Net = Ipv6Net::new_assert(Ipv6Addr::new(0xfe80, 0, 0, 0, 0
 /// Fallback MTU if the host has no default route.
 const MTU: u32 = 1500;
 
-/// Ensures that a network's bridge and firewall elements exist, and returns the bridge.
+/// Creates a network's bridge and its entries in the nftables sets if they are missing, and returns
+/// the bridge.
 pub(super) fn build(
     network: &Network,
     run: &Path,
@@ -34,7 +35,8 @@ pub(super) fn build(
         link::mtu(host, bridge.index, mtu).step(|| format!("set the MTU of bridge {name} to {mtu}"))?;
         bridge.mtu = mtu;
     }
-    // Add the addresses even if the bridge exists: another process may still be setting it up.
+    // Assign the gateway addresses even if the bridge already existed. Another process may have
+    // just created it and not assigned them yet.
     for subnet in &network.subnets {
         let address = IpNet::new(subnet.gateway, subnet.subnet.prefix_len()).expect("the prefix fits its own family");
         route::address_add(host, bridge.index, address).step(|| format!("give bridge {name} the address {address}"))?;
@@ -118,7 +120,7 @@ fn default_mtu(host: &mut Socket) -> io::Result<u32> {
     Ok(link::list(host)?.into_iter().find(|link| link.index == index).map_or(MTU, |link| link.mtu))
 }
 
-/// Removes a network's bridge and firewall elements, if they exist.
+/// Removes a network's bridge and its entries in the nftables sets, if they exist.
 pub(crate) fn dismantle(network: &Network) -> Result<(), Error> {
     if network.driver != Driver::Bridge {
         return Ok(());
@@ -159,9 +161,9 @@ fn forwarding(network: &Network, run: &Path, host: &mut Socket, firewall: &mut F
         fs::create_dir_all(run)?;
         let lock = Flock::lock(fs::File::create(run.with_file_name("apart.lock"))?, FlockArg::LockExclusive);
         let _lock = lock.map_err(|(_, errno)| io::Error::from(errno))?;
-        // Check the sysctl again now that we hold the lock. If another process has just enabled it,
-        // all interfaces now report that they forward, and `keep_apart` would record that as their
-        // original state.
+        // Check again under the lock that IP forwarding is still off. `keep_apart` records which
+        // interfaces were forwarding before shoal enabled it. If another shoal process has enabled
+        // it in the meantime, all interfaces would wrongly be recorded as such.
         if !is(switch, "1") {
             keep_apart(run, host, firewall, ipv6)?;
             if ipv6 {
@@ -203,9 +205,9 @@ fn keep_apart(run: &Path, host: &mut Socket, firewall: &mut Firewall, ipv6: bool
     firewall.keep_apart(&apart, ipv6)
 }
 
-/// Blocks forwarding between the host's own interfaces again after the nftables table was deleted
-/// and recreated. Does nothing if the table was not recreated, so that an administrator can lift
-/// the block by emptying its sets.
+/// Restores the firewall entries that block forwarding between the host's own interfaces, if the
+/// nftables table was deleted and recreated. Otherwise leaves the entries alone, so that an
+/// administrator can lift the block by deleting them.
 fn keep_apart_again(run: &Path, firewall: &mut Firewall) -> io::Result<()> {
     let boot_id = kernel::boot::id().unwrap_or_default();
     let known = [false, true].map(|ipv6| {

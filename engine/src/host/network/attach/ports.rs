@@ -33,7 +33,8 @@ impl Networks {
         self.make(|| self.publish_here(attachment, &wanted))
     }
 
-    /// Publishes ports in the current network namespace, which must hold the bridges.
+    /// Publishes a container's ports in the calling thread's network namespace, which must be the
+    /// one that contains the networks' bridges.
     pub(super) fn publish_here(
         &self,
         attachment: &Attachment,
@@ -48,8 +49,8 @@ impl Networks {
         let result = self.publish_each(&mut firewall, attachment, wanted, &mut published);
         if result.is_err() {
             let elements: Vec<_> = published.iter().flat_map(|port| elements(attachment, port)).collect();
-            // Ignore a failed rollback. Any remaining firewall entries are deleted when the
-            // container is removed.
+            // Publishing failed, so unpublish the ports that did succeed. Ignore errors here,
+            // because removing the container deletes any remaining firewall entries.
             let _ = firewall.unpublish(&elements);
         }
         result.map(|()| published)
@@ -62,7 +63,8 @@ impl Networks {
         wanted: &[PortMapping],
         published: &mut Vec<PublishedPort>,
     ) -> Result<(), Error> {
-        // Publish fixed ports in batches, and dynamically chosen ports one at a time.
+        // First publish the mappings that name a specific host port, in batches. Mappings that
+        // still need a free host port are published one at a time below.
         let fixed: Vec<PublishedPort> = wanted.iter().filter_map(fixed).collect();
         for part in fixed.chunks(PORTS_A_TRANSACTION) {
             timed("publish", || self.publish_fixed(firewall, attachment, part))?;
@@ -88,8 +90,8 @@ impl Networks {
             .flat_map(|port| elements(attachment, port).into_iter().map(move |element| (port, element)))
             .collect();
         let list: Vec<PortElement> = owners.iter().map(|(_, element)| element.clone()).collect();
-        // Retry when a stale firewall entry blocks a port. Each retry removes one such entry, so
-        // the number of entries bounds the loop.
+        // Publishing fails if a leftover firewall entry of a removed container occupies one of the
+        // ports. Each retry removes one such entry, so at most one retry per port is needed.
         for _ in 0..=list.len() {
             match firewall.publish(&list) {
                 Ok(()) => return Ok(()),
@@ -202,7 +204,8 @@ impl Networks {
         firewall.unpublish(&list).step(|| format!("unpublish ports of container {}", attachment.container))?;
         forget_udp(ports)?;
         let is_its = |by| attachment.addresses.iter().any(|net| net.addr() == by);
-        // Ignore a failure: the ports are unpublished already, and the conntrack entries time out.
+        // Delete the conntrack entries of TCP connections to the unpublished ports. Ignore a
+        // failure, because the entries time out eventually.
         let _ = super::super::firewall::conntrack::forget_tcp(|_, by| is_its(by));
         Ok(())
     }

@@ -31,7 +31,7 @@ const UDP: u8 = 17;
 /// States of TCP connections that have ended: `TCP_CONNTRACK_TIME_WAIT` and `TCP_CONNTRACK_CLOSE`.
 const ENDED: [u8; 2] = [7, 8];
 
-/// Deletes every UDP entry whose original destination port is one of these.
+/// Deletes the conntrack entries of all UDP flows whose original destination port is in `ports`.
 pub(crate) fn forget_udp(ports: &[u16]) -> io::Result<usize> {
     forget(|attributes| Attributes::find(attributes, CTA_TUPLE_ORIG).is_some_and(|tuple| matches(tuple, ports)))
 }
@@ -44,7 +44,8 @@ pub(crate) fn forget_udp_beside(ports: &BTreeMap<u16, BTreeSet<IpAddr>>) -> io::
     forget(|attributes| is_beside(attributes, ports))
 }
 
-/// Deletes the entries of connections whose source this host translated to one of `sources`.
+/// Deletes the conntrack entries of all connections that this host source-NATed to an address in
+/// `sources`.
 pub(crate) fn forget_from(sources: &BTreeSet<IpAddr>) -> io::Result<usize> {
     forget(|attributes| {
         let of = |kind, place| address(Attributes::find(attributes, kind)?, place);
@@ -70,7 +71,8 @@ fn translated_tcp(attributes: &[u8]) -> Option<(u16, IpAddr)> {
     let (asked, answer) =
         (Attributes::find(attributes, CTA_TUPLE_ORIG)?, Attributes::find(attributes, CTA_TUPLE_REPLY)?);
     let by = address(answer, SOURCE)?;
-    // Skip closed connections, of which there may be thousands.
+    // Skip conntrack entries of connections that are already closed. There may be thousands, and
+    // deleting them would gain nothing.
     let state = Attributes::find(attributes, CTA_PROTOINFO)
         .and_then(|info| Attributes::find(Attributes::find(info, CTA_PROTOINFO_TCP)?, CTA_PROTOINFO_TCP_STATE));
     if state.and_then(|state| state.first()).is_some_and(|state| ENDED.contains(state)) {
@@ -117,7 +119,8 @@ fn address(tuple: &[u8], (four, six): (u16, u16)) -> Option<IpAddr> {
     }
 }
 
-/// Returns the destination port of a tuple; `None` if the tuple is of another protocol.
+/// Returns the destination port from the netlink attributes of a conntrack tuple, or `None` if the
+/// tuple's IP protocol is not `protocol`.
 fn port_of(tuple: &[u8], protocol: u8) -> Option<u16> {
     let found = Attributes::find(tuple, CTA_TUPLE_PROTO)?;
     let port = u16::from_be_bytes(Attributes::find(found, CTA_PROTO_DST_PORT)?.try_into().ok()?);
@@ -135,7 +138,9 @@ fn forget(wanted: impl Fn(&[u8]) -> bool) -> io::Result<usize> {
         }
         let mut b = Buffer::message(CT_DELETE, ACK, header);
         b.nest(CTA_TUPLE_ORIG, |b| b.inline(tuple));
-        // Match on id and zone too: a new connection may have reused the tuple since the dump.
+        // Include the entry's id and zone in the delete request. Since we listed the conntrack
+        // table, a new connection with the same addresses and ports may have replaced the entry,
+        // and it must not be deleted.
         for kind in [CTA_ID, CTA_ZONE] {
             if let Some(value) = Attributes::find(attributes, kind) {
                 b.raw(kind, value);
@@ -143,7 +148,7 @@ fn forget(wanted: impl Fn(&[u8]) -> bool) -> io::Result<usize> {
         }
         match socket.acknowledged(&b) {
             Ok(()) => forgotten += 1,
-            // The entry has expired since the dump.
+            // The conntrack entry expired after we listed it, so there is nothing to delete.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
             Err(error) => return Err(error),
         }

@@ -46,7 +46,7 @@ pub(crate) struct PortElement {
 }
 
 impl PortElement {
-    /// Returns the map that this element belongs to.
+    /// Returns the name of the nftables map in which this published port is stored.
     pub(crate) fn map(&self) -> &'static str {
         match (self.target.is_ipv4(), self.host.is_some()) {
             (true, false) => "port4",
@@ -143,16 +143,18 @@ fn chains(batch: &mut Batch<'_>) {
         .chain("output", Some(Hook { kind: "nat", number: 3, priority: -100 }))
         .chain("forward", Some(Hook { kind: "filter", number: 2, priority: 0 }))
         .chain("postrouting", Some(Hook { kind: "nat", number: 4, priority: 100 }))
-        // Runs after all NAT chains.
+        // Priority 150 on the postrouting hook (4) makes this chain run after all NAT chains.
         .chain("apart", Some(Hook { kind: "filter", number: 4, priority: 150 }));
 }
 
 fn rules(batch: &mut Batch<'_>) {
-    // Drop packets from containers to 127.0.0.0/8, which `route_localnet` would otherwise let in.
+    // Drop packets from containers to 127.0.0.0/8. shoal enables the `route_localnet` sysctl on its
+    // bridges, so containers could otherwise reach servers on the host's loopback address.
     let from_bridge = || Rule::new().meta(meta::IIFNAME, R1).in_set("bridges", R1);
     let to_bridge = || Rule::new().meta(meta::OIFNAME, R1).in_set("bridges", R1);
     batch.rule("raw", &from_bridge().loopback4(DESTINATION4).verdict(Verdict::Drop));
-    // Also drop packets with a loopback source, which servers on the host would trust as local.
+    // Drop packets from containers that claim a source in 127.0.0.0/8, because servers on the host
+    // would trust them as local.
     batch.rule("raw", &from_bridge().loopback4(SOURCE4).verdict(Verdict::Drop));
 
     // Only a network's own containers and the host may query its resolver, on port 53 of the
@@ -182,8 +184,8 @@ fn rules(batch: &mut Batch<'_>) {
         .rule("prerouting", &Rule::new().destined_here().verdict(Verdict::Jump("publish")))
         .rule("output", &Rule::new().destined_here().verdict(Verdict::Jump("publish")));
 
-    // Try address-specific mappings before wildcard ones. A failed lookup moves on to the next
-    // rule.
+    // Look up ports published on a specific host address first, and then those published on all
+    // addresses. A rule whose map lookup finds nothing passes the packet on to the next rule.
     let ports = |rule: Rule, at: u32| rule.meta(meta::L4PROTO, at).transport_header(2, 2, at + 1);
     let to4 = |rule: Rule, map: &str| rule.map(map, R1, R1).dnat(IPV4, R1, R32 + 1);
     let to6 = |rule: Rule, map: &str| rule.map(map, R1, R1).dnat(IPV6, R1, R2);
@@ -261,8 +263,8 @@ fn rules(batch: &mut Batch<'_>) {
 pub(crate) struct ForeignInterfaces {
     /// All interfaces except loopback and shoal's own.
     pub(crate) all: Vec<String>,
-    /// The subset of `all` that had forwarding disabled. Only packets that arrive on these
-    /// interfaces are blocked.
+    /// The interfaces in `all` that did not forward packets before shoal enabled forwarding. The
+    /// firewall blocks forwarding only for packets that arrive on one of these.
     pub(crate) from: Vec<String>,
 }
 

@@ -93,10 +93,12 @@ pub(super) fn frame(batch: &mut Batch<'_>, local: &Local) {
         .set(V4.published, port(Type::IPV4_ADDR), Kind::Set)
         .set(V6.published, port(Type::IPV6_ADDR), Kind::Set)
         .chain("wrapped", hook(1, -300))
-        // After conntrack (-200), before address translation (-101).
+        // Priority -140 makes this chain run after connection tracking (-200) but before DNAT
+        // (-101), so it sees a packet's connection state and its original destination.
         .chain("unwrapped", hook(0, -140))
         .chain("between", hook(2, -5))
-        // Runs after all NAT chains.
+        // Priority 151 on the postrouting hook (4) makes this chain run after all NAT chains, so it
+        // sees a packet's final source port.
         .chain("shadow", hook(4, 151))
         .chain("outgoing", hook(3, -300));
     for chain in ["sender", "relay", "program", "inner", "host", "container", "isolated"] {
@@ -179,8 +181,9 @@ fn unwrapped(batch: &mut Batch<'_>, local: &Local) {
     let known = || Rule::new().ct_any(ct::STATE, ct::ESTABLISHED_RELATED);
     let versions = || std::iter::once((&V4, IpNet::V4(local.subnet))).chain(local.subnet6.map(|net| (&V6, net.into())));
 
-    // Accept packets of established connections first. This covers connections that arrived through
-    // the overlay, recognized by their conntrack mark, and replies from containers on other nodes.
+    // Filter packets from the VXLAN device in the chain `inner`. First accept two kinds of
+    // established traffic: connections that a peer forwarded here, which carry shoal's conntrack
+    // mark, and (in the loop) replies from containers on other nodes.
     batch.rule("unwrapped", &Rule::new().interface(meta::IIFNAME, DEVICE).verdict(Verdict::Jump("inner"))).rule(
         "inner",
         &known()
@@ -202,9 +205,9 @@ fn unwrapped(batch: &mut Batch<'_>, local: &Local) {
         let to_container = of_family().within(version.destination, subnet);
         batch.rule("inner", &to_container.verdict(Verdict::Jump("container")));
 
-        // Treat a source address as a container only if its host bits are not all zero. The
-        // all-zero address of each subnet belongs to the node itself, and programs on a node may
-        // reach only published ports.
+        // Match packets that come from a container on another node, as opposed to the node itself.
+        // A node uses the address of its subnet whose host bits are all zero. That address is
+        // excluded here, because programs on a node may reach only published ports.
         let of_host = octets(subnet.hostmask());
         let container = of_family()
             .network_header(version.source, version.length, R1)
@@ -248,7 +251,7 @@ fn between(batch: &mut Batch<'_>, local: &Local) {
             .rule("between", &Rule::new().interface(meta::OIFNAME, name).verdict(Verdict::Jump("isolated")))
             .rule("isolated", &Rule::new().interface(meta::IIFNAME, name).verdict(Verdict::Accept));
     }
-    // Allow connections through published ports.
+    // Accept connections that went through DNAT, which means that they arrived on a published port.
     batch
         .rule("isolated", &Rule::new().ct_any(ct::STATUS, ct::DNAT).verdict(Verdict::Accept))
         .rule("isolated", &Rule::new().verdict(Verdict::Drop));

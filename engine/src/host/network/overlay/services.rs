@@ -38,7 +38,8 @@ fn name(address: IpAddr) -> String {
     format!("service-{address}").replace(':', ".")
 }
 
-/// Creates the maps of virtual addresses and the chain that looks them up.
+/// Creates the nftables maps from each service's virtual IP to its load-balancing chain, and the
+/// chain that looks up packets in those maps.
 pub(super) fn frame(batch: &mut Batch<'_>, local: &Local) {
     batch
         .set(MAPS[0], Type::IPV4_ADDR, Kind::VerdictMap)
@@ -70,7 +71,8 @@ pub(super) fn refuse(batch: &mut Batch<'_>, local: &Local, services: &Services) 
     }
 }
 
-/// Updates the maps and chains from `before` to `wanted`. `None` stands for a new, empty table.
+/// Updates the nftables maps and chains for the services' virtual IPs from the state `before` to
+/// the state `wanted`. Pass `None` for `before` if the table is new and empty.
 pub(super) fn change(batch: &mut Batch<'_>, before: Option<&Services>, wanted: &Services) {
     let none = BTreeMap::new();
     let before = before.map_or(&none, |before| &before.addresses);
@@ -129,7 +131,8 @@ pub(super) fn close_routes(socket: &mut Socket, services: &Services) -> Result<(
 /// address. Conntrack would keep sending such a flow to its first container.
 pub(super) fn forget_gone(before: Option<&Services>, wanted: &Services) -> Result<(), Error> {
     let has_lost = |(address, containers): &(&IpAddr, &BTreeSet<IpAddr>)| match before {
-        // There is no previous state on the first call, so check every virtual IP for stale flows.
+        // On the first call we do not know which containers have been removed, so check the UDP
+        // flows of every virtual IP.
         None => true,
         Some(before) => before.addresses.get(*address).is_some_and(|old| !old.is_subset(containers)),
     };
@@ -206,7 +209,8 @@ mod tests {
     fn kernel_accepts_all_virtual_address_changes() {
         let thread = std::thread::spawn(|| match unshare(CloneFlags::CLONE_NEWNET) {
             Ok(()) => change_all(),
-            // Creating a network namespace requires root.
+            // Skip the test if creating a network namespace is not permitted, because that requires
+            // root.
             Err(errno) => assert_eq!(errno, nix::errno::Errno::EPERM),
         });
         thread.join().expect("no change was refused");

@@ -21,7 +21,8 @@ const PENDING_OF_ONE_MAX: usize = PENDING_MAX / 4;
 const SOCKETS_PER_SERVER: usize = 4;
 /// Maximum number of upstream sockets, enough for 16 servers.
 const SOCKETS_MAX: usize = 64;
-/// Timeout per attempt. Clients typically wait 5 s in total.
+/// How long to wait for an upstream DNS server before trying again. Clients typically give up after
+/// 5 s, which leaves time for three attempts.
 const TIMEOUT: Duration = Duration::from_millis(1500);
 /// Number of times a query is sent before it fails.
 const ATTEMPTS_MAX: usize = 3;
@@ -36,9 +37,9 @@ pub(super) struct Question {
     pub(super) message: Vec<u8>,
     /// The parsed message.
     pub(super) query: Query,
-    /// Reply to send if the upstream servers do not know the name or do not respond. It is set when
-    /// the name matches a container or service outside the client's own stack, because public DNS
-    /// takes precedence over such names.
+    /// Reply to send if the upstream DNS servers do not know the name or do not respond. It is set
+    /// when the name matches a container or service that is not in the same compose stack as the
+    /// client. Such a match is used only if public DNS has no answer.
     pub(super) fallback: Option<Vec<u8>>,
 }
 
@@ -125,8 +126,9 @@ impl Forwarder {
                 .collect()
         };
         if self.pending.len() >= PENDING_MAX || self.floods(question.client.ip()) {
-            // Too many queries are pending, so reply with SERVFAIL. Do not send the local fallback
-            // answer, because it is only valid after the upstream servers have been asked.
+            // Too many queries are pending, so reply with SERVFAIL. Drop `fallback`, the answer
+            // from a matching container name: it may be sent only if the upstream servers do not
+            // know the name, and they have not been asked.
             fail(&Question { fallback: None, ..question }, listeners);
             return;
         }
@@ -153,9 +155,10 @@ impl Forwarder {
     /// Tries the servers in turn until a send succeeds or no attempts are left.
     fn attempt(&mut self, mut pending: Pending, listeners: &[UdpSocket]) {
         let attempts = match pending.question.fallback {
-            // This query has a local answer to fall back on. Try upstream at least twice, so that a
-            // single lost packet does not trigger the fallback. Cap the attempts, so that the
-            // fallback is sent before the client times out.
+            // If the upstream servers do not respond, this query is answered with the address of a
+            // matching container (`fallback`). Make at least two attempts, so that one lost packet
+            // does not cause that. Make at most `ATTEMPTS_MAX`, so that the answer arrives before
+            // the client times out.
             Some(_) => pending.servers.len().clamp(2, ATTEMPTS_MAX),
             None => ATTEMPTS_MAX.max(pending.servers.len()),
         };
@@ -199,7 +202,8 @@ impl Forwarder {
         let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
         socket.set_nonblocking(true).ok()?;
-        // A connected socket receives packets only from this server.
+        // Connect the UDP socket, so that the kernel discards packets from any address other than
+        // this DNS server's.
         socket.connect(server).ok()?;
         if self.slots.len() < SOCKETS_MAX {
             self.slots.push(Slot { server, socket });
@@ -238,7 +242,8 @@ impl Forwarder {
         }
     }
 
-    /// Retries a socket's pending queries on the next server after "connection refused".
+    /// Handles "connection refused" on the upstream socket `at` by resending each of its pending
+    /// queries to the next DNS server.
     fn refused(&mut self, at: usize, listeners: &[UdpSocket]) {
         let keys: Vec<(usize, u16)> = self.pending.keys().filter(|(slot, _)| *slot == at).copied().collect();
         for key in keys {

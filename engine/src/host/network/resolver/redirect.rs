@@ -22,8 +22,9 @@ const TRIES_MAX: usize = 16;
 /// A loopback address that no program is expected to use. A failed bind to it shows that some
 /// socket holds the port on the wildcard address.
 const SPARE: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 255, 53, 53));
-/// Time to wait for a resolver to finish starting or exiting. During those phases it is bound to
-/// port 53 but has no firewall redirect, so it cannot be told apart from an unrelated program.
+/// How long to wait before concluding that port 53 is held by a program other than a shoal
+/// resolver. Resolvers are recognized by their firewall redirect, which is briefly missing while
+/// one starts or exits.
 const GRACE: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// File in `run/networks/ID` that stores the redirects, to restore them after a firewall flush.
@@ -188,7 +189,8 @@ mod tests {
 
     #[test]
     fn listens_on_another_port_if_53_is_taken() {
-        // No other test uses this address. Skip the test if we may not bind port 53.
+        // Occupy port 53 on an address that no other test uses. Skip the test if that fails,
+        // because binding port 53 requires root.
         let address = IpAddr::from([127, 91, 0, 53]);
         let Ok(taken) = UdpSocket::bind((address, PORT)) else { return };
         let (_, listener, port) = listen(address).unwrap();

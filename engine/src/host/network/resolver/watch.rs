@@ -19,7 +19,8 @@ const MEMBER_BYTES_MAX: u64 = 1 << 20;
 /// Maximum size of the mesh service names file, enough for 100,000 services.
 const FURTHER_BYTES_MAX: u64 = 16 << 20;
 
-/// The watched folders.
+/// An inotify watch on the networks' run directories, which hold the files that define container
+/// and service names.
 #[derive(Debug)]
 pub(super) struct Watch {
     inotify: Inotify,
@@ -120,7 +121,7 @@ impl Watch {
         names: &mut Names,
     ) -> io::Result<()> {
         if event.mask.contains(AddWatchFlags::IN_IGNORED) {
-            // The folder itself is gone.
+            // The kernel has removed this inotify watch because its directory was deleted.
             self.watches.remove(&event.wd);
             if inner {
                 names.remove_network(id);
@@ -151,8 +152,9 @@ fn read_further(folder: &Path, id: &str, names: &mut Names) {
     } else {
         None
     };
-    // Treat an unreadable file as empty rather than as missing. The resolver relies on the file's
-    // existence to tell the cluster's service network from ordinary networks.
+    // If `names.json` exists but cannot be read, record an empty list of services instead of
+    // `None`. The resolver uses `None` to mean an ordinary network, as opposed to the network that
+    // connects the cluster's services.
     let known = further.filter(|further| further.version == FURTHER_VERSION);
     names.set_further(id, path.exists().then(|| known.unwrap_or_default()));
 }

@@ -82,8 +82,9 @@ fn arguments(ipv4: bool, ipv6: bool, ports: &[PublishedPort], options: &[String]
     if maps.is_empty() {
         arguments.push("--no-map-gw".to_owned());
     }
-    // pasta forwards ports automatically unless a port flag is set to "none". Pass "none" only for
-    // flags that the user has not set, because pasta rejects the combination.
+    // By default, pasta forwards every port that it sees in use. Disable that by passing "none" for
+    // each port option. Skip options that the user has set, because pasta rejects "none" together
+    // with another value.
     let names = |short: &str, long: &str| {
         options.iter().any(|option| option.starts_with(short) || option.split('=').next() == Some(long))
     };

@@ -16,7 +16,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-/// The namespace's address, its gateway and its name server: slirp4netns's own defaults.
+/// The IP address that slirp4netns gives the namespace by default. `GATEWAY` and `NAMESERVER` below
+/// are its defaults too.
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 100);
 const PREFIX: u8 = 24;
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 2);
