@@ -23,7 +23,7 @@ pub(crate) const TARGETS: [(&str, Target); 3] = [("ask", ask), ("want", want), (
 
 const MEMORY: u64 = 1 << 30;
 
-/// Returns an initialized scheduler that is ready to accept requests to reserve resources for an
+/// Returns a scheduler that has finished its startup and accepts requests from peers to run an
 /// instance.
 fn core() -> Core {
     let me = NodeId(1).to_string();

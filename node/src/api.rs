@@ -90,12 +90,12 @@ pub struct Context {
     pub(super) volumes: Volumes,
     pub(super) clock: Clock,
     pub(super) socket: PathBuf,
-    /// The TLS endpoint, if enabled.
+    /// The URL and certificate details of the API's TLS listener, or `None` if TLS is disabled.
     pub(super) told: Option<tls::ApiEndpoint>,
     feeds: feed::Feeds,
-    /// Lock that keeps concurrent requests from assigning the same published port. A request holds
-    /// it until its service is visible in the scheduler's state, where the next request looks for
-    /// used ports.
+    /// Prevents two concurrent requests from assigning the same published port to different
+    /// services. Used ports are looked up in the scheduler's state, so a request holds this lock
+    /// until its service has appeared there.
     pub(super) ports: tokio::sync::Mutex<()>,
     ended: Mutex<Option<oneshot::Sender<End>>>,
     requests: AtomicU64,
@@ -208,8 +208,8 @@ impl Call {
         let mut unread = Vec::new();
         let mut text = serde_json::Deserializer::from_slice(&self.body);
         let read: Result<Containers, _> = serde_ignored::deserialize(&mut text, |path| unread.push(path.to_string()));
-        // Report only unknown fields nested below the top level of `template`. Unknown top-level
-        // fields are collected in `template.extra` and validated later.
+        // Keep only the unknown fields that are nested inside a field of `template`. Unknown fields
+        // directly in `template` are stored in `template.extra` and checked later.
         unread.retain(|path| path.starts_with("template.") && path.matches('.').count() > 1);
         match (read, unread.is_empty()) {
             (Ok(_), true) => Ok(spec),
@@ -240,7 +240,8 @@ pub(crate) async fn serve(listener: std::os::unix::net::UnixListener, context: A
     loop {
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         let Ok((stream, _)) = listener.accept().await else {
-            // The process is probably out of file descriptors. Sleep to avoid a busy loop.
+            // `accept` failed, probably because the process is out of file descriptors. Sleep to
+            // avoid a busy loop.
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
             continue;
         };

@@ -92,9 +92,9 @@ struct Holders {
 }
 
 impl Holders {
-    /// Requests one chunk of a blob from `peer`. Gives up after [`OTHERS_WITHIN`] if the peer is
-    /// down or if `others` is true, meaning that other peers have the image too. Otherwise waits
-    /// for the normal request timeout.
+    /// Requests one chunk of a blob from `peer`. Uses the short timeout [`OTHERS_WITHIN`] if the
+    /// peer is down, or if other peers could supply the chunk instead (`others`). Otherwise uses
+    /// the normal request timeout.
     async fn part(&self, peer: p2p::NodeId, others: bool, want: Vec<u8>) -> Result<Vec<u8>, Error> {
         let mut call = std::pin::pin!(self.mesh.call(peer, PROTOCOL, want));
         loop {
@@ -163,6 +163,7 @@ pub(crate) enum FetchError {
 async fn find(mesh: &Mesh, image: &str) -> Result<(BTreeMap<String, Vec<p2p::NodeId>>, usize), Error> {
     let ask = serde_json::to_vec(&Want::Image { image: image.to_owned() }).expect("the value serializes to JSON");
     let members = mesh.members().await?;
+    // Ask only peers that are not known to be down and that have at least the `Member` role.
     // Read-only nodes are not trusted as a source of images.
     let lives =
         |member: &Member| member.role >= Role::Member && matches!(member.liveness, Liveness::Alive | Liveness::Suspect);
@@ -202,7 +203,7 @@ pub(crate) async fn fetch(mesh: &Mesh, images: &Arc<dyn Images>, image: &str) ->
         tokio::time::sleep(FIND_AGAIN).await;
         (found, silent) = find(mesh, image).await?;
     }
-    // The name may resolve differently on different nodes, so use the most common descriptor.
+    // Peers may have different images under this name. Download the one that the most peers have.
     let Some((target, peers)) = found.into_iter().max_by_key(|(_, peers)| peers.len()) else {
         return Err(if silent > 0 { FetchError::Silent { count: silent } } else { FetchError::NotHeld });
     };

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Minimum interval between two samples.
+/// Minimum interval between two measurements of the host's free resources.
 pub const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// Minimum interval between publishing changes in CPU or memory usage. These values fluctuate
 /// constantly, often on all hosts at once, and would otherwise flood the mesh with updates.
@@ -25,10 +25,10 @@ pub const CPU_STEP: u64 = 200;
 /// Maximum number of listening ports to report. If there are more, the lowest port numbers are
 /// reported.
 pub const PORTS_MAX: usize = 256;
-/// The pause after a sample is at least this many times the CPU time that the sample took. This
-/// limits sampling to 0.5% of one CPU, even on hosts with many sockets.
+/// The pause after measuring the host's resources is at least this many times the CPU time that the
+/// measurement took. This limits the measuring to 0.5% of one CPU, even on hosts with many sockets.
 const COST: u32 = 200;
-/// The averaging window for CPU utilization, in clock ticks (30 seconds).
+/// The period over which CPU utilization is averaged: 30 seconds, in clock ticks of 10 ms.
 const MEAN_TICKS: u64 = 3_000;
 
 /// A host's total and free resources, stored in [`Table::CAPACITY`].
@@ -185,7 +185,8 @@ pub(crate) async fn follow(mesh: Mesh, site: String, folder: PathBuf) {
             let body = Body::json(&means).expect("the value serializes to JSON");
             match mesh.put(key.clone(), body).await {
                 Ok(_) => told = Some((means, Instant::now())),
-                // The write can fail on a full disk. It is retried after the next sample.
+                // Publishing this host's free resources can fail if the disk is full. It is tried
+                // again after the next measurement.
                 Err(error) => {
                     let text = format!("failed to publish this host's free resources: {error}");
                     if text != said {

@@ -264,7 +264,8 @@ pub(crate) async fn announce(mesh: &Mesh, handle: &Handle, me: &NodeId, facts: &
     let facts = NodeFacts { name: mesh.status().await?.name, ..facts.clone() };
     let body = Body::json(&facts).expect("the value serializes to JSON");
     let (mesh, key) = (mesh.clone(), Key::owned(Table::NODE_FACTS, owner, ""));
-    // Queue the write now, but wait for its replication in the background.
+    // Poll the write once to queue it now. If it does not finish at once, wait for it in a
+    // background task, so that replication does not delay the caller.
     let mut put = Box::pin(async move { mesh.put(key, body).await });
     match futures::poll!(&mut put) {
         std::task::Poll::Ready(done) => done.map(drop),
@@ -321,9 +322,9 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
                 Some(change) => {
                     let node = change.id.to_string();
                     if !known.contains_key(&node) {
-                        // For a new member, re-read the member list first to learn its role.
-                        // Otherwise the scheduler could briefly treat a read-only node as a full
-                        // member.
+                        // This member is new to us, and the change notification does not include
+                        // its role. Re-read the member list first, so that the scheduler never
+                        // treats a read-only node as one that can run containers.
                         read_members(&mesh, &handle, &mut known).await;
                     }
                     let word = serde_json::to_value(change.liveness).ok();
@@ -334,8 +335,8 @@ pub(crate) async fn follow(mesh: Mesh, handle: Handle) {
                     }
                     handle.event(Event::Member { node, liveness: liveness(change.liveness) }).await;
                 }
-                // The mesh dropped this watcher for being too slow. Resubscribe and re-read all
-                // members.
+                // The stream of membership changes was closed because we read it too slowly.
+                // Subscribe again, and re-read the member list to catch up on the missed changes.
                 None => match mesh.watch_members().await {
                     Ok(again) => {
                         members = again;
@@ -423,9 +424,8 @@ async fn read_members(mesh: &Mesh, handle: &Handle, known: &mut BTreeMap<NodeId,
     *known = present;
 }
 
-/// The keys of the table rows that a subscriber has received so far. If the subscriber misses
-/// changes, these keys are compared with the table to find the rows that were deleted in the
-/// meantime.
+/// The keys of all rows of the replicated tables that a subscriber has seen. If it misses change
+/// notifications, comparing these keys with the current table reveals which rows were deleted.
 #[derive(Debug, Default)]
 pub(crate) struct KnownKeys(BTreeSet<Key>);
 
@@ -535,8 +535,9 @@ pub fn event(table: Table, row: &Row) -> Result<Option<Event>, EventError> {
         Table::NODE_FACTS => Event::Facts(owner(), row.body.parse::<NodeFacts>()?),
         Table::NODE_POLICY => match policy::subject(&row.key.id) {
             (node, false) => Event::Policy(node.to_owned(), Some(row.body.parse::<NodePolicy>()?)),
-            // This row holds only the node's labels. Emit no event, because a policy event also
-            // needs the node's availability from a separate row.
+            // This row holds only a node's labels. Return no event, because the scheduler's event
+            // for a node's settings must also include its availability, which is stored in a
+            // separate row.
             (_, true) => return Ok(None),
         },
         Table::SERVICE => {
@@ -614,9 +615,9 @@ pub fn liveness(liveness: p2p::membership::Liveness) -> NodeLiveness {
     }
 }
 
-/// Stores the scheduler's resolution of a write conflict on a service. `stands` is the version of
-/// the service that the resolution is based on. Nothing is written if the service has changed
-/// since.
+/// Stores the scheduler's resolution of two concurrent updates to a service. `stands` is the
+/// version of the service on which the resolution is based. Nothing is written if the service has
+/// changed since.
 pub(crate) async fn settle(mesh: &Mesh, stands: &ServiceRow, settlement: Settlement) {
     let key = Key::global(Table::SERVICE, &stands.spec.name);
     let body = Body::json(&settlement.row).expect("the value serializes to JSON");
@@ -640,12 +641,13 @@ pub(crate) struct Writer {
 #[derive(Debug)]
 enum Write {
     Put(Key, Body),
-    /// A barrier, signalled once all earlier writes are in the local table.
+    /// A marker that writes nothing. Its sender is signalled once all earlier writes in the queue
+    /// have reached this node's copy of the table.
     Mark(oneshot::Sender<()>),
     Delete(Key),
-    /// A service update made by the scheduler, with the service's id and new generation number. It
-    /// is applied only if the stored generation is exactly one lower. A concurrent update by an
-    /// operator always takes precedence.
+    /// A change to a service made by the scheduler, with the service's id and its new generation
+    /// (update counter). It is written only if the stored service still has the preceding
+    /// generation, so it never overwrites an operator's concurrent update.
     Service(Key, Body, String, u64),
 }
 
@@ -659,7 +661,7 @@ fn precedes(row: Option<Row>, id: &str, generation: u64) -> bool {
 /// must be retried.
 #[derive(Debug, Default)]
 struct Refused {
-    /// The serial number of the latest write in flight for each key.
+    /// For each key, the sequence number of the most recent write that has not finished yet.
     latest: BTreeMap<Key, u64>,
     waiting: BTreeMap<Key, Write>,
     serial: u64,
@@ -849,7 +851,8 @@ mod tests {
         told.saw(&row(Table::SERVICE, "c", false));
         told.saw(&row(Table::ROLLOUT, "a", false));
         told.saw(&row(Table::SERVICE, "b", true));
-        // The watcher then misses the deletion of `a` and `c` and the creation of `d`.
+        // Simulate missed notifications: services `a` and `c` are deleted and `d` is created
+        // without the subscriber seeing it.
         let now = [row(Table::SERVICE, "d", false), row(Table::SERVICE, "a", true)];
         let missing: Vec<String> = told.missing(Table::SERVICE, &now).into_iter().map(|key| key.id).collect();
         assert_eq!(missing, ["a", "c"]);

@@ -55,7 +55,8 @@ const LIST_EVERY: Duration = Duration::from_millis(500);
 /// Polling interval while a new container is not ready yet. It is short, because the container
 /// receives no traffic until a poll finds it ready.
 const LIST_SOON: Duration = Duration::from_millis(50);
-/// Maximum duration of fast polling after a container starts.
+/// After a container starts, its state is polled at the short interval `LIST_SOON` for at most this
+/// long.
 const SOON_MAX: Duration = Duration::from_secs(20);
 /// Delay between attempts to register this node as the owner of a service volume.
 const CLAIM_AGAIN: Duration = Duration::from_secs(1);
@@ -81,9 +82,11 @@ pub struct Worker {
     permits: Arc<Semaphore>,
     pulls: Arc<Semaphore>,
     stops: Arc<Semaphore>,
-    /// Notified when a container starts, so that the watcher switches to fast polling immediately.
+    /// Notified when a container starts, so that the task that polls container state switches to
+    /// its short interval immediately.
     started: Arc<Notify>,
-    /// Held while containers are listed and reported, so that reports are never reordered.
+    /// Held from listing the engine's containers until the result has been sent to the scheduler,
+    /// so that an older listing never arrives after a newer one.
     listing: Arc<tokio::sync::Mutex<()>>,
     mesh: Mesh,
     secrets: Secrets,
@@ -109,9 +112,9 @@ struct State {
     started: Option<Instant>,
     /// The tracing span of each instance, kept until its container is removed.
     spans: HashMap<String, Span>,
-    /// For each instance, the sequence number of the latest container poll at the time its last
-    /// start, stop or removal finished. That poll may have seen the old state, so its result is
-    /// ignored for the instance.
+    /// Maps an instance id to the number of the last container listing that began before the
+    /// instance's latest start, stop or removal finished. That listing and earlier ones may show
+    /// the instance's old state, so they are ignored for it.
     acted: HashMap<String, u64>,
 }
 
@@ -151,8 +154,9 @@ impl State {
             }
             present.insert(id);
         }
-        // Report containers that vanished unexpectedly. Skip instances with a pending operation,
-        // which reports its own result.
+        // Report containers that are missing from the listing as gone. Skip instances with a queued
+        // or running operation, because that operation reports its own result. Also skip those that
+        // changed after the listing began.
         let is_gone =
             |id: &&String| !present.contains(*id) && !self.queues.contains_key(*id) && !is_old(&self.acted, id);
         let gone: Vec<String> = self.seen.keys().filter(is_gone).cloned().collect();
@@ -292,7 +296,8 @@ impl Worker {
     pub(crate) async fn watch(self) {
         let mut first = true;
         loop {
-            // If listing fails, report nothing and try again later.
+            // `list_once` returns `None` if the engine could not list its containers. The next
+            // iteration then tries again.
             let count = self.list_once().await;
             if count.is_some() && std::mem::take(&mut first) {
                 self.handle.event(Event::ContainersListed).await;
@@ -372,8 +377,9 @@ impl Worker {
         if !present {
             self.send(id, Observed::Preparing).await;
             let (worker, image) = (self.clone(), request.instance.image.clone());
-            // Fetch the image in a separate task. A pull continues even if the instance's start is
-            // abandoned, so it must keep its concurrency permit until it finishes.
+            // Fetch the image in a separate task that owns the permit limiting concurrent pulls. A
+            // pull keeps running even if this start is abandoned, and must count against the limit
+            // until it ends.
             let fetch = async move {
                 let _permit = worker.pulls.acquire().await;
                 worker.obtain(&image).await
@@ -396,10 +402,12 @@ impl Worker {
         loop {
             match self.claim_homes(&request).await {
                 Ok(true) if !self.waits_for_volume(&request).await => break,
-                // Keep waiting. Either a volume is temporarily busy, or another node owns it. In
-                // the second case, the scheduler will stop this instance.
+                // The instance cannot use its volumes yet, so keep waiting. Either a volume is
+                // being transferred, or another node has claimed it. In the second case the
+                // scheduler will cancel this start.
                 Ok(_) => {}
-                // Retry, because the disk may be full only briefly.
+                // Recording this node as the owner of the instance's volumes failed. Retry, because
+                // the cause may be temporary, such as a full disk.
                 Err(_) if failures < CLAIM_FAILURES_MAX => failures += 1,
                 Err(error) => {
                     self.send(id, Observed::Ended { code: None, message: error.to_string() }).await;
@@ -435,7 +443,8 @@ impl Worker {
         let started = blocking(move || port.start(&request, &files)).await;
         drop(permit);
         match started {
-            // From here on, polling reports the container's state. Poll once immediately.
+            // The container has started. The scheduler learns its state only from listings of the
+            // engine's containers, so record the container and list them right away.
             Ok(container) => {
                 {
                     let mut state = self.state.lock().expect("the lock is not poisoned");
@@ -513,8 +522,9 @@ impl Worker {
             Err(error) => {
                 let message = error.to_string();
                 warn!("failed to stop: {message}");
-                // Forget the container's last reported state, so that the next poll reports it as
-                // running again and the scheduler retries the stop.
+                // The stop failed. Forget the container's last reported state, so that the next
+                // container listing reports it as running again. That makes the scheduler repeat
+                // the stop.
                 self.state.lock().expect("the lock is not poisoned").seen.remove(id);
                 self.handle.event(Event::StopFailed { id: id.to_owned(), message }).await;
             }
@@ -591,13 +601,13 @@ mod tests {
         let mut state = State::default();
         let first = state.begin_listing();
         assert_eq!(state.take(first, vec![running("a"), running("b")]).len(), 2);
-        // While the second listing is under way, `a` is stopped and removed and `b` is started
-        // anew.
+        // Simulate a race: after the second container listing has begun, instance `a` is removed
+        // and instance `b` is started.
         let second = state.begin_listing();
         state.act("a");
         state.act("b");
         assert_eq!(state.take(second, vec![running("a")]), []);
-        // The following listing is applied normally.
+        // A listing that begins after those operations is up to date, so its result is applied.
         let third = state.begin_listing();
         let events = state.take(third, vec![running("b")]);
         assert!(matches!(events.as_slice(), [(id, Observed::Ended { .. })] if id == "a"), "{events:?}");

@@ -25,7 +25,8 @@ pub enum HostError {
     /// The source directory of a bind mount could not be inspected.
     #[error("failed to inspect {}: {cause}", path.display())]
     Folder { path: PathBuf, cause: std::io::Error },
-    /// An unrelated network on this host has the mesh network's name.
+    /// This host already has an unrelated network with the name that the mesh needs for its service
+    /// containers.
     #[error("network {name} exists but does not belong to the mesh; remove it: shoal network rm {name}")]
     ForeignNetwork { name: String },
     /// Every candidate subnet for this node's containers is already in use on this host.
@@ -68,7 +69,7 @@ impl From<JoinError> for HostError {
 /// An error from fetching part of a blob from the peers that have the image.
 #[derive(Debug, Error)]
 pub enum HolderError {
-    /// Every peer has already failed.
+    /// Every peer that has the image has already failed during this download.
     #[error("all peers with the image have failed")]
     NoneLeft,
     /// A peer sent no data, or more than requested.
@@ -89,7 +90,7 @@ pub enum HolderError {
 #[derive(Debug, Error)]
 #[error("{cause}")]
 pub struct StartError {
-    /// The kind of failure, if a retry cannot fix it.
+    /// The cause of the failure if it is permanent, or `None` if a retry may succeed.
     pub kind: Option<FailureKind>,
     pub cause: HostError,
 }

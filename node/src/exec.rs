@@ -61,7 +61,7 @@ pub(crate) async fn serve(mesh: &Mesh, worker: &Worker, tasks: &mut Supervisor) 
     Ok(())
 }
 
-/// Connects a client's exec stream to the node that runs the instance.
+/// Connects an API client's exec stream to the node that runs the target container.
 pub(crate) async fn pass(
     mut client: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     mesh: &Mesh,
@@ -286,7 +286,7 @@ mod tests {
         tokio::spawn(speak(writer, outgoing));
         let incoming = Incoming { reader, frames: Frames::default() };
         let ended = tokio::spawn(async move { run(running, incoming, &said).await });
-        // Write until all buffers are full.
+        // Send input until every buffer on the way to the process is full and a write blocks.
         let block = Frame::Input(vec![0; BLOCK_BYTES]).encode();
         while tokio::time::timeout(Duration::from_millis(200), caller.write_all(&block)).await.is_ok() {}
         drop(caller);

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const MEMORY_PERCENT: u64 = 90;
 
 /// Returns the description of this host that is published to the mesh. If the CPU count or memory
-/// size cannot be read, it is reported as zero. Instances that reserve that resource are then
-/// scheduled elsewhere.
+/// size cannot be read, it is reported as zero, so the scheduler places instances that reserve CPU
+/// or memory on other nodes.
 #[must_use]
 pub fn facts(options: &Options) -> NodeFacts {
     let mesh = &options.mesh;

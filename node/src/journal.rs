@@ -151,7 +151,8 @@ impl Journal {
         let entries: VecDeque<Entry> = read.map(|(serial, entry)| Entry { serial, ..entry }).collect();
         let next = entries.len() as u64 + 1;
         let mut file = BoundedFile::new(&path, FILE_BYTES_MAX);
-        // Ignore write errors such as a full disk. The entries are still served from memory.
+        // Write the journal file on a background thread. Ignore write errors such as a full disk,
+        // because API clients are served the entries from memory.
         let file = Spool::start("journal", move |line, _| drop(file.write(line))).ok();
         Self { file, state: Mutex::new(State { next, entries }), ..Self::new(clock) }
     }
@@ -181,7 +182,8 @@ impl Journal {
         if let Some(file) = &self.file {
             data.insert("v".to_owned(), VERSION.into());
             data.insert("id".to_owned(), id.clone().into());
-            // Queue the line under the lock, so that the file is in sequence order.
+            // Queue the entry for the journal file while still holding the state lock, so that
+            // entries reach the file in the order of their sequence numbers.
             file.line(Value::Object(data).to_string());
         }
         state.entries.push_back(Entry { serial, id, kind: kind.to_owned(), data: text });
@@ -216,8 +218,9 @@ impl Journal {
         if let Some(entry) = state.entries.iter().rev().find(|entry| entry.id == last_id) {
             return Some(entry.serial + 1);
         }
-        // Also accept the id that directly precedes the oldest stored entry, because such a client
-        // has missed nothing. A client is given this id when it connects to an empty journal.
+        // The client's last entry is not stored. It can still resume if that entry directly
+        // precedes the oldest stored one, because it has then missed nothing. This is also the case
+        // for a client that connected while the journal was empty.
         let (boot, serial) = last_id.split_once('-')?;
         let next = serial.parse::<u64>().ok()?.checked_add(1)?;
         let oldest = state.entries.front().map_or(state.next, |entry| entry.serial);
@@ -243,7 +246,8 @@ impl Journal {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
-            // Register before checking, so that an entry pushed in between is not missed.
+            // Register for the notification before looking for new entries, so that an entry added
+            // in between still wakes us.
             changed.as_mut().enable();
             let found: Vec<Entry> = {
                 let state = self.state.lock().expect("the lock is not poisoned");
@@ -279,7 +283,7 @@ impl<S: Subscriber> Layer<S> for Keeper {
     }
 }
 
-/// The fields of one event.
+/// The fields extracted from one tracing event, from which a journal entry is built.
 #[derive(Default)]
 struct Read {
     kind: String,

@@ -60,8 +60,8 @@ use tracing::{Span, debug, info, info_span, warn};
 
 /// Capacity of the scheduler's input channel.
 const INPUTS_MAX: usize = 4_096;
-/// The scheduler task wakes up at least this often, so that a missed timer causes only a short
-/// delay.
+/// The scheduler task wakes up at least this often, even if no timer is due. If it ever misses a
+/// timer, the work is delayed by at most this long.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// Options for running a node.
@@ -228,8 +228,8 @@ struct Driver {
     /// Set to true once the scheduler has loaded the replicated tables and the list of local
     /// containers.
     ready: tokio::sync::watch::Sender<bool>,
-    /// True once [`Core::settled`] has reported that the scheduler's startup synchronization is
-    /// over.
+    /// True once the scheduler has had time after startup to synchronize with its peers, as
+    /// reported by [`Core::settled`].
     settled: bool,
 }
 
@@ -307,7 +307,7 @@ impl Driver {
         self.core.instance(id).map_or_else(|| info_span!("instance", id), instance_span)
     }
 
-    /// Writes a scheduler note to the journal.
+    /// Records one of the scheduler's explanatory messages (a [`Note`]) in the event journal.
     fn note(&self, note: &Note) {
         let name = &note.subject;
         let subject = match self.core.service(name) {

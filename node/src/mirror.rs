@@ -56,7 +56,7 @@ impl Pushes {
     }
 }
 
-/// The ids of the policies running on this node, each with its cancellation flag.
+/// The mirror jobs running on this node, by policy id. Setting a job's flag cancels it.
 type Running = BTreeMap<String, Arc<AtomicBool>>;
 
 /// The node components used by [`follow`], the task that runs image mirrors.
@@ -105,8 +105,10 @@ pub(crate) async fn follow(context: Context) {
             let own = of_policy.get(&context.me).map(|seen| seen.state.clone());
             let look = move |core: &Core, _| {
                 of_policy.retain(|node, _| !core.is_reader(node));
-                // Start no mirror until `core.settled()` is true. A node that has just started does
-                // not know yet whether another node is already running it.
+                // Compute when this node should run the mirror: at once if an image was just pushed
+                // and this node is responsible, and otherwise by the schedule. Run nothing until
+                // `core.settled()`, because a node that has just started does not know yet whether
+                // another node is running the mirror.
                 let places = |node: &&Node| !core.is_reader(&node.id);
                 if told && core.settled() && looks_now(&of, &me, core.nodes().filter(places), &of_policy) {
                     return Some(0);
@@ -123,9 +125,9 @@ pub(crate) async fn follow(context: Context) {
                 }
                 free
             };
-            // Clear the pending push notification if the mirror starts now or another node is
-            // responsible. If this node is still busy with an earlier run, keep the notification so
-            // that the mirror runs again.
+            // Forget the push notification if the mirror job starts now, or if another node is
+            // responsible for it. Keep it if this node's previous run of the job is still in
+            // progress, so that the job runs again afterwards.
             if free || (told && due != Some(0)) {
                 asked.remove(&policy.id);
             }
@@ -139,8 +141,9 @@ pub(crate) async fn follow(context: Context) {
                 });
             }
         }
-        // If there are no mirror policies, sleep until one is added. Keep polling, though, while
-        // this node still has jobs or status records of removed policies to clean up.
+        // Stop polling and sleep until a mirror policy is added, but only if there is nothing to
+        // do: no policies, no running jobs, and no status records of removed policies that this
+        // node must delete.
         let said = seen.keys().any(|(node, _)| *node == context.me);
         if policies.is_empty() && !said && running.lock().expect("the lock is not poisoned").is_empty() {
             if changes.recv().await.is_none() {
@@ -247,7 +250,8 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
         bytes_total: before.bytes_total,
         changed_ms: before.changed_ms,
         extra: before.extra.clone(),
-        // Keep showing the previous errors until this run finishes.
+        // Copy the report and error of the previous run into the new status, so that users still
+        // see them until this run finishes.
         report: before.report.clone(),
         error: before.error.clone(),
         ..State::default()
@@ -302,8 +306,9 @@ async fn run(context: &Context, policy: &Policy, before: State, permits: &Semaph
     if news || old || state.ended_ms.saturating_sub(state.began_ms) >= 2_000 {
         tell(context, &state).await;
     }
-    // Sleep before marking the job as finished. The next run is scheduled from the published
-    // status, so if this run published nothing, the mirror would be due again immediately.
+    // Wait before marking the mirror job as finished. Its next run is scheduled from the last
+    // published status. If this run published none, the job would otherwise be due again at once
+    // and run in a busy loop.
     let pause = pause(policy, &state).min(TELL_MS);
     tokio::select! {
         () = tokio::time::sleep(Duration::from_millis(pause)) => {}
@@ -316,7 +321,8 @@ async fn tell(context: &Context, state: &State) {
     let body = Body::json(state).expect("the value serializes to JSON");
     let mesh = context.mesh.clone();
     let mut put = Box::pin(async move { mesh.put(key, body).await });
-    // Poll the future once to queue the write, then let a background task wait for it to replicate.
+    // Poll the write of the mirror's status once, so that it is queued now. If it does not finish
+    // at once, let a background task wait for its replication.
     if futures::poll!(&mut put).is_pending() {
         context.handle.tasks.spawn("mirror state", async move { drop(put.await) });
     }

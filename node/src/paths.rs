@@ -26,7 +26,7 @@ use tokio::sync::watch;
 
 /// The MTU of the overlay network: 1,500 bytes minus 50 bytes of VXLAN overhead.
 pub(crate) const PACKET_BYTES: usize = 1_450;
-/// Size of a small probe: just the IPv4 and ICMP headers.
+/// Size in bytes of a small ping, which consists of only the IPv4 and ICMP headers.
 const SMALL_BYTES: usize = 28;
 /// Sizes of an IPv4 header without options and of an ICMP echo header.
 const IP_BYTES: usize = 20;
@@ -36,13 +36,13 @@ const ECHO_REQUEST: u8 = 8;
 /// Maximum number of ICMP packets read from the socket in one batch. This is enough for one reply
 /// from every node of a large mesh.
 const READ_MAX: usize = 4_096;
-/// Pause before the socket is opened again after a failure.
+/// How long to wait before trying again to open the raw ICMP socket after a failure.
 const OPEN_AGAIN_MS: Ms = 5_000;
-/// Interval for resending all probe results to the scheduler, even unchanged ones. This is needed
-/// because the scheduler discards a node's result if that node briefly disappears.
+/// Interval for sending all ping results to the scheduler again, even unchanged ones. The scheduler
+/// forgets a node's result if that node drops out of its node list, even briefly.
 const TELL_EVERY_MS: Ms = 60_000;
 
-/// The nodes to probe.
+/// The peer nodes to ping over the overlay network, and the local address to ping them from.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Targets {
     /// The address of this node's own overlay device.
@@ -172,7 +172,7 @@ fn note(node: &NodeId, target: &Target, before: Option<Path>, path: Path) {
 enum EchoPacket {
     /// An echo reply to one of our probes, with the sender's address and the sequence number.
     Answer(Ipv4Addr, u16),
-    /// A probe sent by another node.
+    /// An echo request (ping) from another node, with the sender's address.
     Request(Ipv4Addr),
 }
 

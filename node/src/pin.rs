@@ -16,7 +16,8 @@ use thiserror::Error;
 
 /// Timeout for the registry to resolve a tag. It is short because a user is waiting.
 const REGISTRY_WITHIN: Duration = Duration::from_secs(4);
-/// The registry name that marks an image as local to the mesh.
+/// The registry name that marks an image as having no registry. Such an image can be fetched only
+/// from other nodes of the mesh.
 const NO_REGISTRY: &str = "localhost";
 
 /// An image name pinned to its current digest.
@@ -55,8 +56,8 @@ fn pinned(reference: &Reference, digest: Digest) -> PinView {
     PinView { image: reference.with_digest(digest).familiar(), warning: None }
 }
 
-/// Returns the image name without a digest. If `why` holds the reason that resolving failed, adds a
-/// warning worded like docker's.
+/// Builds the result for an image whose tag was not resolved to a digest: the unchanged name. If
+/// `why` gives a reason, adds a warning worded like docker's.
 fn kept(image: &str, why: Option<&str>) -> PinView {
     let warning = why.map(|why| {
         format!(

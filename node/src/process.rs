@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tracing::{info, warn};
 
-/// When the mesh layer stops, the node waits this long for the API to signal that a `mesh leave`
-/// request caused the stop. Without that signal, the stop is a fatal error.
+/// After the peer-to-peer layer has stopped, how long to wait for the API to confirm that a
+/// `mesh leave` request stopped it. Without that confirmation, the node exits with a fatal error.
 const LEFT_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum time to wait at shutdown for the scheduler's queued writes to reach the replicated
 /// table.
@@ -137,8 +137,8 @@ impl Process {
         // the API would show incomplete data, and peers would trust instance records from before
         // the restart.
         let _ = tokio::time::timeout(READY_WITHIN, is_ready.wait_for(|ready| *ready)).await;
-        // Flush the updated instance records before announcing this node. Peers take the
-        // announcement as the signal that those records are up to date.
+        // Store the scheduler's updated instance records before announcing this node to its peers.
+        // Peers distrust a restarted node's instance records until they see its announcement.
         writer.settled().await;
         cluster::announce(&mesh, &handle, &me, &facts).await?;
 
@@ -210,8 +210,9 @@ impl Process {
                 if !self.mesh.has_stopped() {
                     return Err(exit);
                 }
-                // The task exited because the mesh layer stopped. That is expected only if this
-                // node is leaving the mesh, so wait briefly for the API's leave handler to say so.
+                // A task has exited. If the peer-to-peer layer stopped cleanly, the cause may be a
+                // `mesh leave` request. Wait briefly for the API handler to confirm that; otherwise
+                // the exit is a fatal error.
                 self.mesh.stopped().await?;
                 let end = tokio::time::timeout(LEFT_WITHIN, &mut self.ended).await;
                 end.map_err(|_| exit).map(|end| end.unwrap_or(End::Down))
@@ -277,8 +278,9 @@ async fn refuse_double(mesh: &Mesh, name: &str) -> Result<(), NodeError> {
         let members = mesh.members().await?;
         let late = Instant::now() > deadline;
         let name_owner = cluster::naming::name_owner(&members);
-        // Report a name clash only once we are connected to the member with that name, or the
-        // deadline has passed. Right after joining, even dead members appear to be alive.
+        // A member with our name was found. Right after joining, even dead members appear alive, so
+        // report the clash only once we have a connection to that member or the deadline has
+        // passed.
         if name_owner.is_some_and(|name_owner| name_owner.connected || late) {
             let actor = p2p::mesh::Actor { who: "the node".to_owned(), from: "its own start".to_owned() };
             mesh.leave(actor).await?;

@@ -1,7 +1,7 @@
 //! Publishes the total and free resources of each site (a group of nearby nodes) to the other
 //! sites.
 //!
-//! Per-host measurements ([`super::means`]) are replicated only within a site. In each site, the
+//! Per-host measurements ([`HostCapacity`]) are replicated only within a site. In each site, the
 //! live member with the lowest id adds them up and publishes a [`Summary`] to the whole mesh. A
 //! mesh with a single site publishes no summary.
 

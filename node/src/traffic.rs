@@ -179,7 +179,7 @@ async fn underlay(mesh: &Mesh, options: &Options) -> Option<Ipv4Addr> {
     }
     let members = mesh.members().await.ok()?;
     let of_peers = members.iter().filter(|member| !member.is_self).flat_map(|member| member.addresses.clone());
-    // Resolve addresses that are given as host names.
+    // Convert the peers' addresses to socket addresses, resolving any host names.
     let of_peers = p2p::mesh::sockets(&of_peers.collect::<Vec<_>>()).await;
     let of_peers = of_peers.iter().filter_map(|socket| match socket.ip() {
         IpAddr::V4(address) => good(address),
@@ -234,8 +234,8 @@ pub(crate) async fn claim(mesh: &Mesh, options: &Options, port: &Arc<dyn Engine>
 const IMAGES_MAX: usize = 512;
 /// Maximum number of local volumes that a node announces to its peers.
 const VOLUMES_MAX: usize = 512;
-/// Maximum number of host IP addresses that a node announces to its peers. This is ample, except
-/// for the addresses of bridges that container engines create.
+/// Maximum number of host IP addresses that a node announces to its peers. A host normally exceeds
+/// it only if it has many container bridges.
 const ADDRESSES_MAX: usize = 64;
 
 /// Returns the engine's list of images, networks, volumes and addresses of this host.
@@ -250,8 +250,8 @@ fn apply_inventory(facts: &mut NodeFacts, inventory: Inventory) -> bool {
     let images: BTreeSet<String> =
         inventory.images.iter().map(|digest| short_digest(digest)).take(IMAGES_MAX).collect();
     let networks = Some(inventory.networks.into_iter().collect());
-    // Keep the volume sizes measured earlier. A volume is measured only while its services are
-    // blocked from starting, so its size is not expected to change.
+    // Carry over the volume sizes that were measured earlier. A volume is measured only while
+    // several nodes hold a copy and no service may use it, so its size should not have changed.
     let known = |name: &String| facts.volumes.as_ref().and_then(|known| known.get(name)).cloned().unwrap_or_default();
     let volumes = inventory.volumes.into_iter().take(VOLUMES_MAX).map(|name| (name.clone(), known(&name)));
     let volumes = Some(volumes.collect());
@@ -324,8 +324,9 @@ pub(crate) async fn follow(mut context: Context) {
                 let moved = refresh(&mut context, inventory, underlay).await;
                 poll_host = begin_poll(&context);
                 if moved {
-                    // Switching to a new subnet removed the old network with its routes and ports,
-                    // so everything must be applied again.
+                    // This node switched to a new container subnet, which removed the old network
+                    // with its routes and published ports. Forget what was applied, so that the
+                    // next update applies everything again.
                     data_path.applied = None;
                 }
             }
@@ -337,7 +338,8 @@ pub(crate) async fn follow(mut context: Context) {
 #[derive(Default)]
 struct DataPath {
     applied: Option<Traffic>,
-    /// The last logged error, kept to avoid repeating it.
+    /// The last error message that was logged. It is kept so that the same error is not logged
+    /// again.
     said: String,
     /// Published service ports that are not forwarded, because a process on this host already
     /// listens on them.
@@ -369,8 +371,9 @@ impl DataPath {
             let had = self.applied.as_ref().map(|applied| applied.ports.keys().copied().collect()).unwrap_or_default();
             skip_held_ports(context, next, &had, &mut self.held).await;
         }
-        // After a restart, `next` is `None` until the scheduler has synchronized with its peers.
-        // Apply nothing until then, so that the routes from before the restart keep working.
+        // `next` is the desired network configuration. After a restart it is `None` until the
+        // scheduler has synchronized with its peers. Apply nothing until then, so that the routes
+        // already in the kernel keep working.
         if let Some(next) = next.filter(|next| self.applied.as_ref() != Some(next)) {
             self.apply(context, next).await;
         }
@@ -443,9 +446,9 @@ struct HostState {
     underlay: Option<Ipv4Addr>,
 }
 
-/// Sleeps, then polls the host state for which there are no change notifications. This runs
-/// concurrently with data path updates, because it can take seconds on a busy host and must not
-/// delay route changes.
+/// Sleeps, then reads the parts of the host's state that have no change notifications, such as its
+/// images and addresses. This can take seconds on a busy host, so it runs concurrently with route
+/// updates instead of delaying them.
 async fn poll_host(port: Arc<dyn Engine>, mesh: Mesh, options: Arc<Options>) -> HostState {
     tokio::time::sleep(LOOK_EVERY).await;
     let unanswered = tend(&port).await;
@@ -518,8 +521,8 @@ fn publish_facts(context: &Context) {
     let (mesh, me, told) = (context.mesh.clone(), context.me.clone(), context.facts.clone());
     context.handle.tasks.spawn("facts", async move {
         let change = |facts: &mut NodeFacts| {
-            // Keep the stored `absence` and `name` fields. Other tasks update them, so our copy of
-            // them may be out of date.
+            // Replace this node's published record, but keep its stored `absence` (planned stop)
+            // and `name` fields. Other tasks write those two, so our copies may be out of date.
             let (absence, name) = (facts.absence, std::mem::take(&mut facts.name));
             *facts = NodeFacts { absence, name, ..told };
         };

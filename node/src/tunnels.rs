@@ -9,8 +9,8 @@ use scheduler::model::{Ms, NodeId, NodeLiveness, Path};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
-/// Base delay before switching from an unresponsive peer address to the next candidate. The delay
-/// grows by this amount with each switch.
+/// How long to wait for a peer to answer pings at one of its addresses before moving the VXLAN
+/// tunnel to its next address. The wait grows by this amount with each move.
 const TRY_MS: Ms = 5_000;
 /// Maximum delay before switching from an unresponsive peer address to the next candidate.
 const TRY_MS_MAX: Ms = 60_000;
@@ -20,7 +20,7 @@ const TRY_MS_MAX: Ms = 60_000;
 pub(super) struct Seen {
     /// The address that the peer announces as its VXLAN endpoint.
     pub(super) announced: Ipv4Addr,
-    /// All addresses of the node's host.
+    /// All IPv4 addresses of the peer's host.
     pub(super) addresses: Vec<Ipv4Addr>,
     /// True if the mesh's failure detector considers the peer alive.
     pub(super) is_alive: bool,
@@ -28,14 +28,15 @@ pub(super) struct Seen {
     pub(super) path: Path,
 }
 
-/// The outer addresses of overlay packets to one node.
+/// The source and destination IP addresses in the outer header of VXLAN packets to one peer node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Tunnel {
     /// Destination: an address of the node's host.
     pub(super) remote: Ipv4Addr,
     /// Source: an address of this host.
     pub(super) local: Ipv4Addr,
-    /// The address that the node announced when this tunnel was chosen.
+    /// The address that the peer announced as its VXLAN endpoint when this tunnel was chosen. If
+    /// the peer announces another one, the tunnel is chosen again.
     announced: Ipv4Addr,
     chosen_ms: Ms,
     tries: u32,

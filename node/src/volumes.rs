@@ -89,8 +89,8 @@ pub(crate) struct Copy {
     pub(crate) to: NodeId,
     /// Name of the volume to create on the destination node.
     pub(crate) new: String,
-    /// True if the volume is being moved rather than just copied. The code that drives the move
-    /// already blocks containers from using the volume, so the copy does not have to.
+    /// True if this copy is part of moving the volume to another node. The move already keeps
+    /// containers from starting with the volume, so the copy does not block them itself.
     #[serde(default)]
     pub(crate) moves: bool,
 }
@@ -119,8 +119,8 @@ pub struct CopyState {
 
 struct Entry {
     state: CopyState,
-    /// Start time of the copy. Used to ignore late progress updates from a cancelled copy that had
-    /// the same id.
+    /// The time at which the copy started. It identifies this attempt, so that late progress
+    /// updates from a cancelled copy with the same id are ignored.
     begun: Instant,
     since: Instant,
     /// The handle that cancels the copy.
@@ -245,7 +245,8 @@ impl Copies {
         }
     }
 
-    /// Records a copy that has not started, so that listings show why it is waiting.
+    /// Registers a volume copy that cannot start yet, so that progress listings show what it is
+    /// waiting for.
     fn waits(&self, id: &str, state: CopyState) {
         let now = Instant::now();
         self.entries
@@ -303,9 +304,9 @@ async fn send(
     Ok(())
 }
 
-/// A volume that is locked for a transfer records its destination. For a copy, this is the prefix
-/// below followed by the new volume's name. For a move, it is a node name. The two cannot be
-/// confused, because node names contain no spaces.
+/// Prefix of the destination text that is stored with a volume while it is locked for a copy:
+/// `volume NEW_NAME`. A volume locked for a move stores a node name instead. Node names contain no
+/// spaces, so the prefix tells the two apart.
 const COPIED_TO: &str = "volume ";
 
 /// Locks a volume for a transfer to the destination `to`, so that no new container can start with
@@ -404,8 +405,9 @@ impl Volumes {
             Ask::List => serde_json::to_vec(&blocking(move || port.volumes()).await?),
             Ask::Remove { volume } => serde_json::to_vec(&blocking(move || port.remove_volume(&volume)).await?),
             Ask::Discard { volume, copy } => {
-                // Refuse if the replicated table now assigns the volume to this node. A new move to
-                // this node may have started since the discard request was sent.
+                // Refuse to discard the volume if the replicated table says that this node owns it
+                // or is about to receive it. A new move to this node may have begun since the
+                // discard request was sent.
                 let rows = self.mesh.rows_with(Table::VOLUME_HOME, &format!("{volume}/"), true).await?;
                 if homes::is_named(rows, &volume, &self.mesh.id().to_string()) {
                     return Err(VolumeError::Needed { volume });

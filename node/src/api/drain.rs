@@ -81,8 +81,9 @@ pub(super) async fn plan(context: &Context, node: &NodeId) -> Result<BTreeMap<St
         }
         let others = core.nodes().filter(|other| other.id != node && !core.is_reader(&other.id));
         let others: Vec<&Node> = others.collect();
-        // A node cannot be the target if it already has a volume of that name. Older versions do
-        // not report their volumes, so treat such a node as having every volume.
+        // `has` tells whether a node already holds a volume of a given name, which rules it out as
+        // the target for moving that volume. Nodes that run an older shoal version do not report
+        // their volumes, so assume that they hold every name.
         let names = |home: &VolumeHome, node: &Node| home.node == node.id || home.moving_to.as_ref() == Some(&node.id);
         let has = |node: &Node, volume: &str| {
             node.facts.volumes.as_ref().is_none_or(|volumes| volumes.contains_key(volume))

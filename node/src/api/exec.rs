@@ -30,8 +30,8 @@ pub(super) async fn begin(
     let node = node.ok_or_else(|| Problem::not_found("there is no such instance; `shoal service ps` lists them"))?;
     journal::note("exec", Subject::Instance(call.part("id")), &format!("asked for by {}", call.actor.who));
     let (mesh, worker) = (context.mesh.clone(), context.worker.clone());
-    // No cleanup is needed here: `exec::pass` terminates the executed command when the stream
-    // closes.
+    // If the client disconnects, `exec::pass` terminates the command in the container, so no
+    // cleanup is needed here.
     upgrade(context, call, request, UPGRADE, move |far| async move { exec::pass(far, &mesh, &worker, &node).await })
 }
 

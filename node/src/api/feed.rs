@@ -14,7 +14,8 @@ use tokio::sync::{broadcast, mpsc};
 
 /// Number of recent changes whose keys are kept per watched table (at most 2 MB).
 const KEPT_MAX: usize = 4_096;
-/// Number of changes by which a watcher may lag before it must re-read the table.
+/// Maximum number of table changes that are buffered for a slow watching client. If it falls
+/// further behind, it is sent the whole table again.
 const BEHIND_MAX: usize = 1_024;
 
 /// The change feeds of a node, each created when its table is first watched.
@@ -22,9 +23,9 @@ const BEHIND_MAX: usize = 1_024;
 pub(super) struct Feeds(Mutex<BTreeMap<Table, Arc<Feed>>>);
 
 impl Feeds {
-    /// Returns the change feed of a table, creating it if needed. `boot` is unique to this run of
-    /// the process and becomes part of each event id, so that ids from before a restart are not
-    /// accepted.
+    /// Returns the numbered stream of changes to `table`, creating it if needed. `boot` identifies
+    /// this run of the node process. It becomes part of each event id, so that ids from before a
+    /// restart are rejected.
     pub(super) async fn of(&self, mesh: &Mesh, tasks: &Spawner, boot: u64, table: Table) -> Result<Arc<Feed>, Error> {
         let known = |feeds: &BTreeMap<Table, Arc<Feed>>| feeds.get(&table).map(Arc::clone);
         if let Some(feed) = known(&self.0.lock().expect("the lock is not poisoned")) {
@@ -32,7 +33,8 @@ impl Feeds {
         }
         let changes = mesh.watch(table).await?;
         let mut feeds = self.0.lock().expect("the lock is not poisoned");
-        // Another request may have created the feed in the meantime.
+        // Check again under the lock, because a concurrent request may have created this table's
+        // change feed in the meantime.
         Ok(known(&feeds).unwrap_or_else(|| {
             let feed = Arc::new(Feed::new(boot));
             feeds.insert(table, Arc::clone(&feed));
@@ -70,7 +72,8 @@ struct State {
     next: u64,
     /// The keys of the last changes, the newest last.
     keys: VecDeque<Key>,
-    /// `None` once the mesh has stopped.
+    /// Broadcasts each numbered change to the watching clients. `None` once this node's mesh task
+    /// has stopped.
     sender: Option<broadcast::Sender<(u64, Change)>>,
 }
 
@@ -102,8 +105,9 @@ impl Feed {
         match &change {
             Change::Row(row) => state.keys.push_back(row.key.clone()),
             Change::Gone(key) => state.keys.push_back(key.clone()),
-            // The feed itself missed some changes. Clear the history, so that no client can resume
-            // across the gap.
+            // Some table changes were lost before they reached this feed. Clear the list of recent
+            // changes, so that a reconnecting client reads the whole table instead of resuming with
+            // a gap.
             Change::Lagged => state.keys.clear(),
         }
         if state.keys.len() > KEPT_MAX {
@@ -112,7 +116,8 @@ impl Feed {
         let serial = state.next;
         state.next += 1;
         if let Some(sender) = &state.sender {
-            // Sending fails only if there are no watchers.
+            // Broadcast the change to the watching clients. Ignore the error, which only means that
+            // there are none.
             let _ = sender.send((serial, change));
         }
     }

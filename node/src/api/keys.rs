@@ -36,8 +36,8 @@ struct KeyRow {
     created_ms: u64,
     /// The caller that created the token.
     issuer: String,
-    /// The node that issued this API token. The token becomes invalid if that node is evicted. The
-    /// token's holder cannot create join tokens with a higher role than that node has.
+    /// The node that issued this API token. If that node is evicted, the token becomes invalid.
+    /// That node's role is also the highest role that the token's holder may grant to new nodes.
     #[serde(default)]
     node: String,
     /// Unknown fields written by a newer version, preserved unchanged.
@@ -83,7 +83,8 @@ pub(super) async fn caller(context: &Context, headers: &HeaderMap) -> Result<(St
     let row = context.mesh.get(Key::global(Table::API_TOKEN, id)).await?.ok_or_else(wrong)?;
     let row: KeyRow = row.body.parse().map_err(|_| wrong())?;
     let kept = blake3::Hash::from_hex(&row.verifier).map_err(|_| wrong())?;
-    // `blake3::Hash` compares in constant time.
+    // Compare as `blake3::Hash` values, because their equality check takes constant time and so
+    // leaks nothing about the stored hash.
     let right = blake3::Hash::from(verifier(id, secret)) == kept;
     if right && row.is_good(context).await { Ok((id.to_owned(), row.role)) } else { Err(wrong()) }
 }
@@ -116,7 +117,8 @@ pub(super) async fn admits(context: &Context, who: &str) -> Result<MeshRole, Pro
     let row = context.mesh.get(Key::global(Table::API_TOKEN, id)).await?;
     let node = row.and_then(|row| row.body.parse::<KeyRow>().ok()).map(|row| row.node).unwrap_or_default();
     let members = context.mesh.members().await?;
-    // If the issuing node is not recorded or has left, fall back to the member role.
+    // Use the mesh role of the node that issued the API token. If that node is unknown or no longer
+    // a member, use the `Member` role.
     let role = members.iter().find(|member| member.id.to_string() == node).map(|member| member.role);
     Ok(role.unwrap_or(MeshRole::Member))
 }

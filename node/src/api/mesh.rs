@@ -39,7 +39,8 @@ pub(super) async fn status(context: &Context) -> Answer {
 }
 
 pub(super) async fn health(context: &Context) -> Answer {
-    // The node is healthy if both the scheduler task and the mesh task respond.
+    // The node is healthy if its two main tasks respond. Send an empty query to the scheduler task,
+    // then ask the mesh task for its status.
     context.handle.look(|_, _| ()).await.ok_or_else(Problem::ending)?;
     if let Some(why) = context.mesh.status().await?.expelled {
         return Err(Problem::new(503, "no longer a member", why));
@@ -92,7 +93,7 @@ pub(super) async fn evict(context: &Context, call: &Call) -> Answer {
 
 pub(super) async fn leave(context: &Arc<Context>, call: &Call) -> Answer {
     // Leave the mesh in a separate task, so that a client disconnect cannot cancel the operation
-    // halfway. That would leave the node a member that refuses to run any containers.
+    // halfway. The node would otherwise have stopped accepting containers but still be a member.
     let (context, actor) = (Arc::clone(context), call.actor.clone());
     let tasks = context.handle.tasks.clone();
     let left = tasks.run("leave", async move { leave_now(&context, actor).await }).await;
@@ -102,8 +103,9 @@ pub(super) async fn leave(context: &Arc<Context>, call: &Call) -> Answer {
 async fn leave_now(context: &Context, actor: p2p::mesh::Actor) -> Answer {
     let subject = context.mesh.id().to_string();
     context.handle.event(Event::Retire).await;
-    // Stop the containers before leaving, so that they do not run alongside their replacements. The
-    // deadline keeps a stuck container from blocking the leave.
+    // Wait for this node's containers to stop before leaving, because other nodes start
+    // replacements once it has left. Give up at the deadline, so that a stuck container cannot keep
+    // the node from leaving.
     let me = subject.clone();
     let deadline = tokio::time::Instant::now() + RETIRE_WITHIN;
     while tokio::time::Instant::now() < deadline {
@@ -195,8 +197,9 @@ pub(super) async fn resolve_conflict(context: &Context, call: &Call) -> Answer {
         Some(other) => return Err(Problem::bad_request(format!("take={other}: expected lost or current"))),
     };
     let id = call.part("id");
-    // If the user picks the losing version of a service, apply that version as a normal rolling
-    // update. It is then the current version, so resolve the conflict with `KeepCurrent`.
+    // If the conflict is about a service and the user wants the overwritten version back,
+    // `take_lost` applies that version as a normal rolling update. It is then the current version,
+    // so close the conflict with `KeepCurrent`.
     let how = match how {
         Resolve::TakeLost if services::take_lost(context, call, id).await?.is_some() => Resolve::KeepCurrent,
         how => how,

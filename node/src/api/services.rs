@@ -70,7 +70,8 @@ pub(super) async fn create(context: &Context, call: &Call) -> Answer {
     networks_exist(context, &spec, &[]).await?;
     select_versions(context, &mut spec.template.files, &[]).await?;
     let mut warnings = if call.off("resolve") { Vec::new() } else { pinned(context, &mut spec).await };
-    // Keep concurrent requests on this node from choosing the same port.
+    // Hold the port assignment lock, so that concurrent requests on this node do not choose the
+    // same published port for different services.
     let _one = one_at_a_time(context, &spec).await;
     settle_ports(context, &mut spec).await?;
     warnings.extend(held_ports(context, &spec, &[]).await?);
@@ -127,7 +128,8 @@ pub(super) async fn pin(context: &Context, call: &Call) -> Answer {
     Ok(json(200, &pin_image(&context.mesh, &images(context), image).await))
 }
 
-/// Takes the port assignment lock if the service publishes ingress ports.
+/// Takes the lock that serializes the assignment of published ports, if the service has ingress
+/// ports (ports published on every node).
 async fn one_at_a_time<'a>(context: &'a Context, spec: &ServiceSpec) -> Option<tokio::sync::MutexGuard<'a, ()>> {
     match spec.ports.iter().any(|port| port.mode == PortMode::Ingress) {
         true => Some(context.ports.lock().await),
@@ -135,9 +137,9 @@ async fn one_at_a_time<'a>(context: &'a Context, spec: &ServiceSpec) -> Option<t
     }
 }
 
-/// Decides whether to save the old spec `before` for `service rollback`, when an update does not
-/// replace any instances. Returns false if the previous rolling update is unfinished, or if only
-/// the replica count changes.
+/// Decides whether an update that replaces no instances should save the old spec, `before`, as the
+/// target of `service rollback`. It should not if the previous rolling update is unfinished, or if
+/// only the replica count changes.
 async fn is_rollback_target(context: &Context, before: &ServiceRow, spec: &ServiceSpec) -> Result<bool, Problem> {
     let (name, id) = (before.spec.name.clone(), before.id.clone());
     let look = move |core: &Core, _| core.rollout(&name).filter(|row| row.service_id == id).map(|row| row.state);
@@ -182,8 +184,8 @@ async fn networks_exist(context: &Context, spec: &ServiceSpec, before: &[String]
     }
 }
 
-/// Returns a warning for each newly published port on which a host process already listens. The
-/// process keeps the port, so the service is unreachable there.
+/// Returns a warning for each newly published port that a program on some node already listens on.
+/// That program keeps the port, so the service cannot be reached through it on that node.
 async fn held_ports(context: &Context, spec: &ServiceSpec, before: &[Port]) -> Result<Vec<String>, Problem> {
     let new = spec.ports.iter().filter(|port| port.mode == PortMode::Ingress && !before.contains(port));
     let ports: Vec<HostPort> = new.map(Port::on_host).collect();
@@ -225,8 +227,9 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
         let text = format!("the service is at generation {}, not {wanted}: somebody changed it", before.generation);
         return Err(Problem::conflict(text));
     }
-    // Reject unknown fields unless the stored spec already has them with the same value. Such
-    // fields were written by a node that runs a newer version.
+    // Reject fields that this version does not know, unless the stored spec has the same field with
+    // the same value. In that case a node with a newer shoal version wrote the field, and the
+    // client has only sent it back.
     let unknown = |new: &BTreeMap<String, serde_json::Value>, old: &BTreeMap<String, serde_json::Value>| {
         new.iter().find(|(key, value)| old.get(*key) != Some(value)).map(|(key, _)| key.clone())
     };
@@ -245,7 +248,8 @@ pub(super) async fn update(context: &Context, call: &Call) -> Answer {
         spec.check_placeholders().map_err(|error| Problem::new(422, "refused", error.to_string()))?;
         check_template(context, &spec)?;
     }
-    // Resolve the tag only if the image changed or the caller asks for it.
+    // Resolve the image tag to a digest again only if the update names a different image or the
+    // `resolve` query parameter is set.
     let named = call.flag("resolve") || spec.template.container.image != before.spec.template.container.image;
     let mut warnings = if named && !call.off("resolve") { pinned(context, &mut spec).await } else { Vec::new() };
     networks_exist(context, &spec, &before.spec.template.container.networks).await?;
@@ -300,8 +304,8 @@ pub(super) async fn rollback(context: &Context, call: &Call) -> Answer {
 /// A function that looks up a row of the replicated table by key.
 type Lookup<'a> = dyn Fn(&Key) -> Option<Row> + 'a;
 
-/// Returns a write precondition that holds if the service's row still equals `before`. `None`
-/// requires that the service does not exist.
+/// Returns the precondition for a conditional write: the service's stored record must still equal
+/// `before`. If `before` is `None`, the service must not exist.
 fn stands(name: &str, before: Option<&ServiceRow>) -> impl FnOnce(&Lookup<'_>) -> bool + Send + use<> {
     let (key, before) = (Key::global(Table::SERVICE, name), before.cloned());
     move |get| get(&key).and_then(|row| row.body.parse::<ServiceRow>().ok()) == before
@@ -342,8 +346,9 @@ async fn commit(
         };
         let (mesh, key) = (context.mesh.clone(), Key::global(Table::ROLLOUT, &name));
         let body = RowBody::json(&rollout).expect("the value serializes to JSON");
-        // The rollout record must be written before the service record. Poll its write once instead
-        // of awaiting it: this queues it first, and still lets both writes replicate concurrently.
+        // The record that tracks the rolling update must be stored before the service record.
+        // Polling the write once puts it in the write queue first. Awaiting it would also wait for
+        // its replication and so delay the second write.
         let check = stands(&name, Some(before));
         let mut put = Box::pin(async move { mesh.put_if(None, key, body, check).await });
         match futures::poll!(&mut put) {
@@ -549,8 +554,8 @@ async fn write(
     let key = Key::global(Table::SERVICE, &row.spec.name);
     let check = stands(&row.spec.name, before);
     let written = soon(context, async move { mesh.put_if(Some(actor), key, body, check).await }).await?;
-    // Wait until the scheduler has this version or a newer one, so that the response reflects the
-    // write.
+    // The response is built from the scheduler's state, which lags behind the replicated table.
+    // Wait until the scheduler has seen this version of the service or a newer one.
     let (name, id, generation) = (row.spec.name.clone(), row.id.clone(), row.generation);
     shown(context, move |core| match core.service(&name) {
         Some((known, _)) => known.id != id || known.generation >= generation,

@@ -37,7 +37,8 @@ pub(super) fn events(context: &Arc<Context>, call: &Call) -> Response<Body> {
         }),
         None => journal.next(),
     };
-    // Send an id immediately, so that a client can resume even if it has received no event.
+    // Start the stream with the current event id. The client can then resume with `Last-Event-ID`
+    // even if it disconnects before the first event.
     pending.push_front(format!(": listening\nid: {}\n\n", journal.id(next - 1)));
     respond(futures::stream::unfold((watcher, next, pending), move |(mut watcher, mut next, mut pending)| async move {
         if let Some(text) = pending.pop_front() {
@@ -142,9 +143,9 @@ impl TableWatch {
             match tokio::time::timeout(KEEP_ALIVE, joined.changes.recv()).await {
                 Ok(Ok((_, Change::Lagged)) | Err(RecvError::Lagged(_))) => {
                     joined = self.feed.join(None)?;
-                    // Changes were missed, so resend the whole table. If the client resumed an
-                    // earlier stream, send `reset` first: we do not know which rows it holds, so we
-                    // cannot list the deleted ones.
+                    // We cannot tell which changes the client has missed, so send the whole table.
+                    // If the client is resuming an earlier stream, send `reset` first. That makes
+                    // it discard its rows, some of which may have been deleted since.
                     self.whole(last_id.is_some(), &joined.id).await?;
                 }
                 Ok(Ok((serial, change))) => {

@@ -146,11 +146,13 @@ pub(crate) async fn serve(listener: Listener, context: Arc<Context>) {
     let (permits, callers) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), Arc::new(Callers::default()));
     loop {
         let Ok((stream, from)) = socket.accept().await else {
-            // The process is probably out of file descriptors. Wait for other connections to close.
+            // `accept` failed, probably because the process is out of file descriptors. Sleep so
+            // that other connections have time to close.
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         };
-        // Close connections over the limit instead of blocking the accept queue.
+        // If this IP address or the server as a whole has too many connections, close the new one.
+        // Waiting for a free slot would delay all other clients.
         let Some(place) = callers.place(from.ip()) else { continue };
         let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
         let (context, acceptor) = (Arc::clone(&context), listener.acceptor.clone());

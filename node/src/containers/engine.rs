@@ -28,7 +28,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Maximum time to wait for an instance without a health check to listen on its ports. After that
-/// it counts as working anyway.
+/// it is considered ready even if it does not listen.
 const LISTEN_MAX: Duration = Duration::from_secs(15);
 
 /// Maximum size of one container's log in a response.
@@ -171,7 +171,8 @@ fn begins(container: &Container) -> bool {
     let Some(ports) = container.record.config.labels.get(LABEL_LISTEN) else { return false };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let ran = now.saturating_sub(Duration::from_nanos(container.state.started));
-    // If the system clock was set back, `ran` saturates to zero.
+    // `ran` is the time since the container started. It is zero if the system clock has been set
+    // back to before the start.
     ran < LISTEN_MAX && !listening::everywhere(container.state.process.pid, ports)
 }
 

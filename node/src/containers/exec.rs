@@ -47,7 +47,8 @@ pub(super) fn begin(roots: &Roots, container: &str, ask: &Ask) -> io::Result<Run
     // Start the child in its own process group, so that signalling the group also reaches the OCI
     // runtime process. The runtime forwards the signal into the container.
     let mut child = command.process_group(0).spawn()?;
-    // Close our copies of the child's stdio descriptors.
+    // Drop `command` to close our copies of the child's stdin, stdout and stderr. Otherwise we
+    // would never see end of file when the child exits.
     drop(command);
     let pid = Pid::from_raw(child.id().cast_signed())
         .ok_or_else(|| io::Error::other("the child process has an invalid pid"))?;

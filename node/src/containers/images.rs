@@ -27,8 +27,8 @@ fn kind_of_pull(error: &PullError) -> Option<FailureKind> {
     match error {
         PullError::Remote { source: image::remote::Error::Unauthorized { .. }, .. } => Some(FailureKind::RefusedLogin),
         PullError::Remote { source, .. } if source.is_not_found() => Some(FailureKind::MissingImage),
-        // Other errors are not permanent. Even an image that lacks this host's platform may still
-        // run on another node.
+        // Treat all other pull errors as worth retrying. That includes an image that lacks this
+        // host's platform, because a retry may land on a node with another platform.
         _ => None,
     }
 }
@@ -101,8 +101,8 @@ impl Images for Host {
         if let Some(policy) = &self.options.policy
             && !policy.accepts_unconditionally(&reference)
         {
-            // Peers do not send signatures, so the image must be pulled and verified from its
-            // registry.
+            // This host's policy requires a signature for the image. Peers do not send signatures,
+            // so refuse the transfer; the image must come from its registry.
             return Err(HostError::Unsigned { image: image.to_owned() });
         }
         let store = self.engine.images().map_err(HostError::of)?;

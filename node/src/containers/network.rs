@@ -137,11 +137,12 @@ impl port::Network for Host {
             published: traffic.published.clone(),
             services: services(traffic, six),
         };
-        // Prepare the bridge network first, because applying the overlay enables IP forwarding on
-        // all interfaces. Ignore an error here, because `set_names` below would report the same
-        // error.
+        // Create the bridge network before applying the overlay. Both enable IP forwarding, but
+        // only `prepare` first blocks forwarding between the host's own interfaces. Ignore an error
+        // here, because `set_names` below fails with the same error.
         let _ = self.engine.networks().prepare(network);
-        // Update the DNS names even if applying the overlay fails.
+        // Do not return yet if applying the overlay fails, so that the reserved ports and DNS names
+        // below are still updated.
         let applied = network_state.overlay.apply(&wanted).map_err(HostError::of);
         if network_state.holders.as_ref() != Some(&traffic.holders) {
             self.engine.networks().set_service_ports(&traffic.holders).map_err(HostError::of)?;
@@ -160,8 +161,9 @@ impl port::Network for Host {
         if gone.is_empty() {
             return Ok(());
         }
-        // Check again that a container is gone just before closing its connections. The conntrack
-        // scan is slow on a busy host, and the container's node may come back during it.
+        // Terminate the TCP connections to containers that have disappeared. Scanning the conntrack
+        // table can be slow, and a container's node may come back during the scan. So `is_gone`
+        // checks the current state again for each connection.
         let is_gone = |container| gone.contains(&container) && !self.network_state().overlay.is_standing(container);
         ::engine::host::network::end_connections(is_gone).map_err(HostError::of)
     }
@@ -185,7 +187,8 @@ impl port::Network for Host {
 
     fn rest(&self) {
         if let Some(network) = &self.network_state().network {
-            // Ignore errors. At worst, the network's DNS resolver process keeps running while idle.
+            // Let the network's DNS resolver exit once no container uses it. Ignore errors; at
+            // worst, an idle resolver process keeps running.
             let _ = self.engine.networks().let_go(network);
         }
     }
@@ -199,7 +202,8 @@ impl port::Network for Host {
         network_state.network = None;
         network_state.names = None;
         network_state.holders = None;
-        // Ignore errors: the port reservations lapse when this process exits.
+        // Clear the list of host ports that standalone containers may not publish. Ignore errors,
+        // because the list is disregarded once this process exits.
         let _ = self.engine.networks().set_service_ports(&ServicePorts::new());
         match network_state.local.take() {
             Some(local) => network_state.overlay.remove(&local).map_err(HostError::of),

@@ -25,17 +25,19 @@ const LOOK_WITHIN: Duration = Duration::from_secs(3);
 const LOOK_EACH: Duration = Duration::from_millis(500);
 /// Size of one read or write, in bytes.
 const BLOCK_BYTES: usize = 256 * 1024;
-/// While a received archive is unpacked, its disk space is freed by punching a hole after every
-/// this many bytes.
+/// While a received volume archive is unpacked, the part already read is deallocated
+/// (`FALLOC_FL_PUNCH_HOLE`) in steps of this many bytes, so that the data does not take up disk
+/// space twice.
 const PUNCH_BYTES: u64 = 64 << 20;
-/// A copy is refused if it would leave less than `1 / FREE_SHARE` of the disk free.
+/// A volume transfer to this host is refused if it would leave less than 1/20 (`1 / FREE_SHARE`) of
+/// the disk free.
 const FREE_SHARE: u64 = 20;
 
 /// An error that aborted a volume transfer. Its message is sent to the other side of the transfer.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Text used instead of a node name in a volume's "moved to" label, when this host received the
-/// volume in a move that was later cancelled.
+/// Placeholder for the node name in the `shoal.moved-to` label. It is used when setting aside a
+/// volume that this host received in a move that was then cancelled.
 const GIVEN_UP: &str = "another node";
 
 /// Records which transfer created a volume that was received from another node. The record is
@@ -145,8 +147,8 @@ fn send(
     }
     match sent {
         Ok(()) => Ok(talk.done()?),
-        // Prefer the receiver's error message, if it sent one before closing the stream, to the
-        // local write error.
+        // Sending failed, possibly because the receiving node aborted the transfer. If that node
+        // sent an error message first, report it instead of our own write error.
         Err(error) => {
             Err(talk.word().err().filter(|said| said.kind() == io::ErrorKind::Other).map_or(error, Failure::from))
         }
@@ -350,8 +352,8 @@ impl Read for Unpacked<'_> {
         self.at += count as u64;
         if self.at - self.punched >= PUNCH_BYTES {
             use rustix::fs::FallocateFlags as Flags;
-            // Ignore errors. If the file system cannot punch holes, the space is freed when the
-            // file is removed.
+            // Free the disk space of the part of the archive that has been unpacked. Ignore errors:
+            // if the file system cannot punch holes, the space is freed when the file is removed.
             let _ = rustix::fs::fallocate(
                 &self.part,
                 Flags::PUNCH_HOLE | Flags::KEEP_SIZE,
@@ -462,7 +464,8 @@ mod tests {
         let volume = volumes.create("data", &BTreeMap::new(), &BTreeMap::new()).unwrap();
         volumes.label("data", SERVICE, "db").unwrap();
         std::fs::write(volumes.path(&volume).join("rows"), vec![7; 3 * BLOCK_BYTES]).unwrap();
-        // Simulate an interrupted attempt that left the first part of the content.
+        // Simulate an interrupted transfer: the destination already holds the first part of the
+        // volume's tar archive.
         let tar = volumes.export("data", Vec::new()).unwrap();
         to.volumes().part("data").unwrap().write_all(&tar[..BLOCK_BYTES + 100]).unwrap();
         copy(&from, &to, "move/data").unwrap();

@@ -111,8 +111,8 @@ async fn admitted(
     let mut stream = acceptor.accept(stream).await.ok()?;
     let mut shown = [0; KEY_BYTES];
     let _ = stream.read_exact(&mut shown).await.ok()?;
-    // A constant-time comparison is unnecessary, because the secret is discarded after at most
-    // `CALLERS_MAX` attempts.
+    // Compare the client's secret with ours. A timing attack is not a concern, because the secret
+    // is discarded after at most `CALLERS_MAX` wrong attempts.
     (hex::encode(shown) == key).then_some(stream)
 }
 
@@ -180,10 +180,12 @@ mod tests {
         let tasks = Spawner::default();
         let transfer_port = listen(&tasks, echo).await.unwrap();
         let other = listen(&tasks, echo).await.unwrap();
-        // With another node's certificate, the handshake fails before the key is sent.
+        // If the client expects a different certificate than the server's, the TLS handshake must
+        // fail, so the secret is never sent.
         let forged = TransferPort { certificate: other.certificate.clone(), ..transfer_port.clone() };
         assert!(connect_to_port(&forged, here()).await.is_err());
-        // A client with the wrong key is disconnected, and the port stays open for the peer.
+        // A client that sends the wrong secret is disconnected, and the port stays open for the
+        // client with the right one.
         let stranger = TransferPort { key: other.key, ..transfer_port.clone() };
         let mut stranger = connect_to_port(&stranger, here()).await.unwrap();
         let _ = stranger.write_all(b"hello").await;

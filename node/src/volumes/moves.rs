@@ -22,11 +22,12 @@ use std::time::Duration;
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Delay before retrying a failed step of a volume move.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// Grace period before a volume move is cancelled because this node is not marked as draining.
-/// Replication can deliver the move request before the drain setting.
+/// How long to wait before cancelling a volume move because this node is not marked as draining.
+/// The move request and the drain setting are replicated separately, and the request may arrive
+/// first.
 const ROWS_WITHIN: Duration = Duration::from_secs(5);
-/// Marker in the name given to the old local copy of a volume after the volume has moved to another
-/// node.
+/// The text inserted into the name of a volume's old local copy after the volume has moved to
+/// another node, as in `data.moved-2026-12-20`.
 const RETIRED: &str = ".moved-";
 /// Prefix of a copy operation's id if the copy is part of a volume move.
 pub(crate) const MOVE: &str = "move/";
@@ -47,8 +48,8 @@ type Homes = Vec<(Row, VolumeHome)>;
 pub(crate) async fn follow(context: Context) {
     let mesh = &context.volumes.mesh;
     let Ok(mut changes) = mesh.watch(Table::VOLUME_HOME).await else { return };
-    // Always run the cleanup in the first iteration, because a move may have been left unfinished
-    // before the node restarted.
+    // Start with `true`, so that the first iteration cleans up any volume move that was interrupted
+    // when the node process last exited.
     let mut unsettled = true;
     loop {
         let Ok(rows) = mesh.rows_with(Table::VOLUME_HOME, "", true).await else { return };
@@ -148,8 +149,9 @@ async fn step(context: &Context, volume: &str, to: &NodeId, homes: &Homes) -> Re
             false => hold(port, volume, Some(&to_name)).await?.then_some("waits until its containers have stopped"),
         };
         if let Some(why) = waits_for {
-            // Cancel any transfer already started for this move. Containers may still write to the
-            // volume, so it must be copied again after they stop.
+            // The move must wait, because a container or another copy still uses the volume. Cancel
+            // any transfer that has already started for this move, because the data may still
+            // change.
             copies.forget(&id);
             let problem = Some(why.to_owned());
             let state = CopyState { volume: volume.to_owned(), to: to.clone(), problem, ..CopyState::default() };
@@ -236,8 +238,8 @@ async fn settle(context: &Context, moving: BTreeSet<&String>) -> bool {
             continue;
         }
         let settled = if to.starts_with(COPIED_TO) {
-            // The lock is left over from a copy that a crash interrupted. Copying does not modify
-            // the source volume, so just unlock it.
+            // This volume was locked for a copy, and a crash interrupted that copy. Copying does
+            // not modify the source volume, so it only needs to be unlocked.
             hold(port, &volume, None).await.map(drop).map_err(VolumeError::from)
         } else if volume.contains(RETIRED) {
             let (port, name) = (Arc::clone(port), volume.clone());

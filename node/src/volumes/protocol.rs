@@ -54,7 +54,7 @@ pub enum Control {
     /// The byte offset at which the sender resumes the transfer. The receiver discards any data
     /// that it has beyond this offset.
     From(u64),
-    /// Keep-alive: the sender is busy with its disk.
+    /// A keep-alive message: the side that sends it is still busy with a long disk operation.
     Busy,
     /// The content is complete and has this length and hash.
     End(Sum),
@@ -99,7 +99,8 @@ impl Adder {
 pub struct Transfer<S> {
     stream: S,
     spoke: Instant,
-    /// True once the receiver's partial data has turned out not to match the content being sent.
+    /// True if resuming a transfer failed, because the data that the receiver already has differs
+    /// from the start of the content being sent.
     changed: bool,
 }
 
