@@ -19,10 +19,10 @@ pub fn start_writeback(file: BorrowedFd<'_>) {
     unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
-/// Gives the calling thread a private descriptor table that holds only stdio and `keep`, so that
-/// the open-file limit applies to it separately.
+/// Gives the calling thread its own file descriptor table, containing only stdin, stdout, stderr
+/// and `keep`. The limit on open files then applies to this thread separately.
 ///
-/// The thread must not own any other descriptor.
+/// The thread must not own any other descriptor, because all others are closed for it.
 pub fn own_files(keep: BorrowedFd<'_>) -> io::Result<()> {
     // Block SIGCHLD in this thread. The signal handler writes to an eventfd, and that descriptor
     // will not exist in this thread's private descriptor table.
@@ -42,8 +42,8 @@ pub fn own_files(keep: BorrowedFd<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Receives one descriptor over a unix socket, as `--console-socket` sends it; `None` when the
-/// message carries none.
+/// Receives one file descriptor over a unix socket (`SCM_RIGHTS`), such as the pty that an OCI
+/// runtime sends to its `--console-socket`. Returns `None` if the message carries no descriptor.
 pub fn receive_descriptor(socket: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
     use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
     let mut text = [0u8; 4096];

@@ -60,9 +60,9 @@ impl Draft {
     }
 
     fn with_mode(target: &Path, mode: u32) -> io::Result<Self> {
-        // The temporary name does not include the target's name, because the result could exceed
-        // the file name length limit. The file is opened with `create_new`, so an attacker's
-        // symlink at that path is not followed.
+        // Give the temporary file a short generated name, because one derived from the target's
+        // name could exceed the file name limit. Open it with `create_new`, so that a symlink
+        // planted at that path is not followed.
         let path = target.with_file_name(unique_name(DRAFT));
         let file = OpenOptions::new().read(true).write(true).create_new(true).mode(mode).open(&path)?;
         Ok(Self { file, path, target: target.to_owned(), is_placed: false })

@@ -1,4 +1,4 @@
-//! Instruction sets of the processor.
+//! Detects which instruction sets the processor can run.
 #![expect(unsafe_code, reason = "I2: this crate makes the system calls of the others")]
 
 use std::path::Path;
@@ -6,13 +6,15 @@ use std::path::Path;
 /// Returns true if the CPU and kernel can run the 32-bit variant of the host's architecture.
 pub fn runs_32_bit() -> bool {
     match std::env::consts::ARCH {
-        // This sysctl exists only if the kernel supports 32-bit system calls.
+        // On x86-64, the `abi.vsyscall32` sysctl exists only if the kernel supports 32-bit
+        // programs.
         "x86_64" => Path::new("/proc/sys/abi/vsyscall32").exists(),
         "aarch64" => {
             const ASK: libc::c_ulong = 0xffff_ffff;
             const LINUX32: libc::c_ulong = 0x0008;
-            // SAFETY: personality(2) takes an integer and affects only this thread. The second call
-            // fails if the CPU cannot run 32-bit programs; the third restores the original value.
+            // SAFETY: personality(2) takes only an integer and affects only this thread. The block
+            // tests for 32-bit support by switching to the 32-bit personality, and then restores
+            // the original one.
             unsafe {
                 let before = libc::personality(ASK);
                 let is_able = libc::personality(LINUX32) >= 0;

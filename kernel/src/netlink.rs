@@ -27,7 +27,8 @@ const MULTI: u16 = 2;
 /// most 32 KiB per datagram.
 const RECEIVE_BYTES: usize = 64 * 1024;
 
-/// Sequence number of the message that begins an nf_tables batch.
+/// The netlink sequence number of the message that begins an nf_tables batch. An error with this
+/// number concerns the whole transaction.
 const FRAME: u32 = 1;
 /// Socket buffer size, enough for a thousand 1 KiB replies plus overhead. The kernel allocates it
 /// on demand.
@@ -129,7 +130,8 @@ impl Socket {
         loop {
             for message in self.receive()? {
                 match message.kind {
-                    // The payload is 0, or the error that aborted the dump.
+                    // End of a multipart reply. The payload is 0 on success, or the negated errno
+                    // that aborted the dump.
                     NLMSG_DONE => {
                         let code = -(ne32(&message.payload, 0).cast_signed());
                         return if code <= 0 { Ok(answers) } else { Err(io::Error::from_raw_os_error(code)) };

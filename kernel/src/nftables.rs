@@ -58,9 +58,9 @@ impl Type {
     /// An integer, as produced by `numgen`.
     pub const INTEGER: Self = Self { number: 4, bytes: 4 };
 
-    /// Encodes the set's user data attribute, which the `nft` tool reads to learn the byte order of
-    /// the keys. It is one type-length-value entry whose value is 1 for host order or 2 for network
-    /// order.
+    /// Encodes the "user data" attribute of an nftables set, from which the `nft` tool learns the
+    /// byte order of the set's keys. The attribute holds one type-length-value entry, whose value
+    /// is 1 for host order or 2 for network order.
     fn user_data(self) -> [u8; 6] {
         let host_order = [Self::IFNAME, Self::MARK, Self::INTEGER].contains(&self);
         let value = u32::from(!host_order) + 1;
@@ -116,7 +116,7 @@ pub const DESTINATION6: Field = (24, 16);
 pub enum Kind {
     /// A plain set of keys.
     Set,
-    /// Ranges of keys.
+    /// A set of key ranges (an interval set).
     Ranges,
     /// A map with values of this type.
     Map(Type),
@@ -170,7 +170,7 @@ impl Element {
 pub struct Hook {
     /// `filter`, `nat` or `route`.
     pub kind: &'static str,
-    /// 0 prerouting, 1 input, 2 forward, 3 output, 4 postrouting.
+    /// The netfilter hook number: 0 is prerouting, 1 input, 2 forward, 3 output and 4 postrouting.
     pub number: u32,
     /// Chains with a lower value run first.
     pub priority: i32,
@@ -202,7 +202,8 @@ pub const R2: u32 = 2;
 /// The first 4-byte register.
 pub const R32: u32 = 8;
 
-/// `fib` flags, results and types of addresses.
+/// Constants for the nftables `fib` expression, which looks up a packet's address in the routing
+/// tables.
 mod fib {
     /// Look up the source address.
     pub(super) const SOURCE: u32 = 1;
@@ -210,9 +211,10 @@ mod fib {
     pub(super) const DESTINATION: u32 = 2;
     /// Restrict the lookup to the incoming interface.
     pub(super) const INCOMING: u32 = 8;
-    /// The result is the index of the interface that the route uses, 0 without one.
+    /// Makes the lookup return the index of the route's outgoing interface, or 0 if there is no
+    /// route.
     pub(super) const INTERFACE: u32 = 1;
-    /// The result is the type of the address.
+    /// Makes the lookup return the type of the address, such as [`LOCAL`] or [`UNICAST`].
     pub(super) const TYPE: u32 = 3;
     /// `RTN_UNICAST`: a unicast address that does not belong to this host.
     pub(super) const UNICAST: u32 = 1;
@@ -220,7 +222,7 @@ mod fib {
     pub(super) const LOCAL: u32 = 2;
 }
 
-/// `meta` keys.
+/// Keys of the nftables `meta` expression, which reads or sets packet metadata.
 pub mod meta {
     /// The packet's priority (`skb->priority`).
     pub const PRIORITY: u32 = 2;
@@ -233,19 +235,20 @@ pub mod meta {
     /// The user id that owns the packet's socket. A rule that loads it never matches a packet
     /// without a socket.
     pub const SKUID: u32 = 10;
-    /// IPv4 or IPv6.
+    /// The packet's network protocol: IPv4 or IPv6.
     pub const NFPROTO: u32 = 15;
     /// The transport protocol.
     pub const L4PROTO: u32 = 16;
-    /// The incoming interface's kind: `bridge`, `veth`.
+    /// The type of the incoming interface, such as `bridge` or `veth`.
     pub const IIFKIND: u32 = 26;
 }
 
-/// `ct` keys and bits.
+/// Keys and flag bits of the nftables `ct` expression, which reads or sets connection tracking
+/// data.
 pub mod ct {
-    /// The state bits.
+    /// The key for a connection's state bits, such as new or established.
     pub const STATE: u32 = 0;
-    /// The status bits.
+    /// The key for a connection's status bits, which record for example whether NAT was applied.
     pub const STATUS: u32 = 2;
     /// The connection's mark.
     pub const MARK: u32 = 3;
@@ -273,7 +276,7 @@ impl Rule {
         self
     }
 
-    /// Loads packet metadata.
+    /// Loads the packet metadata field `key` (a constant from the `meta` module) into `register`.
     pub fn meta(self, key: u32, register: u32) -> Self {
         self.push("meta", |b| {
             b.be32(2, key);
@@ -289,7 +292,7 @@ impl Rule {
         })
     }
 
-    /// Writes a number to packet metadata.
+    /// Sets the packet metadata field `key` to the constant `value`.
     pub fn meta_set_value(self, key: u32, value: u32) -> Self {
         self.load(&value.to_ne_bytes(), R1).meta_set(key, R1)
     }
@@ -302,7 +305,7 @@ impl Rule {
         })
     }
 
-    /// Loads connection metadata.
+    /// Loads the connection tracking field `key` (a constant from the `ct` module) into `register`.
     pub fn ct(self, key: u32, register: u32) -> Self {
         self.push("ct", |b| {
             b.be32(2, key);
@@ -310,7 +313,7 @@ impl Rule {
         })
     }
 
-    /// Writes connection metadata from a register.
+    /// Sets the connection tracking field `key` to the value in `register`.
     pub fn ct_set(self, key: u32, register: u32) -> Self {
         self.push("ct", |b| {
             b.be32(2, key);
@@ -329,17 +332,19 @@ impl Rule {
         })
     }
 
-    /// Loads bytes of the link header.
+    /// Loads `length` bytes at `offset` in the packet's link-layer (Ethernet) header into
+    /// `register`.
     pub fn link_header(self, offset: u32, length: u32, register: u32) -> Self {
         self.payload(0, offset, length, register)
     }
 
-    /// Loads bytes of the network header.
+    /// Loads `length` bytes at `offset` in the packet's IP header into `register`.
     pub fn network_header(self, offset: u32, length: u32, register: u32) -> Self {
         self.payload(1, offset, length, register)
     }
 
-    /// Loads bytes of the transport header.
+    /// Loads `length` bytes at `offset` in the packet's transport (TCP, UDP or ICMP) header into
+    /// `register`.
     pub fn transport_header(self, offset: u32, length: u32, register: u32) -> Self {
         self.payload(2, offset, length, register)
     }
@@ -483,7 +488,7 @@ impl Rule {
         })
     }
 
-    /// Loads a random number below the modulus.
+    /// Loads a random number from 0 to `modulus - 1` into `register`.
     pub fn random(self, modulus: u32, register: u32) -> Self {
         self.push("numgen", |b| {
             b.be32(1, register);
@@ -729,15 +734,16 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Adds elements; with `exclusive`, a key that is there already fails the transaction with
-    /// `EEXIST`.
+    /// Adds elements to a set or map. With `exclusive`, the transaction fails with `EEXIST` if one
+    /// of the keys already exists.
     pub fn add(&mut self, set: &str, elements: &[Element], exclusive: bool) -> &mut Self {
         self.begin(NEWSETELEM, if exclusive { CREATE | EXCL } else { CREATE });
         self.elements(set, elements, true);
         self
     }
 
-    /// Removes elements; an absent key fails the transaction with `ENOENT`.
+    /// Removes elements from a set or map. The transaction fails with `ENOENT` if one of the keys
+    /// does not exist.
     pub fn remove(&mut self, set: &str, elements: &[Element]) -> &mut Self {
         self.begin(DELSETELEM, 0);
         self.elements(set, elements, false);

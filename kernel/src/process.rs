@@ -33,7 +33,8 @@ pub fn send_signal(pid: i32, signal: i32) -> io::Result<()> {
 /// `sigwait(3)`.
 pub fn wait_signal(set: &nix::sys::signal::SigSet) -> io::Result<i32> {
     let mut signal = 0;
-    // SAFETY: reads the set and writes one integer.
+    // SAFETY: `sigwait` only reads the signal set and writes one integer to `signal`. Both outlive
+    // the call.
     match unsafe { libc::sigwait(set.as_ref(), &raw mut signal) } {
         0 => Ok(signal),
         error => Err(io::Error::from_raw_os_error(error)),
@@ -108,7 +109,8 @@ pub fn ended_children() -> io::Result<BorrowedFd<'static>> {
     ENDED_CHILDREN.store(counter, Ordering::Relaxed);
     let flags = SaFlags::SA_RESTART | SaFlags::SA_NOCLDSTOP;
     let action = SigAction::new(SigHandler::Handler(child_ended), flags, SigSet::empty());
-    // SAFETY: the handler only calls `write` and restores errno.
+    // SAFETY: the signal handler is async-signal-safe, because it only calls `write` and restores
+    // errno.
     unsafe { sigaction(Signal::SIGCHLD, &action) }?;
     // SAFETY: the descriptor was leaked above and is never closed.
     Ok(unsafe { BorrowedFd::borrow_raw(counter) })

@@ -13,7 +13,7 @@ pub fn window_size(terminal: BorrowedFd<'_>) -> io::Result<(u16, u16)> {
     if answer < 0 { Err(io::Error::last_os_error()) } else { Ok((size.ws_row, size.ws_col)) }
 }
 
-/// Sets rows and columns of a terminal. `ioctl_tty(2)` TIOCSWINSZ
+/// Sets a terminal's rows and columns. See TIOCSWINSZ in `ioctl_tty(2)`.
 pub fn set_window_size(terminal: BorrowedFd<'_>, rows: u16, columns: u16) -> io::Result<()> {
     let size = libc::winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
     // SAFETY: the kernel reads one winsize from the local variable.

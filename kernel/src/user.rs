@@ -23,7 +23,7 @@ pub fn make_files_as(user: u32, group: u32) -> io::Result<()> {
     }
     let header = Header { version: VERSION, pid: 0 };
     let mut sets = [Sets::default(); 2];
-    // SAFETY: both calls take one integer and change this thread alone.
+    // SAFETY: `setfsgid` and `setfsuid` each take one integer and affect only the calling thread.
     unsafe {
         libc::setfsgid(group);
         libc::setfsuid(user);
@@ -38,7 +38,7 @@ pub fn make_files_as(user: u32, group: u32) -> io::Result<()> {
         // as CAP_CHOWN, when `setfsuid` switched away from root.
         set.effective = set.permitted;
     }
-    // SAFETY: the kernel reads the header and both sets.
+    // SAFETY: `capset` only reads `header` and the two elements of `sets`, which outlive the call.
     let answer = unsafe { libc::syscall(libc::SYS_capset, &raw const header, sets.as_ptr()) };
     if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -36,7 +36,7 @@ const IFLA_VXLAN_LEARNING: u16 = 7;
 const IFLA_VXLAN_COLLECT_METADATA: u16 = 25;
 const IFF_UP: u32 = 1;
 
-/// A hardware address.
+/// A MAC address.
 pub type Mac = [u8; 6];
 
 /// Options of a bridge port.
@@ -45,24 +45,25 @@ pub struct PortMode {
     /// Allows frames to leave through the port they arrived on. With `bridge-nf-call-iptables`, a
     /// container needs this to reach its own published port.
     pub hairpin: bool,
-    /// Isolated ports do not talk to each other.
+    /// If true, this port cannot exchange frames with other isolated ports of the same bridge.
     pub isolated: bool,
 }
 
-/// One link as the kernel lists it.
+/// A network interface, as reported by the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
     pub index: u32,
     pub name: String,
     /// Index of the bridge that this interface is attached to, or 0 if there is none.
     pub master: u32,
-    /// The hardware address, empty where it has none.
+    /// The MAC address, or empty if the interface has none.
     pub address: Vec<u8>,
     /// The MTU in bytes.
     pub mtu: u32,
     /// True if the link is administratively up.
     pub up: bool,
-    /// `bridge`, `veth`, `vxlan`…; empty for hardware.
+    /// The type of a virtual interface, such as `bridge`, `veth` or `vxlan`. Empty for a physical
+    /// one.
     pub kind: String,
 }
 
@@ -215,8 +216,8 @@ pub fn up(socket: &mut Socket, index: u32) -> io::Result<()> {
     apply(socket, &Buffer::message(RTM_NEWLINK, ACK, &info(index, IFF_UP, IFF_UP)))
 }
 
-/// Moves a link into another network namespace and renames it in one step. The kernel takes its
-/// addresses away and sets it down.
+/// Moves a network interface into another network namespace and renames it in one step. The kernel
+/// removes the interface's addresses and sets it down.
 pub fn move_to(socket: &mut Socket, index: u32, namespace: BorrowedFd<'_>, name: &str) -> io::Result<()> {
     let mut b = Buffer::message(RTM_NEWLINK, ACK, &info(index, 0, 0));
     b.u32(IFLA_NET_NS_FD, namespace.as_raw_fd().cast_unsigned());

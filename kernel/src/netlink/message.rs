@@ -18,7 +18,7 @@ pub const REPLACE: u16 = 0x100;
 pub const EXCL: u16 = 0x200;
 /// `NLM_F_CREATE`: create the object if it does not exist.
 pub const CREATE: u16 = 0x400;
-/// `NLM_F_APPEND`: the object goes to the end of its list.
+/// `NLM_F_APPEND`: add the new object at the end of its list.
 pub const APPEND: u16 = 0x800;
 
 /// The `NLA_F_NESTED` attribute flag.
@@ -65,7 +65,8 @@ impl Buffer {
 
     /// Requests an acknowledgement for the current message.
     pub fn ask_acknowledgement(&mut self) {
-        // The flags follow the 32-bit length and the 16-bit type.
+        // In the netlink header, the 16-bit flags are at offset 6, after the 32-bit length and the
+        // 16-bit type.
         if let Some(flags) = self.bytes.get_mut(self.start + 6..self.start + 8) {
             let asked = u16::from_ne_bytes([flags[0], flags[1]]) | ACK;
             flags.copy_from_slice(&asked.to_ne_bytes());
@@ -93,22 +94,22 @@ impl Buffer {
         self.close();
     }
 
-    /// Adds a byte.
+    /// Adds an attribute whose value is one byte.
     pub fn u8(&mut self, kind: u16, value: u8) {
         self.raw(kind, &[value]);
     }
 
-    /// Adds a 32-bit number in the host's byte order (route family).
+    /// Adds a 32-bit attribute in the host's byte order, as rtnetlink expects.
     pub fn u32(&mut self, kind: u16, value: u32) {
         self.raw(kind, &value.to_ne_bytes());
     }
 
-    /// Adds a 16-bit number in network byte order.
+    /// Adds a 16-bit attribute in network byte order.
     pub fn be16(&mut self, kind: u16, value: u16) {
         self.raw(kind, &value.to_be_bytes());
     }
 
-    /// Adds a 32-bit number in network byte order (netfilter families).
+    /// Adds a 32-bit attribute in network byte order, as nf_tables and conntrack expect.
     pub fn be32(&mut self, kind: u16, value: u32) {
         self.raw(kind, &value.to_be_bytes());
     }
@@ -132,7 +133,8 @@ impl Buffer {
         self.close();
     }
 
-    /// Adds bytes without an attribute header (the `ifinfomsg` inside `VETH_INFO_PEER`).
+    /// Appends raw bytes without an attribute header. This is needed for the `ifinfomsg` struct at
+    /// the start of a `VETH_INFO_PEER` attribute.
     pub fn inline(&mut self, value: &[u8]) {
         self.bytes.extend_from_slice(value);
         self.pad();
@@ -167,7 +169,8 @@ pub struct Message {
     pub payload: Vec<u8>,
 }
 
-/// Splits what one `recv` returned into messages; stops at the first malformed header.
+/// Splits the bytes from one `recv` call into netlink messages. Stops at the first malformed
+/// header.
 pub fn split(mut bytes: &[u8]) -> Vec<Message> {
     let mut messages = Vec::new();
     while bytes.len() >= HEADER_BYTES {
@@ -186,7 +189,8 @@ pub fn split(mut bytes: &[u8]) -> Vec<Message> {
     messages
 }
 
-/// Iterates over attributes: (type without flags, value). Stops at the first malformed one.
+/// An iterator over netlink attributes. It yields each attribute's type (without flag bits) and
+/// value, and stops at the first malformed attribute.
 #[derive(Debug, Clone)]
 pub struct Attributes<'a>(pub &'a [u8]);
 

@@ -87,7 +87,7 @@ pub fn address_add(socket: &mut Socket, index: u32, address: IpNet) -> io::Resul
 /// The next hop of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Via {
-    /// A neighbour on the interface's own network.
+    /// A router with this address, directly reachable on the route's interface.
     Gateway(IpAddr),
     /// The destination is directly reachable on the interface.
     Link,
@@ -187,7 +187,8 @@ pub fn refuse(socket: &mut Socket, destination: IpNet) -> io::Result<()> {
 /// Removes all routes added by [`refuse`].
 pub fn refuse_no_more(socket: &mut Socket) -> io::Result<()> {
     for family in [AF_INET, AF_INET6] {
-        // Ignore errors, because the kernel may lack IPv6.
+        // Treat a failure to list the routes as an empty list, because the kernel may have been
+        // built without IPv6.
         let answers = socket.dump(RTM_GETROUTE, &[family, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]).unwrap_or_default();
         for answer in answers {
             let Some(attributes) = answer.payload.get(12..) else { continue };
@@ -293,7 +294,8 @@ fn neighbour(interface: u32, address: IpAddr) -> [u8; 12] {
     header
 }
 
-/// Lists every network that the namespace's routes and addresses use, default routes left out.
+/// Lists the subnets that this network namespace already uses, according to its routes and
+/// interface addresses. Default routes are excluded.
 pub fn networks_in_use(socket: &mut Socket) -> io::Result<Vec<IpNet>> {
     let mut found = Vec::new();
     for answer in socket.dump(RTM_GETROUTE, &[0; 12])? {
@@ -347,7 +349,8 @@ pub struct HostAddress {
     /// The index of its interface.
     pub interface: u32,
     pub address: IpAddr,
-    /// True if the address never expires: set by hand, not leased or learned from a router.
+    /// True if the address never expires. This is the case for a statically configured address, but
+    /// not for one from DHCP or a router advertisement.
     pub permanent: bool,
 }
 
