@@ -86,7 +86,8 @@ pub struct Resolved {
     pub selinux_label: Option<String>,
     /// SELinux label of the container's mounts.
     pub mount_label: Option<String>,
-    /// Entries of [`MASKED_PATHS`] and [`READONLY_PATHS`] to leave unrestricted, or `ALL`.
+    /// Default masked and read-only paths (see [`MASKED_PATHS`] and [`READONLY_PATHS`]) that this
+    /// container may access normally. `ALL` stands for all of them.
     pub unmask: Vec<String>,
     /// Paths to mask in addition to [`MASKED_PATHS`].
     pub mask: Vec<String>,
@@ -123,10 +124,10 @@ pub enum ConversionError {
     /// Neither the image nor the user names a program.
     #[error("no command specified: the image has no default command; add one after the image name")]
     NoCommand,
-    /// A capability that Linux does not have.
+    /// `--cap-add` or `--cap-drop` names a capability that Linux does not have.
     #[error("unknown capability {name:?}")]
     Capability { name: String },
-    /// A flag that contradicts another.
+    /// Two options contradict each other. The string is the error message.
     #[error("{0}")]
     Conflict(String),
     /// A value could not be parsed.

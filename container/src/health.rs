@@ -50,9 +50,9 @@ impl HealthCheck {
         }
     }
 
-    /// Merges two health checks. The command always comes from the base check, `below`. Each
-    /// duration and the retry count come from `self` if they are non-zero there, and otherwise from
-    /// the base check.
+    /// Returns the health check `below` with the settings of `self` applied on top. Each duration
+    /// and the retry count come from `self` unless they are zero there. The command always comes
+    /// from `below`.
     pub fn over(&self, below: &Self) -> Self {
         let either = |own, other| if own > 0 { own } else { other };
         Self {

@@ -180,7 +180,7 @@ fn expand(template: &str, named: &LogNames<'_>) -> Option<String> {
     Some(text)
 }
 
-/// Returns the number of a facility by its name in syslog(3).
+/// Returns the numeric code of a syslog facility name such as `daemon`. See `syslog(3)`.
 pub fn facility(name: &str) -> Option<u8> {
     const NAMES: [&str; 24] = [
         "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "authpriv", "ftp", "ntp",

@@ -121,8 +121,8 @@ const BIND_OPTIONS: [&str; 20] = [
 /// Mount option that leaves the submounts of a read-only bind mount writable.
 pub const SUBMOUNTS_WRITABLE: &str = "bind-recursive=writable";
 
-/// Returns true if the host path ends in `.sock`. A missing bind mount source is normally created
-/// as a directory, but that would be wrong for a socket, so callers skip such paths.
+/// Returns true if the host path ends in `.sock`, and so probably names a socket. Callers use this
+/// to avoid creating a directory at such a path when a bind mount's source is missing.
 pub fn is_socket(path: &str) -> bool {
     Path::new(path).extension().is_some_and(|extension| extension == "sock")
 }
@@ -235,7 +235,8 @@ pub fn parse_mount_template(text: &str, folder: &Path) -> Result<Mount, ParseErr
             "type" => mount.kind = needs()?.parse().map_err(|error: ParseError| refuse(error.reason))?,
             "source" | "src" => {
                 let source = needs()?;
-                // Like docker, accept a relative path only if it starts with `.` or `..`.
+                // Resolve a relative bind mount source against `folder` only if its first component
+                // is `.` or `..`, as docker does.
                 mount.source = match source.split('/').next() {
                     Some("." | "..") => absolute(folder, source),
                     _ => source.to_owned(),

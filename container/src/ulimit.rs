@@ -4,7 +4,8 @@ use crate::ParseError;
 use std::fmt;
 use std::str::FromStr;
 
-/// The names `setrlimit(2)` knows, without `RLIMIT_`, in lower case.
+/// The resource names that `--ulimit` accepts: those of `setrlimit(2)`, in lower case and without
+/// the `RLIMIT_` prefix.
 const NAMES: [&str; 16] = [
     "as",
     "core",

@@ -66,7 +66,8 @@ const BY_CAPABILITY: [(&str, &str); 13] = [
     ("CAP_BPF", "bpf"),
 ];
 
-/// Tracing system calls. Allowed from Linux 4.8 on, where a tracer can no longer bypass the filter.
+/// System calls for tracing other processes. They are allowed only on Linux 4.8 and later, because
+/// on older kernels a tracer could use them to bypass the seccomp filter.
 const SINCE_4_8: &str = "process_vm_readv process_vm_writev ptrace";
 
 /// Additional system calls for the target architecture.
@@ -102,7 +103,8 @@ const AF_DECNET: u64 = 12;
 /// - `AF_VSOCK` (40), because it reaches the hypervisor from any network namespace.
 const FAMILIES: [u64; 25] =
     [13, 14, 15, 16, 17, 18, 21, 22, 24, 26, 27, 28, 29, 30, 31, 32, 33, 35, 36, 39, 41, 42, 43, 44, 45];
-/// `CLONE_NEWNS | NEWUTS | NEWIPC | NEWUSER | NEWPID | NEWNET | NEWCGROUP`.
+/// The `clone` flags that create namespaces: `CLONE_NEWNS`, `CLONE_NEWUTS`, `CLONE_NEWIPC`,
+/// `CLONE_NEWUSER`, `CLONE_NEWPID`, `CLONE_NEWNET` and `CLONE_NEWCGROUP`.
 const NEW_NAMESPACES: u64 = 0x7e02_0000;
 
 /// Returns the default filter for the given capabilities and kernel version.
@@ -128,7 +130,9 @@ pub fn default_profile(capabilities: &[String], kernel: (u32, u32)) -> LinuxSecc
     for (family, op) in [(AF_DECNET, "SCMP_CMP_LT")].into_iter().chain(families) {
         syscalls.push(allow(vec!["socket".to_owned()], vec![argument(0, family, 0, op)]));
     }
-    // Allow only harmless `personality` values.
+    // Allow `personality(2)` only with the values that docker allows: `PER_LINUX` and
+    // `PER_LINUX32`, each with or without `UNAME26`, and 0xffffffff, which only queries the current
+    // value.
     for value in [0x0, 0x0008, 0x2_0000, 0x2_0008, 0xffff_ffff] {
         syscalls.push(allow(vec!["personality".to_owned()], vec![argument(0, value, 0, "SCMP_CMP_EQ")]));
     }

@@ -110,8 +110,8 @@ fn default_filter_allows_syscalls_by_capability() {
             _ => family == arg.value,
         })
     };
-    // Allowed: AF_UNIX, AF_INET6, AF_NETLINK, AF_PACKET. Blocked: AF_ALG, AF_VSOCK, future
-    // families.
+    // The filter must allow sockets of AF_UNIX (1), AF_INET6 (10), AF_NETLINK (16) and AF_PACKET
+    // (17). It must block AF_ALG (38), AF_VSOCK (40) and unknown families (46).
     assert!([1, 10, 16, 17].into_iter().all(opens) && ![38, 40, 46].into_iter().any(opens));
 }
 
