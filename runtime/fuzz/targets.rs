@@ -51,8 +51,8 @@ pub(crate) fn config(bytes: &[u8]) -> String {
     }
 }
 
-/// Parses comma-separated mount options. Options that the runtime handles itself must not be passed
-/// to the file system.
+/// Fuzzes the mount option parser with `bytes` as a comma-separated list. Asserts that options
+/// which the runtime handles itself, such as `bind`, are not passed on to the file system.
 pub(crate) fn options(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let read = mount_options::read(text.split(','));

@@ -10,7 +10,7 @@ use oci::spec::Spec;
 use crate::error::{Error, Result};
 use crate::namespaces::{Kind, Namespaces};
 
-/// A container configuration that passed all host-independent checks.
+/// A container's configuration after it has passed the validation that needs no access to the host.
 #[derive(Debug, Clone)]
 pub struct Container {
     pub id: ContainerId,

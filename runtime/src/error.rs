@@ -107,8 +107,8 @@ impl Error {
     }
 }
 
-/// Returns the description of `errno` with a lower-case first letter, as runc prints it. Container
-/// engines search error messages for that exact text.
+/// Returns the description of `errno` with a lower-case first letter, such as "permission denied".
+/// runc prints errors this way, and container engines search for that exact text.
 pub fn describe(errno: i32) -> String {
     let text = nix::errno::Errno::from_raw(errno).desc();
     let mut letters = text.chars();
@@ -168,15 +168,17 @@ mod tests {
     /// 127 by searching the runtime's error for these texts.
     #[test]
     fn errno_texts_keep_runcs_wording() {
-        // Both podman and docker search for these two texts.
+        // podman and docker recognize a missing or non-executable program by searching the
+        // runtime's error for these two texts.
         insta::assert_snapshot!(describe(libc::ENOENT), @"no such file or directory");
         insta::assert_snapshot!(describe(libc::EACCES), @"permission denied");
-        // podman searches runtime errors for this text.
+        // podman recognizes a permission failure by searching the runtime's error for this text.
         insta::assert_snapshot!(describe(libc::EPERM), @"operation not permitted");
-        // docker searches runtime errors for this text.
+        // docker recognizes an attempt to execute a directory by searching the runtime's error for
+        // this text.
         insta::assert_snapshot!(describe(libc::EISDIR), @"is a directory");
-        // When containerd (`checkKillError`) finds this text, it assumes that the process has
-        // already exited.
+        // containerd (`checkKillError`) searches the error of a failed `kill` for this text. If it
+        // is present, containerd assumes that the process has already exited.
         insta::assert_snapshot!(describe(libc::ESRCH), @"no such process");
     }
 
@@ -191,7 +193,8 @@ mod tests {
         );
     }
 
-    /// runc's integration tests (`hooks.bats`) search for "error running prestart hook #1:".
+    /// The wording of hook errors must not change, because runc's integration tests (`hooks.bats`)
+    /// search for "error running prestart hook #1:".
     #[test]
     fn hook_errors_keep_runcs_wording() {
         let (list, path) = ("prestart".to_owned(), "/bin/false".to_owned());

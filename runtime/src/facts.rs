@@ -3,7 +3,7 @@
 
 use serde::Serialize;
 
-/// Facts about the host and about this process.
+/// The properties of the host and of the runtime's process that affect how a container is set up.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct HostFacts {
     /// The effective user id.

@@ -80,7 +80,8 @@ struct MountExtensions {
     idmap: Enabled,
 }
 
-/// Returns the features of this build, regardless of what the host supports.
+/// Returns the OCI features that this build of the runtime implements. The host's kernel may
+/// support fewer.
 pub fn features() -> Features {
     let (modes, flags) = schedule::memory_words();
     let mut namespaces: Vec<&str> = namespaces::Kind::all().map(namespaces::Kind::word).collect();

@@ -81,8 +81,9 @@ pub struct Namespaces {
     pub gid_mappings: Vec<Range>,
     /// Lines for `/proc/self/timens_offsets` of a new time namespace.
     pub time_offsets: Vec<String>,
-    /// The namespace types for which the path in `join` refers to the host's namespace, meaning the
-    /// one that the runtime itself is in. Empty until `launch::prepare` has inspected the paths.
+    /// The kinds of namespace that the container shares with the host, because their path in `join`
+    /// refers to the runtime's own namespace. Empty until `launch::prepare` has inspected the
+    /// paths.
     pub hosts: Vec<Kind>,
 }
 

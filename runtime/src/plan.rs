@@ -38,7 +38,8 @@ pub enum Step {
     },
     /// Creates one mount.
     Mount(Box<mounts::Mount>),
-    /// Waits until the parent has set up the cgroup, then joins the v1 hierarchies if needed.
+    /// Waits until the parent process has set up the container's cgroup. On cgroup v1, init then
+    /// adds itself to that cgroup if the parent has not done so.
     Cgroup {
         /// Create a cgroup namespace afterwards.
         namespace: bool,
@@ -210,8 +211,9 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
         let default = mounts::Propagation { flag: mounts::PropagationFlag::Slave, recursive: true };
         let mut host = root_propagation.unwrap_or(default);
         if host.flag == mounts::PropagationFlag::Unbindable {
-            // Use private propagation during setup, because the rootfs still has to be
-            // bind-mounted. The last step makes the container's root unbindable.
+            // An unbindable mount cannot be bind-mounted, but setup still has to bind-mount the
+            // rootfs. Use private propagation for now. The last setup step makes the container's
+            // root unbindable.
             host.flag = mounts::PropagationFlag::Private;
         }
         steps.push(Step::HostPropagation(mounts::Propagation { recursive: true, ..host }));
@@ -236,7 +238,9 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
             mount.attr.set &= !libc::MOUNT_ATTR_RDONLY;
             readonly_dev = Some(mount.destination.clone());
         }
-        // Files copied into a tmpfs must count against the container's memory limit.
+        // Join the cgroup before the first mount that depends on it. A cgroup mount must show the
+        // container's own cgroup, and files that `tmpcopyup` copies into a tmpfs must count against
+        // the container's memory limit.
         if (mount.is_cgroup() || mount.copy_up) && !in_cgroup {
             in_cgroup = true;
             steps.push(Step::Cgroup { namespace: cgroup_namespace });
@@ -267,7 +271,8 @@ fn tree(container: &Container, facts: &HostFacts, options: Options, steps: &mut 
         sysctl::check(key, namespaces)?;
         steps.push(Step::Sysctl { key: key.clone(), value: value.clone() });
     }
-    // The process must be in its cgroup before any hook runs or seccomp is installed.
+    // Join the cgroup now if no mount needed it earlier. The process must be in its cgroup before
+    // any hook runs and before the seccomp filter is installed.
     if !in_cgroup {
         steps.push(Step::Cgroup { namespace: cgroup_namespace });
     }

@@ -123,7 +123,8 @@ fn make_rootless(spec: &mut Spec, uid: u32, gid: u32) {
                 mount.source = Some("/sys".into());
                 mount.options = strings(&["rbind", "nosuid", "noexec", "nodev", "ro"]);
             }
-            // Drop `gid=5`, because the tty group is not mapped.
+            // Remove the `gid=5` (tty group) option from mounts such as `/dev/pts`. The rootless
+            // user namespace does not map that group, so the mount would fail.
             _ => mount.options.retain(|option| !option.starts_with("gid=")),
         }
     }

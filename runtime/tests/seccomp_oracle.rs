@@ -50,7 +50,8 @@ fn oracle() -> PathBuf {
 fn names() -> Vec<String> {
     let text = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/src/plan/seccomp/table.rs")).unwrap();
     let rows = text.lines().filter_map(|line| line.trim().strip_prefix("(\"")?.split_once('"'));
-    // libseccomp 2.5.4 knows the calls up to number 449.
+    // Keep only the system calls that libseccomp 2.5.4 knows: those numbered up to 449, except for
+    // number 335 on x86_64.
     let known = |name: &str| Arch::X86_64.number(name).is_none_or(|number| number < 450 && number != 335);
     rows.map(|(name, _)| name.to_owned())
         .filter(|name| {
@@ -79,7 +80,8 @@ fn random_profile(rng: &mut Rng, names: &[String]) -> LinuxSeccomp {
         if rng.below(share) != 0 {
             continue;
         }
-        // Use one action per call, because the precedence of overlapping rules is unspecified.
+        // Give all rules for one system call the same action. The outcome of conflicting rules is
+        // unspecified, so our compiler and libseccomp could legitimately differ.
         let action = rng.pick(&ACTION_NAMES);
         let errno_ret = (action == "SCMP_ACT_ERRNO" && rng.below(2) == 0).then_some(13);
         let one = |args| LinuxSyscall { names: vec![name.clone()], action: action.to_owned(), errno_ret, args };

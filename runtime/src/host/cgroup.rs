@@ -67,7 +67,8 @@ pub struct Request<'a> {
     /// The annotations from `config.json`. Those named `org.systemd.property.NAME` set properties
     /// of the container's systemd unit.
     pub annotations: &'a [(String, String)],
-    /// The host uid that owns a delegated v2 cgroup. `None` leaves the owner unchanged.
+    /// The host uid to make the owner of the cgroup v2 directory, so that the container can manage
+    /// its own sub-cgroups. `None` leaves the owner unchanged.
     pub owner: Option<u32>,
 }
 
@@ -119,7 +120,8 @@ impl Cgroup {
         let path_given = request.cgroups_path.is_some_and(|path| !path.is_empty());
         let (locations, unit) = match request.manager {
             Manager::Disabled => (Vec::new(), None),
-            // A rootless container can still run when no cgroup hierarchy is mounted.
+            // If no cgroup hierarchy is mounted, run a rootless container without a cgroup instead
+            // of failing. This does not apply if the configuration sets `cgroupsPath`.
             Manager::Cgroupfs if layout.mode() == Mode::Absent && request.rootless && !path_given => (Vec::new(), None),
             _ if layout.mode() == Mode::Absent => return Err(CgroupError::NoHierarchy),
             Manager::Cgroupfs => {
@@ -168,10 +170,10 @@ impl Cgroup {
         }
     }
 
-    /// Returns the state to store before calling [`Self::create`].
+    /// Returns the cgroup data to write to `state.json` before calling [`Self::create`].
     ///
-    /// Directories that do not exist yet are recorded in advance as created by the runtime. A later
-    /// `delete` then removes them even if the runtime crashes right after creating them.
+    /// Directories that do not exist yet are already marked as created by the runtime. If the
+    /// runtime crashes right after creating them, a later `delete` therefore still removes them.
     pub fn planned_state(&mut self) -> CgroupState {
         for location in &mut self.locations {
             location.made = nix::sys::stat::stat(&location.dir).is_err();
@@ -179,7 +181,8 @@ impl Cgroup {
         self.state()
     }
 
-    /// Returns the cgroup's directories in the order that a process joins them.
+    /// Returns the container's cgroup directory in each mounted hierarchy, in the order in which a
+    /// process is added to them.
     pub fn locations(&self) -> &[Location] {
         &self.locations
     }

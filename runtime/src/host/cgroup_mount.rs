@@ -40,7 +40,8 @@ pub struct Known {
     pub mounts: Option<String>,
     /// `/proc/self/cgroup` from before the process got a cgroup namespace of its own.
     pub places: Option<String>,
-    /// True if the process is privileged enough to bind the host's mounts and change their flags.
+    /// True if the process has the privileges to bind-mount the host's cgroup directories and to
+    /// change the flags of those mounts.
     pub usable: bool,
 }
 
@@ -53,8 +54,9 @@ pub fn mount(tree: &mut Tree, wanted: &Mount, namespace: bool, unified: bool) ->
     let only_unified = unified;
     let known = std::mem::take(tree.cgroups());
     let places = known.places.as_deref().filter(|_| namespace && known.usable).map(hierarchies);
-    // Prefer the cgroup paths saved before entering the cgroup namespace. Bind mounts need the
-    // host's paths, and inside the namespace every path reads as `/`.
+    // Use the copy of `/proc/self/cgroup` that was read before entering the cgroup namespace, if
+    // there is one. Bind-mounting a cgroup needs its path on the host, but inside the namespace
+    // that file shows every path as `/`.
     let hierarchies = match &places {
         Some(places) => places.clone(),
         None => hierarchies(&read_file("/proc/self/cgroup")?),
@@ -63,7 +65,8 @@ pub fn mount(tree: &mut Tree, wanted: &Mount, namespace: bool, unified: bool) ->
         Some(text) => text.clone(),
         None => read_file("/proc/self/mountinfo")?,
     };
-    // `/proc/self/cgroup` also lists unmounted hierarchies. Skip those.
+    // Separate the v2 hierarchy from the v1 hierarchies. Keep only the v1 hierarchies that are
+    // mounted on the host, because `/proc/self/cgroup` also lists unmounted ones.
     let (unified, v1): (Vec<_>, Vec<_>) =
         hierarchies.into_iter().partition(|hierarchy| hierarchy.controllers.is_empty());
     let is_wanted = |one: &Hierarchy| !only_unified && mount_point(&mounts, &one.controllers).is_some();
@@ -108,9 +111,11 @@ pub fn mount(tree: &mut Tree, wanted: &Mount, namespace: bool, unified: bool) ->
 /// symlinks.
 const CGROUP_ROOT_FLAGS: u64 = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
 
-/// Returns a detached mount that shows the container's cgroup in one hierarchy, with the mount
-/// attributes of `wanted`. `outside` is true if `hierarchy.path` was read before entering the
-/// container's cgroup namespace.
+/// Creates a mount of the container's cgroup in one hierarchy, without attaching it anywhere yet.
+/// The mount gets the attributes of `wanted`.
+///
+/// `namespace` is true if the container has a cgroup namespace. `outside` is true if
+/// `hierarchy.path` was read before entering that namespace, and is therefore a host path.
 fn view(hierarchy: &Hierarchy, mounts: &str, wanted: &Mount, namespace: bool, outside: bool) -> Result<OwnedFd> {
     // Mount a new cgroup file system only if the container has a cgroup namespace. Without one, the
     // mount would expose all of the host's cgroups.
@@ -143,8 +148,8 @@ fn view(hierarchy: &Hierarchy, mounts: &str, wanted: &Mount, namespace: bool, ou
     let view = mount::clone_tree(AT_FDCWD, source.as_bytes(), false).during(|| format!("bind mount {source}"))?;
     mount::setattr(view.as_fd(), wanted.attr, false).during(|| format!("bind mount {source}"))?;
     if own.is_empty() && !namespace {
-        // The container has no cgroup of its own in this hierarchy, so it sees the host's. Make it
-        // read-only.
+        // The container has no cgroup of its own in this hierarchy, so this mount exposes the
+        // host's cgroups. Make it read-only so that the container cannot change them.
         mount::setattr(view.as_fd(), Attr { set: libc::MOUNT_ATTR_RDONLY, ..Attr::default() }, false)
             .during(|| format!("make {source} read-only"))?;
     }
@@ -175,10 +180,11 @@ fn bound(hierarchy: &Hierarchy, mounts: &str, wanted: &Mount) -> Option<OwnedFd>
     mount::clone_with(source.as_os_str().as_encoded_bytes(), Attr { set, clear, propagation: libc::MS_PRIVATE }).ok()
 }
 
-/// Returns the cgroup `path` relative to a mount whose root is `root`.
+/// Returns the cgroup `path` relative to `root`, the cgroup at the top of a mount. Returns `None`
+/// if `path` is outside that mount.
 ///
-/// Inside a cgroup namespace, a mount created outside may expose other cgroups (its root appears as
-/// `/..` or similar). Only a mount rooted exactly at the namespace's root is accepted there.
+/// Inside a cgroup namespace (`namespace`), both must be `/`. Any other root, such as `/..`, means
+/// that the mount would expose cgroups outside the container.
 fn own_part<'a>(root: &str, path: &'a str, namespace: bool) -> Option<&'a str> {
     if namespace {
         return (root == "/" && path == "/").then_some("");
@@ -187,7 +193,8 @@ fn own_part<'a>(root: &str, path: &'a str, namespace: bool) -> Option<&'a str> {
     (below.is_empty() || below.starts_with('/')).then(|| below.trim_start_matches('/'))
 }
 
-/// Returns the directory name for a hierarchy.
+/// Returns the name of the directory under `/sys/fs/cgroup` for the hierarchy with these
+/// controllers.
 fn name(controllers: &str) -> &str {
     match controllers.strip_prefix("name=") {
         Some(name) => name,

@@ -122,9 +122,9 @@ impl Options {
         options
     }
 
-    /// Returns the directory whose growth shows that CRIU is making progress. Returns `None` with
-    /// `--lazy-pages` to disable stall detection, because CRIU may then wait indefinitely for page
-    /// requests.
+    /// Returns the checkpoint image directory, whose size is monitored to detect that CRIU has
+    /// hung. Returns `None` with `--lazy-pages`, which turns that detection off. In that mode CRIU
+    /// can legitimately sit idle while it waits for page requests.
     fn watched(&self) -> Option<&Path> {
         (!self.lazy_pages).then_some(&*self.image_path)
     }
@@ -247,7 +247,8 @@ pub fn restore(
     match made {
         Ok(spawned) => Ok(Restored { directory, record, spawned, warnings }),
         Err(error) => {
-            // Report the original error. If cleanup fails too, `delete --force` can finish it.
+            // Roll back the failed restore. Ignore a rollback error, because the restore error is
+            // the one to report. `delete --force` can remove whatever is left.
             let _ = delete::roll_back(directory, &record);
             Err(error)
         }
@@ -324,8 +325,9 @@ fn external_sources(prepared: &Prepared, spec: &Spec, message: &mut Message) {
             external_mount(message, &mounts::clean(&mount.destination), path);
         }
     }
-    // Masked files were saved in the checkpoint as external mounts named `/dev/null`. Tell CRIU to
-    // restore them from the host's `/dev/null`.
+    // A masked file is hidden by a bind mount of `/dev/null`, which the checkpoint records as an
+    // external mount named `/dev/null`. Tell CRIU to restore such mounts from the host's
+    // `/dev/null`.
     if spec.linux.iter().any(|linux| !linux.masked_paths.is_empty()) {
         external_mount(message, "/dev/null", "/dev/null");
     }

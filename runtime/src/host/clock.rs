@@ -25,7 +25,8 @@ pub fn now_seconds() -> String {
 /// Formats a Unix timestamp, for example as `2026-01-31T23:59:59Z`.
 fn seconds(since: u64) -> String {
     let (days, of_day) = (since / 86_400, since % 86_400);
-    // Count years from March, so that the leap day is the last day of a year.
+    // Convert days since 1970 to a calendar date. The calculation treats March 1 as the start of
+    // the year, so that the leap day is the year's last day and needs no special case.
     let shifted = days + 719_468;
     let (era, of_era) = (shifted / 146_097, shifted % 146_097);
     let year_of_era = (of_era - of_era / 1_460 + of_era / 36_524 - of_era / 146_096) / 365;

@@ -43,7 +43,8 @@ pub fn open(root_dir: &RootDir) -> Result<(OwnedFd, OwnedFd)> {
 /// Bind-mounts the slave end of the pseudoterminal on `/dev/console`.
 pub fn cover_dev_console(root_dir: &RootDir, other: BorrowedFd<'_>) -> Result<()> {
     let operation = || "mount the terminal on /dev/console";
-    // Reject symlinks: an image could use one to mount the terminal over any file in procfs.
+    // Fail if `/dev/console` is a symlink. A malicious image could point it at a file in procfs,
+    // and the terminal would then be mounted over that file.
     let target = match root_dir.plain_file("/dev/console") {
         Err(nix::Error::ELOOP) => {
             let reason = "/dev/console of the root file system is a symbolic link; mount a tmpfs on /dev";

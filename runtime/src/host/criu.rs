@@ -19,8 +19,8 @@ use crate::error::{During, Error, Result};
 /// Maximum size of a response. Responses are small because CRIU logs to a file.
 const PACKET_LEN_MAX: usize = 64 * 1024;
 
-/// Maximum time without progress. There is no overall timeout, because dump time grows with memory
-/// size.
+/// Maximum time that CRIU may run without making progress before it is killed. There is no overall
+/// timeout, because a checkpoint takes longer the more memory the container uses.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval between progress checks.
@@ -33,7 +33,8 @@ pub enum Kind {
     Dump = 1,
     /// Restore processes from a checkpoint.
     Restore = 2,
-    /// Write memory only, for a later dump to build on.
+    /// Save only the container's memory, so that a later checkpoint has to write only the pages
+    /// that changed since.
     PreDump = 4,
 }
 
@@ -150,7 +151,8 @@ impl Answer {
             match (field, value) {
                 (1, Field::Number(kind)) => answer.kind = kind,
                 (2, Field::Number(success)) => answer.success = success != 0,
-                // A nested `criu_restore_resp` message.
+                // Field 4 of CRIU's response is a nested `criu_restore_resp` message, which holds
+                // the pid of the restored process.
                 (4, Field::Bytes(inner)) => {
                     for (field, value) in fields(inner) {
                         if let (1, Field::Number(pid)) = (field, value) {
@@ -158,7 +160,8 @@ impl Answer {
                         }
                     }
                 }
-                // A nested `criu_notify` message.
+                // Field 5 of CRIU's response is a nested `criu_notify` message, which names the
+                // event that CRIU reports.
                 (5, Field::Bytes(inner)) => {
                     for (field, value) in fields(inner) {
                         match (field, value) {

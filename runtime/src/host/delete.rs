@@ -13,7 +13,8 @@ use super::sys::clone::{pidfd_open, pidfd_send_signal};
 use super::{hooks, state::is_alive};
 use crate::error::{During, Error, Result};
 
-/// Timeout for a process to exit after SIGKILL. Only uninterruptible sleep takes this long.
+/// Time to wait for a process to exit after SIGKILL. Only a process stuck in uninterruptible sleep
+/// should reach this timeout.
 const EXIT_TIMEOUT_MS: u16 = 10_000;
 
 /// Deletes a container and returns the errors of failed poststop hooks.
@@ -21,8 +22,9 @@ const EXIT_TIMEOUT_MS: u16 = 10_000;
 /// With `force`, a running container is killed and a missing one is not an error.
 pub fn delete(root: &Root, id: &ContainerId, force: bool) -> Result<Vec<Error>> {
     let directory = match root.open(id) {
-        // With `force`, a missing container counts as deleted. `open` also returns `Error::State`
-        // when the container is locked, so confirm that its directory does not exist.
+        // With `force`, deleting a container that does not exist succeeds. `Error::State` can also
+        // mean that another command holds the container's lock, so check that the state directory
+        // is really missing (`owner` returns `None`).
         Err(Error::State { .. }) if force && root.owner(id).is_none() => return Ok(Vec::new()),
         opened => opened?,
     };
@@ -49,8 +51,8 @@ pub fn destroy(directory: Directory, record: &Record) -> Result<Vec<Error>> {
     tear_down(directory, record, true)
 }
 
-/// Rolls back a failed `create`. Processes in a pre-existing cgroup are left alone, because they
-/// may belong to others.
+/// Removes a container whose creation failed. If its cgroup existed beforehand, the processes in
+/// that cgroup are not killed, because they may not belong to this container.
 pub(super) fn roll_back(directory: Directory, record: &Record) -> Result<Vec<Error>> {
     let ours = record.cgroup.as_ref().is_some_and(|state| Cgroup::open(state).is_ok_and(|cgroup| cgroup.is_ours()));
     tear_down(directory, record, ours)
@@ -61,9 +63,10 @@ pub(super) fn roll_back(directory: Directory, record: &Record) -> Result<Vec<Err
 fn tear_down(directory: Directory, record: &Record, owns_processes: bool) -> Result<Vec<Error>> {
     let cgroup = record.cgroup.as_ref().map(Cgroup::open).transpose()?;
     if is_alive(record) {
-        // Kill the whole cgroup first if SIGKILL to init alone might not be enough. In a frozen v1
-        // cgroup, init cannot exit until it is thawed. In a shared pid namespace, a surviving
-        // process that ptraces init could delay its exit.
+        // In two cases, killing only the init process might not make it exit, so kill the whole
+        // cgroup first. If a v1 cgroup is frozen, init cannot exit until the cgroup is thawed. If
+        // the pid namespace is shared, another container process could survive and delay init's
+        // exit through ptrace.
         let all_first = |cgroup: &&Cgroup| {
             owns_processes && cgroup.exists() && (!record.own_pids || cgroup.is_frozen().unwrap_or(false))
         };
@@ -102,7 +105,8 @@ fn kill_and_wait(record: &Record) -> Result<()> {
         Err(nix::Error::ESRCH) => return Ok(()),
         opened => opened.during(operation)?,
     };
-    // Check again: the pid may have been reused before the pidfd was opened.
+    // Check that init is still alive now that the pidfd is open. If init exited just before the
+    // open and its pid was reused, the pidfd refers to an unrelated process.
     if !is_alive(record) {
         return Ok(());
     }

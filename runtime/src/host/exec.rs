@@ -34,7 +34,8 @@ use crate::plan::process::{self, Process};
 /// The source of the process configuration for `exec`.
 #[derive(Debug, Clone)]
 pub enum ProcessSource {
-    /// A `--process` file. Some omitted settings default to the container's.
+    /// The process configuration comes from the file given with `--process`. Some settings that the
+    /// file omits are taken from the container's own process.
     Whole {
         process: Box<SpecProcess>,
         /// The file's `noNewPrivileges` value, if present.
@@ -91,11 +92,11 @@ pub struct Launched {
 }
 
 impl Launched {
-    /// Tells the process to execute its program and waits until it has.
+    /// Tells the new process to execute its program and waits until it has.
     ///
-    /// On failure, this function reaps the process to avoid a deadlock. The container's pid
-    /// namespace cannot finish exiting while it contains a zombie. The engine that would inherit
-    /// the zombie may itself be waiting for the container to exit.
+    /// On failure, this function kills and reaps the process. Otherwise the container engine would
+    /// inherit it as a zombie, and a zombie keeps the container from finishing its exit. An engine
+    /// that waits for the container before reaping the zombie would then deadlock.
     pub fn start(&self) -> Result<()> {
         let executed = self.channel.send(&ToChild::Start).and_then(|()| parent::until_executed(&self.channel));
         executed.inspect_err(|_| parent::discard(&self.spawned))
@@ -148,19 +149,21 @@ pub fn launch(request: &Request, prepared: &Prepared, relay: Option<OwnedFd>) ->
     let kinds = Kind::all().filter(|kind| prepared.namespaces.has(*kind)).fold(0, |kinds, kind| kinds | kind.flag());
     let join =
         Join { target: prepared.first.as_fd(), kinds, lent: &prepared.lent, cgroup: place.as_ref().map(AsFd::as_fd) };
-    // `LISTEN_FDS` and `NOTIFY_SOCKET` apply only to the init process, so they are ignored here.
+    // Check that the caller really passed the `--preserve-fds` descriptors. Unlike the init
+    // process, an `exec` process gets nothing from `LISTEN_FDS` or `NOTIFY_SOCKET`.
     launch::inherits(request.preserve_fds)?;
     let mut ends = Some((theirs, console));
-    // Apply the settings that are written to `/proc/self` first, then become non-dumpable. After
-    // that, the files in `/proc/self` belong to the host's root and may not be writable. Child
-    // processes inherit the settings.
+    // Write the OOM score and security label to `/proc/self` first, and only then become
+    // non-dumpable. The procfs files of a non-dumpable process belong to the host's root, so the
+    // writes could fail afterwards. Child processes inherit both settings.
     let conceal = || {
         become_process::describe(&prepared.process, &prepared.procfs)?;
         parent::hide()
     };
     let (spawned, placed) = parent::spawn_into(&join, conceal, |left| {
         let (channel, console) = ends.take().expect("only the child runs this, once");
-        // Close the parent's end, or the child would never see EOF when the parent dies.
+        // In the child, close the inherited copy of the parent's end of the setup socket. While
+        // that copy is open, the child would not see EOF if the parent dies.
         parent::close_parent_fds(&[ours.as_fd()]);
         let mut joiner =
             Joiner { prepared, channel, console, preserved: request.preserve_fds, id: request.id.as_str() };
@@ -215,12 +218,14 @@ struct Joiner<'a> {
 impl Joiner<'_> {
     /// Joins the container and executes the program. Returns an exit code only on failure.
     ///
-    /// `left` holds the flags of the namespaces still to join, or an earlier setup error to report.
+    /// `left` holds the `CLONE_NEW*` flags of the namespaces that still have to be joined. If an
+    /// earlier setup step failed, it holds that error, which is then sent to the parent.
     fn run(&mut self, left: Result<u64>) -> i32 {
         match left.and_then(|left| self.join_and_execute(left)) {
             Ok(never) => match never {},
             Err(error) => {
-                // If the parent is gone, there is nowhere to report the error.
+                // Send the error to the parent process. Ignore a failure to send, because it means
+                // that the parent has exited and nobody is left to tell.
                 let _ = self.channel.send(&FromChild::Failed(error));
                 1
             }
@@ -242,8 +247,9 @@ impl Joiner<'_> {
             Some(mask) => schedule::set_affinity(mask).during(|| "set the CPU affinity (final)")?,
             None => schedule::reset_affinity(),
         }
-        // Set rlimits and other process attributes before joining the remaining namespaces. At this
-        // point the process still has its host privileges.
+        // Set rlimits and scheduling attributes before joining the container's remaining
+        // namespaces. These calls may need host privileges, which the process still has at this
+        // point.
         become_process::set_limits(process, &self.channel)?;
         become_process::prepare(process)?;
         become_process::reset_signals(procfs)?;

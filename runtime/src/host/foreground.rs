@@ -30,7 +30,8 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Blocks all signals except faults and routes them to a signalfd.
+    /// Blocks all signals and opens a signalfd that receives them instead. Signals that indicate a
+    /// crash, such as SIGSEGV, stay unblocked.
     pub fn take() -> Result<Self> {
         let mut all = SigSet::all();
         // Leave fault signals unblocked, so that a crash terminates the runtime.
@@ -123,11 +124,12 @@ impl Session {
         let master = relay.receive()?;
         let operation = || "relay the container's terminal";
         let other = terminal::peer(master.as_fd()).during(operation)?;
-        // O_NONBLOCK on the master does not affect the container, which uses the slave.
+        // Make the pseudoterminal master non-blocking. The container's I/O stays blocking, because
+        // it uses the slave end.
         fcntl(&master, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).during(operation)?;
         resize(master.as_fd());
-        // Like runc, disable newline translation, so that redirected output matches what the
-        // program wrote.
+        // Turn off the `\n` to `\r\n` translation on the container's terminal, as runc does. If our
+        // stdout is redirected to a file, the file then contains exactly what the program wrote.
         if let Ok(mut modes) = termios::tcgetattr(&other) {
             modes.output_flags.remove(OutputFlags::ONLCR);
             termios::tcsetattr(&other, SetArg::TCSANOW, &modes).during(operation)?;
@@ -136,9 +138,9 @@ impl Session {
     }
 }
 
-/// Maximum number of bytes read from the terminal after the main process exits. The limit is larger
-/// than the terminal's buffer, so none of that process's output is lost. It keeps background
-/// processes from delaying the runtime's exit forever.
+/// Maximum number of bytes to read from the container's terminal after its main process exits.
+/// Without a limit, a background process that keeps writing would stop the runtime from exiting.
+/// The value exceeds the terminal's buffer size, so no output of the main process is lost.
 const DRAIN_BYTES_MAX: usize = 256 * 1024;
 
 /// Calls `start`, then forwards signals and terminal I/O until the process exits. Returns its exit
@@ -230,7 +232,8 @@ impl Session {
             match nix::unistd::write(&self.master, &self.typed) {
                 Ok(length @ 1..) => drop(self.typed.drain(..length)),
                 Err(nix::Error::EINTR) => {}
-                // Write the rest when the terminal is writable again.
+                // The terminal's input buffer is full. Keep the remaining input in `typed` and
+                // write it when the terminal is writable again.
                 Ok(0) | Err(nix::Error::EAGAIN) => return,
                 Err(_) => self.typed.clear(),
             }
@@ -258,7 +261,8 @@ fn forward(descriptor: &SignalFd, spawned: &Spawned, session: Option<&Session>) 
                     resize(session.master.as_fd());
                 }
             }
-            // Ignore errors. If the process has exited, the next poll reports it.
+            // Forward the signal to the container's process. Ignore a failure: if the process has
+            // exited, the next `poll` on its pidfd reports that.
             signal => drop(pidfd_send_signal(spawned.pidfd.as_fd(), signal)),
         }
     }

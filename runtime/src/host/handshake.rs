@@ -33,9 +33,10 @@ pub enum FromChild {
     Unmapped,
     /// The mounts are set up, so the prestart and createRuntime hooks may run.
     Mounted,
-    /// The child lacks permission to set its resource limits and asks the parent to do it.
+    /// The child lacks permission to set its own rlimits and asks the parent to set them.
     Unlimited,
-    /// The seccomp filter is installed. The message carries its listener descriptor.
+    /// The child has installed its seccomp filter. The filter's notification descriptor is attached
+    /// to this message.
     Listener,
     /// A setting could not be applied, but setup continues.
     Warning(String),
@@ -48,7 +49,7 @@ pub enum FromChild {
 /// A message from the parent to the child.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToChild {
-    /// The id maps are written.
+    /// The parent has written the child's `uid_map` and `gid_map`.
     Mapped,
     /// The child's cgroup is ready. The value is the child's pid in the parent's pid
     /// namespace.
@@ -59,7 +60,7 @@ pub enum ToChild {
     PlacedToStart(i32),
     /// The parent has run the prestart and createRuntime hooks.
     Hooked,
-    /// The resource limits are set.
+    /// The parent has set the child's rlimits, as the child requested.
     Limited,
     /// The parent has sent the seccomp notification descriptor to the seccomp agent at
     /// `listenerPath`.
@@ -111,9 +112,9 @@ impl Channel {
             let mut parts = [IoSliceMut::new(&mut *packet)];
             let flags = MsgFlags::MSG_CMSG_CLOEXEC;
             match recvmsg::<()>(self.socket.as_raw_fd(), &mut parts, Some(&mut control), flags) {
-                // Retry on ECONNRESET too. The kernel returns that error once, before any messages
-                // that are still queued, and the peer's last message may explain why it closed the
-                // socket.
+                // Retry on ECONNRESET as well as on EINTR. After the peer closes the socket, the
+                // kernel can report ECONNRESET once before it delivers the messages that are still
+                // queued. The last of those messages may contain the peer's error.
                 Err(Errno::EINTR | Errno::ECONNRESET) => {}
                 Err(errno) => return Err(errno).during(|| "receive a container setup message"),
                 Ok(answer) => {

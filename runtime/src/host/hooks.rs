@@ -61,8 +61,8 @@ fn run_one(hook: &Hook, state: &State, environment: Environment<'_>) -> Result<(
     let text = serde_json::to_vec(state).map_err(|cause| cause.to_string())?;
     let words = |cause: std::io::Error| crate::error::describe(cause.raw_os_error().unwrap_or(0));
     let (name, args) = hook.args.split_first().map_or((&hook.path, &[][..]), |(name, args)| (name, args));
-    // Keep the read end open, so that a hook that exits without reading does not cause a SIGPIPE
-    // here.
+    // Create the pipe for the hook's stdin. This process keeps its own copy of the read end open.
+    // Otherwise writing to a hook that has exited without reading would raise SIGPIPE.
     let (theirs, ours) = std::io::pipe().map_err(words)?;
     let mut command = Command::new(&hook.path);
     command.arg0(name).args(args);
@@ -106,7 +106,7 @@ impl Streams<'_> {
     fn never_wait(&self) {
         let ends = [self.input.as_ref().map(AsFd::as_fd), self.errors.as_ref().map(AsFd::as_fd)];
         for end in ends.into_iter().flatten() {
-            // Setting flags on an open pipe cannot fail.
+            // Ignore the result, because F_SETFL cannot fail on an open pipe.
             let _ = fcntl(end, FcntlArg::F_SETFL(OFlag::O_NONBLOCK));
         }
     }
@@ -142,7 +142,8 @@ impl Streams<'_> {
     }
 }
 
-/// Feeds stdin and drains stderr until the hook exits. Kills its process group at the deadline.
+/// Writes the container state to the hook's stdin and reads its stderr until the hook exits. If
+/// `deadline` passes first, kills the hook's process group.
 fn supervise(child: &mut Child, deadline: Option<Instant>, streams: &mut Streams<'_>) -> Result<ExitStatus, String> {
     let text = |cause: std::io::Error| cause.to_string();
     let pid = i32::try_from(child.id()).map_err(|cause| cause.to_string())?;
@@ -168,8 +169,9 @@ fn supervise(child: &mut Child, deadline: Option<Instant>, streams: &mut Streams
         let ready = |index: usize| waited.get(index).and_then(PollFd::any).unwrap_or(false);
         let (ended, writable, readable) = (ready(0), writes && ready(1), ready(1 + usize::from(writes)));
         if ended {
-            // The hook's children may keep the pipe open, so read only what is available instead of
-            // waiting for EOF.
+            // The hook has exited, so collect the rest of its stderr. Read only what is already in
+            // the pipe. Waiting for EOF could block forever if a child of the hook still has the
+            // pipe open.
             while streams.words.len() < STDERR_LEN_MAX && streams.read() {}
             return child.wait().map_err(text);
         }

@@ -33,8 +33,8 @@ fn left_over(root: &Root, record: &Record) -> Result<Option<Cgroup>> {
     if !cgroup.is_ours() || cgroup.pids(true).is_ok_and(|pids| pids.is_empty()) {
         return Ok(None);
     }
-    // Return `None` if another container uses the same cgroup. It may have taken over the cgroup
-    // while it was empty, and its processes must not be killed.
+    // Return `None` if another container's state refers to the same cgroup. That container may have
+    // started in the cgroup after ours had exited, so the processes there may not be ours to kill.
     let shares =
         |other: &Record| other.id != record.id && other.cgroup.as_ref().is_some_and(|theirs| theirs.overlaps(state));
     let is_shared = root.ids()?.iter().filter_map(|id| root.record(id).ok()).any(|other| shares(&other));
@@ -47,7 +47,8 @@ pub(super) fn signal_first(record: &Record, signal: i32) -> Result<()> {
         return Err(gone());
     }
     let pidfd = pidfd_open(record.pid).map_err(|_| gone())?;
-    // Check again: the pid may have been reused before the pidfd was opened.
+    // Check that init is still alive now that the pidfd is open. If init exited just before the
+    // open and its pid was reused, the pidfd refers to an unrelated process.
     if !state::is_alive(record) {
         return Err(gone());
     }
@@ -126,7 +127,8 @@ mod tests {
         }
     }
 
-    /// containerd (`checkKillError`) searches for this text to detect a finished process.
+    /// The error for a stopped container must keep runc's wording. containerd (`checkKillError`)
+    /// searches for that text to recognize that the process has already exited.
     #[test]
     fn a_stopped_container_is_reported_in_runcs_wording() {
         let error = signal_first(&Record::default(), 0).expect_err("the record has no process");

@@ -128,8 +128,8 @@ fn plan_cgroup(container: &Container, facts: &HostFacts, manager: Manager) -> Re
     let linux = container.spec.linux.as_ref();
     let annotations: Vec<(String, String)> = container.spec.annotations.clone().into_iter().collect();
     let namespaces = &container.namespaces;
-    // With its own user and cgroup namespaces, the container's root user gets ownership of the
-    // cgroup.
+    // If the container gets both a new user namespace and a new cgroup namespace, make its root
+    // user the owner of its cgroup. The container can then manage its own sub-cgroups.
     let own = namespaces.creates(Kind::User) && namespaces.creates(Kind::Cgroup);
     let owner = own.then(|| outside(&namespaces.uid_mappings, 0)).flatten();
     let request = cgroup::Request {
@@ -164,7 +164,8 @@ pub fn launch(
     match made {
         Ok((spawned, channel)) => Ok(Launched { directory, record, spawned, warnings, channel, told: tell }),
         Err(error) => {
-            // Report the original error. If cleanup fails too, `delete --force` can finish it.
+            // Roll back the partly created container. Ignore a rollback error, because the creation
+            // error is the one to report. `delete --force` can remove whatever is left.
             let _ = delete::roll_back(directory, &record);
             Err(error)
         }
@@ -280,8 +281,9 @@ fn build(
     let (spawned, placed) = parent::spawn(&plan.namespaces, joins, procfs, cgroup_fd, conceal, |joins| {
         let (channel, listener, console, root, sources, env, tasks) =
             ends.take().expect("only the child runs this, once");
-        // Close the parent's descriptors. Otherwise the child would never see EOF when the parent
-        // dies, and would keep the container locked.
+        // In the child, close the inherited copies of the parent's setup socket and of the locked
+        // state directory. If the parent died while they were open, the child would never see EOF
+        // on the socket, and the container would stay locked.
         parent::close_parent_fds(&[ours.as_fd(), directory.as_fd()]);
         if let Some(place) = &place {
             parent::close_parent_fds(&[place.as_fd()]);
@@ -365,10 +367,10 @@ fn cgroup_path(cgroup: &Cgroup) -> String {
     cgroup.paths().first().map_or_else(|| "of the caller".to_owned(), |(_, path)| path.display().to_string())
 }
 
-/// The trigger for the init process to execute its program.
+/// The event that makes the container's init process execute its program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Start {
-    /// A separate `start` command.
+    /// The init process waits until a separate `start` command is run.
     ByCommand,
     /// The current runtime process starts the container itself, as in `run`.
     ByUs {
@@ -403,11 +405,11 @@ fn serve(
 ) -> Result<Vec<String>> {
     service.map_ids(channel, spawned.pid, plan.process.oom_score_adj)?;
     let mut warnings = enter(record)?;
-    // Save init's pid. A crash before this point does not leak the process, because init exits when
-    // it sees EOF on its channel to the runtime.
+    // Save init's pid in `state.json`. If the runtime crashes before this point, init is not left
+    // running: it sees EOF on its socket to the runtime and exits.
     directory.save(record)?;
-    // Set `oom_score_adj`, unless the container has a user namespace. In that case it was already
-    // set, because the file is writable only while the process is still dumpable.
+    // Set `oom_score_adj` for a container without a user namespace. With a user namespace,
+    // `map_ids` above has already set it, while the file was still writable.
     if let Some(adjustment) = plan.process.oom_score_adj.filter(|_| !plan.namespaces.has(Kind::User)) {
         service.procfs.write(&format!("{}/oom_score_adj", spawned.pid), &adjustment.to_string())?;
     }
@@ -442,8 +444,8 @@ fn passed(preserve_fds: u32) -> Result<(Vec<String>, u32)> {
     Ok((env, count))
 }
 
-/// Checks that the caller really passed `count` descriptors starting at 3. Otherwise one of the
-/// runtime's own could leak into the container.
+/// Checks that the runtime's caller really passed `count` open descriptors, starting at 3. If one
+/// were missing, a file that the runtime opened could have that number and leak into the container.
 pub(super) fn inherits(count: u32) -> Result<()> {
     let missing = (3..).zip(0..count).map(|(fd, _)| fd).find(|fd| !super::sys::process::is_inherited(*fd));
     match missing {
@@ -473,8 +475,8 @@ impl Launched {
         poststart(&self.directory, &self.record)
     }
 
-    /// Returns the directory and the record, leaking the other fields because the process is about
-    /// to exit.
+    /// Consumes `self` and returns the container's state directory and record. The other fields are
+    /// deliberately not dropped, because the runtime is about to exit anyway.
     pub fn into_record(self) -> (Directory, Record) {
         std::mem::forget((self.spawned, self.channel, self.warnings));
         (self.directory, self.record)
@@ -490,7 +492,8 @@ pub fn poststart(directory: &Directory, record: &Record) -> Result<Vec<Error>> {
         return Ok(Vec::new());
     }
     let hooks = directory.config().and_then(|text| read_config(&text))?.hooks.unwrap_or_default().poststart;
-    // Unlock first: a hook may call the runtime on this container, or run for a long time.
+    // Release the container's lock before running the hooks. A hook may itself run a runtime
+    // command on this container, or may take a long time.
     directory.unlock()?;
     let state = state_of(record, Status::Running);
     if is_since(&record.oci_version, (1, 3)) {

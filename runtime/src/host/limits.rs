@@ -46,7 +46,8 @@ pub fn update(root: &Root, id: &ContainerId, change: &Change) -> Result<Vec<Stri
             return Err(refused);
         }
     }
-    // Store the merged limits as the base for the next update.
+    // Save the complete set of limits in `state.json`, so that the next `update` applies its
+    // changes on top of them.
     record.limits = Some(Box::new(wanted));
     directory.save(&record)?;
     Ok(warnings)

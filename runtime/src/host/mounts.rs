@@ -43,7 +43,8 @@ pub fn add(root: &Root, id: &ContainerId, wanted: &[Wanted]) -> Result<()> {
         for (count, mount) in compiled.iter().enumerate() {
             if let Err(error) = tree.mount(mount) {
                 for made in compiled[..count].iter().rev() {
-                    // Best-effort rollback. Report the original error even if unmounting fails.
+                    // Undo a mount that this call added earlier. Ignore a failure, because the
+                    // mount error is the one to report.
                     let _ = umount2(made.destination.as_str(), MntFlags::MNT_DETACH);
                 }
                 return Err(error);
@@ -105,7 +106,8 @@ fn inside(container: &Container, target: &OwnedFd, work: impl FnOnce(OwnedFd) ->
             work(nix::fcntl::open("/", flags, Mode::empty()).during(|| "open the container's root")?)
         })();
         let failed = done.is_err();
-        // If the parent is gone, there is nowhere to report the result.
+        // Send the result to the parent process. Ignore a failure to send, because it means that
+        // the parent has exited and nobody is left to tell.
         let _ = channel.send(&done.map_or_else(FromChild::Failed, |()| FromChild::Ready));
         i32::from(failed)
     })?;

@@ -81,7 +81,9 @@ impl Relay {
     /// Binds the container's notification socket. Returns `None` if the container was created
     /// without one. `main` is reported as `MAINPID`.
     pub fn listen(directory: &Directory, record: &Record, main: u32) -> Result<Option<Self>> {
-        // Prefer the current `NOTIFY_SOCKET` over the one recorded by `create`.
+        // Forward to the `NOTIFY_SOCKET` in this process's environment. If that is not set, use the
+        // address that `create` saved. If `create` saved none, the container does not use
+        // sd_notify.
         let Some(host) = record.notify.as_ref().map(|kept| address().unwrap_or_else(|| kept.clone())) else {
             return Ok(None);
         };
@@ -104,9 +106,9 @@ impl Relay {
     pub fn pass_on(&self) -> Result<bool> {
         let mut bytes = [0; DATAGRAM_LEN_MAX];
         let mut ready = false;
-        // Receive without a control buffer, so that the kernel closes any attached descriptors. A
-        // sender of `BARRIER=1` waits for its descriptor to be closed, so this also unblocks that
-        // sender.
+        // Use `recv` instead of `recvmsg`, so that the kernel closes any descriptors attached to a
+        // message. This also answers `BARRIER=1`, whose sender waits until the descriptor that it
+        // attached is closed.
         while let Ok(length) = self.socket.recv(&mut bytes) {
             let (text, said) = passed(&bytes[..length], self.main);
             ready |= said;
@@ -167,8 +169,9 @@ impl Relay {
         let rights = [ControlMessage::ScmRights(&descriptors)];
         let sent = sendmsg(self.sender.as_raw_fd(), &parts, &rights, MsgFlags::MSG_NOSIGNAL, Some(&address));
         drop(write);
-        // Wait until systemd closes the pipe. This also works with versions that do not know
-        // `BARRIER=1`, because they close unexpected descriptors when they read the message.
+        // Wait until systemd closes the pipe end that was sent with `BARRIER=1`, which shows that
+        // it has read all earlier messages. Old systemd versions do not know `BARRIER=1`, but they
+        // also close the descriptor when they read the message.
         if sent.is_ok() {
             wait_for_end(&read);
         }

@@ -31,9 +31,9 @@ pub fn facts(procfs: &Procfs, rootless: Rootless) -> Result<HostFacts> {
     Ok(HostFacts { euid, in_user_namespace, rootless, has_kcore, notify_socket: None })
 }
 
-/// Returns the namespace types for which the container would join the namespace that the runtime
-/// itself is in. Inaccessible namespace paths are skipped here, because they cause an error later
-/// when they are opened.
+/// Returns the kinds of namespace whose configured path refers to the runtime's own namespace,
+/// which means that the container shares it with the host. Paths that cannot be opened are skipped
+/// here, because joining them reports the error later.
 pub fn hosts(procfs: &Procfs, namespaces: &Namespaces) -> Result<Vec<Kind>> {
     let mut found = Vec::new();
     for (kind, path) in &namespaces.join {
@@ -83,7 +83,8 @@ pub fn private_root(path: &Path) -> Result<()> {
     Err(Error::refusal("--root", reason))
 }
 
-/// Returns `true` for the identity map of the initial user namespace.
+/// Returns `true` if the `uid_map` text maps every id to itself, as it does in the initial user
+/// namespace.
 fn is_whole(map: &str) -> bool {
     let mut fields = map.split_ascii_whitespace();
     let whole = ["0", "0", "4294967295"];

@@ -29,8 +29,9 @@ fn read_all(file: OwnedFd) -> std::io::Result<String> {
     String::from_utf8(text).map_err(|_| nix::Error::EILSEQ.into())
 }
 
-/// Reads a procfs file that has short lines, usually with a single `read`. The kernel returns as
-/// many whole lines as fit, so a result of at most half the buffer is already the complete file.
+/// Reads a procfs file that has short lines, usually with a single read(2). The kernel returns as
+/// many whole lines as fit in the buffer. If the first read fills at most half the buffer, the file
+/// has therefore ended and no second read is needed.
 fn read_lines(file: OwnedFd) -> std::io::Result<String> {
     let (mut file, mut text) = (File::from(file), vec![0; FIRST]);
     let length = file.read(&mut text)?;

@@ -103,7 +103,8 @@ impl RootDir {
                 Err(errno) => return Err(errno),
             }
             let target = match readlinkat(&parent, name) {
-                // Another process changed the entry since the lookup. Retry.
+                // The file existed a moment ago but is not a dangling symlink, so another process
+                // must have just created or removed it. Start the lookup again.
                 Err(Errno::EINVAL | Errno::ENOENT) => continue,
                 target => target?,
             };
@@ -231,7 +232,8 @@ mod tests {
         for path in ["/link", "/link/proc", "/a/../link/proc"] {
             assert!(root_dir.plain_directory(path, 0o755).is_err(), "{path}");
         }
-        // A dangling symlink must not be followed when the directory is created.
+        // `plain_directory` must reject a dangling symlink instead of creating the directory that
+        // it points to.
         std::os::unix::fs::symlink("../there/proc", base.join("a/late")).expect("free");
         assert_eq!(root_dir.plain_directory("/a/late", 0o755).err(), Some(Errno::ELOOP));
         let made = std::fs::read_dir(base.join("there")).expect("it is there").count();

@@ -42,8 +42,8 @@ pub fn ensure(args: &[OsString]) -> Result<()> {
             Ok(()) => return Ok(()),
             Err(detached) => detached,
         },
-        // No protection is needed if we are not root and another user owns the executable, because
-        // the container cannot write to it anyway.
+        // The read-only mount of the executable failed. Continue without protection if we are not
+        // root and another user owns the executable, because the container then cannot write to it.
         Err(_) if belongs_to_another().during(operation)? => return Ok(()),
         Err(_) => match sealed_copy()? {
             Some(copy) => copy,
@@ -71,8 +71,9 @@ fn belongs_to_another() -> std::io::Result<bool> {
     Ok(user != 0 && std::fs::metadata(SELF)?.uid() != user)
 }
 
-/// Makes the file on the `detached` mount this process's executable, without calling `execve`. This
-/// needs privileges. On failure, returns `detached` so that the caller can re-execute from it.
+/// Switches the running process to the copy of its executable on the read-only `detached` mount,
+/// without calling `execve`. This needs privileges. On failure, returns `detached` so that the
+/// caller can execute it instead.
 fn go_on(detached: OwnedFd) -> std::result::Result<(), OwnedFd> {
     let path = format!("/proc/self/fd/{}", detached.as_raw_fd());
     match nix::fcntl::open(path.as_str(), OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty()) {

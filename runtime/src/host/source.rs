@@ -36,9 +36,9 @@ pub fn open(plan: &Plan, facts: &HostFacts, rootfs: &Path, procfs: &Procfs) -> R
             continue;
         }
         let tree = match clone(wanted) {
-            // EPERM means that the runtime may not clone mounts in its current mount namespace.
-            // Skip this source, and let the init process open it in the container's mount
-            // namespace.
+            // EPERM means that the runtime is not privileged over its current mount namespace, so
+            // it cannot clone mounts. Leave this bind mount source to the init process, which can
+            // open it in the container's own mount namespace.
             Err(refused) if refused.errno() == libc::EPERM && facts.in_user_namespace && wanted.idmap.is_none() => None,
             tree => tree?,
         };
@@ -80,10 +80,10 @@ pub fn root(plan: &Plan, facts: &HostFacts, rootfs: &Path) -> Result<Option<Owne
     Ok(Some(tree))
 }
 
-/// Returns a detached clone of a bind mount's source.
+/// Creates a bind mount of the source path of `wanted`, without attaching it anywhere yet.
 ///
-/// Unless the mount options request shared propagation, the clone is a slave: it receives the
-/// host's later mounts, but the container's mounts do not reach the host.
+/// Unless the mount options request shared propagation, the new mount is a slave. Mounts that the
+/// host later makes below the source then appear in the container, but not the other way round.
 pub(super) fn clone(wanted: &Mount) -> Result<Option<OwnedFd>> {
     let Source::Bind { path, recursive } = &wanted.source else { return Ok(None) };
     let tree = mount::clone_tree(AT_FDCWD, path.as_bytes(), *recursive).during(|| wanted.describe())?;
@@ -102,8 +102,8 @@ fn map_ids(
     facts: &HostFacts,
     procfs: &Procfs,
 ) -> Result<()> {
-    //= runtime-spec config.md "Linux mount options"
-    //# idmap: … If not specified, the mappings of the container's user namespace are used.
+    // If the id-mapped mount has no mappings of its own, use those of the container's user
+    // namespace, as "Linux mount options" in the runtime-spec's config.md specifies.
     let own = map.uids.is_empty();
     let joined = namespaces.join.iter().find(|(kind, _)| own && *kind == Kind::User);
     let (uids, gids) = if own { (&namespaces.uid_mappings, &namespaces.gid_mappings) } else { (&map.uids, &map.gids) };
@@ -126,7 +126,8 @@ fn user_namespace(uids: &[Range], gids: &[Range], facts: &HostFacts, procfs: &Pr
     match clone3(Kind::User.flag(), None, false).during(|| "create a user namespace for a mount")? {
         Side::Child => {
             drop(ours);
-            // Block until the parent closes the channel or kills this process.
+            // Keep this child alive while the parent sets up and opens its user namespace. The call
+            // blocks until the parent closes the channel or kills the child.
             let _: Result<Option<handshake::ToChild>> = theirs.receive();
             exit_now(0)
         }

@@ -40,7 +40,8 @@ pub fn is_waiting(socket: &Path) -> bool {
     match UnixStream::connect(socket) {
         Ok(_) => true,
         Err(cause) if cause.kind() == std::io::ErrorKind::WouldBlock => true,
-        // The path is too long for a socket address. Connect through a directory descriptor.
+        // The path is too long for a unix socket address. Open its directory and connect through
+        // the shorter path `/proc/self/fd/N/start`.
         Err(cause) if cause.kind() == std::io::ErrorKind::InvalidInput => {
             let Some(Ok(parent)) = socket.parent().map(std::fs::File::open) else { return false };
             let fd = std::os::fd::AsRawFd::as_raw_fd(&parent);
@@ -66,7 +67,8 @@ pub fn wait(listener: OwnedFd, namespaces: &[OwnedFd]) -> Result<(UnixStream, Un
         match stream.read(&mut byte) {
             Ok(1) if byte[0] == GO => return Ok((stream, listener)),
             Ok(1) if byte[0] == LEND => {
-                // Ignore errors: the client may have disconnected.
+                // An `exec` command asks for init's namespace descriptors, so send them. Ignore
+                // errors, because that command may have disconnected.
                 let _ = namespaces.iter().try_for_each(|one| console::send_named(stream.as_fd(), &[LEND], one));
             }
             _ => {}

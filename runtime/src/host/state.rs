@@ -70,7 +70,8 @@ pub struct Record {
     /// The Intel RDT class of service.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rdt: Option<Group>,
-    /// The current resource limits, if `update` has changed them.
+    /// The container's current resource limits. `None` until an `update` command changes those from
+    /// `config.json`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limits: Option<Box<LinuxResources>>,
     /// True if the container has its own pid namespace, so killing init kills all its processes.
@@ -277,8 +278,8 @@ impl Directory {
         let operation = || format!("remove {}", self.path.display());
         for name in [CONFIG, RECORD, START_SOCKET, "state.json.new", "config.json.new"] {
             if name == START_SOCKET && std::fs::remove_dir(&self.path).is_ok() {
-                // The directory was already empty after removing `config.json` and `state.json`, so
-                // skip the remaining unlink calls.
+                // Usually `config.json` and `state.json` are the only files. The directory could be
+                // removed right after them, so the remaining names do not need to be unlinked.
                 return Ok(());
             }
             match nix::unistd::unlinkat(&*self.fd, name, UnlinkatFlags::NoRemoveDir) {

@@ -147,7 +147,7 @@ pub fn merge(current: &LinuxResources, change: &LinuxResources) -> LinuxResource
         set(&mut memory.disable_oom_killer, change.disable_oom_killer);
         set(&mut memory.use_hierarchy, change.use_hierarchy);
         set(&mut memory.check_before_update, change.check_before_update);
-        // Unlimited memory also removes the swap limit, unless one is given.
+        // If the update makes memory unlimited and gives no swap limit, make swap unlimited too.
         if change.limit == Some(-1) && change.swap.is_none() {
             memory.swap = Some(-1);
         }

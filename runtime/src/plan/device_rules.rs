@@ -156,11 +156,11 @@ const fn allow(kind: Kind, major: Option<u32>, minor: Option<u32>, access: Acces
     Rule::Some { allow: true, devices: Devices { major, minor, kind }, access }
 }
 
-/// The rules appended for every container.
+/// The device access rules that are appended to every container's configured rules.
 ///
 /// They allow creating any device node, and full access to `/dev/pts/*` and the runtime-spec's
-/// "Default Devices". They also allow `/dev/net/tun`, because VPN images rely on it. runc dropped
-/// that rule in 1.2 and restored it in 1.2.4.
+/// "Default Devices". They also allow `/dev/net/tun`, as runc 1.2.4 and later do, because VPN
+/// images rely on it.
 pub const DEFAULTS: [Rule; 11] = [
     allow(Kind::Char, None, None, Access::MKNOD),
     allow(Kind::Block, None, None, Access::MKNOD),

@@ -76,7 +76,8 @@ pub fn steps(container: &Container, facts: &HostFacts, steps: &mut Vec<Step>) ->
         bind,
     });
     let default: Vec<Node> = default.filter(|node| !configured.iter().any(|other| other.path == node.path)).collect();
-    // Skip nodes that a bind mount already provides, as with docker's --device in a user namespace.
+    // Do not create a device node at a path where the configuration has a bind mount. docker
+    // implements `--device` with such mounts when the container has a user namespace.
     let nodes: Vec<Step> =
         default.into_iter().chain(configured).filter(|node| !bound(&node.path)).map(Step::Device).collect();
     let core = facts.has_kcore.then_some(("/proc/kcore", "/dev/core"));
@@ -100,8 +101,8 @@ fn node(index: usize, device: &LinuxDevice, bind: bool) -> Result<Node> {
         return Err(Error::refusal(format!("{field}.path"), format!("{:?} is not an absolute path", device.path)));
     }
     let number = |name: &str, value: Option<i64>| match value {
-        //= runtime-spec config-linux.md "Devices"
-        //# major, minor (int64, REQUIRED unless type is p) - major, minor numbers for the device.
+        // A FIFO needs no major or minor number, but every other device type does. See "Devices" in
+        // the runtime-spec's config-linux.md.
         None if kind == libc::S_IFIFO => Ok(0),
         None => Err(Error::refusal(format!("{field}.{name}"), "is required for this type of device")),
         // Reject numbers that need more than 20 bits. The kernel's `dev_t` has 20 bits for the

@@ -35,7 +35,7 @@ pub const FILE_RIGHTS: [(&str, u32); 16] = [
 /// TCP access rights in bit order, each with the Landlock ABI version that introduced it.
 pub const NETWORK_RIGHTS: [(&str, u32); 2] = [("bind_tcp", 4), ("connect_tcp", 4)];
 
-/// The rights that apply to files other than directories.
+/// Bit mask of the Landlock access rights that can be granted on a file that is not a directory.
 pub const OF_A_FILE: u64 = 1 | 1 << 1 | 1 << 2 | 1 << 14 | 1 << 15;
 
 /// Compiled Landlock rules.
@@ -45,11 +45,13 @@ pub struct Landlock {
     pub files: u64,
     /// Rights on ports that are denied unless a rule allows them.
     pub network: u64,
-    /// The rights allowed below each container path.
+    /// The path rules, as (allowed access rights, path in the container). The rights also apply to
+    /// everything below the path.
     pub paths: Vec<(u64, String)>,
     /// The rights allowed on each TCP port.
     pub ports: Vec<(u64, u16)>,
-    /// Fail if the kernel does not support every requested right.
+    /// If true, starting the process fails when the kernel lacks a requested Landlock right.
+    /// Otherwise unsupported rights are skipped.
     pub strict: bool,
 }
 

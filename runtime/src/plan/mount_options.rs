@@ -96,11 +96,11 @@ const ATTRIBUTES: [(&str, OptionEffect); 18] = [
     ("nostrictatime", atime(MOUNT_ATTR_RELATIME)),
 ];
 
-/// Options that cancel any earlier atime option in the list without selecting a new mode. As with
-/// mount(2) and runc 1.4, a bind mount then keeps its source's atime mode, and a new file system
-/// gets `relatime`.
+/// Mount options that cancel an earlier atime option in the same list, without selecting a new
+/// atime mode. A bind mount then keeps the atime mode of its source, and a new file system gets
+/// `relatime`. This matches mount(2) and runc 1.4.
 ///
-/// Recursive variants such as `rnorelatime` do not get this special treatment.
+/// Recursive variants such as `rnorelatime` are not treated this way.
 const ATIME_RESETS: [&str; 4] = ["atime", "norelatime", "nostrictatime", "diratime"];
 
 /// The known options that are not mount attributes.
@@ -139,16 +139,16 @@ const WORDS: [(&str, OptionEffect); 27] = [
 pub struct Options {
     /// `Some(false)` for `bind`, `Some(true)` for `rbind`, and `None` if neither option is given.
     pub bind: Option<bool>,
-    /// Attributes of the mount.
+    /// The `MOUNT_ATTR_*` flags to set or clear, from options such as `ro` and `nosuid`.
     pub attr: Attr,
     /// True if any option such as `ro` or `nosuid` was given. A bind mount then gets the listed
     /// flags instead of inheriting those of its source.
     pub replaces_source_flags: bool,
     /// Attributes that apply to the mount and all its submounts, from options such as `rro`.
     pub recursive_attr: Attr,
-    /// Propagation changes, in order.
+    /// The propagation options such as `rslave`, in the order they are applied.
     pub propagation: Vec<Propagation>,
-    /// Options of the file system.
+    /// Options that are passed on to the file system, as (key, optional value), such as `size=64m`.
     pub filesystem: Vec<(String, Option<String>)>,
     /// Fill the tmpfs with the contents of the directory it covers.
     pub copy_up: bool,
@@ -197,7 +197,8 @@ fn find(table: &[(&str, OptionEffect)], word: &str) -> Option<OptionEffect> {
     table.iter().find(|row| row.0 == word).map(|row| row.1)
 }
 
-/// Adds bits to `attr`, overriding conflicting earlier options.
+/// Returns `attr` with the mount flags in `set` and `clear` added. They override conflicting flags
+/// from earlier mount options.
 fn with(attr: Attr, set: u64, clear: u64) -> Attr {
     Attr { set: attr.set & !clear | set, clear: attr.clear & !set | clear, ..attr }
 }

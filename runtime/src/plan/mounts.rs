@@ -15,7 +15,7 @@ use crate::namespaces::{self, Kind, Range};
 pub enum PropagationFlag {
     /// Mount events propagate in both directions.
     Shared,
-    /// Mount events propagate only from the source.
+    /// Mounts made below the source also appear in this mount, but not the other way round.
     Slave,
     /// Mount events do not propagate.
     Private,
@@ -23,7 +23,7 @@ pub enum PropagationFlag {
     Unbindable,
 }
 
-/// A change of propagation.
+/// A request to change a mount's propagation type, from an option such as `rslave`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Propagation {
     pub flag: PropagationFlag,
@@ -59,7 +59,8 @@ pub enum Source {
         kind: String,
         /// A device path, or an arbitrary name for virtual file systems.
         source: String,
-        /// Options of the file system.
+        /// Options that are passed on to the file system, as (key, optional value), such as
+        /// `size=64m`.
         options: Vec<(String, Option<String>)>,
     },
     /// A bind mount of a host path.
@@ -97,14 +98,14 @@ pub struct Mount {
     /// The mount point inside the container.
     pub destination: String,
     pub source: Source,
-    /// Attributes of the mount.
+    /// The `MOUNT_ATTR_*` flags to set or clear, from options such as `ro` and `nosuid`.
     pub attr: Attr,
     /// True if any option such as `ro` or `nosuid` was given. A bind mount then gets the listed
     /// flags instead of inheriting those of its source.
     pub replaces_source_flags: bool,
     /// Attributes that apply to the mount and all its submounts, from options such as `rro`.
     pub recursive_attr: Attr,
-    /// Propagation changes, in order.
+    /// The propagation options such as `rslave`, in the order they are applied.
     pub propagation: Vec<Propagation>,
     /// Fill the tmpfs with the contents of the directory it covers.
     pub copy_up: bool,
@@ -147,7 +148,8 @@ impl Mount {
     }
 }
 
-/// File systems without a backing device. `ro` applies only to their mount, not to the superblock.
+/// File system types that have no backing block device. For these, the `ro` option makes only the
+/// container's mount read-only, not the file system itself.
 const WITHOUT_DEVICE: [&str; 10] =
     ["proc", "sysfs", "tmpfs", "ramfs", "devpts", "mqueue", "cgroup", "cgroup2", "overlay", "bpf"];
 
@@ -177,14 +179,14 @@ pub fn compile(index: usize, mount: &spec::Mount, container: &Container) -> Resu
             if source.is_empty() {
                 return Err(Error::refusal(format!("{field}.source"), "a bind mount needs a source"));
             }
-            //= runtime-spec config.md "Mounts"
-            //# For bind mounts, source is a path, either absolute or relative to the bundle.
+            // A relative bind mount source is resolved against the bundle directory. See "Mounts"
+            // in the runtime-spec's config.md.
             Source::Bind { path: container.bundle.join(&source).display().to_string(), recursive }
         }
         (None, "") => {
             return Err(Error::refusal(format!("{field}.type"), "must not be empty unless it is a bind mount"));
         }
-        // Give cgroup mounts their own source type, so that they are mounted only after the cgroup
+        // Mark cgroup mounts specially, so that setup delays them until the container's cgroup
         // namespace exists. If mounted earlier, they would expose the host's cgroups.
         (None, "cgroup" | "cgroup2") => {
             Source::Cgroup { namespace: container.namespaces.is_own(Kind::Cgroup), unified: kind == "cgroup2" }
@@ -235,7 +237,8 @@ fn idmap(field: &str, mount: &spec::Mount, asked: Option<bool>) -> Result<Option
     Ok(Some(IdMap { uids, gids, recursive: asked.unwrap_or(false) }))
 }
 
-/// The procfs files that may be mounted over, as lxcfs and podman do.
+/// The procfs files that a container may mount over. Other mounts inside `/proc` are rejected, but
+/// tools such as lxcfs and podman rely on replacing these files.
 const PROC_MAY_BE_COVERED: [&str; 12] = [
     "/proc/cpuinfo",
     "/proc/diskstats",
@@ -270,8 +273,9 @@ fn forbid_inside_proc(field: &str, destination: &str, mount: &spec::Mount) -> Re
     Ok(())
 }
 
-/// Returns `true` for a bind mount of the host's `/proc`, as used with a shared pid namespace. The
-/// file system type is verified at mount time.
+/// Returns `true` if `mount` is a bind mount of the host's `/proc`, which containers use when they
+/// share the host's pid namespace. That the source really is procfs is checked later, at mount
+/// time.
 fn is_bind_of_proc(mount: &spec::Mount) -> bool {
     mount.source.as_deref() == Some("/proc") && mount.options.iter().any(|word| word == "bind" || word == "rbind")
 }

@@ -151,8 +151,8 @@ pub fn compile(process: &spec::Process, warnings: &mut Vec<String>) -> Result<Pr
     })
 }
 
-/// Rejects `u32::MAX` as an id. The kernel treats it as "unchanged", so the process would remain
-/// root.
+/// Rejects `u32::MAX` as a uid or gid. setresuid(2) treats that value as "leave unchanged", so the
+/// process would remain root.
 pub(super) fn real_id(field: &str, id: u32) -> Result<()> {
     if id == u32::MAX {
         return Err(Error::refusal(field, format!("{id} is not a valid id, the maximum is {}", u32::MAX - 1)));

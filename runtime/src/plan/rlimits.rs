@@ -48,9 +48,8 @@ pub fn compile(limits: &[PosixRlimit]) -> Result<Vec<Limit>> {
         let Some((_, resource)) = NAMES.iter().find(|(name, _)| *name == limit.kind) else {
             return Err(Error::refusal(field, format!("invalid rlimit type: {:?}", limit.kind)));
         };
-        //= runtime-spec config.md "rlimits"
-        //# If rlimits contains duplicated entries with same type, the runtime MUST generate an
-        //# error.
+        // Reject a second rlimit of the same type, as "rlimits" in the runtime-spec's config.md
+        // requires.
         if compiled.iter().any(|other| other.resource == *resource) {
             return Err(Error::refusal(field, format!("{} is given twice", limit.kind)));
         }

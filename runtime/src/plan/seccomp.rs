@@ -76,14 +76,15 @@ const NEW_LISTENER: u32 = 8;
 const TSYNC_ESRCH: u32 = 16;
 const WAIT_KILLABLE: u32 = 32;
 
-/// System calls for which a profile may not use `SCMP_ACT_NOTIFY`.
+/// System calls for which a seccomp profile may not use `SCMP_ACT_NOTIFY`.
 ///
-/// After installing the filter, the container process uses `sendmsg` to pass on the notification
-/// descriptor. If that call triggered a notification, it would block forever, because the seccomp
-/// agent does not have the descriptor yet. `write` is rejected only for compatibility with runc.
+/// After installing the filter, the container process calls `sendmsg` to pass the notification
+/// descriptor on to the seccomp agent. If the filter intercepted that call, it would wait forever
+/// for an agent that does not have the descriptor yet. `write` is rejected only for compatibility
+/// with runc.
 ///
-/// The parent cannot fetch the descriptor with pidfd_getfd(2) instead, because a rootless parent
-/// may not use that call on a non-dumpable child.
+/// Fetching the descriptor with pidfd_getfd(2) would avoid the `sendmsg`, but a rootless parent may
+/// not use that call on a non-dumpable child.
 const BEFORE_HAND_OVER: [&str; 2] = ["sendmsg", "write"];
 
 /// A comparison operator for a system call argument.
@@ -117,7 +118,8 @@ pub struct Filter {
     pub program: Vec<sock_filter>,
     /// The flags for seccomp(2).
     pub flags: u32,
-    /// True if installing the filter returns a listener descriptor.
+    /// True if the profile uses `SCMP_ACT_NOTIFY`. Installing the filter then returns a descriptor
+    /// on which a seccomp agent receives the intercepted calls.
     pub notify: bool,
     /// Unknown system call names that were skipped.
     pub unknown: Vec<String>,
@@ -212,8 +214,8 @@ fn architectures(profile: &LinuxSeccomp, host: Arch) -> Result<Vec<Arch>, Seccom
 }
 
 fn flags(profile: &LinuxSeccomp, notify: bool) -> Result<u32, SeccompError> {
-    // As in runc, SPEC_ALLOW is the default only if `flags` is absent. An empty list means no
-    // flags.
+    // If the seccomp profile has no `flags` field, default to `SECCOMP_FILTER_FLAG_SPEC_ALLOW`, as
+    // runc does. An empty `flags` list means no flags.
     let mut bits = if profile.flags.is_none() { SPEC_ALLOW } else { 0 };
     for (index, name) in profile.flags.iter().flatten().enumerate() {
         let known = FLAGS.iter().find(|(known, _)| known == name);
@@ -224,12 +226,13 @@ fn flags(profile: &LinuxSeccomp, notify: bool) -> Result<u32, SeccompError> {
         })?;
     }
     if !notify {
-        // The kernel rejects WAIT_KILLABLE_RECV without a listener.
+        // The profile does not use `SCMP_ACT_NOTIFY`, so the filter has no notification listener.
+        // Drop the WAIT_KILLABLE_RECV flag, because the kernel rejects it without one.
         return Ok(bits & !WAIT_KILLABLE);
     }
-    // Add TSYNC_ESRCH if TSYNC is set, because the kernel otherwise rejects TSYNC together with
-    // NEW_LISTENER. Without it, a positive return value could be either the listener descriptor or
-    // the id of a thread that failed to synchronize.
+    // The kernel accepts the TSYNC and NEW_LISTENER flags together only if TSYNC_ESRCH is set too.
+    // Without that flag, a positive return value would be ambiguous: it could be the listener
+    // descriptor or the id of a thread that failed to synchronize.
     let esrch = if bits & TSYNC != 0 { TSYNC_ESRCH } else { 0 };
     Ok(bits | NEW_LISTENER | esrch)
 }
@@ -252,7 +255,8 @@ fn action(field: &str, name: &str, errno: Option<u32>) -> Result<u32, SeccompErr
     }
 }
 
-/// The rules of a profile, read once for all architectures.
+/// The parsed rules of a seccomp profile. They are parsed once and then used to generate the filter
+/// code for each architecture.
 struct Rules<'a> {
     rules: Vec<Rule<'a>>,
     unknown: Vec<String>,
@@ -260,15 +264,15 @@ struct Rules<'a> {
 }
 
 struct Rule<'a> {
-    /// Each call's name and its per-architecture numbers.
+    /// The system calls that this rule names, each with its number on every architecture.
     calls: Vec<(&'a str, &'static [i32; table::COLUMNS])>,
     value: u32,
     /// The argument conditions. The rule matches if all conditions in any one inner list hold.
     /// Empty if the rule is unconditional.
     conditions: Vec<Vec<Condition>>,
-    /// True if the rule's action equals the profile's default action, so the rule needs no code.
-    /// Its system calls still count when finding the profile's highest call number, above which the
-    /// filter returns ENOSYS.
+    /// True if the rule's action equals the profile's default action, so no filter code is
+    /// generated for it. Its system calls still count as known to the profile. That matters because
+    /// the filter returns ENOSYS for numbers above the highest known call.
     redundant: bool,
 }
 
@@ -309,9 +313,10 @@ impl<'a> Rules<'a> {
 
     fn section(&self, arch: Arch, default: u32, enosys_rule: bool) -> Section {
         let (column, multiplexes) = (arch.column(), arch.multiplexes());
-        // Collect one entry for each system call that a rule names: (call number, rule index,
-        // sub-call number for `socketcall` or `ipc`). The sort below is stable, so the rules for
-        // each call stay in profile order.
+        // Build a list with one entry per system call per rule: (call number, rule index, sub-call
+        // number). The sub-call number is set only for calls made through `socketcall` or `ipc`.
+        // The list is sorted by call number below, with a stable sort that keeps the rules in
+        // profile order.
         let mut mentions: Vec<(u32, usize, Option<u32>)> = Vec::with_capacity(512);
         let mut newest = 0;
         for (index, rule) in self.rules.iter().enumerate() {
@@ -355,11 +360,12 @@ impl<'a> Rules<'a> {
     }
 }
 
-/// Rewrites a rule's conditions for a system call that is made through `socketcall` or `ipc`.
-/// There, argument 0 identifies the real call and must equal `selector`.
+/// Adapts a seccomp rule to a call that is made indirectly through socketcall(2) or ipc(2). Their
+/// first argument selects the real call, so the rule gets the condition that argument 0 equals
+/// `selector`.
 ///
-/// Conditions on the other arguments are kept unchanged to match libseccomp, even though
-/// `socketcall` and `ipc` pass their arguments differently.
+/// Conditions on the other arguments are kept unchanged, as in libseccomp, even though `socketcall`
+/// and `ipc` pass those arguments differently.
 fn selected(conditions: &[Vec<Condition>], selector: u32) -> Vec<Vec<Condition>> {
     let first = Condition { index: 0, operator: Operator::Equal, value: u64::from(selector), mask: u64::MAX };
     if conditions.is_empty() {

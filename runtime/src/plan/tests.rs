@@ -102,7 +102,8 @@ fn a_full_bundle_keeps_the_order_of_the_specification() {
             "propagation",
             "rootfs /bundle/rootfs",
             "mount proc on /proc",
-            // The cgroup namespace must exist before the cgroup mount.
+            // The step that creates the cgroup namespace ("cgroup true") must come before the
+            // cgroup mount.
             "cgroup true",
             "mount cgroup on /sys/fs/cgroup",
             "bind mount /bundle/data on /data",
@@ -206,7 +207,8 @@ fn devices_are_the_default_ones_and_the_configured() {
     let names = |nodes: &[(String, bool)]| nodes.iter().map(|(path, _)| path.clone()).collect::<Vec<_>>();
     let facts = HostFacts::default();
     assert_eq!(names(&nodes(&config(), &facts)), default);
-    // A configured device replaces the default, and a bind mount replaces the node at its path.
+    // Configure `/dev/null` as a device and `/dev/tty` as a bind mount. Each must replace the
+    // default device node at that path.
     let mut config = config();
     config["linux"]["devices"] = json!([
         {"path": "/dev/null", "type": "c", "major": 1, "minor": 3, "fileMode": 0o600},
@@ -215,7 +217,8 @@ fn devices_are_the_default_ones_and_the_configured() {
     config["mounts"] = json!([{"destination": "/dev/tty", "type": "bind", "source": "/dev/tty"}]);
     let found = names(&nodes(&config, &facts));
     assert_eq!(found, ["/dev/zero", "/dev/full", "/dev/random", "/dev/urandom", "/dev/null", "/dev/mine"]);
-    // In a user namespace, the host's nodes are bind-mounted.
+    // In a user namespace, mknod is not permitted, so every device must be bind-mounted from the
+    // host.
     let inside = HostFacts { in_user_namespace: true, ..HostFacts::default() };
     assert!(nodes(&config, &inside).iter().all(|(_, bind)| *bind));
     // No nodes are created if /dev is a bind mount.

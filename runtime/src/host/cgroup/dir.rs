@@ -155,9 +155,9 @@ fn get(path: &Path) -> io::Result<String> {
     let mut text = vec![0; FIRST_READ];
     let length = file.read(&mut text)?;
     text.truncate(length);
-    // Read more only if the first read filled over half the buffer. The kernel returns as many
-    // whole lines as fit, so a shorter result is already the complete file. This saves one system
-    // call.
+    // Skip the second read(2) if the first one filled at most half the buffer. For cgroup files,
+    // the kernel returns as many whole lines as fit in the buffer, so such a short result means
+    // that the file has ended.
     if length > FIRST_READ / 2 {
         file.take(FILE_BYTES_MAX).read_to_end(&mut text)?;
     }

@@ -188,7 +188,7 @@ impl<'a> CgroupMount<'a> {
     }
 }
 
-/// Returns the first matching mount, preferring one under `/sys/fs/cgroup`.
+/// Returns the first cgroup mount for which `fits` is true, preferring one under `/sys/fs/cgroup`.
 fn best<'m, 'a>(mounts: &'m [CgroupMount<'a>], fits: impl Fn(&CgroupMount<'a>) -> bool) -> Option<&'m CgroupMount<'a>> {
     let usual = mounts.iter().find(|mount| fits(mount) && mount.point.starts_with("/sys/fs/cgroup"));
     usual.or_else(|| mounts.iter().find(|mount| fits(mount)))
@@ -240,7 +240,7 @@ fn read(path: &Path) -> Result<String, CgroupError> {
 /// Reads a procfs file until EOF. A short read does not imply EOF, because procfs ends a read early
 /// when the next line does not fit in its buffer.
 fn whole(file: impl io::Read) -> io::Result<String> {
-    // Preallocate instead of querying the size, which procfs does not report.
+    // Start with a fixed 8 KiB buffer, because procfs reports a size of 0 for its files.
     let mut bytes = Vec::with_capacity(8 * 1024);
     io::Read::read_to_end(&mut io::Read::take(file, FILE_BYTES_MAX), &mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())

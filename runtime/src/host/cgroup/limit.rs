@@ -153,8 +153,8 @@ impl Cgroup {
             });
         };
         match result {
-            // Unprivileged users cannot set device rules. They cannot create device nodes either,
-            // so a warning is enough.
+            // In rootless mode, only warn if the device rules cannot be applied. Applying them
+            // needs root, and a rootless container cannot create device nodes anyway.
             Err(error) if self.rootless => {
                 warnings.push(format!("device rules are not applied: {error}"));
                 Ok(())
@@ -178,7 +178,8 @@ impl Cgroup {
             });
         };
         match act(location, Dir::new(&location.dir)) {
-            // On v2, a missing file means that the parent has not enabled the controller.
+            // On cgroup v2, a controller's files exist only if the parent cgroup lists it in
+            // `cgroup.subtree_control`. If a file is missing, point the user to that setting.
             Err(error)
                 if location.version == Version::V2 && error.is_missing() && !error_names_dir(&error, &location.dir) =>
             {

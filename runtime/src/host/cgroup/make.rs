@@ -16,9 +16,9 @@ use crate::host::sys::open::close_all;
 
 /// Open cgroup files that let a new process enter its cgroup quickly.
 ///
-/// Writing a pid to `cgroup.procs` takes a global lock and waits about 10 ms for an RCU grace
-/// period. To avoid that delay, the process is created with `CLONE_INTO_CGROUP` on v2, and moves
-/// itself through the `tasks` files on v1.
+/// The usual method, writing a pid to `cgroup.procs`, takes about 10 ms because the kernel waits
+/// for an RCU grace period. On cgroup v2, the process avoids that delay by being created directly
+/// in the cgroup (`CLONE_INTO_CGROUP`). On v1, it adds itself through the `tasks` files.
 #[derive(Debug, Default)]
 pub struct Entry {
     /// The v2 directory, for `CLONE_INTO_CGROUP`.
@@ -58,7 +58,8 @@ impl Cgroup {
                 Err(error) if self.tolerates(&error) => {}
                 Err(error) => {
                     self.locations = kept;
-                    // Clean up, but report the original error even if cleanup fails.
+                    // Remove the cgroup directories created so far. Ignore a failure to do so,
+                    // because the error from creating the cgroup is the one to report.
                     let _ = self.delete();
                     return Err(error);
                 }
@@ -77,13 +78,15 @@ impl Cgroup {
         let planned = location.made;
         location.made = tree::make(&location.dir, &location.mount)?;
         if planned && !location.made {
-            // Fail, because someone else created the directory after we saw that it did not exist.
-            // Even if it is empty, another container may be about to use it.
+            // The cgroup directory did not exist during planning, but another process has created
+            // it since. Fail instead of sharing it, because another container may be about to use
+            // it.
             return Err(CgroupError::Taken { path: location.dir });
         }
         match self.initialize(&location) {
             Err(error) if location.made => {
-                // Clean up, but report the original error even if cleanup fails.
+                // Remove the directory that was just created. Ignore a failure to do so, because
+                // the initialization error is the one to report.
                 let _ = tree::remove(&location.dir, Instant::now());
                 Err(error)
             }
@@ -111,8 +114,9 @@ impl Cgroup {
         self.rootless && !self.path_given && error.is_permission()
     }
 
-    /// Returns a descriptor for `CLONE_INTO_CGROUP`. Only available on pure v2 with the cgroupfs
-    /// manager.
+    /// Opens the container's cgroup directory, so that clone3(2) can create a process directly in
+    /// it (`CLONE_INTO_CGROUP`). Returns `None` if the host has v1 hierarchies or systemd manages
+    /// the cgroup.
     pub fn clone_fd(&self) -> Option<OwnedFd> {
         if self.manager != Manager::Cgroupfs || !self.is_pure_v2() {
             return None;
@@ -139,10 +143,12 @@ impl Cgroup {
         Some(entry)
     }
 
-    /// Moves a process into the cgroup in every hierarchy. Under systemd, this starts the scope.
+    /// Moves a process into the cgroup in every hierarchy. With the systemd cgroup manager, this
+    /// also starts the container's scope unit.
     ///
-    /// The writes are issued back to back, so only the first waits for the kernel's RCU grace
-    /// period.
+    /// A write to `cgroup.procs` can wait several milliseconds for an RCU grace period in the
+    /// kernel. The writes are issued without pauses between them, so that only the first one has to
+    /// wait.
     pub fn attach(&mut self, pid: i32) -> Result<(), CgroupError> {
         let v2 = self.is_pure_v2();
         if let Some(unit) = &mut self.unit {
@@ -169,13 +175,15 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Creates and joins the unit's cgroup in the hierarchies that systemd does not manage.
+    /// Adds process `pid` to the container's cgroup in each hierarchy that systemd does not manage,
+    /// creating the directory if needed. Call this after systemd has started the unit.
     fn enter_unit(&mut self, pid: i32) -> Result<(), CgroupError> {
         let mut rest = std::mem::take(&mut self.locations).into_iter();
         while let Some(location) = rest.next() {
             let systemds = location.version == Version::V2 || location.has("name=systemd");
-            // Pass `made: false` so that `make` accepts an existing directory. systemd may already
-            // have created it.
+            // systemd may already have created this cgroup directory. Pass `made: false`, because
+            // `make` would otherwise treat an existing directory as a conflict with another
+            // container.
             let entered = self.make(Location { made: false, ..location.clone() }).and_then(|made| {
                 let attached = if systemds { Ok(()) } else { tree::attach(Dir::new(&made.dir), pid) };
                 self.locations.push(made);
@@ -185,8 +193,8 @@ impl Cgroup {
                 Ok(()) => {}
                 Err(error) if self.tolerates(&error) => {}
                 Err(error) => {
-                    // Keep the remaining directories in the list, so that rollback removes them
-                    // too.
+                    // Put the unprocessed cgroup directories back into `self.locations`. The
+                    // cleanup after this error removes only the directories in that list.
                     self.locations.extend(rest);
                     return Err(error);
                 }
@@ -247,7 +255,8 @@ impl Cgroup {
     }
 }
 
-/// Like runc, accepts an existing cgroup only if it is empty and not frozen.
+/// Fails if an existing cgroup contains processes or is frozen. runc makes the same check before it
+/// reuses a cgroup.
 fn ensure_unused(location: &Location) -> Result<(), CgroupError> {
     if !location.dir.exists() {
         return Ok(());

@@ -53,7 +53,8 @@ impl Cgroup {
         }
     }
 
-    /// Returns the directory used to list the container's processes.
+    /// Returns the cgroup directory whose `cgroup.procs` file is read to list the container's
+    /// processes. A v1 hierarchy is preferred over the v2 one.
     fn pid_list_location(&self) -> Option<&Location> {
         let by_name =
             |name: &str| self.locations.iter().find(|location| location.version == Version::V1 && location.has(name));
@@ -83,11 +84,11 @@ impl Cgroup {
         self.pid_list_location().is_some_and(|location| location.dir.exists())
     }
 
-    /// Sends a signal to every process, freezing the cgroup meanwhile so that none escapes by
-    /// forking.
+    /// Sends a signal to every process in the cgroup. The cgroup is frozen while the signals are
+    /// sent, so that no process can fork a child that would be missed.
     ///
-    /// An already frozen cgroup stays frozen, unless it has to be thawed for SIGKILL to take
-    /// effect.
+    /// A cgroup that was already frozen stays frozen, unless it has to be thawed for SIGKILL to
+    /// take effect.
     pub fn signal_all(&self, signal: i32) -> Result<(), CgroupError> {
         if signal == libc::SIGKILL && self.kill_file()? {
             return Ok(());

@@ -94,8 +94,9 @@ impl OomWatch {
                 Ok(if woken { Seen::Oom } else { Seen::Nothing })
             }
             Source::V2 { memory, cgroup, kills: before } => {
-                // Read both event files first. Otherwise `poll` would return immediately for
-                // changes that were already handled.
+                // Read `memory.events` and `cgroup.events` before polling them. `poll` reports any
+                // change since the last read, so it would otherwise return immediately for an old
+                // change.
                 drain(memory);
                 drain(cgroup);
                 let mut fds =

@@ -82,7 +82,8 @@ pub(super) fn relative(text: &str) -> Result<PathBuf, CgroupError> {
     Ok(inner)
 }
 
-/// Returns a container's cgroup directories under the cgroupfs manager.
+/// Returns a container's cgroup directory in each hierarchy, for the case where the runtime creates
+/// cgroups itself instead of through systemd.
 pub(super) fn locations(layout: &Layout, path: &CgroupsPath) -> Vec<Location> {
     let location = |hierarchy: &Hierarchy| Location {
         version: hierarchy.version,
@@ -94,7 +95,8 @@ pub(super) fn locations(layout: &Layout, path: &CgroupsPath) -> Vec<Location> {
     layout.hierarchies.iter().map(location).collect()
 }
 
-/// Returns a container's cgroup directories under systemd: `unit_path` in every hierarchy.
+/// Returns the cgroup directories of a container that systemd manages. `unit_path` is the path of
+/// its systemd unit, which is the same in every hierarchy.
 pub(super) fn unit_locations(layout: &Layout, unit_path: &Path) -> Vec<Location> {
     let location = |hierarchy: &Hierarchy| Location {
         version: hierarchy.version,

@@ -14,14 +14,15 @@ use serde::{Deserialize, Serialize};
 use super::dir::Dir;
 use super::error::CgroupError;
 
-/// An Intel RDT class of service.
+/// An Intel RDT class of service: a directory in the resctrl file system that limits the CPU cache
+/// and memory bandwidth of the processes assigned to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
     /// The mount point of resctrl.
     pub mount: PathBuf,
     /// The directory of the class.
     pub dir: PathBuf,
-    /// True if the runtime created the class.
+    /// True if the runtime created the resctrl directory and must therefore remove it.
     pub made: bool,
     /// The container's monitoring group, if monitoring is enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -41,7 +42,8 @@ pub fn mount_point(mountinfo: &str) -> Option<PathBuf> {
 }
 
 impl Group {
-    /// Creates the class and writes its schemata, or joins the existing class named by `closID`.
+    /// Creates an Intel RDT class of service and writes its cache and memory bandwidth limits. If
+    /// `closID` names an existing class, uses that class instead.
     pub fn create(mount: Option<&Path>, id: &str, rdt: &LinuxIntelRdt) -> Result<Self, CgroupError> {
         let Some(mount) = mount else {
             return Err(CgroupError::Unavailable {
@@ -86,7 +88,8 @@ impl Group {
         Ok(())
     }
 
-    /// Puts a process into the class and into its monitoring group.
+    /// Adds a process to this Intel RDT class of service, and to the container's monitoring group
+    /// if there is one.
     pub fn attach(&self, pid: i32) -> Result<(), CgroupError> {
         for dir in [Some(&self.dir), self.monitoring.as_ref()].into_iter().flatten() {
             Dir::new(dir).write("tasks", &pid.to_string())?;
@@ -94,7 +97,8 @@ impl Group {
         Ok(())
     }
 
-    /// Updates the schemata of a running container.
+    /// Updates the cache and memory bandwidth limits (the resctrl `schemata` file) of a running
+    /// container.
     pub fn update(&self, rdt: &LinuxIntelRdt) -> Result<(), CgroupError> {
         let lines = schemata(rdt);
         if lines.is_empty() {
@@ -104,7 +108,8 @@ impl Group {
         }
     }
 
-    /// Removes the monitoring group, and the class if the runtime created it.
+    /// Removes the container's Intel RDT monitoring group. Also removes the class of service if the
+    /// runtime created it.
     pub fn delete(&self) -> Result<(), CgroupError> {
         let own = self.made.then_some(&self.dir);
         for dir in [self.monitoring.as_ref(), own].into_iter().flatten() {
@@ -118,7 +123,7 @@ impl Group {
         Ok(())
     }
 
-    /// Reads limits and usage.
+    /// Reads the cache and memory bandwidth limits and usage from the resctrl file system.
     pub fn stats(&self) -> Result<RdtStats, CgroupError> {
         stats(&self.mount, &self.dir, self.monitoring.as_deref().unwrap_or(&self.dir))
     }
@@ -129,7 +134,8 @@ impl Group {
 fn schemata(rdt: &LinuxIntelRdt) -> Vec<String> {
     let old = [rdt.l3_cache_schema.as_deref(), rdt.mem_bw_schema.as_deref()];
     let old = old.into_iter().flatten().flat_map(str::lines);
-    // Keep memory bandwidth (`MB:`) lines even if they appear in `l3CacheSchema`. runc drops them.
+    // Pass every line on unfiltered. This differs from runc, which drops memory bandwidth (`MB:`)
+    // lines that appear in `l3CacheSchema`.
     let lines = old.chain(rdt.schemata.iter().flat_map(|lines| lines.lines()));
     lines.map(str::trim).filter(|line| !line.is_empty()).map(str::to_owned).collect()
 }
@@ -212,7 +218,7 @@ pub struct RdtStats {
 pub struct L3CacheInfo {
     /// The bitmask that covers the whole cache.
     pub cbm_mask: String,
-    /// Minimum number of bits that a mask must set.
+    /// Minimum number of bits that must be set in a cache allocation bitmask.
     pub min_cbm_bits: u64,
     /// Maximum number of RDT classes of service that the CPU supports.
     pub num_closids: u64,
@@ -338,8 +344,8 @@ mod tests {
     #[test]
     fn a_class_that_cannot_be_filled_is_not_left_behind() {
         let tree = Tree::new(&[]);
-        // Creation fails because the fixture is not a real resctrl mount, so the new directory has
-        // no `schemata` file.
+        // In a real resctrl mount, the kernel adds a `schemata` file to each new directory. The
+        // fixture is an ordinary directory, so writing that file fails and creation is rolled back.
         assert!(Group::create(Some(tree.root()), "c1", &rdt(None, "L3:0=1")).is_err());
         assert!(!tree.path("c1").exists());
     }

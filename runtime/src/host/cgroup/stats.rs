@@ -105,7 +105,8 @@ pub struct PsiData {
     pub total: u64,
 }
 
-/// Cpuset settings (v1). Each field holds the `cpuset.*` file of the same name.
+/// The CPUs, memory nodes and other cpuset settings of a v1 cgroup. Each field holds the value of
+/// the `cpuset.*` file of the same name.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct CpuSet {
     #[serde(skip_serializing_if = "Vec::is_empty")]

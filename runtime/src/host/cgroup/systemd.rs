@@ -44,8 +44,8 @@ pub struct Unit {
     pub slice: String,
     /// True if the unit belongs to the user's systemd instance.
     pub user: bool,
-    /// True once systemd has started the unit for this container. Until then it must not be
-    /// stopped, because an unrelated unit may have the same name.
+    /// True once systemd has started the unit for this container. While this is false, the runtime
+    /// must not stop the unit, because a running unit with this name would belong to someone else.
     #[serde(default = "default_started")]
     started: bool,
     /// The resource limits to set when the unit is started. They are not saved in `state.json`, so
@@ -98,7 +98,8 @@ impl Unit {
         Ok(super::layout::below(Path::new(&own), &inner))
     }
 
-    /// Starts the scope with `pid` in it and waits for the start job to finish.
+    /// Asks systemd to start the container's scope unit with process `pid` in it, and waits until
+    /// the unit has started.
     pub(super) fn start(&mut self, pid: i32, v2: bool) -> Result<(), CgroupError> {
         let mut bus = Bus::connect(self.user)?;
         let version = bus.version()?;
@@ -109,7 +110,8 @@ impl Unit {
         let deadline = Instant::now() + JOB_TIMEOUT;
         for attempt in 0..2 {
             match self.start_once(&mut bus, &all, deadline) {
-                // A failed unit with this name may remain. Reset it and retry once.
+                // systemd keeps a failed unit loaded, so an earlier container may still occupy this
+                // unit name. Clear the unit's failed state and retry once.
                 Err(BusError::Refused { name, .. }) if name.ends_with("UnitExists") && attempt == 0 => {
                     let _ = self.reset(&mut bus);
                 }

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use super::dir::Dir;
 use super::error::CgroupError;
 
-/// Maximum recursion depth, needed because a container can nest cgroups arbitrarily deep.
+/// Maximum depth when walking a cgroup tree. A container can nest cgroups arbitrarily deep, so the
+/// recursion needs a limit.
 const DEPTH_MAX: usize = 64;
 
 /// Time to keep retrying a write to `cgroup.procs`. Moving a newly created process can briefly fail
@@ -27,8 +28,8 @@ pub(super) fn make(dir: &Path, mount: &Path) -> Result<bool, CgroupError> {
     if dir == mount {
         return if dir.is_dir() { Ok(false) } else { Err(failed(io::Error::from_raw_os_error(libc::ENOENT))) };
     }
-    // Retry a bounded number of times, because another process may remove a parent that was just
-    // created.
+    // Create the directory in a bounded retry loop. Another process may remove a parent directory
+    // right after we create it, and the parent then has to be created again.
     for _ in 0..DEPTH_MAX {
         match fs::create_dir(dir) {
             Ok(()) => return Ok(true),
@@ -81,7 +82,8 @@ fn collect(path: &Path, recursive: bool, depth: usize, found: &mut Vec<i32>) -> 
     };
     let Some(text) = text else { return Ok(()) };
     for line in text.lines() {
-        // Processes outside our pid namespace are listed as 0. Keep them, so that they are counted.
+        // The kernel lists a process outside our pid namespace as pid 0. Keep such entries, so that
+        // the cgroup does not appear to be empty.
         found.push(
             line.trim().parse().map_err(|_| CgroupError::parse(&dir.file("cgroup.procs"), line, "a process id"))?,
         );

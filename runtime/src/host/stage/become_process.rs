@@ -149,8 +149,8 @@ pub fn join_keyring(process: &Process, id: &str) -> Result<()> {
     }
     let name = CString::new(format!("_ses.{id}")).expect("a container id has no NUL");
     let key = match sys::join_session_keyring(&name) {
-        // Keyrings are unsupported, blocked by seccomp or over quota. Keep the current one, as
-        // other runtimes do.
+        // Keep the inherited session keyring if a new one cannot be created, as other runtimes do.
+        // These errors mean that keyrings are unsupported, blocked by seccomp or over quota.
         Err(Errno::ENOSYS | Errno::EPERM | Errno::EACCES | Errno::EDQUOT) => return Ok(()),
         joined => joined.during(|| "join a session keyring")?,
     };
@@ -181,10 +181,11 @@ pub fn become_user_in(process: &Process, channel: &Channel, streams: &Streams) -
     // filter is installed.
     give_streams(process, streams)?;
     sys::set_umask(process.umask);
-    // Like runc, try to enter the directory as root, and retry later as the target user.
+    // Try to enter the working directory while still root, as runc does. If that is denied,
+    // `enter_directory` tries again after the switch to the container's user.
     let entered = nix::unistd::chdir(process.cwd.as_str());
-    // If no_new_privs will not be set, install the seccomp filter now. In that case installing it
-    // needs CAP_SYS_ADMIN, and `become_user` below may drop that capability.
+    // Without no_new_privs, installing a seccomp filter needs CAP_SYS_ADMIN. Install the filter now
+    // in that case, because `become_user` below may drop that capability.
     if let Some(seccomp) = process.seccomp.as_ref().filter(|_| !process.no_new_privileges) {
         install(seccomp, channel)?;
     }
@@ -220,9 +221,9 @@ fn give_streams(process: &Process, streams: &Streams) -> Result<()> {
 pub fn finish(process: &Process, channel: &Channel) -> Result<()> {
     if process.no_new_privileges {
         sys::no_new_privileges().during(|| "set no_new_privs")?;
-        // Install a filter that uses `SCMP_ACT_NOTIFY` now instead of right before `execve`. The
-        // parent has to send the notification descriptor to the seccomp agent, and by then the
-        // parent may have exited.
+        // A seccomp filter that uses `SCMP_ACT_NOTIFY` must be installed now instead of right
+        // before `execve`. Installing it yields a descriptor that the parent process must forward
+        // to the seccomp agent, and the parent may have exited by the time of `execve`.
         if let Some(seccomp) = process.seccomp.as_ref().filter(|seccomp| seccomp.filter.notify) {
             install(seccomp, channel)?;
         }
@@ -252,8 +253,8 @@ fn become_user(process: &Process) -> Result<Vec<u32>> {
     }
     match sys::setgroups(&process.groups) {
         Ok(()) => {}
-        // setgroups is denied in an unprivileged user namespace. That is fine if there are no
-        // groups to set.
+        // setgroups(2) is not permitted in a user namespace created by an unprivileged user. Ignore
+        // the error if the configuration has no supplementary groups.
         Err(Errno::EPERM) if process.groups.is_empty() => {}
         Err(errno) => return Err(errno).during(|| "set the supplementary groups"),
     }
@@ -269,7 +270,8 @@ fn drop_bounding(keep: u64) -> Result<()> {
         }
         match sys::bounding_drop(capability) {
             Ok(()) => {}
-            // This number is beyond the kernel's last capability.
+            // EINVAL means that the kernel has no capability with this number, so all existing ones
+            // have been handled.
             Err(Errno::EINVAL) => break,
             Err(errno) => return Err(errno).during(|| "drop capabilities from the bounding set"),
         }
@@ -281,9 +283,9 @@ fn set_capabilities(sets: Capabilities) -> Result<Vec<u32>> {
     let wanted = CapSets { effective: sets.effective, permitted: sets.permitted, inheritable: sets.inheritable };
     sys::capset(wanted).during(|| "set the capabilities")?;
     if sets.permitted & sets.inheritable != 0 {
-        // Clear any ambient capabilities inherited from the caller. This is needed only if the
-        // permitted and inheritable sets overlap. Otherwise `capset` has already emptied the
-        // ambient set.
+        // Clear any ambient capabilities inherited from the runtime's caller. The kernel keeps only
+        // those that are both permitted and inheritable, so the call is needed only if these two
+        // sets overlap.
         sys::ambient_clear().during(|| "empty the ambient capabilities")?;
     }
     // Raise the requested ambient capabilities and return those that fail. The kernel rejects any
@@ -347,7 +349,8 @@ fn executable(path: &str) -> nix::Result<CString> {
         return Err(Errno::EISDIR);
     }
     match nix::unistd::faccessat(nix::fcntl::AT_FDCWD, path, AccessFlags::X_OK, nix::fcntl::AtFlags::AT_EACCESS) {
-        // A seccomp filter may block the call. Fall back to the mode bits; execve checks again.
+        // A seccomp filter may block `faccessat`. In that case, accept any file that has an execute
+        // bit. `execve` does the full permission check later.
         Err(Errno::ENOSYS | Errno::EPERM) if found.st_mode & 0o111 != 0 => {}
         Err(Errno::ENOSYS | Errno::EPERM) => return Err(Errno::EACCES),
         answer => answer?,
@@ -472,7 +475,8 @@ mod tests {
             lookup("passwd"),
             @r#"unable to start container process: exec: "passwd": permission denied"#
         );
-        // docker searches for "is a directory" in this error. podman does not.
+        // docker searches this error for "is a directory" to choose its exit code, so that text
+        // must not change.
         insta::assert_snapshot!(
             lookup("/etc"),
             @r#"unable to start container process: exec: "/etc": is a directory"#

@@ -19,7 +19,8 @@ pub(super) fn confine(wanted: &Landlock) -> Result<()> {
     let lack = |hint: &str| Error::HostLack { what: "landlock".into(), hint: hint.to_owned() };
     let version = match sys::version() {
         Ok(version) => version,
-        // The kernel was built without Landlock or has it disabled.
+        // These errors mean that the kernel lacks Landlock or has it disabled. Run the process
+        // without Landlock, unless the configuration requires it (`strict`).
         Err(Errno::ENOSYS | Errno::EOPNOTSUPP) if !wanted.strict => return Ok(()),
         Err(Errno::ENOSYS | Errno::EOPNOTSUPP) => {
             return Err(lack("add it to the kernel's lsm= list, or leave disableBestEffort out"));

@@ -35,19 +35,21 @@ pub struct Init<'a> {
     pub channel: Channel,
     /// The host's procfs.
     pub procfs: &'a Procfs,
-    /// True if the process starts dumpable and must become non-dumpable right away.
+    /// True if init must make itself non-dumpable right at its start, so that the container cannot
+    /// inspect it. Set when a non-root user runs a container without a user namespace.
     pub hide: bool,
     /// If true, init sends its namespace descriptors to any `exec` command that asks while the
     /// container is created but not started. A non-root `exec` cannot open them through procfs,
     /// because init is non-dumpable.
     pub lends: bool,
-    /// The parent's mountinfo, if this process has a copy of its mount namespace.
+    /// The contents of the parent's `/proc/self/mountinfo`. Set only if init's mount namespace is a
+    /// copy of the parent's, so that the contents apply to init too.
     pub mounts: Option<&'a String>,
     /// The socket that receives the terminal master.
     pub console: Option<OwnedFd>,
     /// The listening socket on which init waits for the `start` command. `None` for `run`.
     pub listener: Option<OwnedFd>,
-    /// Namespaces this process joins itself, in order.
+    /// The existing namespaces that init still has to join with setns(2), in the order of joining.
     pub joins: Vec<(Kind, OwnedFd)>,
     /// The open `tasks` files through which init moves itself into its v1 cgroups.
     pub tasks: TaskFiles,
@@ -56,7 +58,8 @@ pub struct Init<'a> {
     pub root: Option<OwnedFd>,
     /// Bind mount sources the parent has opened.
     pub sources: Vec<Option<OwnedFd>>,
-    /// The state passed to hooks. Its pid is set to the one seen inside the container.
+    /// The OCI state document that hooks receive on stdin. Init replaces its `pid` with the pid as
+    /// seen inside the container.
     pub state: State,
     /// Environment variables to add to the configured ones.
     pub env: Vec<String>,
@@ -77,7 +80,8 @@ pub fn run(init: Init<'_>) -> i32 {
     match set_up(&mut init).and_then(|labels| finish(&mut init, labels)) {
         Ok(never) => match never {},
         Err(error) => {
-            // If the parent is gone, there is nowhere to report the error.
+            // Send the error to the parent process. Ignore a failure to send, because it means that
+            // the parent has exited and nobody is left to tell.
             let _ = init.channel.send(&FromChild::Failed(error));
             1
         }
@@ -129,9 +133,9 @@ fn namespaces<'a>(init: &mut Init<'a>) -> Result<Option<Labels<'a>>> {
         loopback(wanted, &init.channel)?;
         return Ok(None);
     }
-    // Open the `/proc/self/attr` files for the security labels now, because they belong to the
-    // host's root once this process is non-dumpable. This is needed only for a new user namespace.
-    // If an existing one was joined, the labels are already set.
+    // In a new user namespace, open the `/proc/self/attr` files for the AppArmor and SELinux labels
+    // now. This process becomes non-dumpable below, and only the host's root can open them after
+    // that. If an existing user namespace was joined, the labels are already set.
     let labels = wanted.creates(Kind::User).then(|| Labels::open(&plan.process, init.procfs)).transpose()?;
     sys::setresgid(0).during(|| "become group 0 of the user namespace")?;
     sys::setresuid(0).during(|| "become user 0 of the user namespace")?;
@@ -246,8 +250,8 @@ fn run_hooks(init: &mut Init<'_>, tree: &Tree) -> Result<()> {
     if lists.create_container.is_empty() {
         return Ok(());
     }
-    //= runtime-spec runtime.md "State"
-    //# For hooks executed in the container namespace, it is the pid as seen by the container.
+    // Hooks that run in the container's namespaces must receive the pid as seen inside the
+    // container. See "State" in the runtime-spec's runtime.md.
     init.state.pid = nix::unistd::getpid().as_raw();
     nix::unistd::fchdir(tree.root_dir().root()).during(|| "enter the root file system for the hooks")?;
     hooks::run("createContainer", &lists.create_container, &init.state, hooks::Environment::Given(&[]))
@@ -266,7 +270,8 @@ const ENDS_THE_WAIT: [nix::libc::c_int; 5] =
 
 fn finish<'a>(init: &mut Init<'a>, labels: Option<Labels<'a>>) -> Result<Infallible> {
     let process = &init.plan.process;
-    // Open the container's /dev/null while still running as the runtime's user.
+    // Replace any stdio stream that is the host's `/dev/null` with the container's `/dev/null`. Do
+    // this before switching to the container's user.
     let streams = streams::own_null(init.procfs)?;
     match labels {
         Some(labels) => labels.apply()?,
@@ -280,7 +285,8 @@ fn finish<'a>(init: &mut Init<'a>, labels: Option<Labels<'a>>) -> Result<Infalli
         sys::end_on(&ENDS_THE_WAIT);
     }
     if !init.plan.namespaces.has(Kind::User) {
-        // All procfs writes are done, so the process can become non-dumpable.
+        // Become non-dumpable, so that the container cannot inspect this process. This was delayed
+        // until now because a non-dumpable process may be unable to write to `/proc/self`.
         parent::hide()?;
     }
     become_process::set_limits(process, &init.channel)?;

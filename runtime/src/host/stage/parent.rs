@@ -17,8 +17,9 @@ use crate::namespaces::{Kind, Namespaces};
 use crate::plan::process::Seccomp;
 use crate::plan::rlimits;
 
-/// Namespaces created after `clone`. The cgroup namespace needs the process to be in its cgroup,
-/// and the time namespace needs its offsets written first.
+/// The namespaces that are created with unshare(2) after `clone` instead of by `clone` itself. A
+/// cgroup namespace must be created after the process has joined its cgroup. A time namespace must
+/// have its clock offsets written before any process enters it.
 const LATER: [Kind; 2] = [Kind::Cgroup, Kind::Time];
 
 /// A newly spawned child process.
@@ -40,11 +41,11 @@ pub fn open_joins(namespaces: &Namespaces) -> Result<Vec<(Kind, OwnedFd)>> {
     namespaces.join.iter().map(open).collect()
 }
 
-/// If running as root, makes this process non-dumpable, so that its children start that way. The
-/// container then cannot inspect them or their host descriptors before `execve` (CVE-2016-9962).
+/// If running as root, makes this process non-dumpable. Its children inherit that, so the container
+/// cannot inspect them or their host descriptors before `execve` (CVE-2016-9962).
 ///
-/// For a non-root user this function does nothing. The procfs files of a non-dumpable child belong
-/// to the host's root, so the user could not write the child's id maps. Instead, the child calls
+/// For a non-root user this function does nothing. The parent still has to write the child's
+/// `uid_map`, and only root can do that for a non-dumpable child. In that case the child calls
 /// [`hide`] itself as early as possible.
 pub fn hide_children(euid: u32) -> Result<()> {
     if euid == 0 { hide() } else { Ok(()) }
@@ -82,8 +83,9 @@ pub fn spawn(
         .filter(|(kind, _)| around(*kind))
         .map(|(kind, _)| Ok((*kind, procfs.namespace("self", kind.proc_name())?)))
         .collect::<Result<_>>()?;
-    // Check that this process could return to its own namespaces after entering the container's. An
-    // unprivileged user cannot, and then an intermediate process has to enter them instead.
+    // This process has to enter some of the container's namespaces before the clone and return to
+    // its own afterwards. Test whether it may return by calling setns(2) on its current namespaces.
+    // If that is denied, an intermediate process enters the namespaces instead.
     let returns = own.iter().all(|(kind, fd)| setns(fd.as_fd(), kind.flag()) != Err(Errno::EPERM));
     if namespaces.intermediate() || !returns {
         let spawn_child = || {
@@ -169,7 +171,8 @@ fn clone_child(flags: u64, cgroup: Option<BorrowedFd<'_>>) -> (Result<Side>, boo
             | Errno::EPERM
             | Errno::EOPNOTSUPP
             | Errno::E2BIG
-            // With `pids.max` 0, cloning into the cgroup fails but moving a process there works.
+            // EAGAIN occurs if `pids.max` is 0. The limit prevents creating a process in the
+            // cgroup, but not moving an existing process into it.
             | Errno::EAGAIN,
         ) => (plain(), false),
         side => (side.map_err(|errno| unsupported::namespaces(errno, flags, "create the container's process")), true),
@@ -186,8 +189,9 @@ fn flags(namespaces: &Namespaces) -> u64 {
     namespaces.create.iter().filter(|kind| !LATER.contains(kind)).fold(0, |flags, kind| flags | kind.flag())
 }
 
-/// Spawns the child through an intermediate process. That process calls `spawn_child`, which joins
-/// namespaces and clones the child with `CLONE_PARENT`.
+/// Spawns the container's process from a short-lived intermediate process, so that the runtime
+/// itself stays in its own namespaces. The intermediate process calls `spawn_child`, which joins
+/// the namespaces and clones with `CLONE_PARENT` to make the runtime the parent.
 fn through_intermediate(
     cgroup: Option<BorrowedFd<'_>>,
     spawn_child: impl FnOnce() -> Result<Side>,
@@ -205,7 +209,8 @@ fn through_intermediate(
                 }
                 Ok(Side::Parent { pid, .. }) => i32::from(to_parent.send(&FromChild::Born(pid)).is_err()),
                 Err(error) => {
-                    // If the parent is gone, there is nowhere to report the error.
+                    // Send the error to the parent process. Ignore a failure to send, because it
+                    // means that the parent has exited and nobody is left to tell.
                     let _ = to_parent.send(&FromChild::Failed(error));
                     1
                 }
@@ -234,7 +239,8 @@ pub struct Join<'a> {
     pub target: BorrowedFd<'a>,
     /// The `CLONE_NEW*` flags of the namespaces to join.
     pub kinds: u64,
-    /// Namespace descriptors, used if joining through the pidfd is not permitted.
+    /// Descriptors of the container's namespaces, received from its init process. They are used if
+    /// setns(2) on the pidfd `target` is not permitted.
     pub lent: &'a [(Kind, OwnedFd)],
     /// The container's cgroup, if `CLONE_INTO_CGROUP` can be used.
     pub cgroup: Option<BorrowedFd<'a>>,
@@ -288,14 +294,14 @@ pub fn spawn_into(
 /// twice, and would release the state directory lock that the parent still relies on.
 pub fn close_parent_fds(fds: &[BorrowedFd<'_>]) {
     for fd in fds {
-        // Closing cannot fail, because the descriptor was open at the time of the clone.
+        // Ignore the result, because closing a descriptor that was inherited open cannot fail.
         let _ = nix::unistd::close(fd.as_raw_fd());
     }
 }
 
 /// Kills and reaps a child process.
 pub fn discard(spawned: &Spawned) {
-    // The process may already have exited.
+    // Ignore errors from the kill and the wait, because the process may already have exited.
     let _ = super::super::sys::clone::pidfd_send_signal(spawned.pidfd.as_fd(), libc::SIGKILL);
     let _ = nix::sys::wait::waitpid(nix::unistd::Pid::from_raw(spawned.pid), None);
 }
@@ -350,7 +356,8 @@ impl Service<'_> {
         console::send_named(agent.as_fd(), &text, listener)
     }
 
-    /// Serves the child's requests until it is ready to execute its program. Returns its warnings.
+    /// Handles the child's setup requests, such as running hooks, until the child reports that it
+    /// is ready to execute its program. Returns the warnings that the child sent.
     pub fn until_ready(&self, channel: &Channel, pid: i32) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
         loop {
@@ -379,8 +386,8 @@ impl Service<'_> {
     }
 }
 
-/// Waits until the child has executed its program. The channel is close-on-exec, so EOF indicates
-/// success.
+/// Waits until the child has executed its program. The child's end of the channel is closed by
+/// `execve`, so EOF without an error message means success.
 pub fn until_executed(channel: &Channel) -> Result<()> {
     match channel.receive()? {
         None => Ok(()),

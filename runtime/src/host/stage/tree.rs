@@ -47,14 +47,14 @@ pub struct Tree {
     /// The container's procfs and sysfs mounts, kept open so that paths inside them can be masked
     /// safely.
     views: Views,
-    /// True if mounts still propagate between the host and this tree.
+    /// True if mounts made in the container's rootfs would still propagate to the host.
     shared: bool,
     /// Descriptors that are no longer needed, collected to be closed in one batch.
     spent: Vec<OwnedFd>,
     /// Cached information about the host's cgroup mounts.
     cgroups: Known,
-    /// True if the fast mount(2) path may be used, which changes the current directory. False when
-    /// adding mounts to an existing container.
+    /// True if setup may change the current directory, which the mount(2) fast path in
+    /// `mount_at_once` needs. False when adding mounts to a running container.
     may_chdir: bool,
     /// The SELinux mount label for file systems that the runtime creates on its own, such as the
     /// tmpfs over masked directories. Mounts from `config.json` already have the label in their
@@ -73,11 +73,12 @@ const SPENT_MAX: usize = 128;
 
 const RDONLY: Attr = Attr { set: libc::MOUNT_ATTR_RDONLY, clear: 0, propagation: 0 };
 
-/// Sets the mount propagation between host and container, and bind-mounts the rootfs on itself. The
-/// current directory is unspecified until [`Tree::enter`].
+/// Starts building the container's mount tree: sets the mount propagation between host and
+/// container, and bind-mounts the rootfs on itself. Later steps may change the current directory
+/// until [`Tree::enter`] is called.
 ///
-/// `opened` is the parent's detached clone of the rootfs, used if this process cannot access its
-/// path.
+/// `opened` is a bind mount of the rootfs that the parent created. It is used if this process lacks
+/// permission to open the rootfs by path.
 pub fn begin(
     propagation: Option<Propagation>,
     rootfs: &Path,
@@ -139,7 +140,7 @@ fn make_parent_private(rootfs: &Path) -> Result<()> {
     let private = Attr { propagation: libc::MS_PRIVATE, ..Attr::default() };
     for path in rootfs.ancestors() {
         match mount::setattr_path(path.as_os_str().as_encoded_bytes(), private, false) {
-            // Not a mount point. Try the parent directory.
+            // EINVAL means that `path` is not a mount point, so continue with its parent directory.
             Err(Errno::EINVAL) => {}
             answer => return answer.during(|| format!("make the mount on {} private", path.display())),
         }
@@ -290,8 +291,9 @@ impl Tree {
         let below =
             self.fresh.as_ref().and_then(|(base, root)| Some((path.strip_prefix(base)?.strip_prefix('/')?, root)));
         if let Some((name, root)) = below.filter(|(name, _)| !name.is_empty() && !name.contains('/')) {
-            // Create the directory directly in the new `/dev` to save path lookups. Ignore errors,
-            // because the general code below tries again and reports them.
+            // For a direct child of the newly mounted `/dev`, create the directory through the open
+            // `/dev` descriptor, which saves path lookups. Ignore errors, because the call below
+            // tries again and reports them.
             let _ = mkdirat(root, name, Mode::from_bits_truncate(0o755));
         }
         self.root_dir.directory(path, 0o755)
@@ -330,13 +332,14 @@ impl Tree {
             libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
         let mut asked = wanted.attr;
         if asked.clear & libc::MOUNT_ATTR__ATIME != 0 {
-            // An explicit atime option also overrides the source's `nodiratime`.
+            // If the mount options choose an atime mode, also clear a `nodiratime` flag inherited
+            // from the source mount, unless the options set that flag too.
             asked.clear |= libc::MOUNT_ATTR_NODIRATIME & !asked.set;
         }
         let set = |attr| mount::setattr(detached.as_fd(), attr, false);
         // A container in a user namespace must not clear flags such as `ro` or `nosuid` of the
-        // source mount. Enforce that here, because the kernel does not lock these flags when the
-        // privileged parent opened the source.
+        // source mount. The kernel normally enforces that, but not for a source that the privileged
+        // parent process opened, so check it here.
         if self.keeps_flags {
             refuse_lifting_locked_flags(detached, asked, wanted)?;
             return set(asked).during(|| wanted.describe());
@@ -360,8 +363,8 @@ impl Tree {
             ));
         }
         if self.shared {
-            // Stop propagation first, so that neither this mount nor later mounts below it appear
-            // on the host.
+            // Turn off mount propagation to the host first. Otherwise the new mount on `/`, and all
+            // later mounts below it, would also appear on the host.
             let private = Attr { propagation: libc::MS_PRIVATE, ..Attr::default() };
             mount::setattr(self.root_dir.root(), private, false).during(operation)?;
             let slave = Attr { propagation: libc::MS_SLAVE, ..Attr::default() };
@@ -390,8 +393,9 @@ impl Tree {
         let made = filesystem(kind, source, with_mode.as_deref().unwrap_or(options), attr, &mut spent);
         self.spend(spent);
         match made {
-            // Fall back to a bind mount from the host. The kernel refuses a new sysfs or mqueue
-            // mount if the container's user namespace does not own its network or IPC namespace.
+            // If mounting sysfs or mqueue is denied, bind-mount the host's instead. The kernel
+            // allows a new sysfs mount only if the container's user namespace owns its network
+            // namespace. For mqueue, it must own the IPC namespace.
             Err(Error::Failed { errno: libc::EPERM, .. }) if kind == "sysfs" => self.instead("/sys", wanted),
             Err(Error::Failed { errno: libc::EPERM, .. }) if kind == "mqueue" => self.instead("/dev/mqueue", wanted),
             // Set the SELinux label of mqueue through an xattr. The `context` mount option does not
@@ -794,8 +798,8 @@ const FLAGS: [(u64, libc::c_ulong); 7] = [
 fn at_once(wanted: &Mount, kind: &str, options: &[(String, Option<String>)]) -> Option<(libc::c_ulong, String)> {
     let plain = !wanted.copy_up && wanted.recursive_attr.is_empty() && wanted.propagation.is_empty();
     let in_proc = clean(&wanted.destination) == "/proc";
-    // A tmpfs without a `mode` option must inherit the mode of the directory it covers. Only the
-    // fsopen(2) code path implements that, so exclude such a mount here.
+    // A tmpfs without a `mode` option must inherit the mode of the directory it covers. The
+    // mount(2) fast path does not implement that, so return `None` for such a mount.
     let modeless = kind == "tmpfs" && !options.iter().any(|(key, _)| key == "mode");
     if !plain || in_proc || modeless || !AT_ONCE.contains(&kind) {
         return None;
@@ -822,7 +826,8 @@ fn at_once(wanted: &Mount, kind: &str, options: &[(String, Option<String>)]) -> 
             None => text.push_str(&format!("{comma}{key}")),
         }
     }
-    // mount(2) limits the option string to one page.
+    // Use mount(2) only if every mount attribute has an equivalent flag and the option string fits
+    // within that call's limit of one page.
     (left == 0 && text.len() < 4000).then_some((flags, text))
 }
 

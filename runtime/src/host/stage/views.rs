@@ -65,8 +65,9 @@ impl Views {
     pub(super) fn check(&self, root_dir: &RootDir) -> Result<()> {
         for view in self.0.iter().filter(|view| view.used) {
             let operation = || format!("examine {}", view.point);
-            // This lookup may follow symlinks out of the rootfs. That is harmless, because the file
-            // is never opened and only its identity is compared.
+            // Look up the file that is now at the mount point. The lookup may follow symlinks out
+            // of the rootfs. That is harmless, because the file is not opened and only its mount
+            // id, device and inode are compared.
             let there = match file_id(root_dir.root(), view.point.trim_start_matches('/')) {
                 Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => None,
                 found => Some(found.during(operation)?),

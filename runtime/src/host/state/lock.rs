@@ -24,7 +24,8 @@ const ANCESTORS_MAX: usize = 64;
 pub(super) enum Refused {
     /// Locking itself failed.
     Failed(Errno),
-    /// An ancestor process holds the lock and is waiting for this process.
+    /// An ancestor of this process holds the lock, as when a hook runs a command on its own
+    /// container. Waiting would deadlock. Holds the ancestor's pid.
     Ancestor(i32),
     /// The wait timed out. Holds the pid of the lock holder, if known.
     TimedOut(Option<i32>),
@@ -69,7 +70,8 @@ fn wait_for<T>(
         }
         let now = Instant::now();
         let end = *deadline.get_or_insert(now + time);
-        // Look up the holder only after several retries, since most commands finish sooner.
+        // Find out which process holds the lock only after several retries or at the deadline. This
+        // means reading `/proc/locks`, and the lock is usually released sooner.
         if pause >= PAUSE_MAX || now >= end {
             let holder = holder(inode());
             if let Some(pid) = holder.filter(|pid| is_ancestor(*pid)) {
@@ -114,7 +116,8 @@ fn is_ancestor(pid: i32) -> bool {
 
 fn parent_of(pid: i32) -> Option<i32> {
     let text = read_file(&format!("/proc/{pid}/stat")).ok()?;
-    // The parent pid is the second field after the parenthesized name.
+    // In `/proc/PID/stat`, the parent's pid is the second field after the process name, which ends
+    // at the last `)`.
     text[text.rfind(')')? + 1..].split_ascii_whitespace().nth(1)?.parse().ok()
 }
 

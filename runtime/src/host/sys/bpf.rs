@@ -86,9 +86,9 @@ fn address<T>(data: *const T) -> u64 {
 
 /// Calls bpf(2) with one of the structs above, each a prefix of `union bpf_attr`.
 fn call<T>(command: libc::c_int, attributes: &mut T) -> io::Result<libc::c_long> {
-    // SAFETY: `attributes` is a live, exclusively borrowed struct whose size is passed along; every
-    // pointer inside it was made by the caller in this file from data that outlives the call. The
-    // kernel treats missing tail fields as 0.
+    // SAFETY: `attributes` is an exclusively borrowed struct, and the kernel is given its exact
+    // size. The kernel treats the remaining fields of `bpf_attr` as zero. The callers in this file
+    // store only pointers to data that outlives the call.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(attributes), size_of::<T>()) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }

@@ -35,7 +35,8 @@ pub fn clone3(flags: u64, cgroup: Option<BorrowedFd<'_>>, sibling: bool) -> nix:
         pidfd: std::ptr::from_mut(&mut pidfd) as u64,
         child_tid: 0,
         parent_tid: 0,
-        // With CLONE_PARENT the exit signal is inherited, and the kernel requires 0 here.
+        // With CLONE_PARENT, clone3(2) requires `exit_signal` to be 0, because the child inherits
+        // the caller's exit signal.
         exit_signal: if sibling { 0 } else { libc::SIGCHLD as u64 },
         stack: 0,
         stack_size: 0,

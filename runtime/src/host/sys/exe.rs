@@ -42,8 +42,8 @@ fn parts() -> nix::Result<Parts> {
     // was checked above.
     let headers = unsafe { std::slice::from_raw_parts(table as *const libc::Elf64_Phdr, count) };
     let number = |number: u64| usize::try_from(number).map_err(|_| Errno::EOVERFLOW);
-    // Compute the load address. The program headers directly follow the ELF header, which starts
-    // the first segment.
+    // Compute the address at which the executable was loaded. The ELF header is at the start of the
+    // first segment, and the program header table (`table`) directly follows it.
     let first = headers.iter().find(|one| one.p_type == libc::PT_LOAD && one.p_offset == 0).ok_or(Errno::ENOEXEC)?;
     let base = table.wrapping_sub(size_of::<libc::Elf64_Ehdr>()).wrapping_sub(number(first.p_vaddr)?);
     let mut parts = Vec::with_capacity(count);
@@ -74,8 +74,9 @@ pub fn continue_from(file: BorrowedFd<'_>) -> nix::Result<()> {
             for (flag, bit) in [(libc::PF_R, libc::PROT_READ), (libc::PF_X, libc::PROT_EXEC)] {
                 protection |= if part.flags & flag == 0 { 0 } else { bit };
             }
-            // SAFETY: this atomically maps identical bytes at the same address with the same
-            // protection. The file cannot be modified while it is being executed.
+            // SAFETY: `MAP_FIXED` atomically replaces this segment with the same bytes of the same
+            // file, at the same address and with the same protection. The kernel prevents writes to
+            // a file that is being executed, so the running code sees no change.
             check(unsafe {
                 libc::syscall(
                     libc::SYS_mmap,
@@ -92,7 +93,8 @@ pub fn continue_from(file: BorrowedFd<'_>) -> nix::Result<()> {
         }
     }
     if let Some((start, end)) = read_only.filter(|(start, end)| end > start) {
-        // SAFETY: RELRO pages are never written after relocation.
+        // SAFETY: this range is the RELRO segment, which is written only during relocation at
+        // start-up. Making it read-only therefore cannot cause a fault.
         check(unsafe { libc::syscall(libc::SYS_mprotect, start, end - start, libc::PROT_READ) })?;
     }
     // Point `/proc/self/exe` at `file`. Try PR_SET_MM_MAP first, which needs CAP_SYS_ADMIN or
@@ -132,9 +134,9 @@ fn set_layout(file: BorrowedFd<'_>, parts: &[Part]) -> nix::Result<()> {
     if words.is_null() {
         return Err(Errno::EINVAL);
     }
-    // SAFETY: `words` is the argv of `main`. The kernel lays out argv, a null pointer, envp and
-    // another null pointer contiguously. Their strings are contiguous too, followed by the
-    // executable's name.
+    // SAFETY: `words` is the argv of `main`. The kernel places the argv pointers, a null pointer,
+    // the envp pointers and another null pointer next to each other, so these reads stay within
+    // that array. The strings are also adjacent and are followed by the executable's name.
     let (first, variables) = unsafe {
         let count = (0..).take_while(|at| !(*words.add(*at)).is_null()).count();
         (*words, *words.add(count + 1))
@@ -153,8 +155,8 @@ fn set_layout(file: BorrowedFd<'_>, parts: &[Part]) -> nix::Result<()> {
         end_code: end(code),
         start_data: data.start as u64,
         end_data: end(data),
-        // Use the current end of the heap in place of its real start. That is harmless, because
-        // this process never shrinks its heap.
+        // The real start of the heap is not known here, so pass its current end. The kernel uses
+        // `start_brk` as the lower limit for shrinking the heap, which this process never does.
         start_brk: brk,
         brk,
         start_stack: words as u64,

@@ -36,8 +36,8 @@ unsafe impl Sync for First {}
 static FIRST: First = First(UnsafeCell::new([0; FIRST_LEN]));
 
 struct State {
-    /// `next..end` is the unused, zeroed part of the current chunk. Both are 0 before the first
-    /// allocation.
+    /// The start of the memory that has not been handed out yet. `next..end` is the unused, zeroed
+    /// part of the allocator's current chunk. Both are 0 before the first allocation.
     next: usize,
     end: usize,
     /// The head of each size class's free list. A free block stores the address of the next one.
@@ -104,22 +104,24 @@ impl OneThread {
     }
 }
 
-// SAFETY: blocks have at least the requested size, never move, and are not reused until freed.
-// Small blocks are aligned to `GRAIN` and mappings to a page; larger alignments fail. The size
-// class is derived from the layout, which the caller passes again when freeing.
+// SAFETY: every block has at least the requested size, never moves, and is not reused until it is
+// freed. Small blocks are aligned to `GRAIN` and large ones to a page. A request for a larger
+// alignment returns null. `dealloc` finds the right free list because the caller passes the same
+// layout as to `alloc`.
 unsafe impl GlobalAlloc for OneThread {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if layout.align() > GRAIN {
             return if layout.align() <= 4096 { map(layout.size().max(1)) as *mut u8 } else { null_mut() };
         }
         let Some((class, size)) = class(layout.size()) else { return map(layout.size()) as *mut u8 };
-        // SAFETY: this is the only reference to the state, because there is one thread and no
-        // reentrant call.
+        // SAFETY: no other reference to the allocator's state exists, because the program is
+        // single-threaded and the allocator does not call itself while this one is in use.
         let state = unsafe { &mut *self.state.get() };
         match state.free[class] {
             0 => Self::fresh(state, size) as *mut u8,
             block => {
-                // SAFETY: a free block stores the address of the next free block, or 0.
+                // SAFETY: `block` is on a free list, so `dealloc` has stored the address of the
+                // next free block (or 0) in its first word.
                 state.free[class] = unsafe { *(block as *const usize) };
                 block as *mut u8
             }
@@ -129,7 +131,8 @@ unsafe impl GlobalAlloc for OneThread {
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         let is_used = layout.align() <= GRAIN
             && class(layout.size()).is_some_and(|(class, _)| {
-                // SAFETY: there is one thread, and the reference does not outlive this expression.
+                // SAFETY: the program is single-threaded, so nothing modifies the allocator's state
+                // during this read.
                 unsafe { (&*self.state.get()).free[class] != 0 }
             });
         // SAFETY: the caller guarantees a valid layout.
@@ -143,13 +146,15 @@ unsafe impl GlobalAlloc for OneThread {
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         match class(layout.size()).filter(|_| layout.align() <= GRAIN) {
-            // SAFETY: `alloc` created this mapping with the same size.
+            // SAFETY: a block of this layout has its own mapping, which `alloc` created with the
+            // same size.
             None => unsafe {
                 libc::munmap(block.cast(), layout.size().max(1));
             },
             Some((class, _)) => {
-                // SAFETY: there is one thread, so the reference is unique. The freed block is large
-                // enough to hold an address.
+                // SAFETY: the program is single-threaded, so this is the only reference to the
+                // allocator's state. Every block is large enough to store the address of the next
+                // free block.
                 unsafe {
                     let state = &mut *self.state.get();
                     *block.cast::<usize>() = state.free[class];
@@ -165,7 +170,8 @@ unsafe impl GlobalAlloc for OneThread {
         match (before, after) {
             (Some(before), Some(after)) if before == after => return block,
             (None, None) => {
-                // SAFETY: `alloc` created this mapping with the old size.
+                // SAFETY: `block` has its own mapping, which `alloc` created with the size in
+                // `layout`.
                 let moved = unsafe { libc::mremap(block.cast(), layout.size().max(1), size, libc::MREMAP_MAYMOVE) };
                 return if moved == libc::MAP_FAILED { null_mut() } else { moved.cast() };
             }
@@ -173,8 +179,8 @@ unsafe impl GlobalAlloc for OneThread {
         }
         // SAFETY: the caller guarantees that `size` is valid for this alignment.
         let wanted = unsafe { Layout::from_size_align_unchecked(size, layout.align()) };
-        // SAFETY: the blocks do not overlap, and both hold the copied length. The old one is freed
-        // with its own layout.
+        // SAFETY: the old and new blocks are separate allocations, and each is at least as long as
+        // the number of bytes copied. The old block is freed with the layout it was allocated with.
         unsafe {
             let moved = self.alloc(wanted);
             if !moved.is_null() {

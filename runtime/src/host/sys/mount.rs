@@ -34,7 +34,8 @@ pub fn clone_tree(dir: BorrowedFd<'_>, path: &[u8], recursive: bool) -> nix::Res
 /// Returns a non-recursive detached clone of the mount at the absolute `path`, with `attr` applied.
 /// Takes one system call on Linux 6.15+ and two otherwise.
 pub fn clone_with(path: &[u8], attr: Attr) -> nix::Result<OwnedFd> {
-    /// The system call number, identical on all supported architectures.
+    /// The system call number of open_tree_attr(2), which is the same on all supported
+    /// architectures.
     const SYS_OPEN_TREE_ATTR: libc::c_long = 467;
     let (text, how) = (c_path(path)?, raw(attr));
     let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;

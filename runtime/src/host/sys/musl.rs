@@ -6,8 +6,9 @@
 
 use std::ffi::{c_char, c_int, c_uint, c_void};
 
-/// Pretends to be glibc 2.24. Rust's std checks this version to decide whether posix_spawn(3)
-/// reports exec failures. musl's implementation does report them.
+/// Stands in for glibc's version function when linking against musl, and reports version 2.24.
+/// Rust's std uses posix_spawn(3) only from that version on, because older ones do not report exec
+/// failures. musl does report them.
 #[unsafe(no_mangle)]
 extern "C" fn gnu_get_libc_version() -> *const c_char {
     c"2.24".as_ptr()

@@ -9,7 +9,8 @@ use super::check;
 /// Brings the loopback interface of this process's network namespace up; the kernel gives it
 /// 127.0.0.1 and ::1.
 pub fn loopback_up() -> nix::Result<()> {
-    // Any socket accepts this ioctl, and a unix socket works even without IPv4 support.
+    // The ioctl that sets interface flags works on a socket of any family. Use a unix socket,
+    // because the kernel may lack IPv4 support.
     let socket = socket(AddressFamily::Unix, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
     // SAFETY: `ifreq` is a plain C struct for which all-zero bytes are a valid value.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };

@@ -43,7 +43,8 @@ pub fn openat2(dir: BorrowedFd<'_>, path: &[u8], flags: i32, mode: u32, resolve:
 
 /// Takes ownership of an inherited descriptor, if it is open.
 pub fn adopt(fd: RawFd) -> nix::Result<OwnedFd> {
-    // SAFETY: F_GETFD has no side effects.
+    // SAFETY: F_GETFD only reads the descriptor's flags and takes no pointers. It fails harmlessly
+    // if `fd` is not open.
     check(unsafe { libc::fcntl(fd, libc::F_GETFD) }.into())?;
     // SAFETY: the descriptor is open, and the caller transfers its ownership.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
@@ -55,7 +56,8 @@ pub fn close_all(fds: Vec<OwnedFd>) {
     numbers.sort_unstable();
     for row in numbers.chunk_by(|one, next| *one + 1 == *next) {
         let (Some(first), Some(last)) = (row.first(), row.last()) else { continue };
-        // SAFETY: we own every descriptor in this range, taken from `fds` above.
+        // SAFETY: every descriptor from `first` to `last` was taken out of `fds`, so this function
+        // owns it and nothing else will use or close it.
         unsafe { libc::syscall(libc::SYS_close_range, *first, *last, 0) };
     }
 }

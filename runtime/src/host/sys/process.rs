@@ -82,10 +82,11 @@ pub fn begin() {
     // SAFETY: `standard` holds three entries and outlives the call.
     let answer = unsafe { libc::poll(standard.as_mut_ptr(), 3, 0) };
     for fd in standard.iter().filter(|one| answer < 0 || one.revents & libc::POLLNVAL != 0).map(|one| one.fd) {
-        // SAFETY: F_GETFD has no side effects.
+        // SAFETY: F_GETFD only reads the descriptor's flags and takes no pointers. It fails
+        // harmlessly if `fd` is not open.
         let open = unsafe { libc::fcntl(fd, libc::F_GETFD) } >= 0;
         // SAFETY: the path is a constant C string. `open` returns the lowest free descriptor, which
-        // is `fd`, and it is never closed.
+        // is the closed stdio descriptor `fd`. It stays open for the life of the process.
         if !open && unsafe { libc::open(c"/dev/null".as_ptr(), libc::O_RDWR) } != fd {
             super::clone::exit_now(1);
         }
@@ -107,8 +108,8 @@ impl RawArgv {
     /// `main`.
     pub fn read(&self, count: libc::c_int) -> Vec<OsString> {
         WORDS.store(self.0.cast_mut(), Ordering::Relaxed);
-        // SAFETY: this value can only be the argv of `main`, which holds `count` C strings that
-        // live as long as the process.
+        // SAFETY: a `RawArgv` is only ever the argv that libc passed to `main`. That array holds
+        // `count` C strings, which live as long as the process.
         let word = |at| unsafe { CStr::from_ptr(*self.0.add(at)) };
         (0..usize::try_from(count).unwrap_or(0)).map(|at| OsStr::from_bytes(word(at).to_bytes()).to_owned()).collect()
     }
@@ -145,8 +146,8 @@ pub fn set_dumpable(dumpable: bool) -> nix::Result<()> {
     prctl(libc::PR_SET_DUMPABLE, dumpable.into(), 0).map(drop)
 }
 
-/// Sets the umask. Uses the raw system call, because wrappers assume it cannot fail but seccomp may
-/// deny it.
+/// Sets the umask with the raw system call. The usual wrappers assume that the call cannot fail,
+/// but a seccomp filter may deny it.
 pub fn set_umask(mask: u32) {
     // SAFETY: the call takes no pointers.
     unsafe { libc::syscall(libc::SYS_umask, mask) };
@@ -202,7 +203,8 @@ pub fn close_all_but(first: u32, kept: &[RawFd]) -> nix::Result<()> {
 /// Returns `true` if `fd` is open without close-on-exec. The runtime sets that flag on its own
 /// descriptors, so such a descriptor came from the caller.
 pub fn is_inherited(fd: RawFd) -> bool {
-    // SAFETY: F_GETFD has no side effects.
+    // SAFETY: F_GETFD only reads the descriptor's flags and takes no pointers. It fails harmlessly
+    // if `fd` is not open.
     let flags = unsafe { libc::fcntl(fd, libc::F_GETFD) };
     flags >= 0 && flags & libc::FD_CLOEXEC == 0
 }
@@ -232,7 +234,7 @@ pub fn set_key_permissions(key: libc::c_long, permissions: u32) -> nix::Result<(
     check(unsafe { libc::syscall(libc::SYS_keyctl, KEYCTL_SETPERM, key, permissions) }).map(drop)
 }
 
-/// Sets the execution domain.
+/// Sets the process's personality(2), for example to report a 32-bit architecture.
 pub fn personality(domain: u64) -> nix::Result<()> {
     // SAFETY: the call takes no pointers.
     check(unsafe { libc::personality(domain) }.into()).map(drop)
@@ -323,7 +325,8 @@ pub fn execve_fd(file: BorrowedFd<'_>, args: &Vector, env: &Vector) -> nix::Resu
 /// Duplicates `from` onto descriptor `to`, without close-on-exec.
 pub fn dup_to(from: BorrowedFd<'_>, to: RawFd) -> nix::Result<()> {
     if from.as_raw_fd() == to {
-        // SAFETY: clears the close-on-exec flag of a live descriptor.
+        // SAFETY: `to` is the same open descriptor as `from`, and F_SETFD takes no pointers. The
+        // call only clears the close-on-exec flag.
         return check(unsafe { libc::fcntl(to, libc::F_SETFD, 0) }.into()).map(drop);
     }
     // SAFETY: callers pass only stdio or preserved descriptors as `to`, and no Rust value owns

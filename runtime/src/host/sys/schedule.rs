@@ -7,7 +7,8 @@ use crate::plan::schedule::Attr;
 /// Sets the CPU scheduling of this process.
 pub fn set_attr(mut attr: Attr) -> nix::Result<()> {
     attr.size = 48;
-    // SAFETY: the structure is at least as long as its size field says and outlives the call.
+    // SAFETY: `attr` outlives the call, and the kernel reads no more of it than its `size` field
+    // states.
     check(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attr, 0) }).map(drop)
 }
 
@@ -28,8 +29,8 @@ pub fn set_affinity(mask: &[u64]) -> nix::Result<()> {
 
 /// Lets this process run on every CPU of its cpuset, whatever its parent was restricted to.
 pub fn reset_affinity() {
-    // Request all CPUs, and the kernel limits the mask to the cgroup's cpuset. Ignore errors,
-    // because the process can still run with its inherited affinity.
+    // Request all CPUs. The kernel reduces the mask to the CPUs that the cgroup's cpuset allows.
+    // Ignore errors, because the process can still run with its inherited affinity.
     let _ = set_affinity(&[u64::MAX; 128]);
 }
 
@@ -47,7 +48,8 @@ pub fn affinity() -> nix::Result<Vec<u64>> {
 pub fn set_memory_policy(mode: i32, mask: &[u64]) -> nix::Result<()> {
     let bits = mask.len() * u64::BITS as usize;
     let pointer = if mask.is_empty() { std::ptr::null() } else { mask.as_ptr() };
-    // The kernel reads one bit fewer than `maxnode`, so add one.
+    // set_mempolicy(2) reads only `maxnode - 1` bits of the mask, so pass the number of bits plus
+    // one.
     let bits = if mask.is_empty() { 0 } else { bits + 1 };
     // SAFETY: the kernel reads exactly the bits in `mask`. An empty mask is passed as NULL with
     // length 0.

@@ -38,7 +38,8 @@ pub fn install(program: &[sock_filter], flags: u32) -> io::Result<Option<OwnedFd
 
 /// Makes the child spawned by `command` install the filter right before `execve`.
 pub fn install_in(command: &mut Command, program: Vec<sock_filter>, flags: u32) {
-    // SAFETY: between fork and execve `install` makes one system call and neither allocates nor
+    // SAFETY: the closure runs between fork and execve, where only async-signal-safe code is
+    // allowed. `install` qualifies, because it makes one system call and neither allocates nor
     // locks.
     unsafe { command.pre_exec(move || install(&program, flags).map(drop)) };
 }

@@ -79,9 +79,10 @@ impl Emulated {
     /// Returns the writes that change this state into `target`.
     pub fn transition(&self, target: &Self) -> Vec<Line> {
         let mut lines = Vec::new();
-        // Reset the cgroup by writing `a` if its default policy changes. Also reset it if it
-        // currently allows by default, because `devices.list` then does not show the existing deny
-        // rules.
+        // Writing `a` resets the cgroup's device rules, after which all of them are written again.
+        // This is needed if the default policy changes. It is also needed if the cgroup currently
+        // allows by default, because `devices.list` then hides the deny rules that would have to be
+        // removed.
         let start_over = self.allow || self.allow != target.allow;
         if start_over {
             lines.push(Line { allow: target.allow, text: "a".to_owned() });
@@ -101,7 +102,8 @@ impl Emulated {
         lines
     }
 
-    /// Returns `true` if `shown`, parsed from `devices.list`, is consistent with this state.
+    /// Returns `true` if the kernel's device list matches the rules in `self`. `shown` is the
+    /// parsed content of `devices.list`.
     pub fn is_shown_by(&self, shown: &Self) -> bool {
         self.allow == shown.allow && (self.allow || self.exceptions == shown.exceptions)
     }

@@ -81,9 +81,9 @@ pub fn program(rules: &[Rule]) -> Vec<u64> {
 /// within eBPF's limit of 32,767 instructions.
 const GROUP_MAX: usize = 1024;
 
-/// Returns the major and minor number of `rule` if it can be compiled in one group with its
-/// neighbours. To qualify, the rule must cover `rwm`, name a specific major number, and match
-/// `kind` and `allow`.
+/// Checks whether the device rule can be compiled in one group with its neighbours, and returns its
+/// major and minor number if so. The rule must cover read, write and mknod, name a specific major
+/// number, and have the given `kind` and `allow` values.
 fn alike(rule: &Rule, allow: bool, kind: Kind) -> Option<(u32, Option<u32>)> {
     match *rule {
         Rule::Some { allow: also, devices, access: Access::ALL } if also == allow && devices.kind == kind => {
@@ -127,8 +127,9 @@ fn group(allow: bool, kind: Kind, numbers: &[(u32, Option<u32>)]) -> Vec<u64> {
         let minors = run.iter().filter_map(|(_, minor)| *minor).map(u32::cast_signed);
         tests.extend(minors.map(|minor| (JUMP32_EQUAL_IMM, MINOR, minor, To::Answer)));
         if let Some(settled) = tests.last_mut().filter(|_| is_last) {
-            // Invert the last comparison, so that a match falls through to the return instructions
-            // and a mismatch jumps over them.
+            // The earlier comparisons jump to the group's return instructions on a match. The last
+            // one directly precedes those instructions, so invert it: a match falls through, and a
+            // mismatch jumps over them.
             (settled.0, settled.3) = (JUMP32_NOT_EQUAL_IMM, To::Behind);
         }
     }

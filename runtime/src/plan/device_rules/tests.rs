@@ -188,7 +188,8 @@ fn random_list(rng: &mut Rng) -> Vec<LinuxDeviceCgroup> {
     (0..rng.below(9))
         .map(|_| {
             let kind = ["a", "b", "c"][usize::try_from(rng.below(3)).unwrap()];
-            // Favour `rwm`, to exercise the grouping of adjacent full-access rules.
+            // Generate `rwm` more often than other permissions. The eBPF compiler combines adjacent
+            // `rwm` rules, and that code should be tested too.
             let access = ["r", "w", "m", "rw", "rm", "wm", "rwm", "rwm", "rwm", "rwm"];
             let access = access[usize::try_from(rng.below(10)).unwrap()];
             device(rng.below(2) == 0, kind, number(rng), number(rng), access)

@@ -159,7 +159,8 @@ impl Arch {
         self.0.audit & LITTLE != 0
     }
 
-    /// Returns `true` if the architecture multiplexes calls through `socketcall` and `ipc`.
+    /// Returns `true` if this architecture makes socket and System V IPC calls indirectly, through
+    /// socketcall(2) and ipc(2).
     pub(super) fn multiplexes(self) -> bool {
         matches!(
             self.0.name,

@@ -58,8 +58,9 @@ pub(super) fn program(sections: &BTreeMap<u32, Vec<Section>>, default: u32, host
     ordered.sort_by_key(|(audit, _)| **audit != host.audit());
     for (audit, sections) in ordered {
         let body = body(sections, default);
-        // If the architecture does not match, skip its code with a separate unconditional jump. A
-        // conditional jump can skip at most 255 instructions.
+        // If the architecture matches, skip the next instruction and run this architecture's code.
+        // Otherwise that instruction jumps over the code. It is a separate, unconditional jump
+        // because a conditional one can skip at most 255 instructions.
         code.push(instruction(JUMP_EQUAL, 1, 0, *audit));
         code.push(jump(body.len()));
         code.extend(body);
@@ -92,11 +93,11 @@ fn body(sections: &[Section], default: u32) -> Vec<sock_filter> {
     code
 }
 
-/// Splits the system call numbers into ranges that share a verdict, and returns each range as
-/// (first number, verdict).
+/// Splits the system call numbers into ranges for which the filter makes the same decision. Returns
+/// each range as (first number, decision).
 ///
-/// `base` is added to every call number. `foreign` is the first number of an ABI that the profile
-/// does not allow, such as x32 on x86_64.
+/// `base` is an offset added to every call number, as the x32 ABI needs. `foreign` is the first
+/// call number of an ABI that the profile does not allow, such as x32 on x86_64.
 fn intervals(section: &Section, base: u32, foreign: Option<u32>) -> Vec<(u32, Verdict)> {
     let mut found: Vec<(u32, Verdict)> = Vec::new();
     let mut push = |start: u32, verdict: Verdict| match found.last_mut() {
@@ -115,8 +116,8 @@ fn intervals(section: &Section, base: u32, foreign: Option<u32>) -> Vec<(u32, Ve
     }
     match section.newest {
         Some(newest) => {
-            // Numbers after the last rule, up to the highest number in the profile (`newest`), get
-            // the default action. Higher numbers get ENOSYS.
+            // `newest` is the highest system call number that the profile names. Calls up to that
+            // number that have no rule get the default action. Higher numbers get ENOSYS.
             if newest + base >= next {
                 push(next, Verdict::Always(section.default));
             }
@@ -126,8 +127,9 @@ fn intervals(section: &Section, base: u32, foreign: Option<u32>) -> Vec<(u32, Ve
             push(next, Verdict::Always(section.default));
             if let Some(foreign) = foreign {
                 push(foreign, Verdict::Always(KILL_THREAD));
-                // Apply the default action to system call number -1 instead of killing the thread.
-                // It looks like an x32 number, but a ptrace tracer uses it to skip a call.
+                // System call number -1 lies in the range of the forbidden x32 ABI, which would
+                // kill the thread. Apply the default action instead, because a ptrace tracer sets
+                // that number to skip a call.
                 push(u32::MAX, Verdict::Always(section.default));
             }
         }
@@ -177,8 +179,9 @@ impl ReverseEmitter {
 
     fn answer(&mut self, value: u32) -> usize {
         match self.answers.iter_mut().find(|(known, _)| *known == value) {
-            // Reuse an existing return instruction only if it is within half the maximum jump
-            // distance. The margin allows for code emitted before the jump that targets it.
+            // Reuse an existing instruction that returns this value if it is within half the
+            // maximum jump distance. The other half is a reserve, because more code may be emitted
+            // before the jump to that instruction.
             Some((_, place)) if self.code.len() - *place < REACH / 2 => *place,
             Some((_, place)) => {
                 *place = self.code.len();
@@ -205,9 +208,10 @@ impl ReverseEmitter {
             _ => {
                 let (low, high) = intervals.split_at(intervals.len() / 2);
                 let (mut right, mut left) = (self.tree(high), self.tree(low));
-                // Reach a distant target through an extra unconditional jump. The check for `right`
-                // uses `>=` because an extra jump for `left` would move `right` one instruction
-                // further away.
+                // A conditional jump reaches at most `REACH` instructions, so route a more distant
+                // target through an extra unconditional jump. The check for `right` is stricter by
+                // one, because an extra jump for `left` would move `right` one instruction further
+                // away.
                 if self.distance(right) >= REACH {
                     right = self.leap(right);
                 }

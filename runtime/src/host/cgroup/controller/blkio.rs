@@ -8,7 +8,8 @@ use super::super::error::CgroupError;
 use super::some;
 
 pub(in super::super) fn apply_v1(dir: Dir<'_>, io: &LinuxBlockIo) -> Result<(), CgroupError> {
-    // The file name depends on the I/O scheduler: CFQ in old kernels, BFQ in new ones.
+    // The name of the weight file depends on the kernel's I/O scheduler: `blkio.NAME` with CFQ in
+    // old kernels, and `blkio.bfq.NAME` with BFQ in new ones.
     let bfq = |name: &str| {
         if dir.has(&format!("blkio.{name}")) { format!("blkio.{name}") } else { format!("blkio.bfq.{name}") }
     };

@@ -27,8 +27,9 @@ pub(in super::super) fn apply_v1(dir: Dir<'_>, cpu: &LinuxCpu) -> Result<(), Cgr
     let quota = some(cpu.quota);
     let period = some(cpu.period).map(|value| ("cpu.cfs_period_us", value.to_string()));
     let burst = cpu.burst.map(|value| ("cpu.cfs_burst_us", value.to_string()));
-    // The kernel may reject a new period or burst with EINVAL while the old quota is in place. In
-    // that case, retry after writing the new quota.
+    // Try to write the new period and burst before the quota. The kernel checks them against the
+    // old quota and may reject them with EINVAL. A rejected value is written again below, after the
+    // new quota.
     let late_period = try_early(dir, period, quota.is_some())?;
     let late_burst = try_early(dir, burst, quota.is_some())?;
     if let Some(quota) = quota {
@@ -48,7 +49,8 @@ fn is_idle(dir: Dir<'_>) -> bool {
     dir.number("cpu.idle").is_ok_and(|idle| idle == 1)
 }
 
-/// Reads the shares back and fails if the kernel silently clamped them.
+/// Reads `cpu.shares` after it was written, and fails if it differs from `shares`. The kernel
+/// silently clamps an out-of-range value instead of rejecting it.
 fn check_shares(dir: Dir<'_>, shares: u64) -> Result<(), CgroupError> {
     let found = dir.number("cpu.shares")?;
     let bound = if shares > found { "maximum" } else { "minimum" };
@@ -122,10 +124,12 @@ pub(in super::super) fn apply_v2(dir: Dir<'_>, cpu: &LinuxCpu) -> Result<(), Cgr
     Ok(())
 }
 
-/// Converts v1 shares (2 to 262144, default 1024) to a v2 weight (1 to 10000, default 100).
+/// Converts cgroup v1 CPU shares to a v2 weight. Shares range from 2 to 262144 with a default of
+/// 1024, and weights from 1 to 10000 with a default of 100.
 ///
-/// Uses a quadratic in log space that maps minimum, default and maximum exactly. A linear map would
-/// turn the default 1024 into 39 and starve containers that compete with services of weight 100.
+/// The conversion is quadratic in the logarithm of `shares`, so that the minimum, default and
+/// maximum all correspond. A linear conversion would turn the default 1024 into 39. Containers
+/// would then get far less CPU time than host services, which have weight 100.
 pub(in super::super) fn weight(shares: u64) -> u64 {
     match shares {
         0..=2 => 1,

@@ -36,8 +36,9 @@ pub(in super::super) fn apply_v2(dir: Dir<'_>, cpu: &LinuxCpu) -> Result<(), Cgr
     Ok(())
 }
 
-/// Fills the empty `cpus` and `mems` files of a v1 cpuset and its ancestors with their parents'
-/// values.
+/// Initializes a cgroup v1 cpuset by copying `cpuset.cpus` and `cpuset.mems` from its parent if
+/// they are empty. Empty ancestors are initialized first. `fresh` means that `dir` was just
+/// created.
 pub(in super::super) fn inherit_v1(dir: &Path, mount: &Path, fresh: bool) -> Result<(), CgroupError> {
     if dir == mount || !dir.starts_with(mount) {
         return Ok(());
@@ -65,8 +66,8 @@ pub(in super::super) fn inherit_v1(dir: &Path, mount: &Path, fresh: bool) -> Res
     Ok(())
 }
 
-/// Fast path for a new cpuset: copies the parent's values. Returns `false` if they are empty or
-/// copying fails.
+/// Copies the allowed CPUs and memory nodes from the parent cgroup into a newly created cpuset.
+/// Returns `false` if the parent's values are empty or copying fails.
 fn inherit_fresh(here: Dir<'_>) -> bool {
     let Some(parent) = here.path().parent().map(Dir::new) else { return false };
     ["cpuset.cpus", "cpuset.mems"]

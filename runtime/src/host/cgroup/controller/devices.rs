@@ -8,7 +8,8 @@ use super::super::error::CgroupError;
 use crate::host::sys::bpf;
 use crate::plan::device_rules::{self, DeviceError, Emulated, Rule};
 
-/// The name that identifies our eBPF programs. bpf(2) allows at most 15 bytes.
+/// The name given to the runtime's eBPF device filters, so that they can be told apart from those
+/// of other software. bpf(2) allows at most 15 bytes.
 const PROGRAM_NAME: &str = "shoal_devices";
 
 pub(in super::super) fn invalid(error: DeviceError) -> CgroupError {
@@ -64,7 +65,8 @@ pub(in super::super) fn apply_v2(dir: Dir<'_>, rules: &[Rule]) -> Result<(), Cgr
 fn ours(cgroup: &File) -> std::io::Result<Vec<std::os::fd::OwnedFd>> {
     let mut found = Vec::new();
     for id in bpf::attached(cgroup)? {
-        // Skip a program that was unloaded after it was listed.
+        // Skip an eBPF program that cannot be opened. It may have been unloaded since its id was
+        // listed.
         let Ok(program) = bpf::program_by_id(id) else { continue };
         if bpf::program_name(&program)? == PROGRAM_NAME {
             found.push(program);

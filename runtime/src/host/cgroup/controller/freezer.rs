@@ -14,8 +14,9 @@ use super::super::error::CgroupError;
 /// freezing.
 const FREEZE_TIMEOUT_MS: u64 = 2_000;
 
-/// Number of polls after which a v1 cgroup stuck in FREEZING is briefly thawed. Otherwise a task
-/// forked during the freeze can keep it in that state forever.
+/// Number of times to poll a v1 cgroup in the FREEZING state before thawing it briefly and trying
+/// again. The retry is needed because a process that forks during the freeze can leave the cgroup
+/// in FREEZING forever.
 const POLLS_BEFORE_THAW: u32 = 50;
 
 const V1_PAUSE: Duration = Duration::from_micros(200);
@@ -97,7 +98,8 @@ pub(in super::super) fn wait_event(dir: Dir<'_>, key: &str, value: u64, timeout_
         if left.is_zero() {
             return Err(CgroupError::Timeout { what: format!("{key} {value} in {}", path.display()), ms: timeout_ms });
         }
-        // Poll with a short timeout in case a change between open and poll is missed.
+        // Wait at most 20 ms before reading `cgroup.events` again, so that a missed notification
+        // causes only a short delay.
         let slice = u16::try_from(left.as_millis().clamp(1, 20)).unwrap_or(20);
         let mut fds = [PollFd::new(file.as_fd(), PollFlags::POLLPRI)];
         let _ = nix::poll::poll(&mut fds, PollTimeout::from(slice));

@@ -17,7 +17,8 @@ pub(in super::super) fn apply_v1(
     warn_kernel(memory, warnings);
     below_usage(dir, memory, "memory.usage_in_bytes", "memory.memsw.usage_in_bytes")?;
     match memory.use_hierarchy {
-        // Since Linux 5.11 accounting is always hierarchical. Only older kernels need it enabled.
+        // Write `memory.use_hierarchy` only if it is currently off. That can happen only before
+        // Linux 5.11, because newer kernels always count child cgroups in their parent's usage.
         Some(true) if dir.number_if("memory.use_hierarchy")? == Some(0) => dir.write("memory.use_hierarchy", "1")?,
         Some(false) if dir.number_if("memory.use_hierarchy")? == Some(1) => {
             warnings.push("memory.useHierarchy: false has no effect: this kernel always counts the subtree".to_owned());
@@ -32,7 +33,8 @@ pub(in super::super) fn apply_v1(
         dir.write("memory.oom_control", "1")?;
     }
     match memory.swappiness {
-        // Engines send -1, cast to unsigned, to mean "not set".
+        // Leave swappiness unchanged for `u64::MAX` too. Container engines send that value (-1 cast
+        // to unsigned) to mean "not set".
         None | Some(u64::MAX) => Ok(()),
         Some(value @ 0..=100) => dir.write("memory.swappiness", &value.to_string()),
         Some(value) => Err(CgroupError::Invalid {
@@ -43,12 +45,14 @@ pub(in super::super) fn apply_v1(
     }
 }
 
-/// Writes the memory and memory+swap limits. The kernel enforces `limit <= memsw` on each write, so
-/// the order depends on whether the limits grow or shrink.
+/// Writes the cgroup v1 memory limit and memory+swap limit. The kernel rejects any write that would
+/// put the memory limit above the memory+swap limit. The memory+swap limit is therefore written
+/// first when the limits grow, and last when they shrink.
 fn limits_v1(dir: Dir<'_>, memory: &LinuxMemory) -> Result<(), CgroupError> {
     let limit = some(memory.limit);
     let swap = match (limit, some(memory.swap)) {
-        // Unlimited memory implies unlimited memory+swap, if the kernel accounts for swap.
+        // If memory is unlimited and no swap limit is given, make the memory+swap limit unlimited
+        // too. Its file exists only if the kernel has swap accounting.
         (Some(-1), None) if dir.has(MEMSW) => Some(-1),
         (_, swap) => swap,
     };
@@ -195,8 +199,8 @@ mod tests {
         let memory = LinuxMemory { limit: Some(300), swap: Some(400), ..LinuxMemory::default() };
         apply_v1(tree.dir(), &memory, &mut Vec::new()).unwrap();
         assert_eq!((tree.text(LIMIT), tree.text(MEMSW)), ("300".to_owned(), "400".to_owned()));
-        // Omit the swap limit file so that writing it fails. The memory limit then changes only if
-        // it is written before the swap limit.
+        // Detect the write order by omitting the swap limit file, which makes the update fail at
+        // that write. The memory limit then has its new value only if it was written first.
         let tree = Tree::new(&[(LIMIT, "100\n")]);
         assert!(apply_v1(tree.dir(), &memory, &mut Vec::new()).is_err());
         assert_eq!(tree.text(LIMIT), "100\n");

@@ -282,7 +282,8 @@ fn hugetlb(dir: Dir<'_>, version: Version, stats: &mut Stats) -> Answer {
         let name = entry.file_name();
         let size = name.to_str().and_then(|name| name.strip_prefix("hugetlb.")?.strip_suffix(usage)?.strip_suffix('.'));
         let Some(size) = size.filter(|size| !size.contains('.')) else { continue };
-        // Prefer the reservation counters, which include pages that have not been touched yet.
+        // Use the `rsvd` counters if the kernel has them. Unlike the plain counters, they include
+        // huge pages that a process has reserved but not yet accessed.
         let rsvd = dir.number_if(&format!("hugetlb.{size}.rsvd.{usage}"))?;
         let prefix = if rsvd.is_some() { format!("hugetlb.{size}.rsvd") } else { format!("hugetlb.{size}") };
         let found = match version {

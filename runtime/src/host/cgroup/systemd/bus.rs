@@ -17,7 +17,8 @@ use super::{MANAGER, SYSTEMD};
 /// Timeout for one reply. systemd normally replies within a millisecond.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of signals queued while waiting for a reply. The oldest are dropped first.
+/// Maximum number of D-Bus signals to queue while waiting for a method reply. When the queue is
+/// full, the oldest signal is dropped.
 const SIGNALS_MAX: usize = 256;
 
 /// Maximum length of a line in the authentication handshake.
@@ -52,11 +53,13 @@ pub enum BusError {
         name: String,
         message: String,
     },
-    /// The job finished with a result other than `done`.
+    /// A systemd job, such as starting or stopping a unit, finished with a result other than
+    /// `done`.
     #[error("the job of unit {unit} ended with {result:?}")]
     Job {
         unit: String,
-        /// `failed`, `canceled`, `timeout`, `dependency` or `skipped`.
+        /// The job result that systemd reported: `failed`, `canceled`, `timeout`, `dependency` or
+        /// `skipped`.
         result: String,
     },
     /// The job did not finish in time.
@@ -78,7 +81,8 @@ pub(super) struct Bus {
 fn addresses(user: bool) -> Vec<(PathBuf, bool)> {
     let from = |name: &str| {
         let text = std::env::var(name).ok()?;
-        // Take the first path from a list such as `unix:path=/run/dbus/system_bus_socket,guid=…;…`.
+        // Extract the first socket path from the D-Bus address, which is a `;`-separated list such
+        // as `unix:path=/run/dbus/system_bus_socket,guid=…;…`.
         let path = text
             .split(';')
             .find_map(|one| one.strip_prefix("unix:")?.split(',').find_map(|key| key.strip_prefix("path=")));
@@ -235,7 +239,8 @@ impl Bus {
         deadline: Instant,
     ) -> Result<(), BusError> {
         let root = "/org/freedesktop/systemd1";
-        // systemd only emits `JobRemoved` if a client has subscribed.
+        // Subscribe to systemd's signals first. The `JobRemoved` signal reports the end of the job,
+        // and systemd sends it only if a client has subscribed.
         match self.call(SYSTEMD, root, MANAGER, "Subscribe", "", Writer::default()) {
             Err(BusError::Refused { name, .. }) if name.ends_with("AlreadySubscribed") => {}
             result => drop(result?),
@@ -293,7 +298,8 @@ impl Bus {
     }
 }
 
-/// Connects with a timeout, because `connect` blocks if a stuck server's backlog is full.
+/// Connects to a unix socket with a timeout. A plain `connect` would block forever if the server
+/// has hung and its listen backlog is full.
 fn dial(path: &PathBuf) -> io::Result<UnixStream> {
     let fd: OwnedFd = socket(AddressFamily::Unix, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
     let limit = TimeVal::seconds(i64::try_from(ANSWER_TIMEOUT.as_secs()).unwrap_or(10));

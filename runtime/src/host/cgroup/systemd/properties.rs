@@ -26,7 +26,7 @@ pub(super) fn scope(name: &str, slice: &str, pid: i32, v2: bool) -> Vec<Property
         all.push(property("Wants", Value::Texts(vec![slice.to_owned()])));
     } else {
         all.push(property("Slice", Value::Text(slice.to_owned())));
-        // Delegate the cgroup subtree, so that systemd does not modify it.
+        // Set `Delegate`, which tells systemd not to modify the cgroups below this unit.
         all.push(property("Delegate", Value::Bool(true)));
     }
     all.push(property("PIDs", Value::U32s(vec![pid.unsigned_abs()])));
@@ -79,8 +79,8 @@ pub(super) fn limits(resources: &LinuxResources, v2: bool, version: u32) -> Resu
         }
     }
     if let Some(limit) = resources.pids.as_ref().and_then(|pids| pids.limit) {
-        // Raise a limit of 0 to 1, because systemd rejects `TasksMax=0`. Both values prevent the
-        // init process from forking.
+        // Raise a pids limit of 0 to 1, because systemd rejects `TasksMax=0`. The effect is the
+        // same: the init process counts as one task, so it cannot fork.
         let limit = if limit < 0 { NO_LIMIT } else { limit.unsigned_abs().max(1) };
         all.push(property("TasksMax", Value::U64(limit)));
     }
@@ -169,7 +169,8 @@ fn bits(text: &str) -> Result<Vec<u8>, CgroupError> {
     if mask.is_empty() { Err(wrong()) } else { Ok(mask) }
 }
 
-/// Returns the device rules as properties, so that a systemd reload does not undo them.
+/// Converts the container's device rules to systemd unit properties. Without them,
+/// `systemctl daemon-reload` would undo the rules that the runtime applied to the cgroup.
 pub(super) fn devices(resources: &LinuxResources) -> Result<Vec<Property>, CgroupError> {
     let rules = device_rules::rules(&resources.devices).map_err(super::super::controller::devices::invalid)?;
     let majors = std::fs::read_to_string("/proc/devices").unwrap_or_default();
@@ -180,9 +181,9 @@ fn device_properties(rules: &[Rule], majors: &str) -> Vec<Property> {
     let open =
         rules.iter().rev().find_map(|rule| if let Rule::Everything { allow } = rule { Some(*allow) } else { None });
     if open == Some(true) {
-        // The rules allow all devices by default and may deny some. systemd supports only allow
-        // lists, so let it allow everything. The runtime's own device filter enforces the deny
-        // rules.
+        // The container's rules allow all devices except those explicitly denied. systemd cannot
+        // express a deny list, so tell it to allow everything. The runtime enforces the deny rules
+        // itself through the devices cgroup.
         return vec![
             property("DevicePolicy", Value::Text("auto".to_owned())),
             property("DeviceAllow", Value::Pairs(Vec::new())),
