@@ -118,7 +118,8 @@ pub(crate) fn unpack(bytes: &[u8]) -> String {
     std::fs::create_dir(&root).expect("a new folder");
     std::fs::create_dir(&outside).expect("a new folder");
     std::fs::write(outside.join("canary"), "alive").expect("a new file");
-    // Symlinks that a malicious entry could use to escape from the root.
+    // Create symlinks that point out of the destination directory, so that a malicious layer entry
+    // has a way to attempt an escape.
     for (link, target) in [("up", ".."), ("out", "../outside"), ("far", outside.to_str().expect("UTF-8"))] {
         std::os::unix::fs::symlink(target, root.join(link)).expect("a new link");
     }

@@ -37,7 +37,8 @@ impl Store {
                         match self.verify_blob(&digest) {
                             Ok(true) => {}
                             Ok(false) => checked.problems.push(format!("blob {digest} is damaged")),
-                            // The blob was garbage-collected during the check.
+                            // Garbage collection deleted the blob after the directory was listed.
+                            // That is not a problem, so just leave it out of the count.
                             Err(StoreError::Missing { .. }) => checked.blobs -= 1,
                             Err(error) => checked.problems.push(format!("blob {digest}: {error}")),
                         }
@@ -62,8 +63,8 @@ impl Store {
             Err(StoreError::Missing { .. }) => Ok(None),
             other => other.map(Some),
         };
-        // Count a blob as present if looking it up fails. The digest check above has already
-        // reported unreadable blobs, and they should not also be reported as missing.
+        // Treat a blob as present if looking it up fails. An unreadable blob was already reported
+        // by the digest check above, and must not be reported a second time as missing.
         let has = |digest: &Digest| self.has(digest).unwrap_or(true);
         let lost = crate::registry::storage::lost(&registry, &read, &has);
         checked.problems.extend(lost.map_err(StoreError::io("read the registry's folder", &registry))?);
@@ -130,9 +131,9 @@ impl Store {
                 continue;
             };
             if layer.meta.below.needs.is_some() {
-                // There is no tar to verify in this directory. The layer depends on its lower
-                // layers, so its data is stored under a different name and this directory holds
-                // only metadata.
+                // Skip a layer that has no tar to verify. A layer that cannot be built without its
+                // lower layers is unpacked together with them elsewhere, and its own directory
+                // holds only metadata.
                 continue;
             }
             checked.layers += 1;

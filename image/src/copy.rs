@@ -88,7 +88,9 @@ impl FromStr for Place {
             "docker-archive" => Self::DockerArchive(path, name.map(|name| name.parse()).transpose()?),
             "dir" => Self::Dir(PathBuf::from(rest)),
             "store" => Self::Store(rest.to_owned()),
-            // Reject unsupported transports. Other text with a colon is a name with a tag or port.
+            // Reject text that looks like a transport but is not supported, such as `ostree:…` or
+            // `http://…`. Any other text is an image name in the local store, where the colon
+            // starts a tag or port.
             other
                 if rest.starts_with("//")
                     || matches!(other, "containers-storage" | "docker-daemon" | "ostree" | "sif") =>
@@ -331,7 +333,8 @@ async fn move_blobs(
             return Ok(0);
         }
         let Some(file) = source.blob(blob, progress).await? else {
-            // Foreign layers are referenced by URL and are not copied.
+            // The source does not store this blob, because it is a foreign layer that is hosted at
+            // an external URL. There is nothing to copy.
             progress.event(Event::Exists { digest: &blob.digest });
             return Ok(0);
         };

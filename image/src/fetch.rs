@@ -121,8 +121,9 @@ pub(crate) fn blobs<'a>(manifests: impl IntoIterator<Item = &'a Manifest>) -> Ve
     let mut seen = HashSet::new();
     let mut blobs = Vec::new();
     for manifest in manifests {
-        // Only an index can have manifests as children. Treat every child of an image manifest as a
-        // blob, even if its media type claims that it is a manifest.
+        // Decide which children are blobs and which are manifests. Only an index can list
+        // manifests. Every child of an image manifest counts as a blob, even if its media type
+        // claims otherwise.
         let is_blob = |child: &&Descriptor| manifest.index().is_none() || !media::is_document(&child.media_type);
         blobs.extend(manifest.children().filter(is_blob).filter(|child| seen.insert(child.digest)));
     }

@@ -42,14 +42,17 @@ pub struct Options {
     pub dry_run: bool,
 }
 
-/// Maximum number of marking passes before the exclusive lock is taken.
+/// Maximum number of preliminary passes that look for reachable content before the garbage
+/// collector takes its exclusive lock.
 const PASSES_MAX: usize = 4;
-/// Target duration of a marking pass. Once a pass without the GC lock is this fast, the collector
-/// takes the lock and runs the final pass.
+/// The garbage collector repeats its search for reachable content, without a lock, until one pass
+/// takes less than this. It then takes the exclusive lock for a final pass, which should be equally
+/// short.
 const SHORT: Duration = Duration::from_millis(200);
 
-/// Cache of parsed manifests and configs, which are immutable. Manifests are also keyed by media
-/// type, because the type affects parsing.
+/// The garbage collector's cache of parsed manifests and image configs. Entries never go stale,
+/// because blobs are immutable. A manifest's key includes its media type, because the type affects
+/// how it is parsed.
 #[derive(Default)]
 struct Known {
     children: HashMap<(Digest, String), Vec<Descriptor>>,
@@ -65,9 +68,9 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
     let turn = layout::open_lock(&turn_path)?;
     turn.lock().map_err(StoreError::io("lock", &turn_path))?;
     let mut known = Known::default();
-    // Mark reachable content before taking the GC lock. This caches the parsed manifests in
-    // `known`, so the final pass blocks writers only briefly. If a pass is slow, run another one to
-    // also cache the images that were pushed in the meantime.
+    // Search for reachable content once before taking the GC lock. This caches the parsed manifests
+    // in `known`, so that the final search under the lock is fast and blocks writers only briefly.
+    // If a search is slow, repeat it to also cache the images that were added meanwhile.
     let mut needed = HashSet::new();
     for _ in 0..PASSES_MAX {
         let began = Instant::now();
@@ -85,9 +88,10 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
         let lock_path = store.path().join("gc.lock");
         let lock = layout::open_lock(&lock_path)?;
         lock.lock().map_err(StoreError::io("lock", &lock_path))?;
-        // Read the leases (blobs in use by running processes) before marking from tags. A pull
-        // first tags its image and then drops its lease. In the opposite order, a pull that
-        // finished between the two steps would be missed by both and lose its blobs.
+        // Read the leases (lists of blobs in use by running processes) first, and the tagged images
+        // second. A pull tags its image before it drops its lease, so this order always finds its
+        // blobs in one of the two. In the opposite order, a pull that finished between the two
+        // reads would be missed and lose its blobs.
         let mut needed = lease::held(store.path())?;
         needed.extend(mark(store, &mut known)?);
         let idle = idle(store, options, &trash)?;
@@ -100,14 +104,16 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
                 let to = trash.path().join(taken.len().to_string());
                 match std::fs::rename(&path, &to) {
                     Ok(()) if matches!(item, Item::Link) && leftovers::is_young(&to) => {
-                        // A concurrent push has just linked this blob into the repository again, so
-                        // move the link file back out of the trash.
+                        // This registry link file was old when it was listed as garbage, but its
+                        // mtime is now recent. A concurrent push has just reused the blob, so move
+                        // the file back out of the trash.
                         std::fs::rename(&to, &path).map_err(StoreError::io("restore", &path))?;
                         continue;
                     }
                     Ok(()) => taken.push(to),
-                    // Ignore a leftover file that is already gone. A running registry server cleans
-                    // up its own leftovers without taking the GC lock.
+                    // Ignore an abandoned upload or temporary file that is already gone. A running
+                    // registry server also removes such files, and does not take the GC lock to do
+                    // so.
                     Err(error) if error.kind() == std::io::ErrorKind::NotFound && item.is_leftover() => continue,
                     Err(error) => return Err(StoreError::io("remove", &path)(error)),
                 }
@@ -119,7 +125,8 @@ pub fn run(store: &Store, options: Options) -> Result<Report, StoreError> {
             }
         }
     }
-    // Measure and delete the trash without holding the lock.
+    // The garbage is now in the trash directory and the GC lock is released. Add up its size, then
+    // delete it by dropping `trash`.
     report.bytes = taken.iter().map(|path| disk_bytes(path)).sum();
     drop(trash);
     Ok(report)
@@ -130,7 +137,8 @@ enum Item {
     Blob(Digest),
     Layer(Digest, String),
     Leftover,
-    /// A file that links a blob into a registry repository, where the blob is no longer needed.
+    /// A file that records that a repository of the built-in registry contains a blob, when that
+    /// blob is no longer needed.
     Link,
 }
 
@@ -150,9 +158,10 @@ impl Item {
 /// Returns the digests of all blobs and layers reachable from tags, containers and the registry.
 fn mark(store: &Store, known: &mut Known) -> Result<HashSet<Digest>, StoreError> {
     let mut needed = HashSet::new();
-    // Descriptors still to visit. The bool is false for a root and true for a descriptor found
-    // inside another manifest. Only the latter may be treated as a plain blob if it turns out not
-    // to be a manifest.
+    // The descriptors still to visit. The bool is true if the descriptor was listed by another
+    // manifest, and false for a starting point such as a tagged image. A listed descriptor that
+    // does not parse as a manifest is kept as a plain blob, whereas such a starting point is an
+    // error.
     let mut todo: Vec<(Descriptor, bool)> =
         store.layout().index()?.manifests.into_iter().map(|entry| (entry, false)).collect();
     for (_, used) in rootfs::uses(store, true)? {
@@ -161,8 +170,9 @@ fn mark(store: &Store, known: &mut Known) -> Result<HashSet<Digest>, StoreError>
         todo.push((Descriptor::new("", used.manifest, 0), false));
         todo.push((Descriptor::new(media::OCI_CONFIG, used.config, 0), false));
     }
-    // Do not use `needed` as the visited set. A malicious image could list another image's manifest
-    // as a layer. That manifest would then look visited, and its own layers would never be marked.
+    // Track visited manifests and configs separately from `needed`. A malicious image could list
+    // another image's manifest as one of its layers, which adds that digest to `needed`. If that
+    // counted as visited, the other image's layers would never be marked and would be deleted.
     let (mut documents, mut configs) = (HashSet::new(), HashSet::new());
     while let Some((target, within)) = todo.pop() {
         needed.insert(target.digest);
@@ -225,7 +235,8 @@ impl Known {
             return Ok(known.clone());
         }
         let diff_ids = match store.read_blob(config, oci::config::CONFIG_BYTES_MAX) {
-            // An unparsable config, such as that of a mislabelled artifact, references no layers.
+            // Treat a config that does not parse as having no layers. It can belong to a non-image
+            // artifact that uses the image config media type.
             Ok(raw) => ImageConfig::parse(&raw).map(|config| config.rootfs.diff_ids).unwrap_or_default(),
             Err(StoreError::Missing { .. }) => return Ok(Vec::new()),
             Err(error) => return Err(error),
@@ -269,16 +280,17 @@ fn idle(
             items.push((path, Item::Leftover));
         }
     }
-    // Collect layer lock files left by dead processes. Deleting one is safe, because a process that
-    // was waiting for the lock notices the deletion and opens the path again.
+    // Collect the layer lock files that no process holds. Deleting one is safe even if a process
+    // has just opened it: after locking, that process checks that the file still exists, and
+    // otherwise creates a new one.
     for (path, name) in names(&store.path().join("layers"))? {
         if name.ends_with(".lock") && !name.starts_with('.') && is_idle(&path) {
             items.push((path, Item::Leftover));
         }
     }
-    // Collect the temporary files of interrupted atomic writes to `uses/` and `index.json`. Writes
-    // to `uses/` need the GC lock and writes to the index need `index.lock`. While we hold those
-    // locks, any such temporary file must be abandoned.
+    // Collect temporary files left by interrupted writes to `uses/` and `index.json`. A writer
+    // holds the GC lock for `uses/`, and `index.lock` for the index. While we hold the same lock no
+    // write is in progress, so any temporary file is abandoned.
     let mut halves = names(&store.path().join("uses"))?;
     let index_lock = layout::open_lock(&store.path().join("index.lock"))?;
     if index_lock.try_lock().is_ok() {
@@ -428,8 +440,8 @@ mod tests {
         use oci::manifest::ImageIndex;
         let (dir, store) = scratch();
         let good = image(&store, b"good");
-        // The index will falsely list this layer as a manifest. The layer is added to the store
-        // only after the index has been tagged.
+        // Build an index that lists a layer blob with a manifest media type. Add the blob to the
+        // store only after the index has been tagged.
         let layer = b"somebody's layer";
         let false_child = Descriptor::new(media::OCI_MANIFEST, Digest::sha256(layer), layer.len() as u64);
         let raw = serde_json::to_vec(&ImageIndex::new(vec![good.clone(), false_child.clone()])).unwrap();
@@ -446,7 +458,8 @@ mod tests {
         let (_other, other) = scratch();
         crate::archive::load(&other, &*archive.unwrap(), None).unwrap();
         assert!(other.has(&false_child.digest).unwrap());
-        // A corrupt manifest does abort the collection, because its children are unknown.
+        // Unlike the mislabelled layer, a real manifest that is corrupt must make garbage
+        // collection fail, because the blobs that it needs are then unknown.
         std::fs::write(store.layout().blob_path(&good.digest), b"x").unwrap();
         assert!(run(&store, Options::default()).unwrap_err().to_string().contains(&good.digest.to_string()));
     }
@@ -461,15 +474,17 @@ mod tests {
         storage.put_manifest("a/b", &manifest, &raw, None).unwrap();
         let id = store.record(&manifest, &oci::Platform::host()).unwrap().id;
         storage.link_blob("a/b", &id).unwrap();
-        // Make the repository's link to the blob look old. A recent link would protect the blob by
-        // itself, and the test needs the manifest to be the only reference.
+        // Backdate the file that links the blob into the repository. Garbage collection keeps any
+        // recently linked blob, but this test needs the blob to be kept only because the manifest
+        // refers to it.
         let link = dir.path().join("registry/repositories/a/b/_blobs/sha256").join(id.hex());
         let link = std::fs::File::options().write(true).open(link).unwrap();
         link.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(1)).unwrap();
         let mut known = Known::default();
         let needed = mark(&store, &mut known).unwrap();
         assert!(needed.contains(&id));
-        // The second pass uses the cache, so it does not notice the corrupted manifest.
+        // Corrupt the manifest on disk and mark again. The result must not change, which proves
+        // that the second pass uses the cached manifest.
         std::fs::write(store.layout().blob_path(&manifest.digest), b"x").unwrap();
         assert_eq!(mark(&store, &mut known).unwrap(), needed);
     }
@@ -489,8 +504,9 @@ mod tests {
         }
         let raw = store.read_blob(&manifest.digest, 1 << 20).unwrap();
         storage.put_manifest("a/b", &manifest, &raw, None).unwrap();
-        // Make the repository's blob links look old. Recent links would protect the blobs by
-        // themselves, and the test needs the manifest to be the only reference.
+        // Backdate the files that link the blobs into the repository. Garbage collection keeps any
+        // recently linked blob, but this test needs the blobs to be kept only because the manifest
+        // refers to them.
         let links = dir.path().join("registry/repositories/a/b/_blobs/sha256");
         for link in std::fs::read_dir(&links).unwrap() {
             let link = std::fs::File::options().write(true).open(link.unwrap().path()).unwrap();

@@ -50,7 +50,8 @@ pub async fn fetch<E: From<PullError>>(
         Failure::Store(source) => kept(source).into(),
     };
     let unusable = |reason: String| PullError::Image { reference: reference.to_string(), reason };
-    // The lease protects fetched blobs from garbage collection until the image is tagged.
+    // Use a store handle with its own lease, which stops garbage collection from deleting the
+    // fetched blobs before the image is tagged.
     let store = &store.leased();
     let platform = Platform::host();
     let mut next = target.clone();
@@ -85,8 +86,8 @@ async fn fetch_blob<E>(store: &Store, blob: &Descriptor, read: ReadPart<'_, E>) 
         }
         Ok::<(), Failure<E>>(())
     };
-    // Make only one attempt. After a digest mismatch we cannot tell which host sent the bad data,
-    // so the caller pulls from the registry instead of retrying.
+    // Make only one attempt to download the blob. If its digest does not match, we cannot tell
+    // which peer sent the bad data, so the caller falls back to the registry instead of retrying.
     obtain(store, blob, 1, &Silent, fill).await
 }
 

@@ -74,14 +74,14 @@ pub enum PolicyError {
     #[error("{} rejects it (rule for {scope})", path.display())]
     Rejected {
         path: PathBuf,
-        /// The rule that applied.
+        /// The scope of the policy rule that matched the image, such as a repository name.
         scope: String,
     },
     /// The matching rule has an unsupported requirement.
     #[error("{} asks for `{kind}` (rule for {scope}), which is not supported", path.display())]
     Unsupported {
         path: PathBuf,
-        /// The rule that applied.
+        /// The scope of the policy rule that matched the image, such as a repository name.
         scope: String,
         /// The unsupported requirement type.
         kind: String,
@@ -91,7 +91,7 @@ pub enum PolicyError {
     Unsigned {
         digest: String,
         path: PathBuf,
-        /// The rule that applied.
+        /// The scope of the policy rule that matched the image, such as a repository name.
         scope: String,
         reason: String,
     },
@@ -255,8 +255,9 @@ pub(crate) struct Signature {
 }
 
 impl Requirement {
-    /// Checks that a signature in `found` satisfies this requirement. The outer error means that a
-    /// key is unusable. The inner error explains why no signature matched.
+    /// Checks that one of the signatures in `found` satisfies this policy requirement. The outer
+    /// error means that a configured public key cannot be used. The inner error explains why no
+    /// signature matched.
     fn judge(
         &self,
         reference: &Reference,
@@ -423,7 +424,8 @@ async fn signatures_of(digest: &Digest, repository: &Repository) -> remote::Resu
     }
     let fits =
         |one: &&Descriptor| one.artifact_type.as_deref() == Some(ARTIFACT_TYPE) && media::is_manifest(&one.media_type);
-    // Ignore errors, because registries without the referrers API may return invalid responses.
+    // Treat a failed referrers request as "no referrers". Registries that lack the referrers API
+    // may answer it with arbitrary errors.
     let referrers = repository.referrers(digest).await.unwrap_or_default();
     for referrer in referrers.iter().filter(fits).take(SIGNATURES_MAX) {
         manifests.push(repository.manifest(&referrer.digest.to_string()).await?);
@@ -502,8 +504,8 @@ mod tests {
             judge(&rule, &Digest::sha256(b"other"), std::slice::from_ref(&good)).unwrap_err().contains("is for sha256")
         );
         assert!(judge(&rule, &digest, &[]).unwrap_err().contains("not signed"));
-        // Without a `signedIdentity` setting, the signed image name must include the tag. This
-        // payload omits the tag, as cosign does, so the signature is rejected.
+        // By default, the image name in a signature must include the tag. This signature names only
+        // the repository, as those made by cosign do, so it must be rejected.
         assert!(
             judge(&requirement(&key, ""), &digest, std::slice::from_ref(&good)).unwrap_err().contains("for the name")
         );

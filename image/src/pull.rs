@@ -163,7 +163,8 @@ async fn pull_with(
     unpack: bool,
     progress: &dyn Progress,
 ) -> Result<ImageRecord, PullError> {
-    // The lease protects pulled blobs from garbage collection until the image is tagged.
+    // Use a store handle with its own lease, which stops garbage collection from deleting the
+    // pulled blobs before the image is tagged.
     let store = &store.leased();
     let began = std::time::Instant::now();
     info!(image = %reference, "pulling");
@@ -185,8 +186,8 @@ async fn pull_with(
     if unpack {
         layers.learn(store, &repository, &manifests, progress).await.map_err(|failure| failure.of(reference))?;
     }
-    // An index can list plain blobs as well as manifests. Download those blobs only when all
-    // platforms were requested.
+    // Choose the manifests whose blobs are downloaded. An index can list blobs directly, next to
+    // its per-platform manifests. Include indexes only when all platforms were requested.
     let wanted: Vec<&Manifest> =
         manifests.iter().filter(|manifest| options.all_platforms || manifest.index().is_none()).collect();
     fetch_all(store, &repository, &wanted, layers, progress).await.map_err(|failure| failure.of(reference))?;
@@ -264,9 +265,10 @@ pub(crate) struct Layers {
 }
 
 impl Layers {
-    /// Downloads the image configs and records the `diff_id` of each layer. Non-image artifacts are
-    /// skipped. So is a config whose layer count differs from its manifest's; that error is
-    /// reported later, when the image is used.
+    /// Downloads the image configs and records each layer's `diff_id`, the digest of its
+    /// uncompressed tar. Artifacts that are not images are skipped. A config whose layer count
+    /// differs from its manifest's is skipped too, because that error is reported when the image is
+    /// used.
     async fn learn(
         &mut self,
         store: &Store,
@@ -318,7 +320,8 @@ pub(crate) async fn fetch_all(
         if let Some(diff_id) = diff_ids.get(&blob.digest) {
             preparing.spawn(make_ready(store.clone(), blob.clone(), *diff_id, Arc::clone(&permits)));
         }
-        // If preparing a layer failed, return without waiting for the other downloads.
+        // Check the layers that have finished unpacking in the background. If one failed, return
+        // its error now instead of waiting for the remaining downloads.
         while let Some(made) = preparing.try_join_next() {
             made.expect("a layer's preparation does not panic")?;
         }
@@ -329,7 +332,8 @@ pub(crate) async fn fetch_all(
     Ok(())
 }
 
-/// Waits for a permit, then prepares one layer for mounting.
+/// Prepares one downloaded layer for mounting. The semaphore `permits` limits how many layers are
+/// prepared at once.
 async fn make_ready(store: Store, blob: Descriptor, diff_id: Digest, permits: Arc<Semaphore>) -> Result<(), Failure> {
     let _permit = permits.acquire_owned().await.expect("the semaphore is never closed");
     let work = move || store.ensure_layer(&blob, &diff_id, store.layer_form(), &Silent).map(drop);
@@ -441,7 +445,8 @@ impl Download<'_> {
             }
             Ok::<(), Failure>(())
         };
-        // Fetch the first range alone to find out whether the source supports range requests.
+        // Download the first byte range before starting the parallel workers. Its response shows
+        // whether the server supports range requests.
         if let Some(piece) = take() {
             self.piece(piece).await?;
         }
@@ -498,7 +503,8 @@ impl Download<'_> {
             if hopeless || (!error.is_transient() && failures as usize >= self.sources_max()) {
                 return Err(error.into());
             }
-            // No backoff after a mirror fails, because the next attempt uses another source.
+            // Retry immediately if a mirror failed, because the next attempt goes to a different
+            // server. Otherwise back off first.
             let pause =
                 if mirror { Duration::ZERO } else { fetch::pause(failures, random(), None).unwrap_or_default() };
             let cause = error.to_string();
@@ -541,7 +547,8 @@ impl Download<'_> {
             }
         };
         let url = response.url().clone();
-        // A source without range support sends the whole blob, so read to its end.
+        // Read only the requested range if the server honoured it (status 206). Otherwise the
+        // response holds the whole blob, so read it to the end.
         let stop = if range.is_some() && at == first && response.status().as_u16() == 206 { end } else { size };
         while at < stop {
             let chunk = response.chunk().await.map_err(|error| {

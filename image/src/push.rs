@@ -113,7 +113,8 @@ pub async fn push(
     while let Some(sent) = running.next().await {
         sent?;
     }
-    // Push child manifests before their index, and set the tag last.
+    // Push the manifests that an index lists before the index itself, because a registry rejects an
+    // index with missing children. The top-level manifest is pushed last, under the tag.
     for manifest in manifests.iter().skip(1).rev() {
         send_manifest(&repository, &manifest.digest().to_string(), manifest).await.map_err(remote)?;
     }
@@ -157,8 +158,9 @@ async fn send_blob(
     };
     let kept = |source| PushError::Store { reference: reference.to_string(), source };
     let place = format!("{}/{}", repository.registry, repository.name);
-    // Open the file that saves the upload URL for resuming. If another process is pushing the same
-    // blob, the result is `None` and this upload proceeds without being resumable.
+    // Open the file in which the upload URL is saved, so that an interrupted push can resume.
+    // `sending` is `None` if another process is pushing the same blob and holds that file. This
+    // upload then goes ahead but cannot be resumed.
     let sending = store.sending(&place, &blob.digest).map_err(kept)?;
     let begun = sending.as_ref().and_then(Sending::place).map(str::to_owned);
     let watch = Watcher { blob, progress, sending: Mutex::new(sending) };
@@ -189,7 +191,8 @@ impl Watch for Watcher<'_> {
 
     fn moves_to(&self, place: &str) {
         if let Some(sending) = &mut *self.sending.lock().unwrap_or_else(PoisonError::into_inner) {
-            // Ignore errors such as a full disk: the saved URL is only needed to resume.
+            // Save the upload URL so that an interrupted push can resume. Ignore errors such as a
+            // full disk, because the upload itself does not depend on it.
             let _ = sending.moved(place);
         }
     }
@@ -228,9 +231,9 @@ fn gather(store: &Store, top: Manifest, seen: &mut HashSet<Digest>) -> Result<Ve
     Ok(all)
 }
 
-/// Finds candidates for cross-repository blob mounts. For each layer digest, returns other
-/// repositories in the destination registry that probably have the layer, because a local image
-/// with that layer is named after them.
+/// Finds repositories in the destination registry from which layers could be mounted instead of
+/// uploaded. Returns the candidates for each layer digest. A repository is a candidate if a local
+/// image that contains the layer is tagged with its name.
 fn siblings(store: &Store, reference: &Reference) -> Result<HashMap<Digest, Vec<String>>, StoreError> {
     let mut holders: HashMap<Digest, Vec<String>> = HashMap::new();
     for image in store.images()? {

@@ -62,9 +62,9 @@ pub(crate) struct Inner {
     recent: Mutex<Recent>,
 }
 
-/// Time-limited protection from garbage collection. New digests are added to the current lease, and
-/// a new lease is started after [`RECENT_PERIOD`]. The previous lease is kept too, so each digest
-/// stays protected for at least one full period.
+/// The leases that protect recently uploaded blobs from garbage collection. New digests go into the
+/// current lease (`now`). After [`RECENT_PERIOD`], it becomes the previous lease (`before`) and a
+/// new one is started, so each digest stays protected for at least one full period.
 #[derive(Debug, Default)]
 struct Recent {
     now: Option<(Instant, Lease)>,
@@ -100,9 +100,9 @@ impl Store {
         Ok(Self { inner: Arc::new(Inner { layout, recent: Mutex::default() }), lease: Arc::default() })
     }
 
-    /// Returns a new handle whose protection from garbage collection ends when it is dropped,
-    /// independently of `self`. A long-running process uses one per operation, so that it does not
-    /// keep blobs alive forever.
+    /// Returns a new handle to the same store with its own lease. Blobs written through it are
+    /// protected from garbage collection only until it is dropped. A long-running process uses one
+    /// such handle per operation, so that it does not protect blobs forever.
     #[must_use]
     pub fn leased(&self) -> Self {
         Self { inner: Arc::clone(&self.inner), lease: Arc::default() }

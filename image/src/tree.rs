@@ -92,8 +92,9 @@ impl Remover<'_> {
             if !found {
                 return Ok(());
             }
-            // Reset the retry counter if this pass moved deeply nested directories up to the top
-            // level. The new entries are then our own, not a sign that another process is writing.
+            // Count only the passes that did not move a deeply nested directory to the top level.
+            // Such a move adds new entries by itself, so it must not be mistaken for another
+            // process refilling the directory.
             passes = if self.moved == moved { passes + 1 } else { 0 };
         }
         Err(io::Error::other("another process keeps writing into the tree"))

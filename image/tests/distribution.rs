@@ -181,7 +181,7 @@ async fn missing_resources_are_404_with_their_code() {
     fixture.get("/v2/a/manifests/latest").await.refused(404, "MANIFEST_UNKNOWN");
     fixture.get(&format!("/v2/a/manifests/{digest}")).await.refused(404, "MANIFEST_UNKNOWN");
     fixture.get("/v2/a/blobs/uploads/00000000000000000000000000000000").await.refused(404, "BLOB_UPLOAD_UNKNOWN");
-    // Looking up an invalid tag returns 404, not 400.
+    // A request for a syntactically invalid tag must return 404 (not found) instead of 400.
     fixture.get("/v2/a/manifests/.NOT_A_TAG").await.refused(404, "MANIFEST_UNKNOWN");
     fixture.ask(Method::DELETE, "/v2/a/manifests/-x", &[], "").await.refused(404, "MANIFEST_UNKNOWN");
     fixture.ask(Method::DELETE, "/v2/never/manifests/latest", &[], "").await.refused(404, "NAME_UNKNOWN");
@@ -252,7 +252,8 @@ async fn chunks_must_be_in_order_and_the_status_reports_the_offset() {
     let answer = fixture.chunk(&place, "0-4", "01234").await.is(202);
     assert_eq!(answer.header("range"), "0-4");
     let place = answer.header("location").to_owned();
-    // Gaps, overlaps and malformed ranges get 416 with the range received so far.
+    // A chunk that leaves a gap, overlaps earlier data or has a malformed range must be rejected
+    // with 416. The response must report the bytes received so far.
     for range in ["6-7", "0-1", "4-5", "x-y", "7-6"] {
         let answer = fixture.chunk(&place, range, "ab").await;
         assert_eq!((answer.status.as_u16(), answer.header("range")), (416, "0-4"), "{range}");
@@ -607,7 +608,7 @@ async fn every_error_is_json_of_the_specified_form() {
     }
 }
 
-// HTTP methods, authentication and read-only mode
+// Tests of unsupported HTTP methods, authentication and read-only mode.
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn other_methods_are_405_with_allow() {
@@ -644,7 +645,7 @@ async fn every_endpoint_requires_authentication() {
     fixture.ask(Method::GET, "/v2/", &[("authorization", "Basic bWU6d3Jvbmc=")], "").await.refused(401, "UNAUTHORIZED");
 }
 
-// Garbage collection
+// Tests of garbage collection while the registry is in use.
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gc_never_removes_acknowledged_pushes() {
@@ -702,8 +703,9 @@ async fn unreferenced_blobs_are_collected_after_the_grace_period() {
     image::gc::run(&store, image::gc::Options::default()).unwrap();
     assert!(store.has(&layer).unwrap(), "a referenced blob is kept regardless of age");
     fixture.ask(Method::DELETE, &format!("/v2/a/manifests/{digest}"), &[], "").await.is(202);
-    // A real garbage collection would keep these blobs, because the running server protects recent
-    // uploads. Check instead that the registry no longer lists them as GC roots.
+    // Running a real garbage collection would prove nothing here, because the server protects
+    // recently uploaded blobs anyway. Check instead that the registry no longer lists these blobs
+    // as in use.
     let root = fixture.folder.path().join("images/registry");
     let mut needs = |digest: &Digest, declared: Option<&str>| {
         let manifest = store.manifest(digest, declared)?;
@@ -740,7 +742,8 @@ async fn store_check_reports_missing_repository_content() {
     let (_, digest) = fixture.image("a/b", "v1", "1").await;
     assert_eq!(store.check().unwrap().problems, [""; 0]);
     let blob = |digest: &Digest| fixture.folder.path().join(format!("images/blobs/sha256/{}", digest.hex()));
-    // A missing blob is reported only until a client deletes it from the repository.
+    // Delete a layer's file from disk. The store check must report it as missing, but only until a
+    // client also deletes the blob from the repository.
     let layer = Digest::sha256(b"layer 1");
     std::fs::remove_file(blob(&layer)).unwrap();
     assert!(store.check().unwrap().problems.concat().contains("repository a/b: blob"));
@@ -759,7 +762,8 @@ async fn a_very_slow_body_times_out() {
     let registry = Registry::new(storage(&fixture.folder), None, false).silence_max(limit);
     let start = Request::builder().method(Method::POST).uri("/v2/a/b/blobs/uploads/").body(Full::default()).unwrap();
     let location = registry.answer(start).await.headers()["location"].to_str().unwrap().to_owned();
-    // Ten bytes per second avoids the idle timeout but is below the minimum rate.
+    // Send the request body at one byte per 100 ms. That is frequent enough to avoid the idle
+    // timeout, but below the minimum transfer rate, so the server must still abort it.
     let drips = futures::stream::unfold((), |()| async {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         Some((Ok::<_, std::io::Error>(Frame::data(Bytes::from_static(b"x"))), ()))
@@ -784,7 +788,8 @@ async fn immutable_tags_cannot_move_and_every_write_is_logged() {
     fixture.put("a", &format!("{second}?tag=v3&tag=v1"), media::OCI_MANIFEST, &other).await.refused(409, "DENIED");
     fixture.get("/v2/a/manifests/v3").await.refused(404, "MANIFEST_UNKNOWN");
     assert_eq!(fixture.get("/v2/a/manifests/v1").await.is(200).header("docker-content-digest"), digest.to_string());
-    // Pushing the same manifest to the tag again is allowed.
+    // Tags are immutable here, but pushing the manifest that the tag already points to must
+    // succeed.
     fixture.put("a", "v1", media::OCI_MANIFEST, &raw).await.is(201);
     let lines = lines.lock().unwrap();
     assert_eq!(lines.len(), 3, "reads are not logged: {lines:?}");

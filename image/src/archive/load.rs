@@ -27,7 +27,8 @@ const LINKS_MAX: usize = 8;
 pub struct Loaded {
     /// The image's manifest or index.
     pub target: Descriptor,
-    /// The image id. `None` if this is not a container image or has no manifest for this host.
+    /// The image id (the digest of its config). `None` if the entry is not a container image or has
+    /// no manifest for this host's platform.
     pub id: Option<Digest>,
     /// The names the image was tagged with, if any.
     pub names: Vec<Reference>,
@@ -272,7 +273,8 @@ fn entry_name(entry: &Descriptor) -> Option<Reference> {
 }
 
 fn finish(store: &Store, target: Descriptor, names: Vec<Reference>) -> Result<Loaded, StoreError> {
-    // The `index.json` entry may be incomplete, so rebuild the descriptor from the manifest.
+    // The descriptor from the archive's `index.json` may lack fields such as the media type, so
+    // build a complete one from the manifest itself.
     let manifest =
         store.manifest(&target.digest, Some(&target.media_type).filter(|t| !t.is_empty()).map(|t| t.as_str()))?;
     let target = Descriptor { platform: target.platform, ..manifest.descriptor() };

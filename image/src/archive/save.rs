@@ -164,13 +164,15 @@ fn walk(store: &Store, target: &Descriptor, blobs: &mut Vec<Digest>) -> Result<(
     for child in manifest.children() {
         store.hold(&child.digest)?;
         if !store.has(&child.digest)? {
-            // Skip a missing blob. It can only belong to another platform or be a foreign
-            // (URL-only) layer, because all required blobs were checked when the image was tagged.
+            // Skip a blob that is not in the store. All required blobs were checked when the image
+            // was tagged, so this one belongs to another platform or is a layer hosted at an
+            // external URL.
             continue;
         }
         if media::is_document(&child.media_type) {
             match walk(store, child, blobs) {
-                // Despite its media type the blob is not a manifest, so it has no children.
+                // The descriptor's media type claims that this blob is a manifest, but it does not
+                // parse as one. Treat it as a plain blob without children.
                 Err(error) if error.is_no_manifest() => {}
                 other => other?,
             }

@@ -27,7 +27,8 @@ pub(super) struct Sink {
     kind: Kind,
     place: String,
     /// The repository being copied from, if it is in the same registry as the destination. The
-    /// registry can then mount blobs across repositories, and no upload is needed.
+    /// registry can then link its existing blobs into the destination repository (a
+    /// cross-repository mount), so they need no upload.
     mount_from: Option<String>,
 }
 
@@ -94,7 +95,8 @@ impl Sink {
         Ok(Self { kind, place: text, mount_from: None })
     }
 
-    /// Enables blob mounts if `from` is another repository in the destination registry.
+    /// Records the copy's source `from` if it is another repository in the destination registry.
+    /// Blobs can then be mounted from that repository instead of being uploaded.
     pub(super) fn mounts_from(&mut self, from: &Place) {
         if let (Kind::Registry { reference, .. }, Place::Registry(from)) = (&self.kind, from)
             && from.registry() == reference.registry()
@@ -104,11 +106,13 @@ impl Sink {
         }
     }
 
-    /// Tries to mount a blob from the source repository. Returns `false` if it must be uploaded.
+    /// Asks the destination registry to reuse a blob from the source repository (a cross-repository
+    /// mount). Returns `false` if the blob must be uploaded instead.
     pub(super) async fn mount(&self, blob: &Descriptor) -> bool {
         match (&self.kind, &self.mount_from) {
-            // Ignore a failed mount and let the caller upload the blob. The mount can fail simply
-            // because the push credentials do not allow reading the source repository.
+            // If the cross-repository mount fails, return `false` so that the caller uploads the
+            // blob. A failure is harmless: the push credentials may simply not allow reading the
+            // source repository.
             (Kind::Registry { repository, .. }, Some(from)) => {
                 repository.mount(&blob.digest, from).await.unwrap_or(false)
             }
@@ -141,8 +145,8 @@ impl Sink {
                 store.has(&blob.digest).map_err(|source| self.store(source))
             }
             Kind::Archive { staging, .. } => staging.store.has(&blob.digest).map_err(|source| self.store(source)),
-            // Report the blob as missing so that it is always rewritten, because a file that is
-            // already in the directory has not been verified.
+            // For a `dir:` destination, always report the blob as missing so that it is written
+            // again. A file that is already there has not been verified and could be corrupt.
             Kind::Dir(_) => Ok(false),
         }
     }
@@ -244,8 +248,9 @@ impl Sink {
             Kind::Archive { staging, path, name } => {
                 let record = staging.store.record(&target, &Platform::host()).map_err(|source| self.store(source))?;
                 let fail = |source| CopyError::File { step: "write", path: path.clone(), source };
-                // Follow symlinks, and write directly to devices and pipes instead of replacing
-                // them.
+                // The archive is normally written to a temporary file and renamed into place.
+                // Resolve the path first, so that the rename does not replace a symlink. If the
+                // target is a device or pipe, write to it directly.
                 let target = path.canonicalize().unwrap_or_else(|_| path.clone());
                 let is_special = target.metadata().is_ok_and(|found| !found.is_file());
                 let draft = if is_special { None } else { Some(Draft::new(&target).map_err(fail)?) };

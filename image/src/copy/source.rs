@@ -256,8 +256,8 @@ impl Source {
     }
 }
 
-/// A progress wrapper for the download half of a copy. It drops the `Queued`, `Exists` and `Done`
-/// events, because a blob should be shown as done only after it has also been written to the
+/// A progress wrapper for downloading blobs during an image copy. It drops the `Queued`, `Exists`
+/// and `Done` events, so that a blob is not shown as done before it has also been written to the
 /// destination.
 struct Unfinished<'a>(&'a dyn Progress);
 

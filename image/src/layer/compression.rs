@@ -36,9 +36,9 @@ impl Compression {
             [0x1f, 0x8b, ..] => Self::Gzip,
             [0x28, 0xb5, 0x2f, 0xfd, ..] => Self::Zstd,
             [a, b, c, d, ..] if ZSTD_SKIPPABLE.contains(&u32::from_le_bytes([*a, *b, *c, *d])) => Self::Zstd,
-            // The bzip2 magic "BZh" is not enough, because an uncompressed tar starts with a file
-            // name that could begin the same way. Also require bzip2's block or end-of-stream
-            // marker.
+            // Check more than the bzip2 magic "BZh", because an uncompressed tar starts with a file
+            // name that could begin the same way. Also require the first bytes of bzip2's block
+            // marker or end-of-stream marker.
             [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, ..] | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72, ..] => {
                 Self::Bzip2
             }
@@ -89,7 +89,8 @@ fn recognise<'a>(stream: impl Read + Send + 'a) -> io::Result<(Box<dyn BufRead +
         let compression = Compression::sniff(ahead);
         return Ok((Box::new(stream), compression));
     }
-    // The first read was too short for the magic number, so read more.
+    // The first read returned fewer than the six bytes needed to detect the format. Read up to six,
+    // and put them back in front of the stream afterwards.
     let mut start = Vec::new();
     stream.by_ref().take(6).read_to_end(&mut start)?;
     let compression = Compression::sniff(&start);

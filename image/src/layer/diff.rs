@@ -96,7 +96,7 @@ impl<W: Write> Walk<W> {
     fn entry(&mut self, folder: &OwnedFd, name: &OsStr, path: &mut Vec<u8>, depth: usize) -> io::Result<()> {
         let stat = match rustix::fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) => stat,
-            // The entry was removed after the directory was listed.
+            // Skip a file that was removed after its directory was listed.
             Err(rustix::io::Errno::NOENT) => return Ok(()),
             Err(error) => return Err(error.into()),
         };
@@ -211,7 +211,8 @@ fn described(path: &[u8], stat: &Stat) -> Entry {
     }
 }
 
-/// Returns an entry for a whiteout marker: an empty file owned by root with mtime 0.
+/// Returns the tar entry for a whiteout, the marker that records a deleted file in a layer. It is
+/// an empty file owned by root with mtime 0.
 fn plain(path: Vec<u8>) -> Entry {
     Entry {
         path,

@@ -18,7 +18,8 @@ use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
-/// Recursion limit for clearing an opaque directory. PATH_MAX allows at most 2048 components.
+/// Maximum recursion depth when removing the lower layers' files from a directory that a layer
+/// marks as opaque. A path within PATH_MAX has at most 2048 components.
 const REMOVE_DEPTH_MAX: usize = 4096;
 /// Size of the copy buffer.
 const COPY_BYTES: usize = 256 * 1024;
@@ -32,7 +33,9 @@ pub enum Whiteouts {
     /// Apply whiteouts by deleting files, like `Apply`. Used when several layers are merged into
     /// one directory that becomes the lowest layer of an overlay mount.
     Merge,
-    /// Convert to overlayfs whiteouts and `trusted.` xattrs, for a single layer. Requires root.
+    /// Convert each whiteout to overlayfs form: a 0:0 character device, or a
+    /// `trusted.overlay.opaque` xattr. Used when a single layer is unpacked into its own directory.
+    /// Requires root.
     Overlay,
     /// Like `Overlay`, but with `user.` xattrs, for a mount with `userxattr`.
     OverlayUser,
@@ -102,7 +105,8 @@ pub struct Extractor {
     steps: u64,
     /// Inodes of the directories that the current layer has already cleared of lower-layer files.
     opaque: HashSet<u64>,
-    /// Paths of implicitly created parent directories, keyed by inode.
+    /// Paths of parent directories that had to be created although the layer has no tar entry for
+    /// them, keyed by inode.
     implied: HashMap<u64, Vec<u8>>,
     /// Directory entries whose metadata is applied at the end of the layer.
     directories: Vec<Entry>,
@@ -185,15 +189,16 @@ impl Extractor {
             Name::Removes(target) => self.white_out(&parent, target, entry),
             Name::Plain | Name::Reserved => self.make(&parent, name, entry, reader),
         };
-        // Cache the parent directory, which the next entry probably shares.
+        // Keep the parent directory open for the next tar entry, which is usually in the same
+        // directory.
         if result.is_ok() && self.parent.is_none() {
             self.parent = Some((directory.to_vec(), parent));
         }
         result
     }
 
-    /// Returns the error for a link whose target does not exist. If the layer is unpacked without
-    /// its lower layers, one of them may contain the target, and the error is
+    /// Returns the error for a link whose target does not exist. If the layer is being unpacked
+    /// without its lower layers, one of those may contain the target, so the error is
     /// [`ExtractError::Below`]. Otherwise the entry is rejected as invalid.
     fn absent(&self, entry: &Entry, reason: &str) -> ExtractError {
         if self.options.whiteouts.apply() {
@@ -269,9 +274,9 @@ impl Extractor {
         let Some(stat) = sys::stat_at(parent, name).map_err(io("stat"))? else { return Ok(false) };
         let there = FileType::from_raw_mode(stat.st_mode);
         if self.options.whiteouts.is_overlay() && there == FileType::CharacterDevice && stat.st_rdev == 0 {
-            // This layer has already created a whiteout at this path, and now adds an entry there.
-            // Remove the whiteout. If the entry is a directory, mark it opaque so that the deleted
-            // lower-layer contents stay hidden.
+            // An earlier entry of this layer deleted this path with a whiteout, and this entry
+            // creates it again, so remove the whiteout. If the new entry is a directory, mark it
+            // opaque so that overlayfs still hides the deleted contents of the lower layers.
             rustix::fs::unlinkat(parent, name, AtFlags::empty()).map_err(io("remove"))?;
             if entry.kind == Kind::Directory {
                 rustix::fs::mkdirat(parent, name, Mode::RWXU).map_err(io("create the directory"))?;
@@ -512,7 +517,8 @@ impl Extractor {
             Err(Errno::PERM) if name.starts_with(b"user.") && !matches!(entry.kind, Kind::File | Kind::Directory) => {
                 Ok(())
             }
-            // Never drop file capabilities silently.
+            // Always fail if file capabilities cannot be set, even in the cases that are ignored
+            // below. A program that needs them would otherwise fail later with no hint why.
             Err(errno) if name == b"security.capability" => Err(refused_xattr(entry, name, errno)),
             // Ignore the error when running rootless, because only the host's root user may set
             // `trusted.` and `security.` xattrs.
@@ -521,9 +527,11 @@ impl Extractor {
             {
                 Ok(())
             }
-            // Ignore labels of security modules that this kernel does not run.
+            // Ignore a `security.` xattr that the kernel rejects as invalid. It is usually a label
+            // for a security module or policy that this host does not use.
             Err(Errno::INVAL) if name.starts_with(b"security.") => Ok(()),
-            // Ignore xattrs from other systems, such as `com.apple.provenance` from macOS.
+            // Ignore an xattr that the file system does not support, such as `com.apple.provenance`
+            // in a layer built on macOS.
             Err(Errno::OPNOTSUPP) => Ok(()),
             Err(errno) => Err(refused_xattr(entry, name, errno)),
         }
@@ -558,7 +566,8 @@ impl Extractor {
                     }
                     self.set_open(fd.as_fd(), &entry)?;
                 }
-                // A later entry of the layer replaced the directory with another file type.
+                // Skip a directory that no longer exists because a later entry of the layer
+                // replaced it, for example with a file or symlink.
                 Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
                 Err(errno) => return Err(failed("open the directory", &entry.path)(errno.into())),
             }

@@ -283,9 +283,10 @@ impl<R: Read> Reader<R> {
                 )));
             }
         };
-        // Only regular files have data. Reject a non-zero size on other entry types, because tar
-        // readers disagree on whether to skip that many bytes and an attacker could hide entries
-        // there. The exception is a hard link, whose ustar header may repeat its target's size.
+        // Only regular files have data, so reject a non-zero size on other entry types. Tar readers
+        // disagree on whether to skip that many bytes, which an attacker could use to hide entries
+        // from some of them. Hard links are exempt, because their ustar header may repeat the size
+        // of the link target.
         let stored = match kind {
             Kind::File => stored_size,
             Kind::HardLink if pax.size.unwrap_or(0) == 0 => 0,
@@ -530,7 +531,8 @@ impl Header<'_> {
             signed += i64::from(byte.cast_signed());
         }
         let stated = self.number(148, 8)?;
-        // Accept both sums, because some old tar programs computed the checksum over signed bytes.
+        // Accept a header checksum computed over either unsigned or signed bytes. The standard
+        // specifies unsigned, but some old tar programs used signed.
         if stated == unsigned || i64::try_from(stated).is_ok_and(|stated| stated == signed) {
             Ok(())
         } else {

@@ -15,7 +15,8 @@ pub enum Name<'a> {
     Removes(&'a [u8]),
     /// An opaque marker, which hides all lower-layer files in its directory.
     Opaque,
-    /// Aufs metadata or an invalid whiteout. The entry is skipped.
+    /// A name with the whiteout prefix `.wh.` that is not a valid whiteout, such as metadata of the
+    /// aufs file system. The entry is skipped.
     Reserved,
 }
 

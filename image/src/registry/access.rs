@@ -226,7 +226,7 @@ mod tests {
         assert_eq!(ask("a", "me:secret"), Err(Code::TooManyRequests), "the correct password is delayed too");
         assert_eq!(ask("b", "me:secret"), Ok("me".to_owned()), "other clients are not delayed");
         assert_eq!(ask("a", "me:secret"), Ok("me".to_owned()), "accepted credentials are cached");
-        // Unknown users are rate-limited too.
+        // Failed logins must also be rate-limited for a user name that does not exist.
         for _ in 0..FREE_FAILURES {
             assert_eq!(ask("a", "you:guess"), Err(Code::Unauthorized));
         }

@@ -32,8 +32,9 @@ use tokio::sync::{Semaphore, mpsc};
 use tracing::{debug, warn};
 use upload::upload_answer;
 
-/// Maximum number of requests that may block on disk I/O or the GC lock at once. Each occupies a
-/// thread. The limit is far below tokio's thread limit, so that threads remain for other requests.
+/// Maximum number of registry requests that may block at the same time on disk I/O or on the
+/// garbage collector's lock. Each blocked request occupies a thread. The value is far below tokio's
+/// thread limit, so that threads remain for other requests.
 const WAITING_MAX: usize = 64;
 /// Maximum number of concurrent password checks. Each takes tens of milliseconds of CPU time.
 const VERIFYING_MAX: usize = 2;
@@ -239,8 +240,8 @@ impl Registry {
                     Err(blob_unknown())
                 }
             }
-            // Run HEAD as blocking work. It also protects the blob from garbage collection for a
-            // while, and may have to wait for the GC lock to do so.
+            // Handle HEAD of a blob as blocking work. Besides looking the blob up, it protects the
+            // blob from garbage collection, and may have to wait for the collector's lock to do so.
             (Route::Blob { repository, digest }, &Method::HEAD) => {
                 self.off(|| self.blob(&repository, &digest, headers, true)).await
             }

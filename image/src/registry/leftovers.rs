@@ -25,7 +25,7 @@ const BEGINNING_MAX: Duration = Duration::from_secs(60);
 pub(crate) enum Leftover {
     /// An abandoned upload or temporary file.
     File(PathBuf),
-    /// A repository's link to a blob that is no longer needed.
+    /// A file that records that a repository contains a blob, when that blob is no longer needed.
     Link(PathBuf),
 }
 

@@ -99,7 +99,8 @@ fn resource(path: &str) -> Result<Route, Refusal> {
     let (front, last) = rest.rsplit_once('/').ok_or_else(nowhere)?;
     let (before, kind) = front.rsplit_once('/').unwrap_or(("", front));
     match kind {
-        // `NAME/blobs/uploads/ID`; `ID` may be empty.
+        // The path is `NAME/blobs/uploads/ID`. An empty `ID` addresses the endpoint that starts a
+        // new upload.
         "uploads" if before.ends_with("/blobs") => {
             let repository = name(&before[..before.len() - "/blobs".len()])?;
             Ok(match last {

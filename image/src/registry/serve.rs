@@ -28,7 +28,8 @@ const HEADERS_WITHIN: Duration = Duration::from_secs(30);
 const CONNECTIONS_PER_ADDRESS_MAX: usize = CONNECTIONS_MAX / 2;
 /// Idle timeout between requests on a connection.
 const IDLE_MAX: Duration = Duration::from_secs(90);
-/// Timeout for a running request with no traffic in either direction.
+/// Time after which a connection is closed if a request is in progress but no data has moved in
+/// either direction.
 const STALLED_MAX: Duration = Duration::from_secs(1800);
 /// Interval and timeout of HTTP/2 keep-alive pings.
 const PING_EVERY: Duration = Duration::from_secs(30);
@@ -110,8 +111,9 @@ pub async fn serve_within(
     tokio::pin!(stop);
     let mut sweep = tokio::time::interval_at(tokio::time::Instant::now() + SWEEP_EVERY, SWEEP_EVERY);
     loop {
-        // Wait for a free connection permit as part of the `select!` below. Otherwise the server
-        // would ignore the shutdown signal while it is at its connection limit.
+        // Acquire the permit for the next connection inside this future, which the `select!` below
+        // races against the shutdown signal. If the permit were awaited outside, a server at its
+        // connection limit would not react to shutdown.
         let next = async {
             let permit = Arc::clone(&permits).acquire_owned().await.map_err(io::Error::other)?;
             Ok::<_, io::Error>((permit, listener.accept().await))
@@ -165,7 +167,8 @@ struct AddressPermit {
 impl Addresses {
     fn take(all: &Arc<Self>, address: IpAddr, max: usize) -> Option<AddressPermit> {
         let address = match address {
-            // Group by /64, because a single IPv6 client usually controls a whole prefix.
+            // Count IPv6 connections per /64 prefix instead of per address, because a single client
+            // usually controls a whole /64.
             IpAddr::V6(six) => IpAddr::V6((six.to_bits() & !u128::from(u64::MAX)).into()),
             four => four,
         };
@@ -209,7 +212,8 @@ async fn connection<S>(
         request.extensions_mut().insert(client);
         async move {
             let (parts, body) = registry.answer(request).await.into_parts();
-            // The request counts as running until its response body is dropped.
+            // Store the `running` guard in the response body. The request then counts as active,
+            // and the connection as not idle, until the body has been sent and dropped.
             Ok::<_, Infallible>(hyper::Response::from_parts(parts, TrackedBody { body, _running: running }))
         }
     });
@@ -223,9 +227,9 @@ async fn connection<S>(
         .keep_alive_timeout(PING_EVERY);
     let connection = builder.serve_connection(TokioIo::new(stream), service).into_owned();
     tokio::select! {
-        // Ignore connection errors, such as a client disconnecting.
+        // Serve the connection until it ends. Ignore its errors, such as the client disconnecting.
         _ = watcher.watch(connection) => {}
-        // Close idle or stalled connections.
+        // Close the connection if it has been idle or stalled for too long.
         () = activity.over(bounds) => {}
     }
 }
@@ -330,8 +334,8 @@ impl<B: hyper::body::Body + Unpin> hyper::body::Body for TrackedBody<B> {
 struct Watched<S> {
     stream: S,
     activity: Arc<Activity>,
-    /// Set once a write blocks: the timer for the write timeout, and the number of bytes written
-    /// since that timer started.
+    /// Set while writes are blocked because the client reads too slowly. Holds the timer that ends
+    /// the connection, and the number of bytes written since the timer started.
     waits: Option<(Pin<Box<tokio::time::Sleep>>, u64)>,
 }
 
@@ -350,8 +354,9 @@ impl<S: Unpin> Watched<S> {
         let mut state = self.activity.state();
         match &written {
             Poll::Ready(Ok(value)) => {
-                // Cancel the write timeout once the client has accepted enough bytes, or when a
-                // flush or shutdown completes. For those two operations, `bytes` returns `None`.
+                // A write, flush or shutdown has completed. If the slow-client timer is running,
+                // cancel it once the client has accepted `TAKEN_MIN` bytes in total. A flush or
+                // shutdown (`bytes` returns `None`) cancels it right away.
                 state.moved = Instant::now();
                 match (bytes(value), &mut self.waits) {
                     (Some(count), Some((_, taken))) if *taken + (count as u64) < TAKEN_MIN => *taken += count as u64,
@@ -452,7 +457,9 @@ mod tests {
         let (dir, store) = scratch();
         let address = server(dir.path(), store).await;
         let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-        // Clients that stall at different points of the HTTP/2 preface or an HTTP/1.1 request.
+        // Open five connections that each send only a prefix and then go silent: nothing, half the
+        // HTTP/2 preface, the whole preface, the preface plus a SETTINGS frame, and half an
+        // HTTP/1.1 request line.
         let settings = [&preface[..], &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat();
         let begins: [&[u8]; 5] = [b"", &preface[..10], preface, &settings, b"GET /v2/ HT"];
         let mut sitting = Vec::new();
@@ -472,7 +479,8 @@ mod tests {
             assert!(is_closed(stream).await, "connection {number} stays open");
         }
         assert!(is_closed(&mut honest).await, "an idle keep-alive connection must be closed");
-        // The closed connections no longer count against the limits.
+        // New connections must be served again, because the closed ones no longer count towards the
+        // connection limits.
         for _ in 0..20 {
             let mut stream = TcpStream::connect(address).await.unwrap();
             stream.write_all(b"GET /v2/ HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();

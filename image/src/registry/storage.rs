@@ -40,8 +40,8 @@ pub const ORPHAN_GRACE: Duration = Duration::from_secs(6 * 3600);
 /// Recursion limit for repository directories. A 255-byte name has at most 128 components.
 const DEPTH_MAX: usize = 130;
 
-/// Tags and digests are hashed onto a fixed set of lock files. This is the number of hex digits of
-/// the hash that are used in the file name, so there are 256 files per object kind.
+/// Number of hex digits in a lock file's name. The lock file for a tag or digest is chosen by
+/// hashing it, so two digits give a fixed set of 256 lock files for each kind of object.
 const LOCK_DIGITS: usize = 2;
 /// Age after which a temporary file counts as abandoned.
 const HALF_WRITTEN_AFTER: Duration = Duration::from_secs(3600);
@@ -111,7 +111,9 @@ impl Storage {
         name: &str,
         keys: impl IntoIterator<Item = std::borrow::Cow<'a, str>>,
     ) -> io::Result<Vec<fs::File>> {
-        // Keys can share a lock file. Deduplicate and sort the files to avoid deadlocks.
+        // Map each key to its lock file by hashing. Several keys can map to the same file, and
+        // locking it twice would deadlock, so collect the names in a set. The set is also sorted,
+        // so all processes lock the files in the same order.
         let stripes: BTreeSet<String> = keys
             .into_iter()
             .map(|key| Digest::sha256(format!("{name}\0{key}").as_bytes()).hex()[..LOCK_DIGITS].to_owned())
@@ -164,8 +166,9 @@ impl Storage {
     pub fn link_blob(&self, name: &str, digest: &Digest) -> io::Result<bool> {
         let path = link(&self.repository(name).join("_blobs"), digest);
         let _turn = self.locked(Kind::Blob, name, [digest.to_string().into()])?;
-        // Create the repository's link file before checking that the blob exists. In the other
-        // order, garbage collection could delete the blob between the two steps.
+        // First create the file that links the blob into the repository, then check that the blob
+        // exists. The link protects the blob from garbage collection. In the opposite order, the
+        // collector could delete the blob between the check and the link.
         let made = make_link(&path)?;
         let there = self.blobs.keep(digest);
         if made && !matches!(there, Ok(true)) {
@@ -182,7 +185,8 @@ impl Storage {
         let made = make_link(&path)?;
         let adopted = self.blobs.adopt(digest, file);
         if adopted.is_err() && made {
-            // Do not leave a dangling link behind.
+            // Storing the blob failed, so remove the link file created above. The repository would
+            // otherwise list a blob that does not exist.
             let _ = fs::remove_file(&path);
         }
         adopted
@@ -249,8 +253,8 @@ impl Storage {
         self.blobs.put(&descriptor.digest, raw)?;
         write_atomic(&link(&repository.join("_manifests"), &descriptor.digest), &text)?;
         if !self.blobs.keep(&descriptor.digest)? {
-            // Garbage collection deleted the manifest blob before its link file was written. Store
-            // the blob again, now that the link protects it.
+            // Garbage collection deleted the manifest's blob after it was stored above but before
+            // the repository's link to it was written. Store it again. The link now protects it.
             self.blobs.put(&descriptor.digest, raw)?;
         }
         if let Some(subject) = subject {
@@ -271,7 +275,8 @@ impl Storage {
             |tag: &str| self.tag(name, tag).map(|found| found.is_some_and(|descriptor| descriptor.digest == *digest));
         for tag in self.tags(name)? {
             if names_it(&tag)? {
-                // Re-check under the lock, since a concurrent push may have moved the tag.
+                // Lock the tag and check again that it points to this manifest. A concurrent push
+                // may have moved it to another manifest since the first check.
                 let _tag = self.locked(Kind::Tag, name, [tag.as_str().into()])?;
                 if names_it(&tag)? {
                     remove(&repository.join("_tags").join(&tag))?;
@@ -615,8 +620,9 @@ mod tests {
         let storage = Storage::open(folder.path(), blobs).unwrap();
         let digest = Digest::sha256(b"x");
         std::thread::scope(|scope| {
-            // Request a cross-repository mount of a blob whose upload has created its link file but
-            // has not yet stored the data.
+            // Start an upload that blocks after linking the blob into the repository but before
+            // storing its data. Meanwhile, request a cross-repository mount of the same blob. The
+            // blob must be available in the end.
             let uploader = scope.spawn(|| storage.adopt_blob("a/b", &digest, Path::new("/x")));
             has_begun.recv().unwrap();
             assert!(!storage.any_holds(&digest).unwrap());
@@ -626,7 +632,8 @@ mod tests {
             mount.join().unwrap().unwrap();
         });
         assert_eq!(storage.blob("a/b", &digest).unwrap(), Some(1));
-        // Two uploads of one blob, of which one fails.
+        // Run two concurrent uploads of the same blob and make the first one fail. Its cleanup must
+        // not remove the blob that the second one adds.
         storage.delete_blob("a/b", &digest).unwrap();
         std::thread::scope(|scope| {
             let uploads = [(); 2].map(|()| scope.spawn(|| storage.adopt_blob("a/b", &digest, Path::new("/x"))));

@@ -25,13 +25,15 @@ const OPEN_MAX: usize = 256;
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of unfinished uploads per client.
 const KEPT_PER_CLIENT_MAX: usize = KEPT_MAX / 4;
-/// The shorter idle timeout for uploads that applies when the registry has reached its limit on
-/// unfinished uploads. It is still longer than any active client pauses between requests.
+/// Idle time after which an upload is removed while the registry is at its limit on unfinished
+/// uploads. It is shorter than the normal timeout, but still longer than an active client pauses
+/// between requests.
 const ABANDONED_WHEN_FULL_AFTER: Duration = Duration::from_secs(3600);
 /// Minimum interval between scans for idle uploads while the registry is at its limit on unfinished
 /// uploads.
 const SWEEP_WHEN_FULL_EVERY: Duration = Duration::from_secs(10);
-/// Maximum number of uploads examined when searching for an empty one to evict.
+/// Maximum number of a client's uploads to examine when looking for one without data that can be
+/// removed to admit a new upload.
 const EVICTION_LOOKS_MAX: usize = 64;
 
 /// All uploads of one registry.
@@ -114,7 +116,8 @@ impl State {
         if self.open.get(id).is_some_and(|(upload, _)| Arc::strong_count(upload) > 1) {
             return false;
         }
-        // Release our own file lock first, so that `try_lock` only detects other servers.
+        // Close our own handle to the upload, which releases our lock on its data file. If
+        // `try_lock` below still fails, another server process is using the upload.
         self.open.remove(id);
         let folder = storage.uploads().join(id);
         let free = File::open(folder.join("data")).map_or(true, |file| file.try_lock().is_ok());
@@ -177,7 +180,8 @@ impl Uploads {
         let folder = storage.uploads().join(&id);
         fs::create_dir(&folder)?;
         state.kept.insert(id.clone(), UploadMeta { client: client.to_owned(), since: Instant::now() });
-        // No fsync: after a power loss the client restarts the upload.
+        // These files are not synced to disk. If a power loss destroys them, the client simply
+        // starts the upload again.
         fs::write(folder.join("repository"), repository)?;
         let file = File::options().read(true).write(true).create_new(true).open(folder.join("data"))?;
         file.lock()?;
@@ -409,8 +413,8 @@ mod tests {
         }
         assert!(matches!(begin("one"), Err(refusal) if refusal.code == Code::TooManyRequests));
         touch(&storage, &old, ABANDONED_WHEN_FULL_AFTER + Duration::from_secs(60));
-        // The request still fails, because the server has just scanned for abandoned uploads and
-        // will not scan again so soon.
+        // One upload is now old enough to be removed, but a new upload must still be rejected. The
+        // previous attempt triggered a scan for abandoned uploads, and such scans are rate-limited.
         assert!(begin("one").is_err());
         uploads.state().swept = None;
         begin("one").unwrap();

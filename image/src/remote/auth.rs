@@ -207,7 +207,8 @@ fn ask_helper(helper: &str, registry: &str) -> Result<Credentials, AuthError> {
     let server = if registry == "docker.io" { HUB_KEY } else { registry };
     let answer = match run_helper(helper, "get", registry, server.as_bytes()) {
         Ok(answer) => answer,
-        // Docker's credential helpers print this for an unknown registry.
+        // Docker's credential helpers fail with this message when they have no credentials for the
+        // registry. Continue anonymously in that case.
         Err(AuthError::Helper { reason, .. }) if reason.contains("credentials not found") => {
             return Ok(Credentials::Anonymous);
         }

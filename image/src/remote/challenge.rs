@@ -57,7 +57,8 @@ impl<'a> Cursor<'a> {
             self.skip(|c| c.is_ascii_whitespace() || c == ',');
             let scheme = self.token();
             if scheme.is_empty() {
-                // No scheme starts here, so ignore the rest of the line.
+                // The remaining text does not start with an authentication scheme name such as
+                // `Bearer`, so ignore the rest of this header line.
                 return;
             }
             let parameters = self.parameters();

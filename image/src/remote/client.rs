@@ -100,7 +100,8 @@ impl Repository {
             for endpoint in failed {
                 match ask(endpoint).await {
                     Ok(answer) => return Ok(answer),
-                    // Prefer the registry's error over the mirror's.
+                    // If the registry itself already failed, keep its error. It is more useful to
+                    // the user than the error of a mirror.
                     Err(error) => last = last.or(Some(error)),
                 }
             }
@@ -273,7 +274,8 @@ impl Repository {
             let names = names.into_iter().flatten().filter_map(serde_json::Value::as_str);
             // Skip syntactically invalid tags, because they cannot be pulled anyway.
             tags.extend(names.filter(|tag| oci::reference::is_tag(tag)).map(str::to_owned));
-            // Fail instead of truncating, because callers assume that the list is complete.
+            // Fail if the tag list exceeds the limits. Returning a truncated list would be wrong,
+            // because callers assume that it is complete.
             if tags.len() > TAGS_MAX || page >= PAGES_MAX {
                 return Err(Error::protocol(&url, &format!("lists more than {TAGS_MAX} tags or {PAGES_MAX} pages")));
             }
@@ -379,8 +381,9 @@ async fn check_blob_response(response: Response, size: u64, range: Option<(u64, 
     let length = header(&response, &CONTENT_LENGTH).and_then(|text| text.parse::<u64>().ok());
     match response.status() {
         StatusCode::OK => {
-            // Treat an HTML response as a proxy's login page only if its length differs from the
-            // blob's size, because the blob itself could be an HTML file.
+            // Detect a proxy that answered with its login page instead of the blob. A blob can
+            // itself be an HTML file, so treat an HTML response as a login page only if its length
+            // differs from the blob's size.
             if length != Some(size) && is_login(&response) {
                 return Err(Error::web_page(&url));
             }

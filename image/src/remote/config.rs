@@ -284,7 +284,8 @@ impl Config {
         let invalid = |reason: String| ConfigError::Invalid { path: path.clone(), reason };
         let document: toml::Table = parse(&path)?;
         let mut endpoints = Vec::new();
-        // Hosts are tried in file order, which relies on the `toml` crate preserving order.
+        // Add the `[host."URL"]` entries of `hosts.toml` in file order, which is the order in which
+        // they are tried. This relies on the `toml` crate preserving the order of keys.
         for (url, settings) in document.get("host").and_then(toml::Value::as_table).into_iter().flatten() {
             let settings = settings.as_table().ok_or_else(|| invalid(format!("host.{url} is not a table")))?;
             let capabilities = strings(settings.get("capabilities"));
@@ -293,7 +294,8 @@ impl Config {
                 continue;
             }
             let mut endpoint = self.host_endpoint(url, settings, repository, &path)?;
-            // An entry for the registry itself only sets connection options and is not a mirror.
+            // A `hosts.toml` entry counts as a mirror only for pulls, and only if it names another
+            // host. An entry for the registry's own host just sets connection options.
             endpoint.mirror = !write && !is_same(&endpoint.registry, registry);
             endpoint.resolves_tags = can("resolve");
             endpoint.namespace = Some(registry.to_owned()).filter(|_| !write && endpoint.registry != registry);

@@ -183,7 +183,8 @@ impl Error {
     pub(crate) fn exchange(url: &Url, error: reqwest::Error) -> Self {
         let (connect, timeout) = (error.is_connect(), error.is_timeout());
         let error = error.without_url();
-        // The innermost cause is the most specific, such as "connection refused".
+        // Report only the innermost error of the `reqwest` error chain, because it is the most
+        // specific, such as "connection refused".
         let mut innermost: &dyn std::error::Error = &error;
         while let Some(source) = innermost.source() {
             innermost = source;
@@ -205,7 +206,8 @@ impl Error {
         let document: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
         let first = document.pointer("/errors/0");
         let text = |name: &str| first.and_then(|e| e.get(name)).and_then(serde_json::Value::as_str).unwrap_or_default();
-        // This untrusted text is printed to a terminal, so strip control characters.
+        // The registry's error text is untrusted and will be printed to a terminal, so remove
+        // control characters and limit its length.
         let clean = |text: &str| text.chars().filter(|c| !c.is_control()).take(300).collect::<String>();
         Self::Status {
             host: host(url),

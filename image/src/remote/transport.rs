@@ -142,7 +142,8 @@ pub struct Transport {
     clients: Mutex<HashMap<ClientKey, reqwest::Client>>,
     mirrors: Mirrors,
     tokens: Mutex<HashMap<TokenKey, Granted>>,
-    /// Serializes token requests so that parallel downloads share one token.
+    /// A lock held while requesting an authentication token. Parallel downloads wait for it and
+    /// then reuse the token instead of each requesting their own.
     granting: tokio::sync::Mutex<()>,
     /// Set once the user has been notified of a retry, so that the notice is shown only once.
     told: std::sync::atomic::AtomicBool,
@@ -217,7 +218,8 @@ impl Transport {
             debug!(registry = endpoint.registry, mirror = endpoint.mirror, attempt, status, method = %request.method, "sent a request");
             let wait = match &outcome {
                 Ok(response) if is_busy(response.status()) => retry_after_of(response.headers()),
-                // Do not retry an unreachable mirror. The caller moves on to the next source.
+                // Retry a temporary connection error, unless the endpoint is a mirror. For a
+                // mirror, the caller tries the next mirror or the registry instead.
                 Err(error) if error.is_transient() && !endpoint.mirror => error.retry_after(),
                 _ => return outcome,
             };
@@ -314,8 +316,9 @@ impl Transport {
         }
         let mut base = parse_url(&endpoint.base)?;
         if endpoint.plain_fallback && request.target.starts_with("http://") {
-            // If the client fell back from https to plain HTTP, the registry's upload URLs use
-            // http. Switch the base URL to http too, so that they pass the same-origin check below.
+            // This registry was reached over plain HTTP after https failed, so the upload URLs it
+            // returns use http. Switch the base URL to http too. Otherwise the same-origin check
+            // below would treat those URLs as another server and withhold the credentials.
             let _ = base.set_scheme("http");
         }
         // Never send credentials or configured headers to another origin.
@@ -331,8 +334,8 @@ impl Transport {
             }
         }
         let key = (endpoint.base.clone(), request.scopes.clone());
-        // A registry can send uploads to another host. Use the registry's client certificate only
-        // for its own origin.
+        // A registry can direct an upload to another host. Present the TLS client certificate only
+        // if the URL has the registry's own origin.
         let tls = if ours { endpoint.tls.clone() } else { self.redirect_tls(&endpoint.tls, &url) };
         let way = (&tls, self.connect_limit(endpoint));
         let known = if ours { self.known_token(&key) } else { None };
@@ -378,7 +381,8 @@ impl Transport {
         for _ in 0..=REDIRECTS_MAX {
             let home = same_origin(&origin, &url);
             left |= !home;
-            // Present the client certificate only to the original origin.
+            // After a redirect to another origin, use an HTTP client without the TLS client
+            // certificate, because that certificate is meant only for the registry.
             let sends = matches!(request.body, Body::File { .. });
             let client =
                 self.client((if home { tls.clone() } else { self.redirect_tls(tls, &url) }, sends, connect))?;

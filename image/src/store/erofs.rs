@@ -28,7 +28,8 @@ const INCOMPAT_DEVICES: u32 = 0x8;
 /// single entry, for the layer's tar file.
 const DEVICE_SLOT: u64 = 128;
 const DEVICE_SLOT_BYTES: usize = 128;
-/// An inode's number is its byte offset divided by this value.
+/// EROFS derives an inode's number from its position: it is the byte offset in the image divided by
+/// this value.
 const INODE_UNIT: u64 = 32;
 /// Size and alignment of an extended inode. The alignment keeps each inode within one block.
 const INODE_BYTES: u64 = 64;
@@ -42,8 +43,8 @@ const LAYOUT_CHUNKS: u16 = 4 << 1;
 const CHUNK_INDEXES: u32 = 0x20;
 /// Base-2 logarithm of the maximum number of blocks per chunk.
 const CHUNK_BITS_MAX: u32 = 31;
-/// Maximum number of chunks per file, equal to 32 MiB of chunk table. A layer with a file that
-/// needs more is unpacked into a directory instead of being mounted through EROFS.
+/// Maximum number of EROFS chunks per file, which corresponds to a chunk table of 32 MiB. If a file
+/// needs more, its layer is unpacked into a directory instead of being mounted through EROFS.
 const CHUNKS_MAX: u64 = 4 << 20;
 /// The block address that marks a hole in a sparse file.
 const HOLE: u32 = u32::MAX;
@@ -96,8 +97,9 @@ impl<'a> Plan<'a> {
             device_blocks: u32::try_from(tar_bytes.div_ceil(BLOCK)).map_err(|_| too_large())?,
         };
         let mut at = (SUPER_OFFSET + 128 + DEVICE_SLOT).next_multiple_of(INODE_BYTES);
-        // Place the root directory's inode first. Inode numbers grow with the offset in the image,
-        // and the superblock has only 16 bits for the root's number.
+        // Assign each inode its offset in the image, starting with the root directory (node 0). An
+        // inode's number is derived from its offset, and the EROFS superblock has only 16 bits for
+        // the root's number, so the root must come early.
         for (id, node) in tree.nodes.iter().enumerate() {
             if node.links == 0 {
                 plan.chunks.push(None);
@@ -342,7 +344,9 @@ fn chunks(node: &Node) -> Result<Option<Chunks>, NotIndexable> {
         }
         return Ok(Some(Chunks { bits, blocks: vec![address(*offset)?] }));
     };
-    // Find the largest chunk size to which all extents are aligned.
+    // In a sparse file, each EROFS chunk must be either all data or all hole. Find the largest
+    // chunk size that divides every extent boundary, by ORing the boundaries and taking the lowest
+    // set bit.
     let mut borders = BLOCK << CHUNK_BITS_MAX.min(20);
     for extent in extents {
         borders |= extent.offset;

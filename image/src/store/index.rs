@@ -52,8 +52,9 @@ impl Store {
             mounts::open_index(&index, &tar, false).ok()?;
             Some(())
         };
-        // The test mount takes about a millisecond, so cache a success in an xattr. The cached
-        // result is valid only for the same boot, mount namespace and store directory.
+        // Testing EROFS support with a trial mount takes about a millisecond, so a success is
+        // cached in an xattr of the store directory. The cached value names the boot, mount
+        // namespace and store directory, and is ignored if any of them differs.
         let identity = |path: &Path| path.metadata().map(|meta| (meta.dev(), meta.ino())).ok();
         let scope = format!(
             "1 {:?} {:?} {:?}",
@@ -122,15 +123,16 @@ impl Store {
             Err(reason) => return Ok(Err(reason)),
             Ok(written) => written.and_then(|()| index.flush()).map_err(StoreError::io("write", &index_path))?,
         }
-        // Pad the tar, because the kernel reads it in whole blocks.
+        // Pad the tar file to a multiple of 512 bytes, because EROFS reads it in whole blocks.
         if let Some(tar) = tar {
             tar.set_len(plain.next_multiple_of(512)).map_err(StoreError::io("set the length of", &tar_path))?;
         }
         Ok(Ok(LayerMeta::new(Form::Index, plain, tree.root_entry, Below::implied(tree.implied()))))
     }
 
-    /// Hard-links an uncompressed blob to `tar`, which saves a copy. Returns `false` if the blob is
-    /// compressed, needs padding to whole blocks, or cannot be linked.
+    /// Creates the layer's tar file at `tar` as a hard link to its blob, which saves a copy.
+    /// Returns `false` if that is not possible because the blob is compressed, is not a multiple of
+    /// 512 bytes, or cannot be linked.
     fn link_blob(&self, blob: &Descriptor, diff_id: &Digest, tar: &Path) -> Result<bool, StoreError> {
         Ok(blob.digest == *diff_id
             && self.plain_layer(blob, diff_id, &Silent)?.is_blob()
@@ -155,7 +157,8 @@ impl Read for Tee<'_, '_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
-            // Fill the buffer first, so that small decoder reads become one large write.
+            // Fill the whole buffer before writing it to the file. The decompressor returns small
+            // pieces, and one large write is cheaper than many small ones.
             while self.end < self.buffer.len() {
                 match self.from.read(&mut self.buffer[self.end..]) {
                     Ok(0) => break,

@@ -116,12 +116,12 @@ pub(crate) fn publish(store: &Store, file: &File, temporary: &Path, digest: &Dig
     rustix::fs::fsync(&to).map_err(StoreError::errno("sync the directory of", &blob))
 }
 
-/// Renames the path `from` to `name` in the directory `to`. Fails if the path no longer refers to
+/// Renames the path `from` to `name` in the directory `to`. Fails if `from` no longer refers to
 /// `file`, the open file whose digest was verified.
 ///
-/// After the rename, the destination may be a different file, because another process can store the
-/// same blob at the same time. That file is kept if `is_blob` confirms its digest, and is deleted
-/// otherwise.
+/// Another process can store the same blob at the same time, so the destination may be a different
+/// file after the rename. In that case `is_blob` is called to verify its digest, and the file is
+/// deleted if it does not match.
 fn move_verified(file: &File, from: &Path, to: &OwnedFd, name: &str, is_blob: impl FnOnce() -> bool) -> io::Result<()> {
     let own = rustix::fs::fstat(file)?;
     let is_own = |folder: &OwnedFd, name: &std::ffi::OsStr| {

@@ -142,7 +142,7 @@ fn below(root: &OwnedFd, path: &Path, label: &str) -> io::Result<()> {
     while let Some(inner) = todo.pop() {
         match sys::open_no_links(root, &inner, FOLDER) {
             Ok(folder) => within(&folder, path, &inner, label, &mut todo)?,
-            // Not a directory, or removed concurrently.
+            // Skip a path that is not a directory or that another process has just removed.
             Err(Errno::NOTDIR | Errno::LOOP | Errno::NOENT) => {}
             Err(errno) => return Err(path_error(&path.join(inner), errno)),
         }

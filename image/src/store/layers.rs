@@ -26,8 +26,9 @@ use std::time::Duration;
 
 /// The version of `meta.json`.
 const META_VERSION: u32 = 3;
-/// A new EROFS layer is not fsynced right away, but on its first use after reaching this age. The
-/// kernel normally writes dirty pages back after 30 seconds, so the fsync is cheap by then.
+/// A newly built EROFS layer is not synced to disk right away, but on its first use after it
+/// reaches this age. The kernel normally writes dirty pages back within 30 seconds, so the fsync is
+/// cheap by then.
 const SETTLE_AFTER: Duration = Duration::from_secs(60);
 /// Maximum uncompressed size of a layer. Free disk space is usually the tighter limit.
 const PLAIN_BYTES_MAX: u64 = 1 << 40;
@@ -73,9 +74,9 @@ pub struct LayerMeta {
     pub root: Option<RootEntry>,
     #[serde(default)]
     pub below: Below,
-    /// The kernel boot id at the time the layer was built, or `None` once the layer has been synced
-    /// to disk. If it differs from the current boot id, a crash may have corrupted the layer, so it
-    /// is rebuilt from its blob.
+    /// The kernel's boot id at the time the layer was built, or `None` once the layer has been
+    /// synced to disk. A boot id other than the current one means that the host rebooted before the
+    /// sync. The layer may then be corrupt, so it is rebuilt from its blob.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot: Option<String>,
 }
@@ -88,8 +89,8 @@ pub struct Below {
     #[serde(default)]
     pub needs: Option<String>,
     /// Hex-encoded paths of parent directories that have no entry in the layer's tar, outermost
-    /// first. They are created with a default owner and mode. In an overlay mount, those defaults
-    /// would wrongly override the owner and mode from a lower layer.
+    /// first. Such directories are created with a default owner and mode. They are recorded because
+    /// in an overlay mount, those defaults would hide the owner and mode that a lower layer set.
     #[serde(default)]
     pub implied: Vec<String>,
 }
@@ -115,7 +116,8 @@ impl Below {
 
     /// Returns the decoded paths of the implicit parent directories.
     pub(crate) fn implied_paths(&self) -> impl Iterator<Item = Vec<u8>> {
-        // Skip invalid hex, which shoal never writes.
+        // Skip a path that is not valid hex. That can only happen if `meta.json` was modified by
+        // something other than shoal.
         self.implied.iter().filter_map(|path| hex::decode(path).ok())
     }
 }
@@ -176,7 +178,8 @@ impl Store {
             Ok(meta) if meta.version == META_VERSION && meta.form == form => {
                 Ok(settled(LayerOnDisk { diff_id: *diff_id, path, meta }))
             }
-            // Treat invalid metadata or another format version as missing, so that it is rebuilt.
+            // Report the layer as missing if its `meta.json` is invalid or has another format
+            // version, so that the caller rebuilds it.
             _ => Ok(None),
         }
     }
@@ -217,8 +220,8 @@ impl Store {
             return Ok(layer);
         }
         let made = make(&path);
-        // Delete the lock file while still holding the lock. A process that is waiting for it
-        // detects the deletion and opens the path again.
+        // Delete the lock file before releasing the lock. A process that is waiting on the old file
+        // then sees that it was deleted, and locks a new file at the same path.
         let _ = std::fs::remove_file(&lock_path);
         drop(lock);
         made
@@ -266,8 +269,8 @@ impl Store {
         if meta.boot.is_none() {
             make_durable(temporary.path(), &meta)?;
         }
-        // If the layer's directory already exists, its metadata must be outdated or missing, so
-        // move it out of the way.
+        // A directory for this layer can already exist if its `meta.json` is outdated or missing.
+        // Move it into a temporary directory, which is deleted on drop.
         if path.exists() {
             let old = self.temporary_dir("old")?;
             std::fs::rename(path, old.path().join("layer")).map_err(StoreError::io("replace", path))?;
@@ -284,7 +287,8 @@ impl Store {
     /// be corrupt and must be rebuilt.
     pub(crate) fn is_of_another_boot(&self, diff_id: &Digest, form: Form) -> bool {
         let Ok(raw) = std::fs::read(self.layer_path(diff_id, form).join("meta.json")) else { return false };
-        // A crash can leave `meta.json` empty or filled with zeros.
+        // The layer is unusable if its `meta.json` records an earlier boot. An empty or zero-filled
+        // `meta.json` counts too, because a crash leaves such files.
         match serde_json::from_slice::<LayerMeta>(&raw) {
             Ok(meta) => meta.boot.is_some() && meta.boot.as_deref() != boot::id(),
             Err(_) => raw.is_empty() || raw.contains(&0),
@@ -409,7 +413,8 @@ fn settled(layer: LayerOnDisk) -> Option<LayerOnDisk> {
     }
     let settled = LayerMeta { boot: None, ..layer.meta.clone() };
     if make_durable(&layer.path, &settled).is_err() {
-        // The sync failed, so the data on disk cannot be trusted.
+        // Syncing the layer to disk failed, so its files may be corrupt. Report it as missing so
+        // that it is rebuilt.
         return None;
     }
     // Record in `meta.json` that the layer is now synced. Ignore a failure, because the worst
@@ -423,9 +428,11 @@ fn settled(layer: LayerOnDisk) -> Option<LayerOnDisk> {
 fn make_durable(dir: &Path, meta: &LayerMeta) -> Result<(), StoreError> {
     let files: &[&str] = match meta.form {
         _ if meta.below.needs.is_some() => &["meta.json"],
-        // Sync the three files individually, because `syncfs` would also wait for unrelated writes.
+        // An EROFS layer has only these three files, so sync them individually. `syncfs` would also
+        // wait for unrelated writes on the same file system.
         Form::Index => &["tar", "index", "meta.json"],
-        // One `syncfs` is faster than syncing thousands of files individually.
+        // An unpacked layer can have thousands of files. Syncing the whole file system with one
+        // `syncfs` is faster than syncing each of them.
         Form::Directory | Form::Merged => {
             let folder = File::open(dir).map_err(StoreError::io("open", dir))?;
             return rustix::fs::syncfs(&folder).map_err(StoreError::errno("sync", dir));
@@ -528,7 +535,7 @@ mod tests {
         std::fs::write(layer.path.join("meta.json"), serde_json::to_vec(&before).unwrap()).unwrap();
         assert!(store.layer(&layer.diff_id, Form::Index).unwrap().is_none());
         assert!(store.is_of_another_boot(&layer.diff_id, Form::Index));
-        // The stale layer is rebuilt at the same path.
+        // Requesting the layer again must rebuild it and record the current boot id.
         let again = index(&store);
         assert_eq!(read_meta(&again).boot.as_deref(), boot::id());
         // Simulate a crash that left `meta.json` filled with zeros.

@@ -54,7 +54,8 @@ impl Layout {
         }
         let marker = path.join("oci-layout");
         if !marker.try_exists().map_err(StoreError::io("stat", &marker))? {
-            // Write the index first, so that a layout with an `oci-layout` file is always complete.
+            // Create `index.json` before the `oci-layout` marker file. A crash in between then
+            // cannot leave a directory that is marked as a layout but has no index.
             let dir = sys::open_dir(path).map_err(StoreError::io("open the image layout", path))?;
             let layout = Self { path: path.to_owned(), dir };
             if layout.read_file("index.json", INDEX_BYTES_MAX)?.is_none() {
@@ -200,7 +201,8 @@ pub(crate) fn open_lock(path: &Path) -> Result<File, StoreError> {
         .map_err(StoreError::io("open the lock", path))
 }
 
-/// Creates and locks the file at `path`. Retries if the previous holder removed the file.
+/// Creates and exclusively locks the lock file at `path`. The previous holder may delete the file
+/// while this call waits, in which case a new file is created and locked.
 pub(crate) fn lock_named(path: &Path) -> Result<File, StoreError> {
     loop {
         let lock = open_lock(path)?;
@@ -226,7 +228,8 @@ fn read_bounded(file: &mut File, size: u64, max: u64, name: &str, path: &Path) -
         return Err(refused(size));
     }
     let mut raw = Vec::with_capacity(usize::try_from(size).unwrap_or(0));
-    // Limit the read as well, because the file may grow after the size check.
+    // Read at most one byte more than `max`. The size was checked above, but the file may have
+    // grown since.
     file.take(max + 1).read_to_end(&mut raw).map_err(StoreError::io("read", path))?;
     if raw.len() as u64 > max { Err(refused(raw.len() as u64)) } else { Ok(raw) }
 }

@@ -62,7 +62,8 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        // If this fails, the next garbage collection removes the unlocked file.
+        // Ignore a failure to delete the lease file. It is about to be unlocked, and garbage
+        // collection removes unlocked lease files.
         let _ = std::fs::remove_file(&self.path);
     }
 }

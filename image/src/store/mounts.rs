@@ -31,9 +31,9 @@ pub(crate) fn hold(request: &RootfsRequest, layer: &LayerOnDisk) -> Result<PathB
     std::fs::File::create(&hold).map_err(StoreError::io("create", &hold))?;
     sys::create_dirs(&target).map_err(StoreError::io("create", &target))?;
     if !rootfs::is_mount_point(&target)? {
-        // Do not use direct I/O for a short-lived container. The EROFS mount's page cache is
-        // dropped on unmount, but the backing tar file's page cache survives and speeds up the next
-        // run.
+        // Read the layer's tar with direct I/O, so that file data is not cached both for the tar
+        // and for the EROFS mount. Short-lived containers are the exception. The mount's cache is
+        // dropped on unmount, so only a cached tar can speed up their next run.
         let direct = !ephemeral && supports_direct_io(&layer.tar());
         mount_index(&layer.index(), &layer.tar(), &target, direct)?;
     }
@@ -104,8 +104,8 @@ pub(crate) fn release(layers: &Path, diff_ids: &[Digest], id: &str) -> Result<()
         // leave them alone.
         let _ = std::fs::remove_dir(&target);
     }
-    // Remove the directory of usage markers if it is empty. The error is expected while other
-    // layers are in use.
+    // Remove the directory that records which containers use which layers. Ignore the error that
+    // occurs if it is not empty because other layers are still in use.
     let _ = std::fs::remove_dir(layers.join(HELD));
     Ok(())
 }
@@ -138,8 +138,8 @@ mod tests {
         let layers = dir.path().join("run/layers");
         let layer = oci::Digest::sha256(b"layer");
         let (held, place) = (layers.join(HELD).join(name(&layer)), layers.join(name(&layer)));
-        // Create the mount point and the usage markers by hand, because a real mount would need
-        // root.
+        // Simulate a mounted layer by creating its mount point and the files that record its users.
+        // A real mount would need root.
         for folder in [&held, &place] {
             std::fs::create_dir_all(folder).unwrap();
         }

@@ -133,7 +133,8 @@ impl Store {
         let ids: std::collections::BTreeSet<Digest> = found.iter().map(|record| record.id).collect();
         match (ids.len(), found.pop()) {
             (1, Some(record)) => {
-                // Several manifests can share one image id, so merge their names.
+                // All matches have the same image id but different manifests. Return one record
+                // that has the names of all of them.
                 let mut record = record;
                 for other in found {
                     record.names.extend(other.names);
@@ -180,7 +181,8 @@ impl Store {
                 }
                 forget(index, old);
             }
-            // The new entry replaces any unnamed entry for this image.
+            // The image is getting a name, so remove any unnamed `index.json` entry that only
+            // served to keep it in the store.
             index.manifests.retain(|entry| entry.digest != target.digest || entry.ref_name().is_some());
             let mut entry = bare(target);
             entry.annotations.insert(ANNOTATION_REF_NAME.to_owned(), text.clone());
@@ -305,8 +307,8 @@ impl Store {
             .cloned()
             .collect();
         let here = ImageIndex::new(here);
-        // If the host's platform is wanted but only another one was pulled (with `--platform`),
-        // fall back to the pulled one.
+        // The store may have this image only for another platform, pulled with `--platform`. If the
+        // caller wants the host's platform, which is the default, fall back to that image.
         let unasked = || here.manifests.iter().find(|child| !is_attestation(child));
         let fits = crate::platform::select(&here, platform)
             .or_else(|| if *platform == Platform::host() { unasked() } else { None });
@@ -340,8 +342,8 @@ impl Store {
         for child in manifest.children() {
             self.hold(&child.digest)?;
             if self.has(&child.digest)? {
-                // Treat a child as a plain blob if its type is unknown or it is not a valid
-                // manifest.
+                // Recurse only into children that are manifests. A child that has a manifest media
+                // type but does not parse as one is treated as a plain blob.
                 if media::is_document(&child.media_type) {
                     match self.require(child, depth + 1, seen) {
                         Err(error) if error.is_no_manifest() => {}
@@ -389,7 +391,8 @@ fn lookup<'a>(index: &'a ImageIndex, name: &Reference) -> Option<&'a Descriptor>
     if let Some(entry) = index.manifests.iter().find(fits) {
         return Some(entry);
     }
-    // `name@digest` also matches an image pulled by tag from the same repository.
+    // No entry has exactly this name. For a `name@digest` reference, also accept an image with that
+    // digest that is tagged in the same repository.
     let digest = name.digest()?;
     let repository = name.name();
     index.manifests.iter().find(|entry| {
@@ -441,7 +444,8 @@ mod tests {
     fn repeated_index_entries_are_visited_once() {
         let (_dir, store) = scratch();
         let mut target = image(&store, b"x");
-        // A naive traversal would visit 3,000 × 3,000 × 3,000 manifests.
+        // Nest three indexes that each list the same child 3,000 times. A traversal that does not
+        // skip repeated entries would visit 3,000³ manifests.
         for _ in 0..3 {
             let index = ImageIndex::new(vec![target.clone(); 3_000]);
             target = store.put(media::OCI_INDEX, &serde_json::to_vec(&index).unwrap()).unwrap();

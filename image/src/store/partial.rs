@@ -108,7 +108,8 @@ impl Partial {
         let text = match std::fs::read_to_string(&journal_path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-            // Invalid UTF-8 means that the journal is corrupt, so start over.
+            // The download's resume journal is not valid UTF-8 and therefore corrupt. Treat it as
+            // empty, which restarts the download.
             Err(error) if error.kind() == std::io::ErrorKind::InvalidData => String::new(),
             Err(error) => return Err(StoreError::io("read the journal", &journal_path)(error)),
         };
@@ -125,14 +126,16 @@ impl Partial {
                 }
             }
         }
-        // Rewrite the journal with only the verified records.
+        // Rewrite the resume journal so that it lists only the byte ranges whose checksum still
+        // matches the data on disk.
         std::fs::write(&journal_path, &kept).map_err(StoreError::io("write the journal", &journal_path))?;
         let journal = File::options()
             .append(true)
             .open(&journal_path)
             .map_err(StoreError::io("open the journal", &journal_path))?;
         if ranges.is_empty() {
-            // Discard data that has no valid journal record.
+            // No previously downloaded byte range could be verified, so discard whatever the file
+            // contains.
             file.set_len(0).map_err(StoreError::io("truncate", &path))?;
         }
         let hasher = Hasher::new(digest.algorithm());

@@ -31,8 +31,9 @@ pub struct RootfsRequest {
     pub layers: PathBuf,
     /// SELinux label for all files in the rootfs. `None` keeps the layers' label.
     pub label: Option<String>,
-    /// True for a one-off container whose changes are deleted when it exits. Its overlay skips
-    /// flushes to disk, unless it is ID-mapped or the kernel needs the mount(2) fallback.
+    /// True for a one-off container whose changes are deleted when it exits. Its overlay is mounted
+    /// with `volatile`, which skips syncing to disk. That option is not used for an idmapped
+    /// rootfs, or on old kernels that need mount(2).
     pub ephemeral: bool,
 }
 
@@ -197,7 +198,8 @@ pub(crate) fn uses(store: &Store, sweep: bool) -> Result<Vec<(String, Use)>, Sto
         if id.starts_with('.') {
             continue;
         }
-        // The container may have been removed since the directory was listed.
+        // Skip a record that no longer exists. Its container was removed after the directory was
+        // listed.
         let Some(used) = read_use(&entry.path())? else { continue };
         // Fail if the container's directory cannot be checked. Treating it as deleted would let
         // garbage collection remove layers that are still in use.
@@ -206,8 +208,9 @@ pub(crate) fn uses(store: &Store, sweep: bool) -> Result<Vec<(String, Use)>, Sto
         } else if sweep {
             match mounts::release(&used.layers, &used.diff_ids, &id) {
                 Ok(()) => drop(std::fs::remove_file(entry.path())),
-                // Releasing the layers failed, so they may still be mounted. Report them as in use;
-                // the next garbage collection will try again.
+                // The container is gone, but its layers could not be unmounted. Report them as
+                // still in use, so that they are not deleted. The next garbage collection tries
+                // again.
                 Err(_) => uses.push((id, used)),
             }
         }
@@ -268,9 +271,9 @@ fn write_use(
     let lock_path = store.path().join("gc.lock");
     let lock = layout::open_lock(&lock_path)?;
     lock.lock_shared().map_err(StoreError::io("lock", &lock_path))?;
-    // Sync the container's layer usage record to disk. Otherwise a power loss could corrupt the
-    // record and make garbage collection fail, or lose it and let the container's layers be
-    // deleted.
+    // Sync the record of which layers the container uses to disk. After a power loss, a corrupt
+    // record would make garbage collection fail, and a lost record would let it delete those
+    // layers.
     file::replace(&path, &raw, Durable::Named).map_err(StoreError::io("write", &path))
 }
 
@@ -327,7 +330,9 @@ fn mount_overlay(lower: &[PathBuf], (upper, work): (&Path, &Path), request: &Roo
         // container could not be mounted again while its previous mount is still in use.
         rustix::mount::fsconfig_set_string(fs.as_fd(), "index", "off")?;
         if request.ephemeral {
-            // Without this option, unmounting flushes the whole file system that holds `upper`.
+            // `volatile` tells overlayfs to skip all syncs, which a throwaway container does not
+            // need. Without it, unmounting would flush the whole file system that holds the upper
+            // directory.
             rustix::mount::fsconfig_set_flag(fs.as_fd(), "volatile")?;
         }
         if user {

@@ -118,8 +118,8 @@ fn stands_alone(lower: &[PathBuf], below: &Below) -> Result<bool, StoreError> {
         let opened = sys::open_no_links(&view, path.as_slice(), OFlags::RDONLY | OFlags::DIRECTORY);
         match opened {
             Ok(directory) if is_plain(&directory).map_err(StoreError::errno("stat a directory of", &lower[0]))? => {}
-            // The lower layers have no directory at this path, so there are no directory attributes
-            // to preserve.
+            // No lower layer has a directory at this path, so the default owner and mode of this
+            // layer's directory override nothing.
             Err(Errno::NOENT | Errno::LOOP | Errno::NOTDIR) => {}
             Ok(_) => return Ok(false),
             Err(errno) => return Err(StoreError::errno("stat a directory of", &lower[0])(errno)),
@@ -136,7 +136,8 @@ fn is_plain(directory: &OwnedFd) -> Result<bool, Errno> {
     let length = match rustix::fs::flistxattr(directory, &mut names) {
         Ok(length) => length,
         Err(Errno::OPNOTSUPP) => 0,
-        // The xattr list overflows the buffer, so the directory has xattrs.
+        // ERANGE means that the xattr names do not fit in the 4 KiB buffer. The directory therefore
+        // has xattrs and does not count as plain.
         Err(Errno::RANGE) => return Ok(false),
         Err(errno) => return Err(errno),
     };
@@ -167,7 +168,8 @@ fn view(lower: &[PathBuf]) -> Result<Option<OwnedFd>, StoreError> {
     })();
     match mounted {
         Ok(view) => Ok(Some(view)),
-        // The kernel is too old or denies the mount. The caller falls back to merging the layers.
+        // The kernel is too old for this overlay mount or does not permit it. Return `None`, so
+        // that the caller unpacks the layers into one directory instead.
         Err(Errno::INVAL | Errno::NOSYS | Errno::PERM | Errno::NODEV) => Ok(None),
         Err(errno) => Err(StoreError::errno("stack the layers over", &lower[lower.len() - 1])(errno)),
     }
@@ -182,8 +184,8 @@ fn ensure_merged(
     progress: &dyn Progress,
 ) -> Result<LayerOnDisk, StoreError> {
     let chain_id = oci::config::chain_ids(diff_ids)[last];
-    // The merged directory needs no extra protection from garbage collection, because the
-    // container's layer usage record already covers it.
+    // Reuse the merged directory if it exists. Garbage collection cannot delete it meanwhile,
+    // because the container's record in `uses/` already lists these layers.
     if let Some(layer) = store.layer(&chain_id, Form::Merged)? {
         return Ok(layer);
     }

@@ -26,7 +26,8 @@ impl Store {
         sys::create_dirs(root).map_err(StoreError::io("create", root))?;
         let unpacked = self.unpack_layers(image, &diff_ids, root, progress);
         if unpacked.is_err() {
-            // Remove the partial tree. Keep the directory itself if it existed before.
+            // Unpacking failed, so remove the files unpacked so far. Keep the destination directory
+            // itself if it existed before.
             let _ = if there { super::clear_tree(root) } else { super::remove_tree(root) };
         }
         unpacked

@@ -132,8 +132,8 @@ fn talk(
             let head =
                 format!("HTTP/1.1 413 Request Entity Too Large\r\ncontent-length: {length}\r\nconnection: close");
             out.write_all(format!("{head}\r\ncontent-type: text/html\r\n\r\n{page}").as_bytes())?;
-            // Drain the request. Closing now would reset the connection before the client reads the
-            // 413.
+            // Read and discard the rest of the request. Closing a socket with unread data resets
+            // the connection, and the client might then never see the 413 response.
             out.shutdown(std::net::Shutdown::Write)?;
             return std::io::copy(&mut reader, &mut std::io::sink()).map(drop);
         }

@@ -54,10 +54,10 @@ async fn pull_from_a_well_behaved_registry_succeeds() {
     let record = pull(&store, &fake.reference("a:1"), &options(), &Silent).await.unwrap();
     assert_eq!(record.target.digest, Digest::sha256(&image.manifest));
     assert_eq!(store.read_blob(&Digest::sha256(&image.layer), 1 << 20).unwrap(), image.layer);
-    // Resolving the tag does not download the layer.
+    // `resolve` must return the digest of the image that was just pulled.
     let meant = image::pull::resolve(&store, &fake.reference("a:1"), &options()).await.unwrap();
     assert_eq!(meant, record.target.digest);
-    // The second pull asks for the manifest only.
+    // A second pull of the same image must not download the layer again.
     pull(&store, &fake.reference("a:1"), &options(), &Silent).await.unwrap();
     assert_eq!(fake.count(&image.layer_path()), 1);
 }
@@ -154,7 +154,8 @@ async fn a_registry_with_broken_ranges_is_asked_for_the_whole_blob() {
 async fn the_pages_of_a_list_are_found_behind_a_proxy_and_a_redirect() {
     use image::remote::client::Repository;
     use image::remote::transport::Transport;
-    // The `Link` header uses the registry's internal host name, as behind a proxy.
+    // Serve a tag list in two pages. The `Link` header of the first page names an internal host
+    // that the client cannot reach, as a registry behind a proxy may do.
     let second = FakeRegistry::start(|seen| {
         let last = seen.path.contains("last=1");
         let act = Reply::new(200, if last { r#"{"tags":["2"]}"# } else { r#"{"tags":["1"]}"# });
@@ -269,7 +270,8 @@ async fn redirects_are_limited_and_do_not_leak_credentials() {
         let image = image.clone();
         move |seen| image.answer(seen)
     });
-    // `localhost` and `127.0.0.1` are different origins.
+    // Address the redirect target as `localhost`, so that its host name differs from the registry's
+    // `127.0.0.1` and the client treats it as another origin.
     let other = format!("http://localhost:{}", elsewhere.address.port());
     let fake = FakeRegistry::start({
         let image = image.clone();

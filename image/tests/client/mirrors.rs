@@ -72,7 +72,8 @@ async fn an_unresponsive_mirror_times_out_only_once() {
     static TOLD: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let image = Image::new(1000);
     let registry = honest(&image);
-    // The kernel completes the TCP handshake, but no response is ever sent.
+    // Simulate a hung mirror with a listener that never serves its connections. The kernel
+    // completes the TCP handshake, but no response is ever sent.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     silent.set_nonblocking(true).unwrap();
     let tell = |text: &str| TOLD.lock().unwrap().push(text.to_owned());
@@ -116,7 +117,7 @@ async fn a_failed_mirror_is_retried_if_the_registry_is_unreachable() {
     open.set_nonblocking(false).unwrap();
     let _mirror = FakeRegistry::start_on(open, move |seen| image.answer(seen));
     pull(&store, &reference, &options, &Silent).await.unwrap();
-    // The successful pull cleared the mirror's failure record.
+    // A successful pull through the mirror must delete the file that recorded its earlier failure.
     let kept = std::fs::read_dir(store.path().join("mirrors")).unwrap().count();
     assert_eq!(kept, 0);
 }

@@ -113,8 +113,9 @@ fn links_never_lead_outside() {
         let target = target.replace("OUTSIDE", fixture.outside().trim_start_matches('/'));
         for absolute in [target.clone(), format!("/{target}")] {
             let fixture = Fixture::new();
-            // Try to write through the symlink, overwrite it, and use it in hard links and
-            // whiteouts.
+            // Each attempt creates a symlink `x` that points outside the root. It then tries to
+            // reach the target by creating a file through `x`, replacing `x`, hard-linking through
+            // `x` or deleting through `x` with a whiteout.
             let attempts: [&[Entry]; 6] = [
                 &[link("x", Symlink, &absolute), entry("x/evil", File)],
                 &[link("x", Symlink, &absolute), entry("x/evil/deep", Directory)],
@@ -204,8 +205,8 @@ fn many_opaque_markers_cost_no_more_than_one() {
     lower.extend((0..50).map(|n| entry(&format!("d/{n}"), File)));
     let mut upper: Vec<Entry> = (0..50).map(|n| entry(&format!("d/new{n}"), File)).collect();
     upper.extend((0..500).map(|_| entry("d/.wh..wh..opq", File)));
-    // A whiteout of a directory that the same layer recreates acts like an opaque marker, so add
-    // many of those too.
+    // Also add 500 pairs of entries that create the directory `d` and delete it with a whiteout.
+    // Like an opaque marker, each pair asks to remove the lower layer's files from `d`.
     upper.extend((0..500).flat_map(|_| [entry("d", Directory), entry(".wh.d", File)]));
     let mut extractor =
         Extractor::new(sys::open_dir(&fixture.root()).unwrap(), Options { whiteouts: Whiteouts::Apply, owners: false });
@@ -336,8 +337,9 @@ fn attributes_of_overlayfs_itself_are_not_taken_from_layers() {
 
 #[test]
 fn the_pax_size_overrides_the_header_size() {
-    // The ustar size is 0, the PAX size is 512, and the data looks like a header. A reader that
-    // used the ustar size would unpack a smuggled file.
+    // Build a tar entry whose size is 0 in the ustar header but 512 in the PAX header, and whose
+    // data is itself a tar header. A reader that trusted the ustar size would parse that data as a
+    // second, smuggled file.
     let mut inner = Writer::new(Vec::new());
     inner.plain_file("smuggled", 0, &mut &b""[..]).unwrap();
     let smuggled = inner.finish().unwrap();

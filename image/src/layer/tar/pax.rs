@@ -46,7 +46,7 @@ pub(super) fn parse_pax(data: &[u8], at: u64) -> Result<Pax, TarError> {
 impl Pax {
     fn take(&mut self, key: &[u8], value: &[u8], at: u64) -> Result<(), TarError> {
         let number = || decimal(value).ok_or_else(|| header(at, "an extended header contains an invalid number"));
-        // POSIX: an empty value unsets the key.
+        // POSIX specifies that a PAX record with an empty value unsets its key.
         let given = !value.is_empty();
         match key {
             b"path" => self.path = given.then(|| value.to_vec()),
@@ -81,7 +81,8 @@ impl Pax {
                 if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
                     self.take_xattr(name, value, at)?;
                 }
-                // Other keys (atime, ctime, comment, vendor keys) are ignored.
+                // Ignore all other PAX keys, such as `atime`, `ctime`, `comment` and vendor
+                // extensions.
             }
         }
         self.sparse.seen |= key.starts_with(b"GNU.sparse.");

@@ -93,7 +93,8 @@ fn device_numbers_that_the_kernel_would_cut_off_are_refused() {
         Reader::new(raw.as_slice()).next_entry().map(|entry| entry.unwrap().device)
     };
     assert_eq!(device(4095, (1 << 20) - 1).unwrap(), (4095, (1 << 20) - 1));
-    // The kernel would truncate these to 0:0, an overlayfs whiteout.
+    // Device numbers that are too large must be rejected. The kernel would truncate these two to
+    // 0:0, which overlayfs treats as a deleted file (a whiteout).
     assert!(device(4096, 0).unwrap_err().to_string().contains("device number"));
     assert!(device(0, 1 << 20).unwrap_err().to_string().contains("device number"));
 }

@@ -23,9 +23,9 @@ const READ_BYTES: usize = 256 << 10;
 
 impl Registry {
     pub(super) fn blob(&self, repository: &str, digest: &Digest, headers: &HeaderMap, head: bool) -> Reply {
-        // A pushing client sends HEAD and skips the upload if the blob exists. Refresh the blob's
-        // timestamp on HEAD, so that garbage collection does not delete it before the manifest
-        // arrives.
+        // A pushing client checks for a blob with HEAD and skips the upload if it exists. Mark the
+        // blob as recently pushed in that case. Otherwise garbage collection could delete it before
+        // the client sends the manifest that refers to it.
         let size = if head && !self.read_only {
             self.storage.renew_blob(repository, digest)?
         } else {
@@ -75,7 +75,8 @@ fn file_body(file: File, first: u64, length: u64) -> UnsyncBoxBody<Bytes, io::Er
             return Ok::<_, io::Error>(None);
         }
         let take = usize::try_from(left).unwrap_or(usize::MAX).min(READ_BYTES);
-        // Read on the async thread: a page cache hit is cheaper than moving to a blocking thread.
+        // Do this blocking read directly on the async worker thread. The data is usually in the
+        // page cache, and reading it there costs less than handing the work to a blocking thread.
         let mut buffer = vec![0; take];
         file.read_exact_at(&mut buffer, at)?;
         Ok(Some((Frame::data(Bytes::from(buffer)), (file, at + take as u64, left - take as u64))))

@@ -46,7 +46,8 @@ impl Registry {
         pace.bytes += frame.iter().flatten().filter_map(Frame::data_ref).map(|data| data.len() as u64).sum::<u64>();
         if pace.waited >= self.silence_max {
             let least = u64::try_from(pace.waited.as_millis()).unwrap_or(u64::MAX).saturating_mul(RATE_MIN) / 1000;
-            // The minimum rate does not apply once the body is complete.
+            // Reject a client that sends its request body too slowly. Skip the check if the body
+            // has just ended (`frame` is `None`).
             if frame.is_some() && pace.bytes < least {
                 return Err(late("too little data"));
             }

@@ -37,7 +37,8 @@ impl Registry {
             all.retain(|descriptor| descriptor.digest.to_string().as_str() > last);
         }
         all.sort_by_key(|descriptor| descriptor.digest.to_string());
-        // Paginate by response size, as the specification requires.
+        // Put only as many referrers on this page as fit in `REFERRERS_BYTES_MAX`. The distribution
+        // spec requires pagination when the list is too large for one manifest.
         let mut bytes = 0;
         let fits = all.iter().take_while(|descriptor| {
             bytes += document(&serde_json::json!(descriptor)).len() + 1;

@@ -69,7 +69,8 @@ pub(super) fn full(bytes: Bytes) -> UnsyncBoxBody<Bytes, io::Error> {
 }
 
 pub(super) fn set(headers: &mut HeaderMap, name: HeaderName, text: &str) {
-    // Callers pass digests, numbers and validated names, so parsing is not expected to fail.
+    // Skip the header if `text` is not a valid header value. That should not happen, because
+    // callers pass only digests, numbers and validated names.
     if let Ok(value) = text.parse() {
         headers.insert(name, value);
     }

@@ -29,9 +29,9 @@ impl Registry {
             let mount = || {
                 let there = match value(query, "from") {
                     Some(from) => route::name(from).is_ok() && self.storage.blob(from, &digest)?.is_some(),
-                    // If the client names no source repository, mount the blob from any repository
-                    // that has it. This leaks nothing, because every user may read every
-                    // repository.
+                    // The client asked to mount a blob but named no source repository, so accept it
+                    // from any repository that has it. This leaks nothing, because every user may
+                    // read every repository.
                     None => self.storage.any_holds(&digest)?,
                 };
                 Ok(there && self.storage.link_blob(repository, &digest)?)

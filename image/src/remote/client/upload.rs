@@ -49,7 +49,8 @@ impl Pieces {
         if bytes <= floor {
             return false;
         }
-        // Round down to a power of two, since proxy limits are usually configured that way.
+        // Reduce the chunk size to the next lower power of two. Proxy size limits are usually
+        // powers of two, so this tends to find the limit exactly.
         let half = 1 << (bytes - 1).ilog2();
         self.largest.fetch_min(half.max(floor), Ordering::Relaxed);
         true
@@ -121,7 +122,8 @@ impl Repository {
             return Ok(Uploaded::Existed);
         }
         if let Some(begun) = begun {
-            // If the old upload has expired or is unreachable, start a new one.
+            // Ask the registry how much of the interrupted upload it has, and resume from there. If
+            // that upload has expired or the request fails, fall through and start a new one.
             if let Ok(Some((place, offset))) = self.upload_status(begun).await
                 && (1..=blob.size).contains(&offset)
             {
@@ -177,7 +179,8 @@ impl Repository {
         Ok(match response.status() {
             StatusCode::CREATED => Mount::Done,
             StatusCode::ACCEPTED => location(&response).map_or(Mount::No, Mount::Upload),
-            // The registry does not support mounts or denies read access to `from`.
+            // Any other status means that the blob was not mounted. The registry may not support
+            // cross-repository mounts, or may deny read access to `from`.
             _ => Mount::No,
         })
     }
@@ -246,7 +249,8 @@ impl Repository {
                 else {
                     return Err(error);
                 };
-                // Smaller chunks help with proxies that time out or silently drop large requests.
+                // After a proxy timeout or repeated failures, retry with smaller chunks. Some
+                // proxies time out on large requests or drop them without an error message.
                 if matches!(error, Error::TooSlow { .. }) || failures > 1 {
                     self.pieces.shrink(length);
                 }
@@ -259,8 +263,8 @@ impl Repository {
                     watch.sent(blob.size);
                     return Ok(());
                 }
-                // The request for the upload's current offset also failed temporarily, so resend
-                // the same chunk.
+                // Asking the registry for the upload's current offset also failed with a temporary
+                // error. Keep the old offset and send the same chunk again.
                 Err(error) if error.is_transient() => {}
                 Err(error) => return Err(error),
             }
@@ -276,13 +280,14 @@ impl Repository {
         offset: u64,
         error: &Error,
     ) -> Result<Option<(String, u64)>> {
-        // The final PUT may have succeeded even though its response was lost.
+        // Check whether the registry already has the blob. The PUT that completes the upload may
+        // have succeeded even though its response was lost.
         if !matches!(error, Error::TooLarge { .. }) && self.blob_size(&blob.digest).await?.is_some() {
             return Ok(None);
         }
-        // The registry reports `Range: 0-0` both for an empty upload and for one with a single
-        // byte, and we assume empty. If a chunk at offset 0 was just rejected, that assumption was
-        // wrong, so start a new upload.
+        // A registry reports `Range: 0-0` both for an empty upload and for one that holds a single
+        // byte, and `upload_status` returns offset 0 for both. If the registry has just rejected a
+        // chunk at offset 0, the upload is not empty after all, so start a new one.
         let refused = offset == 0 && is_out_of_order(error);
         Ok(Some(match self.upload_status(&place).await? {
             Some((place, at)) if at <= blob.size && !(refused && at == 0) => (place, at),
@@ -340,7 +345,8 @@ impl Repository {
     }
 }
 
-/// Converts the statuses that indicate a proxy's size or time limit into specific errors.
+/// Converts an HTTP status error from an upload into a more specific error if the status indicates
+/// that a proxy rejected the request as too large or too slow.
 fn of_proxy(error: Error, bytes: u64, after: Duration) -> Error {
     match error {
         Error::Status { status: StatusCode::PAYLOAD_TOO_LARGE, host, .. } => Error::TooLarge { host, bytes },
@@ -361,7 +367,8 @@ pub(super) async fn accepted(response: Response) -> Result<HeaderMap> {
         return Err(transport::refused(&Method::PUT, response).await);
     }
     let (url, headers) = (response.url().clone(), response.headers().clone());
-    // The body is only needed to detect a login page, so ignore read errors.
+    // Read the body to check whether a proxy answered with a login page. The status already shows
+    // success, so treat an unreadable body as empty.
     let body = transport::bounded(response, ANSWER_MAX).await.unwrap_or_default();
     if transport::is_web_page(false, &body) { Err(Error::web_page(&url)) } else { Ok(headers) }
 }
@@ -375,8 +382,8 @@ fn location(response: &Response) -> Result<String> {
     let text = header(response, &LOCATION).ok_or_else(|| Error::protocol(url, "began an upload without a Location"))?;
     let next = url.join(&text).map_err(|_| Error::protocol(url, "sent an upload Location that is not a URL"))?;
     if url.scheme() == "https" && next.scheme() != "https" {
-        // A registry behind a TLS proxy often returns http URLs. Keep https if the host is the
-        // same.
+        // A registry behind a TLS-terminating proxy often returns an `http://` upload URL although
+        // it was reached over https. If the host is the same, switch the URL back to https.
         let same = next.host_str() == url.host_str();
         let mut fixed = next.clone();
         if same && fixed.set_scheme("https").is_ok() {

@@ -22,8 +22,9 @@ pub(super) struct Verifier {
 impl Verifier {
     /// Creates a verifier that trusts `given` in addition to the system's CAs.
     pub(super) fn new(given: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Result<Self, Error> {
-        // Use only CA certificates as trust anchors. webpki does not check an anchor's CA flag, so
-        // a trusted server certificate could otherwise sign certificates for any host.
+        // Of the user-supplied certificates, use only those marked as a CA as trust anchors. webpki
+        // does not check the CA flag of an anchor. A self-signed server certificate used as an
+        // anchor could therefore sign certificates for any host.
         let authorities: Vec<_> = given.iter().filter(|one| is_authority(one)).cloned().collect();
         let judge = rustls_platform_verifier::Verifier::new_with_extra_roots;
         // The verifier cannot be built without at least one root certificate. If neither the system
@@ -162,7 +163,8 @@ mod tests {
         let child = CertificateParams::new(vec!["victim.test".to_owned()]).unwrap();
         let child = child.signed_by(&KeyPair::generate().unwrap(), &own, &key).unwrap();
         assert!(!judge(own.der(), child.der(), "victim.test", WITHIN));
-        // A CA certificate may sign other certificates.
+        // Repeat the test with the CA flag set on the trusted certificate. A certificate signed by
+        // it must now be accepted.
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let own = params.self_signed(&key).unwrap();

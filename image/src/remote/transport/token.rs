@@ -22,8 +22,8 @@ const TOKEN_MARGIN: Duration = Duration::from_secs(10);
 /// Maximum number of cached tokens, to bound memory when mirroring many repositories.
 const TOKENS_MAX: usize = 1024;
 
-/// A registry may redirect a request to another registry that demands its own token. This is the
-/// maximum number of such token challenges answered for one request.
+/// Maximum number of authentication challenges to answer for one request after it was redirected. A
+/// registry may redirect to a second registry that demands its own token.
 const REDIRECT_CHALLENGES_MAX: usize = 3;
 
 /// Key of the token cache: an endpoint's base URL and the scopes.
@@ -66,7 +66,9 @@ impl Transport {
                     return Ok(self.remember(key, granted));
                 }
                 (Challenge::Basic, Credentials::Basic { user, password }) => {
-                    // Cache per scope, because other repositories may use different credentials.
+                    // Cache the Basic credentials under the same key as a token, which includes the
+                    // repository scope. Other repositories on this registry may use different
+                    // credentials.
                     let header = basic(user, password);
                     return Ok(self.remember(key, Granted { header, until: None }));
                 }

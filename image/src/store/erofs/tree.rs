@@ -329,8 +329,9 @@ impl Tree {
         for (name, child) in children {
             self.unlink(id, &name, child);
         }
-        // Zero this directory's link count only after unlinking its children. Each subdirectory
-        // decrements the count, so zeroing it earlier would underflow.
+        // Mark this directory as removed by setting its link count to 0. This must happen after the
+        // loop above, where removing each subdirectory decrements that count and would otherwise
+        // underflow it.
         self.nodes[id].links = 0;
     }
 
@@ -416,7 +417,8 @@ mod tests {
 
     #[test]
     fn path_resolution_is_linear_in_the_number_of_components() {
-        // Create 200 directories at depth 2000. Each entry must walk the path only once.
+        // Create 200 directories below a common path that is 2000 levels deep. Adding each one must
+        // take about 2000 lookup steps, not a multiple of that.
         let deep = "d/".repeat(2000);
         let tree = tree((0..200).map(|number| format!("{deep}{number}/file"))).unwrap();
         assert_eq!(tree.implied().len(), 2200);
