@@ -134,7 +134,7 @@ pub struct RootFs {
     /// Always `layers`.
     #[serde(rename = "type", default = "layers")]
     pub kind: String,
-    /// The digests, base first.
+    /// The digests of the uncompressed layers, starting with the base layer.
     #[serde(default, deserialize_with = "null_is_default")]
     pub diff_ids: Vec<Digest>,
     /// Unknown fields, preserved on serialization.

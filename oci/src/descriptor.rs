@@ -17,7 +17,8 @@ pub const ANNOTATION_REF_NAME: &str = "org.opencontainers.image.ref.name";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Descriptor {
-    /// The content's media type. [`crate::manifest`] rejects documents in which it is empty.
+    /// The content's media type. It is empty if the JSON omits it, but [`crate::manifest`] rejects
+    /// a manifest that contains such a descriptor.
     #[serde(default)]
     pub media_type: String,
     /// The digest of the content.

@@ -11,13 +11,13 @@ use std::str::FromStr;
 /// A digest algorithm registered in image-spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Algorithm {
-    /// The canonical algorithm.
+    /// SHA-256, the default algorithm for OCI content.
     Sha256,
     Sha512,
 }
 
 impl Algorithm {
-    /// Every algorithm, the canonical one first.
+    /// All supported algorithms, starting with the default, SHA-256.
     pub const ALL: [Self; 2] = [Self::Sha256, Self::Sha512];
 
     /// Returns the name used in digests, such as `sha256`.
@@ -54,13 +54,13 @@ pub enum DigestError {
         /// The input, truncated if long.
         text: String,
     },
-    /// A well-formed algorithm that is not registered.
+    /// The algorithm name is well-formed but not supported.
     #[error("digest algorithm \"{algorithm}\" is not supported: use sha256 or sha512")]
     Algorithm {
         /// The algorithm that was asked for.
         algorithm: String,
     },
-    /// The wrong length, or not lower-case hex.
+    /// The hash has the wrong length or is not lower-case hex.
     #[error("\"{text}\" is not a {algorithm} digest: {want} lower-case hex digits must follow the colon")]
     Hex {
         /// The input, truncated if long.
@@ -142,8 +142,8 @@ impl fmt::Debug for Digest {
 impl FromStr for Digest {
     type Err = DigestError;
 
-    //= image-spec descriptor.md "Digests": `algorithm ":" encoded`, sha256 and sha512 in lower-case
-    //= hex.
+    // Parses `ALGORITHM:HEX` as defined in "Digests" of the image-spec's descriptor.md. Only sha256
+    // and sha512 with lower-case hex are accepted.
     fn from_str(text: &str) -> Result<Self, DigestError> {
         let Some((name, hex)) = text.split_once(':') else {
             return Err(DigestError::Form { text: shorten(text) });

@@ -27,11 +27,11 @@ pub mod media {
     pub const OCI_LAYER_GZIP: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
     /// OCI layer, zstd.
     pub const OCI_LAYER_ZSTD: &str = "application/vnd.oci.image.layer.v1.tar+zstd";
-    /// OCI layer that need not be pushed, plain tar.
+    /// OCI non-distributable layer (hosted outside the registry), plain tar.
     pub const OCI_LAYER_FOREIGN: &str = "application/vnd.oci.image.layer.nondistributable.v1.tar";
-    /// OCI layer that need not be pushed, gzip.
+    /// OCI non-distributable layer (hosted outside the registry), gzip.
     pub const OCI_LAYER_FOREIGN_GZIP: &str = "application/vnd.oci.image.layer.nondistributable.v1.tar+gzip";
-    /// OCI layer that need not be pushed, zstd.
+    /// OCI non-distributable layer (hosted outside the registry), zstd.
     pub const OCI_LAYER_FOREIGN_ZSTD: &str = "application/vnd.oci.image.layer.nondistributable.v1.tar+zstd";
     /// The empty JSON object.
     pub const OCI_EMPTY: &str = "application/vnd.oci.empty.v1+json";
@@ -126,7 +126,7 @@ pub enum ManifestError {
     /// The document has fields of two different document types.
     #[error("manifest {digest} has both \"{first}\" and \"{second}\": its type is ambiguous")]
     Ambiguous { digest: Digest, first: &'static str, second: &'static str },
-    /// A type that is neither manifest nor index.
+    /// The media type is neither that of a manifest nor that of an index.
     #[error("manifest {digest} has the media type \"{media_type}\", which is neither an image manifest nor an index")]
     UnknownType { digest: Digest, media_type: String },
     /// A descriptor inside the manifest or index has no media type.
@@ -277,7 +277,8 @@ impl Manifest {
             return Err(ManifestError::Schema { digest, version: shape.schema_version.to_string() });
         }
         shape.refuse_two_readings(digest)?;
-        // A Content-Type may carry parameters: `…+json; charset=utf-8`.
+        // Strip parameters such as `; charset=utf-8` from the declared media type, which may come
+        // from a `Content-Type` header.
         let declared = declared.map(|text| text.split(';').next().unwrap_or_default().trim()).filter(|t| !t.is_empty());
         let declared = declared.filter(|text| media::is_document(text));
         let media_type = match (declared, shape.media_type.as_deref().filter(|text| !text.is_empty())) {

@@ -60,7 +60,8 @@ impl Platform {
         Self::new("linux", std::env::consts::ARCH, processor_level())
     }
 
-    /// Returns the baseline platform of the host's architecture.
+    /// Returns the host's platform without a CPU variant, such as `linux/amd64` instead of
+    /// `linux/amd64/v3`.
     #[must_use]
     pub fn base() -> Self {
         Self::new("linux", std::env::consts::ARCH, None)

@@ -177,10 +177,12 @@ impl Reference {
             return self.name();
         }
         match self.repository.strip_prefix("library/") {
-            // Strip `library/` only before a single component: `library/a/b` and `a/b` are
-            // different repositories.
+            // Shorten `library/alpine` to `alpine`. Do not shorten a longer path such as
+            // `library/a/b`, because `a/b` is a different repository.
             Some(rest) if !rest.contains('/') => rest.to_owned(),
-            // Keep `docker.io/foo.bar/x` in full, or `foo.bar` would be parsed as the registry.
+            // Keep the `docker.io/` prefix if the repository's first component looks like a host
+            // name. Without it, `foo.bar/x` would be parsed as repository `x` on the registry
+            // `foo.bar`.
             _ if names_registry(&self.repository) => self.name(),
             _ => self.repository.clone(),
         }
@@ -319,16 +321,16 @@ pub fn is_registry(text: &str) -> bool {
 /// Returns true if `text` is a valid repository name (`<name>` in distribution-spec).
 #[must_use]
 pub fn is_repository(text: &str) -> bool {
-    //= distribution-spec spec.md "Pulling manifests"
-    //# [a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*(\/[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*)*
+    // The distribution spec ("Pulling manifests") defines a name as `/`-separated components that
+    // each match `[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*`.
     text.len() <= NAME_BYTES_MAX && text.split('/').all(is_repository_component)
 }
 
 /// Returns true if `text` is a valid tag according to distribution-spec.
 #[must_use]
 pub fn is_tag(text: &str) -> bool {
-    //= distribution-spec spec.md "Pulling manifests"
-    //# [a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}
+    // The distribution spec ("Pulling manifests") defines a tag as
+    // `[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}`.
     let word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
     text.len() <= TAG_BYTES_MAX
         && text.bytes().next().is_some_and(word)

@@ -37,7 +37,7 @@ use document::document;
 pub const OCI_VERSION: &str = "1.3.0";
 
 document! {
-    /// A bundle's `config.json`. runtime-spec config.md
+    /// The contents of a bundle's `config.json`, as defined in the runtime-spec's config.md.
     pub struct Spec {
         /// The version of the specification the bundle was written for (SemVer 2.0).
         pub oci_version: String,

@@ -170,9 +170,9 @@ macro_rules! document {
 
         impl<'de> serde::Deserialize<'de> for $name {
             fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                // This is not a recursive call: `remote = "Self"` makes serde derive an inherent
-                // `deserialize` function. Wrap the deserializer in `OnlyMap`, so that a JSON array
-                // is not accepted in place of an object.
+                // This call is not recursive. Because of `remote = "Self"`, serde derives an
+                // inherent `deserialize` function, and that is the one called here. `OnlyMap` makes
+                // it reject a JSON array in place of an object.
                 $name::deserialize(crate::spec::document::OnlyMap(from))
             }
         }

@@ -1,4 +1,4 @@
-//! The Linux part of `config.json`. runtime-spec config-linux.md
+//! The `linux` section of `config.json`, as defined in the runtime-spec's config-linux.md.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,8 @@ use super::resources::LinuxResources;
 use super::seccomp::LinuxSeccomp;
 
 document! {
-    /// Namespaces, resources, devices and confinement.
+    /// The Linux-specific settings of a container: namespaces, resource limits, devices and
+    /// security restrictions.
     pub struct Linux {
         /// User id mappings of the user namespace.
         pub uid_mappings: Vec<LinuxIdMapping>,
@@ -38,11 +39,12 @@ document! {
         pub readonly_paths: Vec<String>,
         /// The SELinux context of the mounts.
         pub mount_label: Option<String>,
-        /// Intel Resource Director Technology.
+        /// CPU cache and memory bandwidth limits, through Intel Resource Director Technology (RDT).
         pub intel_rdt: Option<LinuxIntelRdt>,
-        /// NUMA memory policy. set_mempolicy(2)
+        /// The NUMA memory policy of the container's process. See set_mempolicy(2).
         pub memory_policy: Option<LinuxMemoryPolicy>,
-        /// Execution domain. personality(2)
+        /// The execution domain of the container's process, which can make it appear as 32-bit. See
+        /// personality(2).
         pub personality: Option<LinuxPersonality>,
     }
 }
@@ -120,9 +122,9 @@ document! {
         pub clos_id: Option<String>,
         /// Lines to write to the resctrl `schemata` file.
         pub schemata: Vec<String>,
-        /// The `schemata` line for the L3 cache.
+        /// The L3 cache allocation, as a line for the resctrl `schemata` file.
         pub l3_cache_schema: Option<String>,
-        /// The `schemata` line for memory bandwidth.
+        /// The memory bandwidth allocation, as a line for the resctrl `schemata` file.
         pub mem_bw_schema: Option<String>,
         /// Creates a resctrl monitoring group.
         pub enable_monitoring: bool,
@@ -148,11 +150,12 @@ document! {
 }
 
 document! {
-    /// Execution domain.
+    /// The execution domain of the container's process, which can make it appear as 32-bit. See
+    /// personality(2).
     pub struct LinuxPersonality {
         /// `LINUX` or `LINUX32`.
         pub domain: String,
-        /// Further flags; none is defined today.
+        /// Additional personality flags. The runtime-spec currently defines none.
         pub flags: Vec<String>,
     }
 }

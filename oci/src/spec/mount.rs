@@ -1,4 +1,5 @@
-//! The root file system and the mounts. runtime-spec config.md "Root", "Mounts"
+//! The container's root file system and mounts. See "Root" and "Mounts" in the runtime-spec's
+//! config.md.
 
 use super::document::document;
 use super::linux::LinuxIdMapping;

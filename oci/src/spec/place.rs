@@ -26,9 +26,9 @@ fn steps(text: &[u8]) -> Vec<Step> {
         match byte {
             b'{' => open.push(Step::Key(String::new())),
             b'[' => open.push(Step::Index(0)),
-            // Leave the current object or array, unless this bracket is the last byte before the
-            // error position. In that case the error concerns this object or array, so it must stay
-            // in the path.
+            // A closing bracket ends the current object or array, so remove it from the field path.
+            // The exception is a bracket right at the error position. The error is then about that
+            // object or array itself, so it stays in the path.
             b'}' | b']' if bytes.len() > 0 => drop(open.pop()),
             b':' => {
                 if let Some(Step::Key(key)) = open.last_mut() {
@@ -47,7 +47,7 @@ fn steps(text: &[u8]) -> Vec<Step> {
     open
 }
 
-/// Reads to the closing quote.
+/// Reads the rest of a JSON string, up to its closing quote.
 fn quoted(bytes: &mut impl Iterator<Item = u8>) -> String {
     let mut text = Vec::new();
     while let Some(byte) = bytes.next() {

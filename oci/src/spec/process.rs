@@ -25,7 +25,8 @@ document! {
         pub no_new_privileges: bool,
         /// The AppArmor profile.
         pub apparmor_profile: Option<String>,
-        /// The OOM killer's adjustment, -1000 to 1000.
+        /// The process's `oom_score_adj`, from -1000 to 1000. A higher value makes the OOM killer
+        /// more likely to choose it.
         pub oom_score_adj: Option<i32>,
         /// CPU scheduling.
         pub scheduler: Option<Scheduler>,
@@ -82,7 +83,7 @@ document! {
 }
 
 document! {
-    /// One resource limit. setrlimit(2)
+    /// A resource limit of the process. See setrlimit(2).
     pub struct PosixRlimit {
         /// The resource name, such as `RLIMIT_NOFILE`.
         #[serde(rename = "type")]
@@ -93,7 +94,7 @@ document! {
 }
 
 document! {
-    /// CPU scheduling. sched_setattr(2)
+    /// The CPU scheduling policy and parameters of a process. See sched_setattr(2).
     pub struct Scheduler {
         /// `SCHED_OTHER`, `SCHED_FIFO`, `SCHED_RR`, `SCHED_BATCH`, `SCHED_ISO`, `SCHED_IDLE`,
         /// `SCHED_DEADLINE`.
@@ -114,7 +115,7 @@ document! {
 }
 
 document! {
-    /// I/O scheduling. ioprio_set(2)
+    /// The I/O scheduling class and priority of a process. See ioprio_set(2).
     pub struct IoPriority {
         /// `IOPRIO_CLASS_RT`, `IOPRIO_CLASS_BE` or `IOPRIO_CLASS_IDLE`.
         pub class: String,
@@ -134,7 +135,8 @@ document! {
     }
 }
 
-/// Always serialized, because uid 0 is a meaningful value.
+/// Makes `user` always appear in the JSON output, even when it has the default uid and gid 0,
+/// because that means root.
 impl super::document::Empty for User {
     fn is_empty(&self) -> bool {
         false

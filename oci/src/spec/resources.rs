@@ -17,7 +17,7 @@ document! {
         pub pids: Option<LinuxPids>,
         #[serde(rename = "blockIO")]
         pub block_io: Option<LinuxBlockIo>,
-        /// Huge pages, by size.
+        /// Limits on huge page usage, one per page size.
         pub hugepage_limits: Vec<LinuxHugepageLimit>,
         /// Class and priorities of network traffic (v1 only).
         pub network: Option<LinuxNetwork>,
@@ -75,13 +75,13 @@ document! {
 document! {
     /// CPU limits; times in microseconds.
     pub struct LinuxCpu {
-        /// Relative weight.
+        /// The container's share of CPU time relative to other cgroups.
         pub shares: Option<u64>,
-        /// Time allowed in one period; -1 is no limit.
+        /// CPU time that the cgroup may use per period, in microseconds. -1 means unlimited.
         pub quota: Option<i64>,
         /// Maximum unused quota that may be carried over to later periods.
         pub burst: Option<u64>,
-        /// The length of a period.
+        /// The length of the period to which `quota` applies, in microseconds.
         pub period: Option<u64>,
         /// Time for real-time tasks in one real-time period (v1).
         pub realtime_runtime: Option<i64>,
@@ -107,9 +107,10 @@ document! {
 document! {
     /// Block device weights and throttles.
     pub struct LinuxBlockIo {
-        /// Weight, 10 to 1000.
+        /// The relative share of block I/O time, from 10 to 1000.
         pub weight: Option<u16>,
-        /// Weight of the cgroup's own tasks relative to its child cgroups (v1, CFQ).
+        /// The I/O weight of the cgroup's own processes relative to its child cgroups. Only cgroup
+        /// v1 with the CFQ I/O scheduler supports it.
         pub leaf_weight: Option<u16>,
         /// Weights by device.
         pub weight_device: Vec<LinuxWeightDevice>,
@@ -131,9 +132,10 @@ document! {
     pub struct LinuxWeightDevice {
         pub major: i64,
         pub minor: i64,
-        /// Weight, 10 to 1000.
+        /// The relative share of block I/O time, from 10 to 1000.
         pub weight: Option<u16>,
-        /// Weight of the cgroup's own tasks relative to its child cgroups (v1, CFQ).
+        /// The I/O weight of the cgroup's own processes relative to its child cgroups. Only cgroup
+        /// v1 with the CFQ I/O scheduler supports it.
         pub leaf_weight: Option<u16>,
     }
 }
@@ -149,7 +151,7 @@ document! {
 }
 
 document! {
-    /// Huge pages of one size.
+    /// A limit on the usage of huge pages of one size.
     pub struct LinuxHugepageLimit {
         /// The page size, such as `2MB`.
         pub page_size: String,
@@ -181,9 +183,9 @@ document! {
 document! {
     /// RDMA resource limits for one device.
     pub struct LinuxRdma {
-        /// Maximum number of HCA handles.
+        /// Maximum number of handles to the RDMA host channel adapter (HCA).
         pub hca_handles: Option<u32>,
-        /// Maximum number of HCA objects.
+        /// Maximum number of objects on the RDMA host channel adapter (HCA).
         pub hca_objects: Option<u32>,
     }
 }

@@ -1,4 +1,4 @@
-//! The system call filter. runtime-spec config-linux.md "Seccomp"
+//! The container's system call filter. See "Seccomp" in the runtime-spec's config-linux.md.
 
 use super::document::document;
 
@@ -33,13 +33,13 @@ document! {
         pub action: String,
         /// The errno to return if `action` is one that takes an errno, such as `SCMP_ACT_ERRNO`.
         pub errno_ret: Option<u32>,
-        /// Conditions that must all hold.
+        /// Conditions on the system call's arguments. The rule applies only if all of them hold.
         pub args: Vec<LinuxSeccompArg>,
     }
 }
 
 document! {
-    /// One condition on an argument.
+    /// A seccomp rule's condition on one system call argument.
     pub struct LinuxSeccompArg {
         /// Index of the argument, from 0 to 5.
         pub index: u32,

@@ -11,11 +11,11 @@ use super::document::document;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Status {
-    /// Being set up.
+    /// The runtime is still setting the container up.
     Creating,
-    /// Set up; the process has not been executed.
+    /// The container is set up, but its program has not been started yet.
     Created,
-    /// The process runs.
+    /// The container's program is running.
     Running,
     /// Frozen by `pause`. Not in the specification, but common to runtimes.
     Paused,

@@ -1,4 +1,4 @@
-//! Reading and writing documents of the specification.
+//! Tests of parsing and serializing runtime-spec documents.
 
 use super::*;
 
