@@ -104,7 +104,8 @@ impl Reasons {
         } else if line == "failures:" || line.starts_with("test result: ") || line == "stack backtrace:" {
             self.is_within = false;
         } else if let Some((_, said)) = self.tests.last_mut().filter(|_| self.is_within) {
-            // Discard the test's output before the panic message.
+            // When the panic message starts, drop the lines collected so far. They are ordinary
+            // test output and would crowd the panic out of the summary.
             if line.contains(" panicked at ") {
                 said.clear();
             }

@@ -149,7 +149,8 @@ Versions tested:
         .iter()
         .enumerate()
         .flat_map(|(at, (view, _))| {
-            // crun does not support hybrid hosts, so omit that column.
+            // Omit crun's column for the hybrid cgroup setup, because crun does not run on hosts
+            // that mount both cgroup v1 and v2.
             let names = SUBJECTS.into_iter().filter(|name| !(*view == "hybrid" && *name == "crun"));
             names.map(move |name| (at, *view, name))
         })
@@ -204,18 +205,19 @@ const VALUES: &str = include_str!("table/values.md");
 fn reason(line: &Value, name: &str, why: &str) -> String {
     let known = line["differs"].as_array().into_iter().flatten().find(|differs| differs["peer"] == name);
     if let Some(known) = known.and_then(|known| known["why"].as_str()) {
-        // Tests in the `familiar` module expect the behaviour of runc 1.5.1. Mention that, because
-        // Debian's runc is older and can fail them.
+        // Tests in the `runc_compat` module expect the behaviour of runc 1.5.1. Say so in the
+        // explanation, because Debian's runc is older and can fail them.
         let newer = line["case"].as_str().is_some_and(|case| case.starts_with("runc_compat::"));
         return if newer { format!("{known} (the test follows runc 1.5.1)") } else { known.to_owned() };
     }
     let said = why.lines().find_map(|line| line.strip_prefix("stderr: ")).or_else(|| why.lines().next());
     let said = said.filter(|line| !line.trim().is_empty()).unwrap_or("no error message");
     let said = said.replace('|', "/").replace(&format!("{}/", shell::top().display()), "");
-    // Keep only the message of a log line, without time and level.
+    // If the error is a log line of the form `time=… level=… msg=…`, keep only the message.
     let message = said.split("msg=").nth(1).unwrap_or(&said);
     let mut text: String = message.trim_matches('"').chars().take(160).collect();
-    // Remove temporary paths, which differ on every run.
+    // Cut the message off at the first temporary path. Such paths differ on every run and would
+    // change the generated table.
     if let Some(at) = text.find("/tmp/") {
         text.truncate(at);
         text.push_str("(a path)");

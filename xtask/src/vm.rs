@@ -40,7 +40,8 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        // A failed cleanup must not affect the result of the run.
+        // Ignore a failure to remove the directory, so that it does not change the result of the
+        // command that ran in the VM.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }

@@ -27,7 +27,8 @@ fn no_op() -> Vec<u8> {
     file.extend([BASE + 64 + 56, 64, 0].into_iter().flat_map(u64::to_le_bytes));
     file.extend(0u32.to_le_bytes());
     file.extend([64u16, 56, 1, 0, 0, 0].into_iter().flat_map(u16::to_le_bytes));
-    // One readable and executable segment that covers the whole file.
+    // ELF program header: a single loadable, readable and executable segment that covers the whole
+    // file.
     file.extend([1u32, 5].into_iter().flat_map(u32::to_le_bytes));
     file.extend([0, BASE, BASE, length, length, 0x1000].into_iter().flat_map(u64::to_le_bytes));
     file.extend(code);

@@ -303,8 +303,8 @@ impl Bench {
             let goal = Some(if tool.name == "baseline" { 0.5 } else { 0.08 });
             figures.ratio("run-rm-elapsed-min", "ms", elapsed.0, tool.name, their_elapsed.0, goal);
             figures.ratio("run-rm-elapsed-median", "ms", elapsed.1, tool.name, their_elapsed.1, goal);
-            // Do not compare CPU time with docker. Its daemon does the work, and only the client's
-            // CPU time is measured.
+            // Leave docker out of the CPU time comparison. Only the command's own CPU time is
+            // measured, and docker does most of the work in its daemon.
             if tool.name != "docker" {
                 let goal = goal.filter(|_| tool.name == "baseline");
                 figures.ratio("run-rm-cpu-min", "ms", cpu.0, tool.name, their_cpu.0, goal);
@@ -382,8 +382,9 @@ impl Bench {
     /// Measures the memory use and wake-up rate of the monitor process that supervises an idle
     /// container.
     fn monitor(&self, figures: &mut Figures) -> Result<()> {
-        // Start two containers, so that their monitor processes share the executable's pages, as on
-        // a real host. With only one, those pages would be counted as private memory.
+        // Start two containers, so that their two `shoal-monitor` processes share the pages of the
+        // executable, as on a real host. With a single monitor, those pages would count as its
+        // private memory.
         let _ = self.ours.output(&["run", "-d", IMAGE, "sleep", "1000"])?;
         let id = self.ours.output(&["run", "-d", IMAGE, "sleep", "1000"])?;
         let pid = monitor_of(&id).ok_or("the container's monitor is not found")?;
@@ -401,7 +402,8 @@ impl Bench {
             line.and_then(|rest| rest.trim().parse().ok()).unwrap_or(f64::NAN)
         };
         let (before, period) = (switches(), Duration::from_secs(5));
-        // This sleep is the sampling period over which context switches are counted.
+        // Wait for the sampling period, then report the monitor process's context switches per
+        // second during that time.
         std::thread::sleep(period);
         figures.bound("monitor-wakeups", "/s", (switches() - before) / period.as_secs_f64(), 0.0);
         self.remove_all(&self.ours)
@@ -448,7 +450,8 @@ impl Bench {
     /// Measures how much network setup and one published port add to a container's start time.
     /// Repeats the measurement with 1,000 other ports already published.
     fn network(&self, figures: &mut Figures) -> Result<()> {
-        // Time only the `start` command, so that network teardown is not included.
+        // Returns timings of `start` for a container created with `flags`. Creating and removing
+        // the container are not timed.
         let with = |tool: &Tool, flags: &[&str]| -> Result<(f64, f64)> {
             let mut taken = Vec::new();
             for round in 0..ROUNDS + 1 {
@@ -465,8 +468,8 @@ impl Bench {
             }
             Ok(least_and_median(&taken))
         };
-        // Keep one container running, so that the bridge is not created and removed again in every
-        // timed round.
+        // Keep one container running in each tool. Otherwise the network bridge would be created
+        // and removed in every round, and that time would be measured too.
         for tool in self.tools() {
             let _ = tool.output(&["run", "-d", IMAGE, "sleep", "1000"])?;
         }
@@ -517,9 +520,9 @@ impl Bench {
         // Each container keeps running after its read. This keeps the image layer mounted, so its
         // cached pages remain available to the next container.
         let read = || data::cache_of_reader(&self.ours);
-        // Ignore the first container's measurement and count it as one full copy of the file. The
-        // file may still be cached from the image import, in which case no container is charged for
-        // it.
+        // Discard the first container's measurement and assume that it cached one full copy of the
+        // file. The file may already be in the page cache from the image import, and the
+        // container's cgroup would then show no usage.
         let _ = read()?;
         let mut others = 0.0;
         for _ in 1..READERS / self.part {
@@ -553,8 +556,8 @@ impl Bench {
             }
         }
         drop(self.docker.take());
-        // Only report a failure to remove the directory. It can fail because podman leaves its
-        // storage mounted until this process's mount namespace is destroyed.
+        // Print a failure to remove the directory instead of failing the benchmark. podman can
+        // leave its storage mounted there until this process's mount namespace is destroyed.
         if let Err(error) = fs::remove_dir_all(&self.folder) {
             eprintln!("remove {}: {error}", self.folder.display());
         }

@@ -41,7 +41,7 @@ impl Figures {
         theirs: f64,
         goal: Option<f64>,
     ) {
-        // Treat 0 / 0 as a tie.
+        // If both tools measured zero, report a ratio of 1 instead of NaN.
         let ratio = if ours == 0.0 && theirs == 0.0 { 1.0 } else { ours / theirs };
         self.line(
             name,

@@ -32,7 +32,7 @@ const HANG: Duration = Duration::from_secs(30);
 pub(crate) struct Cost {
     /// Elapsed time in milliseconds.
     pub(crate) elapsed_ms: f64,
-    /// User and system time, ms.
+    /// User plus system CPU time, in milliseconds.
     pub(crate) cpu_ms: f64,
     /// True if the command succeeded.
     pub(crate) ok: bool,
@@ -116,8 +116,8 @@ fn measure(command: &[OsString], how: &[&str]) -> Result<Cost> {
 /// distort the result, because a child's peak RSS includes the memory that it inherited before
 /// `exec`.
 pub(crate) fn rss_mb(command: &[OsString]) -> Result<f64> {
-    // Some busybox versions mistake kilobytes for pages and report four times too much. Detect this
-    // with `busybox true`, which uses about 1 MB.
+    // Some busybox versions report a peak RSS that is four times too high, because they mistake
+    // kilobytes for pages. Detect that by measuring `busybox true`, which really uses about 1 MB.
     let unit = if peak(&["busybox".into(), "true".into()])? > 2_500.0 { 4.0 } else { 1.0 };
     Ok(peak(command)? / unit / 1024.0)
 }

@@ -17,7 +17,8 @@ use rig::{Node, Rig};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Number of node failures to time. Percentiles are computed over all surviving nodes.
+/// Number of nodes to kill, one at a time, when measuring failure detection. Each surviving node
+/// contributes one detection time per kill.
 const DEATHS: usize = 4;
 /// Number of writes whose propagation is timed.
 const CHANGES: usize = 8;
@@ -34,14 +35,15 @@ const REST: Duration = Duration::from_secs(20);
 const RESTS_MAX: usize = 3;
 /// Per-packet size of the Ethernet, IP and TCP headers, including TCP timestamps.
 const PACKET_OVERHEAD: u64 = 14 + 20 + 32;
-/// Timeout of each step, also recorded as the duration of a step that times out.
+/// Timeout for each step of the benchmark. A step that times out is reported with this duration.
 const LONGEST: Duration = Duration::from_secs(90);
 
 /// Number of entries in the mesh's key-value store while idle resource usage is measured.
 const KEYS: usize = 5_000;
 /// Number of concurrent clients that write the keys.
 const WRITERS: usize = 64;
-/// Goals that this benchmark does not measure, and where they are covered instead.
+/// The project's numbered performance goals that this benchmark does not measure, each with a note
+/// on where it is covered instead.
 const ELSEWHERE: [(&str, &str); 6] = [
     ("g9_reservations_a_second", "needs containers; `cargo xtask sim --figures` measures placement alone"),
     ("g11_duplicates", "needs containers; checked by `cargo xtask sim --services --seeds N`"),
@@ -132,8 +134,8 @@ fn fill(rig: &Rig) -> Result<()> {
     if rig::until(LONGEST, || rig.nodes.iter().all(all)) { Ok(()) } else { Err("not every node has every key".into()) }
 }
 
-/// Injects a malformed service record into the replicated table. Measures the time until all nodes
-/// have quarantined it, and counts the nodes that crashed.
+/// Injects a malformed service record into the state that the mesh replicates. Measures the time
+/// until all nodes have set the record aside as invalid, and counts the nodes that crashed.
 fn poison(rig: &Rig, figures: &mut Figures) -> Result<()> {
     let count = rig.nodes.len();
     let first = &rig.nodes[0];
@@ -179,8 +181,8 @@ fn apart(rig: &mut Rig, figures: &mut Figures) -> Result<()> {
         "note all {count} nodes were restarted at once and reconnected after {:.1} s",
         began.elapsed().as_secs_f64()
     );
-    // Nodes are still connecting and announcing themselves. Wait, so that this traffic is not
-    // measured.
+    // After the restart, the nodes are still connecting and announcing themselves. Wait until the
+    // mesh is idle, so that this traffic does not affect the measurements below.
     settle(rig);
     changes(rig, "wan", figures)?;
     deaths(rig, "wan", DEATHS / 2, 7_000.0, figures).map(drop)
@@ -238,7 +240,7 @@ fn joins(rig: &mut Rig, figures: &mut Figures) -> Result<()> {
     Ok(())
 }
 
-/// Returns how many times the nodes have sent a row of the replicated table to a peer, in total.
+/// Returns the total number of replicated records that all nodes have sent to their peers.
 fn sends(rig: &Rig) -> u64 {
     rig.nodes.iter().map(|node| node.counter("payload_sends")).sum()
 }
@@ -263,8 +265,9 @@ fn settle(rig: &Rig) {
 fn rest(rig: &Rig, figures: &mut Figures) {
     let count = rig.nodes.len();
     settle(rig);
-    // Measure several times and keep the attempt with the least replication traffic. All nodes
-    // share this machine's CPUs, so any unrelated activity makes every node publish a load report.
+    // Measure up to `RESTS_MAX` times and keep the attempt with the least replication traffic. The
+    // mesh may not stay idle: all nodes share this machine's CPUs, so unrelated activity makes each
+    // of them publish its changed CPU load.
     let mut watched: Option<(u64, Vec<rig::Cost>, Vec<rig::Cost>, f64)> = None;
     for _ in 0..RESTS_MAX {
         let told = sends(rig);
@@ -300,8 +303,8 @@ fn rest(rig: &Rig, figures: &mut Figures) {
     } else {
         figures.unmeasured(&format!("g3_messages_a_second_{count}"), "this build does not count its frames");
     }
-    // Double the bytes sent to account for the bytes received too. This makes the result comparable
-    // with the simulator, which counts both directions.
+    // Nodes report only the bytes of anti-entropy (repair) traffic that they send. Double that to
+    // include received bytes, because the simulator's figure counts both directions.
     let repair = 2.0 * mean(&|cost| cost.repair_bytes);
     figures.bound(&format!("g6_repair_bytes_a_second_{count}"), "B", repair, 60.0);
     figures.bound(&format!("g14_cpu_percent_of_a_core_{count}"), "%", mean(&|cost| cost.cpu_us) / 10_000.0, 0.5);
@@ -325,8 +328,8 @@ fn changes(rig: &Rig, net: &str, figures: &mut Figures) -> Result<()> {
         delays.extend(std::iter::repeat_n(ms(LONGEST), count - got.len()));
         std::thread::sleep(Duration::from_millis(500));
     }
-    // The minimum number of transmissions: each write creates two rows, the key and an audit log
-    // entry, and both must reach every other node.
+    // Compute the minimum possible number of transmissions. Each write creates two replicated
+    // records, the key and an audit log entry, and both must reach every other node.
     let rows = number((2 * CHANGES * (count - 1)) as u64);
     figures.bound(&format!("g5_sends_a_change_{net}_{count}"), "", number(sends(rig) - before) / rows, 1.6);
     figures.bound(&format!("g4_change_to_p99_ms_{net}_{count}"), "ms", p99(&mut delays), 500.0);

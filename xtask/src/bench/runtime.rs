@@ -116,8 +116,8 @@ fn inside_view(view: &str) -> Result<()> {
     Ok(())
 }
 
-/// Times `run` of a container that exits immediately. The runtimes take turns with `probe floor`, a
-/// minimal container launcher that serves as a lower bound.
+/// Times `run` of a container that exits immediately. The runtimes are measured in turn, together
+/// with `probe floor`, a minimal container launcher whose time is a lower bound.
 fn no_op(figures: &mut Figures, bench: &Bench) -> Result<()> {
     let floor = Tool { name: "floor", path: shell::bin_dir().join("probe") };
     let tools: Vec<&Tool> = bench.tools.iter().chain([&floor]).collect();

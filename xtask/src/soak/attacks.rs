@@ -197,7 +197,8 @@ struct TestTotals {
 /// passed.
 pub(super) fn run(rounds: u32, limit: Option<Duration>, write: bool) -> Result<()> {
     let begun = Instant::now();
-    // Record the commit now, because HEAD may move during the run.
+    // Record the git commit for the report now, because HEAD may change during a run that takes
+    // hours.
     let commit = commit()?;
     let suites = Suites::hold()?;
     let known = [listed(&suites.runtime, "")?, listed(&suites.rootless, ROOTLESS)?].concat();

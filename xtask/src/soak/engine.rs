@@ -50,8 +50,9 @@ const OPERATIONS: &[(&[&str], &str)] = &[
     (&["run -d --name box IMAGE sleep 1000"], "pause box"),
     (&["run -d --name box IMAGE sleep 1000"], "rename box crate"),
     (&["run -d --name box --health-cmd true --health-interval 50ms IMAGE sleep 1000"], "healthcheck run box"),
-    // These scenarios add a second container, because its `shoal-monitor` process can detect that
-    // the first container's monitor was killed.
+    // The next three scenarios also run a second container (`OTHER`). Its `shoal-monitor` process
+    // can detect that the monitor of the container under test was killed, so that code is tested
+    // too.
     (&[OTHER, "run -d --name box --restart always -p 8080:80 IMAGE sleep 1000"], "ps -a"),
     (&[OTHER, "run -d --name box --restart always --stop-signal KILL IMAGE sleep 1000"], "exec box sleep 0.5"),
     (&[OTHER], "run --rm --stop-signal KILL IMAGE sleep 0.3"),
@@ -135,7 +136,7 @@ impl Place {
                 count => victims.into_iter().skip(random.below(count)).take(1).collect(),
             };
             for (pid, _) in &chosen {
-                // Do not count processes that have already exited.
+                // Count only successful kills. The signal fails if the process has already exited.
                 killed += u32::from(kill(Pid::from_raw(*pid), Signal::SIGKILL).is_ok());
             }
             let names: Vec<_> = chosen.iter().map(|(_, name)| name.as_str()).collect();
@@ -153,7 +154,8 @@ impl Place {
             if after != before {
                 found += 1;
                 print!("{what}: left behind\n{}", difference(&before, &after));
-                // Make the current state the new baseline, so that this leak is not reported again.
+                // Compare later rounds with the current state of the host, so that this leak is
+                // reported only once.
                 before = after;
             }
         }
@@ -161,8 +163,9 @@ impl Place {
         if found == 0 && hangs == 0 { Ok(()) } else { Err("something was left behind, or hung".into()) }
     }
 
-    /// Takes snapshots of the host's resources until one equals `wanted`. If `wanted` is `None`,
-    /// stops when two consecutive snapshots are equal. Returns the last snapshot, even on timeout.
+    /// Takes snapshots of the host's resources until one equals `wanted`, which gives the kernel
+    /// time to release what was removed. If `wanted` is `None`, stops when two consecutive
+    /// snapshots are equal. Returns the last snapshot, even on timeout.
     fn settled(&self, wanted: Option<&BTreeSet<String>>) -> Result<BTreeSet<String>> {
         let deadline = Instant::now() + SETTLE;
         let mut now = self.census()?;
@@ -196,8 +199,8 @@ impl Place {
         }
         for place in ["data", "run"] {
             let root = self.folder.join("shoal").join(place);
-            // Two kinds of files are not leaks: lock files (`#*`) are kept on purpose, and the
-            // image store has its own garbage collection.
+            // List the engine's files, except for two kinds that are not leaks. Lock files (`#*`)
+            // are kept on purpose, and the image store is cleaned by its own garbage collection.
             let text = found(&[&root.to_string_lossy(), "-not", "-path", "*/data/images/*", "-not", "-name", "#*"])?;
             all.extend(text.lines().map(|line| format!("file {line}")));
         }
@@ -218,8 +221,9 @@ impl Place {
         if !output.status.success() {
             return Err(format!("ps: {}", output.status));
         }
-        // `rm` also cleans up orphaned resources, so it must run even if there are no containers.
-        // It needs at least one argument, so pass a name that does not exist.
+        // `rm` also cleans up resources that killed commands left behind, so run it even if no
+        // container exists. It needs at least one argument, so always include the nonexistent name
+        // `soak-nobody`.
         let mut line = "rm -f -v soak-nobody".to_owned();
         for id in String::from_utf8_lossy(&output.stdout).split_whitespace() {
             line.push(' ');

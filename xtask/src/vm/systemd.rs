@@ -88,7 +88,8 @@ fn qemu(kernel: &Kernel, initrd: &Path, socket: &Path, status: &Path, log: &Path
         "console=ttyS0 quiet panic=-1 systemd.unit=shoal-vm.target systemd.show_status=0 systemd.log_level=warning \
          random.trust_cpu=on mitigations=off apparmor=0 selinux=0",
     ]);
-    // Three serial lines: the console, the command's output, its exit code.
+    // Give the VM three serial ports. The first writes the kernel console to a log file, the second
+    // carries the command's output, and the third writes its exit code to a file.
     command.args(["-serial", &format!("file:{}", log.display()), "-serial", "stdio"]);
     command.args(["-serial", &format!("file:{}", status.display())]);
     let mut machine = command
@@ -136,8 +137,8 @@ impl Kernel {
     /// Finds the kernel that an earlier run unpacked, or fetches its package.
     fn find() -> Result<Self> {
         let folder = shell::target().join("vm/kernel");
-        // Do not reword this error. The VM test suite looks for it, to avoid failing when the
-        // Debian mirror is unreachable.
+        // Do not reword this error. The VM test suite searches for this text, so that it does not
+        // fail when the kernel package cannot be downloaded.
         let fetch = || Self::fetch(&folder).map_err(|error| format!("no kernel for the machine: {error}"));
         Self::in_folder(&folder).map_or_else(fetch, Ok)
     }

@@ -88,8 +88,8 @@ impl Bench {
             self.remove_all(tool)?;
             Ok(cached / FILE_BYTES as f64)
         })?;
-        // The goal allows 5 % above the ideal of 1.0, because the container's own executable also
-        // occupies page cache.
+        // Ideally the page cache grows by exactly the file's size, a ratio of 1.0. The goal allows
+        // 5 % more, because the container's own executable is cached too.
         figures.bound("page-cache-per-byte", "x", filled[0], 1.05);
         if let Some(theirs) = filled.get(1) {
             figures.ratio("page-cache-per-byte", "x", filled[0], "baseline", *theirs, None);

@@ -147,8 +147,9 @@ fn choose() -> Result<Vec<Vec<String>>> {
     if total < IMAGE_BYTES || files.len() < IMAGE_FILES {
         return Err(format!("/usr of this host has {} files with {total} bytes: too few for the image", files.len()));
     }
-    // Until there are enough files, skip any file that would raise the average size above twice
-    // `mean`. After that, take files of any size until the image is large enough.
+    // The image needs a minimum number of files and a minimum size. Until it has enough files, skip
+    // any file that would raise the average file size above twice `mean`. After that, take files of
+    // any size until the image is large enough.
     let mean = IMAGE_BYTES / u64::try_from(IMAGE_FILES).map_err(|error| error.to_string())?;
     let (mut bytes, mut chosen) = (0, Vec::new());
     for (size, path) in &files {

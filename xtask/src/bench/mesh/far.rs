@@ -43,7 +43,9 @@ pub(super) fn apart(rig: &Rig) -> Result<()> {
     }
     let file = rig.folder.join("far.nft");
     std::fs::write(&file, rules + " }\n}\n").map_err(|error| format!("{}: {error}", file.display()))?;
-    // Sockets and threads created by this thread live in the router's network namespace.
+    // Start the latency proxy from a new thread that enters the router's network namespace.
+    // setns(2) affects only that thread, and the sockets and threads that it creates inherit the
+    // namespace.
     let inside = std::thread::spawn(move || -> Result<()> {
         let switch = File::open(&netns).map_err(|error| format!("{netns}: {error}"))?;
         setns(switch, CloneFlags::CLONE_NEWNET).map_err(|error| format!("{netns}: {error}"))?;
@@ -65,7 +67,7 @@ pub(super) fn apart(rig: &Rig) -> Result<()> {
 fn lead(from: TcpStream, node: SocketAddr, number: usize) {
     let Ok(SocketAddr::V4(peer)) = from.peer_addr() else { return };
     let delay = one_way(usize::from(peer.ip().octets()[3]).saturating_sub(1), number);
-    // Simulate the round trip of the TCP handshake.
+    // Wait for one round trip before connecting, to simulate the TCP handshake over the slow link.
     std::thread::sleep(delay * 2);
     let Ok(to) = TcpStream::connect(node) else { return };
     let (Ok(back), Ok(forth)) = (from.try_clone(), to.try_clone()) else { return };

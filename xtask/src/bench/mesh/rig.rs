@@ -108,8 +108,8 @@ impl Rig {
     fn clean_when_broken_off(&self, count: usize) -> Result<()> {
         let mut signals = SigSet::empty();
         [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP].into_iter().for_each(|signal| signals.add(signal));
-        // Block the signals in this thread and in all threads spawned later, so that only the
-        // cleanup thread below receives them through `sigwait`.
+        // Block the termination signals in this thread, and thereby in all threads spawned later.
+        // Only the cleanup thread below then receives them, through `sigwait`.
         signals.thread_block().map_err(|error| format!("block signals: {error}"))?;
         let pid = std::process::id();
         let (switch, folder) = (self.switch.clone(), self.folder.clone());
@@ -264,7 +264,8 @@ impl Node {
     pub(super) fn put(&self, key: &str) -> Result<()> {
         let mut stream = self.request("PUT", &format!("/v1/kv/{key}"), "value")?;
         std::thread::spawn(move || {
-            // Read the response, because closing early could cancel the request.
+            // Read the response in the background. Closing the connection before it arrives could
+            // cancel the write.
             let _ = stream.read_to_string(&mut String::new());
         });
         Ok(())
@@ -283,7 +284,8 @@ impl Node {
         Ok(text.lines().next().unwrap_or_default().to_owned())
     }
 
-    /// Returns the root digest of the node's replicated table.
+    /// Returns the hash of all replicated data on this node. Nodes that have the same data return
+    /// the same hash.
     pub(super) fn root(&self) -> Option<String> {
         Some(self.json("/v1/status")?["root"].as_str()?.to_owned())
     }
@@ -328,7 +330,8 @@ impl Node {
         }
         let statistics = ["rx_bytes", "tx_bytes", "rx_packets", "tx_packets"]
             .map(|name| format!("/sys/class/net/eth0/statistics/{name}"));
-        // `ip netns exec` mounts a sysfs that shows the namespace's interfaces.
+        // Read the traffic counters through `ip netns exec`, which mounts a sysfs that shows the
+        // interfaces of this node's network namespace.
         let read = Command::new("ip").args(["netns", "exec", &self.netns, "cat"]).args(statistics).output();
         let text = read.map(|out| String::from_utf8_lossy(&out.stdout).into_owned()).unwrap_or_default();
         let values: Vec<u64> = text.split_whitespace().filter_map(|value| value.parse().ok()).collect();
@@ -360,7 +363,7 @@ impl Events {
         let sink = Arc::clone(&self.0);
         std::thread::spawn(move || {
             let mut line = String::new();
-            // The loop ends when the node exits.
+            // Record the node's events until the stream closes, which happens when the node exits.
             while matches!(lines.read_line(&mut line), Ok(length) if length > 0) {
                 if let Some(said) = line.strip_prefix("data: ").and_then(|text| serde_json::from_str(text.trim()).ok())
                     && let Some(said) = read(&said)

@@ -6,8 +6,8 @@ use super::super::measured::{Cost, cost, least_and_median};
 use super::tool::{Bench, Tool, interleave};
 use crate::shell::Result;
 
-/// The runtime commands in lifecycle order. The number is the target for shoal's CPU time as a
-/// fraction of crun's or runc's.
+/// The runtime commands to measure, in lifecycle order. Each has an optional goal: the maximum
+/// ratio of shoal's CPU time to that of crun or runc.
 const VERBS: [(&str, Option<f64>); 6] = [
     ("create", Some(0.35)),
     ("state", Some(0.35)),
