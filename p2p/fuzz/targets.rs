@@ -266,7 +266,8 @@ pub(crate) fn body(bytes: &[u8]) -> String {
     format!("{outcome}{} days", days.len().min(9))
 }
 
-/// Classifies an error message by stripping its quoted text and digits.
+/// Reduces an error message to a category by removing its quoted text and digits, so that errors of
+/// the same kind give the same string.
 fn class(stage: &str, words: &str) -> String {
     let mut class = format!("{stage}: ");
     let mut quoted = false;

@@ -35,7 +35,7 @@ pub fn parse(text: &str) -> Result<Multiaddr, AddressError> {
     Ok(Multiaddr::empty().with(Protocol::Dns(host.into())).with(Protocol::Tcp(port)))
 }
 
-/// Returns `true` if the address goes through a relay.
+/// Returns `true` if the address reaches its node through a libp2p relay instead of directly.
 #[must_use]
 pub fn is_circuit(address: &Multiaddr) -> bool {
     address.iter().any(|part| matches!(part, Protocol::P2pCircuit))
@@ -106,8 +106,10 @@ pub async fn resolve(texts: &[String]) -> Vec<Multiaddr> {
     found
 }
 
-/// The IPv4 subnets of this host's bridge interfaces, such as `docker0`. Other hosts often use the
-/// same subnets for their own bridges, so peers usually cannot reach this node at such an address.
+/// The IPv4 subnets of this host's bridge interfaces, such as `docker0`.
+///
+/// Other hosts often use the same subnets for their own bridges. An address in one of these subnets
+/// is therefore usually useless to peers that want to reach this node.
 #[derive(Debug, Clone, Default)]
 pub struct Bridges(Vec<(u32, u32)>);
 
@@ -142,10 +144,11 @@ impl Bridges {
 /// Maximum number of automatically detected addresses that a node advertises.
 const TOLD_MAX: usize = 8;
 
-/// Returns the addresses that peers should dial, best first.
+/// Returns the addresses at which peers should dial this node, best first.
 ///
-/// If `advertise` is set, its entries are followed by the relay addresses. Otherwise the order is:
-/// regular listen addresses, relays, bridge addresses, loopback.
+/// If the configured list `advertise` is not empty, the result is that list followed by the relay
+/// addresses. Otherwise the result is taken from `listening`, in this order: ordinary addresses,
+/// relay addresses, addresses on bridge interfaces, loopback addresses.
 #[must_use]
 pub fn told(advertise: &[String], listening: &BTreeSet<Multiaddr>, bridges: &Bridges) -> Vec<String> {
     let (relayed, mut found): (Vec<&Multiaddr>, Vec<&Multiaddr>) = listening.iter().partition(|at| is_circuit(at));

@@ -55,8 +55,9 @@ pub enum AdmissionError {
     /// The node was evicted or left.
     #[error("node {0} was evicted or left; it needs a new identity and a new token")]
     Revoked(NodeId),
-    /// The certificate was signed by a node that is no longer a member, and the cluster has no
-    /// record of the certificate. It may therefore have been signed after the issuer was removed.
+    /// The node that signed the certificate has been removed from the cluster, and the cluster has
+    /// no record of the certificate. The certificate is rejected because it may have been signed
+    /// after the removal.
     #[error(
         "the certificate of {subject} was issued by {issuer}, which was evicted or left; join again through another node"
     )]
@@ -248,8 +249,8 @@ pub struct Revocation {
     /// The signer's public key. The signer is either a member that may evict nodes or the removed
     /// node itself.
     pub issuer: [u8; 32],
-    /// `true` if the node left voluntarily or was removed after a long downtime; `false` if a user
-    /// evicted it. Join tokens created by the node stay valid only if this is `true`.
+    /// `true` if the node left voluntarily or was removed after a long downtime. `false` if a user
+    /// evicted the node, which also invalidates the join tokens that the node created.
     pub left: bool,
     /// Revocation time in Unix milliseconds, by the issuer's clock.
     pub at_ms: u64,
@@ -318,7 +319,8 @@ impl Revocation {
 /// A join token (format `token/1`). It is printed once, when it is created.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// BLAKE3 hash of the root's public key; its first half is the cluster's id.
+    /// The BLAKE3 hash of the cluster's root public key. The first half of the hash is the cluster
+    /// id.
     pub root_hash: [u8; 32],
     pub id: u64,
     /// The secret that the joining node must prove it knows.
@@ -334,7 +336,8 @@ pub struct Token {
 }
 
 impl std::fmt::Debug for Token {
-    /// Omits the secret, because anyone who sees it could join the cluster.
+    /// Formats the token without its secret, because anyone who reads the secret in a log could
+    /// join the cluster.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { root_hash, id, secret: _, expires_ms, uses, role, addresses } = self;
         f.debug_struct("Token")
@@ -449,8 +452,8 @@ pub fn is_of_one_member(refusal: &str) -> bool {
         .any(|words| refusal.contains(words))
 }
 
-/// A join token is revoked by writing a second [`TokenRow`] to the `token` table. The key of that
-/// row is the token's id followed by this suffix.
+/// Suffix of the table key that marks a join token as revoked. To revoke a token, a node writes a
+/// second [`TokenRow`] to the `token` table, under the token's id followed by this suffix.
 pub const REVOKED_SUFFIX: &str = ".revoked";
 
 /// A join token as stored in the `token` table.
@@ -556,8 +559,8 @@ mod tests {
         assert!(!challenge.is_proof(&token_key(&[8; 16]).public().to_bytes(), &proof));
         assert!(!Challenge { admitter: [9; 32], ..challenge }.is_proof(&public, &proof), "relayed by another key");
         assert!(!Challenge { admitter_nonce: [0; 16], ..challenge }.is_proof(&public, &proof), "replayed");
-        // Every member knows the token's public key. That key must not be enough to forge the
-        // signature of a joining node.
+        // Try to forge a joining node's signature from the token's public key, which every cluster
+        // member knows. The forged signature must be rejected.
         let seed = ed25519::SecretKey::try_from_bytes(public).unwrap();
         let forged = challenge.proof(&ed25519::Keypair::from(seed));
         assert!(!challenge.is_proof(&public, &forged) && !challenge.is_proof(&public, &public));

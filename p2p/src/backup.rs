@@ -8,7 +8,8 @@ use crate::table::{Row, Table, codec};
 
 /// Format version of a backup document.
 pub(crate) const BACKUP_FORMAT: u32 = 1;
-/// Tables excluded from backups, because they hold cluster-specific state and not user data.
+/// Tables that are left out of backups. They describe one particular cluster and contain no user
+/// data.
 pub(crate) const NOT_BACKED_UP: [Table; 5] =
     [Table::CERTIFICATE, Table::REVOKED, Table::TOKEN, Table::CONFLICT, Table::API_TOKEN];
 #[derive(serde::Serialize, serde::Deserialize)]

@@ -139,7 +139,7 @@ impl Folder {
         self.write("cluster.json", &serde_json::to_string_pretty(file).expect("plain data with text keys"))
     }
 
-    /// Returns `true` if a running node holds redb's lock on the table file.
+    /// Returns `true` if a running node has locked the database file in this state directory.
     #[must_use]
     pub fn is_in_use(&self) -> bool {
         let table = std::fs::File::open(self.table());

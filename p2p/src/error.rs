@@ -24,7 +24,7 @@ pub enum Error {
     /// A peer could not be called, or did not answer.
     #[error("call {protocol} at {peer}: {reason}")]
     Call { peer: NodeId, protocol: String, reason: String },
-    /// The peer received the request and rejected it.
+    /// The peer received the request, and its handler rejected the request.
     #[error("call {protocol} at {peer}: {reason}")]
     Declined {
         peer: NodeId,

@@ -49,7 +49,8 @@ pub enum Intent {
 }
 
 impl std::fmt::Debug for Intent {
-    /// Omits the token, because anyone who sees it could join the cluster.
+    /// Formats the value without the join token, because anyone who reads the token in a log could
+    /// join the cluster.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::ResumeOrCreate => "ResumeOrCreate",
@@ -96,10 +97,10 @@ pub struct Written {
 /// A notification sent to the watchers of a table.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Change {
-    /// A row was written or replaced; deleted rows come as tombstones.
+    /// A row was written or replaced. A deletion arrives as a row whose `deleted` flag is set.
     Row(Row),
-    /// A row was purged from the table without leaving a tombstone. This happens when the node that
-    /// owns the row is evicted, or when the row is itself a tombstone that has expired.
+    /// A row was removed from the table without leaving a deletion marker (tombstone). This happens
+    /// when the node that owns the row is evicted, and when an old tombstone is garbage-collected.
     Gone(Key),
     /// The watcher fell behind and missed changes. It must read the table again.
     Lagged,
@@ -113,7 +114,7 @@ pub struct MemberChange {
     pub liveness: Liveness,
     /// The member's epoch (start counter) at the time of the change.
     pub epoch: u64,
-    /// Milliseconds since 1970 by this node's clock.
+    /// Time of the change in Unix milliseconds, by this node's clock.
     pub at_ms: u64,
 }
 
@@ -192,7 +193,7 @@ pub struct Conflict {
     pub id: String,
     /// The key of the affected row.
     pub key: Key,
-    /// The version of the row that the concurrent write overwrote.
+    /// The losing version of the row, which the concurrent write replaced.
     pub lost: Row,
     /// The row that is currently stored under `key`, if any.
     pub stands: Option<Row>,
@@ -301,7 +302,8 @@ impl Mesh {
     /// If the mesh stopped unexpectedly, returns the task exit that caused it.
     pub async fn stopped(&self) -> Result<(), Exit> {
         let mut ended = self.ended.clone();
-        // The channel closes only when the runtime is shutting down.
+        // `wait_for` fails if the sender was dropped. That happens only when the tokio runtime
+        // shuts down, so treat it as a normal stop.
         ended.wait_for(Option::is_some).await.map_or(Ok(()), |ended| ended.clone().unwrap_or(Ok(())))
     }
 
@@ -405,9 +407,9 @@ impl Mesh {
     /// Resolves a conflict between concurrent writes to `key` by writing `body`, provided that
     /// `check` returns `true`.
     ///
-    /// If `lost` is `None`, the new row is recorded as an update of the current row. If `lost` is
-    /// the id of a conflict, the new row is recorded as an update of the write that lost that
-    /// conflict, and the current row is saved as a conflict in turn.
+    /// To build on the write that won the conflict, pass `None` for `lost`. To build on the write
+    /// that lost, pass the id of the conflict. The previous winner is then saved in the `conflict`
+    /// table.
     ///
     /// The result is deterministic, so several nodes can apply the same resolution without causing
     /// a new conflict.
@@ -507,8 +509,8 @@ impl Mesh {
     /// Sends `bytes` to `peer`, connecting if needed, and returns the response. Times out after ten
     /// seconds.
     ///
-    /// The request is resent if the link breaks before the response, so a handler may see it twice.
-    /// Dropping the future cancels the call.
+    /// The request is resent if the connection breaks before the response, so a handler may see it
+    /// twice. Dropping the future cancels the call.
     ///
     /// # Errors
     /// [`Error::Call`] when the peer is unknown, unreachable, does not serve the protocol or is too

@@ -46,27 +46,31 @@ pub const RIPPLE_MS: u64 = 50;
 pub const COMPARE_MS: u64 = 200;
 /// Number of table syncs that may start back to back before the [`COMPARE_MS`] rate limit applies.
 pub const COMPARES: u64 = 2;
-/// Interval at which a node rebroadcasts its own rows of the memory-only tables, in case a peer
-/// missed them.
+/// Interval at which a node broadcasts its own rows of the memory-only tables again. The periodic
+/// table sync skips these tables, so a peer that missed a broadcast depends on this repetition.
 pub const HOT_REPUBLISH_MS: u64 = 30_000;
-/// Interval between tombstone garbage collection runs.
+/// Interval at which a node checks whether old deletion markers (tombstones) can be removed from
+/// the replicated table.
 pub const TOMBSTONES_MS: u64 = 10_000;
 /// Delay before disconnecting an evicted peer, so that the eviction notice has time to reach it.
 pub const PARTING_MS: u64 = 500;
-/// Limit on how far a peer can make this node advance its epoch (restart counter). A peer may
-/// legitimately remember a slightly higher epoch if this node's disk was restored from a backup. A
-/// gap above this limit is rejected as invalid.
+/// Maximum amount by which this node raises its epoch (restart counter) on a peer's word.
+///
+/// After this node's disk is restored from a backup, peers remember a slightly higher epoch than
+/// the node itself does, and the node catches up. A larger difference than this limit is rejected
+/// as invalid.
 pub const EPOCH_STEP_MAX: u64 = 1 << 20;
 /// Maximum number of alarms that a node keeps. At the limit, the node finds the kind of alarm with
 /// the most entries and drops the oldest of them.
 pub const ALARMS_MAX: usize = 64;
 /// Clock skew to a peer above which an alarm is raised.
 pub const CLOCK_ALARM_MS: i64 = 10_000;
-/// Threshold for detecting that another machine runs with this node's key.
+/// Number of forced increases of this node's epoch (restart counter) within [`CLONE_WINDOW_MS`]
+/// that show that another machine is running with this node's key.
 ///
-/// A node raises its epoch (restart counter) when it sees that another process has published data
-/// under its id. Restoring a disk from a backup causes this once. If it happens this many times
-/// within [`CLONE_WINDOW_MS`], the other process must still be running.
+/// A node increases its epoch whenever it finds data that another process has published under its
+/// id. After a disk is restored from a backup, this happens only once. If it happens repeatedly,
+/// the other process must still be running.
 pub const CLONE_BUMPS: usize = 3;
 /// Time window for detecting that another machine runs with this node's key; see [`CLONE_BUMPS`].
 pub const CLONE_WINDOW_MS: u64 = 60_000;
@@ -92,9 +96,9 @@ pub struct Node {
     /// Maps the hash of each node name to the first member seen with that name, to detect duplicate
     /// names.
     names: BTreeMap<u64, NodeId>,
-    /// Start of the period ([`NAME_NEW_MS`]) in which this node's name counts as newly chosen. The
-    /// period restarts while the node has no connections, because it cannot detect duplicate names
-    /// then.
+    /// The time from which this node's name counts as newly chosen for [`NAME_NEW_MS`]. It is reset
+    /// to the current time while the node has no connections, because an isolated node cannot find
+    /// out whether another node has the same name.
     named_ms: u64,
     published: BTreeMap<NodeId, Vec<ClosedDay>>,
     dropped: BTreeMap<u32, (u64, u64)>,
@@ -111,8 +115,8 @@ pub struct Node {
     next_ack: u64,
     owed: VecDeque<(u64, NodeId, u64)>,
     early: BTreeMap<NodeId, Vec<(NodeId, Vec<u8>)>>,
-    /// Total number of rows buffered in `early`, where signed rows wait for their signer's
-    /// certificate.
+    /// Total number of rows in the `early` buffer. That buffer holds signed rows that cannot be
+    /// verified until their signer's certificate arrives.
     early_rows: usize,
     certified: Vec<NodeId>,
     closing: Option<(u64, Vec<(u32, rows::Sum)>)>,
@@ -140,8 +144,8 @@ pub struct Node {
     alone: Option<(u64, bool)>,
     /// Time of the most recent new connection.
     met_ms: u64,
-    /// Failure reports by this node that the previous cleanup found obsolete. The next cleanup
-    /// deletes them if they are unchanged.
+    /// This node's reports about failed peers that the last cleanup pass found to be obsolete. The
+    /// next pass deletes those that have not changed in the meantime.
     over: Vec<Row>,
     alarms: VecDeque<Alarm>,
     counters: BTreeMap<&'static str, u64>,
@@ -243,8 +247,8 @@ impl Node {
             let Ok(certificate) = crate::admission::Certificate::from_bytes(&bytes) else { continue };
             let key = Key::global(Table::CERTIFICATE, certificate.node().to_string());
             let held = self.replica.rows().get(&key);
-            // A node with the read-only role publishes a certificate only if the table does not
-            // have it yet. Peers would reject an overwrite from such a node.
+            // Peers do not let a node with the read-only role overwrite a certificate. Such a node
+            // therefore publishes a certificate only if the table does not contain it yet.
             let may = held.is_none() || self.role(self.setup.id) > Role::Reader;
             if may && held.is_none_or(|row| row.body.0 != bytes) {
                 let _ = self.put(now, key, Some(Body(bytes)));
@@ -290,9 +294,9 @@ impl Node {
         let others = self.view.peers().len().saturating_sub(1);
         if others == 0 || self.links.values().any(|link| link.admitted) {
             if let Some((_, said)) = self.alone.take() {
-                // Restart the timers that track how long each peer has been unreachable. This node
-                // was cut off from all peers, so its failed dials say nothing about any one of
-                // them.
+                // This node has just reconnected after being cut off from all peers. Dials that
+                // failed in that time do not show a problem with any particular peer, so reset the
+                // timers that measure how long each peer has been unreachable.
                 self.tries.values_mut().for_each(|tried| tried.begin_anew(now.ms));
                 if said {
                     self.alarms.retain(|alarm| alarm.kind != "alone");
@@ -393,8 +397,9 @@ impl Node {
                 }
             }
         }
-        // Update the ring topology immediately, so that the next broadcast also reaches a member
-        // that has just joined.
+        // If the input changed the membership, update the rings along which broadcasts are
+        // forwarded. Doing so now ensures that the next broadcast reaches a member that has just
+        // joined.
         if self.view.refresh(now.ms) {
             if !self.view.is_crowded() {
                 self.reconsider(now);
@@ -485,9 +490,9 @@ impl Node {
             return;
         }
         if self.alarms.len() >= ALARMS_MAX {
-            // Drop the oldest alarm of the kind that has the most entries. If the oldest alarm
-            // overall were dropped, an attacker could flush out all other alarms with rejected
-            // connection attempts.
+            // To stay within the limit, find the most frequent kind of alarm and drop its oldest
+            // entry. Dropping the oldest alarm of any kind would let an attacker push out important
+            // alarms by triggering many harmless ones, such as rejected connections.
             let alike = |alarm: &Alarm| self.alarms.iter().filter(|other| other.kind == alarm.kind).count();
             let most = self.alarms.iter().map(alike).max();
             let oldest = self.alarms.iter().position(|alarm| Some(alike(alarm)) == most);

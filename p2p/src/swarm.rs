@@ -129,8 +129,11 @@ pub(crate) struct Task {
     /// Write batches that did not fit into the database thread's queue, merged into one: (number of
     /// the newest batch, rows).
     pub(crate) backlog: Option<(u64, Backlog)>,
-    /// Set while a new epoch (restart counter) is being saved to disk. No messages are sent during
-    /// that time. The flag is `true` once the write has been queued for the database thread.
+    /// Set while a new epoch (restart counter) is being saved to disk. The node sends no messages
+    /// until the save completes.
+    ///
+    /// The `u64` is the new epoch. The `bool` is `true` once the write has been queued for the
+    /// database thread.
     pub(crate) epoch_awaited: Option<(bool, u64)>,
     pub(crate) folder: Folder,
     pub(crate) cluster: ClusterFile,
@@ -138,8 +141,8 @@ pub(crate) struct Task {
     pub(crate) clock: Clock,
     pub(crate) peers: BTreeMap<NodeId, PeerId>,
     pub(crate) lanes: lanes::Lanes,
-    /// One limiter of incoming streams per message protocol ("lane"). They are kept here to abort
-    /// the tasks that read a peer's streams when the peer disconnects.
+    /// The limiters of incoming streams, one per message protocol. When a peer disconnects, the
+    /// mesh task uses them to stop the tasks that read that peer's streams.
     pub(crate) limiters: Vec<Arc<StreamLimiter>>,
     /// The open connections of each peer, each with its remote IP address (`None` if relayed). A
     /// peer can have several, because it may reconnect before its old connection has closed. A
@@ -147,8 +150,8 @@ pub(crate) struct Task {
     pub(crate) connections: BTreeMap<NodeId, BTreeMap<ConnectionId, Option<IpAddr>>>,
     pub(crate) events: mpsc::Sender<Event>,
     pub(crate) admitted: Admitted,
-    /// The digest of the certificate table when the `admitted` peer list was last rebuilt. A
-    /// different digest means that the list is out of date.
+    /// The digest that the `certificate` table had when the list of known members (`admitted`) was
+    /// last rebuilt. If the table's digest has changed since, the list must be rebuilt.
     pub(crate) certified: Sum,
     pub(crate) writes: BTreeMap<u64, (Row, oneshot::Sender<Result<Written, Error>>)>,
     pub(crate) watchers: watch::Watchers,
@@ -196,12 +199,13 @@ impl Task {
         loop {
             self.act();
             let now = self.clock.now().ms;
-            // Once this node has been expelled from the mesh, wake up only once per second. The
-            // state machine's deadlines then stay in the past, so waiting for them would cause a
-            // busy loop.
+            // After this node has been expelled from the mesh, the state machine no longer advances
+            // its timers. Waiting for its expired deadline would cause a busy loop, so wake up once
+            // per second instead.
             let due = if self.expelled.is_some() { now + 1_000 } else { self.node.poll_timeout().max(now) };
             let wake = self.clock.at(due);
-            // Timers, disk progress and heartbeats take priority over bulk traffic.
+            // `biased` polls the branches in order, so timers, disk progress and heartbeats are
+            // handled before bulk traffic.
             tokio::select! {
                 biased;
                 () = tokio::time::sleep_until(wake) => {
@@ -301,7 +305,8 @@ impl Task {
         }
     }
 
-    /// Queues rows in the store, or in the backlog if the store's queue is full.
+    /// Queues rows for the database thread to write. If its queue is full, keeps them in `backlog`
+    /// for later.
     fn keep(&mut self, number: u64, rows: Batch) {
         let Some(store) = &self.store else { return };
         if let Some((upto, backlog)) = &mut self.backlog {
@@ -340,8 +345,9 @@ impl Task {
 
     fn keep_epoch(&mut self, epoch: u64) {
         let handed = self.store.as_ref().and_then(|store| store.try_keep_epoch(epoch).ok());
-        // If the database has failed, `handed` is `None` and the node continues without waiting for
-        // the write. The database failure is reported separately.
+        // `handed` is `None` if the database has failed. In that case, do not wait for the epoch
+        // (restart counter) to be saved, because it never would be. The database failure is
+        // reported elsewhere.
         self.epoch_awaited = handed.map(|handed| (handed, epoch));
     }
 
@@ -396,8 +402,9 @@ impl Task {
 
     /// Performs the pending outputs of the node state machine.
     pub(crate) fn act(&mut self) {
-        // Process no outputs while a new epoch (restart counter) is being saved. If peers saw the
-        // epoch and a crash then lost it, this node could use the same epoch twice.
+        // Send nothing while a new epoch (restart counter) is still being saved to disk. If this
+        // node announced the epoch and then crashed before saving it, the node could use the same
+        // epoch again after its restart.
         while self.epoch_awaited.is_none()
             && let Some(output) = self.node.poll_output()
         {
@@ -434,8 +441,9 @@ impl Task {
                     for peer in peers {
                         let _ = self.swarm.disconnect_peer_id(peer);
                     }
-                    // Complete the pending writes as stored only locally, because the disconnected
-                    // peers can no longer acknowledge them.
+                    // All peers have just been disconnected, so the pending writes will get no more
+                    // acknowledgements. Tell their callers that the rows are stored only on the
+                    // local disk.
                     for (_, (row, done)) in std::mem::take(&mut self.writes) {
                         let _ = done.send(Ok(Written { row, durability: Durability::Local }));
                     }
@@ -467,8 +475,9 @@ impl Task {
         let Some(peer) = self.peer_id(node) else { return };
         let addresses: Vec<String> = addresses.to_vec();
         let events = self.events.clone();
-        // If our own list has no connection to the peer, dial even if libp2p considers the peer
-        // connected. libp2p also counts connections that are being closed.
+        // libp2p still counts a peer as connected while its connection is being closed, but
+        // `self.connections` does not. If `self.connections` has no entry for the peer, tell libp2p
+        // to dial even if it considers the peer connected.
         let condition = match self.connections.contains_key(&node) {
             true => PeerCondition::DisconnectedAndNotDialing,
             false => PeerCondition::NotDialing,
@@ -524,8 +533,8 @@ impl Task {
     fn forget_absent(&mut self) {
         for node in self.absent.due(Instant::now(), self.node.view().peers().len()) {
             let actor = Actor { who: "forget-after".to_owned(), from: "this node".to_owned() };
-            // Ignore the error that occurs if this node has the read-only role. Another member will
-            // then do the eviction.
+            // Ignore errors. The eviction fails if this node has the read-only role, and in that
+            // case another member evicts the absent node.
             let _ = self.evict(node, true, &actor);
         }
     }
@@ -570,8 +579,8 @@ impl Task {
                     return;
                 };
                 if self.connections.contains_key(&node) && self.node.silent_for(now, node) > STALE_MS {
-                    // The peer reconnected while its old connection is silent and presumably dead.
-                    // Drop the old one.
+                    // The peer has opened a new connection, and its existing ones have been silent
+                    // for a while. Assume that they are dead and close them.
                     for old in self.connections.remove(&node).unwrap_or_default().into_keys() {
                         let _ = self.swarm.close_connection(old);
                     }
@@ -589,8 +598,8 @@ impl Task {
             }
             SwarmEvent::ConnectionClosed { peer_id, connection_id, .. } => {
                 let Some((node, _)) = node_of(&peer_id) else { return };
-                // The entry may be missing, because a connection that this node closes itself is
-                // removed from the map at that time.
+                // The peer may have no entry. When this node closes a connection itself, it removes
+                // the connection from the map before this event arrives.
                 let Some(connections) = self.connections.get_mut(&node) else { return };
                 if connections.remove(&connection_id).is_some() && connections.is_empty() {
                     self.connections.remove(&node);
@@ -639,8 +648,9 @@ impl Task {
             self.holes[usize::from(!done)] += 1;
             return;
         }
-        // Pass the addresses from libp2p's identify protocol to the swarm, for NAT hole punching.
-        // Ordinary dials use the addresses in the replicated `node` table instead.
+        // Give libp2p the addresses that the peer reported through the identify protocol, because
+        // NAT hole punching needs them. Ordinary dials do not use them: they take the peer's
+        // addresses from the replicated `node` table.
         if let BehaviourEvent::Identify(event) = event
             && let libp2p::identify::Event::Received { peer_id, info, .. } = *event
             && node_of(&peer_id).is_some_and(|(node, _)| self.node.is_linked(node))

@@ -11,9 +11,9 @@ use crate::table::codec;
 use crate::table::rows::{Class, Position, Rows, Sum};
 use crate::wire::{BATCH_MAX, Claim, FRAME_MAX, Message, Span, WireSum};
 
-/// If a differing key range has at most this many rows, a node sends the hash of each row instead
-/// of subdividing the range. At 12 bytes per row, this costs about as much as sending digests of
-/// sixteen subranges.
+/// If two nodes disagree on a key range that has at most this many rows, they exchange the hash of
+/// each row instead of splitting the range further. At 12 bytes per row, the list is about as large
+/// as the digests of sixteen subranges.
 const LIST_MAX: usize = 24;
 /// Target number of rows per subrange when a key range that differs between two nodes is
 /// subdivided.
@@ -118,8 +118,8 @@ fn claim(rows: &Rows, span: Span, their_count: u32, out: &mut Vec<(Span, Claim)>
     let mut items: Vec<(Position, u64)> = rows.range(first, last).collect();
     let few = their_count as usize <= LIST_MAX / 4 && items.len() <= LISTED_MAX;
     if items.len() <= LIST_MAX || few || span.bits > 52 {
-        // Cap the list, because a key range that is too narrow to split further can still contain
-        // too many rows for one message.
+        // Limit the length of the list. A key range that is too narrow to be split further may
+        // still contain more rows than fit into one message.
         items.truncate(LISTED_MAX);
         let list = items.iter().map(|(at, print)| (short(*at), half(*print))).collect();
         out.push((span, Claim::Items(list)));
@@ -334,8 +334,9 @@ mod tests {
         let (bytes, hops) = run(&mut a, &mut b);
         assert_eq!(a.rows().root(), b.rows().root());
         assert!(hops <= 8, "{hops} half round trips");
-        // Allow a high overhead, because scattered changes are the worst case for range
-        // reconciliation. Real nodes avoid this case by sending their recently changed rows first.
+        // Allow the sync to send up to eight times the size of the changed rows. The changes here
+        // are scattered over all key ranges, which is the worst case for this algorithm. Real nodes
+        // avoid that case by sending their recently changed rows before they sync.
         assert!(bytes < changed * 8, "{bytes} bytes for {changed} changed");
     }
 

@@ -14,9 +14,11 @@ pub use replica::{Refusal, Replica};
 pub use row::{Body, Key, Row, Scope, Table, Version};
 pub use rows::{Class, Position, Rows, Sum};
 
-/// The Unix time in milliseconds (late 2080) from which [`earlier_first`] subtracts a timestamp to
-/// invert it. The value is less than twice the current time, so an inverted timestamp lies in the
-/// past and loses against ordinary writes.
+/// The constant from which [`earlier_first`] subtracts a timestamp to reverse its order. It is a
+/// Unix time in milliseconds, in late 2080.
+///
+/// The constant is less than twice the current time, so the result of the subtraction lies in the
+/// past. A write with such a timestamp therefore loses against an ordinary write.
 const COUNTDOWN_MS: u64 = 3_500_000_000_000;
 
 /// Inverts a Unix timestamp in milliseconds, so that the earlier of two concurrent writes wins

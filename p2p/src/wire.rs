@@ -26,9 +26,9 @@ pub const FRAME_MAX: usize = BODY_MAX + 4096;
 /// a message of its own.
 pub const BATCH_MAX: usize = 16 * 1024;
 
-/// Minimum size in bytes of an encoded row or certificate. Shorter list entries are rejected,
-/// because a malicious frame full of empty entries would otherwise take many times its size in
-/// memory.
+/// Minimum size in bytes of an encoded row or certificate in a received list. Shorter entries are
+/// rejected. Otherwise an attacker could send a frame full of empty entries, which would take many
+/// times the frame's size in memory once decoded.
 const PACKED_MIN: usize = 12;
 
 /// A list of encoded table rows. Deserialisation fails if an entry is shorter than [`PACKED_MIN`]
@@ -74,7 +74,7 @@ pub enum Lane {
 pub const LANES: [Lane; 3] = [Lane::Member, Lane::Gossip, Lane::Repair];
 
 impl Lane {
-    /// Returns the lane's protocol name.
+    /// Returns the name of the libp2p protocol that carries this class of traffic.
     #[must_use]
     pub fn protocol(self) -> &'static str {
         match self {
@@ -101,7 +101,8 @@ pub struct Hello {
     pub your_epoch: u64,
     /// The sender's site: a named group of nearby nodes, such as a datacenter.
     pub site: String,
-    /// The feature level that the sender supports.
+    /// The sender's feature level: a number that tells which protocol features its software version
+    /// supports.
     pub level: u16,
 }
 
@@ -128,7 +129,7 @@ pub struct Beat {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct WireSum {
     pub count: u32,
-    /// Wrapping sum of the rows' fingerprints.
+    /// The wrapping sum of the rows' 64-bit hashes.
     pub print: u64,
 }
 
@@ -191,8 +192,8 @@ pub enum Message {
     /// A request for table rows. Each is identified by its table (encoded as in [`Span::class`])
     /// and the top 64 bits of its key's hash.
     Want(Vec<(u16, u64)>),
-    /// A heartbeat without timestamps. It also works with older builds that do not know this
-    /// message kind, because they count any message as a heartbeat.
+    /// A heartbeat without timestamps. Older builds do not know this message kind, but still accept
+    /// it as a heartbeat, because they treat any message as one.
     Alive,
     /// A message kind that this build does not know.
     Unknown(u8),
@@ -210,7 +211,7 @@ pub enum Admission {
         cluster: ClusterId,
         /// The token's id.
         token: u64,
-        /// A random number.
+        /// A random challenge that prevents the replay of an earlier admission exchange.
         nonce: [u8; 16],
         /// The requested node name; empty if none was sent.
         name: String,
@@ -220,7 +221,7 @@ pub enum Admission {
     Offer {
         /// The member's certificate chain, leaf first.
         chain: Vec<Vec<u8>>,
-        /// A random number.
+        /// A random challenge that prevents the replay of an earlier admission exchange.
         nonce: [u8; 16],
     },
     /// The joining node's signature, which proves that it knows the token's secret.
@@ -246,9 +247,9 @@ impl Admission {
         if frame.len() > ADMIT_MAX {
             return Err(WireError::Oversize(frame.len() as u64));
         }
-        // Append a zero byte for compatibility with older builds, whose `Ask` message lacks the
-        // final `name` field. The byte decodes as an empty name, and is ignored after a complete
-        // message.
+        // Older builds send an `Ask` message without its last field, `name`. Append a zero byte, so
+        // that such a message decodes with an empty name. After a complete message, the extra byte
+        // is ignored.
         postcard::from_bytes(&[frame, &[0]].concat()).map_err(|_| WireError::Malformed(0))
     }
 }

@@ -215,8 +215,8 @@ impl Store {
         }
     }
 
-    /// Queues a write of the node's epoch (its restart counter). The store sends [`Told::Epoch`]
-    /// once the epoch and all earlier batches are on disk.
+    /// Queues a write of the node's epoch (its restart counter). The store sends
+    /// [`StoreEvent::Epoch`] once the epoch and all earlier batches are on disk.
     ///
     /// This blocks while the queue is full, so call it only at startup or on a thread that may
     /// block.

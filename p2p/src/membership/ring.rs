@@ -29,9 +29,9 @@ pub struct Rings {
     world: Vec<(u64, NodeId)>,
 }
 
-/// A node's neighbourhood, as one range of positions on its site's ring and one on the global ring.
-/// The node only ever monitors the heartbeats of peers in these ranges. `None` means the whole
-/// ring.
+/// The peers whose heartbeats a node may have to monitor, given as two ranges of ring positions
+/// around that node. One range is on the ring of the node's site and the other on the ring of the
+/// whole cluster. A range of `None` covers the entire ring.
 #[derive(Debug, Clone, Copy)]
 pub struct Reach {
     site: Option<(u64, u64)>,
@@ -39,9 +39,8 @@ pub struct Reach {
 }
 
 impl Reach {
-    /// Returns `true` if `node` lies in the covered range of the global ring or of the site ring.
-    /// The site range applies only if the callback `same_site` confirms that `node` is in that
-    /// site.
+    /// Returns `true` if `node` lies in one of the two ranges. The range on the site's ring is
+    /// checked only if the callback `same_site` confirms that `node` belongs to that site.
     #[must_use]
     pub fn covers(&self, node: NodeId, same_site: impl FnOnce() -> bool) -> bool {
         let within = |arc: Option<(u64, u64)>, at: u64| {
@@ -51,8 +50,10 @@ impl Reach {
     }
 }
 
-/// Returns a node's position on the global ring. The per-site rings are sorted by plain node id, so
-/// hashing the id here gives the node different neighbours on the two rings.
+/// Hashes a node id to get the node's position on the cluster-wide ring.
+///
+/// Each node is also on a ring for its site, which is sorted by plain node id. Sorting the
+/// cluster-wide ring by hash gives the node different neighbours on the two rings.
 fn scatter(node: NodeId) -> u64 {
     let mut x = node.0 ^ 0x9e37_79b9_7f4a_7c15;
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -73,8 +74,8 @@ fn around<T: Ord + Copy>(ring: &[T], at: T, step: isize) -> Option<T> {
     }
     let length = isize::try_from(ring.len()).ok()?;
     let place = isize::try_from(place).ok()?;
-    // If `at` is not in the ring, its insertion index `place` already points at the next element,
-    // so go forward one step less.
+    // If `at` is not in the ring, `place` is the index at which it would be inserted. That index is
+    // already one step past `at`, so a forward move needs one step fewer.
     let offset = if present || step < 0 { step } else { step - 1 };
     let index = (place + offset).rem_euclid(length);
     Some(ring[usize::try_from(index).ok()?])
@@ -187,7 +188,8 @@ impl Rings {
     #[must_use]
     pub fn reach(&self, me: NodeId, site: &str) -> Reach {
         let steps = isize::try_from(OBSERVERS).expect("four") + 2;
-        // In a small ring the range would wrap around and overlap itself, so use the whole ring.
+        // Limit the range only if the ring is long enough. In a short ring, the two ends of the
+        // range would wrap around and overlap, so the whole ring is used.
         let is_wide = |length: usize| length > 2 * (OBSERVERS + 2) + 1;
         let ring = Some(self.site(site)).filter(|ring| is_wide(ring.len()));
         let site = ring.and_then(|ring| Some((around(ring, me, -steps)?.0, around(ring, me, steps)?.0)));
@@ -215,8 +217,9 @@ impl Rings {
             .collect()
     }
 
-    /// Returns the nodes through which `me` can send a broadcast into another `site`, in order of
-    /// preference (nearest successor first).
+    /// Returns the nodes of another `site` to which node `me` can send a broadcast, so that they
+    /// forward it within that site. The first node is the preferred one: it is the closest after
+    /// `me` in ring order.
     pub fn gates<'a>(&'a self, site: &str, me: NodeId) -> impl Iterator<Item = NodeId> + 'a {
         let ring = self.site(site);
         let start = ring.binary_search(&me).unwrap_or_else(|place| place);
@@ -251,11 +254,12 @@ impl Rings {
     }
 }
 
-/// Chooses the peers that will forward a broadcast to the ring segment `arc`. Returns each chosen
-/// peer together with the node at which its share of the segment ends.
+/// Divides the work of forwarding a broadcast to the nodes in `arc` among several peers. Returns
+/// each chosen peer together with the node at which that peer's part of `arc` ends.
 ///
-/// Only peers for which `usable` returns `true` are chosen. Each is about `fan` times as far along
-/// the ring as the previous one. A node that misses the broadcast catches up in a later table sync.
+/// Only peers for which `usable` returns `true` are chosen. Each chosen peer is about `fan` times
+/// as far along the ring as the previous one. A node that misses the broadcast receives the data in
+/// a later table sync.
 #[must_use]
 pub fn split(arc: &[NodeId], until: NodeId, fan: usize, usable: impl Fn(NodeId) -> bool) -> Vec<(NodeId, NodeId)> {
     let mut children: Vec<NodeId> = Vec::new();
@@ -293,8 +297,8 @@ mod tests {
                 let observers = rings.observers(*node, site);
                 assert_eq!(observers.len(), OBSERVERS.min(members.len() - 1), "{sites:?}");
                 assert!(!observers.contains(node));
-                // A node that is down is removed from the rings, but the same peers must keep
-                // monitoring it.
+                // Remove the node from the rings, as happens when it goes down. The set of peers
+                // that monitor its heartbeats must not change.
                 let without = Rings::new(members.iter().filter(|(other, _)| other != node).map(|(n, s)| (*n, *s)));
                 assert_eq!(without.observers(*node, site), observers);
             }

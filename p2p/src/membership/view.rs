@@ -37,12 +37,12 @@ pub const MISSING_AFTER_MS: u64 = 3_300;
 /// connections. A refused connection shows that the peer's process has exited and is not merely
 /// slow.
 pub const REFUSED_AFTER_MS: u64 = 2_000;
-/// Initial delay before a node reports an unreachable peer again, after the peer has answered the
-/// previous report by announcing that it is alive.
+/// Initial backoff between two failure reports about the same peer. It applies after the peer has
+/// denied the first report by announcing that it is alive.
 ///
-/// Without the delay, one broken connection between two healthy nodes would cause a constant stream
-/// of reports and denials. The delay doubles up to [`REPEAT_MAX_MS`]. It is skipped if another node
-/// also reports the peer.
+/// Without a backoff, one broken connection between two healthy nodes would cause a constant stream
+/// of reports and denials. The backoff doubles up to [`REPEAT_MAX_MS`]. It is skipped if another
+/// node also reports the peer as failed.
 pub const REPEAT_MS: u64 = 2_000;
 /// Upper limit of the backoff that starts at [`REPEAT_MS`].
 pub const REPEAT_MAX_MS: u64 = 120_000;
@@ -58,8 +58,8 @@ const ACCUSED_FEW: usize = 32;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Facts {
     pub name: String,
-    /// `true` if the node adopted its name only recently. When two nodes have the same name, the
-    /// one with this flag picks another name.
+    /// `true` if the node started using its name only recently. If two nodes have the same name,
+    /// the node that has this flag set renames itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub name_is_new: bool,
     pub site: String,
@@ -78,7 +78,8 @@ pub struct Facts {
     /// The program's version.
     #[serde(default)]
     pub version: String,
-    /// The protocol feature level that the node supports.
+    /// The node's feature level: a number that tells which protocol features its software version
+    /// supports.
     #[serde(default)]
     pub level: u16,
     /// Unknown fields written by newer versions.
@@ -94,11 +95,12 @@ pub type Incarnation = (u64, u64);
 /// The status that a node reports for a peer whose heartbeats it monitors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// The node responds.
+    /// The monitored peer's heartbeats are arriving on time.
     Fine,
-    /// A heartbeat is overdue.
+    /// The monitored peer's heartbeat is overdue.
     Suspect,
-    /// The node has been silent for longer than a brief stall would explain.
+    /// The monitored peer has been silent for longer than a brief pause of its process would
+    /// explain.
     Missing,
 }
 
@@ -137,8 +139,8 @@ pub struct Peer {
     /// Time of the last liveness change in Unix milliseconds, by this node's clock.
     pub since_ms: u64,
     votes: BTreeMap<NodeId, (Verdict, Incarnation)>,
-    /// The name of the site under which the member is currently entered in [`Rings`], or `None` if
-    /// it is not entered there.
+    /// The site in whose ring this member is currently listed, or `None` if the member is not in
+    /// [`Rings`].
     placed: Option<String>,
 }
 
@@ -216,12 +218,13 @@ pub struct TickActions {
     pub write: Vec<(NodeId, Verdict, Incarnation)>,
     /// Peers whose heartbeat is overdue and should be requested explicitly.
     pub ask: Vec<NodeId>,
-    /// This node's own timer fired late, so it may have missed heartbeats and reports no peer as
-    /// failed in this check.
+    /// `true` if the failure detector's timer fired late, for example because the process was
+    /// frozen. This node may then have missed heartbeats, so it reports no peer as failed in this
+    /// check.
     pub stalled: bool,
 }
 
-/// A change of liveness.
+/// A change in whether a member counts as alive, suspect or down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LivenessChange {
     pub node: NodeId,
@@ -245,8 +248,10 @@ pub struct View {
     /// Makes the next heartbeat check due immediately. It is set when a peer refuses a connection,
     /// because a shorter failure timeout then applies to that peer.
     hurry: bool,
-    /// Members that are reported as unresponsive but not yet declared down. They are re-evaluated
-    /// regularly, because fewer reports are needed if the nodes that monitor them fail too.
+    /// Members that some node has reported as unresponsive, but that are not yet declared down.
+    ///
+    /// Their liveness is recomputed regularly, because it can change without a new report. If the
+    /// nodes that monitor a member fail too, fewer reports are needed to declare that member down.
     accused: BTreeSet<NodeId>,
 }
 
@@ -282,14 +287,16 @@ impl View {
         &self.rings
     }
 
-    /// Returns the nodes to which this node sends heartbeats.
+    /// Returns the peers that monitor this node, that is, the peers to which it sends heartbeats.
     #[must_use]
     pub fn observers(&self) -> &[NodeId] {
         &self.observers
     }
 
-    /// Returns the read-only nodes to which this node must forward broadcasts. Read-only nodes are
-    /// outside the ring topology, so each of them is served by the nearest node that monitors it.
+    /// Returns the read-only nodes to which this node must forward broadcasts.
+    ///
+    /// Broadcasts travel along a ring that excludes read-only nodes. Each read-only node therefore
+    /// gets them from the nearest node that monitors its heartbeats.
     #[must_use]
     pub fn leaves(&self) -> &[NodeId] {
         &self.leaves
@@ -435,13 +442,14 @@ impl View {
         beat_ms(self.observers.len())
     }
 
-    /// Returns the time of the next tick, or `None` if one is due immediately.
+    /// Returns the time at which [`View::tick`] must next be called, or `None` if it must be called
+    /// immediately.
     #[must_use]
     pub fn due_ms(&self) -> Option<u64> {
         self.due_ms.filter(|_| !self.hurry)
     }
 
-    /// Checks the observed nodes for overdue heartbeats.
+    /// Checks whether the heartbeat of any peer that this node monitors is overdue.
     pub fn tick(&mut self, now_ms: u64) -> TickActions {
         let late = self.due_ms.map_or(0, |due| now_ms.saturating_sub(due));
         self.due_ms = Some(now_ms + TICK_MS);
@@ -482,8 +490,9 @@ impl View {
                 let wait = (watched.repeat.1 * 2).clamp(REPEAT_MS, REPEAT_MAX_MS);
                 watched.repeat = (now_ms + wait, wait);
             }
-            // Publish the peer's status if it got worse. When many nodes fail at once, skip
-            // `Suspect` and publish only `Missing`, to reduce traffic.
+            // Publish a report if the peer's status is worse than the last one that we published.
+            // During a mass failure (`is_crowded`), reduce traffic by not publishing the
+            // intermediate status `Suspect`.
             if verdict > watched.said
                 && !(is_crowded && verdict == Verdict::Suspect)
                 && let Some(peer) = self.peers.get(node)
@@ -501,15 +510,15 @@ impl View {
         judgement
     }
 
-    /// Records that `node` has invalidated our failure report by announcing that it is alive. This
-    /// allows us to report it again if it stays silent.
+    /// Records that the peer `node` has denied our failure report by announcing that it is alive.
+    /// If the peer still sends us no heartbeats, we can then report it again.
     fn mark_refuted(&mut self, node: NodeId) {
         if let Some(watched) = self.watched.get_mut(&node).filter(|watched| watched.said > Verdict::Fine) {
             (watched.said, watched.refuted) = (Verdict::Fine, true);
         }
     }
 
-    /// Returns `true` if this node observes `node` and its heartbeats are overdue.
+    /// Returns `true` if this node monitors the peer `node` and that peer's heartbeat is overdue.
     #[must_use]
     pub fn misses(&self, node: NodeId) -> bool {
         self.watched.get(&node).is_some_and(|watched| watched.found > Verdict::Fine)
@@ -599,8 +608,11 @@ impl View {
         Some(LivenessChange { node, from: before, to: after })
     }
 
-    /// Returns `true` if a member should be declared down. Of the nodes that monitor it
-    /// (`observers`), either three or all that are still alive must report it as `Missing`.
+    /// Returns `true` if there are enough failure reports to declare a member down.
+    ///
+    /// `observers` are the nodes that monitor the member's heartbeats. Three of them must report
+    /// the member as `Missing`. If fewer than three are alive, reports from all the live ones
+    /// suffice.
     fn is_lost(&self, observers: &[NodeId], accusers: &[(NodeId, Verdict)]) -> bool {
         let says =
             |observer: &NodeId| accusers.iter().any(|(who, verdict)| who == observer && *verdict == Verdict::Missing);
@@ -608,9 +620,11 @@ impl View {
         votes >= 3 || (votes > 0 && observers.iter().filter(|observer| self.counts(**observer)).all(says))
     }
 
-    /// Returns `true` if the vote of the monitoring node `observer` is expected when deciding
-    /// whether a peer has failed. Nodes that are themselves reported as unresponsive are excluded,
-    /// because during a network partition their votes would never arrive.
+    /// Returns `true` if a decision on whether a peer has failed should wait for the report of
+    /// `observer`, one of the nodes that monitor the peer.
+    ///
+    /// A monitoring node is not waited for if it is itself reported as unresponsive. During a
+    /// network partition, its report would never arrive.
     fn counts(&self, observer: NodeId) -> bool {
         observer == self.me || (self.liveness(observer) == Some(Liveness::Alive) && !self.accused.contains(&observer))
     }
@@ -730,8 +744,9 @@ mod tests {
         let observers = view.rings().observers(subject, "a");
         let mut turned = None;
         for (n, observer) in observers.iter().take(3).enumerate() {
-            // At most two of the four monitoring nodes have reported so far, which is no majority.
-            // The peer therefore stays alive, unless one report came from the local node (node 0).
+            // So far, at most two of the four monitoring nodes have reported the peer as failed,
+            // which is not a majority. The peer must therefore still count as alive. The exception
+            // is a report by the local node (node 0), which alone makes the peer suspect.
             let own = observers[..n].contains(&NodeId(0));
             assert_eq!(view.liveness(subject), Some(if own { Liveness::Suspect } else { Liveness::Alive }));
             turned = view.set_watch(*observer, subject, Verdict::Missing, (1, 1), 9).0.or(turned);
@@ -780,8 +795,8 @@ mod tests {
             for (node, verdict, of) in view.tick(now).write {
                 assert_eq!(node, subject);
                 view.set_watch(NodeId(0), node, verdict, of, now);
-                // The reported peer learns of the report through the third node, and proves that it
-                // is alive by publishing a newer self-description.
+                // Simulate the peer denying our failure report: it publishes a newer version of its
+                // self-description, which proves that it is alive.
                 seq += 1;
                 view.set_facts(subject, facts("a"), Role::Member, (1, seq), now);
                 said.push(now);

@@ -21,8 +21,8 @@ pub const CATCH_UP_MAX: usize = 4_096;
 pub const HOT_WELCOME_MAX: usize = 4_096;
 /// Maximum body size in bytes of a table row written by a node with the read-only role.
 const READER_BODY_MAX: usize = 16 << 10;
-/// A broadcast reaches another site (such as a datacenter) through one node of that site. The
-/// sender checks up to this many candidates and uses the first that it is connected to.
+/// Number of candidates that are considered when forwarding a broadcast to another site (such as a
+/// datacenter). The broadcast is sent to the first candidate that this node is connected to.
 const GATES: usize = 4;
 
 /// The outcome of receiving a row from a peer.
@@ -72,8 +72,9 @@ impl Node {
             Message::Ask => self.send_beat(now, peer, true),
             Message::Push { until, ack, rows } => self.pushed(now, peer, until, ack, &rows),
             Message::Stored(ack) => {
-                // Confirm only the writes in the acknowledged `Push` message. The acknowledgement
-                // says nothing about earlier messages, because they may have been dropped.
+                // The peer has stored the rows of one `Push` message. Count a confirmation for the
+                // writes in that message only. Earlier messages may have been dropped, so their
+                // writes remain unconfirmed.
                 let writes = self.links.get_mut(&peer).and_then(|link| link.asked.remove(&ack)).unwrap_or_default();
                 for write in writes {
                     if let Some(pending) = self.writes.get_mut(&write) {
@@ -123,8 +124,9 @@ impl Node {
             let early = self.early.remove(&node).unwrap_or_default();
             self.early_rows -= early.len();
             for (peer, packed) in early {
-                // Ignore errors here, because the result must describe only the row that the caller
-                // passed in. `absorb_one` reports rejected rows itself.
+                // Ignore errors from these previously buffered rows, because the return value
+                // describes only the row that the caller passed in. `absorb_one` already reports
+                // rejected rows.
                 let _ = self.absorb_one(now, peer, &packed);
             }
         }
@@ -185,9 +187,10 @@ impl Node {
         for packed in rows {
             let taken = self.absorb(now, peer, packed);
             whole &= matches!(taken, Ok(ReceiveOutcome::New | ReceiveOutcome::Known));
-            // If the sender has the read-only role, forward its row only if it was validated and
-            // stored as new. Peers trust what this node forwards, so the sender could otherwise
-            // bypass its restrictions.
+            // Decide whether to forward the row to other peers. A row from a read-only sender is
+            // forwarded only if this node has just validated and stored it. Other peers trust rows
+            // that come from this node, so forwarding unchecked rows would let the sender bypass
+            // the limits of its role.
             let goes_on = match taken {
                 Ok(ReceiveOutcome::New) => true,
                 Ok(ReceiveOutcome::Known | ReceiveOutcome::Early) => !only_reads,
@@ -200,7 +203,8 @@ impl Node {
                 self.queue_push(now, *child, *until, packed.clone(), 0);
             }
         }
-        // Acknowledge the push only if all its rows were accepted.
+        // If the sender asked for an acknowledgement and all its rows were accepted, queue the
+        // acknowledgement. It is sent once the rows are on disk.
         if ack > 0 && whole {
             let batch = self.batch + u64::from(!self.unsaved.is_empty());
             if self.owed.len() >= OWED_MAX {
@@ -213,9 +217,11 @@ impl Node {
     /// Returns `true` if `peer` is allowed to send this table row.
     ///
     /// Only peers with the read-only role are restricted. They may send rows that they own, and
-    /// signed rows (certificates and revocations). If a signed row is already stored, the new copy
-    /// must have the version that is derived from its content. Otherwise the peer could force
-    /// endless rewrites by resending the row with invented versions.
+    /// signed rows (certificates and revocations).
+    ///
+    /// The version of a signed row is normally derived from its content. A read-only peer may
+    /// replace a stored signed row only with that derived version. Otherwise it could force endless
+    /// disk writes by resending the row with ever higher version numbers.
     fn may_send(&self, peer: NodeId, packed: &[u8]) -> bool {
         if self.roles.get(&peer) != Some(&Role::Reader) {
             return true;
@@ -291,7 +297,8 @@ impl Node {
     fn queue_push(&mut self, now: Now, child: NodeId, until: NodeId, packed: Vec<u8>, ack: u64) {
         let Some(link) = self.links.get(&child) else { return };
         let bytes = packed.len() + 8;
-        // Flush first, because this row and the queued ones together might exceed the frame limit.
+        // Send the rows already queued for this peer first, because adding this row could make the
+        // message exceed the maximum frame size.
         if link.push_bytes > 0 && link.push_bytes + bytes > BATCH_MAX {
             self.flush_link(child);
         }
@@ -379,8 +386,9 @@ impl Node {
         if u64::from(global.count) * 2 < rows.root().0.count.into() && same_site {
             self.welcome(peer);
         }
-        // After a reconnect, the peer usually lacks only the rows changed since the tables last
-        // matched. Send those first, then compare again.
+        // A peer that has just reconnected usually lacks only the rows that changed since it was
+        // last in sync with this node. Send those rows directly, then start a new table sync to
+        // find any remaining differences.
         let since = self.links.get_mut(&peer).and_then(|link| link.catch_up.take());
         if let Some(since) = since
             && let Some(positions) = self.changed_since(since)

@@ -1,4 +1,5 @@
-//! Manages links to peers: dialling, the hello handshake, heartbeats and flood protection.
+//! Manages the connections ("links") to peers: dialling, the `Hello` handshake, heartbeats and rate
+//! limits.
 
 use std::collections::BTreeMap;
 
@@ -38,11 +39,11 @@ pub const FLOOD_MAX: u32 = 20_000;
 const HELLO_WEIGHT: u32 = 1_000;
 /// Number of heartbeats between measurements of round-trip time and clock offset.
 pub const MEASURE_EVERY: u64 = 16;
-/// Number of recent table changes that a node remembers, so that it can send a reconnecting peer
-/// just the rows that the peer missed.
+/// Number of recent table changes that a node remembers. When a peer reconnects, the node uses this
+/// history to send only the rows that the peer missed.
 pub const RECENT_MAX: usize = 8_192;
-/// Maximum number of peers for which this node remembers the last point at which the peer's copy of
-/// the table was in sync with its own.
+/// Maximum number of peers for which this node remembers when their copy of the table last matched
+/// its own.
 pub const MARKS_MAX: usize = 256;
 
 /// The connection to a peer that is reported as failed is closed if nothing has arrived on it for
@@ -80,8 +81,11 @@ pub struct Link {
     /// The peer's epoch (restart counter) as sent in the handshake. It can be newer than the value
     /// in the replicated table.
     pub(super) epoch: u64,
-    /// Set when a second process connects with this peer's key: (instance id of the first process,
-    /// Unix time in ms of the second one's handshake). Used to tell a restart from a copied key.
+    /// Set when a second process connects with this peer's key. Holds the random id of the first
+    /// process and the Unix time in milliseconds of the second process's handshake.
+    ///
+    /// If the first process still sends heartbeats after that time, the peer has not restarted: its
+    /// key is in use on two machines.
     pub(super) former: Option<(u64, u64)>,
     pub(super) their_ms: Option<(u64, u64)>,
     pub(super) rtt_ms: Option<u64>,
@@ -145,8 +149,9 @@ impl Node {
     pub(super) fn connected(&mut self, now: Now, peer: NodeId) {
         self.met_ms = now.ms;
         if self.replica.is_evicted(peer) {
-            // Notify the peer of its eviction, because it may not know yet. Send the `Hello`
-            // handshake first, because the peer ignores unauthenticated senders.
+            // An evicted peer may not know of its eviction yet, so tell it. Send our `Hello`
+            // handshake message first, because the peer ignores messages from nodes that have not
+            // authenticated.
             self.say_hello(peer);
             self.tell_evicted(now, peer);
             return;
@@ -279,9 +284,10 @@ impl Node {
         link.catch_up = self.marks.get(&peer).copied();
         self.tries.remove(&peer);
         self.roles.insert(peer, leaf.role);
-        // If the peer remembers a higher epoch (restart counter) for this node, move past that
-        // value. Ignore such a claim from an untrusted read-only peer, because each increase costs
-        // a disk write and a broadcast.
+        // `your_epoch` is the highest restart counter that the peer has seen for this node. If it
+        // exceeds our own counter, for example after a restore from backup, raise ours above it. Do
+        // not take this value from a read-only peer, which could abuse it to force a disk write and
+        // a broadcast with every handshake.
         if hello.your_epoch > self.replica.epoch() && leaf.role > Role::Reader {
             self.bump(now, hello.your_epoch, false);
         }
@@ -304,9 +310,11 @@ impl Node {
         }
     }
 
-    /// Sets this node's epoch (restart counter) above `seen`, a value that a peer has already
-    /// recorded for this node. This is needed after the disk was restored from a backup, or when
-    /// another machine uses the same key.
+    /// Raises this node's epoch (restart counter) above `seen`, the epoch that a peer has recorded
+    /// for this node.
+    ///
+    /// A peer can have a higher value if this node's disk was restored from a backup, or if another
+    /// machine uses the same key.
     pub(super) fn bump(&mut self, now: Now, seen: u64, elsewhere: bool) {
         while self.bumps.front().is_some_and(|at| at + CLONE_WINDOW_MS < now.ms) {
             self.bumps.pop_front();
@@ -327,9 +335,10 @@ impl Node {
 
     pub(super) fn beat_arrived(&mut self, now: Now, peer: NodeId, beat: Beat) {
         let Some(link) = self.links.get_mut(&peer) else { return };
-        // Detect two processes running with the same peer key. A heartbeat from the older process
-        // may just have been delayed in transit. It proves that this process still runs only if it
-        // echoes a timestamp that we sent after the newer process connected.
+        // After a new process has connected with this peer's key, check whether the old process is
+        // still running. A heartbeat from the old process is not enough, because it may have been
+        // delayed in transit. The heartbeat must also echo a timestamp that we sent after the new
+        // process connected.
         let lives = |(former, since): (u64, u64)| beat.instance == short(former) && beat.echo_ms >= since;
         if beat.echo_ms > 0 && link.former.is_some_and(lives) {
             let why = format!(
@@ -363,9 +372,10 @@ impl Node {
         *beats += 1;
         let measure = *beats % MEASURE_EVERY < 2;
         let observers = self.view.observers().to_vec();
-        // If a table sync is due soon, usually send its first message in place of one heartbeat.
-        // This saves traffic, because any message counts as a heartbeat. One time in four, leave
-        // the sync to the regular timer, which picks among all connected peers.
+        // Any message counts as a heartbeat. If a table sync is due soon, save traffic by starting
+        // it now with one of the peers that expect a heartbeat, and send that peer no separate
+        // heartbeat. Skip this shortcut one time in four, so that the regular timer also starts
+        // syncs with the other connected peers.
         let due = !measure && now.ms + self.view.beat_ms() / 2 >= self.repair_at && self.rng.below(4) > 0;
         let checked = due.then(|| self.rng.index(observers.len().max(1)));
         let checked = checked.and_then(|at| observers.get(at).copied()).filter(|peer| self.is_linked(*peer));
@@ -377,7 +387,8 @@ impl Node {
                 self.send_beat(now, peer, measure);
             }
         }
-        // Close links on which the peer has not presented a certificate in time.
+        // Close the connections whose peer has not presented a certificate within the handshake
+        // timeout.
         let silent: Vec<NodeId> = self
             .links
             .iter()
@@ -455,7 +466,7 @@ impl Node {
         true
     }
 
-    /// Dials the peers to which this node should have a link but has none.
+    /// Dials the peers to which this node should be connected but is not.
     pub(super) fn keep_links(&mut self, now: Now) {
         let me = self.setup.id;
         let mut near: Vec<NodeId> = self.view.subjects().chain(self.view.observers().iter().copied()).collect();
@@ -500,7 +511,8 @@ impl Node {
         }
     }
 
-    /// Reports a liveness change and updates the link state accordingly.
+    /// Reports a change in a member's liveness, and updates the connection and dial state for that
+    /// member.
     pub(super) fn turned(&mut self, now: Now, turned: crate::membership::view::LivenessChange) {
         self.out.push_back(Output::LivenessChange(turned.node, turned.to));
         match turned.to {
@@ -514,8 +526,9 @@ impl Node {
         if turned.from == Liveness::Down
             && let Some(tried) = self.tries.get_mut(&turned.node)
         {
-            // Restart the timer that tracks how long the peer has been unreachable. The earlier
-            // dials failed because the peer was down, not because of the network path.
+            // The peer is back after being down. Reset the timer that measures how long dials to it
+            // have been failing. Otherwise the failures during its downtime would be mistaken for a
+            // network problem, such as NAT.
             tried.begin_anew(now.ms);
         }
     }

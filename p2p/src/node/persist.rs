@@ -9,8 +9,9 @@ use crate::table::row::Version;
 use crate::table::tombstone::{self, ClosedDay};
 use crate::table::{Key, Position, Row, Table, codec, rows};
 
-/// Tombstones are garbage-collected only after every member has confirmed them. An alarm is raised
-/// if an offline member delays this for this many days.
+/// An alarm is raised if an offline member blocks the garbage collection of deletion markers
+/// (tombstones) for this many days. A tombstone can be collected only after every member has
+/// confirmed that it has the tombstone.
 const BLOCKED_DAYS: u32 = 7;
 /// Maximum number of member names in the alarm that reports offline members as blocking the garbage
 /// collection of tombstones.
@@ -85,8 +86,9 @@ impl Node {
     }
 
     pub(super) fn flush_store(&mut self) {
-        // Skip an empty batch only if no pending write is waiting for the next batch number. Such a
-        // write would never complete without that batch.
+        // If there are no rows to save, normally send no batch to the disk. An empty batch is still
+        // sent if a pending write waits for the next batch number to be confirmed, because that
+        // write would otherwise never complete.
         if self.unsaved.is_empty() && self.writes.values().all(|pending| pending.durable_at <= self.batch) {
             return;
         }
@@ -101,8 +103,9 @@ impl Node {
     pub(super) fn forget_tombstones(&mut self, now: Now) {
         let held: Vec<(u32, rows::Sum)> =
             self.replica.rows().tombstone_days().filter(|(day, _)| tombstone::is_closed(*day, now.unix_ms)).collect();
-        // Publish a digest only once its tombstones are on the local disk. Peers take the digest as
-        // permission to drop their copies, so a crash here could otherwise bring deleted rows back.
+        // Publish the digest of a day's tombstones (deletion markers) only after they are on the
+        // local disk. Peers drop their copies once they see the digest. If this node then crashed
+        // and lost its unsaved tombstones, the deleted rows on its disk would come back.
         let batch = self.batch + u64::from(!self.unsaved.is_empty());
         let safe = self.closing.take().filter(|(batch, _)| *batch <= self.durable).map(|(_, days)| days);
         let closed: Vec<(u32, rows::Sum)> =

@@ -93,7 +93,8 @@ impl Node {
         self.roles.get(&node).copied().unwrap_or(Role::Reader)
     }
 
-    /// Returns `true` if the node was evicted, as opposed to having left.
+    /// Returns `true` if a user evicted the node. Returns `false` if the node left by itself or is
+    /// still a member.
     #[must_use]
     pub fn is_thrown_out(&self, node: NodeId) -> bool {
         let row = self.get(&Key::global(Table::REVOKED, node.to_string()));

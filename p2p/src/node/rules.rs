@@ -27,7 +27,8 @@ pub const EARLY_SIGNED_MAX: usize = 1_024;
 pub(super) enum Fit {
     /// The row may be merged.
     Yes,
-    /// The row is valid but not needed.
+    /// The row is valid but does not need to be stored, for example because the table already has
+    /// it.
     Ignored,
     /// The certificate of the row's signer has not arrived yet.
     Early(NodeId),
@@ -78,8 +79,8 @@ impl Node {
     /// Buffers a signed row until its issuer's certificate arrives.
     pub(super) fn keep_early(&mut self, issuer: NodeId, peer: NodeId, packed: &[u8]) {
         self.count("rows_early", 1);
-        // Check the limit before creating the map entry. Otherwise a malicious peer could grow the
-        // map without bound by inventing issuers.
+        // Check the limit before creating a map entry for this issuer. Otherwise a malicious peer
+        // could grow the map without bound by sending rows from made-up issuers.
         if self.early_rows >= EARLY_SIGNED_MAX {
             return;
         }
@@ -96,7 +97,8 @@ impl Node {
         let head = codec::head(packed)?;
         let forged = |what: &'static str| Err(Refusal::Row(codec::RowError::Malformed(what)));
         if head.table.is_signed() && self.replica.rows().packed(rows::position(&head.to_row().key)) == Some(packed) {
-            // An identical row is stored, so its signature was already verified.
+            // Skip the signature check: an identical row is already stored, and it was verified
+            // when it arrived.
             return Ok(Fit::Ignored);
         }
         if let codec::VersionHead::Owned(owner, epoch, _) = head.version
@@ -113,8 +115,9 @@ impl Node {
                 if head.deleted || !named || !ours || !certificate.is_signed(self.setup.verify) {
                     return forged("certificate");
                 }
-                // Node ids are only 64-bit hashes of public keys. Reject a certificate whose key
-                // collides with a known node's id, so that it cannot take over that identity.
+                // A node id is only a 64-bit hash of the node's public key, so two keys can have
+                // the same id. Reject a certificate if its id is already in use with a different
+                // key. Otherwise the new key could take over the existing node's identity.
                 let held = self.replica.rows().get(&head.to_row().key);
                 let held = held.and_then(|row| Certificate::from_bytes(&row.body.0).ok());
                 if held.is_some_and(|held| held.subject != certificate.subject) {
@@ -130,9 +133,9 @@ impl Node {
                     return forged("revocation");
                 }
                 let issuer = NodeId::of_key(&revocation.issuer);
-                // A node of any role may leave by revoking itself, but it must have a certificate.
-                // Otherwise non-members could fill the table with revocations, which are never
-                // deleted.
+                // A node leaves the cluster by signing its own revocation. Any role may do so, but
+                // the signer must have a certificate. Otherwise non-members could fill the table
+                // with revocations, which are never deleted.
                 let leaves = issuer == revocation.subject;
                 return match self.certificate(issuer) {
                     None => Ok(Fit::Early(issuer)),
@@ -159,7 +162,8 @@ impl Node {
         Ok(Fit::Yes)
     }
 
-    /// Applies the effects of an accepted row to this node's state.
+    /// Updates this node's in-memory state, such as members and roles, from a row that was just
+    /// added to the replicated table.
     pub(super) fn learn(&mut self, now: Now, row: &Row) {
         if let Version::Owned { owner, epoch, .. } = row.version
             && owner == self.setup.id
@@ -241,9 +245,9 @@ impl Node {
             return;
         }
         let Ok(facts) = row.body.parse::<Facts>() else { return };
-        // If the peer has restarted, our connection may still lead to its old process, because a
-        // power loss does not close TCP connections. Send a probe now, so that the dead connection
-        // is detected before real data is lost on it.
+        // If this row shows that the peer has restarted, our connection may still point at its old
+        // process: a host that loses power does not close its TCP connections. Send a probe now, so
+        // that a dead connection is detected before real data is sent over it.
         let is_former = |link: &Link| *epoch > link.epoch && facts.instance != link.instance;
         if self.links.get(&node).is_some_and(is_former) {
             self.send_linked(node, Message::Ask);

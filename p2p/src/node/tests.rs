@@ -239,7 +239,8 @@ fn a_later_ack_does_not_confirm_a_dropped_push() {
     let second = lab.put(1, "b", vec![2]);
     lab.pass(BATCH_MS, |_, _, _| true);
     assert_eq!(lab.acked(1), [(second, Durability::Replicated)]);
-    // Drop the table sync messages too, so that the first write never reaches a peer and times out.
+    // Also drop the messages of the periodic table sync. The first write then has no way to reach a
+    // peer, and its wait for acknowledgements times out.
     for _ in 0..10 {
         lab.pass(100, |_, _, message| !matches!(message, Message::Root(..) | Message::Rows(_)));
     }
@@ -302,7 +303,7 @@ fn tombstone_digests_are_published_only_once_durable() {
     lab.disks = false;
     let now = lab.now;
     let _ = lab.of(1).put(now, Key::global(Table::KV, "x"), None).unwrap();
-    // Advance the clock well past the day of the deletion.
+    // Advance the clock by five days, so that the deletion is old enough to be garbage-collected.
     lab.now.unix_ms += 5 * tombstone::DAY_MS;
     for _ in 0..5 {
         lab.pass(TOMBSTONES_MS, |_, _, _| true);
@@ -560,7 +561,7 @@ fn an_evicted_node_is_notified_and_stops() {
 fn a_node_evicted_while_offline_is_notified_on_reconnect() {
     let mut lab = Lab::new(&[1, 2]);
     let now = lab.now;
-    // Node 2 is disconnected while it is evicted.
+    // Disconnect node 2, so that it misses the news of its own eviction.
     lab.of(1).handle(now, Input::Disconnected(id(2)));
     lab.of(2).handle(now, Input::Disconnected(id(1)));
     let revocation = Revocation::issue(cluster(), id(2), false, UNIX_MS, &key(1)).to_bytes();
@@ -603,7 +604,7 @@ fn a_reader_cannot_write_other_nodes_rows() {
         node.replica().rows().get(&Key::owned(Table::NODE_FACTS, id(3), "")).is_some(),
         "a reader may write its own facts"
     );
-    // A self-revocation by a non-member has no effect.
+    // Node 77 is not a member, so the revocation that it signed for itself must have no effect.
     assert_eq!(node.absorb(now, id(3), &revocation_row(77, 77)).unwrap(), super::gossip::ReceiveOutcome::Early);
     assert!(!node.replica().is_evicted(id(77)));
     // A read-only node may leave the cluster, so its self-signed revocation is accepted.
@@ -614,8 +615,8 @@ fn a_reader_cannot_write_other_nodes_rows() {
     let instance = owned(Table::INSTANCE, 3, "i");
     assert_eq!(node.absorb(now, id(3), &instance).unwrap(), super::gossip::ReceiveOutcome::Ignored);
     assert!(node.absorb(now, id(2), &instance).is_err());
-    // Node 4's row is accepted while its role is unknown. The row must be removed once a
-    // certificate shows that node 4 is read-only.
+    // The row written by node 4 is accepted at first, because node 4's role is not known yet. It
+    // must be removed once a certificate shows that node 4 is read-only.
     let early = owned(Table::INSTANCE, 4, "i");
     let _ = node.absorb(now, id(2), &early).unwrap();
     let key = Key::owned(Table::INSTANCE, id(4), "i");
@@ -688,8 +689,9 @@ fn rows_rejected_from_a_reader_are_not_forwarded() {
     let forged = shared(Table::SERVICE, "web", 3, vec![1]);
     let early = certificate_row(certificate(9, Role::Member, 77));
     let rows = vec![forged.clone(), early.clone()];
-    // `until` marks the end of the ring segment to forward to. Setting it to the receiver's own id
-    // asks node 1 to forward the rows to all other nodes.
+    // `until` tells the receiver how far around the ring of nodes to forward the rows. Setting it
+    // to the receiver's own id means a full circle, so node 1 is asked to forward the rows to all
+    // other nodes.
     lab.of(1).handle(now, Input::Message(id(2), Message::Push { until: id(1), ack: 0, rows }));
     let mut carried = 0;
     for _ in 0..10 {

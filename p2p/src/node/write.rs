@@ -13,9 +13,9 @@ use crate::wire::Message;
 /// Time that a write waits for acknowledgements from two peers. After that, it is reported as
 /// stored only locally.
 pub const ACK_MS: u64 = 800;
-/// Maximum number of acknowledgements to peers that are held back until their rows reach the local
-/// disk. Above this limit the oldest is dropped, so that peer may report its write as not
-/// replicated.
+/// Maximum number of acknowledgements that wait to be sent to peers until the acknowledged rows are
+/// on the local disk. Above this limit, the oldest is dropped, and the peer that waits for it may
+/// report its write as not replicated.
 pub const OWED_MAX: usize = 65_536;
 /// Number of audit log entries kept per node. At the limit, a new entry overwrites the oldest.
 pub const AUDIT_MAX: u64 = 1_000;
@@ -24,7 +24,7 @@ pub const AUDIT_MAX: u64 = 1_000;
 #[derive(Debug, Clone)]
 pub(super) struct Pending {
     pub(super) durable_at: u64,
-    /// Peers that were asked to confirm and have not yet.
+    /// Peers that were asked to acknowledge this write and have not done so yet.
     pub(super) awaited: BTreeSet<NodeId>,
     pub(super) confirmed: usize,
     pub(super) stored: bool,
@@ -89,9 +89,10 @@ impl Node {
         self.spread(now, &stand, hot)
     }
 
-    /// Replicates a local write. `stand` lists the table rows that the write changed, starting with
-    /// the written row itself. That first row is broadcast, and all of the rows are stored and
-    /// applied locally.
+    /// Stores a local write and broadcasts it to the peers.
+    ///
+    /// `stand` lists the rows that the write changed, starting with the written row itself. All of
+    /// them are stored and applied locally, but only the first is broadcast.
     fn spread(&mut self, now: Now, stand: &[Row], hot: bool) -> Result<(Row, Option<u64>), Refusal> {
         let Some(row) = stand.first().cloned() else {
             return Err(Refusal::Missing { key: "a row superseded by a newer write of this node".into() });
@@ -151,8 +152,9 @@ impl Node {
             return;
         }
         let members = self.view.peers().len();
-        // A write counts as replicated once two peers confirm it, or one in a two-node cluster.
-        // Never require zero, or a single node would report its writes as replicated.
+        // A write counts as replicated once two peers have confirmed it, or one peer in a two-node
+        // cluster. Require at least one confirmation, so that a cluster with a single node never
+        // reports a write as replicated.
         let need = 2.min(members.saturating_sub(1)).max(1);
         let reachable = self.linked().count();
         let durable = self.durable;

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use crate::id::NodeId;
 use crate::membership::Liveness;
 
-/// If a member is detected as down within this time after this node starts, its downtime continues
-/// from the value saved before the restart. Otherwise its downtime starts from zero.
+/// A member's downtime is carried over a restart of this node only if the member is found to be
+/// down within this time after the restart. If it is found down later, its downtime starts from
+/// zero.
 const FOUND_WITHIN: Duration = Duration::from_secs(300);
 
 /// Downtime per member, in milliseconds.
@@ -100,7 +101,8 @@ mod tests {
         absent.turned(NodeId(2), Liveness::Down, began);
         let mut next = Absent::new(Some(30 * DAY), absent.away(began + 20 * DAY), began);
         next.turned(NodeId(1), Liveness::Down, began + Duration::from_secs(10));
-        // Node 2 was up after the restart, so its downtime starts from zero.
+        // Node 2 is found down only a day after the restart, so its saved downtime is discarded and
+        // counting starts from zero.
         next.turned(NodeId(2), Liveness::Down, began + DAY);
         assert_eq!(next.due(began + 11 * DAY, 9), [NodeId(1)]);
     }

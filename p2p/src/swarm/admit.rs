@@ -26,8 +26,8 @@ use crate::wire::{self, ADMIT, ADMIT_MAX, Admission as AdmissionMessage};
 const ADMIT_TIME: Duration = Duration::from_secs(5);
 /// Maximum number of join requests handled concurrently. Each peer is limited to one of them.
 const STRANGERS_MAX: usize = 32;
-/// Timeout for the first message of a join request. It keeps peers that send nothing from using up
-/// the limit on concurrent requests.
+/// Timeout for the first message of a join request. Only a limited number of requests are handled
+/// at once, so without this timeout, peers that send nothing could block all joins.
 const ASK_TIME: Duration = Duration::from_secs(1);
 
 /// A request to join the cluster.
@@ -235,8 +235,8 @@ impl Task {
         if self.node.is_called(&ask.name, subject) {
             return Err(admission::AdmissionError::NameTaken(ask.name.clone()).to_string());
         }
-        // Accept a used-up token if we have already admitted this same node with it. The node is
-        // retrying because our response was lost.
+        // Accept a token that has no uses left if this same node has already been admitted with it.
+        // Such a node is repeating its request because it did not receive our response.
         let again = self.held_certificate(ask).is_some();
         match row.check(self.clock.now().unix_ms) {
             Err(admission::AdmissionError::Spent) if again => Ok(row),
@@ -286,7 +286,7 @@ impl Task {
         let bytes = certificate.to_bytes();
         let put =
             |node: &mut crate::node::Node, key, body| node.put(now, key, Some(body)).map_err(|error| error.to_string());
-        // Count uses only for tokens that have a limit.
+        // Record this use of the join token, unless the token allows unlimited uses (`uses == 0`).
         if row.uses > 0 {
             row.used = row.used.saturating_add(1);
             let body = Body::json(&row).map_err(|error| error.to_string())?;

@@ -76,9 +76,9 @@ impl Task {
         let until = Instant::now() + PIECE;
         let done = loop {
             let Some(row) = restoring.rows.next() else { break Some(Ok(())) };
-            // Skip the rows that record which node holds each volume. The backup does not contain
-            // the volume data, so an outdated location would make services start with empty
-            // volumes.
+            // Do not restore the rows that record which node stores each volume. A backup contains
+            // no volume data. If a restored row pointed at a node that no longer has the data, the
+            // service would start there with an empty volume.
             if row.key.table == Table::VOLUME_HOME {
                 continue;
             }

@@ -28,15 +28,18 @@ const READERS_CALLS_MAX: usize = 16;
 /// Maximum number of queued or running requests from one member, so that a single member cannot use
 /// up all of [`CALLS_MAX`].
 const CALLS_EACH_MAX: usize = 48;
-/// Delays between retries of a call whose link broke. They allow time to reconnect.
+/// Delays between retries of a call whose connection broke. They leave time for the nodes to
+/// reconnect.
 const AGAIN_AFTER: [Duration; 3] = [Duration::from_millis(100), Duration::from_millis(300), Duration::from_millis(900)];
 /// Maximum time that a call waits for a newly connected peer to authenticate. A call can overtake
 /// the peer's `Hello` handshake message, because they use different streams.
 const HELLO_TIME: Duration = Duration::from_secs(3);
 
-/// Calls a peer and retries if the link breaks, so a handler may see a request twice.
+/// Calls a peer, and sends the request again if the connection breaks. The peer's handler may
+/// therefore see a request twice.
 ///
-/// Links break routinely: when two nodes dial each other, one of the connections is closed.
+/// Broken connections are routine: when two nodes dial each other at the same time, one of the two
+/// connections is closed.
 pub(crate) async fn call(
     control: libp2p_stream::Control,
     peer: PeerId,
@@ -126,8 +129,8 @@ pub(crate) fn serve(
     let mut streams = control.accept(protocol).map_err(|_| format!("protocol {name} is served already"))?;
     let limiter = StreamLimiter::new(admitted.clone(), CALLS_EACH_MAX);
     let serve = Arc::new(serve);
-    // Use `spawn_finite`, because this task may exit normally: it returns when the channel to which
-    // it hands the streams has been closed.
+    // Use `spawn_finite`, so that the supervisor does not treat a normal exit of this task as a
+    // failure. The task exits normally when the receiver of the incoming streams is dropped.
     acceptors.spawn_finite(&name, async move {
         let (slots, readers) = (Arc::new(Semaphore::new(CALLS_MAX)), Arc::new(Semaphore::new(READERS_CALLS_MAX)));
         while let Some((peer, stream)) = streams.next().await {

@@ -77,14 +77,15 @@ impl Task {
             Command::Rename(name, why) => self.node.rename(self.clock.now(), &name, &why),
             Command::Backup(answer) => drop(answer.send(self.backup())),
             Command::Restore(rows, actor, answer) => self.restore(rows, actor, answer),
-            // These two arms are never reached. `Task::run` intercepts `Leave` and `Stop`, because
-            // it has to exit its event loop for them.
+            // These two arms are unreachable in practice. `Task::run` handles `Leave` and `Stop`
+            // itself, because both commands end its event loop.
             Command::Leave(_, answer) => drop(answer.send(Err(Error::Stopped))),
             Command::Stop(answer) => drop(answer.send(())),
         }
     }
 
-    /// Returns the remote address of each linked member, taken from its newest direct connection.
+    /// Returns the remote IP address of each connected member, taken from its newest direct
+    /// connection.
     fn remotes(&self) -> BTreeMap<NodeId, IpAddr> {
         let newest = |ends: &BTreeMap<_, Option<IpAddr>>| ends.values().rev().find_map(|end| *end);
         let linked = self.connections.iter().filter(|(node, _)| self.node.is_linked(**node));
@@ -159,7 +160,7 @@ impl Task {
         self.node.audit(now, &actor.who, &actor.from, what);
     }
 
-    /// Returns a member's peer id and starts dialling it if there is no link.
+    /// Returns a member's libp2p peer id, and starts dialling the member if it is not connected.
     fn reach(&mut self, node: NodeId) -> Result<libp2p::PeerId, String> {
         if node == self.node.id() {
             return Err("that is this node itself".into());
@@ -246,7 +247,8 @@ impl Task {
         let now = self.clock.now();
         let secret: [u8; 16] = rand::random();
         let expires_ms = options.ttl_ms.map_or(0, |ttl| now.unix_ms.saturating_add(ttl));
-        // Include other members' addresses, so that the token works while any of them is up.
+        // The token lists this node's addresses and those of other members, so that a new node can
+        // still join while this node is down.
         let mut addresses = super::address::told(&self.advertise, &self.listening, &super::address::Bridges::here());
         addresses.truncate(4);
         let admits = |member: &crate::membership::Member| {
@@ -369,7 +371,8 @@ impl Task {
     }
 
     fn resolve_conflict(&mut self, id: &str, how: Resolve, actor: &Actor) -> Result<(), Error> {
-        // Accept any unambiguous prefix of an id.
+        // Let the user abbreviate the conflict id: accept a prefix if it matches exactly one
+        // conflict.
         let mut fits: Vec<Conflict> = self.conflicts();
         fits.retain(|conflict| conflict.id.starts_with(id));
         if let Some(exact) = fits.iter().position(|conflict| conflict.id == id) {

@@ -32,9 +32,11 @@ const INBOUND_MAX: usize = 4;
 /// Delays between attempts to open a stream to a peer. Without retries, a transient failure would
 /// discard the queued messages, including the handshake.
 const OPEN_AGAIN: [Duration; 4] = [Duration::from_millis(10); 4];
-/// If the peer closes a new stream within this time, we assume that it never read the data, and
-/// send the data again. A busy peer drops new streams, because libp2p queues only one unaccepted
-/// stream per protocol.
+/// If a peer closes a newly opened stream within this time, we assume that it did not read the
+/// data, and we resend the data on another stream.
+///
+/// This happens when the peer is busy: libp2p queues only one incoming stream per protocol and
+/// drops any more.
 const TAKEN_WITHIN: Duration = Duration::from_secs(1);
 /// Delay before opening a new stream and resending, after the peer closed a stream without reading
 /// it.
@@ -160,8 +162,8 @@ async fn write(
                     Some(frame) => frame,
                     None => return,
                 },
-                // The peer never writes to this stream, so the read completes only when the stream
-                // is closed.
+                // The peer never writes to this stream. The read is only there to detect that the
+                // peer has closed the stream.
                 _ = reader.read(&mut nothing) => break,
             };
             // Coalesce queued frames to save Noise records and TCP segments.
@@ -200,7 +202,8 @@ async fn open(
         match control.open_stream(peer, StreamProtocol::new(lane.protocol())).await {
             Ok(stream) => return Some(stream),
             Err(_) if frames.is_closed() => return None,
-            // The attempt may have picked a connection that is closing, so retry.
+            // libp2p may have tried to open the stream on a connection that is being closed. Retry
+            // after a pause, so that it can pick another connection.
             Err(_) => tokio::time::sleep(*pauses.next()?).await,
         }
     }

@@ -42,7 +42,8 @@ pub(crate) struct Circuits {
     needed: Option<Instant>,
     /// Members that this node has dialled directly.
     dialled: BTreeMap<NodeId, SocketAddr>,
-    /// Members that connected through a relay, even if the link has since become direct.
+    /// Members whose connection to this node started through a relay. They stay in the set even if
+    /// hole punching later made the connection direct.
     led: BTreeSet<NodeId>,
     /// Members that dialled this node directly, which shows that it is reachable.
     callers: BTreeSet<NodeId>,
@@ -63,8 +64,9 @@ impl Circuits {
             self.led.insert(node);
             return;
         }
-        // Ignore a direct connection to a peer that first connected through a relay. It comes from
-        // NAT hole punching, so it does not show that either side accepts ordinary connections.
+        // Ignore a direct connection from a peer that first connected through a relay. Such a
+        // connection is the result of NAT hole punching, so it does not prove that either node can
+        // be dialled directly.
         if self.led.contains(&node) {
             return;
         }
@@ -110,9 +112,10 @@ impl Circuits {
     /// All such relays are closed after being unneeded for [`KEPT`]. If they are needed but no peer
     /// connects through them, one is closed so that another can be tried.
     pub(crate) fn need(&mut self, unreached: bool, now: Instant) -> Vec<ListenerId> {
-        // Relays count as needed while a peer uses one, and until a direct incoming connection
-        // proves that this node is reachable. A lack of failures is no such proof, because in a
-        // large mesh few members ever dial this node.
+        // Relays are needed if some member is unreachable. Once in use, they also stay needed while
+        // a peer is connected through one, or until some peer has dialled this node directly. Only
+        // such a dial proves that this node is reachable: in a large mesh few members ever dial it,
+        // so a lack of failures proves nothing.
         if unreached || (self.needed.is_some() && (!self.led.is_empty() || self.callers.is_empty())) {
             self.needed = Some(now);
         }
@@ -161,9 +164,10 @@ impl Circuits {
             .iter()
             .filter(|(node, _)| !used(node))
             .filter_map(|(node, socket)| Some((node, socket, relay(*node)?)))
-            // Prefer members that have not failed as relays. Next, prefer those outside our subnet,
-            // because the others are probably behind the same NAT. Break ties with a hash of both
-            // node ids, so that nodes pick different relays.
+            // Choose the relay by three criteria, in order. First, prefer members that have not
+            // already failed as relays. Second, prefer members outside our subnet, because those
+            // inside are probably behind the same NAT as this node. Third, compare a hash of both
+            // node ids, so that different nodes pick different relays.
             .min_by_key(|(node, socket, _)| {
                 (
                     self.useless.contains(node),

@@ -140,8 +140,8 @@ pub(super) async fn prepare(config: Config) -> Result<(Task, Inbox, bool), Error
 /// Returns `true` if this node has the read-only role and `token` is not the token that it joined
 /// with. The node should then join again, because the new token may grant a higher role.
 ///
-/// Nodes with other roles never replace their certificate, because it is part of the certificate
-/// chain of every node that they admitted.
+/// Nodes with other roles never join again. They may have admitted further nodes, whose certificate
+/// chains contain their current certificate.
 fn is_reader_by_another(known: &ClusterFile, token: &Token) -> bool {
     let own = known.chain.first().and_then(|text| Certificate::from_bytes(&hex::decode(text).ok()?).ok());
     own.is_some_and(|own| own.role == Role::Reader && own.token != token.id)
@@ -219,9 +219,10 @@ async fn listen(swarm: &mut Swarm<Behaviour>, wanted: &[String]) -> Result<BTree
     let default = [DEFAULT_LISTEN.to_owned()];
     let wanted = if wanted.is_empty() { &default[..] } else { wanted };
     for text in wanted {
-        // Check that the port is free by binding it briefly. libp2p sets `SO_REUSEPORT`, so it
-        // would silently share the port with another node. Skip the check for `[::]`, because this
-        // bind would cover IPv4 too and could report a false conflict.
+        // Check that the port is free by binding it briefly. libp2p would not notice a conflict: it
+        // sets `SO_REUSEPORT` and would share the port with another node. Skip the check for
+        // `[::]`, because our test socket would also bind IPv4 and could report a conflict that
+        // libp2p's socket does not have.
         let tried =
             |socket: &std::net::SocketAddr| socket.port() != 0 && (socket.is_ipv4() || !socket.ip().is_unspecified());
         if let Some(socket) = address::socket(&address::parse(text).map_err(wrong)?).filter(tried) {
@@ -388,8 +389,8 @@ async fn ask_round(
         let peer = match peer {
             Ok(peer) => peer,
             Err(why) => {
-                // `why` is `None` if this node dialled itself. That can happen because a join token
-                // may contain loopback addresses.
+                // `why` is `None` if the address turned out to be this node's own. This can happen
+                // because a join token may contain loopback addresses.
                 tried.push((address, why.unwrap_or_else(|| "that is this host".to_owned())));
                 continue;
             }
@@ -479,8 +480,9 @@ async fn task(
     let clock = Clock::new();
     let facts = Facts {
         name: config.name,
-        // Mark the node name as newly chosen on every start. If another node took the name while
-        // this one was down, this node is then the one that renames itself.
+        // Mark the node's name as newly chosen on every start. When two nodes have the same name,
+        // the one with this mark renames itself. A node that took the name while this one was down
+        // can therefore keep it.
         name_is_new: true,
         site,
         key: hex::encode(public),
@@ -513,8 +515,9 @@ async fn task(
         limiters.push(lanes::listen(&mut control, lane, admitted.clone(), told, &mut acceptors).map_err(wrong)?);
     }
     admit::listen(&mut control, events.clone(), rand::random, &mut acceptors).map_err(wrong)?;
-    // Connections opened during startup have skipped the `Hello` handshake. They are closed after
-    // the task is built, so that those peers reconnect and perform it.
+    // Peers that connected before this point have not exchanged the `Hello` handshake with this
+    // node. Their connections are closed further down, once the task is built, so that they
+    // reconnect and do the handshake.
     let mut task = Task {
         control,
         node,

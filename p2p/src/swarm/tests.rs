@@ -75,8 +75,8 @@ async fn three(dir: &Path) -> [Mesh; 3] {
 async fn three_nodes_join_converge_and_any_one_of_them_goes_on_alone() {
     let dir = tempfile::tempdir().unwrap();
     let [a, b, c] = three(dir.path()).await;
-    // Retry until a write is replicated. Early writes may be stored only locally, because the nodes
-    // are still connecting.
+    // Repeat the write until it is reported as replicated. The first attempts may be stored only
+    // locally, because the nodes are still connecting to each other.
     until("a write that two peers hold", || async {
         a.put(kv("x"), Body(b"1".to_vec())).await.unwrap().durability == Durability::Replicated
     })
@@ -118,7 +118,8 @@ async fn members_that_all_changed_their_addresses_meet_again_by_a_fresh_token() 
     for node in &nodes {
         node.stop().await.unwrap();
     }
-    // Each start picks a new port, so all stored addresses are now stale.
+    // A restarted node listens on a new random port, so the addresses that the nodes have saved for
+    // each other no longer work.
     let a = Mesh::start(config(dir.path(), "a", Intent::Resume)).await.unwrap();
     let token = a.token_create(token_options(), actor()).await.unwrap();
     let b = Mesh::start(config(dir.path(), "b", Intent::Join(token.clone()))).await.unwrap();
@@ -196,8 +197,8 @@ async fn a_peer_that_falls_silent_again_and_again_is_taken_back_each_time() {
     let dir = tempfile::tempdir().unwrap();
     let a = Mesh::start(config(dir.path(), "a", Intent::ResumeOrCreate)).await.unwrap();
     let token = a.token_create(token_options(), actor()).await.unwrap();
-    // Reconnect more often than the limit of four incoming streams per peer and protocol. If dead
-    // streams still counted towards that limit, a later round would fail.
+    // A node allows each peer four incoming streams per protocol. Reconnect six times to check that
+    // the streams of dead connections do not count towards that limit.
     for round in 0..6 {
         let intent = if round == 0 { Intent::Join(token.clone()) } else { Intent::Resume };
         let [fall, end] = mute(config(dir.path(), "b", intent));
@@ -308,8 +309,8 @@ async fn invalid_tokens_are_rejected_with_specific_errors() {
     a.token_revoke(&id, actor()).await.unwrap();
     let revoked = refusal(Mesh::start(config(dir.path(), "g", Intent::Join(text.clone()))).await.unwrap_err());
     assert!(revoked.contains("revoked"), "{revoked}");
-    // Overwrite the token's record with an unrevoked copy, as a node would that concurrently
-    // counted a use of the token. The token must stay revoked.
+    // Simulate another node that counts a use of the token at the same time as the revocation:
+    // write back the token's original row. The token must stay revoked.
     let key = Key::global(Table::TOKEN, &id);
     let row = a.get(key.clone()).await.unwrap().unwrap();
     let mut again: crate::admission::TokenRow = row.body.parse().unwrap();
@@ -454,7 +455,8 @@ async fn listen_errors_explain_missing_and_busy_addresses() {
     };
     let taken = refused(format!("127.0.0.1:{port}")).await;
     assert!(taken.contains("another program listens there"), "{taken}");
-    // This address is reserved for documentation, so no host has it.
+    // 192.0.2.77 is in a range reserved for documentation, so the test machine cannot have this
+    // address.
     let gone = refused("192.0.2.77:4700".into()).await;
     assert!(gone.contains("no interface of this host has that address"), "{gone}");
 }

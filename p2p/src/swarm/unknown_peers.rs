@@ -187,8 +187,8 @@ mod tests {
         }
         assert_eq!(HANDSHAKES_PER_HOST_MAX + others, HANDSHAKES_MAX);
 
-        // Complete the handshakes. Established connections have a separate limit that applies only
-        // to non-members.
+        // Complete the pending handshakes. From then on, the connections count against a different
+        // limit: the one on established connections from non-members.
         let enter_from = |strangers: &mut UnknownPeerLimits, connection: ConnectionId, peer: PeerId, host: usize| {
             strangers.handle_established_inbound_connection(connection, peer, &here, &from(host)).is_ok()
         };

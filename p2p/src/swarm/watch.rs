@@ -32,7 +32,8 @@ impl Watchers {
     pub(crate) fn watch(&mut self, table: Table) -> mpsc::Receiver<Change> {
         let (sender, receiver) = mpsc::channel(WATCH_LAG_MAX);
         let watchers = self.tables.entry(table).or_default();
-        // Prune closed watchers here too, or they would accumulate on a table that never changes.
+        // Remove the watchers whose receiver was dropped. They are otherwise removed only when the
+        // table changes, so they would accumulate on a table that never does.
         watchers.retain(|watcher| !watcher.sender.is_closed());
         watchers.push(Watcher { sender, lagged: false });
         receiver

@@ -21,8 +21,8 @@ pub enum Refusal {
     /// The owner in the row's version differs from the node named in its key.
     #[error("write {key}: only the node its id starts with may write it")]
     WrongOwner { key: String },
-    /// The row has the wrong kind of version for its table: a multi-writer (`Shared`) version in a
-    /// single-writer table, or the reverse.
+    /// The row's version is of the wrong kind for its table. Tables in which each row has one owner
+    /// need [`Version::Owned`], and tables that any member may write need [`Version::Shared`].
     #[error("write {key}: the table {table} does not take this kind of version")]
     WrongKind { key: String, table: String },
     /// The row is meant only for the nodes of another site (such as another datacenter).
@@ -168,9 +168,9 @@ impl Replica {
 
     /// Resolves a conflict between concurrent writes to `key` by writing `body`.
     ///
-    /// If `lost` is `None`, the new row is recorded as an update of the current row. If `lost` is
-    /// the id of a conflict, the new row is recorded as an update of the write that lost that
-    /// conflict, and the current row is saved as a conflict in turn.
+    /// To build on the write that won the conflict, pass `None` for `lost`. To build on the write
+    /// that lost, pass the id of the conflict. The previous winner is then saved in the `conflict`
+    /// table.
     ///
     /// The new version is computed deterministically, so several nodes can apply the same
     /// resolution without causing a new conflict.
@@ -251,7 +251,8 @@ impl Replica {
         };
         if !matches!(self.rows.packed(at), Some(held) if held != packed) {
             self.quarantine.remove(&at);
-            // Callers rely on the merged row being first in the result.
+            // Push the merged row before any conflict records, because callers expect it to be
+            // first in the returned list.
             stand.push(head.to_row());
             self.drop_false_conflicts(at, &head, &mut stand);
         }
@@ -278,13 +279,15 @@ impl Replica {
         if owned && head.key_owner() != Some(writer) {
             return Err(Refusal::WrongOwner { key: key() });
         }
-        // A node with the read-only role may write only rows that describe the node itself.
-        // Otherwise it could, for example, announce a service instance and receive its traffic.
-        // Signed rows are exempt, so that the node can leave by revoking its own certificate.
+        // A node with the read-only role may write only rows that describe itself. Otherwise it
+        // could, for example, announce a service instance and receive that service's traffic.
+        // Signed rows are exempt from this rule, because the node must be able to leave the cluster
+        // by publishing a signed revocation.
         let beyond =
             self.readers.contains(&writer) && !head.table.is_signed() && !(owned && head.table.is_of_readers());
-        // Reject rows owned by an evicted node, except for its audit log, which operators may still
-        // need. Rows that any member may write stay valid even if the evicted node wrote them.
+        // Reject a row whose owner has been evicted. Audit log rows are exempt, because operators
+        // may still need them. So are shared rows, which have no owner: they stay valid even if an
+        // evicted node wrote them.
         if (owned && head.table != Table::AUDIT && self.evicted.contains(&writer)) || beyond {
             return Err(Refusal::Writer { key: key(), writer });
         }
@@ -331,9 +334,9 @@ impl Replica {
         }
     }
 
-    /// Deletes conflict records that the new row `head` makes obsolete. If the new row lists a
-    /// losing write among its ancestors, that write was overwritten knowingly and is no longer in
-    /// conflict.
+    /// Deletes the records of conflicts that the new row `head` resolves. A conflict is resolved if
+    /// `head` lists the losing write among the writes that it replaces, because the writer of
+    /// `head` then knew of the losing write.
     fn drop_false_conflicts(&mut self, at: Position, head: &Head<'_>, stand: &mut Vec<Row>) {
         let class = super::rows::Class::of(Table::CONFLICT, head.site.is_some());
         let VersionHead::Shared(_, time_ms, writer, _, ancestors) = head.version else { return };
@@ -345,8 +348,9 @@ impl Replica {
             let key = Self::conflict_key(at, head.site, id);
             let Some(held) = self.rows.get(&key).filter(|row| !row.deleted) else { continue };
             let Version::Shared { id: held_id, .. } = held.version else { continue };
-            // Derive the tombstone's id from the row it replaces, so that all nodes write the same
-            // one.
+            // Delete the conflict record by writing a tombstone. Every node does this
+            // independently, so derive the tombstone's write id from the record's id instead of
+            // choosing it at random. All nodes then write an identical tombstone.
             let version = shared_after(Some(&held.version), time_ms, writer, held_id.wrapping_add(1));
             let row = Row { key, version, deleted: true, body: tombstone::body(time_ms) };
             let packed = codec::encode(&row);
@@ -433,8 +437,9 @@ impl Replica {
 fn shared_after(held: Option<&Version>, unix_ms: u64, writer: NodeId, id: u64) -> Version {
     match held {
         Some(Version::Shared { generation, time_ms, id: parent, ancestors, .. }) => Version::Shared {
-            // Cap the counter at the largest value that the decoder accepts. Later writes still
-            // win, because they list this write in `ancestors`.
+            // Cap the write counter at the largest value that the decoder accepts. A later write
+            // with the same capped counter still replaces this one, because it lists this write in
+            // its `ancestors`.
             generation: generation.saturating_add(1).min(codec::COUNT_MAX),
             // Use the later of the current time and the replaced row's timestamp, so that
             // timestamps do not go backwards. Ignore the old timestamp if it is more than a day

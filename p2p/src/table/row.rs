@@ -16,9 +16,11 @@ pub const BODY_MAX: usize = 256 * 1024;
 /// Maximum body size in bytes in the `conflict` table. It exceeds [`BODY_MAX`] because such a body
 /// holds a complete encoded row, including its key and version.
 pub const CONFLICT_BODY_MAX: usize = BODY_MAX + 1_024;
-/// Maximum number of preceding writes that a row's version lists. A node that has missed more
-/// writes than this mistakes its old copy for a concurrent write. It then records a spurious
-/// conflict, but loses no data.
+/// Maximum number of earlier writes that a row's version lists as its ancestors.
+///
+/// If a node misses more writes than this, its old copy of the row is no longer in the list. The
+/// node then takes that copy for a concurrent write and records a false conflict, but it loses no
+/// data.
 pub const ANCESTORS_MAX: usize = 16;
 
 /// The set of nodes to which a row is replicated.

@@ -62,11 +62,11 @@ impl Class {
     }
 }
 
-/// The digest of a set of rows: their count and the sum of their fingerprints.
+/// The digest of a set of rows: their count and the sum of their 64-bit hashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Sum {
     pub count: u32,
-    /// Wrapping sum of the rows' fingerprints.
+    /// The wrapping sum of the rows' 64-bit hashes.
     pub print: u64,
 }
 
@@ -104,7 +104,8 @@ pub enum Merged {
     /// The incoming row won against a concurrently written row and replaced it. Holds the replaced
     /// row in encoded form.
     Won(Box<[u8]>),
-    /// The incoming row lost against the concurrent stored row.
+    /// The incoming row was written concurrently with the stored row and lost the conflict. The
+    /// stored row is kept.
     Lost,
 }
 
@@ -162,8 +163,9 @@ fn judge(held: &VersionHead<'_>, incoming: &VersionHead<'_>, bytes: impl Fn() ->
             }
             ((g2, t2, w2, i2) > (g1, t1, w1, i1), true)
         }
-        // The version kinds differ only if a release changed the table between single-writer and
-        // multi-writer. Always let `Shared` win, so that all nodes agree.
+        // One version is `Owned` (single writer) and the other is `Shared` (any writer). This
+        // happens only if a shoal release changed the kind of the table. Always let `Shared` win,
+        // so that all nodes pick the same row.
         (VersionHead::Owned(..), VersionHead::Shared(..)) => (true, false),
         (VersionHead::Shared(..), VersionHead::Owned(..)) => (false, false),
     }
@@ -188,7 +190,7 @@ impl Rows {
         self.tombstones.values().map(BTreeSet::len).sum()
     }
 
-    /// Returns the encoded row at a position.
+    /// Returns the encoded row that is stored under the sort key `at`.
     #[must_use]
     pub fn packed(&self, at: Position) -> Option<&[u8]> {
         self.map.get(&at).map(|entry| &*entry.packed)
@@ -200,7 +202,7 @@ impl Rows {
         codec::head(packed).is_ok_and(|head| self.packed(position_of(head.table, head.site, head.id)) == Some(packed))
     }
 
-    /// Returns a borrowed view of the row at a position.
+    /// Returns a borrowed view of the row that is stored under the sort key `at`.
     #[must_use]
     pub fn head(&self, at: Position) -> Option<codec::Head<'_>> {
         self.packed(at).map(|packed| codec::head(packed).expect("stored rows were validated on insertion"))
@@ -232,9 +234,9 @@ impl Rows {
                 (true, true) => loser = Some(entry.packed.clone()),
             }
         }
-        // Track a tombstone for garbage collection only if its row is replicated to every node.
-        // Collection requires all nodes to have the same tombstones, which is not the case for
-        // site-local or memory-only rows.
+        // If the row is a tombstone (deletion marker), track it for garbage collection, but only if
+        // it is replicated to every node. Tombstones are collected once all nodes have the same
+        // set, which never happens for site-local or memory-only rows.
         let everywhere = incoming.site.is_none() && !incoming.table.is_hot();
         self.insert(at, packed, (incoming.deleted && everywhere).then(|| tombstone::day_of(incoming.body)));
         (at, loser.map_or(Merged::Replaced, Merged::Won))
@@ -251,7 +253,7 @@ impl Rows {
         }
     }
 
-    /// Removes the row at a position without leaving a tombstone.
+    /// Removes the row with the sort key `at`, without leaving a deletion marker (tombstone).
     pub fn remove(&mut self, at: Position) -> Option<Row> {
         let entry = self.map.remove(&at)?;
         self.uncount(at, &entry);
@@ -300,7 +302,7 @@ impl Rows {
         })
     }
 
-    /// Returns the positions and fingerprints of the rows in `first..=last`.
+    /// Returns the sort key and the 64-bit hash of each row whose sort key is in `first..=last`.
     pub fn range(&self, first: Position, last: Position) -> impl Iterator<Item = (Position, u64)> + '_ {
         self.map.range(first..=last).map(|(at, entry)| (*at, entry.print))
     }
@@ -331,7 +333,8 @@ impl Rows {
         })
     }
 
-    /// Returns the positions of one day's tombstones.
+    /// Returns the sort keys of the tombstones (deletion markers) written on `day`, in days since
+    /// 1970.
     #[must_use]
     pub fn tombstones_of(&self, day: u32) -> Vec<Position> {
         self.tombstones.get(&day).map(|bucket| bucket.iter().copied().collect()).unwrap_or_default()

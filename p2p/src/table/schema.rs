@@ -25,7 +25,8 @@ pub struct Schema {
     /// `true` if the table is kept only in memory. Its rows are left out of the anti-entropy sync;
     /// instead, their owners rebroadcast them periodically.
     pub hot: bool,
-    /// The protocol feature level that all members must support before this table may be written.
+    /// The minimum feature level (protocol version) that every cluster member must support before
+    /// this table may be written.
     pub since_level: u16,
 }
 
@@ -68,7 +69,7 @@ tables! {
     ROUTE = 11 "route" Anyone false;
     /// Image names and the digests they point at.
     IMAGE = 12 "image" Anyone false;
-    /// The blobs that each node holds.
+    /// The image blobs that each node has in its local store.
     BLOB_HOLDER = 13 "blob-holder" Owner false;
     /// Policies that select which images to mirror, and where.
     MIRROR_POLICY = 14 "mirror-policy" Anyone false;
@@ -151,8 +152,8 @@ impl Table {
     /// Returns `true` if a write to this table that loses against a concurrent write is saved in
     /// the `conflict` table for review.
     ///
-    /// Some tables that shoal maintains automatically need no review, because their concurrent
-    /// writes are equivalent or the next update corrects the result.
+    /// Returns `false` for some tables that only shoal itself writes. In those tables, concurrent
+    /// writes are equivalent, or the next automatic update corrects the result.
     #[must_use]
     pub fn keeps_losers(self) -> bool {
         !self.is_signed() && !matches!(self, Self::CONFLICT | Self::ROLLOUT | Self::TOKEN)

@@ -32,7 +32,7 @@ pub fn day_of(body: &[u8]) -> u32 {
 pub struct ClosedDay {
     /// Days since 1970.
     pub day: u32,
-    /// The sum of the tombstones' fingerprints.
+    /// The wrapping sum of the 64-bit hashes of that day's tombstones.
     pub print: u64,
     /// `true` if the node has already dropped these tombstones.
     pub dropped: bool,

@@ -110,7 +110,7 @@ fn durable_batches_survive_a_power_failure_at_any_write() {
                 }
             }
         }
-        // Cut the power while the last batches may still be in flight.
+        // Simulate a power failure without waiting for the last batches to be synced to disk.
         let after = disk.cut(seed);
         while let Ok(upto) = durable.try_recv() {
             let _ = upto;

@@ -54,8 +54,8 @@ fn resolving_a_conflict_on_two_nodes_converges_and_swaps_the_loser() {
     let (mut a, mut b, mut late) = (replica(1), replica(2), replica(3));
     let first = put(&mut a, "x", "old", 1);
     b.merge(&first).unwrap();
-    // Node `a` edits the row once while node `b` edits it twice. When they merge, the version with
-    // more edits wins.
+    // Edit the row concurrently: once on node `a` and twice on node `b`. When the two versions are
+    // merged, the one with more edits must win.
     let here = put(&mut a, "x", "deploy", 2);
     put(&mut b, "x", "alone", 3);
     let there = put(&mut b, "x", "alone again", 4);
@@ -285,9 +285,9 @@ fn a_deletion_replicates_and_its_tombstone_can_be_dropped() {
 }
 
 proptest::proptest! {
-    /// Three replicas converge regardless of delivery order and duplicates, and no write is lost.
-    /// Each write must be the current value, be saved as a conflict, or have been overwritten by
-    /// one of those.
+    /// Checks that three replicas converge regardless of delivery order and duplicates, and that no
+    /// write is lost. A write counts as not lost if it is the row's current value, is saved in the
+    /// `conflict` table, or is an ancestor of such a write.
     #[test]
     fn every_order_of_arrival_ends_in_the_same_rows(
         steps in proptest::collection::vec((0usize..3, 0usize..3, 0u8..4), 1..40),
@@ -335,8 +335,8 @@ proptest::proptest! {
             let inner = if row.key.table == Table::CONFLICT && !row.deleted { codec::decode(&row.body.0).unwrap() } else { row };
             if let Version::Shared { id, ancestors, .. } = inner.version { known.insert(id); known.extend(ancestors); }
         }
-        // Concurrent writes with equal content are merged without a conflict record. The earlier
-        // writes that either of them overwrote therefore do not count as lost.
+        // If two concurrent writes have the same content, one is dropped without a conflict record.
+        // Do not count the dropped write, or the earlier writes that it replaced, as lost.
         for packed in &written {
             let row = codec::decode(packed).unwrap();
             let held = nodes[0].rows().get(&row.key);
