@@ -7,8 +7,8 @@
 
 use crate::model::{Edit, Ms, NodeId, ServiceRow};
 
-/// Maximum size of `ServiceRow::settled`, the set of edits whose conflicts are already resolved.
-/// The oldest edits are dropped first.
+/// Maximum number of entries in `ServiceRow::settled`, which lists the conflicting edits of a
+/// service that have already been resolved. At the limit, the oldest entries are dropped.
 const SETTLED_MAX: usize = 64;
 
 /// A version of a service that lost a conflict with a concurrent edit. The replicated table keeps
@@ -50,8 +50,9 @@ impl LostVersion {
         // Never restore a version with features that this build lacks: it would lose their options.
         let row = self.row.as_deref().filter(|row| row.accept().is_ok())?;
         let edit = row.edit();
-        // When the `settled` set is full, its oldest edits are evicted. Assume that an edit older
-        // than every remaining entry was resolved and then evicted.
+        // `settled` lists the edits whose conflicts are already resolved, and drops its oldest
+        // entries when it is full. If it is full and this edit is older than all its entries,
+        // assume that the edit was resolved and has since been dropped from the list.
         let is_dropped =
             stands.settled.len() >= SETTLED_MAX && stands.settled.first().is_some_and(|first| edit < *first);
         let is_settled = is_dropped || stands.settled.contains(&edit) || edit == stands.edit();
@@ -88,9 +89,9 @@ pub fn settle<'a>(
     let (best, row) = open.iter().max_by_key(|(version, row)| (row.alive(), row.edit(), &version.id))?;
     let (winner, lost) = if row.alive() > stands.alive() { (*row, Some(best.id.clone())) } else { (stands, None) };
     let all = || open.iter().map(|(_, row)| *row).chain([stands]);
-    // Recreate the replicas only if the network was partitioned. If every writing node saw a
-    // majority of the mesh alive, there was no partition, because only one side can have a
-    // majority.
+    // Recreate the replicas only if the conflict may stem from a network partition. Each version
+    // records how many mesh members its writer saw alive. If every writer saw a majority, there was
+    // no partition, because only one side of a partition can have a majority.
     let fewest = all().map(ServiceRow::alive).min().unwrap_or_default();
     let was_partitioned = usize::try_from(fewest).is_ok_and(|fewest| fewest * 2 <= members);
     // Recreating the tasks of a job would run its completed tasks again.
@@ -98,8 +99,9 @@ pub fn settle<'a>(
     let most = |of: fn(&ServiceRow) -> u64| all().map(of).max().unwrap_or_default();
     let mut next = winner.clone();
     if anew {
-        // Recreating the replicas is a rolling update, which can fail. Make the winning spec the
-        // rollback target too, so that a rollback does not undo the winning edit.
+        // The replicas are recreated by a rolling update, which rolls back to `previous` if it
+        // fails. Set `previous` to the winning spec too, so that such a rollback cannot undo the
+        // winning edit.
         next.previous = Some(Box::new(winner.spec.clone()));
         next.rolled_back = false;
         next.spec.template.force = most(|row| row.spec.template.force) + 1;
@@ -115,8 +117,9 @@ pub fn settle<'a>(
     Some(Settlement { row: next, anew, lost })
 }
 
-/// Returns the edits of the `lost` versions, keeping the newest `SETTLED_MAX`. A new edit of the
-/// service stores this set to mark those conflicts as resolved.
+/// Returns the ids of the edits that produced the `lost` versions, limited to the newest
+/// `SETTLED_MAX`. Storing this set in a new version of the service marks the conflicts with those
+/// edits as resolved.
 pub fn settled<'a>(lost: impl Iterator<Item = &'a LostVersion>) -> std::collections::BTreeSet<Edit> {
     let mut edits: std::collections::BTreeSet<Edit> =
         lost.filter_map(|version| Some(version.row.as_ref()?.edit())).collect();
@@ -168,8 +171,9 @@ mod tests {
         assert_eq!((next.generation, next.spec.template.force, next.seen_alive), (4, 1, 4));
         assert_eq!(next.previous.as_deref(), Some(&deploy.spec), "a rollback must keep the winning deploy");
         assert_eq!(settle(&next, [lost("a", &alone), lost("d", &deploy)].iter(), MEMBERS), None);
-        // The resolved version records which conflicts it resolved, so "alone" is not considered
-        // again. The "third" version is not recorded there, so it is a new conflict.
+        // The conflict with the version named "alone" is now recorded as resolved and must not be
+        // resolved again. The version named "third" is not recorded, so it must count as a new
+        // conflict.
         let third = version("third", 9, 5);
         assert_eq!(
             settle(&next, [lost("a", &alone), lost("t", &third)].iter(), MEMBERS).unwrap().lost.as_deref(),

@@ -43,9 +43,9 @@ const PENDING_MAX: usize = 256;
 /// How long to wait for a node to answer a request to run an instance. If the node accepts, the
 /// same timeout applies again while waiting for the instance to appear in the replicated table.
 pub const RESERVE_MS_MAX: u64 = 5_000;
-/// Maximum time to distrust the recorded instances of a node that was down and has restarted,
-/// because their containers may be gone. The wait ends early when the node publishes its
-/// `NodeFacts` again.
+/// Maximum time for which the instance records of a node are not trusted after the node was down
+/// and has restarted. Its containers may not have survived the restart. The wait ends early when
+/// the node publishes new `NodeFacts`, which it does after checking its containers.
 const UNHEARD_MS_MAX: u64 = 3_000;
 /// When a node refuses or does not answer a request to run an instance, the service is not
 /// scheduled on that node for this long.
@@ -60,7 +60,7 @@ const HISTORY_MAX: usize = 4;
 pub enum Event {
     /// A timer tick, sent when the deadline from [`Core::poll_timeout`] is reached.
     Tick,
-    /// A node's liveness changed in this node's view.
+    /// A node's liveness (alive, suspect, down or left) has changed, as seen by the local node.
     Member { node: NodeId, liveness: NodeLiveness },
     /// The shoal process on a node restarted. An [`Event::Member`] with that node's liveness
     /// follows.
@@ -118,8 +118,9 @@ pub enum Event {
     /// The engine has finished listing the local containers at startup. A local instance that has
     /// had no [`Event::Container`] by now has no container.
     ContainersListed,
-    /// The replicated tables have been loaded from this node's disk. Before this event, the
-    /// scheduler cannot tell which containers are orphans, so it removes none.
+    /// The replicated tables have been loaded from this node's disk. Until this event, the
+    /// scheduler removes no containers, because it cannot tell which ones still belong to a
+    /// service.
     TablesRead,
     /// A container could not be stopped; it still runs.
     StopFailed {
@@ -159,11 +160,11 @@ pub enum Action {
     Release(NodeId, Release),
     /// Answer the [`Event::Reserve`] or [`Event::Release`] with this call id.
     Answer(u64, Answer),
-    /// Pull the image, register this node as the owner of the instance's unowned volumes, then
-    /// create and start the container.
+    /// Start an instance: pull the image, record this node as the owner of any of the instance's
+    /// volumes that have no owner yet, then create and start the container.
     ///
-    /// The container must not start before the ownership records are on disk, or while another node
-    /// owns one of its volumes.
+    /// The container must not start until those ownership records are on disk. It must not start at
+    /// all while another node owns one of its volumes.
     Start(Box<InstanceRow>, Box<Service>),
     /// Register this node as the owner of a running instance's volumes, skipping volumes that
     /// already have an owner.
@@ -228,8 +229,9 @@ struct LocalInstance {
     /// Set to a failure message when this node stops the instance for being unhealthy. The exit is
     /// then recorded as a failure instead of a normal shutdown.
     failing: Option<String>,
-    /// Time at which this node first saw a healthy duplicate of this replica that takes precedence.
-    /// This instance is stopped after a grace period.
+    /// Time at which this node first saw that the same replica also runs as another healthy
+    /// instance, and that the other instance is the one to keep. The local instance is stopped a
+    /// grace period later.
     beaten_since: Option<Ms>,
     /// Time at which this node noticed that the instance must move elsewhere, for example because
     /// the node is being drained.
@@ -302,9 +304,9 @@ pub struct Core {
     retired: bool,
     /// Read-only nodes.
     readers: BTreeSet<NodeId>,
-    /// Nodes that published new `NodeFacts` while they were still marked down. When such a node is
-    /// marked alive again, its instance records are already up to date and can be trusted
-    /// immediately.
+    /// Nodes that published new `NodeFacts` while this node still considered them down. Publishing
+    /// shows that a node has checked its containers, so its instance records are trusted as soon as
+    /// it is marked alive again.
     spoke: BTreeSet<NodeId>,
     /// Nodes that came back after being down, each with a deadline. Their instances get no traffic
     /// until the node publishes new `NodeFacts` or the deadline passes.
@@ -388,9 +390,10 @@ impl Core {
             }
             Event::Rollout(name, row) => {
                 if self.services.get(&name).is_some_and(|known| known.service.revision != row.revision) {
-                    // This rollout refers to a service revision that has not been replicated here
-                    // yet. Reset `changed_at` to give that revision time to arrive. Otherwise this
-                    // node would see the mismatch and start a second rollout.
+                    // The rollout record has arrived before the service update that it belongs to.
+                    // Reset `changed_at`, so that the scheduler waits for that update. Otherwise it
+                    // would find no rollout for the revision that it knows and would start one of
+                    // its own.
                     self.watches.entry(name.clone()).or_default().changed_at = self.now;
                 }
                 self.rollouts.insert(name.clone(), row);
@@ -499,13 +502,15 @@ impl Core {
         self.rollouts.get(name)
     }
 
-    /// Classifies an instance as good, leaving or lost, based on the state of its node.
+    /// Returns how the state of an instance's node affects the instance: it can stay, it must move
+    /// to another node, or it is lost.
     #[must_use]
     pub fn standing_of(&self, service: &Service, row: &InstanceRow) -> NodeEffect {
         match self.nodes.get(&row.node) {
-            // The shoal process on this node is stopped, so nothing there can stop an outdated
-            // instance or an instance of a global service. Count such an instance as lost, so that
-            // the scheduler does not wait for it to exit.
+            // The instance's node is `away`: its shoal process is stopped, but its containers keep
+            // running. That node cannot act on a request to stop the instance. If the instance is
+            // outdated or belongs to a global service, count it as lost, so that the scheduler does
+            // not wait for it to exit.
             Some(node) if node.away && (row.revision != service.revision || service.spec.mode == Mode::Global) => {
                 NodeEffect::Lost
             }
@@ -549,7 +554,8 @@ impl Core {
         self.late_row(&row);
     }
 
-    /// Stores an instance row and updates the indexes and local timestamps for it.
+    /// Stores an instance's record, and updates the lookup indexes and the local timestamps that
+    /// refer to the instance.
     fn index(&mut self, row: InstanceRow) {
         let (id, now) = (row.id.clone(), self.now);
         self.pending.remove(&id);
@@ -596,8 +602,8 @@ impl Core {
     fn tick(&mut self) {
         let now = self.now;
         for (name, watch) in &mut self.watches {
-            // Clear the expired timer here. If evaluation later skips this service, the timer would
-            // otherwise stay expired and cause a busy loop.
+            // Clear an expired timer now, while marking the service for evaluation. The evaluation
+            // may skip the service, and a timer that stayed expired would then cause a busy loop.
             if watch.wake.take_if(|at| *at <= now).is_some() {
                 self.dirty.insert(name.clone());
             }
@@ -633,7 +639,8 @@ impl Core {
         }
     }
 
-    /// Returns the resources reserved on each node, including reservations in flight.
+    /// Returns the resources reserved on each node, including those of instances that were
+    /// requested but have not appeared yet.
     fn used(&self) -> BTreeMap<NodeId, Used> {
         let mut used: BTreeMap<NodeId, Used> = BTreeMap::new();
         for row in self.instances.values().filter(|row| !row.phase.ended()) {

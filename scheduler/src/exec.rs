@@ -25,10 +25,10 @@ pub struct Ask {
     /// Environment variables, as `KEY=VALUE`.
     #[serde(default)]
     pub env: Vec<String>,
-    /// The working directory; the container's when empty.
+    /// The working directory. If empty, the container's working directory is used.
     #[serde(default)]
     pub workdir: String,
-    /// The user; the container's when empty.
+    /// The user to run as. If empty, the container's user is used.
     #[serde(default)]
     pub user: String,
     /// Allocate a terminal.

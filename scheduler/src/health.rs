@@ -6,7 +6,8 @@ use crate::service::{RestartCondition, RestartPolicy};
 
 /// Maximum restart backoff of a crash-looping replica.
 pub const BACKOFF_MS_MAX: u64 = 60_000;
-/// Maximum number of backoff doublings when the container could not even be created.
+/// Maximum number of times that the restart delay doubles for an instance whose container could not
+/// be created, for example because the image pull failed.
 const UNMADE_DOUBLINGS: u32 = 2;
 /// Delay before another node is tried after one lacked a host path.
 const NO_SOURCE_RETRY_MS: u64 = 2_000;
@@ -38,7 +39,8 @@ pub fn after_end(policy: &RestartPolicy, last: &InstanceRow) -> Next {
     let failed = match last.phase {
         Phase::Failed => true,
         Phase::Complete => false,
-        // A deliberate stop (drain, scaling, duplicate) needs no backoff.
+        // The scheduler stopped the instance on purpose, for example to drain a node or to scale
+        // down. A replacement may start without delay.
         _ => return Next::After { wait_ms: 0, attempt: 0 },
     };
     let wanted = match policy.condition {
@@ -54,8 +56,8 @@ pub fn after_end(policy: &RestartPolicy, last: &InstanceRow) -> Next {
     if policy.max_attempts != 0 && attempt > policy.max_attempts {
         return Next::Never;
     }
-    // Keep the backoff short if no container was created. That is not a crash, and the image may be
-    // available on the next attempt.
+    // If no container was created, for example because the image pull failed, keep the restart
+    // delay short. The application has not crashed, and the next attempt may well succeed.
     let doublings = if failed && last.container.is_none() && last.exit_code.is_none() { UNMADE_DOUBLINGS } else { 16 };
     let doubled = policy.delay_ms.saturating_mul(1 << (attempt - 1).min(doublings));
     Next::After { wait_ms: doubled.min(BACKOFF_MS_MAX.max(policy.delay_ms)), attempt }

@@ -11,9 +11,10 @@ use container::{Mount, MountKind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// A mount that may tie a replica to one node because its data is stored locally. The node that
-/// mounts it makes the final decision, since only that node can tell whether the storage is shared
-/// (for example NFS).
+/// A mount whose data may be stored on one node only, which would tie the replica to that node.
+///
+/// Whether it does is decided by the node that performs the mount, because only that node can tell
+/// if the storage is shared, as with NFS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PersistentMount<'a> {
     /// The volume's name, or the path of the host folder.
@@ -83,18 +84,20 @@ pub fn claim(stands: Option<VolumeHome>, volume: &str, slot: u32, me: &NodeId, n
         Some(_) => Claim::Refused,
         None => {
             let mut row = VolumeHome { node: me.clone(), given_up: None, since_ms: now, ..row };
-            // Remove this node from `left`, the set of nodes with an abandoned copy of the volume.
-            // Any such copy here must have been deleted, or the scheduler would not have chosen
-            // this node.
+            // `left` lists the nodes that still hold an abandoned copy of the volume. The scheduler
+            // chooses a node only after such a copy has been deleted from it, so remove this node
+            // from the list.
             row.left.remove(me);
             Claim::Write(Box::new(row))
         }
     }
 }
 
-/// Returns a copy of `row` that marks the current owner's data as abandoned, so that the replica
-/// can start with a new volume on another node. Nodes wait until they have seen the service update
-/// `change` before they start the replica.
+/// Returns a copy of the ownership record `row` in which the current owner's data is marked as
+/// abandoned. The replica can then start with a new, empty volume on another node.
+///
+/// `change` identifies a service update that nodes must have received before they start the
+/// replica.
 #[must_use]
 pub fn give_up(row: &VolumeHome, change: ServiceChange) -> VolumeHome {
     let mut row = VolumeHome { moving_to: None, given_up: Some(change), ..row.clone() };
@@ -112,8 +115,9 @@ pub fn without(row: &VolumeHome, node: &NodeId) -> Option<VolumeHome> {
     if !was_home && row.node != *node {
         return Some(row);
     }
-    // The volume has no owner now. Keep the record only if other nodes still hold abandoned copies
-    // (`left`). Pointing `row.node` at one of those nodes is how the record says "no owner".
+    // The volume now has no owner. The record is still needed if other nodes hold abandoned copies,
+    // which are listed in `left`. In that case, set `row.node` to one of those nodes: a `node` that
+    // is also in `left` means that the volume has no owner.
     let given_up = row.left.first()?.clone();
     row.node = given_up;
     Some(row)

@@ -30,8 +30,8 @@ impl InstanceConfig {
         container.name.clone_from(&self.name);
         container.labels.clone_from(&self.labels);
         container.detach = true;
-        // Set the container's domain to its stack's domain, so that a short DNS name resolves to a
-        // service of the same stack first.
+        // Set the container's DNS domain to that of its stack. A short name such as `db` then
+        // resolves to the service in the same stack before any other.
         container.domainname = domain(spec);
         for text in container.env.iter_mut().chain([&mut container.hostname]) {
             *text = self.filled(text)?;

@@ -20,9 +20,11 @@ pub const EVERY_MS_MAX: u64 = 86_400_000;
 /// A mirror run that found nothing new is reported to the other nodes at most once per this
 /// interval.
 pub const TELL_MS: u64 = 15_000;
-/// Extra time that each successive fallback node waits before it takes over a mirror policy. It
-/// must exceed the reporting interval [`TELL_MS`], or a healthy node would look stalled between its
-/// reports.
+/// Delay between the turns of successive fallback nodes for a mirror policy. If the preferred node
+/// does not run the policy, the next one takes over after this time.
+///
+/// It must exceed the reporting interval [`TELL_MS`]. Otherwise a healthy node would appear stalled
+/// between two of its reports.
 const TURN_MS: u64 = 3 * TELL_MS;
 /// Minimum retry delay after a failed run.
 const FAILED_MS: u64 = 5_000;
@@ -210,8 +212,10 @@ pub struct Seen {
 }
 
 impl Policy {
-    /// Returns true if `repository` is this policy's source. The registry host is not compared,
-    /// because a registry can have many addresses and a false match only costs an extra poll.
+    /// Returns true if `repository` has the same name as this mirror policy's source repository.
+    ///
+    /// The registry host is not compared, because one registry can have many addresses. A false
+    /// match is harmless: it only causes an extra poll.
     #[must_use]
     pub fn reads(&self, repository: &str) -> bool {
         self.from.parse::<oci::Reference>().is_ok_and(|from| from.repository() == repository)
@@ -254,8 +258,9 @@ pub fn looks_now<'a>(
     order.first() == Some(&me) && !order.iter().any(|node| busy(node))
 }
 
-/// Returns the delay after a successful run: a tenth of the time since the last change, clamped to
-/// the policy's bounds. An idle source is therefore polled less and less often.
+/// Returns the delay between a successful mirror run and the next one. The delay is a tenth of the
+/// time since the source last changed, clamped to the policy's bounds. A source that does not
+/// change is therefore polled less and less often.
 #[must_use]
 pub fn pause(policy: &Policy, last: &State) -> Ms {
     let quiet = last.ended_ms.saturating_sub(last.changed_ms);
@@ -277,8 +282,9 @@ pub fn turn<'a>(
 ) -> Option<Ms> {
     let of = |node: &NodeId| states.get(node).filter(|seen| seen.state.policy_id == policy.id);
     let nodes: Vec<&Node> = nodes.collect();
-    // When looking for the policy's latest run, ignore nodes outside the policy's site. Runs by
-    // nodes that have since left the mesh still count.
+    // `foreign` is true for a node that is known to be outside the site to which the policy is
+    // restricted. Runs by such nodes are ignored when looking for the policy's latest run. Runs by
+    // nodes that have left the mesh still count.
     let foreign = |id: &NodeId| {
         let other = |node: &&Node| policy.site.as_ref().is_some_and(|site| node.facts.site != *site);
         nodes.iter().any(|node| node.id == *id && other(node))
@@ -360,8 +366,8 @@ mod tests {
     fn one_node_acts_at_once_and_the_others_wait_for_it() {
         let first = turns(&BTreeMap::new(), &nodes());
         assert_eq!(first.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [100, 100 + TURN_MS, 100 + 2 * TURN_MS]);
-        // After a run, the next run times are measured from that run, and the same node is
-        // scheduled first again.
+        // After one node has run the policy, every node's next turn is counted from that run, and
+        // the same node is first in line again.
         let steward = first[0].1.clone();
         let again = turns(&BTreeMap::from([(steward.clone(), seen(500, false, ""))]), &nodes());
         assert_eq!(again[0], (10_500, steward));

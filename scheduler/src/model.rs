@@ -308,9 +308,9 @@ impl InstanceRow {
         self.phase == Phase::Running && matches!(self.health, HealthStatus::None | HealthStatus::Healthy)
     }
 
-    /// Returns true if this instance should be kept rather than its duplicate `other`. The one that
-    /// is further along wins (healthy, then running, then starting, then reserved). On a tie, the
-    /// older instance wins.
+    /// Returns true if this instance should be kept and its duplicate `other` stopped. The instance
+    /// that is further along wins, in the order healthy, running, starting, reserved. If both are
+    /// equally far, the older one wins.
     #[must_use]
     pub fn beats(&self, other: &Self) -> bool {
         let worth = |row: &Self| match row.phase {
@@ -409,8 +409,9 @@ pub struct VolumeHome {
 }
 
 impl VolumeHome {
-    /// Returns the table key `VOLUME/SLOT`, such as `data/0`, or `/srv/data/0` for a bind mount.
-    /// The two forms cannot collide, because volume names contain no slash.
+    /// Returns the table key of a volume's ownership record, `VOLUME/SLOT`. Examples are `data/0`
+    /// for a named volume and `/srv/data/0` for a bind mount. The two kinds cannot collide, because
+    /// volume names contain no slash.
     #[must_use]
     pub fn key(volume: &str, slot: u32) -> String {
         format!("{volume}/{slot}")
@@ -450,7 +451,7 @@ pub enum Path {
     Silent,
 }
 
-/// A human-readable description of a problem with the path to a node.
+/// A human-readable description of a problem in reaching a node over the overlay network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PathTrouble {
     /// The symptom on this node.
@@ -460,7 +461,8 @@ pub struct PathTrouble {
 }
 
 impl Path {
-    /// Returns the problem with the path; `None` if the path is good or not known yet.
+    /// Describes the problem in reaching the node over the overlay network. Returns `None` if the
+    /// node is reachable or has not been probed yet.
     #[must_use]
     pub fn trouble(self) -> Option<PathTrouble> {
         match self {
@@ -682,8 +684,9 @@ pub struct Node {
     /// True if the node restarted after being down and has not yet published new [`NodeFacts`].
     /// Until it does, its instance records may describe containers that no longer run.
     pub unheard: bool,
-    /// True if the node has just returned from being down and may have restarted. Routing avoids
-    /// its instances meanwhile.
+    /// True if the node has just come back after being down, and it is not known yet whether it
+    /// restarted and lost its containers. Until that is known, traffic is routed to other nodes if
+    /// possible.
     pub doubtful: bool,
     /// The node's reachability from the local node over the overlay network.
     pub path: Path,

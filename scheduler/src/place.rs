@@ -61,9 +61,9 @@ struct Candidate<'a> {
 pub struct Placer<'a> {
     service: &'a Service,
     candidates: Vec<Candidate<'a>>,
-    /// Instance counts for spread preferences. The outer index is the preference (such as
-    /// `node.site`), and the inner index is a group of nodes with the same value (such as one
-    /// site).
+    /// The number of instances in each group of nodes, used to spread instances evenly.
+    /// `groups[p][g]` belongs to spread preference `p`, such as `node.site`, and to group `g` of
+    /// nodes that have the same value for it, such as one site.
     groups: Vec<Vec<u32>>,
     no_fit: NoFit,
     /// Nodes that recently failed to pull the image or lacked a host path. They are chosen only if
@@ -106,8 +106,9 @@ impl<'a> Placer<'a> {
             let count = used.per_service.get(service_id).copied().unwrap_or(0);
             let mut groups = Vec::with_capacity(service.preferences.len());
             for (level, preference) in service.preferences.iter().enumerate() {
-                // Groups are nested in the previous preference's group: rack 1 of site a differs
-                // from rack 1 of site b.
+                // Each spread preference subdivides the groups of the previous one, so include the
+                // outer group in the key. For example, rack 1 in site A and rack 1 in site B are
+                // different groups.
                 let outer = groups.last().map_or(0, |group: &usize| *group);
                 let key = format!("{outer}/{}", preference.value(node));
                 let next = names[level].len();
@@ -188,9 +189,11 @@ impl<'a> Placer<'a> {
         self.candidates.iter().filter(|candidate| !candidate.full && !but.contains_key(&candidate.node.id)).count()
     }
 
-    /// Returns the indexes of the candidate nodes that spread the service best. For each spread
-    /// preference in turn, keeps the groups (such as sites) with the fewest instances. Then keeps
-    /// the nodes with the fewest instances.
+    /// Returns the indexes of the candidate nodes on which a new instance would spread the service
+    /// most evenly.
+    ///
+    /// For each spread preference in turn, only the groups of nodes (such as sites) with the fewest
+    /// instances are kept. Of the remaining nodes, those with the fewest instances are returned.
     fn best_tier(&self, but: &BTreeMap<NodeId, Obstacle>) -> Vec<usize> {
         let key = |candidate: &Candidate<'_>, level: usize| match candidate.groups.get(level) {
             Some(group) => self.groups[level][*group],

@@ -195,7 +195,8 @@ pub struct Traffic {
     pub published: BTreeSet<(IpAddr, Protocol, u16)>,
     /// The networks from which services get their virtual addresses.
     pub virtual_subnets: (Ipv4Net, Ipv6Net),
-    /// Virtual address of a service → addresses of its instances that take new connections.
+    /// Maps each service's virtual IP address to the addresses of the instances that accept new
+    /// connections for it.
     pub virtual_addresses: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
     /// The DNS names of services that containers in the mesh can resolve.
     pub names: Names,

@@ -84,10 +84,11 @@ pub fn wanted<'a>(service: &Service, nodes: impl Iterator<Item = &'a Node>) -> V
 /// Groups a service's instances by replica slot. The result has an entry for every slot that is in
 /// `wanted` or has an instance.
 ///
-/// The callback `stands` classifies an instance by its node's state. The callback `ended_at`
-/// returns the local time at which an instance was seen to exit, and is used to find the latest
-/// exit. The timestamps in instance ids are unsuitable for that, because they come from different
-/// clocks.
+/// The callback `stands` tells whether an instance can stay on its node, must move or is lost.
+///
+/// The callback `ended_at` returns the local time at which an instance was seen to exit. It is used
+/// to find each slot's latest exit. The timestamps in instance ids cannot be used for that, because
+/// they come from the clocks of different nodes.
 pub fn slots<'a>(
     row: &ServiceRow,
     service: &Service,

@@ -6,9 +6,9 @@ use crate::reconcile::SlotView;
 use crate::service::{FailureAction, Service, UpdateConfig, UpdateOrder};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Time that a new instance without a health check must run before the next replica is updated.
-/// This keeps an update that crashes on startup from taking down a second replica. If the update's
-/// `monitor` setting is shorter, that is used instead.
+/// Time that a new instance without a health check must run before a rolling update moves on to the
+/// next replica. If the new version crashes on startup, this wait keeps it from taking down a
+/// second replica. The update's `monitor` setting is used instead if it is shorter.
 pub const SETTLE_MS: Ms = 1_000;
 
 /// The next actions of a rolling update.
@@ -80,11 +80,12 @@ pub fn step(facts: &Facts<'_>) -> Step {
     let outdated: Vec<&Slot> = facts.wanted.iter().filter(|slot| is_outdated(facts, slot)).collect();
     let running = matches!(state, RolloutState::Updating | RolloutState::RollbackStarted);
     let done = matches!(state, RolloutState::Completed | RolloutState::RollbackCompleted);
-    // If the stored rollout is for another revision, a concurrent write may have overwritten the
-    // right one. Start a new rollout even if no instance is outdated, because the stale status
-    // would otherwise be shown forever.
+    // `lost` is true if the stored rollout record belongs to another revision of the service, for
+    // example because a concurrent write overwrote the correct record. A new rollout is then
+    // started even if no instance is outdated. Otherwise the wrong record's status would be shown
+    // forever.
     //
-    // The mismatch can also be mere replication lag, so the caller waits before it acts.
+    // The correct record may also just be in transit, so the caller waits before it acts on this.
     let lost = facts.rollout.is_some_and(|row| row.revision != facts.service.revision);
     if !running && ((outdated.is_empty() && !lost) || !done) {
         return Step::default();
@@ -98,8 +99,9 @@ pub fn step(facts: &Facts<'_>) -> Step {
     if let Some(step) = failure(facts, state) {
         return step;
     }
-    // Any failures at this point are tolerated by the update's settings. Do not count failed
-    // replicas as busy, or they would use up the parallelism limit and block the update.
+    // `failure` found that any failures so far are within the limits that the update's settings
+    // allow. Do not count the failed replicas as still being updated. They would otherwise use up
+    // the update's `parallelism` limit and block it.
     let counts = |slot: &&Slot| !facts.hopeless.contains(slot) && !facts.failed.contains(slot);
     let busy = facts.wanted.iter().filter(counts).filter(|slot| is_busy(facts, slot)).count();
     if outdated.is_empty() && busy == 0 && facts.monitored {
@@ -184,8 +186,8 @@ fn is_busy(facts: &Facts<'_>, slot: &Slot) -> bool {
     if view.current.is_empty() && !view.outdated.is_empty() && !facts.pending.contains(slot) {
         return false;
     }
-    // The replica is still being updated until its new instance is ready and, with `start-first`,
-    // its old instance has begun to stop.
+    // The update of a replica is unfinished until its new instance is ready. With `start-first`,
+    // the old instance must also have begun to stop.
     !replaced || !view.outdated.is_empty()
 }
 

@@ -402,8 +402,8 @@ impl ServiceSpec {
     /// Returns whether the old and new instance of a replica must not run at the same time, because
     /// they would need the same host port, write to the same volume or do the same task of a job.
     ///
-    /// A writable bind mount counts only if the service has a single replica. A service with
-    /// several replicas must already cope with concurrent writers.
+    /// A writable bind mount prevents overlap only if the service has a single replica. With
+    /// several replicas, the application must already cope with concurrent writers.
     #[must_use]
     pub fn excludes_overlap(&self) -> bool {
         let host_port = self.ports.iter().any(|port| port.mode == PortMode::Host && port.published != 0);

@@ -7,9 +7,9 @@
 use crate::model::NodeId;
 use crate::random::mix;
 
-/// Extra time that each successive fallback node waits before it schedules a missing instance
-/// itself. This gives the node ranked before it time to request the instance and for the result to
-/// be replicated over a slow (300 ms) link.
+/// Time that each node in a service's failover order gives the previous node to schedule a missing
+/// instance, before it does so itself. It is long enough for the previous node's request to be made
+/// and for the result to be replicated over a link with 300 ms latency.
 pub const PATIENCE_MS: u64 = 1_500;
 
 /// Ranks `nodes` by rendezvous hashing on `subject`, such as a service id, and returns the 0-based

@@ -10,11 +10,12 @@ use crate::model::{AbsenceKind, Ms, NodeId, NodeLiveness, Path};
 use crate::place::eligible;
 use std::collections::BTreeMap;
 
-/// After a node's shoal process has stopped as announced, its containers are assumed to be running
-/// for this long, even if no network probe has confirmed that the host is up.
+/// Time for which the containers of a node are assumed to keep running after the node's shoal
+/// process has made a planned stop. After this time, a network probe must confirm that the host is
+/// up.
 ///
-/// The time starts when the node stops responding or when this node starts probing, whichever is
-/// later.
+/// The time is counted from when the node stopped responding or from when this node started
+/// probing, whichever is later.
 const UNPROBED_MS: Ms = 3_000;
 /// Grace period for a node whose shoal process has restarted after a planned stop. The membership
 /// protocol may still report the node as down, so its instances are protected from replacement for
@@ -59,9 +60,9 @@ impl Core {
         let until = match node.path {
             _ if !missed => 0,
             Path::Silent => 0,
-            // The node has reported that it is back, but the membership protocol does not see it
-            // alive yet. Keep it marked as away for a while, so that its instances are not
-            // replaced.
+            // The node has withdrawn its announcement of a planned stop, so it is running again.
+            // The failure detector may not see it as alive yet. Keep the `away` flag set for a
+            // short while, so that the node's instances are not replaced in the meantime.
             _ if !announced && node.away => *self.absences.returned.entry(id.clone()).or_insert(now) + RETURN_MS,
             _ if !announced => 0,
             Path::Unknown => node.silent_since_ms.max(probes_since) + UNPROBED_MS,
@@ -76,8 +77,9 @@ impl Core {
         }
         let is_lost = was_away && missed;
         if is_lost {
-            // The node's containers were serving traffic until now. Count the delay before
-            // replacing them from now, not from when its shoal process stopped.
+            // The node no longer counts as `away` (shoal process stopped, containers still
+            // serving). Its instances are replaced after a delay. Start that delay now, because the
+            // containers were in use until now.
             node.silent_since_ms = now;
         }
         let name = node.name().to_owned();

@@ -102,9 +102,9 @@ impl Core {
     fn is_hopeless(&self, known: &Known, ended: &InstanceRow) -> bool {
         match ended.failure {
             Some(FailureKind::MissingImage | FailureKind::MissingProgram) => true,
-            // A refused registry login is permanent only if every eligible node was refused. Each
-            // node has its own credentials, and one node that can pull the image shares it with the
-            // others.
+            // If the registry rejected the login, a retry is hopeless only when this has happened
+            // on every eligible node. Each node has its own credentials, and once any node has
+            // pulled the image, the others can fetch it from that node.
             Some(FailureKind::RefusedLogin) => {
                 let refused = |node: &Node| {
                     self.instances_of(&known.row.id)
@@ -125,8 +125,8 @@ impl Core {
     fn can_ever_fit(&self, known: &Known, slot: &Slot) -> bool {
         let unused = Used::default();
         let fits = |node: &Node| {
-            // Version 0 means that the node has not published its capacity yet. Assume that the
-            // replica fits there.
+            // `facts.v` is 0 if the node has not yet published its description, which includes its
+            // capacity. Assume that the replica fits on such a node.
             node.facts.v == 0
                 || (allowed(&known.service, node).is_ok()
                     && lacks_network(&known.service.spec.template.container.networks, node).is_none()
@@ -140,8 +140,8 @@ impl Core {
     }
 }
 
-/// Returns the reason why an instance ended, with the ids of the instance and its container
-/// replaced by `ID`.
+/// Returns the reason why an instance ended. The instance id and the container id in the text are
+/// replaced by `ID`, so that equal reasons from different instances can be grouped.
 fn reason(row: &InstanceRow) -> String {
     let code = row.exit_code.unwrap_or_default();
     let text = match (row.phase, row.message.is_empty(), row.failure) {

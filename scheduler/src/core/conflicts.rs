@@ -77,8 +77,9 @@ impl Core {
     }
 
     /// Resolves a conflict between concurrent edits of the service by writing the winning version.
-    /// Each node first waits in proportion to its `rank`, so that normally only the first-ranked
-    /// node writes.
+    ///
+    /// Every node calls this. To avoid duplicate writes, a node first waits for a time proportional
+    /// to `rank`, its position in the service's failover order.
     ///
     /// Returns the time of the next attempt, or `None` if there is no conflict. The caller suspends
     /// rolling updates until that time.

@@ -211,9 +211,9 @@ impl Core {
                 }
             }
             Observed::Ended { code, message } => {
-                // Record that the instance's volumes are on this node, so that its replacement
-                // starts here too. That record is missing if an older shoal release started the
-                // instance.
+                // Make sure that this node is recorded as the location of the instance's volumes,
+                // so that a replacement instance also starts here. The record can be missing if an
+                // older shoal release started the instance.
                 self.claim_homes(&row);
                 let is_task = self.is_current_task(&row);
                 let own = self.own.entry(id.to_owned()).or_default();
@@ -307,7 +307,8 @@ impl Core {
         self.prune(&mine);
     }
 
-    /// Starts a reserved instance, or signals a stopping one once its delay has passed.
+    /// Moves a local instance forward: starts it if it is only reserved, or sends it the stop
+    /// signal if it is stopping and its delay has passed.
     fn drive(&mut self, id: &str) {
         let Some(row) = self.instances.get(id).cloned() else { return };
         let now = self.now;
@@ -326,9 +327,9 @@ impl Core {
                     return;
                 }
                 own.stop_sent = true;
-                // Fallback for the stop grace period, in case the spec that this instance was
-                // created from is no longer known: use the service's previous spec, or its current
-                // spec if there is no previous one.
+                // Stopping needs the grace period from the spec that the instance was created from.
+                // If that spec is no longer known, fall back to the service's previous spec, or to
+                // its current spec if it has no previous one.
                 let kept = || {
                     let service = &self.services.get(&row.service).filter(|known| known.row.id == row.service_id)?.row;
                     service.previous.as_deref().unwrap_or(&service.spec).template.container.stop_grace_ms
@@ -366,9 +367,10 @@ impl Core {
             let newer = self.services.contains_key(&row.service);
             let own = self.own.entry(row.id.clone()).or_default();
             let since = *own.orphan_since.get_or_insert(now);
-            // Give a newly created service time to be replicated here. Do not wait if a service
-            // with the same name but another id exists, because then this instance's service was
-            // removed and recreated.
+            // The instance's service is not in the replicated table. It may be new and still in
+            // transit, so wait before stopping the instance. Do not wait if the table has a service
+            // with the same name but another id: the instance's service was then removed and
+            // recreated.
             let wait = if own.reserved_with.is_some() && !newer { ORPHAN_MS } else { 0 };
             if now >= since + wait {
                 return Some("its service was removed".to_owned());

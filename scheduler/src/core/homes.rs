@@ -139,11 +139,11 @@ impl Core {
         Affinity::Free(but)
     }
 
-    /// Returns the record of an ongoing move of `volume` between nodes, if the replica `slot` must
-    /// wait for that move.
+    /// Returns the record of an ongoing move of `volume` between two nodes, if the replica `slot`
+    /// must wait for the move to finish.
     ///
-    /// A replica waits if its data is on the source or target node. A replica that has no data yet
-    /// also waits, because it might otherwise create the volume on the target node.
+    /// A replica must wait if its data is on the source or the target node. A replica that has no
+    /// data yet must also wait, because it might otherwise create the volume on the target node.
     fn moving(&self, volume: &str, slot: u32) -> Option<&VolumeHome> {
         let home = self.home(volume, slot).and_then(VolumeHome::home);
         let shares = |row: &VolumeHome, to| row.slot == slot || home.is_none_or(|home| *home == row.node || home == to);
@@ -165,11 +165,11 @@ impl Core {
         )
     }
 
-    /// Returns the nodes that must not run the replica because they hold a stale copy of a volume
-    /// whose data the operator has abandoned.
+    /// Returns the nodes that must not run a replica because they hold an old copy of its volume.
+    /// This applies after an operator has abandoned the volume's data.
     ///
-    /// The volume's former owners (`row.left`) are always excluded. Other nodes with a copy are
-    /// excluded only if some eligible node has no copy.
+    /// Nodes that used to own the volume (`row.left`) are always returned. Other nodes with a copy
+    /// are returned only if the replica could instead run on a node without a copy.
     fn old_copies(&self, known: &Known, row: &VolumeHome) -> BTreeMap<NodeId, Obstacle> {
         let has_it = |node: &Node| has(node, &row.volume).is_some();
         let has_new = self.placeable().any(|node| !has_it(node) && eligible(&known.service, node).is_ok());
@@ -177,9 +177,11 @@ impl Core {
         barred.map(|node| (node.id.clone(), Obstacle::GivenUp(row.volume.clone()))).collect()
     }
 
-    /// Returns the replica's latest instance on a node with an older shoal release, preferring
-    /// running instances. Older releases do not record where volumes are stored, so this instance
-    /// is the only evidence of where the replica's data is.
+    /// Returns the latest instance of a replica that was placed on a node with an older shoal
+    /// release, preferring running instances.
+    ///
+    /// Older releases do not record which node stores a volume. The node of this instance is
+    /// therefore the only hint of where the replica's data is.
     fn on_older_node(&self, known: &Known, slot: &Slot) -> Option<&InstanceRow> {
         let ran = |row: &&InstanceRow| row.slot == *slot && (row.phase >= Phase::Running || row.container.is_some());
         let is_there = |row: &&InstanceRow| self.nodes.get(&row.node).is_some_and(is_older);

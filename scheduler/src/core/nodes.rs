@@ -8,8 +8,9 @@ use super::{Core, LISTEN_FIRST_MS, UNHEARD_MS_MAX};
 use crate::model::{Ms, Node, NodeFacts, NodeId, NodeLiveness, NodePolicy, Path};
 use std::collections::BTreeMap;
 
-/// Maximum number of nodes outside the member list whose `NodeFacts` are cached. The cache is
-/// needed because the facts are not delivered again if such a node later becomes a member.
+/// Maximum number of non-member nodes whose published descriptions (`NodeFacts`) are cached. A
+/// description is delivered only once, so it must be kept in case its node later appears in the
+/// member list.
 const UNNAMED_MAX: usize = 1_024;
 
 /// Descriptions and policies received for nodes that are not in the mesh's member list.
@@ -86,9 +87,9 @@ impl Core {
     /// on.
     pub(super) fn facts_arrived(&mut self, node: NodeId, mut facts: NodeFacts) {
         if node == self.me && !self.ready() {
-            // This node is starting and has loaded its own old `NodeFacts` from disk. They may
-            // still announce a planned stop. Clear that announcement, because the node is running
-            // again.
+            // These are this node's own `NodeFacts`, loaded from disk at startup. They may still
+            // announce the planned stop that preceded this start. Remove the announcement, because
+            // the node is running again.
             facts.absence = None;
         }
         if let Some(known) = self.unnamed.facts.get_mut(&node) {
@@ -96,8 +97,9 @@ impl Core {
             return;
         }
         if node != self.me && !self.nodes.contains_key(&node) {
-            // A new node's data may be replicated here before the membership protocol reports the
-            // node. Keep the node provisionally until this deadline.
+            // The node is not in the member list, but it may have just joined: its data can arrive
+            // before the membership event. Keep the node for a while, and drop it at this deadline
+            // if it is still not a member.
             self.unnamed.until.insert(node.clone(), self.now + LISTEN_FIRST_MS);
         }
         let known = self.node_mut(&node);
@@ -123,9 +125,9 @@ impl Core {
 
     pub(super) fn restarted(&mut self, node: NodeId) {
         let known = self.node_mut(&node);
-        // A node that restarts after being down may have lost its containers, so distrust its
-        // instance records for a while. The exception is a planned stop of only the shoal process
-        // (`away`), which leaves the containers running.
+        // A node that was down and has restarted may have lost its containers, so do not trust its
+        // instance records for a while. This does not apply to a node marked `away`: only its shoal
+        // process was stopped, and its containers kept running.
         if (known.liveness == NodeLiveness::Down && !known.away) || known.doubtful {
             known.unheard = true;
             self.unheard_until.insert(node, self.now + UNHEARD_MS_MAX);
@@ -165,8 +167,8 @@ impl Core {
             id: id.clone(),
             policy: unnamed.policies.remove(id).unwrap_or_default(),
             facts: unnamed.facts.remove(id).unwrap_or_default(),
-            // A node not yet in the membership starts as suspect: it gets no new instances, and its
-            // existing ones are not replaced.
+            // Until the membership protocol reports on another node, treat that node as suspect. A
+            // suspect node gets no new instances, but its existing instances are not replaced.
             liveness: if id == me { NodeLiveness::Alive } else { NodeLiveness::Suspect },
             since_ms: now,
             silent_since_ms: now,

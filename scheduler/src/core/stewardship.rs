@@ -141,14 +141,15 @@ impl Core {
         };
         let done = self.done(known);
         let ended = |slot: &Slot| done.is_some_and(|done| done.contains(slot));
-        // First report a replica that is blocked by the location of its volumes, for example on a
-        // node that is down. This applies regardless of the restart policy.
+        // Check first for a replica that cannot start because of where its volumes are, for example
+        // on a node that is down. Report such a replica whatever its restart policy is.
         let mut empty = wanted.iter().filter(|slot| !has_one(slot) && !ended(slot));
         if let Some(why) = empty.find_map(|slot| self.barred(known, slot, &used, &avoid)) {
             return Some(why);
         }
-        // During a `start-first` update, also check replicas that still have their old instance,
-        // because the new instance needs resources in addition to the old one.
+        // A `start-first` update starts each new instance while the old one is still running, so
+        // both need resources at once. During such an update, also check the replicas that still
+        // have their old instance.
         let rollout = self.rollouts.get(name).filter(|row| row.revision == known.service.revision);
         let beside = rollout.is_some_and(|row| {
             matches!(row.state, RolloutState::Updating | RolloutState::RollbackStarted)
@@ -181,9 +182,11 @@ impl Core {
         (row.service_id == known.row.id && row.revision == known.service.revision).then_some(&row.done)
     }
 
-    /// Adds replica slots that must not be restarted to the service's rollout record. Without this,
-    /// a finished task would run again when its node leaves the mesh, because that node's instance
-    /// records are deleted.
+    /// Records in the service's rollout record that the replica slots in `ended` have finished and
+    /// must not be restarted.
+    ///
+    /// The instance records also show this, but they are deleted when their node leaves the mesh.
+    /// Without this separate record, a finished task would then run again.
     fn remember_done(&mut self, known: &Known, ended: BTreeSet<Slot>) {
         let name = &known.row.spec.name;
         let mut row = match self.rollouts.get(name).filter(|row| row.service_id == known.row.id) {
@@ -227,7 +230,8 @@ impl Core {
         for row in self.instances_of(&known.row.id).filter(last).filter(|row| after_end(restart, row) == Next::Never) {
             match row.phase {
                 Phase::Complete => drop(finished.insert(row.slot.clone())),
-                // A task that exhausted its retries does not count as finished.
+                // A replica that failed and will not be retried has not completed, so it does not
+                // count as finished.
                 _ => drop(finished.remove(&row.slot)),
             }
         }
@@ -318,8 +322,9 @@ impl Core {
 
     /// Returns the replica slots among `missing` for which this node may schedule an instance now.
     ///
-    /// A node waits in proportion to its `rank`, so that the service's coordinator (rank 0) acts
-    /// first. Replacements are also rate-limited after many nodes have failed at once.
+    /// `rank` is this node's position in the service's failover order. The node with rank 0 acts at
+    /// once, and the others wait in proportion to their rank. After many nodes have failed at once,
+    /// replacements are also rate-limited.
     fn due(
         &mut self,
         name: &str,
@@ -366,15 +371,17 @@ impl Core {
                 Placer::new(&known.service, &known.row.id, self.placeable(), used, &avoid).without(failing);
             let capacity = PENDING_MAX.saturating_sub(self.pending.len());
             if due.len() > capacity {
-                // Too many requests are outstanding to schedule all replicas now. Set a retry
-                // timer, because those requests may belong to other services, and their completion
-                // would not wake this one.
+                // This node has reached its limit of outstanding requests to other nodes, so some
+                // replicas must wait. Set a timer to retry. The outstanding requests may belong to
+                // other services, in which case their completion would not trigger a new evaluation
+                // of this service.
                 wake.at(self.now + CROWDED_MS);
             }
             for (slot, attempt) in due.into_iter().take(capacity) {
                 let affinity = self.affinity(known, &slot);
-                // `of_all` is true if this replica may run on any node. If even such a replica fits
-                // nowhere, the remaining ones cannot fit either, and the loop stops early.
+                // `of_all` is true if no volume or slot ties this replica to particular nodes. If
+                // such an unrestricted replica fits on no node, the remaining replicas will not fit
+                // either, so the loop can stop early.
                 let of_all = matches!((&affinity, &slot), (Affinity::Free(but), Slot::Number(_)) if but.is_empty());
                 let node = match (affinity, &slot) {
                     (Affinity::At(node, volume), _) => match self.obstacle_at_home(known, &node, used, &avoid) {
@@ -473,7 +480,7 @@ impl Core {
         }
     }
 
-    /// Returns the obstacle that keeps a service from running on a node.
+    /// Returns the reason, if any, why the service cannot run on a node.
     pub(super) fn obstacle(
         &self,
         known: &Known,
@@ -493,8 +500,8 @@ impl Core {
     fn tell_no_fit(&mut self, name: &str, text: Option<String>, wake: &mut Wake) {
         let watch = self.watches.entry(name.to_owned()).or_default();
         if text.is_some() {
-            // Nodes that refused an instance are skipped for a while. Retry as soon as the first of
-            // them may be asked again, or after the normal retry delay if that is sooner.
+            // A node that refused an instance is not asked again for a while. Retry when the first
+            // such pause ends, or after the normal retry delay if that is sooner.
             let again = watch.avoid.values().copied().min().unwrap_or(Ms::MAX);
             wake.at(again.min(self.now + NO_FIT_RETRY_MS));
         }
@@ -586,13 +593,13 @@ impl Core {
         });
         let unseen = rollout.is_none_or(|row| row.revision != known.service.revision);
         if unseen && step.state.is_some() {
-            // There is no rollout record for the service's current revision. Wait before creating
-            // one, because the node that updated the service also wrote a record, which may still
-            // be in transit.
+            // The service's current revision has no rollout record yet. The node that updated the
+            // service writes one too, and it may still be in transit. Wait for it before creating a
+            // record here.
             let changed_at = self.watches.get(&known.row.spec.name).map_or(now, |watch| watch.changed_at);
-            // If the rollout record is newer than our copy of the service, then the service update
-            // is what is missing. Wait longer in that case, because a network partition may be
-            // delaying it.
+            // If the rollout record is newer than our copy of the service, this node has missed a
+            // service update. Wait longer in that case, because a network partition may be delaying
+            // the update.
             let is_later = rollout.is_some_and(|row| row.generation > known.row.generation);
             let begins_at = changed_at + if is_later { ROLLOUT_AHEAD_MS } else { ROLLOUT_ROW_MS };
             if now < begins_at {
@@ -706,9 +713,9 @@ impl Core {
     }
 }
 
-/// Returns the replica slots whose last instance has exited and must not be restarted. Global
-/// services are excluded: their slots are tied to one node, so nothing needs to be remembered after
-/// that node leaves.
+/// Returns the replica slots whose last instance has exited and must not be restarted. The caller
+/// records them, so that they stay finished if their node leaves the mesh. Global services need no
+/// such record, because each of their slots disappears with its node.
 fn newly_done(
     known: &Known,
     slots: &BTreeMap<Slot, SlotView<'_>>,

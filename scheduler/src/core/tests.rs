@@ -921,8 +921,8 @@ fn old_instances_of_a_restarted_node_are_ignored_until_its_facts_arrive() {
     let row = crate::health::tests::row("i", "node1", Phase::Running);
     let service = spec("a:1", 1).accept().unwrap();
     let stands = |core: &Core| core.standing_of(&service, &row);
-    // Node 1's shoal process restarts without the node ever being marked down, so its instance
-    // stays in good standing.
+    // Restart node 1's shoal process without the node being marked down. Its instance must still
+    // count as running normally.
     core.handle(1, Event::Restarted(id(1)));
     assert_eq!(stands(&core), NodeEffect::Good);
     core.handle(2, Event::Member { node: id(1), liveness: NodeLiveness::Down });
@@ -931,8 +931,9 @@ fn old_instances_of_a_restarted_node_are_ignored_until_its_facts_arrive() {
     assert_eq!(stands(&core), NodeEffect::Lost);
     core.handle(5_100, Event::Facts(id(1), facts));
     assert_eq!(stands(&core), NodeEffect::Good);
-    // This time no `Facts` event follows the restart. The instance counts as lost only until the
-    // wait for that event times out.
+    // Take node 1 down and restart it, but do not send the `Facts` event that normally follows a
+    // restart. Its instance must count as lost until the wait for that event times out, and no
+    // longer.
     core.handle(5_200, Event::Member { node: id(1), liveness: NodeLiveness::Down });
     core.handle(5_300, Event::Restarted(id(1)));
     core.handle(5_300, Event::Member { node: id(1), liveness: NodeLiveness::Alive });
@@ -940,7 +941,7 @@ fn old_instances_of_a_restarted_node_are_ignored_until_its_facts_arrive() {
     core.handle(8_300, Event::Tick);
     assert_eq!(stands(&core), NodeEffect::Good);
     // Node 1 goes down and comes back without a restart, as after a network partition. Its instance
-    // is immediately in good standing again.
+    // must immediately count as running normally again.
     core.handle(8_400, Event::Member { node: id(1), liveness: NodeLiveness::Down });
     core.handle(9_000, Event::Member { node: id(1), liveness: NodeLiveness::Alive });
     assert_eq!(stands(&core), NodeEffect::Good);
@@ -965,8 +966,9 @@ fn instance_rows_from_read_only_nodes_are_ignored() {
     sim.broadcast(|_| Event::Readers(BTreeSet::from([reader()])));
     sim.broadcast(|_| Event::Member { node: reader(), liveness: NodeLiveness::Alive });
     let true_row = sim.cores[0].as_ref().unwrap().instances().next().unwrap().clone();
-    // Forge a duplicate instance on the read-only node. Its id "0" makes it look older than the
-    // real instance, so the real one would be stopped if the forgery were trusted.
+    // Forge a second instance of the same replica on the read-only node. Of two duplicates the
+    // older one is kept, and the id "0" makes the forgery look older. The real instance would
+    // therefore be stopped if the scheduler trusted the forgery.
     let row = InstanceRow { id: "0".to_owned(), node: reader(), ..true_row };
     sim.broadcast(|_| Event::Instance(Box::new(row.clone())));
     sim.run(20_000);

@@ -18,8 +18,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// older shoal release may have a container subnet in this range. Addresses in such a subnet are
 /// not given to services.
 pub const NETWORK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 223, 0, 0), 16);
-/// The 16-bit subnet id that selects the /64 for services' virtual addresses within the mesh's IPv6
-/// /48. It cannot collide with a node's subnet, because those have ids below 0x1000.
+/// The subnet id that is appended to the mesh's IPv6 /48 prefix to form the /64 for services'
+/// virtual addresses. It cannot collide with a node's subnet, because nodes use ids below 0x1000.
 const NETWORK6: u16 = 0xffff;
 
 /// Maps each virtual address of a service to the instance addresses, of the same IP version, over
@@ -78,16 +78,17 @@ pub fn all<'a>(
             continue;
         }
         let backends = table.services.get(&row.spec.name).map(Vec::as_slice).unwrap_or_default();
-        // Use an IP version only if every instance has an address of that version. Clients prefer
-        // IPv6, so if only some instances had an IPv6 address, the others would get no connections.
+        // Collect one IPv4 or IPv6 address per instance, or `None` if some instance has no address
+        // of that version. A service gets a virtual IPv6 address only if all its instances have
+        // IPv6. Clients prefer IPv6, so instances without it would otherwise get no connections.
         let of_all = |ipv4: bool| -> Option<BTreeSet<IpAddr>> {
             let of = |addresses: &[IpAddr]| {
                 addresses.iter().copied().find(|address| address.is_ipv4() == ipv4 && is_reachable(address))
             };
             backends.iter().map(|backend| of(&backend.addresses)).collect()
         };
-        // An instance on the host network or a private network has no overlay address, so its
-        // service gets no virtual address.
+        // If an instance uses the host network or a private network, it has no IPv4 address on the
+        // overlay network. Its service then gets no virtual address.
         let Some(four) = of_all(true) else { continue };
         let mut endpoint = Endpoint::from([(own.into(), four)]);
         if let Some(six) = of_all(false).filter(|six| !six.is_empty()) {

@@ -16,7 +16,8 @@ pub struct Names {
     /// Maps each unqualified DNS name, such as `web`, to the domain of its service's stack, such as
     /// `shop.mesh`. The value is empty for a service outside any stack.
     ///
-    /// For containers of other stacks, the host's DNS servers take precedence for such a name.
+    /// When a container of another stack looks up such a name, the host's DNS servers are asked
+    /// first.
     pub stacks: BTreeMap<String, String>,
 }
 

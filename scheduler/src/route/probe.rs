@@ -21,8 +21,9 @@ const LOST_MIN: usize = 3;
 /// A longer timeout, used instead of [`SILENT_MS`] for a node that has never replied, because that
 /// node may still be setting up its overlay device.
 const SILENT_NEW_MS: Ms = 3_000;
-/// The timeout and the number of lost pings after which MTU-sized packets count as blocked. Both
-/// are higher than for small pings, because a busy link drops large packets more often.
+/// Timeout after which MTU-sized packets to a node count as blocked. This timeout and the required
+/// number of lost pings are both higher than for small pings, because a busy link drops large
+/// packets more often.
 const SILENT_FULL_MS: Ms = 2_000;
 const LOST_FULL_MIN: usize = 6;
 /// On slow links, the timeout for declaring a path broken is extended to this many round-trip
@@ -35,8 +36,8 @@ const FLYING_MAX: usize = 16;
 /// Initial delay before a broken path is probed again. The delay doubles with each retry, up to the
 /// maximum returned by `Pace::of`.
 const RETRY_MS: Ms = 1_000;
-/// If `poll` is called more than this much too late, this process is assumed to have been
-/// suspended. Replies missed during that time are not held against the peers.
+/// If `poll` is called later than requested by more than this, the process is assumed to have been
+/// suspended. Ping replies missed during that time do not count as lost.
 const STALL_MS: Ms = 200;
 
 /// The priority of monitoring a node, which determines how often it is pinged.
@@ -73,11 +74,12 @@ pub struct Probe {
     pub to: Ipv4Addr,
     /// The ICMP sequence number, which the reply echoes.
     pub number: u16,
-    /// True for a packet of the largest size that the overlay carries.
+    /// True if the ping must be as large as the overlay network's MTU, to check that large packets
+    /// get through.
     pub full: bool,
 }
 
-/// Probe state for one node and one packet size.
+/// The state of the pings of one size (small or MTU-sized) to one node.
 #[derive(Debug, Clone, Default)]
 struct Lane {
     /// Sequence numbers and send times of unanswered pings, oldest first. A reply removes its own
@@ -89,7 +91,7 @@ struct Lane {
     /// Number of pings sent since the last reply.
     tries: usize,
     broken: bool,
-    /// Pause before the next request while the path is broken.
+    /// Delay before the next ping while the node is unreachable.
     retry_ms: Ms,
 }
 
@@ -149,8 +151,8 @@ struct Peer {
     full: Lane,
 }
 
-/// The node counts that determine probe intervals. Intervals grow with the mesh, so that each
-/// node's probe traffic stays constant.
+/// The numbers of nodes to be pinged, from which the ping intervals are computed. The intervals
+/// grow with these numbers, so that a node's total ping traffic stays constant in a larger mesh.
 #[derive(Debug, Clone, Copy)]
 struct Pace {
     routed: Ms,
@@ -238,8 +240,9 @@ impl Prober {
                 peer.small.again();
                 peer.full.again();
             } else if before.watch < target.watch && peer.path() != Path::Good {
-                // The peer has become more important, so ping it now. Until now it was pinged less
-                // often, and the last result may be stale.
+                // The peer now needs closer monitoring, and its last ping result was not good. That
+                // result may be stale because the peer was pinged less often until now, so ping it
+                // again immediately.
                 peer.small.again();
             }
             if before != *target {
@@ -270,7 +273,7 @@ impl Prober {
         }
     }
 
-    /// Updates the state of all paths and returns the requests to send now.
+    /// Updates each node's reachability and returns the pings to send now.
     pub fn poll(&mut self, now: Ms) -> Vec<Probe> {
         self.forgive_stall(now);
         let number = |count: usize| Ms::try_from(count).unwrap_or(Ms::MAX);
@@ -298,7 +301,7 @@ impl Prober {
         self.due_ms.unwrap_or(0)
     }
 
-    /// Returns the state of each path.
+    /// Returns each probed node with its reachability.
     pub fn paths(&self) -> impl Iterator<Item = (&NodeId, Path)> {
         self.peers.iter().map(|(node, peer)| (node, peer.path()))
     }
@@ -390,7 +393,8 @@ mod tests {
         let _ = rig.run(600_000, None, |_| false);
         let healed = rig.run(10_000, Some(Path::Good), |_| true).expect("healed");
         assert!(healed <= 4_500, "{healed}");
-        // A port that is closed from the start takes longer to detect.
+        // If a peer has never answered a ping, the longer timeout `SILENT_NEW_MS` applies before it
+        // counts as unreachable.
         let noticed = Rig::new(Watch::Routed).run(10_000, Some(Path::Silent), |_| false).expect("noticed");
         assert!((SILENT_NEW_MS..=4_000).contains(&noticed), "{noticed}");
     }
@@ -420,7 +424,8 @@ mod tests {
         let mut rig = Rig::new(Watch::Routed);
         let _ = rig.run(5_000, None, |_| true);
         for _ in 0..10 {
-            // The node is suspended with requests in flight, and their answers are lost.
+            // Send pings that get no reply, then jump 30 s ahead as if this process had been
+            // suspended. The missed replies must not mark the peer as unreachable.
             let _ = rig.run(900, None, |_| false);
             assert_ne!(rig.path(), Path::Silent);
             rig.now += 30_000;
@@ -437,7 +442,8 @@ mod tests {
         assert_eq!(rig.run(60_000, Some(Path::Silent), |_| true), None);
         let noticed = rig.run(10_000, Some(Path::Silent), |_| false).expect("noticed");
         assert!(noticed <= 1_500, "{noticed}");
-        // When the node returns, it is probed without waiting for the retry delay.
+        // Leave the peer unreachable for an hour, so that the delay between retries grows. When its
+        // shoal process comes back, the peer must be pinged immediately anyway.
         let _ = rig.run(3_600_000, None, |_| false);
         rig.prober.update(&targets(Watch::Routed));
         assert!(rig.run(1_000, Some(Path::Good), |_| true).is_some_and(|ms| ms <= 100));

@@ -62,8 +62,9 @@ pub fn standing<'a>(
     let lives = move |row: &&InstanceRow| {
         let given_up = |node: &&Node| match node.liveness {
             NodeLiveness::Left => true,
-            // A node marked down is dead only if its host does not answer pings either. If only its
-            // shoal process has stopped, its containers keep serving.
+            // A node that is marked down counts as dead only if its host does not answer pings
+            // either. If the host answers, only the shoal process may have stopped, and the
+            // containers can keep serving.
             NodeLiveness::Down => !node.answers(),
             NodeLiveness::Alive | NodeLiveness::Suspect => false,
         };

@@ -60,7 +60,8 @@ fn late_facts_do_not_restore_a_removed_node() {
     sim.broadcast(|_| Event::Facts("never named".to_owned(), late.clone()));
     sim.run(LISTEN_FIRST_MS + 1_000);
     assert_eq!(sim.cores[0].as_ref().unwrap().nodes().count(), 2);
-    // If the unknown node joins later, the `NodeFacts` that it sent earlier are used.
+    // Let the previously unknown node join the mesh. The scheduler must use the description
+    // (`NodeFacts`) that the node sent before it was a member.
     sim.broadcast(|_| Event::Member { node: "never named".to_owned(), liveness: NodeLiveness::Alive });
     sim.run(1_000);
     assert!(sim.cores[0].as_ref().unwrap().nodes().any(|node| node.id == "never named" && node.facts.v == 1));
@@ -127,8 +128,8 @@ fn cause_is_reported_once_with_a_count_until_resolved() {
     sim.put_service(spec("a:1", 3), 2, Some(spec("crash:1", 3)));
     sim.run(30_000);
     assert_eq!(causes(&sim), []);
-    // Request more memory than any node has. This must be reported first, as a permanent problem,
-    // even though instances crashed earlier.
+    // Make the service request more memory than any node has. This must be reported as a permanent
+    // problem, and must be listed before the earlier crashes.
     let mut large = spec("crash:2", 3);
     sim.put_service(large.clone(), 3, None);
     sim.run(10_000);
@@ -182,8 +183,8 @@ fn permanent_failures_are_distinguished_from_transient_ones() {
     let seen = Observed::NoImage { kind: None, message: "connection refused".to_owned() };
     assert!(!fail(&mut sim, seen)[0].hopeless, "a registry that does not answer may do so later");
     sim.run(10_000);
-    // The registry denied only one of the two nodes. The failure is not permanent, because the
-    // other node may have valid credentials.
+    // Only one of the two nodes has been denied access by the registry so far. The failure must not
+    // count as permanent, because the other node may have valid credentials.
     let denied = || Observed::NoImage { kind: Some(FailureKind::RefusedLogin), message: "denied".to_owned() };
     assert!(!fail(&mut sim, denied())[0].hopeless);
     sim.run(30_000);
@@ -207,7 +208,8 @@ fn drain_preview_predicts_moves() {
         one.why.as_deref(),
         Some("0/3 nodes fit web: 2 short of memory (need 3GiB, best free 1GiB), 1 draining")
     );
-    // The mesh has capacity for one more replica, so only one of a node's two replicas can move.
+    // The other nodes have capacity for only one more replica. If a node with two replicas is
+    // drained, only one of them can move.
     let mut small = spec("a:2", 6);
     small.template.container.resources.reservations.memory_bytes = 2 << 30;
     sim.put_service(small, 2, Some(spec("a:1", 3)));

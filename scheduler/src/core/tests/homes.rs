@@ -286,8 +286,8 @@ fn replica_on_the_volume_home_survives_a_partition() {
         sim.run(5_000);
         sim.put_service(with_volume("a:1", 1), 1, None);
         sim.run(10_000);
-        // In this simulation both sides of the partition share the volume ownership records, so
-        // only the first side's claim to the volume succeeded.
+        // In this simulation, all nodes share one map of volume owners, even across the partition.
+        // Only the side that claimed the volume first could therefore take it.
         assert!(sim.running.len() <= 2);
         sim.reachable = Box::new(|_, _| true);
         sim.broadcast(|_| Event::Member { node: id(0), liveness: NodeLiveness::Alive });
@@ -317,13 +317,13 @@ fn a_node_of_an_older_build_gets_no_slot_with_a_volume_and_keeps_what_it_has() {
         let mut sim = Sim::new(3, seed);
         sim.run(1_000);
         (0..2).for_each(|n| tell_volumes(&mut sim, n, None));
-        // Disable the schedulers of nodes 0 and 1. They stand for an older shoal release, whose
-        // scheduler this test cannot simulate.
+        // Nodes 0 and 1 represent nodes with an older shoal release. Disable their schedulers,
+        // because this test cannot simulate the older scheduler.
         (sim.cores[0], sim.cores[1]) = (None, None);
         let home = settled(&mut sim);
         assert_eq!(home, 2, "seed {seed}");
-        // Second case: the replica already runs on a node with an older shoal release, and that
-        // node then goes down to be upgraded.
+        // Test a second scenario: the replica already runs on a node with an older shoal release,
+        // and that node then goes down to be upgraded.
         let mut row = crate::health::tests::row("0", &id(0), Phase::Running);
         row.service_id = "sid".to_owned();
         row.revision = with_volume("a:1", 1).accept().unwrap().revision;
@@ -353,8 +353,8 @@ fn the_node_of_a_running_replica_becomes_the_home_after_the_upgrade() {
     let seen =
         |id: &str| Observed::Running { container: format!("c{id}"), health: Default::default(), addresses: vec![] };
     for (n, id) in &instances {
-        // Deliver the event directly, so that it arrives before the `ContainersListed` event that
-        // `restart` has queued.
+        // Pass the container's state to the scheduler directly instead of queueing it. It must
+        // arrive before the `ContainersListed` event, which `restart` has already queued.
         let event = Event::Container { id: id.clone(), seen: seen(id) };
         sim.cores[*n].as_mut().unwrap().handle(sim.now, event);
     }

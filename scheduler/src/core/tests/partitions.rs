@@ -191,8 +191,9 @@ fn majority_deploy_wins_after_a_partition_and_is_rebalanced() {
         sim.put_service(spec("old", 5), 1, None);
         sim.run(10_000);
         cut(&mut sim, 4);
-        // Both sides of the partition edit the service. The isolated node's version has the higher
-        // generation, as if edited twice, so the replicated table initially picks it as the winner.
+        // Edit the service on both sides of the partition. Give the isolated node's version the
+        // higher generation, as if it had been edited twice. The replicated table prefers the
+        // higher generation, so it initially picks that version.
         let version = |sim: &Sim, n: usize, image: &str, generation| {
             let core = sim.cores[n].as_ref().unwrap();
             let mut row = core.service("web").unwrap().0.clone();
