@@ -97,7 +97,9 @@ fn switched(definition: &Command, words: Vec<OsString>) -> Vec<OsString> {
             let ends = text == "--"
                 || match below {
                     Some(below) => below.map(|below| command = below).is_none(),
-                    // Arguments after the image belong to the container's command.
+                    // For a command such as `run`, stop at the first positional argument (the
+                    // image). The arguments after it belong to the container's command and must not
+                    // be rewritten.
                     None => command.get_positionals().last().is_some_and(Arg::is_trailing_var_arg_set),
                 };
             out.push(word);
@@ -139,7 +141,7 @@ fn command_start(definition: &Command, words: &[OsString]) -> Option<usize> {
         let word = words.get(at)?.to_str()?;
         at += 1;
         if word == "--" {
-            // The user has already ended the flags with `--`.
+            // The command line already contains `--`, so there is no need to insert one.
             return None;
         }
         if word.len() > 1 && word.starts_with('-') {
@@ -172,7 +174,8 @@ pub(crate) fn takes_the_next(definition: &Command, command: &Command, word: &str
     while let Some(letter) = letters.next() {
         let arg = find(&|arg: &Arg| arg.get_short_and_visible_aliases().is_some_and(|all| all.contains(&letter)))?;
         if takes_a_value(arg) {
-            // Any remaining letters are the value, as in `-eA=b`.
+            // This short flag takes a value. If more characters follow it, as in `-eA=b`, they are
+            // the value. Otherwise the next argument is.
             return Some(letters.as_str().is_empty());
         }
     }

@@ -21,8 +21,8 @@ const BYTES_MAX: u64 = 1 << 20;
 /// determines where `config.toml` is read from.
 const NOT_HERE: [&str; 3] = ["root", "help", "version"];
 
-/// The configured default of one flag, with one element for each time the flag is added to the
-/// command line: `Some(value)` adds `--flag=value`, and `None` adds a bare `--flag`. A boolean flag
+/// The default for one flag from `config.toml`. Each element adds the flag to the command line
+/// once: `Some(value)` adds `--flag=value`, and `None` adds a bare `--flag`. A boolean flag that is
 /// set to `false` has no elements.
 type Values = Vec<Option<String>>;
 

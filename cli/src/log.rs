@@ -163,7 +163,8 @@ impl Log {
 fn put(file: &mut Option<BoundedFile>, line: &str) {
     match file.as_mut().map(|file| file.write(line)) {
         None => eprintln!("{line}"),
-        // A new log file was opened: redirect stderr, so that panics and fatal errors go there too.
+        // The log was rotated to a new file. Point stderr at that file, so that panics and fatal
+        // errors are written to it too.
         Some(Ok(Some(file))) => drop(nix::unistd::dup2_stderr(file)),
         Some(_) => {}
     }
@@ -315,7 +316,8 @@ where
         for (name, value) in own.0 {
             match (name, value) {
                 ("message", Value::String(text)) => entry.message = text,
-                // Event fields override span fields of the same name.
+                // If an enclosing span has a field of the same name, replace it with the event's
+                // field.
                 (name, value) => {
                     entry.fields.retain(|(known, _)| *known != name);
                     entry.fields.push((name, value));

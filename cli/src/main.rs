@@ -2,7 +2,8 @@
 
 #![recursion_limit = "256"]
 
-// Declared first, so that its print macros shadow std's in all other modules.
+// Declare `output` first, so that its `println!` and related macros replace the standard ones in
+// all modules declared after it.
 #[macro_use]
 mod output;
 mod argv;
@@ -59,8 +60,9 @@ fn read(given: &[OsString]) -> (Vec<OsString>, Result<clap::ArgMatches, clap::Er
         let matches = definition.try_get_matches_from(line(&words));
         (words, matches)
     };
-    // First parse with a clap definition that contains only the requested subcommand, because that
-    // is ten times faster. On an error or a help request, parse again with all subcommands defined.
+    // First parse with a clap definition that contains only the requested subcommand, which is ten
+    // times faster than building the full definition. If that gives an error or a help request,
+    // parse again with the full definition.
     let name = argv::names(given).next();
     match commands::all().find(|command| Some(command.name) == name).map(|command| by(program([command].into_iter()))) {
         Some((words, Ok(matches))) => (words, Ok(matches)),

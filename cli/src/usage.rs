@@ -231,7 +231,8 @@ mod tests {
         assert!(verb.contains("every node is a manager") && !verb.contains("'rm'"), "{verb}");
         let flag = said(&["shoal", "service", "update", "--env", "A=1", "web"]);
         assert!(flag.contains("'--env-add'") && !flag.contains("--env-rm'"), "{flag}");
-        // Misspell each subcommand and flag by appending a letter.
+        // Walk the tree of commands, and misspell each subcommand and flag by appending a letter to
+        // it.
         fn look(command: &clap::Command, path: &[String]) {
             for below in command.get_subcommands() {
                 let path = [path, &[below.get_name().to_owned()]].concat();

@@ -16,9 +16,9 @@ pub(crate) const SPAWNING_COMMANDS: [&str; 5] = ["create", "run", "exec", "resto
 /// Protects the runtime's executable from being overwritten by a container (CVE-2019-5736), if any
 /// argument is one of [`SPAWNING_COMMANDS`]. Returns `true` if the executable is now protected.
 ///
-/// This runs before argument parsing because, as a fallback, the protection re-executes the
-/// runtime, and any earlier work would be done twice. Errors are ignored here because `dispatch`
-/// tries again and reports them.
+/// The protection may have to re-execute the runtime, so it is applied before the arguments are
+/// parsed, to avoid doing that work twice. Errors are ignored here, because `dispatch` tries again
+/// and reports them.
 fn protect_early(words: &[OsString]) -> bool {
     words.iter().any(|word| SPAWNING_COMMANDS.iter().any(|sender| word == sender))
         && runtime::host::seal::ensure(words).is_ok()
@@ -82,7 +82,8 @@ impl Global {
                         other => return Err(Failure::usage(format!("invalid rootless: {other:?}"))),
                     }
                 }
-                // Older callers pass the path of CRIU here. The value is ignored.
+                // Accept the obsolete `--criu PATH` flag, which older callers still pass, and
+                // ignore its value.
                 Arg::Long("criu") => {
                     let _ = parser.value()?;
                     global.criu = true;

@@ -33,8 +33,9 @@ static MEMORY: OneThread = OneThread::new();
 extern "C" fn main(count: std::ffi::c_int, words: RawArgv) -> std::ffi::c_int {
     runtime::host::sys::process::begin();
     std::panic::set_hook(Box::new(|defect| {
-        // Exit here instead of letting the panic call abort(3). This process may be pid 1 of a
-        // container, and pid 1 ignores SIGABRT, so abort(3) would end in a misleading crash.
+        // Exit directly instead of letting the panic call abort(3). This process may be pid 1 of a
+        // container, and pid 1 ignores SIGABRT. abort(3) would then kill the process with a
+        // different signal, which would hide the real cause.
         eprintln!("shoal-runtime: please report this defect: {defect}");
         runtime::host::sys::clone::exit_now(DEFECT)
     }));

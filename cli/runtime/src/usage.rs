@@ -333,8 +333,9 @@ impl Usage {
             }
             (true, Some(value)) => plain.push(joined(&long_word, value)),
             (false, None | Some(b"true" | b"1" | b"t" | b"T" | b"TRUE" | b"True")) => plain.push(long_word),
-            // Treat `--flag=false` as if the flag were absent. Only `--no-new-privs=false` is kept,
-            // because it overrides the value in config.json.
+            // Treat `--flag=false` as if the flag were absent. The exception is
+            // `--no-new-privs=false`, which is passed on because it must override a `true` in
+            // config.json.
             (false, Some(b"false" | b"0" | b"f" | b"F" | b"FALSE" | b"False")) => {
                 if *long == "no-new-privs" {
                     plain.push(joined(&long_word, b"false"));

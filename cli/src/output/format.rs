@@ -77,8 +77,9 @@ impl Format {
                 let template = Template::parse(columns)?;
                 let mut headings: serde_json::Map<String, Value> =
                     all.iter().chain(known).map(|(field, heading)| ((*field).to_owned(), (*heading).into())).collect();
-                // For a column such as `{{.Label "tier"}}`, the heading is the label key (`tier`).
-                // To get this, map every label key to itself in the heading row.
+                // For a column such as `{{.Label "tier"}}`, the heading must be the label's key,
+                // `tier`. The heading row is rendered with the same template as the data, so give
+                // it a label map in which every key maps to itself.
                 let labels = rows.iter().filter_map(|row| row[LABEL].as_object()).flat_map(|labels| labels.keys());
                 headings.insert(LABEL.to_owned(), labels.map(|key| (key.clone(), Value::from(key.as_str()))).collect());
                 let split = |text: &str| text.split('\t').map(str::to_owned).collect::<Vec<_>>();

@@ -273,8 +273,8 @@ type Parts = std::iter::Peekable<std::vec::IntoIter<Part>>;
 /// Parses template nodes up to the next `{{end}}` or `{{else}}`. Returns the nodes and the keyword
 /// that ended them, or `None` at the end of the input.
 ///
-/// For `{{else if}}` and `{{else with}}`, the returned keyword is `else-chain`, and the `if` or
-/// `with` block is appended as the last node.
+/// `{{else if}}` and `{{else with}}` are reported as the keyword `else-chain`. The nested `if` or
+/// `with` block is then the last of the returned nodes.
 fn block(parts: &mut Parts, depth: usize) -> Result<(Vec<Node>, Option<String>), TemplateError> {
     if depth > DEPTH_MAX {
         return error("blocks nest too deep");

@@ -73,7 +73,8 @@ impl Flags {
             preserve_fds: self.preserve_fds,
             ..Self::default()
         };
-        // Disable sd_notify: one container must not report readiness for the whole batch.
+        // Do not forward sd_notify messages in a batch. Otherwise the first container to become
+        // ready would tell systemd that the whole batch is ready.
         one.request(context).map(|request| Request { notify: None, ..request })
     }
 

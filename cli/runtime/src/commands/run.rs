@@ -38,8 +38,8 @@ pub(crate) fn run(context: &Context<'_>, parser: Parser) -> Result<u8, Failure> 
     }
     let launched = launch::launch(&request, &prepared, console, false)?;
     launched.warnings.iter().for_each(|warning| context.log.warn(warning));
-    // Report the runtime's own pid to systemd as `MAINPID`. In the foreground, the runtime lives
-    // exactly as long as the container.
+    // If systemd expects notifications, report the runtime's own pid as the service's `MAINPID`.
+    // This is accurate because a runtime in the foreground runs for as long as the container does.
     let main = if launched.record.notify.is_some() { std::process::id() } else { 0 };
     let notify = match notify::Relay::listen(&launched.directory, &launched.record, main) {
         Ok(notify) => notify,
@@ -81,8 +81,9 @@ pub(crate) fn detached(context: &Context<'_>, request: &Request, prepared: &Prep
             relay
         }
         Err(error) => {
-            // Clean up only if the container still exists. Its state directory was unlocked while
-            // the hooks ran, so another command may have deleted it.
+            // Starting failed, so destroy the container, unless it is already gone. Its state
+            // directory was unlocked while the OCI hooks ran, so another command may have deleted
+            // it in the meantime.
             if launched.directory.lock_again().unwrap_or(false) {
                 let _ = delete::destroy(launched.directory, &launched.record);
             }

@@ -73,7 +73,7 @@ pub(crate) fn start(global: &Global, args: &StartArgs) -> Result<ExitCode, Error
     let config = container.record.config;
     let stdin = args.interactive && config.interactive;
     if active {
-        // Like docker, attach to a container that is already running.
+        // If the container is already running, just attach to it, as `docker start --attach` does.
         let launch = engine.attach(name, engine::own_streams(stdin, config.tty)).map_err(explain)?;
         return finish_foreign(&engine, launch, &AttachOptions { stdin, tty: config.tty, signals: true, detach_keys });
     }

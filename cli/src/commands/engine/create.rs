@@ -83,8 +83,9 @@ pub(crate) fn create(
             fetch(global, config, how.quiet).map_err(|error| guess(engine, config, error))?;
         }
         if how.replace && !config.name.is_empty() {
-            // For `--replace`, validate the new configuration first, so that an invalid one does
-            // not cause the old container to be removed. The old container's volumes are kept.
+            // With `--replace`, validate the new configuration before removing the old container.
+            // An invalid configuration then leaves the old container in place. The old container's
+            // volumes are never removed.
             engine.check(config).map_err(fail)?;
             match engine.remove(&config.name, true, false) {
                 Ok(()) | Err(EngineError::NoSuchContainer { .. }) => {}

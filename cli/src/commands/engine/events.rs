@@ -113,7 +113,7 @@ fn fits(event: &Event, filters: &[(&str, &str)]) -> bool {
         }
         "event" => event.action == value || event.action.split(':').next() == Some(value),
         "image" if event.kind == "image" => {
-            // Match the event's ID or its `name` attribute.
+            // An `image` filter matches an image event by the image's ID or by its name.
             event.id == value || event.attributes.get("name").is_some_and(|name| name == value)
         }
         "image" => event.attributes.get("image").is_some_and(|image| image == value),
@@ -140,7 +140,8 @@ fn print(event: &Event, format: Option<&str>, template: Option<&Template>) -> Re
     });
     match (format, template) {
         (_, Some(template)) => {
-            // Docker capitalizes these fields in templates, but not in JSON output.
+            // Add capitalized copies of these fields. Docker's templates use names such as
+            // `{{.Status}}`, while its JSON output uses `status`.
             for (field, name) in
                 [("Status", "status"), ("From", "from"), ("Scope", "scope"), ("Time", "time"), ("TimeNano", "timeNano")]
             {

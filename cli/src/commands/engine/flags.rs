@@ -61,7 +61,8 @@ impl Common {
         config.init |= init;
         config.read_only |= read_only;
         if let Some(driver) = log_driver.as_ref().filter(|driver| **driver != config.logging.driver) {
-            // Options are specific to a driver, so reset them when the driver changes.
+            // Log options are specific to a log driver, so discard the old options when the driver
+            // changes.
             config.logging = LogConfig { driver: driver.clone(), ..LogConfig::default() };
         }
         config.logging.options.extend(pairs(log_opt));
@@ -644,7 +645,8 @@ mod tests {
             let words: Vec<&str> = body.split([' ', '"', '\'', '=']).collect();
             let uses = |spelling: &String| match spelling.strip_prefix("--") {
                 Some(_) => words.contains(&spelling.as_str()),
-                // A short flag may be combined with others, as in `-it`.
+                // A short flag may be grouped with others, as in `-it`, so look for its letter in
+                // each group of short flags.
                 None => words.iter().any(|word| {
                     let cluster =
                         word.strip_prefix('-').filter(|letters| letters.bytes().all(|byte| byte.is_ascii_alphabetic()));

@@ -119,9 +119,9 @@ pub(crate) fn unpause(global: &Global, args: &UnpauseArgs) -> Result<ExitCode, E
     })
 }
 
-/// After a successful `rm -f`, shoal scans for orphaned container directories only if at most this
-/// many containers remain. The scan visits every container, so larger hosts rely on
-/// `container prune` instead.
+/// After a successful `rm -f`, shoal looks for leftover container directories only if at most this
+/// many containers remain. The search visits every container and would be too slow on larger hosts,
+/// where `container prune` does this cleanup instead.
 const SWEPT_ALONG_MAX: usize = 16;
 
 pub(crate) fn rm(global: &Global, args: &RmArgs) -> Result<ExitCode, Error> {
@@ -131,7 +131,8 @@ pub(crate) fn rm(global: &Global, args: &RmArgs) -> Result<ExitCode, Error> {
         Err(error) => {
             whole.store(false, Ordering::Relaxed);
             if args.force && matches!(error, EngineError::NoSuchContainer { .. }) {
-                // Like docker, print the error but exit successfully.
+                // With `--force`, a missing container is not a failure. Like docker, print the
+                // error but exit with code 0.
                 explain(error).report();
                 Ok(None)
             } else {
@@ -140,9 +141,9 @@ pub(crate) fn rm(global: &Global, args: &RmArgs) -> Result<ExitCode, Error> {
         }
         Ok(()) => Ok(Some(name.to_owned())),
     })?;
-    // Scan for orphaned directories only if a removal failed or few containers remain. The scan
-    // visits every container, so running it on each `rm -f` would make removing N containers take
-    // O(N²) time.
+    // `rm -f` also removes leftover container directories, but only if a removal failed or few
+    // containers remain. The search visits every container. If it always ran, removing N containers
+    // one by one would take O(N²) time.
     if args.force && (!whole.load(Ordering::Relaxed) || engine.ids().map_err(explain)?.len() <= SWEPT_ALONG_MAX) {
         // Remove orphaned container directories left by killed commands.
         engine.sweep_folders().map_err(explain)?;

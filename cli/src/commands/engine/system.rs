@@ -170,8 +170,8 @@ pub(crate) fn boot(global: &Global, _args: &BootArgs) -> Result<ExitCode, Error>
         let wanted = match container.record.config.restart_policy {
             RestartPolicy::Always => true,
             RestartPolicy::UnlessStopped => !state.stopped_by_hand,
-            // Do not start these containers at boot. As in Docker, the `on-failure` policy does not
-            // treat a host reboot as a failure.
+            // Like Docker, do not start containers with the restart policy `no` or `on-failure` at
+            // boot. A host reboot does not count as a failure of the container.
             RestartPolicy::OnFailure { .. } | RestartPolicy::No => false,
         };
         if container.record.config.remove && state.status == Status::Exited {

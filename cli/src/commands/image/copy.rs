@@ -89,10 +89,10 @@ pub(crate) fn run(global: &Global, args: &Args) -> Result<ExitCode, Error> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns an error if `--creds` would be sent to both the source and the destination registry and
-/// they differ, because that would leak one registry's password to the other.
+/// Returns an error if `--creds` would be sent to two different registries, the source and the
+/// destination. That would leak one registry's password to the other.
 ///
-/// `from_own` and `to_own` are `true` if `--src-creds` and `--dest-creds`, respectively, were
+/// `from_own` is `true` if `--src-creds` was given, and `to_own` is `true` if `--dest-creds` was
 /// given.
 pub(crate) fn one_side(
     registry: &RegistryArgs,

@@ -55,10 +55,11 @@ fn remove(global: &Global, store: &Store, text: &str, force: bool) -> Result<(),
     }
 }
 
-/// Removes `image` and the other stored manifests and indexes that have the same image ID.
+/// Removes `image` from the store, together with other stored manifests and indexes that have the
+/// same image ID.
 ///
-/// `by_id` is `true` if the user referred to the image by its ID. If it is `false`, the other
-/// manifests and indexes are kept when a tag or digest reference still points to them.
+/// `by_id` is `true` if the user named the image by its ID. If the user gave a name instead, the
+/// other manifests and indexes are kept as long as a tag or digest reference points to them.
 fn remove_all(global: &Global, store: &Store, image: &ImageRecord, by_id: bool, force: bool) -> Result<(), Error> {
     let same = |other: &ImageRecord| other.id == image.id && other.target.digest != image.target.digest;
     let others: Vec<ImageRecord> = store.images()?.into_iter().filter(same).collect();
@@ -75,8 +76,8 @@ fn remove_all(global: &Global, store: &Store, image: &ImageRecord, by_id: bool, 
     for name in &image.names {
         println!("Untagged: {}", name.familiar());
     }
-    // `forget_seen` removes only the tags that the image had when it was read above. A tag that
-    // another process has added since then is kept.
+    // `forget_seen` removes only the tags that an image had when this command looked it up. If
+    // another process has added a tag since then, that tag is kept.
     for other in others.iter().filter(|other| !named(other)) {
         store.forget_seen(other)?;
     }

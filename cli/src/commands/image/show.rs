@@ -55,7 +55,8 @@ pub(crate) fn document(store: &Store, image: &ImageRecord) -> Result<Value, Erro
     let digests: Vec<String> = image.digests.iter().map(Reference::familiar).collect();
     let mut run = serde_json::to_value(&config.config)?;
     if let Value::Object(fields) = &mut run {
-        // Docker includes these fields even when they are empty.
+        // Add these fields if the image config lacks them, because `docker image inspect` prints
+        // them even when they are empty.
         for (key, empty) in [
             ("User", json!("")),
             ("Env", json!([])),

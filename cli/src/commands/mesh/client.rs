@@ -93,7 +93,8 @@ impl Client {
         self.follow_since(path, "", each)
     }
 
-    /// Like [`Client::follow`], but starts after the event `last_id`.
+    /// Like [`Client::follow`], but asks the node for the events that come after the event with the
+    /// ID `last_id`.
     pub(crate) fn follow_since(
         &self,
         path: &str,

@@ -443,7 +443,8 @@ fn mirrors(views: &[MirrorView], nodes: &[NodeView]) -> Check {
 /// passed check if all members are alive.
 fn reach(members: &[Member]) -> Vec<Check> {
     let silent = members.iter().filter(|member| !member.is_self && member.liveness != Liveness::Alive);
-    // If no other member responds, this host may be at fault, so do not suggest evicting them.
+    // If no other member responds, the problem is probably on this host. In that case, remove the
+    // suggestion to evict the silent members from the hints.
     let alone = !members.iter().any(|member| !member.is_self && member.liveness == Liveness::Alive);
     let checks: Vec<Check> = silent
         .map(|member| {

@@ -138,8 +138,11 @@ pub(crate) fn watch(global: &Global, watch: &Watch) -> Result<ExitCode, Error> {
 struct Printed {
     /// Hash of the last line printed for each key.
     keys: BTreeMap<String, u64>,
-    /// Previously printed keys that the node has not resent since its `reset` event. The `synced`
-    /// event ends the resend, and any key still in this set is then reported as deleted.
+    /// Keys that were printed before the node restarted and that the node has not sent again yet.
+    ///
+    /// After a restart, the node sends a `reset` event, then all current keys, then a `synced`
+    /// event. A key that is still in this set at `synced` no longer exists and is reported as
+    /// deleted.
     unsure: Option<BTreeSet<String>>,
 }
 

@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 /// Returns the service volumes stored only on `node`, according to the mesh's records and, if it is
 /// reachable, the node itself.
 pub(crate) fn volumes(client: &Client, node: &str) -> Result<Vec<String>, Error> {
-    // If the lookup fails, report no volumes: a member that has never published its node record
-    // cannot have run any services.
+    // If the node cannot be looked up, report no volumes. The lookup fails for a member that has
+    // never published its description, and such a member cannot have run any services.
     let Ok(view) = client.get::<NodeView>(&format!("/v1/nodes/{}", encode(node))) else { return Ok(Vec::new()) };
     let mut names: BTreeSet<String> = view.volumes.into_keys().collect();
     if let Ok(told) = client.get::<VolumesView>(&format!("/v1/volumes?node={}", encode(&view.id))) {

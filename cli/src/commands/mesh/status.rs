@@ -278,8 +278,8 @@ pub(crate) struct Events {
 
 /// Prints events until interrupted.
 pub(crate) fn events(global: &Global, events: &Events) -> Result<ExitCode, Error> {
-    // For `--past`, ask to resume after event ID 0. No event has that ID, and the node responds to
-    // an unknown ID by replaying all stored events.
+    // To get past events for `--past`, ask the node to resume after event ID 0. No event has that
+    // ID, and when the node gets an unknown ID, it replays all stored events.
     let since = if events.past { "0" } else { "" };
     Client::new(global, &events.at)?.follow_since("/v1/events", since, |kind, data| {
         if kind != "reset" {

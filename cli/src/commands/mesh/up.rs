@@ -115,8 +115,9 @@ pub(crate) fn run(global: &Global, up: Up) -> Result<ExitCode, Error> {
     protect_from_oom(NODE_OOM_SCORE);
     let journal = Arc::new(Journal::open(Clock::start(), &options.mesh.dir));
     let file = up.detached.then(|| options.mesh.dir.join(LOG));
-    // Declare the log guard before the tokio runtime, so that the guard is dropped last. Dropping
-    // the guard flushes the node's final log lines before the caller prints any error.
+    // Declare the log guard before the tokio runtime, so that it is dropped after the runtime.
+    // Dropping the guard flushes the log, so the node's last log lines appear before any error that
+    // the caller prints.
     let _log = global.log.begin_node(&journal, file.as_deref())?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let done = runtime.block_on(async {
@@ -184,8 +185,9 @@ fn keep(folder: &Path, kept: SavedSettings) {
 async fn keep_name(mesh: p2p::Mesh, mut name: String, folder: PathBuf, mut up: Up) {
     while let Ok(mut changes) = mesh.watch(Table::NODE).await {
         while let Some(change) = changes.recv().await {
-            // Recheck the name if this node's own record in the replicated table changed, or if the
-            // watch may have missed changes.
+            // Check whether the node's name has changed, unless this notification is about another
+            // node's row. That covers changes to this node's own row and notifications that changes
+            // were missed.
             let tells = !matches!(&change, Change::Row(row) if row.key.owner() != Some(mesh.id()));
             if tells
                 && let Ok(status) = mesh.status().await
@@ -348,8 +350,8 @@ fn detached(arguments: impl Iterator<Item = OsString>, token: Option<&str>) -> V
             _ => argument,
         })
         .collect();
-    // Add `--detached` even if there was no `--detach` flag to replace. The option may come from
-    // config.toml, and the child would otherwise read it there and detach again.
+    // Always pass `--detached` to the child process. If `detach` was set in config.toml instead of
+    // on the command line, the child would otherwise read that setting and detach again.
     if !arguments.iter().any(|argument| argument == "--detached") {
         arguments.push("--detached".into());
     }

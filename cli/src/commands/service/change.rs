@@ -185,7 +185,8 @@ pub(crate) fn update(global: &Global, update: Update) -> Result<ExitCode, Error>
         client.send("POST", &format!("{path}/new-volumes{query}"), &[])?.json()
     };
     if update.force_new_volume {
-        // Do a dry run first, so that an invalid request fails before anything is changed.
+        // `--force-new-volume` abandons the service's volumes after the update. Check with a dry
+        // run that this will be allowed, so that the command fails before it has changed anything.
         warn(&give_up("?dry_run=1")?);
     }
     let view = repeated(|| {
@@ -207,9 +208,9 @@ pub(crate) fn update(global: &Global, update: Update) -> Result<ExitCode, Error>
         return Ok(ExitCode::SUCCESS);
     }
     if update.force_new_volume {
-        // Abandon the old volumes only after the spec is updated. Abandoning them starts
-        // replacement instances, and those must already use the new spec (for example, a new
-        // placement constraint).
+        // Abandon the old volumes only now that the spec is updated. Abandoning them makes
+        // replacement instances start, and those must use the new spec, which may for example have
+        // a new placement constraint.
         let _ = give_up("")?;
     }
     println!("{name}");

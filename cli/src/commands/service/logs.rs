@@ -63,8 +63,8 @@ pub(crate) fn print(client: &Client, services: &[String], which: &LogOptions) ->
         })?;
         query.push_str(&format!("&since={time}"));
     }
-    // Like docker, treat any non-numeric value as "all". The limit applies only to the first poll,
-    // so instances that start later are shown in full.
+    // Like docker, show all lines if the value of `--tail` is not a number. The limit applies only
+    // to the first request, so that `--follow` shows the whole log of instances that start later.
     let tail = which.tail.parse::<usize>().map(|tail| format!("&tail={tail}")).unwrap_or_default();
     let (mut merge, mut places, mut told) = (Merge::default(), BTreeMap::new(), BTreeSet::new());
     let mut first = true;
@@ -85,8 +85,8 @@ pub(crate) fn print(client: &Client, services: &[String], which: &LogOptions) ->
                 merge.take(task, &mut places);
             }
         }
-        // When following, hold back new lines for one poll, in case another node still delivers
-        // older ones.
+        // With `--follow`, print the newest lines only after the next poll. Another node may still
+        // deliver older lines, which must be printed first.
         let lines = if which.follow { merge.settled() } else { merge.rest() };
         write(&lines, which)?;
         first = false;
@@ -120,8 +120,10 @@ struct Line {
     text: String,
 }
 
-/// Merges the logs of several instances in time order. Only the lines of the latest poll stay
-/// buffered, so memory use is at most a few megabytes per instance.
+/// Merges the logs of several instances in time order.
+///
+/// Only the lines from the latest poll are buffered, so memory use stays within a few megabytes per
+/// instance.
 #[derive(Debug, Default)]
 struct Merge {
     held: Vec<Line>,

@@ -360,7 +360,8 @@ fn follow_moves(client: &Client, node: &NodeView) -> Result<(), Error> {
             }
             return Ok(());
         }
-        // Ignore errors: the node may be restarting.
+        // If the request fails, skip this progress update and keep polling, because the node may
+        // just be restarting.
         if let Ok(copies) = client.get::<Vec<CopyState>>(&format!("/v1/volumes/{}/copies", encode(&node.id))) {
             let of_moves = || copies.iter().filter(|copy| left.contains(&copy.volume));
             let done = of_moves().map(|copy| copy.done).sum();

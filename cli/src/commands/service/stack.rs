@@ -231,8 +231,9 @@ fn steps(
             out.push(Step::Create(Box::new(spec)));
             continue;
         };
-        // Copy automatically assigned ports and the `--force` update counter from the deployed
-        // service. The compose file has neither, so the service would otherwise appear changed.
+        // Copy the automatically assigned ports and the counter of `--force` updates from the
+        // deployed service. A compose file contains neither, so without them an unchanged service
+        // would look changed and be redeployed.
         let before = &view.service.spec;
         spec.template.force = before.template.force;
         for port in spec.ports.iter_mut().filter(|port| port.published == 0) {

@@ -120,8 +120,8 @@ struct Progress {
     /// Maps each failure message already printed to how often that failure had occurred when it was
     /// printed.
     told: BTreeMap<String, usize>,
-    /// `true` once a poll has seen a rolling update in progress. Before that, a paused or
-    /// rolled-back state may be left over from an earlier update.
+    /// `true` once a poll has seen a rolling update in progress. Until then, a reported "paused" or
+    /// "rolled back" state may belong to an earlier update instead of the one being waited for.
     begun: bool,
     converged_since: Option<Instant>,
     paused_since: Option<Instant>,
@@ -173,8 +173,8 @@ impl Progress {
             _ => {}
         }
         let state = view.rollout.as_ref().map(|rollout| rollout.state);
-        // If the service is in its desired state and no update was seen running, a "paused" state
-        // is left over from an earlier update and is ignored.
+        // Ignore a "paused" state if it was left behind by an earlier update. That is the case if
+        // the service is in its desired state and no poll has seen an update in progress.
         let earlier = !self.begun && view.converged();
         if let Some(state @ (RolloutState::Paused | RolloutState::RollbackPaused)) = state.filter(|_| !earlier) {
             // Fail only if the paused state persists. Right after a change, the node may still
@@ -196,7 +196,8 @@ impl Progress {
                 .hint(format!("for details, run: shoal service ps --no-trunc {name}")));
         }
         match view.causes.iter().find(|cause| cause.hopeless) {
-            // Fail only if the cause persists: a rollback or a successful retry may still clear it.
+            // Report a permanent failure only after it has persisted for a while, because a
+            // rollback or a successful retry may still clear it.
             Some(cause) if lasts(&mut self.hopeless_since) => {
                 return Err(Error::new(format!("{name} cannot reach its desired state: {}", told(cause)))
                     .hint(format!("for details, run: shoal service explain {name}")));
@@ -264,8 +265,8 @@ fn progress(view: &ServiceView) -> String {
     if let Some(rollout) = view.rollout.as_ref().filter(|rollout| view.converged() || !is_over(rollout.state)) {
         line.push_str(&format!(", {}", state_word(rollout.state)));
     }
-    // Nodes that run an older version leave `causes` empty. In that case, print `no_fit`, the
-    // message that explains why a replica cannot be scheduled.
+    // Nodes with an older shoal version do not fill in `causes`. For those, print `no_fit` instead,
+    // which explains why a replica cannot be scheduled.
     if let Some(why) = view.no_fit.as_ref().filter(|_| view.causes.is_empty()) {
         line.push_str(&format!(", {why}"));
     }
@@ -311,7 +312,7 @@ mod tests {
     fn causes_are_printed_once_and_a_permanent_failure_stops_waiting() {
         let (mut progress, begun) = (Progress::new("web"), Instant::now());
         let at = |ms| begun + Duration::from_millis(ms);
-        // A crash is not permanent: the next attempt may succeed.
+        // Keep waiting after an instance has crashed, because its next start may succeed.
         let crash = view(1, None, json!([cause("exit code 3", false)]));
         let (news, verdict) = progress.look(&crash, at(0));
         assert_eq!(news, ["1/2 running", "failed on n1: exit code 3 (logs: shoal service logs web)"]);
@@ -322,7 +323,7 @@ mod tests {
         assert_eq!(news, ["failed 2 times, the last on n1: exit code 3"]);
         let (news, verdict) = progress.look(&crash, at(600_000));
         assert!(news.is_empty() && verdict.is_ok(), "{news:?}");
-        // A missing tag is a permanent failure.
+        // An image tag that does not exist is a permanent failure, because retrying cannot fix it.
         let missing = view(1, None, json!([cause("no such tag", true), cause("exit code 3", false)]));
         let (news, verdict) = progress.look(&missing, at(600_100));
         assert_eq!(news, ["failed on n1: no such tag"]);

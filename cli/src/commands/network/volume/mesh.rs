@@ -311,8 +311,8 @@ pub(crate) fn import(global: &Global, import: &Import) -> Result<ExitCode, Error
                 out.into_inner().map_err(io::IntoInnerError::into_error)?.end()
             };
             let sent = send();
-            // Read the reply even if sending failed: it explains why the peer closed the
-            // connection.
+            // Read the node's reply even if sending the archive failed. If the node closed the
+            // connection early, its reply says why.
             let done = talk.done();
             done.or_else(|said| if said.kind() == io::ErrorKind::Other { Err(said) } else { sent.and(Err(said)) })
                 .map_err(|error| Error::new(format!("failed to import into volume {volume} of {node}: {error}")))?;
