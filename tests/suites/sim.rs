@@ -86,14 +86,16 @@ fn deleted_rows_stay_deleted_after_a_month_offline() {
     checks::nothing_deleted_comes_back(&world, &[key].into()).unwrap();
     checks::roots_are_equal(&mut world).unwrap();
     assert!(world.agrees_on_liveness());
-    // All nodes now have the month-old tombstone, so it must have been garbage-collected.
+    // Every node has now received the deletion marker (tombstone), which is a month old. All nodes
+    // must therefore have garbage-collected it.
     let tombstones: usize =
         world.machines.iter().filter_map(|m| m.node.as_ref()).map(|n| n.replica().rows().tombstones()).sum();
     assert_eq!(tombstones, 0);
 }
 
-/// At most 3 of 100 three-second process pauses may get a node declared down. Such false positives
-/// matter because the node's replicas are then started a second time elsewhere.
+/// Checks that at most 3 of 100 three-second process pauses cause a node to be declared down. Such
+/// false alarms are costly, because the node's replicas are then started a second time on other
+/// nodes.
 #[test]
 fn three_second_stalls_rarely_mark_a_node_down_in_small_clusters() {
     for nodes in [2, 3, 5] {
@@ -111,7 +113,8 @@ fn three_second_stalls_rarely_mark_a_node_down_in_small_clusters() {
             wrong += usize::from(world.seen.iter().any(|seen| seen.liveness == Liveness::Down));
         }
         assert!(wrong <= 3, "{wrong} of 100 stalls of one of {nodes} nodes");
-        // A real failure is still detected within one heartbeat interval plus 3.4 seconds.
+        // Check that a node that really fails is still detected within one heartbeat interval plus
+        // 3.4 seconds.
         for _ in 0..10 {
             let wait = world.rng().below(1_500);
             world.run(wait);
@@ -128,7 +131,8 @@ fn three_second_stalls_rarely_mark_a_node_down_in_small_clusters() {
     }
 }
 
-/// The link between two of three nodes is broken, while the third reaches both.
+/// Breaks the connection between two of three nodes, while the third can reach both. This must
+/// cause only few table writes and must not delay the detection of a real failure.
 #[test]
 fn a_broken_link_causes_few_writes_and_does_not_delay_failure_detection() {
     let mut world = World::new(61, 3, 1, Profile::LAN);
@@ -153,9 +157,11 @@ fn a_broken_link_causes_few_writes_and_does_not_delay_failure_detection() {
     }
 }
 
-/// While a partition heals, nodes reappear one by one, and each changes the set of peers that the
-/// others should connect to. Nodes must wait for that set to stabilise instead of dialling every
-/// temporary choice.
+/// Checks that healing a partition opens few unnecessary connections.
+///
+/// The missing nodes reappear one by one, and each one changes the set of peers that the others
+/// should connect to. Nodes must wait for that set to stabilise instead of dialling after every
+/// change.
 #[test]
 fn healing_a_partition_creates_few_surplus_links() {
     let mut world = World::new(1, 50, 1, Profile::LAN);
@@ -174,9 +180,11 @@ fn healing_a_partition_creates_few_surplus_links() {
     assert!(after * 10 <= before * 22, "{after} ends of links, {before} before the cut");
 }
 
-/// After a power failure, a node's peers still hold dead connections to it. Most of them expect no
-/// heartbeats from that node, so they must detect the reboot from its updated entry in the
-/// replicated `node` table.
+/// Checks that a node's peers drop their dead connections to it after it reboots from a brief power
+/// failure.
+///
+/// Most peers expect no heartbeats from the node, so they cannot notice the outage directly. They
+/// must detect the reboot from the node's updated row in the replicated `node` table.
 #[test]
 fn stale_links_are_detected_after_a_brief_power_failure() {
     let mut world = World::new(71, 100, 1, Profile::LAN);

@@ -182,7 +182,8 @@ fn public_item(line: &str) -> Option<&str> {
     }
 }
 
-/// The compiler finds unused items that are private to a crate; this test finds public ones.
+/// Checks that every public item is used somewhere. The compiler warns only about unused items that
+/// are private to a crate.
 #[test]
 fn every_public_item_is_used() {
     let sources = sources();
@@ -246,7 +247,8 @@ const SYSTEM: &[&str] = &[
     "nix::",
     "rustix::",
     "tokio::",
-    // These project APIs count too, because they access the file system internally.
+    // These APIs of our own crates access the file system internally, so they count as calls to the
+    // operating system too.
     "Store::",
     "Contexts::host",
 ];

@@ -7,8 +7,10 @@ use p2p::table::{Key, Row, Table, codec};
 
 use super::world::World;
 
-/// Checks that no node-owned row is forged (invariant S2). The row's key and version must name the
-/// same existing node, and the version's restart counter must not exceed that node's real one.
+/// Checks that no row is forged in the tables where each row is owned by one node (invariant S2).
+///
+/// A row's key and its version must name the same node, and that node must exist. The restart
+/// counter in the version must not exceed the node's real one.
 ///
 /// # Errors
 /// Returns a description of the violation.
@@ -129,8 +131,9 @@ pub fn no_acknowledged_write_is_lost(world: &World) -> Result<(), String> {
         if known.contains(id) {
             continue;
         }
-        // A row lists only its last sixteen preceding writes, so an older write can be missing from
-        // `known`. Check whether a chain of overwrites leads from it to a known write.
+        // A row's version lists only the last sixteen writes that it replaced, so an older write
+        // can be missing from `known` without being lost. Check whether it was overwritten by a
+        // chain of writes that ends in a known one.
         let descends = descended(world, *id, &known);
         if !descends {
             return Err(format!(

@@ -50,8 +50,8 @@ fn percentile(values: &mut [u64], of_hundred: usize) -> u64 {
 fn settled(seed: u64, count: usize, sites: usize, profile: Profile) -> World {
     let mut world = World::new(seed, count, sites, profile);
     world.start_all();
-    // Run until the cluster is idle. During the first 30 s, nodes may still write to the table to
-    // mark their names as established, which would distort the measurements.
+    // Let the cluster become idle before measuring. In the first 30 s, nodes may still publish
+    // updates that mark their names as established, and that traffic would distort the results.
     world.run(45_000);
     world
 }
@@ -354,8 +354,8 @@ fn heal() {
     // both directions.
     let (before, turns) = (world.counts.bytes, world.counts.turns);
     let took = world.run_until(30_000, World::is_converged);
-    // Add one round trip for the `Hello` handshake, because `turns` counts only table sync
-    // messages.
+    // `turns` counts only table sync messages, two per round trip. Add one round trip for the
+    // `Hello` handshake that precedes the sync.
     let trips = 1.0 + ((world.counts.turns - turns) as f64 / 2.0).ceil();
     figure("g7_round_trips", trips, None, 4.0, true);
     figure("g7_heal_ms", took.unwrap_or(60_000) as f64, None, 2_000.0, true);

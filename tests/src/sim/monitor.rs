@@ -20,11 +20,12 @@ use p2p::node::Rng;
 const STEPS: usize = 300;
 /// Number of recent events included in a failure report.
 const TOLD: usize = 25;
-/// Threshold for detecting a busy loop: the number of times in a row that the monitor may request
-/// an immediate timer tick. A few are legitimate, for example when one tick unpauses a container
-/// whose health check is then overdue.
+/// Maximum number of times in a row that the monitor may ask for an immediate timer tick before the
+/// simulation reports a busy loop. A few immediate ticks are normal. For example, one tick can
+/// unpause a container whose health check is then overdue.
 const IDLE_TICKS_MAX: usize = 3;
-/// Time within which a container must exit after a stop with a one-second grace period.
+/// Time within which a container must have exited after a stop request with a one-second grace
+/// period.
 const ENDS_WITHIN: Duration = Duration::from_secs(10);
 const SIGKILL: i32 = 9;
 const SIGTERM: i32 = 15;
@@ -65,10 +66,11 @@ struct Host {
     /// The most recently saved state.
     disk: State,
     clients: Vec<ClientId>,
-    /// Clients that froze the container and have to thaw it.
+    /// Clients that have paused (frozen) the container and are responsible for unpausing it.
     freezers: Vec<ClientId>,
     next: u64,
-    /// The client that awaits the reply to its `Stop` or terminating signal.
+    /// The client that sent a stop request or a terminating signal and is waiting for the monitor's
+    /// reply.
     stopping: Option<ClientId>,
     /// The monitor has queued its reply to the stop request, but the client has not received it
     /// yet.
@@ -178,8 +180,8 @@ impl Host {
                 return self.killed();
             }
         }
-        // Treat the stop request as confirmed only now, because the real monitor sends its replies
-        // after it has performed all other actions.
+        // Count the stop request as confirmed only now that all actions are done, because the real
+        // monitor sends its replies to clients last.
         self.is_stopped |= std::mem::take(&mut self.is_answered);
         let due = self.core.poll_timeout();
         if is_tick {
@@ -293,8 +295,8 @@ impl Host {
             self.finished = state.finished;
             self.exits += 1;
         }
-        // Occasionally simulate a full disk. The real monitor then still saves the state in its
-        // runtime directory, so keep the state here too and only report the error.
+        // Occasionally simulate a full disk by reporting a write error. Store the state anyway,
+        // because the real monitor still has a copy in its runtime directory when the disk is full.
         self.disk = state.clone();
         let is_full = self.rng.below(20) == 0;
         Ok(is_full.then(|| Event::WriteFailed { message: "no space".into() }))
@@ -394,8 +396,8 @@ impl Host {
                     self.tell(Event::Freeze { client })?;
                 }
                 self.process.iter_mut().for_each(|process| process.is_frozen = true);
-                // Sometimes kill the client after it has frozen the container but before it has
-                // reported the pause to the monitor.
+                // Sometimes kill the client between two steps of a pause: after it has frozen the
+                // container, but before it has told the monitor.
                 let is_killed = self.freezers.contains(&client) && self.rng.below(4) == 0;
                 if is_killed { self.leave(client) } else { self.tell(Event::Paused { client }) }
             }

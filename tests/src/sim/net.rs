@@ -102,8 +102,9 @@ impl Net {
             self.stuck_until.insert(pair, now + rng.below(now - since + 1));
         }
         self.healed.extend(halves.into_iter().map(|halves| (halves, now)));
-        // Remember only the most recent partitions. A connection that has not been used since an
-        // older partition is assumed to be closed, so its stall need not be simulated.
+        // Forget all but the most recent partitions. They are kept to simulate TCP connections that
+        // are still stalled, and a connection that has been unused since an older partition is
+        // assumed to be closed.
         let old = self.healed.len().saturating_sub(HEALED_MAX);
         self.healed.drain(..old);
     }

@@ -581,8 +581,9 @@ pub fn history(seed: u64, count: usize, bug: Option<Bug>) -> Result<(), String> 
     let mut services = Services::new(seed, count, Profile::LAN, bug);
     services.run(4_000);
     let names = ["web", "db"];
-    // Memory per replica. At full scale the services need about two thirds of the cluster's memory,
-    // so they no longer fit when half of the machines are unreachable.
+    // The memory that one replica of each service needs. At full scale, the services use about two
+    // thirds of the cluster's memory. They therefore stop fitting when half of the machines become
+    // unreachable.
     let memory = [256 << 20, 1 << 30];
     for (name, memory) in names.iter().zip(memory) {
         services.put_service(rng.index(count), name, 3, memory);
@@ -618,8 +619,8 @@ pub fn history(seed: u64, count: usize, bug: Option<Bug>) -> Result<(), String> 
     services.fault(&Fault::Loss(0));
     (0..count).for_each(|at| services.fault(&Fault::Start(at)));
     services.run(20_000);
-    // Set the replica counts once more after recovery. Otherwise the expected counts would depend
-    // on which concurrent update won when a partition healed.
+    // Set the replica counts again now that all faults are over. Earlier updates may have been made
+    // on both sides of a partition, so the test cannot know which of them won.
     let wanted: BTreeSet<(usize, u32)> = [(0, 5), (1, 4)].into();
     for (which, replicas) in &wanted {
         services.put_service(rng.index(count), names[*which], *replicas, memory[*which]);

@@ -139,8 +139,9 @@ pub struct Counts {
     pub lane_bytes: BTreeMap<Lane, u64>,
     /// Rows sent in broadcasts, counting every hop.
     pub payload_sends: u64,
-    /// Number of table sync messages that had a different sender than the previous one. With two
-    /// machines, this is twice the number of round trips.
+    /// Number of times that the direction of table sync messages changed, that is, a message had a
+    /// different sender than the one before. With two machines, this is twice the number of round
+    /// trips.
     pub turns: u64,
     /// Events processed.
     pub events: u64,
@@ -325,8 +326,9 @@ impl World {
     fn facts(number: usize, site: &str, start: u64) -> Facts {
         Facts {
             name: format!("n{number}"),
-            // A real node marks its name as newly chosen on every start. Skip that on the first
-            // start, so that the simulation begins like a cluster that has long been running.
+            // A real node marks its name as newly chosen on every start, and later publishes an
+            // update to remove the mark. Skip the mark on the first start, so that the simulation
+            // begins like a cluster that has been running for a long time.
             name_is_new: start > 1,
             site: site.to_owned(),
             key: String::new(),
@@ -541,8 +543,8 @@ impl World {
         match fault {
             Fault::Kill(at) | Fault::PowerOff(at) => {
                 let told = matches!(fault, Fault::Kill(_));
-                // Commit a random number of the pending write batches, because a real crash can
-                // happen after data has reached the disk but before the write is confirmed.
+                // Commit a random number of the pending write batches before the crash. In a real
+                // crash, data can have reached the disk even though the write was never confirmed.
                 let arrived = self.rng.index(self.machines[*at].writing.len() + 1);
                 let machine = &mut self.machines[*at];
                 (0..arrived).for_each(|_| machine.commit(self.bug));

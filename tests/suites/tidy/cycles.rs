@@ -42,7 +42,8 @@ fn imports() -> BTreeMap<String, Imports> {
         let Some((folder, module)) = place(name) else { continue };
         let Some(imports) = crates.get_mut(&folder) else { continue };
         let text: String = code(shipped(text)).flat_map(|(_, line)| [line, "\n"]).collect();
-        // Each directory level needs one more `super::` to reach the crate root.
+        // Count how deep the file is below `src/`. A path from this file to the crate root needs
+        // one `super::` for the file itself and one for each directory level.
         let depth = name.split_once("/src/").map_or(0, |(_, path)| path.matches('/').count());
         let named = named(&text, &"super::".repeat(depth + 1))
             .into_iter()

@@ -16,9 +16,9 @@ const DIAL_TIMEOUT_US: u64 = 5_000_000;
 const PING_US: u64 = 10_000_000;
 
 impl World {
-    /// Schedules the event by which machine `at` learns that `peer` has dropped their connection.
-    /// If the peer's host is reachable, this takes one network delay. Otherwise it is left to a
-    /// later keep-alive ping.
+    /// Schedules the event that tells machine `at` that `peer` has dropped their connection. If the
+    /// peer's host is reachable, the event arrives after one network delay. Otherwise `at` finds
+    /// out only through a later keep-alive ping.
     pub(super) fn end(&mut self, at: usize, peer: usize, connection: u64) {
         if self.machines[peer].host_up && self.passes(at, peer) {
             let same_site = self.same_site(at, peer);
@@ -38,7 +38,8 @@ impl World {
         {
             return;
         }
-        // The other end may still hold a dead connection: the new one replaces it.
+        // Machine `b` may not have noticed yet that its previous connection to `a` is dead. Close
+        // that connection before adding the new one.
         if self.machines[b].links.remove(&a).is_some() {
             let id = self.machines[a].id;
             self.handle(b, Input::Disconnected(id));
