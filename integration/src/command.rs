@@ -193,17 +193,20 @@ impl Outcome {
     }
 }
 
-/// A thread that reads a pipe until EOF, or until the pipe stays empty after the command has
-/// exited. EOF may never come, because a detached container inherits the write end.
+/// A thread that collects a command's output from a pipe.
+///
+/// It stops at EOF, or when the command has exited and the pipe stays empty. Waiting for EOF alone
+/// could hang, because a detached container inherits the pipe's write end and keeps it open.
 struct Drain {
     ended: Arc<AtomicBool>,
     reader: std::thread::JoinHandle<Vec<u8>>,
 }
 
-/// How long to wait for more output on an empty pipe after the command has exited.
+/// How long the thread that reads a command's output waits for more data after the command has
+/// exited.
 ///
-/// The timer starts when the reader thread notices the exit, not at the exit itself. Otherwise a
-/// thread that was scheduled late could time out before reading the remaining output.
+/// The time is counted from when the thread notices the exit. If it were counted from the exit
+/// itself, a thread that was scheduled late could give up before reading the remaining output.
 const PIPE_GRACE: Duration = Duration::from_millis(300);
 
 /// Maximum pipe capacity for an unprivileged process, in bytes.
@@ -229,9 +232,9 @@ fn drain(mut pipe: impl Read + AsFd + Send + 'static) -> Drain {
                     Ok(0) | Err(_) => return bytes,
                     Ok(count) => {
                         bytes.extend_from_slice(&buffer[..count]);
-                        // Once the command has exited, stop after reading one more pipe buffer's
-                        // worth of bytes. Anything beyond that must come from a background process
-                        // that inherited the pipe and might write forever.
+                        // After the command has exited, read at most as many more bytes as a pipe
+                        // can hold; `left` counts them down. Any further output must come from a
+                        // background process that inherited the pipe and might write forever.
                         left -= count.min(left) * usize::from(seen.is_some());
                         if left == 0 {
                             return bytes;
@@ -260,7 +263,7 @@ fn wait(child: &mut Child, line: &str, within: Duration) -> Result<ExitStatus, S
             return Ok(status);
         }
         if Instant::now() >= deadline {
-            // Ignore errors: the process may have just exited.
+            // Ignore errors, because the process may have exited by itself in the meantime.
             let _ = child.kill();
             let _ = child.wait();
             return Err(format!("{line}: still running after {within:?}"));

@@ -245,8 +245,8 @@ fn hook_deleting_its_own_container_fails_without_deadlock() {
     let created = attempt.create().deadline(Duration::from_secs(20)).run().expect_failure();
     assert!(created.stderr.contains("which has started this command"), "{}", created.stderr);
     assert!(eventually_empty(&attempt).is_empty());
-    // A poststart hook can delete its own container, because the runtime does not hold the
-    // container's lock while that hook runs.
+    // Check that a poststart hook can delete its own container. This must not deadlock, because the
+    // runtime releases the container's lock before it runs poststart hooks.
     attempt.bundle.config["hooks"] = serde_json::json!({"poststart": hook});
     attempt.bundle.write();
     let _ = attempt.create().ok();

@@ -106,7 +106,8 @@ macro_rules! documents {
                 .map(|entry| format!("docs/how-to/{}", entry.file_name().display()))
                 .collect();
             there.retain(|name| name.ends_with(".md"));
-            // A guide without `sh` blocks has nothing to run.
+            // Leave out the guides that have no `sh` code blocks, because they contain nothing to
+            // test.
             there.retain(|name| std::fs::read_to_string(top().join(name)).expect("readable").contains("```sh\n"));
             there.sort();
             let mut read: Vec<&str> = [$($path),*].into_iter().filter(|path| path.starts_with("docs/how-to/")).collect();

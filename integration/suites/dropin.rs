@@ -130,8 +130,9 @@ fn podman_gives_a_terminal() {
         "-c",
         "test -t 0 && tty && stty size; sleep 1",
     ]);
-    // Podman attaches concurrently with the start and may miss early output. The container
-    // therefore sleeps before exiting, and the test retries.
+    // Podman attaches to the container's terminal while the container is already starting, so it
+    // can miss early output. To make up for that, the container sleeps before it exits, and the
+    // test retries until it sees the output.
     eventually("podman shows the terminal", SOON, || {
         at_a_terminal_quoted(&run).run().expect_success().stdout.contains("/dev/pts/").then_some(())
     });
@@ -214,8 +215,8 @@ impl Drop for Daemon {
         let pid = nix::unistd::Pid::from_raw(i32::try_from(self.child.id()).expect("a pid"));
         let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM);
         let _ = self.child.wait();
-        // After a failed test, container shims can outlive the daemon. Find them by the scratch
-        // directory in their command line.
+        // If a test fails, the shim processes of its containers can outlive the daemon. Kill every
+        // process that has this test's scratch directory in its command line.
         let _ = Cmd::new("pkill").args(["-KILL", "-f", &self.scratch.path().to_string_lossy()]).attempt();
     }
 }

@@ -43,7 +43,8 @@ mod apparmor {
         let _ = place.cmd("run -d --name one --network none BB sh -c").arg(script).ok();
         assert_eq!(place.ok("exec one cat /proc/self/attr/current"), "shoal-default (enforce)");
         assert_eq!(place.inspect("one")["AppArmorProfile"], "shoal-default");
-        // Processes in the same container may signal and trace each other.
+        // Check that the AppArmor profile lets processes in the same container signal and inspect
+        // each other.
         assert_eq!(place.ok("exec one sh -c 'sleep 100 & kill $! && readlink /proc/1/exe'"), "/bin/busybox");
         let _ = place.ok("stop one");
         assert_eq!((place.ok("logs one").as_str(), place.state("one", "ExitCode").as_str()), ("asked", "3"));
@@ -190,15 +191,17 @@ mod selinux {
             |pid: i32| fs::read_to_string(format!("/proc/{pid}/attr/current")).expect("the process is running");
         assert_eq!(current(place.pid("one")).trim_end_matches('\0'), process);
         assert_eq!(place.ok("exec one cat /proc/self/attr/current").trim_end_matches('\0'), process);
-        // The container can write to its usual locations, including tmpfs mounts.
+        // Check that SELinux lets the container write to all the usual locations, including its
+        // tmpfs mounts.
         let all = "for f in /new /tmp/new /dev/new /dev/shm/new /dev/mqueue/new /etc/hosts; do : >> $f || echo $f; done; ls /home";
         let _ = place.cmd("exec one sh -c").arg(all).run().expect_success();
         let new =
             place.inspect("one")["GraphDriver"]["Data"]["UpperDir"].as_str().map(|upper| Path::new(upper).join("new"));
         assert_eq!(label(&new.expect("the value is present")), files);
-        // Containers that share an IPC namespace get the same SELinux label. Containers that are
-        // privileged or use a host namespace get no SELinux process label, and their files are
-        // labelled with reserved MCS categories.
+        // Check the SELinux labels of containers that are less isolated. A container that joins
+        // another's IPC namespace must get that container's label. A container that is privileged
+        // or uses a host namespace must get no process label, and its files get the reserved
+        // categories `c1022,c1023`.
         let own = |flags: &str| {
             let text = place.sh(&format!("--network none {flags}"), "cat /proc/self/attr/current");
             text.trim_end_matches('\0').to_owned()

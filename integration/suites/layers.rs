@@ -150,7 +150,8 @@ fn whiteouts_have_the_same_effect_mounted_and_unpacked() {
         "top",
         "mkdir -p d e f g; touch d/.wh..wh..opq; echo 2 > d/new; touch e/.wh.x .wh.gone .wh.never; rmdir f; echo 2 > f; touch g/.wh.file; mkdir g/file; echo 2 > g/file/in",
     );
-    // An empty layer and a repeated layer must not change the result.
+    // Load the layers with an empty layer and a second copy of the top layer added. Neither may
+    // change the resulting file tree.
     let empty = make("empty", "true");
     load(&scratch, &[base, top.clone(), empty, top]);
     let flat = scratch.join("flat");
@@ -220,8 +221,9 @@ fn layers_depending_on_lower_layers_match_umoci() {
     let image = format!("{}:1", layout.display());
     Cmd::new(&umoci).args(["unpack", "--image", &image, &theirs.display().to_string()]).ok();
     let theirs = theirs.join("rootfs");
-    // Ignore directory timestamps: adding a file from a later layer sets them to the time of
-    // unpacking.
+    // Leave directory timestamps out of the comparison. When a later layer adds a file to a
+    // directory, the directory's timestamp becomes the time of unpacking, which differs between
+    // runs.
     let facts = |root: &Path| -> BTreeMap<String, String> {
         let clean = |name: &String, facts: &String| {
             let directory = facts.starts_with("d ");

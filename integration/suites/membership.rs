@@ -209,12 +209,13 @@ fn used_expired_foreign_revoked_and_truncated_tokens_are_rejected() {
     let foreign = other.token(&[]);
     let _ = other.shoal(["mesh", "down"]).ok();
     refused(&late.up_with(&["--join", &format!("{foreign}@{}", first.address)]), "another cluster");
-    // Without `@ADDRESS`, the join uses the address embedded in the token, and that node is now
-    // stopped. The error must list the address that was tried.
+    // Without an `@ADDRESS` suffix, the joining node dials the address stored in the token. The
+    // node at that address has been stopped, so the join must fail with an error that names the
+    // address.
     refused(&late.up_with(&["--join", &foreign]), &format!("tried {} (connection refused)", other.address));
     let table = first.shoal(["mesh", "token", "ls"]).ok();
     assert!(table.contains("EXPIRES") && table.contains("1/1") && table.contains("in 23 h"), "{table}");
-    // A join token can be revoked from a node other than the one that created it.
+    // Check that a join token can be revoked on a different node than the one that created it.
     let doomed = first.token(&[]);
     // Find the ID of the token just created: it is the one with the latest expiry time. No waiting
     // is needed, because the list comes from the node that created it.
@@ -230,7 +231,7 @@ fn used_expired_foreign_revoked_and_truncated_tokens_are_rejected() {
     eventually("the first node sees the revocation", PATIENCE, || revoked(first).filter(|revoked| *revoked));
     refused(&late.up_with(&["--join", &doomed]), "revoked");
     refused(&first.shoal(["mesh", "token", "revoke", "0000"]), "no token");
-    // The failed attempts left no state behind, so a valid token still works.
+    // Check that the failed join attempts left no state behind, by joining with a valid token.
     let _ = late.up_with(&["--join", &first.token(&[])]).ok();
 }
 
@@ -238,8 +239,8 @@ fn used_expired_foreign_revoked_and_truncated_tokens_are_rejected() {
 fn an_evicted_node_is_dropped_everywhere_and_stays_out() {
     let mesh = Mesh::new(4);
     let [first, second, third, last] = &mesh.nodes[..] else { panic!("four nodes") };
-    // Evict node n4 by running the command on `second`. This shows that eviction does not require
-    // the `operator` role.
+    // Evict node n4 from the node `second`, which does not have the `operator` role. An ordinary
+    // member must be allowed to evict.
     let began = Instant::now();
     let _ = second.shoal(["mesh", "evict", "n4", "--yes"]).ok();
     for node in [first, second, third] {
@@ -248,8 +249,8 @@ fn an_evicted_node_is_dropped_everywhere_and_stays_out() {
             (status["alive"] == 3 && status["connections"] == 2).then_some(())
         });
     }
-    // Print how long the eviction took to reach all nodes. The goal of two seconds is not asserted,
-    // because this time includes the overhead of the CLI calls.
+    // Print how long the eviction took to reach all nodes. The design goal is two seconds, but it
+    // is not asserted, because the measured time includes running the CLI commands.
     println!("evicted on three nodes after {:?}", began.elapsed());
     eventually("the evicted node has no connections", PATIENCE, || (last.status()["connections"] == 0).then_some(()));
     let _ = last.shoal(["mesh", "down"]).ok();
@@ -258,14 +259,16 @@ fn an_evicted_node_is_dropped_everywhere_and_stays_out() {
         first.json(&["mesh", "members"]).as_array().map(Vec::len)
     });
     refused(&first.shoal(["mesh", "evict", "n4", "--yes"]), "n4");
-    // A node leaves voluntarily. The others see that, and it can rejoin with a new identity.
+    // Let a node leave the mesh voluntarily. The other nodes must see that it left, and it must be
+    // able to join again with a new identity.
     let token = first.token(&[]);
     let _ = third.shoal(["mesh", "leave", "--yes"]).ok();
     eventually("two are left", PATIENCE, || (first.json(&["mesh", "members"]).as_array()?.len() == 2).then_some(()));
     eventually("its process ends", PATIENCE, || third.agent().is_none().then_some(()));
     let _ = third.up_with(&["--join", &token]).ok();
     eventually("three members are alive", PATIENCE, || (second.status()["alive"] == 3).then_some(()));
-    // `mesh leave` also works while the node is stopped, and the host can rejoin afterwards.
+    // Check that `mesh leave` also works while the node is stopped, and that the host can join
+    // again afterwards.
     let _ = last.shoal(["mesh", "down"]).run();
     eventually("its process has ended", PATIENCE, || last.agent().is_none().then_some(()));
     let _ = last.shoal(["mesh", "leave", "--yes"]).ok();
@@ -279,8 +282,8 @@ fn node_rejoins_after_restart_address_change_and_full_outage() {
     let mut mesh = Mesh::new(3);
     let _ = mesh.nodes[0].put("color", "blue");
     mesh.all_equal();
-    // Each node reports its free memory, disk space and ports in use to the other nodes, and keeps
-    // that report up to date.
+    // Check that each node reports its free memory, disk space and used ports to the other nodes,
+    // and keeps that report up to date.
     let open = |mesh: &Mesh| {
         let seen = mesh.nodes[0].json(&["mesh", "members"]);
         let means = seen.as_array()?.iter().find(|member| member["name"] == "n3")?["means"].clone();
@@ -296,7 +299,7 @@ fn node_rejoins_after_restart_address_change_and_full_outage() {
         let shown = mesh.nodes[0].shoal(["node", "ls"]).ok();
         (shown.contains("DISK") && !shown.contains(" - ")).then_some(())
     });
-    // A node that has already joined can restart without a join token.
+    // Check that a node that has already joined can restart without a join token.
     let _ = mesh.nodes[2].shoal(["mesh", "down"]).ok();
     let _ = mesh.nodes[2].up_with(&[]).ok();
     mesh.all_alive();
@@ -363,8 +366,8 @@ fn cloned_node_key_is_detected_and_reported() {
     let _ = Cmd::new("cp").arg("-a").arg(from.join("mesh")).arg(to.join("mesh")).ok();
     let _ = clone.up_with(&[]).run();
     let (node, named) = eventually("a node reports the cloned key", PATIENCE, || {
-        // Do not require `mesh status` to succeed, because a node exits if it is rejected for using
-        // a duplicate key.
+        // Ignore the exit status of `mesh status`. The node being asked may have exited, because a
+        // node shuts down when it is rejected for using a duplicate key.
         let said = |node: &Node| node.shoal(["mesh", "status", "-o", "json"]).run().stdout;
         mesh.nodes.iter().map(|node| (node, said(node))).find(|(_, text)| text.contains("cloned-key"))
     });
@@ -475,7 +478,8 @@ fn keys_are_listed_watched_removed_backed_up_and_restored() {
     }
     let _ = first.put("else", "where");
     watch.wait_for("value 4");
-    // Of two conditional writes against the same version, only the first succeeds.
+    // Make two conditional writes (`kv put --over`) that both expect the same version of a key.
+    // Only the first may succeed.
     let read = first.json(&["kv", "ls", "else"])[0]["version"].as_str().expect("the value is present").to_owned();
     let over = |value: &str| first.shoal(["kv", "put", "--over", &read, "else", value]);
     let _ = over("one").ok();

@@ -132,18 +132,23 @@ fn published_port_is_reachable_from_lan_host_and_container() {
     let (_lan, host, client, address, other) = with_client("publish", 1);
     let web = run(&host, &["-p", "8080:80", "-p", "127.0.0.1:8081:80", "-p", "8082:82"]);
     web.serve_tcp(80, "web");
-    // Another host can connect, and its source address is preserved.
+    // Check that another host can connect to the published port, and that the container sees that
+    // host's real address.
     assert_eq!(ask(&client.netns_path(), address, 8080), Some(format!("web {other}")));
-    // The host itself can connect through each of its addresses.
+    // Check that the host itself can connect to the published port, both on 127.0.0.1 and on its
+    // LAN address.
     for own in [Ipv4Addr::LOCALHOST, address] {
         assert!(ask(&host.netns_path(), own, 8080).is_some_and(|text| text.starts_with("web ")), "{own}");
     }
-    // A port published on 127.0.0.1 is not reachable from other hosts.
+    // Check that a port published on 127.0.0.1 is reachable from the host itself but not from other
+    // hosts.
     assert!(ask(&host.netns_path(), Ipv4Addr::LOCALHOST, 8081).is_some());
     assert_eq!(ask(&client.netns_path(), address, 8081), None);
-    // Hairpin: the container calls its own published port.
+    // Check that the container can connect to its own published port through the host's address
+    // (hairpin NAT).
     assert!(ask(&web.netns, address, 8080).is_some_and(|text| text.starts_with("web ")));
-    // Another host cannot reach the container's address directly, even with a route to it.
+    // Check that another host cannot connect directly to the container's IP address, even if it has
+    // a route to that address.
     let inside = web.ip(&host, "bridge");
     let _ = client.cmd("ip").args(["route", "add", &format!("{inside}/32"), "via", &address.to_string()]).ok();
     assert_eq!(ask(&client.netns_path(), inside, 80), None);
@@ -165,7 +170,8 @@ fn udp_ranges_are_published_and_flows_move_to_a_new_container() {
     first.serve_udp(9001, "first");
     let answer = eventually("a datagram is answered", PATIENCE, || ask_udp(&client.netns_path(), address, 9001));
     assert_eq!(answer, format!("first {other}"));
-    // Keep using one UDP flow while the container behind the port is replaced.
+    // Send all datagrams from one socket, so that they form a single UDP flow. When the container
+    // behind the published port is replaced, this flow must reach the new container.
     let socket = at(&client.netns_path(), || UdpSocket::bind("0.0.0.0:5353").expect("the name or port is unused"));
     socket.set_read_timeout(Some(Duration::from_millis(300))).expect("a timeout");
     let say = |socket: &UdpSocket| {
@@ -265,7 +271,8 @@ fn names_and_aliases_resolve_and_the_resolver_exits_with_the_last_container() {
     let named = run(&host, &["--network", "web", "--name", "three", "--hostname", "database"]);
     assert_eq!(dig(&two, &["+short", "database"]).trim(), named.ip(&host, "web").to_string());
     let _ = host.shoal(["rm", "-f", "three"]).ok();
-    // Also resolve through the container's own `resolv.conf`.
+    // Check that names also resolve for a program inside the container, which finds the DNS server
+    // through `/etc/resolv.conf`.
     assert!(host.shoal(["exec", "two", "nslookup", "one"]).ok().contains(&one.ip(&host, "web").to_string()));
     let _ = host.shoal(["rm", "-f", "one"]).ok();
     assert_eq!(dig(&two, &["+short", "api"]).trim(), two.ip(&host, "web").to_string());
@@ -383,7 +390,7 @@ fn containers_do_not_turn_the_host_into_a_router() {
     let (_lan, host, client, address, other) = with_client("router", 7);
     let (far_lan, far) = (Lan::new(77, 8), Host::new("far"));
     let (inner, outer) = (Host::new("cable"), far_lan.plug(&far));
-    // Give the host a second interface, connected to the other switch.
+    // Give the host a second interface, `eth1`, and connect it to the switch of the second LAN.
     let _ = inner.cmd("ip").args(["link", "add", "eth1", "type", "veth", "peer", "name", "eth0"]).ok();
     let _ = inner.cmd("ip").args(["link", "set", "eth1", "netns", &host.netns]).ok();
     let _ = inner.cmd("ip").args(["link", "set", "eth0", "netns", &far_lan.switch().netns]).ok();
@@ -462,7 +469,7 @@ fn macvlan_container_gets_an_address_on_the_hosts_lan() {
 #[test]
 fn container_dns_works_when_host_port_53_is_in_use() {
     let (_lan, host, client, address, _) = with_client("port53", 10);
-    // Case 1: a program on the host already listens on port 53. DNS in containers must still work.
+    // First, let a program on the host listen on port 53. DNS in containers must still work.
     let server = at(&host.netns_path(), || (UdpSocket::bind("0.0.0.0:53"), TcpListener::bind("0.0.0.0:53")));
     let _ = host.shoal(["network", "create", "web"]).ok();
     let one = run(&host, &["--network", "web", "--name", "one"]);
@@ -473,9 +480,9 @@ fn container_dns_works_when_host_port_53_is_in_use() {
     };
     known("one", &one);
     let _ = host.shoal(["rm", "-f", "one"]).ok();
-    // Case 2: a container publishes port 53. In the first iteration, shoal's DNS resolver is still
-    // on the fallback port that it chose while port 53 was taken. In the second, the resolver
-    // itself listens on port 53.
+    // Next, let a container publish port 53. In the first iteration, shoal's DNS resolver still
+    // uses the fallback port that it chose while port 53 was taken. In the second iteration, the
+    // resolver has restarted and listens on port 53 itself. DNS must work in both.
     drop(server);
     for name in ["three", "four"] {
         let dns = run(&host, &["--network", "web", "--name", name, "-p", "53:53/udp", "-p", "53:53"]);
@@ -555,8 +562,8 @@ fn volumes_keep_their_content_and_are_filled_from_the_image() {
     };
     let _ = sh("data:/d", "echo kept > /d/file");
     assert_eq!(sh("data:/d", "cat /d/file").trim(), "kept");
-    // The volume is populated from the image's `/etc`. The second container sees the first one's
-    // change.
+    // Mount a new volume at `/etc`, so that it is filled with the image's files, and change a file
+    // in it. A second container with the same volume must see the change.
     assert!(sh("etc:/etc", "cat /etc/passwd; echo changed > /etc/passwd").contains("root:x:0:0"));
     assert_eq!(sh("etc:/etc", "cat /etc/passwd").trim(), "changed");
     assert_eq!(host.shoal(["volume", "ls", "-q"]).ok().lines().collect::<Vec<_>>(), ["data", "etc"]);
@@ -609,7 +616,8 @@ fn default_route_and_published_ports_use_a_non_internal_network() {
     };
     default("front");
     assert!(ask(&host.netns_path(), Ipv4Addr::LOCALHOST, 18080).is_some(), "published though the first is internal");
-    // Disconnecting the network that has the default route moves the route to another network.
+    // Disconnect the container from the network that provides its default route. The default route
+    // must move to one of its other networks.
     let _ = host.shoal(["network", "connect", "third", "box"]).ok();
     let _ = host.shoal(["network", "disconnect", "front", "box"]).ok();
     default("third");
@@ -697,9 +705,9 @@ fn host_ipv6_and_loopback_reach_containers_with_and_without_ipv6() {
     assert!(said.starts_with("plain ") && port == 5353, "{said} from {port}");
     let _ = host.cmd("ip").args(["-6", "addr", "add", "fd99::1/64", "dev", "lo"]).ok();
     assert!(ask(&netns, "fd99::1".parse::<Ipv6Addr>().expect("an address"), 8080).is_some());
-    // shoal reserves the published port, so other programs cannot bind it. Next, check that a
-    // container with its own IPv6 address is reachable through `::1`, the one address that kernel
-    // NAT cannot forward.
+    // Check that another program cannot bind the published port on `::1`, because shoal has
+    // reserved it. Then check that a container on an IPv6 network is reachable through `::1`. That
+    // address needs its own check, because kernel NAT cannot forward it.
     assert!(at(&netns, || TcpListener::bind((Ipv6Addr::LOCALHOST, 8081)).is_err()));
     let _ =
         host.shoal(["network", "create", "--ipv6", "--subnet", "10.94.0.0/24", "--subnet", "fd94::/64", "six"]).ok();

@@ -86,7 +86,8 @@ impl Place {
 fn single(config: &mut Value, user: &User) {
     config["linux"]["uidMappings"] = json!([{"containerID": 0, "hostID": user.uid, "size": 1}]);
     config["linux"]["gidMappings"] = json!([{"containerID": 0, "hostID": user.gid, "size": 1}]);
-    // Remove `gid=5`, because the tty group is not mapped.
+    // Remove the mount option `gid=5`, which assigns terminals to the `tty` group. That group does
+    // not exist in a user namespace with only one mapped id.
     for mount in config["mounts"].as_array_mut().expect("a list") {
         if let Some(options) = mount["options"].as_array_mut() {
             options.retain(|option| option != "gid=5");
@@ -195,7 +196,8 @@ fn runtime_works_inside_an_unprivileged_container() {
     }
     outer.config["process"]["user"] = json!({"uid": 1000, "gid": 1000});
     outer.config["process"]["capabilities"] = json!({});
-    // The inner bundle belongs to user 1000 of the outer container.
+    // Build the bundle of the nested container. It is run by user 1000 of the outer container, so
+    // map its root to that user.
     let user = User { name: "nobody-is-removed".into(), uid: 1000, gid: 1000 };
     let mut nested = Bundle::new(&["sh", "-c", "id -u; cat /proc/self/uid_map; exit 5"]);
     nested.config["linux"]["resources"] = json!({});
@@ -221,8 +223,8 @@ fn runtime_works_inside_an_unprivileged_container() {
     assert_eq!(lines, ["0", "0       1000          1", "code 5"], "{}", outcome.stderr);
 }
 
-/// CVE-2023-25809: without a cgroup namespace the container sees the cgroup its caller is in, and
-/// must not write to it.
+/// Checks the fix for CVE-2023-25809. A container without a cgroup namespace sees the cgroup of the
+/// process that started it, and must not be able to write to that cgroup.
 #[test]
 fn without_a_cgroup_namespace_the_callers_cgroup_is_read_only() {
     let user = User::new("cg");

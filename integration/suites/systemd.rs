@@ -98,8 +98,8 @@ fn a_container_is_a_scope_with_its_limits_from_start_to_delete() {
     let cgroup = cgroup_of(&unit);
     assert_eq!(file(&cgroup, "cgroup.procs"), container.state()["pid"].to_string());
     assert_eq!(file(&cgroup, "memory.max"), "67108864");
-    // On reload, systemd rewrites the cgroup files from the unit's properties. The limit must
-    // survive that.
+    // When systemd reloads, it rewrites the cgroup files from the unit's properties. Check that the
+    // container's memory limit is still set afterwards.
     let _ = Cmd::new("systemctl").arg("daemon-reload").ok();
     assert_eq!(file(&cgroup, "memory.max"), "67108864");
     let id = container.id();
@@ -267,7 +267,8 @@ fn a_user_with_a_session_gets_scopes_of_the_users_manager() {
     linux["gidMappings"] = json!([{"containerID": 0, "hostID": session.gid, "size": 1}]);
     for mount in bundle.config["mounts"].as_array_mut().expect("a list") {
         if let Some(options) = mount["options"].as_array_mut() {
-            // Remove `gid=5`, because the tty group is not mapped.
+            // Remove the mount option `gid=5`, which assigns terminals to the `tty` group. That
+            // group is not mapped into the container's user namespace.
             options.retain(|option| option != "gid=5");
         }
     }

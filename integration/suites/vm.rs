@@ -117,8 +117,8 @@ fn containers_are_kept_apart_by_selinux() {
 #[test]
 fn oom_protection_and_health_check_cleanup_work_on_pure_cgroup_v2() {
     let _some = CORES.read().unwrap_or_else(PoisonError::into_inner);
-    // This test does not need AppArmor. It passes `--lsm apparmor` only because that option selects
-    // a VM that supports the file system used for container root directories.
+    // This test does not need AppArmor. It passes `--lsm apparmor` only because the VM selected by
+    // that option supports the file system that containers need for their root directories.
     let outcome = Cmd::new(env!("CARGO"))
         .args(["run", "-q", "-p", "xtask", "--", "vm", "--lsm", "apparmor", "--"])
         .arg(suite("engine"))

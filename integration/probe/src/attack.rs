@@ -81,7 +81,7 @@ pub fn swap(args: &[&str]) -> ExitCode {
     let until = Instant::now() + RACE;
     while Instant::now() < until {
         for _ in 0..1_000 {
-            // SAFETY: both names are NUL-terminated and outlive the call.
+            // SAFETY: the paths `a` and `b` are NUL-terminated strings that outlive the call.
             unsafe { libc::renameat2(libc::AT_FDCWD, a.as_ptr(), libc::AT_FDCWD, b.as_ptr(), libc::RENAME_EXCHANGE) };
         }
     }

@@ -20,8 +20,8 @@ pub fn run(args: &[&str]) -> ExitCode {
     let mut argv: Vec<*const libc::c_char> = words.iter().map(|word| word.as_ptr()).collect();
     argv.push(std::ptr::null());
     let flags = libc::CLONE_NEWNS | libc::CLONE_NEWPID | libc::CLONE_NEWNET | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
-    // SAFETY: clone(2) without a new stack or shared memory behaves as fork; the probe has one
-    // thread.
+    // SAFETY: without a new stack or shared memory, clone(2) behaves like fork(2). Forking is safe
+    // because this program is single-threaded.
     let child = unsafe { libc::syscall(libc::SYS_clone, flags | libc::SIGCHLD, 0, 0, 0, 0) };
     match child {
         -1 => {

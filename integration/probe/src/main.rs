@@ -58,7 +58,7 @@ fn notify(lines: &[&str]) -> ExitCode {
 /// Blocks until a signal terminates the process.
 fn pause() -> ExitCode {
     loop {
-        // SAFETY: pause(2) takes nothing and touches no memory.
+        // SAFETY: pause(2) takes no arguments and accesses no memory.
         unsafe { libc::pause() };
     }
 }

@@ -66,7 +66,8 @@ fn cwd() -> Value {
 
 fn ids() -> Value {
     let mut groups = vec![0; 1024];
-    // SAFETY: only getgroups takes a pointer, and its buffer has the length that is passed.
+    // SAFETY: of the calls in this block, only `getgroups` takes a pointer. It points to a buffer
+    // of the 1024 entries that the call is told about.
     unsafe {
         let count = libc::getgroups(1024, groups.as_mut_ptr());
         groups.truncate(usize::try_from(count).unwrap_or(0));
@@ -94,8 +95,8 @@ fn namespaces() -> Value {
     )
 }
 
-/// `/proc/self/status` as a map: capability sets, seccomp mode, NoNewPrivs, Cpus_allowed and the
-/// rest.
+/// Returns the fields of `/proc/self/status` as a JSON object. They include the capability sets,
+/// the seccomp mode, `NoNewPrivs` and `Cpus_allowed`.
 fn status() -> Value {
     let Ok(status) = fs::read_to_string("/proc/self/status") else { return Value::Null };
     json!(
@@ -290,7 +291,8 @@ fn clock() -> Value {
 }
 
 fn personality() -> Value {
-    // SAFETY: 0xffffffff queries the personality without changing it.
+    // SAFETY: personality(2) takes no pointers. The argument 0xffffffff only reads the current
+    // value.
     json!(unsafe { libc::personality(0xffff_ffff) })
 }
 
@@ -302,7 +304,7 @@ fn labels() -> Value {
 fn root() -> Value {
     let writable = |path: &str| {
         let name = std::ffi::CString::new(path).expect("no NUL in a literal");
-        // SAFETY: the name is NUL-terminated and outlives the call.
+        // SAFETY: `name` is a NUL-terminated string that outlives the call.
         unsafe { libc::access(name.as_ptr(), libc::W_OK) == 0 }
     };
     json!({

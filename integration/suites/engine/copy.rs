@@ -81,7 +81,8 @@ fn cp_sees_the_volumes_of_a_stopped_container() {
 fn a_device_of_the_host_is_not_replaced() {
     let place = Place::new("cp-device");
     let (kind, mode) = (nix::sys::stat::SFlag::S_IFCHR, nix::sys::stat::Mode::from_bits_truncate(0o666));
-    // Use a copy of the `/dev/null` device node, so that the real one is not at risk.
+    // Create a private device node equivalent to `/dev/null` as the target of `cp`. If `cp` wrongly
+    // replaced it, the host's real `/dev/null` would be unharmed.
     let device = place.host.root().join("null");
     nix::sys::stat::mknod(&device, kind, mode, nix::sys::stat::makedev(1, 3)).expect("root may make devices");
     let _ = place.ok("create --name box BB true");

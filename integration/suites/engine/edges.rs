@@ -43,8 +43,8 @@ fn volume_subpath_cannot_escape_the_volume() {
     let _ = place.ok("start idle");
     let _ = place.sh("-v vol:/v", &swap);
     let _ = place.ok("kill box");
-    // The start must fail: the symlink `sub` is resolved relative to the volume root rather than
-    // the host root, and its target does not exist there.
+    // Starting the container must fail. The symlink `sub` must be resolved inside the volume and
+    // not on the host, and its target does not exist inside the volume.
     place.refused("start box", 1, "sub");
     let logged = place.ok("logs box");
     assert!(!logged.contains("of the host"), "{logged}");
@@ -76,7 +76,8 @@ fn attach_delivers_early_input_and_its_eof_leaves_stdin_open() {
         let _ = client.wait();
     }
     assert_eq!(place.state("box", "Status"), "running");
-    // With a foreground `run -i`, EOF from the client does close the container's stdin.
+    // In contrast to `attach`, a foreground `run -i` must close the container's stdin at EOF.
+    // Otherwise `cat` would never exit.
     assert_eq!(place.cmd("run --rm -i BB cat").input("through").ok(), "through");
 }
 
@@ -239,7 +240,8 @@ fn images_attaches_and_execs_have_events() {
     assert_eq!(list("--filter container=box"), format!("create, start, {execs}"));
     let code = "events --since 1h --until 0s --filter event=exec_die --format '{{.Actor.Attributes.exitCode}}'";
     assert_eq!(place.ok(code), "3");
-    // The terminal size is set before the process starts.
+    // Check that the container's terminal has the caller's size before the container's process
+    // starts.
     let program = integration::binaries::shoal();
     let line = format!("stty rows 31 cols 97; {} run --rm --name tty -t localhost/bb:1 stty size", program.display());
     let seen = place.host.cmd("script").args(["-qec", &line, "/dev/null"]).ok();

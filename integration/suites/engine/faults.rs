@@ -79,7 +79,8 @@ fn suspended_monitor_does_not_block_stop_or_rm() {
         let began = std::time::Instant::now();
         let _ = place.ok(verb);
         assert!(began.elapsed() < PATIENCE, "{verb} took {:?}", began.elapsed());
-        // The process may remain a zombie until its new parent reaps it.
+        // Check that the container's process has exited. Accept a zombie (state `Z`) too, because
+        // the process may not have been reaped yet.
         let state = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
         assert!(state.is_empty() || state.contains(") Z "), "{verb}: its process has ended: {state}");
         match after {
@@ -295,8 +296,8 @@ fn container_is_manageable_if_the_client_dies_after_spawning_the_monitor() {
             .all(|pid| !fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default().contains("monitor"))
             .then_some(())
     });
-    // Repeat the interrupted launch, but do not remove the container this time. It must start, and
-    // then stop normally.
+    // Interrupt the `shoal` command during a start once more, but this time leave the container in
+    // place. The container must still start, and must then stop normally.
     launch();
     place.await_state("box", "Status", "running");
     let _ = place.ok("stop -t 0 box");
@@ -311,7 +312,8 @@ fn failed_network_cleanup_is_retried_by_the_next_rm() {
     let network = place.ok("network inspect -f '{{.Id}}' bridge");
     let run = place.host.root().join("run/networks").join(&network);
     let member = run.join("members").join(format!("{id}.json"));
-    // Replace the file with a directory, so that unlinking it fails.
+    // Make the network cleanup of `rm` fail: replace the file that records the container's network
+    // membership with a directory, which cannot be unlinked.
     fs::remove_file(&member).expect("the member file exists");
     fs::create_dir(&member).expect("the test has permission");
     let _ = place.run("rm -f box").expect_code(1);
@@ -415,8 +417,9 @@ fn one_off_container_survives_a_restart_and_leaves_no_link() {
 #[test]
 fn image_store_on_overlayfs_falls_back_to_unpacked_layers() {
     let place = Place::new("nested-store");
-    // Run a container first, so that shoal caches the result "EROFS layers can be mounted". shoal
-    // must not rely on that result once the image store is on overlayfs.
+    // Run a container first, so that shoal caches the fact that it can mount EROFS layers on this
+    // host. Then move the image store onto overlayfs, where shoal must not trust that cached
+    // result.
     let _ = place.ok("run --rm BB true");
     let script = r#"cd "$0/data" && mkdir upper work && mount -t overlay -o lowerdir=images,upperdir=upper,workdir=work none images && SHOAL_ROOT="$0" exec "$@""#;
     let run = place.cmd("run --rm BB echo ran").line();

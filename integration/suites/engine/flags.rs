@@ -245,7 +245,8 @@ fn zero_means_unlimited_and_swap_oom_and_device_flags_are_applied() {
         }
         let _ = place.ok("rm -f box");
     }
-    // The FUSE device is denied by default and can be opened only with a matching rule.
+    // Check that a container can open the FUSE device (character device 10:229) only if
+    // `--device-cgroup-rule` allows it.
     let open = "mknod /tmp/fuse c 10 229 && : < /tmp/fuse && echo open";
     assert_eq!(place.sh("--device-cgroup-rule 'c 10:229 r'", open), "open");
     let _ = place.cmd("run --rm BB sh -c").arg(open).run().expect_failure();
@@ -261,7 +262,7 @@ fn network_flag_accepts_name_alias_and_ip_options() {
     assert!(place.ok("run --rm --network own BB nslookup store").contains("10.76.0.9"));
     assert!(place.ok("exec db ls /sys/class/net").contains("eth1"));
     place.refused("run --rm --network name=own,ip=10.76.0.8 --ip 10.76.0.7 BB true", 125, "--ip");
-    // A stopped container remains a member of its networks.
+    // Check that `inspect` still lists a container's networks after the container has stopped.
     let _ = place.ok("stop -t 0 db");
     let networks = "inspect -f '{{range $name, $own := .NetworkSettings.Networks}}{{$name}} {{end}}' db";
     assert_eq!(place.ok(networks).trim(), "bridge own");

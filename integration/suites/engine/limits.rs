@@ -123,7 +123,8 @@ fn node(place: &Place) -> i32 {
 #[test]
 fn monitors_and_node_get_oom_protection_but_containers_do_not() {
     let place = Place::new("oom-score");
-    // Run shoal from a parent process with a raised OOM score.
+    // `low` runs a shoal command with an inherited `oom_score_adj` of 300, which makes the command
+    // a preferred victim of the OOM killer.
     let low = |line: &str| {
         let script = format!("echo 300 > /proc/self/oom_score_adj; exec {} {line}", binaries::shoal().display());
         place.host.cmd("sh").args(["-c", &script]).run().expect_success().stdout.trim_end().to_owned()
@@ -171,8 +172,8 @@ fn monitor_and_node_survive_memory_exhaustion() {
     let _ = run("mesh up --detach --name node --listen 127.0.0.1:4700");
     let node = node(&place);
     assert_eq!((score(monitor), score(node)), (-999, -500));
-    // Give the memory-hungry container an `oom_score_adj` of -400. If shoal's own processes did not
-    // have even lower scores, the OOM killer would pick them first.
+    // Run a container that exhausts the memory, with an `oom_score_adj` of -400. The OOM killer
+    // must still pick this container, because shoal's own processes have even lower scores.
     let _ = contain("greedy", -400, "probe hog 200");
     eventually("it is killed", PATIENCE * 12, || (place.state("greedy", "Status") == "exited").then_some(()));
     assert_eq!((place.state("greedy", "ExitCode").as_str(), place.state("greedy", "Error").as_str()), ("137", ""));

@@ -112,8 +112,9 @@ fn stop_handles_created_paused_and_orphaned_containers() {
     let _ = place.ok("stop made");
     assert_eq!(place.state("made", "Status"), "created");
     assert_eq!(place.ok("events --since 1h --until 0s --filter event=stop"), "");
-    // Try to pause the container while `stop` is waiting for it. The container must still finish
-    // its SIGTERM handler and exit with code 7, rather than be killed.
+    // Try to pause the container while `stop` is waiting for it to exit. The container must still
+    // finish its SIGTERM handler and exit with code 7, instead of being killed at the end of the
+    // grace period.
     let slow = "'trap \"sleep 1; exit 7\" TERM; echo up; while :; do sleep 0.1; done'";
     let _ = place.ok(&format!("run -d --name slow BB sh -c {slow}"));
     is_up(&place, "slow");
@@ -173,7 +174,8 @@ fn containers_do_not_inherit_the_callers_umask_or_open_files() {
         (place.state("rt", "ExitCode") == "9").then_some(())
     });
     assert_eq!(place.run("run --rm --init BB sh -c 'kill -34 $$; sleep 100'").status.code(), Some(162));
-    // `ps` escapes a multi-line command so that it fits on one line.
+    // Check that `ps` escapes the newline and the terminal escape sequence in a container's
+    // command, so that the command fits on one line.
     let command = "a=1\nsleep 1000 # \u{1b}[31m";
     let _ = place.cmd("create --name lines BB sh -c").arg(command).ok();
     let shown = place.ok("ps -a --no-trunc --filter name=lines --format '{{.Command}}'");
@@ -227,7 +229,8 @@ fn failed_start_keeps_state_and_start_attaches_to_a_running_container() {
     fs::create_dir(&folder).expect("the test has permission");
     let _ = place.ok("boot");
     assert_eq!(place.state("box", "Status"), "running");
-    // A timestamp without a zone is interpreted in the caller's time zone.
+    // Check that `logs --since` interprets a timestamp without a time zone in the caller's time
+    // zone.
     let since = place.host.cmd("date").args(["-d", "-1 min", "+%Y-%m-%dT%H:%M:%S"]).env("TZ", "Asia/Tokyo").ok();
     let line = format!("logs --since {} box", since.trim());
     eventually("the kill is reported", PATIENCE, || {

@@ -228,8 +228,9 @@ fn userns_auto_preserves_file_owners_inside_and_on_disk() {
     let _ = place.ok("run -d --name box --userns auto -v data:/data -v etc:/etc BB sleep 1000");
     let script = "stat -c %u:%g /bin/busybox /etc/passwd /data /etc/hosts; touch /made /data/made && chown 77:78 /made && stat -c %u:%g /made";
     assert_eq!(place.cmd("exec box sh -c").arg(script).ok().trim(), "0:0\n0:0\n0:0\n0:0\n77:78");
-    // The user namespace maps the process to a host UID above 65535. Files on disk must still be
-    // owned by the UIDs seen inside the container, without that offset.
+    // Check that the user namespace maps the container's process to a host UID above 65535. The
+    // files that it creates must nevertheless be stored with the UID seen inside the container,
+    // such as 0 for root.
     let status = std::fs::read_to_string(format!("/proc/{}/status", place.pid("box"))).expect("the process is running");
     let uid: u32 = status
         .lines()
@@ -248,7 +249,8 @@ fn userns_auto_preserves_file_owners_inside_and_on_disk() {
     };
     assert_eq!(owner("made"), 77);
     assert_eq!(place.ok("diff box").lines().filter(|line| line.contains("/bin")).count(), 0);
-    // A container without a user namespace sees the same owners in the volumes.
+    // Mount the same volumes in a container without a user namespace. It must see the same file
+    // owner (root) as the container with a user namespace did.
     assert_eq!(place.sh("-v data:/d -v etc:/e", "stat -c %u /d/made /e/passwd"), "0\n0");
     let _ = place.ok("commit box localhost/made:1");
     assert_eq!(place.ok("run --rm localhost/made:1 stat -c %u:%g /made"), "77:78");

@@ -25,7 +25,8 @@ impl Place {
         let user = User::new(what);
         let mut shoal = binaries::shoal();
         if !user.can_execute(&shoal) {
-            // The user cannot access the build directory, so copy the binaries.
+            // The unprivileged test user cannot execute the binaries in the build directory, so
+            // copy them into the test host's directory.
             for name in ["shoal", "shoal-monitor", "shoal-runtime"] {
                 let _ = std::fs::copy(binaries::built(name), host.root().join(name)).expect("copied");
             }
@@ -212,9 +213,9 @@ fn pasta_and_slirp4netns_publish_ports_and_reach_other_hosts() {
         eventually("a datagram is answered", PATIENCE, || {
             (!place.host.cmd("sh").args(["-c", ask]).run().stdout.is_empty()).then_some(())
         });
-        // `sleep 2` keeps the stdin of `nc` open, so that the server closes the connection first.
-        // This avoids a bug in 2023 versions of pasta, which duplicate data and never deliver EOF
-        // if the client closes first.
+        // `sleep 2` keeps the stdin of `nc` open, so that the server closes the connection before
+        // the client does. This works around a bug in the 2023 versions of the rootless network
+        // helper pasta: if the client closes first, they duplicate data and never deliver EOF.
         let hear = format!("sleep 2 | nc {other} 7000");
         assert_eq!(place.ok(&["exec", "web", "sh", "-c", &hear]), "hello");
         assert_eq!(place.ok(&["port", "web", "81"]).lines().next(), Some("0.0.0.0:18091"));
@@ -224,8 +225,8 @@ fn pasta_and_slirp4netns_publish_ports_and_reach_other_hosts() {
         let _ = answers(&place.host, "http://127.0.0.1:18080/");
         let _ = place.ok(&["rm", "-f", "web"]);
         assert_eq!(get(&place.host, "http://127.0.0.1:18080/"), None);
-        // Give the host a default route before the next loop iteration, so that the slirp4netns
-        // backend is tested on a host with a default route.
+        // Add a default route to the test host. The next loop iteration tests the slirp4netns
+        // backend, and should do so on a host that has a default route.
         let _ = place.host.cmd("ip").args(["route", "replace", "default", "via", &other]).ok();
     }
 }
@@ -247,9 +248,9 @@ fn rootless_containers_resolve_each_other_on_user_defined_networks() {
     for name in ["db", "store", "10.91.7.77"] {
         eventually(name, PATIENCE, || fetch("web", name).status.success().then_some(()));
     }
-    // Restarting the network's only container recreates the rootless network namespace. shoal must
-    // then also replace the network's DNS resolver process, even if the old one is frozen with
-    // SIGSTOP.
+    // When the only container of a rootless network restarts, shoal recreates the rootless network
+    // namespace and must replace the network's DNS resolver process. Freeze the old resolver with
+    // SIGSTOP first, to check that it is replaced even if it does not respond.
     let id = place.ok(&["network", "inspect", "-f", "{{.Id}}", "web"]);
     let file = place.host.root().join("run/networks").join(id).join("resolver.pid");
     let record: serde_json::Value =

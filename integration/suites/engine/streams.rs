@@ -35,7 +35,8 @@ fn large_input_and_output_do_not_deadlock() {
     let place = Place::new("both");
     let bytes: Vec<u8> = (0..1_000_000u32).flat_map(u32::to_le_bytes).collect();
     let said = pipeline(&place, "head -c 3000000 /dev/urandom | SHOAL run --rm -i localhost/bb:1 od -v -c | wc -l");
-    // `od` prints 16 bytes per line and a final line with the length.
+    // `od` prints the 3,000,000 input bytes at 16 per line, plus a final line with the length. That
+    // makes 187,501 lines.
     assert_eq!(said.expect_success().stdout.trim(), "187501");
     assert_eq!(place.cmd("run --rm -i BB wc -c").input(bytes).ok().trim(), "4000000");
 }
@@ -49,7 +50,8 @@ fn a_reader_that_comes_late_gets_everything_and_nothing_is_left() {
     );
     assert_eq!((said.status.code(), said.stdout.trim()), (Some(3), "400000"), "{}", said.stderr);
     assert_eq!(place.ok("ps -aq"), "");
-    // The container is reported as exited even while a slow client still has output to read.
+    // Check that the container is reported as exited even while a slow client has not yet read all
+    // of its output.
     let mut slow = place.cmd("run --name slow -p 18099:80 BB head -c 1000000 /dev/zero").command();
     let mut slow = slow.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("it starts");
     place.await_state("slow", "Running", "true");
@@ -81,8 +83,9 @@ fn monitor_cleans_up_if_the_client_dies_first() {
     place.await_state("box", "Running", "true");
     let pid = nix::unistd::Pid::from_raw(i32::try_from(client.id()).expect("a process number"));
     kill(pid, Signal::SIGSTOP).expect("the child process exists");
-    // Kill the container while the `shoal run` client is frozen, then kill the client too. The
-    // client normally does the cleanup, so `shoal-monitor` must now remove the container instead.
+    // Kill the container while its `shoal run` client is frozen, then kill the client too. An
+    // attached client normally removes the container. With the client gone, the container's
+    // `shoal-monitor` process must do that.
     let _ = place.ok("kill box");
     place.await_state("box", "Status", "exited");
     kill(pid, Signal::SIGKILL).expect("the child process exists");
@@ -208,7 +211,7 @@ fn detached_execs_and_health_checks_emit_exec_die() {
     eventually("exec_die for a health check", PATIENCE, || ends("5").then_some(()));
     assert!(place.ok("events --since 1h --until 0s").contains("exec_start: /bin/sh -c exit 5"));
     let _ = place.run("exec -d box nosuch").expect_code(127);
-    // A running exec does not delay `stop`.
+    // Check that a process started with `exec` does not keep `stop` from stopping the container.
     let _ = place.ok("exec -d box sleep 1000");
     let _ = place.ok("stop -t 0 box");
     eventually("exec_die for a killed exec", PATIENCE, || ends("137").then_some(()));

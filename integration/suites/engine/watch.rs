@@ -52,9 +52,9 @@ fn restart_policy_applies_when_a_monitor_is_killed() {
             (state.is_empty() || state.contains(") Z ")).then_some(())
         });
     }
-    // Kill the replacement monitor processes too, to check that recovery works repeatedly. Each
-    // kill counts as a failure, so the container with `--restart on-failure:2` stays stopped after
-    // the third.
+    // Kill the new `shoal-monitor` processes too, to check that recovery works more than once. Each
+    // kill counts as a failure of the container. The container with `--restart on-failure:2` is
+    // therefore restarted twice and stays stopped after the third kill.
     kill_monitors(&place, &[&failing]);
     let _ = await_restarts(&place, "failing", 2);
     kill_monitors(&place, &[&failing, &always]);

@@ -88,7 +88,8 @@ fn hostile_layers_reach_nothing_outside_in_any_form() {
     let out = outside(&probe);
     let absolute = out.display().to_string();
     let canary = format!("{absolute}/canary");
-    // Use enough `..` components to reach `/` from any of the target directories.
+    // Build a relative path that escapes to the canary directory. It has enough `..` components to
+    // reach `/` from any directory that a layer is unpacked into.
     let climbing = format!("../../../../../../../../../..{absolute}");
     let cases: Vec<(&str, Vec<Vec<Raw<'_>>>)> = vec![
         ("a link called .", vec![vec![(".", SOFT, &absolute, b"", 0o777), ("canary", FILE, "", b"dead", 0o777)]]),
@@ -193,8 +194,8 @@ fn hostile_layers_reach_nothing_outside_in_any_form() {
 
 #[test]
 fn conflicting_entry_sizes_match_gnu_tar_or_are_rejected() {
-    // The ustar and PAX headers give different sizes. A parser that uses the wrong one interprets
-    // file data as entries.
+    // Build tar entries whose ustar header and PAX header give different sizes. A parser that uses
+    // the wrong size would read part of the file's content as further tar entries.
     let smuggled = header("smuggled", FILE, "", 0, 0o644);
     for (pax, size) in [("512", 0), ("0", 512), ("1024", 512), ("512", 1024), ("-1", 512)] {
         let scratch = Scratch::new("sizes");
@@ -302,8 +303,9 @@ fn many_opaque_markers_over_many_files_end_in_time() {
     }
     load(&scratch, &[raw(&lower), raw(&upper)]);
     for (form, outcome) in in_every_form(&scratch) {
-        // Success here means that the command finished within its timeout. An algorithm that is
-        // quadratic in the number of entries would need about 4 × 10⁸ steps and time out.
+        // This is a performance check: the command succeeds only if it finishes within its timeout.
+        // An algorithm that is quadratic in the number of tar entries would need about 4 × 10⁸
+        // steps here and would time out.
         assert!(outcome.status.success(), "{form}: {}", outcome.stderr);
     }
 }
@@ -379,7 +381,8 @@ fn a_layout_whose_blob_is_a_link_to_a_host_file_is_refused() {
         let refused = shoal(&scratch, &["image", "copy", "-q", &from, &to]).run().expect_failure();
         assert!(refused.stderr.contains("symbolic link"), "{to}: {}", refused.stderr);
     }
-    // A symlinked blob is also rejected inside an archive.
+    // Pack the layout with the symlinked blob into a tar archive. Loading that archive must fail
+    // too.
     sh(&folder, "tar -cf ../linked.tar .");
     let refused =
         shoal(&scratch, &["load", "-i", &scratch.join("linked.tar").display().to_string()]).run().expect_failure();

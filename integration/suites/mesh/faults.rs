@@ -121,7 +121,7 @@ fn service_updated_on_both_sides_of_a_partition_converges() {
             assert!(text.contains("written on n3, which saw no other member alive, lost"), "{look:?}: {text}");
         }
     }
-    // The conflict is listed until somebody resolves it.
+    // The write conflict must stay listed in `mesh conflicts ls` until it is resolved.
     let lost = first.json(&["mesh", "conflicts", "ls"]);
     for conflict in lost.as_array().expect("a list") {
         let id = conflict["id"].as_str().expect("an id");
@@ -130,7 +130,7 @@ fn service_updated_on_both_sides_of_a_partition_converges() {
     eventually("the conflict is gone", PATIENCE, || {
         (!third.shoal(["service", "ls"]).ok().contains("conflict")).then_some(())
     });
-    // The DNS records match the running containers.
+    // Check that the service's DNS records include the address of every running container.
     for node in &mesh.nodes {
         for id in here(node, "web") {
             let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
@@ -229,8 +229,8 @@ fn nodes_are_not_overcommitted_and_crash_loops_back_off() {
             });
         }
     });
-    // Count the containers of both services with one `ps` call. With one call per service, a
-    // container that replaced another between the calls would make the node appear to run two.
+    // Count the containers of both services with a single `ps` call. With two calls, one container
+    // could be replaced by another in between, and the node would seem to run both at once.
     let big = |node: &Node| {
         let said = node.shoal(["ps", "--format", "{{.Label \"shoal.service\"}}"]).run().stdout;
         said.lines().filter(|name| ["left", "right"].contains(name)).count()
@@ -272,7 +272,7 @@ fn nodes_are_not_overcommitted_and_crash_loops_back_off() {
     for node in &mesh.nodes {
         let _ = mesh.answers(node, 8092);
     }
-    // Once memory is freed, the pending replica is scheduled.
+    // Free memory by removing the other service. The pending replica must then be scheduled.
     let waits = full["service"]["spec"]["name"].as_str().expect("a name").to_owned();
     let other = if waits == "left" { "right" } else { "left" };
     let _ = mesh.nodes[1].shoal(["service", "rm", other, "crash", "nowhere"]).ok();
@@ -350,7 +350,8 @@ fn traffic_reaches_only_listening_instances_and_templates_expand() {
         out.stderr
     );
 
-    // The service has no health check and starts listening only after two seconds.
+    // Create a service that has no health check and starts listening only two seconds after it
+    // starts.
     let words = "VERSION=$WORDS exec probe serve 8000";
     let slow = format!("sleep 2; {words}");
     let args =
@@ -377,7 +378,8 @@ fn traffic_reaches_only_listening_instances_and_templates_expand() {
     let slots: BTreeSet<&str> = hosts.iter().filter_map(|host| host.split_once('-')).map(|(_, slot)| slot).collect();
     assert_eq!(slots, BTreeSet::from(["1", "2"]), "{hosts:?}");
     assert!(hosts.iter().all(|host| mesh.nodes.iter().any(|node| host.starts_with(&node.name))), "{hosts:?}");
-    // The service name resolves on every node, including the one without an instance.
+    // Check that the service's name resolves on every node, including the node that runs no
+    // instance of it.
     for node in &mesh.nodes {
         eventually(&format!("{} knows web", node.name), PATIENCE, || (addresses(node, "web").len() == 2).then_some(()));
     }
@@ -434,12 +436,12 @@ fn traffic_reaches_only_listening_instances_and_templates_expand() {
     assert!(out.stderr.contains(") on n2: the service does not answer"), "{}", out.stderr);
     assert!(out.stderr.contains("could not be accessed on a registry to record its digest"), "{}", out.stderr);
 
-    // `service logs` reports no connection errors for instances that are still starting.
+    // Check that `service logs` prints no connection errors for instances that are still starting.
     let _ = first.shoal(["service", "scale", "-d", "web=6"]).ok();
     let logs = mesh.nodes[2].shoal(["service", "logs", "web"]).run().expect_success();
     assert!(!logs.stderr.contains("connection"), "{}", logs.stderr);
 
-    // `mesh down` does not wait for a container that is slow to stop.
+    // Check that `mesh down` does not wait for a container that ignores its stop signal.
     let deaf = ["sh", "-c", "trap 'echo told' TERM; while :; do sleep 0.1; done"];
     let args = ["service", "create", "--name", "deaf", "--constraint", "node.name == n1", "--wait"];
     let _ = first.shoal(args).args(["--stop-grace-period", "300s", IMAGE]).args(deaf).deadline(SLOW).ok();

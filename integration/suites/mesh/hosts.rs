@@ -39,8 +39,8 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
     assert!(mesh.answers(second, 8087).contains(" service "));
     assert!(mesh.answers(first, 8087).contains(" own "));
 
-    // Publish port 53. shoal's own DNS resolvers already listen on port 53 of each network's
-    // gateway address. That must not be reported as a port conflict, and the resolvers must keep
+    // Publish a service on port 53. shoal's own DNS resolvers already listen on port 53, on each
+    // network's gateway address. shoal must not report them as a port conflict, and they must keep
     // working.
     let said = create("dns", &["-p", "53:8000/udp", "-p", "53:8000"]);
     assert!(!said.contains("held"), "{said}");
@@ -64,9 +64,9 @@ fn host_programs_keep_their_ports_and_port_53_can_be_published() {
     let _ = second.host.cmd("nft").args(["flush", "ruleset"]).ok();
     eventually("the published port answers again", PATIENCE, || mesh.ask(second, 8087));
 
-    // Check that a container's outgoing connections survive a brief loss of the host's network
-    // link, even if the remote end is the first to send afterwards. First wait until shoal's
-    // nftables maps contain the host's address.
+    // Wait until shoal's nftables maps contain the host's address. This prepares a later check: a
+    // container's outgoing connections must survive a brief loss of the host's network link, even
+    // if the remote end is the first to send afterwards.
     for table in ["shoal", "shoal-mesh"] {
         eventually(&format!("table {table} has the host's address"), PATIENCE, || {
             let known = second.host.cmd("nft").args(["list", "map", "inet", table, "sources4"]).run().stdout;
@@ -112,9 +112,9 @@ fn killing_service_exec_terminates_the_remote_process() {
     let _ = first.shoal(args).ok();
     let id = first.shoal(["ps", "-q", "--no-trunc"]).ok().trim().to_owned();
     let runs = || first.shoal(["top", &id]).ok().contains("sleep 4321");
-    // Run `service exec` from the container's own node and from another node. Try each with empty
-    // stdin, and with endless input that the command never reads, so that all buffers in between
-    // fill up.
+    // Run `service exec` both on the container's own node and on another node. Try each with two
+    // kinds of stdin: empty, and endless. The command never reads its stdin, so endless input fills
+    // all the buffers on the way to it.
     for node in [first, second] {
         for input in [Stdio::null, || Stdio::from(std::fs::File::open("/dev/zero").expect("the device is readable"))] {
             let exec = node.shoal(["service", "exec", "-i", "web", "sleep", "4321"]);

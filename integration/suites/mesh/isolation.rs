@@ -132,8 +132,8 @@ fn outsiders_reach_only_published_ports() {
     let client = mesh.client.netns_path();
     let hidden = BTreeSet::from([HIDDEN]);
 
-    // Published ports are reachable from everywhere. Other ports are reachable only from the
-    // service's network.
+    // Check that published ports are reachable from everywhere, and that the service's other ports
+    // are reachable only from its own network.
     for asker in [&plain, &private, &inside, &client, &first.host.netns_path()] {
         for node in &mesh.nodes {
             let what = format!("{} reaches the published port by {}", asker.display(), node.name);
@@ -175,9 +175,9 @@ fn outsiders_reach_only_published_ports() {
         assert_eq!(answers_datagrams(asker, address), open.then_some(53), "{address}");
     }
 
-    // Packets that a container sends with the VXLAN port as their source port must be dropped.
-    // Otherwise conntrack would treat incoming VXLAN traffic as replies and forward it to that
-    // container.
+    // Check that the host drops UDP packets that a container sends from the VXLAN port. If such a
+    // packet got out, connection tracking would treat incoming VXLAN traffic as replies to it and
+    // forward that traffic to the container.
     let peer = at(&second.host.netns_path(), || UdpSocket::bind(("0.0.0.0", HIDDEN)).expect("the port is free"));
     peer.set_read_timeout(Some(PATIENCE)).expect("a timeout");
     let to = SocketAddr::new(second.address.into(), HIDDEN);

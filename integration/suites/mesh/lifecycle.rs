@@ -45,7 +45,8 @@ fn names_lead_to_all_instances(mesh: &Mesh) {
         }
         assert_eq!(hosts.len(), 3, "30 connections reached {hosts:?}");
     }
-    // A connection to a service without instances is refused at once.
+    // Check that a connection to a service without instances is refused immediately instead of
+    // timing out.
     let (node, id, netns) = &containers[1];
     let idle = SocketAddr::new(lookup(node, id, "idle", false, 1)[0], 8000);
     assert_eq!(node.json(&["service", "inspect", "idle"])[0]["virtual_addresses"][0], idle.ip().to_string());
@@ -63,13 +64,14 @@ fn three_node_mesh_serves_and_survives_losing_two_nodes() {
     let mut mesh = Mesh::new();
     let [first, second, third] = &mesh.nodes[..] else { panic!("three nodes") };
 
-    // A key written on one node can be read on another.
+    // Check that a key written on one node can be read on another.
     let _ = first.shoal(["kv", "put", "color", "blue"]).ok();
     eventually("the key is at the third node", PATIENCE, || {
         (third.shoal(["kv", "get", "color"]).run().stdout.trim() == "blue").then_some(())
     });
 
-    // Only one node has the image. The others fetch it to run their replicas.
+    // Run three replicas although only the first node has the image. The other nodes must fetch the
+    // image from it.
     mesh.serve("web", 8080, 3);
     let client = mesh.client_address.to_string();
     for node in &mesh.nodes {
@@ -89,8 +91,8 @@ fn three_node_mesh_serves_and_survives_losing_two_nodes() {
 
     names_lead_to_all_instances(&mesh);
 
-    // Disconnect and kill two hosts. The remaining node still accepts writes and takes over the
-    // replicas.
+    // Disconnect and kill two of the three hosts. The remaining node must still accept writes, and
+    // must take over the replicas.
     for node in [second, third] {
         mesh.lan.cable(node.plug, false);
         node.kill();
@@ -146,7 +148,7 @@ fn three_node_mesh_serves_and_survives_losing_two_nodes() {
     }
     assert!(mesh.ask(&mesh.nodes[0], 8080).is_none());
 
-    // `node rm` rejects a node that is alive.
+    // Check that `node rm` refuses to remove a node that is alive.
     let kept = mesh.nodes[0].shoal(["node", "rm", "n3"]).run().expect_failure();
     assert!(kept.stderr.contains("node n3 is not down and can't be removed"), "{}", kept.stderr);
 

@@ -21,11 +21,11 @@ const LATE: Duration = Duration::from_secs(1);
 const LATE_MAX: usize = 5;
 /// Total number of load-generating clients: three for each of the three nodes.
 const CLIENTS: usize = 9;
-/// Long test runs tolerate one slow response per this many requests.
+/// In long test runs, one slow response is tolerated per this many requests.
 ///
-/// Slow responses occur when a client reuses a source port while connecting through a different
-/// node. The container then mistakes the SYN for part of the old connection, and the client
-/// retransmits it a second later.
+/// A response can be slow if a client reuses a source port for a connection through a different
+/// node. The container mistakes the new SYN for part of the old connection, so the client has to
+/// retransmit it a second later.
 const LATE_ONE_IN: usize = 3_000;
 /// Timeout of a request.
 const GIVE_UP: Duration = Duration::from_secs(10);
@@ -159,9 +159,8 @@ fn under_load<T>(
     let outside = mesh.client.netns_path();
     let done = std::thread::scope(|scope| {
         for (at, node) in nodes.iter().enumerate() {
-            // Besides the external client, also send requests from one of the other cluster hosts.
-            // This covers the case where a request is routed back to a container on the client's
-            // own host.
+            // Besides the external client, use a client that runs on another node's host. This
+            // covers requests that are routed back to a container on the client's own host.
             let inside = nodes[(at + 1) % nodes.len()].host.netns_path();
             for (client, keep) in [(&outside, false), (&outside, true), (&inside, at % 2 == 0)] {
                 let (seen, client, address) = (&seen, client.clone(), node.address);
@@ -299,7 +298,8 @@ fn updates_drains_and_restarts_lose_no_request() {
     }
 }
 
-/// Run this with `cargo xtask soak upgrade --from COMMIT`, which builds the older version and sets
+/// Checks that no request fails in a mesh that mixes an older shoal version with the current one.
+/// Run it with `cargo xtask soak upgrade --from COMMIT`, which builds the older version and sets
 /// `SHOAL_OLDER`.
 #[test]
 #[ignore = "needs the binaries of an older version"]
@@ -339,9 +339,9 @@ fn an_older_node_and_new_ones_lose_no_request() {
     }
 }
 
-/// A client may use the same source port to connect to a service through several nodes. All of
-/// these connections reach the same container, and they must not be confused with each other,
-/// whether they are open or in TIME_WAIT.
+/// Checks that a client can connect from one source port to a service through several nodes. All of
+/// these connections reach the same container. They must not be confused with each other, whether
+/// they are open or in TIME_WAIT.
 #[test]
 fn connections_from_one_source_port_to_several_nodes_stay_separate() {
     let mesh = Mesh::new();
@@ -375,8 +375,8 @@ fn connections_from_one_source_port_to_several_nodes_stay_separate() {
         }
         (failed, late)
     });
-    // Check for slow responses as well as failures. If two connections are confused, the second
-    // does not necessarily fail: its SYN is retransmitted a second later.
+    // Check for slow responses as well as failures. If the container confuses two connections, the
+    // second one may still succeed, but only after its SYN is retransmitted a second later.
     assert!(failed.is_empty() && late.len() <= LATE_MAX, "of 120 failed {failed:#?}, late {late:#?}");
 }
 

@@ -111,7 +111,7 @@ fn mirror_survives_node_failure_network_outage_and_full_disk() {
         });
     };
 
-    // The mirror copies existing tags and later pushes.
+    // Check that the mirror copies both the tags that already exist and those pushed later.
     let one = push(first, &near, "v1", 1);
     let (from, to) = (near.name(), far.name());
     let add = ["image", "mirror", "add", "web", &from, &to, "--every", "1s", "--site", "b"];
@@ -174,8 +174,8 @@ fn mirror_survives_node_failure_network_outage_and_full_disk() {
     full_speed();
     equal("v4", &four);
 
-    // When the destination is full, the mirror reports it, writes no tag, and resumes once there is
-    // space.
+    // Push an image that does not fit on the destination registry's disk. The mirror must report
+    // the error and must not write the tag. Once there is space, it must finish the copy.
     let five = push(first, &near, "v5", 48);
     eventually("the mirror says what is wrong", SLOW, || {
         let status = status(first);

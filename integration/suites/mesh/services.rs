@@ -50,7 +50,7 @@ fn placement_follows_constraints_and_reservations() {
     let mesh = Mesh::with(&[&["--site", "a", "--label", "disk=ssd"], &["--site", "a"], &["--site", "b"]]);
     let first = &mesh.nodes[0];
 
-    // Every node lists all three nodes.
+    // Check that `node ls` on every node shows all three nodes as ready.
     for node in &mesh.nodes {
         let table = eventually("three are ready", PATIENCE, || {
             Some(node.shoal(["node", "ls"]).ok()).filter(|table| table.matches(" Ready ").count() == 3)
@@ -131,7 +131,8 @@ fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
     let mesh = Mesh::new();
     let first = &mesh.nodes[0];
 
-    // A crash loop backs off, and its failed instances are listed.
+    // Create a service that keeps crashing. Its restarts must be delayed more and more, and its
+    // failed instances must be listed.
     let flags = ["-d", "--restart-delay", "200ms"];
     let _ = create(&mesh, 0, "crash", &flags, &["sh", "-c", "echo gone wrong; exit 3"]).expect_success();
     let ends = |name: &str| instances(&mesh, name).iter().filter(|view| view["instance"]["phase"] == "failed").count();
@@ -155,8 +156,8 @@ fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
     assert!(out.stderr.contains("absent cannot reach its desired state: "), "{}", out.stderr);
     eventually("the instance has failed", PATIENCE, || (ends("once") == 1).then_some(()));
 
-    // A container that handles the stop signal exits by itself. One that ignores it is killed after
-    // the grace period.
+    // Check both ways of stopping: a container that handles the stop signal exits by itself, and
+    // one that ignores it is killed after the grace period.
     let words =
         "trap 'sleep 1; exit 0' TERM; yes | tr -d '\\n' | head -c 40000; echo; while :; do echo again; sleep 0.1; done";
     let polite = ["sh", "-c", words];
@@ -173,7 +174,8 @@ fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
     }
     let _ = first.shoal(["service", "rm", "crash", "once", "absent", "polite", "deaf"]).ok();
 
-    // An update whose health check fails is paused or rolled back.
+    // Check that a service update is paused or rolled back if the new instances fail their health
+    // check.
     let good = "probe true";
     let flags =
         ["--replicas", "3", "-p", "8085:8000", "-e", "VERSION=one", "--stop-grace-period", "1s", "--health-cmd", good];
@@ -221,7 +223,7 @@ fn crashes_back_off_and_failed_updates_pause_or_roll_back() {
     let _ = mesh.nodes[2].shoal(args).arg("--wait").deadline(SLOW).ok();
     assert_eq!(version(&mesh, 8085), "three");
 
-    // An instance that turns unhealthy is replaced.
+    // Check that a running instance is replaced when its health check starts to fail.
     let ids = mesh.nodes[0].shoal(["ps", "-q", "--no-trunc"]).ok();
     let id = ids.split_whitespace().next().expect("an instance runs on every node").to_owned();
     let _ = mesh.nodes[0].shoal(["exec", &id, "rm", "/bin/probe"]).ok();

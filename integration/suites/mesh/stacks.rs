@@ -100,8 +100,9 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         )
         .replace(r#"constraints: ["node.role != nobody"], "#, "")
     };
-    // Remove `order: start-first` from the compose file. Every node already runs its maximum of one
-    // replica, so an update could never start a new replica before stopping an old one.
+    // Remove `order: start-first` from the compose file. The service allows only one replica per
+    // node and every node already has one. A `start-first` update would find no node for the new
+    // replica and could never proceed.
     write(&compose("one", "").replace("order: start-first, ", ""));
     let plan = first.shoal(["stack", "plan", "-c", &path, "shop"]).run().expect_code(10);
     assert!(plan.stdout.contains("create    shop_web"), "{}", plan.stdout);
@@ -116,7 +117,8 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
     assert!(mesh.nodes[1].shoal(["stack", "ls"]).ok().contains("shop"));
     assert!(mesh.nodes[1].shoal(["stack", "services", "shop"]).ok().contains("shop_db"));
 
-    // `service exec` works from any node and forwards stdin, stdout, stderr and the exit code.
+    // Check that `service exec` works from every node and forwards stdin, stdout, stderr and the
+    // exit code.
     for node in &mesh.nodes {
         let run = |flags: &[&str], script: &str| {
             node.shoal(["service", "exec"]).args(flags).args(["sh", "-c", script]).input("typed").run()
@@ -130,7 +132,7 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         assert!(run(&["shop_none"], "true").expect_failure().stderr.contains("no service shop_none"));
     }
 
-    // Service names resolve on every node and in its containers.
+    // Check that service names resolve on every node, both on the host and in its containers.
     for node in &mesh.nodes {
         let id = containers(node, "shop_web").pop().expect("one instance per node");
         let gateway = node.shoal(["network", "inspect", "--format", "{{(index .IPAM.Config 0).Gateway}}", "mesh"]).ok();
@@ -152,7 +154,8 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         }
     }
 
-    // UDP through any node eventually reaches every instance and preserves the client's address.
+    // Check that UDP datagrams sent to any node eventually reach every instance, and that the
+    // instances see the client's real address.
     let client = mesh.client_address.to_string();
     for node in &mesh.nodes {
         let mut hosts = BTreeSet::new();
@@ -170,7 +173,8 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         assert!(logs.contains(&format!("{protocol} {client}")), "{logs}");
     }
 
-    // Over IPv6, TCP and UDP also reach every instance and preserve the client's address.
+    // Repeat over IPv6: TCP and UDP traffic must reach every instance, and the instances must see
+    // the client's real address.
     let six = |host: &Host, number: u16| {
         let address = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, number);
         let _ = host.cmd("ip").args(["addr", "add", &format!("{address}/64"), "dev", "eth0", "nodad"]).ok();
@@ -191,7 +195,8 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         });
     }
 
-    // Host programs and standalone containers can reach the published port on every node.
+    // Check that programs on the hosts, and containers that belong to no service, can reach the
+    // published port on every node.
     for node in &mesh.nodes {
         eventually(&format!("{} knows the addresses of the other hosts", node.name), PATIENCE, || {
             let known = node.host.cmd("nft").args(["list", "set", "inet", "shoal-mesh", "homes6"]).ok();
@@ -206,8 +211,9 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
         for client in [node.host.netns_path(), container] {
             let four = mesh.nodes.iter().map(|asked| IpAddr::from(asked.address));
             for address in four.chain(on_lan.iter().copied().map(IpAddr::from)) {
-                // Send six requests, so that at least one is likely (about 91%) to be routed to the
-                // replica on the client's own host.
+                // The interesting case is a request that is routed to the replica on the client's
+                // own host. Each request goes to one of three replicas at random, so six requests
+                // hit that case with a probability of about 91%.
                 for _ in 0..6 {
                     let said = [ask(&client, address, 8086), ask_udp(&client, address, 8086)];
                     let told = format!("{address} asked on {} from {}", node.name, client.display());
@@ -253,11 +259,11 @@ networks: {{front: {{}}, back: {{driver: overlay}}}}
     let later = first.shoal(["service", "logs", "--since", "2099-01-01T00:00:00", "shop_web"]).ok();
     assert_eq!(later, "");
 
-    // Redeploying an edited compose file updates the changed services, and `--prune` removes
-    // services that were deleted from the file.
+    // Edit the compose file and deploy it again. Changed services must be updated, and `--prune`
+    // must remove the services that are no longer in the file.
     //
-    // First open connections that only write. They must get an error when their container is
-    // replaced, so that a real client would know to reconnect.
+    // Before that, open connections on which the client only writes. When their container is
+    // replaced, they must get an error, so that a real client would know to reconnect.
     let writers = mesh.nodes.iter().map(|node| (node, writer(&mesh.client.netns_path(), node.address, 8086)));
     let writers: Vec<(&Node, TcpStream)> = writers.collect();
     write(&compose("two", "").replace("order: start-first, ", ""));

@@ -39,7 +39,8 @@ fn a_volume_is_kept_copied_and_moved_with_its_service() {
         assert!(asked.stderr.contains(word), "{word}: {}", asked.stderr);
     }
 
-    // With `--leave-volumes`, the database stops and waits until its node is active again.
+    // Drain the node with `--leave-volumes`. The database service must stop, and must wait until
+    // its node is active again.
     let _ = first.shoal(["node", "drain", "--leave-volumes", "--wait", &home.name]).deadline(PATIENCE).ok();
     assert!(database(&mesh).is_none(), "it waits for its node");
 
@@ -64,8 +65,9 @@ fn a_volume_is_kept_copied_and_moved_with_its_service() {
         let moving = scope.spawn(|| other.shoal(drain).deadline(Duration::from_secs(60)).run());
         eventually("the data moves", PATIENCE, || {
             let part = mesh.nodes.iter().any(|node| node.host.root().join("data/volumes/.part-data").exists());
-            // Also stop waiting if the volume move has already finished, as it can on a fast
-            // machine.
+            // On a fast machine, the move can finish before the test sees the partial copy. Stop
+            // waiting in that case too; a finished move leaves a `data.moved-*` volume on the
+            // source node.
             let moved = home.shoal(["volume", "ls", "-q"]).run().stdout.contains("data.moved-");
             (part || moved).then_some(())
         });
@@ -86,7 +88,8 @@ fn a_volume_is_kept_copied_and_moved_with_its_service() {
     let evicted = other.shoal(["mesh", "evict", &new.name]).run().expect_failure();
     assert!(evicted.stderr.contains("data"), "{}", evicted.stderr);
 
-    // Every node can export, import and copy volumes, and a copy has identical content.
+    // Check that every node can export, import and copy volumes, and that a copy has the same
+    // content as the original.
     let scratch = Scratch::new("volumes");
     let tar = scratch.join("data.tar").display().to_string();
     let _ = other.shoal(["volume", "export", "-o", &tar, &format!("{}:data", new.name)]).ok();

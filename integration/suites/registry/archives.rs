@@ -42,7 +42,7 @@ fn round_trip_through_every_transport_keeps_the_digest() {
         let again = format!("docker://{}", registry.name(&format!("back{n}:1")));
         assert_eq!(copy(place, &again), digest, "{place}");
         assert_eq!(registry.digest(&format!("back{n}:1")), digest);
-        // A copy written by skopeo yields the same digest.
+        // Make the same copy with skopeo. Reading skopeo's copy must give the same digest.
         let theirs =
             place.replace(scratch.path().to_str().expect("UTF-8"), scratch.join("theirs").to_str().expect("UTF-8"));
         std::fs::create_dir_all(scratch.join("theirs")).expect("writable");
@@ -51,7 +51,8 @@ fn round_trip_through_every_transport_keeps_the_digest() {
         let _ = skopeo.args([&remote, &theirs]).ok();
         assert_eq!(copy(&theirs, &format!("store:theirs{n}:1")), digest, "{theirs}");
     }
-    // A docker-archive has uncompressed layers and no image manifest, so compare image ids.
+    // The `docker-archive` format stores uncompressed layers and no manifest, so it cannot preserve
+    // the manifest digest. Compare image ids instead.
     let docker = format!("docker-archive:{}:noise:d", scratch.join("docker.tar").display());
     let _ = copy("store:noise:store", &docker);
     let _ = copy(&docker, "store:fromdocker:1");

@@ -60,7 +60,8 @@ fn shoal_pushes_and_pulls() {
         let ends: Vec<&str> = outcome.stderr.lines().filter(|line| line.contains(": Complete")).collect();
         let once: std::collections::BTreeSet<&&str> = ends.iter().collect();
         assert!(once.len() == ends.len() && once.len() == 2, "a layer and the config, each said once: {ends:?}");
-        // Pull again by digest, with all blobs already present.
+        // Pull the same image again, this time by digest. The pull must succeed even though all
+        // blobs are already in the store.
         let pinned = format!("{}@{digest}", registry.name("team/ours"));
         let _ = shoal(&to, &["pull"]).args(registry.own_flags()).arg(pinned).run().expect_success();
         let refused = shoal(&to, &["pull"]).args(registry.own_flags()).arg(registry.name("team/none:1")).run();
@@ -243,9 +244,9 @@ fn self_signed_certificate_given_as_ca_is_trusted_like_curl_does() {
         let _ = shoal(&client, &["push", &flag, &name]).ok();
         let outcome = shoal(&scratch.join("other"), &["pull", &flag, &name]).run().expect_success();
         assert_eq!(pulled(&outcome), digest);
-        // The pull must fail in two cases. If no certificate is configured, shoal uses plain HTTP
-        // on loopback and the TLS server rejects it. If a different certificate for the same host
-        // is configured, verification fails.
+        // Check two cases in which the pull must fail. Without a configured certificate, shoal
+        // speaks plain HTTP to a loopback registry, and the TLS server rejects that. With a wrong
+        // certificate for the same host, TLS verification fails.
         let _ = shoal(&scratch.join("other"), &["pull", &name]).run().expect_failure();
         let (stranger, _) = self_signed(&scratch.join("stranger"), marked);
         std::fs::copy(stranger, trusted.join("ca.crt")).expect("it was made");

@@ -63,7 +63,8 @@ fn killed_pull_resumes() {
     let registry = Served::theirs(&scratch);
     let (archive, digest) = noise(scratch.path(), 4, 24 * MEBIBYTE);
     upload(&registry, &archive, "noise:1");
-    // Throttle, so that the proxy's byte count matches what the client has received.
+    // Pull through a throttled proxy. The test kills the client when the proxy has sent half the
+    // bytes, and throttling keeps that count close to what the client has really received.
     let proxy = Proxy::slow(&registry.address);
     let client = scratch.join("client");
     let name = format!("{}/noise:1", proxy.address);
@@ -85,7 +86,8 @@ fn killed_push_resumes_within_a_blob() {
     let scratch = Scratch::new("killedpush");
     let root = scratch.join("server");
     let registry = Served::ours(&scratch, &root, false);
-    // The small layer is uploaded in one request, the large one in several chunks.
+    // Test two layer sizes, because they are uploaded differently: the 24 MiB layer in one request
+    // and the 80 MiB layer in several chunks.
     for (turn, mebibytes) in [24, 80].into_iter().enumerate() {
         let folder = scratch.join(&turn.to_string());
         std::fs::create_dir(&folder).expect("writable");
@@ -184,7 +186,7 @@ fn pull_reports_a_full_disk_and_succeeds_once_space_is_freed() {
     }
     assert_eq!(pulled(&pull(&root, &name).run().expect_success()), digest);
     is_clean(&root);
-    // A failed unpack leaves no partial bundle.
+    // Check that an unpack that runs out of disk space leaves no partial bundle behind.
     let full = ballast(&root, 20);
     let bundle = root.join("bundle");
     let unpack = shoal(&root, &["image", "unpack", "-q"]).arg(&name).arg(&bundle);
@@ -316,7 +318,7 @@ fn mirror_writes_tags_last_and_resumes_after_a_kill() {
     // before its content has been uploaded.
     let last_write = requests.iter().rfind(|line| !line.starts_with("GET") && !line.starts_with("HEAD"));
     assert!(is_tag(last_write.expect("something was written")), "{last_write:?}");
-    // Mirroring an up-to-date repository transfers no blobs.
+    // Mirror the repository again. It is already up to date, so no blobs may be transferred.
     from.reset();
     to.reset();
     assert!(mirror.ok().lines().all(|line| line.ends_with("equal")));
@@ -342,7 +344,8 @@ fn mirror_round_trips_through_directories() {
         assert!(mirror(&folder, &back, &["--include", "v2"]).starts_with(&format!("v2 {digest} copied")));
         assert_eq!(registry.digest(&format!("{kind}/noise:v2")), digest);
     }
-    // A tag that would escape the destination directory is rejected.
+    // Check that a tag such as `../escaped`, which would lead out of the destination directory, is
+    // rejected.
     let (hostile, out) = (scratch.join("hostile"), scratch.join("out"));
     let place = format!("oci:{}:../escaped", hostile.display());
     let _ =

@@ -148,8 +148,8 @@ impl State {
         while let Ok(count @ 1..) = from.read(&mut buffer) {
             let remaining = self.cut.map_or(u64::MAX, |cut| cut - passed);
             let count = count.min(usize::try_from(remaining).unwrap_or(usize::MAX));
-            // Forward the response bytes. They count as downloaded once the write succeeds, even if
-            // the client is killed before it reads them.
+            // Forward the response bytes to the client. They are counted as downloaded as soon as
+            // the write succeeds, even if the client is killed before it reads them.
             if to.write_all(&buffer[..count]).is_err() {
                 break;
             }

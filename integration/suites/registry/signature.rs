@@ -96,7 +96,7 @@ fn a_keyed_signature_decides_whether_an_image_is_pulled() {
         }
         assert!(!bare.is_empty());
         assert_eq!(pulled(&pull("team/signed").expect_success()), signed);
-        // `image copy` enforces the policy too.
+        // Check that `image copy` enforces the signature policy just as `pull` does.
         let copy = |name: &str| {
             let from = format!("docker://{}", registry.name(&format!("{name}:1")));
             shoal(&root, &["image", "copy", "-q", "--signature-policy"])
@@ -129,7 +129,7 @@ fn json_progress_reports_every_layer_as_queued_and_done() {
         assert!(of("done").iter().any(|event| event["digest"] == layer["digest"]), "{layer} {}", outcome.stderr);
         assert!(layer["size"].as_u64().is_some_and(|size| size > 300 << 10));
     }
-    // The result goes to stdout and progress to stderr.
+    // Check that the result of the pull is printed on stdout, while the progress went to stderr.
     assert!(outcome.stdout.contains("Digest: sha256:"));
     let quiet = shoal(&scratch.join("other"), &["pull", "-q"]).arg(registry.name("noise:1")).run().expect_success();
     assert_eq!((quiet.stdout.trim(), quiet.stderr.as_str()), (registry.name("noise:1").as_str(), ""));

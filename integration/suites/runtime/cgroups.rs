@@ -33,7 +33,7 @@ fn folder(pid: &Value, controller: &str) -> PathBuf {
         let mut parts = line.splitn(3, ':');
         let (_, names, path) = (parts.next(), parts.next().expect("controllers"), parts.next().expect("a path"));
         let here = PathBuf::from(format!("/sys/fs/cgroup/{controller}{path}"));
-        // Check that the directory exists, because `/proc/PID/cgroup` also lists v1 hierarchies
+        // Use a cgroup v1 directory only if it exists. `/proc/PID/cgroup` also lists hierarchies
         // that are not mounted in this mount namespace.
         if names.split(',').any(|name| name == controller) && here.exists() {
             return here;
@@ -94,7 +94,8 @@ fn cpuset_is_set(subject: &Subject) {
 }
 
 fn a_denied_device_cannot_be_opened(subject: &Subject) {
-    // 10:229 is `/dev/fuse`, which is not allowed by default.
+    // Use the device numbers of `/dev/fuse` (10:229), because runtimes do not allow that device by
+    // default.
     let mut bundle = Bundle::new(&["probe", "open", "/dev/mine"]);
     bundle.config["linux"]["devices"] =
         json!([{"path": "/dev/mine", "type": "c", "major": 10, "minor": 229, "fileMode": 0o666, "uid": 0, "gid": 0}]);
@@ -213,8 +214,8 @@ fn checks_before_update_refuse_a_limit_below_usage(subject: &Subject) {
 
 fn kill_all_reaches_every_process(subject: &Subject) {
     let mut bundle = Bundle::new(&["sh", "-c", "sleep 1000 & sleep 1000 & wait"]);
-    // Omit the PID namespace. With one, killing init would kill all other processes anyway, and the
-    // test would not exercise `kill --all`.
+    // Run the container without a PID namespace. In a PID namespace, killing init kills all other
+    // processes too, so the test would pass even if `kill --all` were broken.
     bundle.config["linux"]["namespaces"] = json!([{"type": "mount"}, {"type": "ipc"}, {"type": "uts"}]);
     let container = subject.start(&bundle);
     let folder = folder(&container.state()["pid"], "pids");

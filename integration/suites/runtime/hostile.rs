@@ -53,7 +53,8 @@ impl Foreign {
             below.chain([top.to_owned()]).filter_map(|path| path.canonicalize().ok()).collect();
         places.sort();
         places.dedup();
-        // Check the file system type, because a stray regular file could be named `cgroup.procs`.
+        // Recognize a cgroup directory by its file system type. Looking for a `cgroup.procs` file
+        // would not be reliable, because an ordinary directory could contain one.
         let is_cgroup = |path: &Path| {
             nix::sys::statfs::statfs(path).is_ok_and(|found| {
                 let kind = found.filesystem_type();
@@ -238,8 +239,9 @@ fn a_created_container_holds_no_descriptor_of_the_host(subject: &Subject) {
 fn init_of_a_created_container_cannot_be_inspected(subject: &Subject) {
     let bundle = Bundle::new(&["probe", "true"]);
     let container = subject.create(&bundle);
-    // Before `start`, PID 1 is still the runtime and must be non-dumpable. This exec has the same
-    // user and capabilities, so only that flag stops it from reading the links in `/proc/1`.
+    // Until `start`, the container's PID 1 is still a runtime process, and it must be marked
+    // non-dumpable. The command below has the same user and capabilities as PID 1, so only that
+    // mark keeps it from reading the links in `/proc/1`.
     let outcome = container.exec(&["sh", "-c", "readlink /proc/1/exe || readlink /proc/1/fd/0 || echo hidden"]);
     assert_eq!(outcome.expect_success().stdout, "hidden\n");
 }
@@ -271,8 +273,9 @@ impl Drop for Shared {
 }
 
 fn a_mount_inside_a_bind_stays_in_the_container(subject: &Subject) {
-    // Use a user namespace, because that takes a different code path: the runtime opens the bind
-    // mount's source outside the container, since the container's user may not have access to it.
+    // Run the container in a user namespace, because the runtime then sets up bind mounts
+    // differently. It opens the mount's source outside the container, since the container's user
+    // may not be allowed to open it.
     let shared = Shared::new();
     let mut bundle = Bundle::new(&["mount", "-t", "tmpfs", "inner", "/shared/below"]);
     own_users(&mut bundle);
@@ -288,7 +291,8 @@ fn a_mount_inside_a_bind_stays_in_the_container(subject: &Subject) {
     let _ = container.subject_cmd(["mounts", "add", &container.id, "-"]).input(list.to_string()).ok();
     let _ = container.exec(&["mount", "-t", "tmpfs", "inner", "/shared/below"]).expect_success();
     assert!(!shared.is_reached(), "through a mount that was added");
-    // Mounts do propagate to the host if `rshared` is requested.
+    // Check that mounts made in the container do propagate to the host if the bind mount has the
+    // option `rshared`.
     let list =
         json!([{"destination": "/asked", "type": "bind", "source": shared.0.path(), "options": ["rbind", "rshared"]}]);
     let _ = container.subject_cmd(["mounts", "add", &container.id, "-"]).input(list.to_string()).ok();
@@ -371,9 +375,9 @@ fn a_sysctl_in_a_joined_namespace_of_the_host_is_refused(subject: &Subject) {
 }
 
 fn no_pivot_leaves_no_unmasked_procfs(subject: &Subject) {
-    // Try to mount procfs from a nested user namespace. The kernel allows this only if an unmasked
-    // procfs is still mounted in the container, so the mount must fail. The container runs as a
-    // non-root user, because root would need `CAP_SETFCAP` for `unshare -r`.
+    // Try to get an unmasked procfs by mounting a new one from a nested user namespace. The kernel
+    // allows that only if the container still has a fully visible procfs mount, so the attempt must
+    // fail. Run as a non-root user, because root would need `CAP_SETFCAP` for `unshare -r`.
     let script = "unshare -U -r -m -p -f mount -t proc proc /home && echo mounted";
     let mut bundle = Bundle::new(&["sh", "-c", script]);
     bundle.config["process"]["user"] = json!({"uid": 1000, "gid": 1000});
@@ -388,7 +392,7 @@ fn no_pivot_leaves_no_unmasked_procfs(subject: &Subject) {
         assert!(!outcome.stdout.contains("mounted"), "{flags:?}: {}", outcome.stdout);
         assert!(outcome.stderr.contains("mount: permission denied"), "{flags:?}: {}", outcome.stderr);
     }
-    // A normal container still works with `--no-pivot`.
+    // Check that an ordinary container still works with `--no-pivot`.
     let works = Bundle::new(&["sh", "-c", "test -e /proc/self/status && test -d /sys/class && touch /tmp/x && pwd"]);
     works.write();
     let outcome = subject.cmd(["run", "--no-pivot", "--bundle"]).arg(works.path()).arg(works.id()).run();
@@ -398,7 +402,8 @@ fn no_pivot_leaves_no_unmasked_procfs(subject: &Subject) {
 
 fn start_fails_if_init_dies_before_exec(subject: &Subject) {
     let mut bundle = Bundle::new(&["touch", "/tmp/ran"]);
-    // Use the host's PID namespace, so that the hook is able to kill init.
+    // Run the container in the host's PID namespace, so that the hook can kill the container's init
+    // process. In a PID namespace of its own, init would be PID 1 and immune to the hook's signal.
     share_pids(&mut bundle);
     let hook = bundle.rootfs().join("bin/hook");
     std::fs::write(&hook, "#!/bin/sh\nkill -KILL $PPID\n").expect("writable");
@@ -432,7 +437,8 @@ fn kill_without_a_pid_namespace_reaches_every_process(subject: &Subject) {
         eventually("the second process is dead", SOON, || is_gone(second).then_some(()));
         container.await_status("stopped");
     }
-    // With a PID namespace, killing init stops the container, even if it is paused.
+    // Check that SIGKILL stops a container with its own PID namespace even while the container is
+    // paused.
     let bundle = Bundle::new(&["probe", "pause"]);
     let container = subject.start(&bundle);
     let _ = container.cmd("pause").ok();
@@ -460,7 +466,8 @@ fn a_fifo_is_a_fifo_in_a_user_namespace(subject: &Subject) {
     own_users(&mut bundle);
     bundle.config["linux"]["devices"] = json!([{"path": path, "type": "p", "fileMode": 0o666}]);
     assert_eq!(subject.run(&bundle).expect_success().stdout, "fifo\n");
-    // A regular host file at a device's path must not be bind-mounted as that device.
+    // If a configured device's path is a regular file on the host, the runtime must not bind-mount
+    // that file into the container as the device.
     let mut bundle = Bundle::new(&["cat", &path.display().to_string()]);
     own_users(&mut bundle);
     bundle.config["linux"]["devices"] = json!([{"path": path, "type": "c", "major": 0, "minor": 0}]);
@@ -523,7 +530,7 @@ fn run_exits_even_if_a_child_keeps_the_terminal_open(subject: &Subject) {
     share_pids(&mut bundle);
     let outcome = in_terminal(subject, &mut bundle, Vec::new()).expect_code(7);
     assert!(outcome.stdout.contains("all that was said"), "{:?}", outcome.stdout);
-    // Long output is not truncated.
+    // Check that 3,000 lines of terminal output arrive complete.
     let mut bundle = Bundle::new(&["sh", "-c", "i=0; while [ $i -lt 3000 ]; do echo line $i; i=$((i+1)); done"]);
     let outcome = in_terminal(subject, &mut bundle, Vec::new()).expect_success();
     assert_eq!((outcome.stdout.lines().count(), outcome.stdout.trim_end().ends_with("line 2999")), (3000, true));

@@ -193,9 +193,9 @@ fn propagation_of_the_root_is_set(subject: &Subject) {
         let propagation = find(&report, "/")["propagation"].clone();
         match field {
             Some("shared:") => assert!(propagation.to_string().contains("shared:"), "{word}: {propagation}"),
-            // For the other propagation modes, check only that the root mount is not shared. A
-            // slave mount shows `master:` in mountinfo only if its source on the host is shared,
-            // and the test cannot rely on that.
+            // For the remaining propagation modes, check only that the root mount is not shared.
+            // The test cannot check for a slave mount: mountinfo shows `master:` only if the source
+            // mount on the host is shared, which depends on the test machine.
             _ => assert!(!propagation.to_string().contains("shared:"), "{word}: {propagation}"),
         }
     }

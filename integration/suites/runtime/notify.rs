@@ -38,8 +38,9 @@ impl Manager {
         let heard = Arc::clone(&said);
         // Record incoming datagrams on a background thread until the test process exits.
         //
-        // An sd_notify `BARRIER=1` message needs no special handling. Its sender waits for the
-        // attached descriptor to be closed, and a plain `recv` closes it.
+        // The sender of an sd_notify `BARRIER=1` message waits until we close the descriptor
+        // attached to it. A plain `recv` discards attached descriptors, so that needs no extra
+        // code.
         let _ = std::thread::spawn(move || {
             let mut bytes = [0; 4096];
             while let Ok(length) = socket.recv(&mut bytes) {
@@ -146,7 +147,7 @@ fn foreground_run_relays_notifications_until_exit(subject: &Subject) {
     let mut child = command.spawn().expect("the runtime starts");
     let pid = child.id();
     assert!(child.wait().expect("the child process exists").success());
-    // In the foreground, `MAINPID` is the PID of the runtime itself.
+    // In the foreground, the runtime must report its own PID to the service manager as `MAINPID`.
     let expected = ["STATUS=starting", "READY=1", &format!("MAINPID={pid}"), "STATUS=serving", "STOPPING=1"];
     expected.iter().for_each(|line| manager.hears(line));
     assert_eq!(manager.lines(), expected);
@@ -162,7 +163,8 @@ fn the_socket_of_the_host_is_not_in_the_container(subject: &Subject) {
     let said = run.env("NOTIFY_SOCKET", &manager.path).run().stdout;
     let lines: Vec<&str> = said.lines().collect();
     assert!(lines.first().is_some_and(|line| line.starts_with("/run/notify/")), "{said}");
-    // The container can neither remove the socket nor create files next to it.
+    // Check in the container's output that it could neither remove the notification socket nor
+    // create files in the socket's directory.
     assert_eq!(lines.iter().filter(|line| !line.contains('/')).count(), 1, "{said}");
     assert!(!said.contains(&manager.path.display().to_string()), "{said}");
     manager.hears("READY=1");

@@ -67,7 +67,8 @@ fn umask_is_set(subject: &Subject) {
 
 fn capability_sets_are_exact(subject: &Subject) {
     let mut bundle = probe(&["status"]);
-    // Capability bit numbers: CHOWN is 0, KILL is 5, NET_BIND_SERVICE is 10.
+    // The assertions below compare bit masks, in which `CAP_CHOWN` is bit 0, `CAP_KILL` is bit 5
+    // and `CAP_NET_BIND_SERVICE` is bit 10.
     bundle.config["process"]["capabilities"] = json!({
         "bounding": ["CAP_CHOWN", "CAP_KILL", "CAP_NET_BIND_SERVICE"], "effective": ["CAP_CHOWN", "CAP_KILL"],
         "permitted": ["CAP_CHOWN", "CAP_KILL"], "inheritable": ["CAP_KILL"], "ambient": ["CAP_KILL"]
@@ -77,7 +78,8 @@ fn capability_sets_are_exact(subject: &Subject) {
     let set = |name: &str| u64::from_str_radix(status[name].as_str().expect("a set"), 16).expect("hexadecimal");
     assert_eq!(set("CapBnd"), 1 | 1 << 5 | 1 << 10);
     assert_eq!(set("CapInh"), 1 << 5);
-    // A non-root program without file capabilities keeps only its ambient capabilities.
+    // When a non-root process executes a program without file capabilities, it keeps only its
+    // ambient capabilities. Here that is `CAP_KILL` (bit 5).
     assert_eq!((set("CapAmb"), set("CapEff"), set("CapPrm")), (1 << 5, 1 << 5, 1 << 5));
 }
 
@@ -136,9 +138,9 @@ fn preserved_descriptors_are_open(subject: &Subject) {
 
 fn signals_start_with_default_actions(subject: &Subject) {
     let signals = &subject.report(&probe(&["signals"]))["signals"];
-    // No signal may be blocked or ignored, with three exceptions in the ignore mask. The Rust
-    // runtime of the test program ignores SIGPIPE (bit 12), and libc reserves signals 32 and 33
-    // (bits 31 and 32).
+    // The container's process must start with no signals blocked or ignored. Three ignored signals
+    // are tolerated because they do not come from the container runtime: Rust programs ignore
+    // SIGPIPE (bit 12), and libc reserves signals 32 and 33 (bits 31 and 32).
     assert_eq!(signals["SigBlk"], "0000000000000000");
     let ignored = u64::from_str_radix(signals["SigIgn"].as_str().expect("a mask"), 16).expect("hexadecimal");
     assert_eq!(ignored & !(1 << 12 | 1 << 31 | 1 << 32), 0);

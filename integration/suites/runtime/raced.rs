@@ -97,7 +97,8 @@ fn cve_2024_45310_a_swapped_parent_makes_no_file_on_the_host(subject: &Subject) 
     let mut racer = Racer::new(&volume.join("parent"), &volume.join("link"));
     let mut bundle = Bundle::new(&["probe", "true"]);
     bundle.mount(json!({"destination": "/volume", "type": "bind", "source": volume.path(), "options": ["rbind"]}));
-    // Make the runtime create a file, a directory and a working directory under the swapped path.
+    // Make the runtime create a file, a directory and a working directory below `/volume/parent`,
+    // the path that the attacker keeps swapping with a symlink.
     bundle.mount(
         json!({"destination": "/volume/parent/file", "type": "bind", "source": "/etc/hostname", "options": ["bind"]}),
     );
@@ -301,9 +302,9 @@ fn cve_2016_9962_a_create_in_joined_namespaces_cannot_be_inspected(subject: &Sub
 }
 
 fn a_new_user_namespace_cannot_be_inspected_from_the_hosts_pid_namespace(subject: &Subject) {
-    // The attacker has no capabilities, but runs under the same UID that creates the victim's user
-    // namespace. The kernel therefore grants it all capabilities inside that namespace. It must
-    // still be unable to inspect the runtime.
+    // The attacking container has no capabilities, but it runs under the UID that creates the
+    // victim's user namespace. The kernel gives that UID all capabilities inside the namespace.
+    // Even so, the attacker must not be able to inspect the runtime's processes.
     let mut bundle = Bundle::new(&["/bin/probe", "true"]);
     bundle.config["linux"]["namespaces"].as_array_mut().expect("a list").push(json!({"type": "user"}));
     map_to_itself(&mut bundle);

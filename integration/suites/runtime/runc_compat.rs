@@ -49,7 +49,8 @@ fn file_bind_onto_a_dangling_symlink_creates_its_target(subject: &Subject) {
     let scratch = Scratch::new("bind");
     std::fs::write(scratch.join("file"), "nameserver 192.0.2.1").expect("writable");
     let mut bundle = Bundle::new(&["cat", "/etc/resolv.conf"]);
-    // Images built from a system with systemd-resolved contain this dangling symlink.
+    // Make `/etc/resolv.conf` a dangling symlink, as it is in images built on a system with
+    // systemd-resolved. A bind mount onto that path must still work.
     symlink("../run/systemd/resolve/stub-resolv.conf", bundle.rootfs().join("etc/resolv.conf"))
         .expect("the name or port is unused");
     bundle.mount(

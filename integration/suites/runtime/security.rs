@@ -261,7 +261,8 @@ fn binary_stays_protected_when_its_mount_becomes_writable(subject: &Subject) {
     let elsewhere = Subject::new(binary.clone());
     let bundle = Bundle::new(&["probe", "true"]);
     let container = elsewhere.create(&bundle);
-    // Keep a descriptor of the runtime's executable, as an attacker in the container could.
+    // Open the runtime's executable through `/proc/PID/exe` and keep the descriptor, as an attacker
+    // in the container could. It is used below in an attempt to overwrite the executable.
     let kept = std::fs::File::open(format!("/proc/{}/exe", container.state()["pid"])).expect("root has permission");
     drop(container);
     place.remount("rw");
